@@ -23,6 +23,11 @@ use crate::wire::{
 
 /// Maximum time added to an RPC timeout when the controllers have been replying slowly.
 const EXTENSION_MAX: Duration = Duration::from_secs(5);
+/// Minimum delay before a call that an overloaded leader refused is repeated.
+const BUSY_BACKOFF: Duration = Duration::from_millis(250);
+/// Maximum number of concurrent registrations of a node, so that the load on the leader follows the
+/// number of nodes when all members start at once.
+const REGISTRATIONS_MAX: usize = 4;
 
 /// Failure of an RPC to a controller.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
@@ -59,12 +64,36 @@ struct ControllerAddresses {
     unreachable: BTreeSet<String>,
     // Duration of the last successful report or renewal.
     latency: Duration,
+    // Whether the node sends heartbeats. They alone then decide whether a controller responds, so
+    // that slow calls of lower priority do not send the lease renewals elsewhere.
+    has_heartbeat: bool,
+    registrations: usize,
 }
 
 #[derive(Debug, Clone)]
 struct NextTarget {
     address: String,
     index: usize,
+}
+
+/// Counts a registration until it is answered or canceled.
+struct OpenRegistration<'a> {
+    controllers: &'a Mutex<ControllerAddresses>,
+    count: usize,
+}
+
+impl<'a> OpenRegistration<'a> {
+    fn new(controllers: &'a Mutex<ControllerAddresses>) -> Self {
+        let count = &mut controllers.lock_unpoisoned().registrations;
+        *count += 1;
+        Self { controllers, count: *count }
+    }
+}
+
+impl Drop for OpenRegistration<'_> {
+    fn drop(&mut self) {
+        self.controllers.lock_unpoisoned().registrations -= 1;
+    }
 }
 
 impl<T> Clone for RpcClient<T> {
@@ -92,6 +121,8 @@ impl<T: Transport> RpcClient<T> {
                 failures: 0,
                 unreachable: BTreeSet::new(),
                 latency: Duration::ZERO,
+                has_heartbeat: false,
+                registrations: 0,
             })),
             reported_controllers: Arc::default(),
             next: Arc::new(Mutex::new(NextTarget { address, index: 0 })),
@@ -116,6 +147,31 @@ impl<T: Transport> RpcClient<T> {
     pub fn retry_pacing(&self) -> Pacing {
         let addresses = self.addresses();
         if addresses.failures > addresses.all.len() { addresses.pacing } else { Pacing::default() }
+    }
+
+    /// Returns the delay before a failed call is repeated, at least `usual`.
+    pub fn backoff(&self, failure: &RpcFailure, usual: Duration) -> Duration {
+        match failure {
+            RpcFailure::Remote { error: RpcError::Busy, .. } => {
+                self.pacing().repeat_interval(usual.max(BUSY_BACKOFF))
+            }
+            _ => self.retry_pacing().repeat_interval(usual),
+        }
+    }
+
+    /// Returns `timeout`, extended if the controllers have been replying slowly.
+    pub fn extend_timeout(&self, timeout: Duration) -> Duration {
+        timeout + (2 * self.addresses().latency).min(EXTENSION_MAX)
+    }
+
+    /// Records whether the node sends heartbeats.
+    pub fn set_heartbeat(&self, has_heartbeat: bool) {
+        self.addresses().has_heartbeat = has_heartbeat;
+    }
+
+    /// Checks whether a slow call of this method is a reason to try another controller.
+    pub(super) fn detects_failure(&self, method: Method) -> bool {
+        method == Method::Renew || !self.addresses().has_heartbeat
     }
 
     fn addresses(&self) -> MutexGuard<'_, ControllerAddresses> {
@@ -197,10 +253,10 @@ impl<T: Transport> RpcClient<T> {
         request: &Q,
         deadline: Duration,
     ) -> Result<R, RpcFailure> {
-        let deadline = deadline + (2 * self.addresses().latency).min(EXTENSION_MAX);
+        let deadline = self.extend_timeout(deadline);
         let (address, body) = self.prepare_call(request, deadline);
         let result = self.exchange(address.clone(), method, body, deadline).await;
-        self.note_result(&address, &result);
+        self.note_result(method, &address, &result);
         result
     }
 
@@ -245,9 +301,18 @@ impl<T: Transport> RpcClient<T> {
     }
 
     /// Chooses the next controller from the result of a call to `address`.
-    pub(super) fn note_result<R>(&self, address: &str, result: &Result<R, RpcFailure>) {
+    pub(super) fn note_result<R>(
+        &self,
+        method: Method,
+        address: &str,
+        result: &Result<R, RpcFailure>,
+    ) {
         match result {
             Ok(_) => self.addresses().failures = 0,
+            Err(
+                RpcFailure::Transport { error: TransportError::TimedOut, .. }
+                | RpcFailure::Remote { error: RpcError::Unavailable { .. }, .. },
+            ) if !self.detects_failure(method) => self.addresses().failures += 1,
             Err(RpcFailure::Transport { .. }) => self.note_unanswered(address),
             Err(RpcFailure::Remote { error, .. }) => {
                 self.addresses().failures += 1;
@@ -256,7 +321,7 @@ impl<T: Transport> RpcClient<T> {
                     RpcError::Unavailable { .. } | RpcError::Generation { .. } => {
                         self.switch_from(address, None);
                     }
-                    RpcError::Rejected(_) | RpcError::Malformed { .. } => {}
+                    RpcError::Rejected(_) | RpcError::Malformed { .. } | RpcError::Busy => {}
                 }
             }
         }
@@ -292,11 +357,16 @@ impl<T: Transport> RpcClient<T> {
         }
     }
 
+    /// Registers a member. Fails as busy while too many registrations of the node are open.
     pub async fn register(
         &self,
         request: &RegisterRequest,
         deadline: Duration,
     ) -> Result<RegisterReply, RpcFailure> {
+        let registration = OpenRegistration::new(&self.controllers);
+        if registration.count > REGISTRATIONS_MAX {
+            return Err(RpcFailure::Remote { address: self.target(), error: RpcError::Busy });
+        }
         self.attempt(Method::Register, request, deadline).await
     }
 

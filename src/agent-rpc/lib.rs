@@ -12,6 +12,7 @@ pub mod client;
 pub mod forwarding;
 pub mod pacing;
 pub mod pipeline;
+pub mod reports;
 pub mod wire;
 
 pub use client::{RpcClient, RpcFailure};

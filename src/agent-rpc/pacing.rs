@@ -30,6 +30,12 @@ impl Pacing {
         usual.max(2 * self.base_interval())
     }
 
+    /// Returns the minimum interval between two reports of a member that differ only in its
+    /// progress. Below a thousand clusters it is shorter than the interval at which they are built.
+    pub fn progress_interval(self) -> Duration {
+        Duration::from_millis(u64::from(self.0) / 2).min(Duration::from_secs(5))
+    }
+
     /// Returns the backoff after a failed lease renewal, short enough for several attempts within
     /// one lease.
     pub fn renew_backoff(self, usual: Duration) -> Duration {

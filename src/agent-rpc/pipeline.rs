@@ -86,7 +86,9 @@ impl<'a, T: Transport, K, R: DeserializeOwned + 'a> Pipeline<'a, T, K, R> {
         for call in self.calls.iter_mut().filter(|call| call.address == address) {
             call.overdue_at = None;
         }
-        self.client.note_unanswered(&address);
+        if self.client.detects_failure(self.method) {
+            self.client.note_unanswered(&address);
+        }
         true
     }
 
@@ -107,12 +109,12 @@ impl<'a, T: Transport, K, R: DeserializeOwned + 'a> Pipeline<'a, T, K, R> {
             if call.number < self.newest_answered || (was_overdue && result.is_err()) {
                 continue;
             }
-            self.client.note_result(&call.address, &result);
+            self.client.note_result(self.method, &call.address, &result);
             if result.is_ok() {
                 self.newest_answered = call.number;
                 self.latency = now().since(call.sent);
                 self.client.note_latency(self.latency);
-                if was_overdue {
+                if was_overdue && self.client.detects_failure(self.method) {
                     self.client.return_to(&call.address);
                 }
                 for older in self.calls.iter_mut().filter(|older| older.number < call.number) {

@@ -40,6 +40,8 @@ pub enum Method {
     Drain,
     /// A [`PromiseRequest`] from one agent to another, answered by a [`PromiseReply`].
     Promise,
+    /// [`ReportsRequest`], answered by [`ReportsReply`].
+    Reports,
 }
 
 /// Sends a request to a node and returns its reply. The simulator has its own implementation.
@@ -109,6 +111,9 @@ pub enum RpcError {
     Rejected(Rejection),
     #[error("malformed request: {why}")]
     Malformed { why: String },
+    /// The leader refused the call unread. The caller should retry later with the same controller.
+    #[error("the control plane is overloaded")]
+    Busy,
 }
 
 /// Registers a member, and its cluster if that is new.
@@ -174,6 +179,65 @@ pub struct ReportReply {
     pub shutdown: Option<ShutdownAdvice>,
 }
 
+/// Reports the status of those members of a node for which it has changed.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ReportsRequest {
+    /// The run of the agent, whose heartbeats confirm these reports from now on.
+    pub run: u64,
+    pub reports: Vec<ReportRequest>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ReportsReply {
+    /// The leader's Raft term. The leader of another term does not have the reports.
+    pub term: u64,
+    /// The result for each report, in the order of the request.
+    pub replies: Vec<Result<ReportReply, RpcError>>,
+}
+
+/// States that a node is alive, and that the leader has its members' current reports.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Heartbeat {
+    /// Identifies the run of the agent.
+    pub run: u64,
+    /// Increases with each heartbeat of the run.
+    pub number: u64,
+    /// The Raft term of the leader that has the reports.
+    pub term: u64,
+    /// Time until the next heartbeat, in milliseconds.
+    pub interval_ms: u64,
+    /// The clusters for which the leader's report is outdated.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unconfirmed: BTreeSet<ClusterName>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeartbeatReply {
+    /// The leader's Raft term.
+    pub term: u64,
+    /// Whether the leader holds a long poll of the node, and so will send it every change.
+    pub polling: bool,
+}
+
+/// Asks a long poll to return only changes, and to stay open while there are none. The node's
+/// heartbeat shows whether the poll is still alive.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangesOnly {
+    pub node: NodeName,
+    /// The revision of the last reply.
+    pub known: PresenceRevision,
+    /// Maximum time that the leader may hold the poll, in milliseconds. Changes of presence wait for
+    /// the poll's `wait_ms`.
+    pub idle_ms: u64,
+}
+
+/// Counts the changes in a leader's view of the members.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PresenceRevision {
+    pub term: u64,
+    pub number: u64,
+}
+
 /// The leader's answer to a member whose node is shutting down. Safety does not depend on it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -232,6 +296,8 @@ pub struct PollRequest {
     /// permanently.
     #[serde(default)]
     pub generation: Generation,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub changes_only: Option<ChangesOnly>,
 }
 
 impl PollRequest {
@@ -281,9 +347,15 @@ pub struct PollReply {
     /// Total number of clusters in the control plane, with which agents scale their RPC intervals.
     #[serde(default)]
     pub crowd: u32,
+    /// Whether `clusters` and `presence` omit the clusters for which they are unchanged.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub partial: bool,
+    /// The revision of `presence`.
+    #[serde(default)]
+    pub revision: PresenceRevision,
 }
 
-/// Renews all leases of a node in one call.
+/// Renews all leases of a node in one call, which is also the node's heartbeat.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RenewRequest {
     pub node: NodeName,
@@ -297,6 +369,8 @@ pub struct RenewRequest {
     /// permanently.
     #[serde(default)]
     pub generation: Generation,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub heartbeat: Option<Heartbeat>,
 }
 
 /// A member's request to renew its lease as primary.
@@ -317,6 +391,8 @@ pub struct RenewReply {
     /// quorum loss.
     #[serde(default)]
     pub generation: Generation,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub heartbeat: Option<HeartbeatReply>,
 }
 
 /// The leader's answer to a request to renew one primary's lease.

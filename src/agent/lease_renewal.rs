@@ -1,4 +1,4 @@
-//! Renews the leases of all members of the node.
+//! Renews the leases of all members of the node. The same call is the node's heartbeat.
 //!
 //! The clock is read before a renewal is sent, and the acknowledged lease counts from that time. A
 //! lease is valid only once the guard has armed the kernel timer with it.
@@ -17,6 +17,7 @@ use quorate_types::{BootTime, GuardId, NodeName};
 use tracing::{debug, warn};
 
 use crate::driver::Database;
+use crate::heartbeat::{self, LeaderSession};
 use crate::shared::MemberContext;
 use crate::state_poll::StateCache;
 
@@ -36,6 +37,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
     members: Vec<Arc<MemberContext<D, C>>>,
     client: RpcClient<T>,
     cache: StateCache,
+    session: Arc<LeaderSession>,
     clock: Arc<C>,
 ) {
     let mut due = clock.now();
@@ -61,7 +63,13 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
         }
         let (interval, timeout) = schedule(&members, &cache, &claims);
         let overdue = requests.expire(now);
-        if !claims.is_empty() && (now >= due || has_new_claim || overdue) {
+        if overdue {
+            session.poll_doubted_at.send_replace(now);
+        }
+        let has_heartbeat = heartbeat::is_supported(&cache);
+        client.set_heartbeat(has_heartbeat);
+        let is_idle = claims.is_empty() && !has_heartbeat;
+        if !is_idle && (now >= due || has_new_claim || overdue) {
             // A lease has the timing from before its renewal was sent. A leader that acknowledges
             // the renewal knows that timing, but perhaps not one that was committed later.
             let known = cache.get();
@@ -74,12 +82,13 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
                 claims: claims.clone(),
                 timing_changes: claims.iter().filter_map(pending).collect(),
                 generation: known.generation,
+                heartbeat: has_heartbeat.then(|| session.outbox().heartbeat(now, interval)),
             };
             requests.send(&request, timed.collect(), now, timeout);
             due = now.plus(interval.max(HEDGE_DELAY));
         }
         let wake_at = requests.overdue_at().map_or(due, |at| at.min(due));
-        let wait = if claims.is_empty() { Duration::from_secs(1) } else { wake_at.since(now) };
+        let wait = if is_idle { Duration::from_secs(1) } else { wake_at.since(now) };
         let mut completed = None;
         {
             let mut waits: Vec<Boxed<'_, ()>> = vec![
@@ -118,6 +127,9 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
                             .await;
                     }
                 }
+                if let Some(reply) = reply.heartbeat {
+                    session.on_reply(reply, sent, &cache);
+                }
                 if is_newest {
                     due = sent.plus(interval);
                 }
@@ -125,6 +137,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
             Err(failure) => {
                 // Retry at once with the next controller: the lease has to outlive a Raft election.
                 debug!(%failure, "could not renew the lease");
+                session.poll_doubted_at.send_replace(clock.now());
                 due = clock.now().plus(client.retry_pacing().renew_backoff(RETRY_BACKOFF));
             }
         }

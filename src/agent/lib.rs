@@ -7,7 +7,8 @@
 //!
 //! - the *worker* executes one action at a time, and abandons a restartable action as soon as
 //!   another one is needed;
-//! - the *renewer* renews the leases of all members of the node in one call;
+//! - the *renewer* renews the leases of all members of the node in one call, which is also the
+//!   node's heartbeat;
 //! - the *failsafe* asks the peers for promises while no controller responds;
 //! - the *fence* kills the process tree when the lease expires, regardless of the worker;
 //! - the *observer* queries PostgreSQL's status, and the *health check* detects hangs;
@@ -18,7 +19,7 @@
 //! - the *connectivity check* tests the path to the primary while a standby does not stream;
 //! - the *upstream check* queries the standby that a cascaded member streams from;
 //! - the *upgrade task* runs the check before a major version upgrade, and the work after it;
-//! - the *reporter* reports to the leader, and a separate task sends the *settings catalog*;
+//! - the *reporter* sends changed reports, and a separate task sends the *settings catalog*;
 //! - *hooks* run the operator's programs, if any are configured.
 
 mod catalog;
@@ -30,6 +31,7 @@ mod failsafe;
 mod fence;
 mod handover;
 mod health;
+mod heartbeat;
 pub mod hooks;
 mod initdb_support;
 mod lease_renewal;
@@ -37,6 +39,7 @@ mod observe;
 mod primary_probe;
 mod readiness;
 mod report;
+mod report_batch;
 mod scoped_state;
 mod shared;
 mod state_poll;
@@ -209,13 +212,27 @@ where
     let mut workers = Vec::new();
     let mut tasks: Vec<quorate_host::runtime::Boxed<'static, ()>> = Vec::new();
     let clusters = all.iter().map(|s| s.member.cluster.clone()).collect();
-    tasks.push(Box::pin(state_poll::run::<RT, T>(client.clone(), clusters, state_cache.clone())));
+    let session = Arc::new(heartbeat::LeaderSession::new(clock.wall().0));
+    tasks.push(Box::pin(state_poll::run::<RT, T, C>(
+        (options.node.clone(), clusters),
+        client.clone(),
+        state_cache.clone(),
+        session.clone(),
+        clock.clone(),
+    )));
+    tasks.push(Box::pin(report_batch::run::<RT, T, D, C>(
+        all.clone(),
+        client.clone(),
+        state_cache.clone(),
+        session.clone(),
+    )));
     tasks.push(Box::pin(state_poll::retry_unreachable::<RT, T>(client.clone())));
     tasks.push(Box::pin(lease_renewal::run::<RT, T, D, C>(
         options.node.clone(),
         all.clone(),
         client.clone(),
         state_cache.clone(),
+        session,
         clock,
     )));
     for shared in all {

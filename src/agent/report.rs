@@ -1,4 +1,5 @@
-//! Reports the member's status to the leader, periodically and on every change.
+//! Reports one member's status periodically and on every change, until all controllers understand
+//! heartbeats. `report_batch` then takes over.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,28 +16,27 @@ use crate::shared::MemberContext;
 
 /// Time without a reply to a status report after which a newer report goes to the next controller.
 /// The first request stays open.
-const HEDGE_DELAY: Duration = Duration::from_millis(500);
+pub(super) const HEDGE_DELAY: Duration = Duration::from_millis(500);
 /// Timeout of a status report to a controller.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Delay after a status report could not be delivered.
-const RETRY_BACKOFF: Duration = Duration::from_millis(50);
+pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
     shared: Arc<MemberContext<D, C>>,
     client: RpcClient<T>,
 ) {
     let mut requests = Pipeline::new(&client, Method::Report, HEDGE_DELAY);
+    let mut changes = shared.state_cache.watch();
     loop {
-        let delivered = match shared.report() {
+        drop(changes.borrow_and_update());
+        if crate::heartbeat::is_supported(&shared.state_cache) {
+            changes.changed_or_pending().await;
+            continue;
+        }
+        let delivered = match request(&shared) {
             None => true,
-            Some((report, generation)) => {
-                let request = ReportRequest {
-                    cluster: shared.member.cluster.clone(),
-                    member: shared.member.name.clone(),
-                    node: shared.options.node.clone(),
-                    report,
-                    generation,
-                };
+            Some(request) => {
                 requests.send(&request, (), shared.clock.now(), REQUEST_TIMEOUT);
                 await_reply::<RT, T, D, C>(&shared, &mut requests).await
             }
@@ -53,9 +53,36 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
                 Box::pin(RT::sleep(wait)),
             ])
             .await;
+            if crate::heartbeat::is_supported(&shared.state_cache) {
+                // The wake-up may have been meant for the successor.
+                shared.wake_reporter.notify_one();
+            }
         } else {
             RT::sleep(wait).await;
         }
+    }
+}
+
+/// Builds the member's current report, unless its record is not loaded yet.
+pub(super) fn request<D: Database, C: Clock>(
+    shared: &MemberContext<D, C>,
+) -> Option<ReportRequest> {
+    let (report, generation) = shared.report()?;
+    Some(ReportRequest {
+        cluster: shared.member.cluster.clone(),
+        member: shared.member.name.clone(),
+        node: shared.options.node.clone(),
+        report,
+        generation,
+    })
+}
+
+pub(super) fn apply_reply<D: Database, C: Clock>(shared: &MemberContext<D, C>, reply: ReportReply) {
+    if reply.wants_catalogue {
+        shared.catalog_wanted.notify_one();
+    }
+    if let Some(advice) = reply.shutdown {
+        shared.record_advice(advice);
     }
 }
 
@@ -69,12 +96,7 @@ async fn await_reply<RT: Runtime, T: Transport, D: Database, C: Clock>(
         let wait = overdue_at.since(shared.clock.now());
         match RT::timeout(wait, requests.next(|| shared.clock.now())).await {
             Ok(CompletedCall { result: Ok(reply), is_newest, .. }) => {
-                if reply.wants_catalogue {
-                    shared.catalog_wanted.notify_one();
-                }
-                if let Some(advice) = reply.shutdown {
-                    shared.record_advice(advice);
-                }
+                apply_reply(shared, reply);
                 if is_newest {
                     return true;
                 }

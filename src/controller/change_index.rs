@@ -21,9 +21,9 @@ struct Inner {
     last_applied: Arc<AppliedState>,
     /// Raft log index of the last change that concerns every agent.
     common: watch::Sender<u64>,
-    /// Raft log index at which a cluster was last added or removed. It is used for agents that ask
-    /// for a cluster that does not exist.
-    cluster_set: watch::Sender<u64>,
+    /// Raft log index at which tracking began. A cluster may have been removed at any time before.
+    first_index: u64,
+    /// Includes removed clusters, and those that an agent waits for.
     clusters: BTreeMap<ClusterName, watch::Sender<u64>>,
 }
 
@@ -36,7 +36,7 @@ impl ChangeIndex {
             last_applied.state.clusters.keys().map(|name| (name.clone(), changed())).collect();
         Self(Mutex::new(Inner {
             common: changed(),
-            cluster_set: changed(),
+            first_index: last_applied.index,
             clusters,
             last_applied,
         }))
@@ -49,30 +49,11 @@ impl ChangeIndex {
         if latest.index <= inner.last_applied.index {
             return;
         }
-        let Inner { last_applied, common, cluster_set, clusters } = inner;
+        let Inner { last_applied, common, clusters, .. } = inner;
         let index = latest.index;
-        let mut set_changed = false;
-        for name in latest.state.changed_since(&last_applied.state) {
-            match clusters.get(name) {
-                Some(changed) => _ = changed.send_replace(index),
-                None => {
-                    clusters.insert(name.clone(), watch::Sender::new(index));
-                    set_changed = true;
-                }
-            }
-        }
-        if clusters.len() > latest.state.clusters.len() {
-            clusters.retain(|name, changed| {
-                let stays = latest.state.clusters.contains_key(name);
-                if !stays {
-                    changed.send_replace(index);
-                }
-                stays
-            });
-            set_changed = true;
-        }
-        if set_changed {
-            cluster_set.send_replace(index);
+        let removed = latest.state.removed_since(&last_applied.state);
+        for name in latest.state.changed_since(&last_applied.state).into_iter().chain(&removed) {
+            clusters.entry(name.clone()).or_default().send_replace(index);
         }
         if concerns_all(&last_applied.state, &latest.state) {
             common.send_replace(index);
@@ -82,12 +63,14 @@ impl ChangeIndex {
 
     /// Subscribes to the changes that concern an agent with members in these clusters.
     pub(super) fn subscribe(&self, clusters: &[ClusterName]) -> ChangeSubscription {
-        let inner = self.0.lock_unpoisoned();
-        let subscribe_to =
-            |name| inner.clusters.get(name).unwrap_or(&inner.cluster_set).subscribe();
-        ChangeSubscription(
-            clusters.iter().map(subscribe_to).chain([inner.common.subscribe()]).collect(),
-        )
+        let Inner { common, clusters: known, first_index, .. } = &mut *self.0.lock_unpoisoned();
+        let subscribe_to = |name: &ClusterName| {
+            known
+                .entry(name.clone())
+                .or_insert_with(|| watch::Sender::new(*first_index))
+                .subscribe()
+        };
+        ChangeSubscription(clusters.iter().map(subscribe_to).chain([common.subscribe()]).collect())
     }
 }
 
@@ -125,6 +108,11 @@ impl ChangeSubscription {
     /// Returns the Raft log index of the last change that concerns the subscribed agent.
     pub(super) fn last_change(&self) -> u64 {
         self.0.iter().map(watch::Receiver::get).max().unwrap_or_default()
+    }
+
+    /// Returns the Raft log index of the last change of the `i`th subscribed cluster.
+    pub(super) fn last_change_of(&self, i: usize) -> u64 {
+        self.0.get(i).map_or(u64::MAX, watch::Receiver::get)
     }
 
     /// Waits for the next control plane change that concerns the subscribed agent. Cancel-safe.
@@ -185,10 +173,9 @@ mod tests {
         assert_eq!(next(&|state| run(state, name(2), pause())), (1, 3, 1));
         assert_eq!(next(&|state| run(state, name(10), create())), (1, 3, 4));
         assert_eq!(next(&|state| state.level = FeatureLevel::SECOND), (5, 5, 5));
-        assert_eq!(next(&|state| _ = state.clusters.remove(&name(1))), (6, 5, 6));
-        // New subscribers follow the cluster itself.
+        assert_eq!(next(&|state| _ = state.clusters.remove(&name(1))), (6, 5, 5));
         assert_eq!((followed(10).last_change(), followed(1).last_change()), (5, 6));
-        assert_eq!(next(&|state| run(state, name(10), pause())), (6, 5, 6));
+        assert_eq!(next(&|state| run(state, name(10), pause())), (6, 5, 7));
         assert_eq!(followed(10).last_change(), 7);
     }
 }

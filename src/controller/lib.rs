@@ -4,18 +4,25 @@
 //! loop, and the RPC service for agents. Every controller runs it. It acts only while its node is
 //! the Raft leader, and discards its memory each time it becomes leader.
 
+mod admission;
 mod barrier_batch;
 mod change_index;
 mod consensus;
 pub mod decision_log;
 mod drain;
 mod feature_level;
+mod leadership_transfer;
 mod memory;
 mod node_changes;
 mod plan_loop;
+mod poll;
+mod proposals;
+mod schedule;
 mod service;
+mod sessions;
 mod shutdown;
 
+pub use admission::Admission;
 pub use consensus::Consensus;
 pub use memory::LeaderMemory;
 pub use node_changes::change_nodes;

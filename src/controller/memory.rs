@@ -4,6 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use quorate_agent_rpc::wire::{
+    Heartbeat, HeartbeatReply, LeaseClaim, PresenceRevision, ReportRequest,
+};
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::plan::Finding;
 use quorate_domain::protocol::lease::{LeaderLedger, RenewalTicket};
@@ -16,8 +19,11 @@ use quorate_domain::{ClusterState, ControlState};
 use quorate_host::clock::Clock;
 use quorate_raft::Role;
 use quorate_types::lock::MutexExt;
-use quorate_types::{BootTime, ClusterName, Epoch, MemberName};
+use quorate_types::{BootTime, ClusterName, Epoch, MemberName, NodeName};
 use tokio::sync::Notify;
+
+use crate::schedule::Schedule;
+use crate::sessions::Sessions;
 
 /// In-memory state of a controller. It is empty while the node is not the leader.
 #[derive(Default)]
@@ -25,6 +31,8 @@ pub struct LeaderMemory {
     inner: Mutex<Option<Leadership>>,
     /// Wakes the planning loop.
     pub(super) wake: Notify,
+    /// Wakes the caller of [`Self::changed`].
+    wake_view: Notify,
 }
 
 /// The state of one term as Raft leader. A later term of the same node starts empty, because the
@@ -33,10 +41,15 @@ pub(super) struct Leadership {
     pub(super) ledger: LeaderLedger,
     pub(super) observations: BTreeMap<ClusterName, Observations>,
     pub(super) findings: BTreeMap<ClusterName, Vec<Finding>>,
-    /// Clusters whose members have reported since the planner last examined them.
-    pub(super) reported: BTreeSet<ClusterName>,
+    pub(super) sessions: Sessions,
+    pub(super) schedule: Schedule,
+    /// Clusters that have a new report or other findings since [`LeaderMemory::take_changed`].
+    pub(super) changed: BTreeSet<ClusterName>,
+    /// The number of changes to the members' presence, and that of each cluster's last change.
+    presence_changes: u64,
+    presence_changed: BTreeMap<ClusterName, u64>,
     /// The latest refused registration of each member, with its time.
-    pub(super) refused: BTreeMap<(ClusterName, MemberName), (BootTime, Rejection)>,
+    refused: BTreeMap<ClusterName, BTreeMap<MemberName, (BootTime, Rejection)>>,
     /// The catalog of PostgreSQL parameters of each cluster.
     pub(super) catalogs: BTreeMap<ClusterName, Arc<SettingsCatalog>>,
 }
@@ -46,7 +59,58 @@ pub(super) struct Leadership {
 const REFUSAL_TTL: Duration = Duration::from_secs(10);
 
 impl Leadership {
-    fn view(&self, cluster: &ClusterName, now: BootTime) -> ClusterView {
+    /// Brings the times of a cluster's reports up to the heartbeats that confirmed them.
+    pub(super) fn confirm(&mut self, cluster: &ClusterName) {
+        if let Some(observed) = self.observations.get_mut(cluster) {
+            observed.confirm(&self.sessions.confirmations(cluster, self.ledger.term()));
+        }
+    }
+
+    pub(super) fn confirm_all(&mut self) {
+        for (cluster, observed) in &mut self.observations {
+            observed.confirm(&self.sessions.confirmations(cluster, self.ledger.term()));
+        }
+    }
+
+    /// Records something that the planner, the node's view and the cluster's agents must look at.
+    pub(super) fn record_event(&mut self, cluster: &ClusterName, now: BootTime) {
+        self.schedule.record_event(cluster, now);
+        self.mark_changed(cluster);
+    }
+
+    fn mark_changed(&mut self, cluster: &ClusterName) {
+        self.changed.insert(cluster.clone());
+        self.presence_changes += 1;
+        self.presence_changed.insert(cluster.clone(), self.presence_changes);
+    }
+
+    pub(super) fn record_findings(
+        &mut self,
+        cluster: &ClusterName,
+        planned: Vec<Finding>,
+        now: BootTime,
+    ) {
+        let mut findings = self.refusal_findings(cluster, now);
+        findings.extend(planned);
+        if self.findings.get(cluster) != Some(&findings) {
+            self.findings.insert(cluster.clone(), findings);
+            self.mark_changed(cluster);
+        }
+    }
+
+    /// Discards what is known about a removed cluster.
+    pub(super) fn forget(&mut self, cluster: &ClusterName) {
+        self.observations.remove(cluster);
+        self.findings.remove(cluster);
+        self.catalogs.remove(cluster);
+        self.presence_changed.remove(cluster);
+        self.sessions.forget_cluster(cluster);
+        self.schedule.forget(cluster);
+        self.changed.insert(cluster.clone());
+    }
+
+    fn view(&mut self, cluster: &ClusterName, now: BootTime) -> ClusterView {
+        self.confirm(cluster);
         let observations = self.observations.get(cluster).cloned().unwrap_or_default();
         let epoch = observations.epoch_seen.map(|(epoch, _)| epoch);
         let renewed = epoch.and_then(|e| self.ledger.last_acknowledged(cluster, e));
@@ -60,11 +124,11 @@ impl Leadership {
 
     /// Returns a diagnostic finding for each member of a cluster whose registration was recently
     /// refused.
-    pub(super) fn refusal_findings(&self, cluster: &ClusterName, now: BootTime) -> Vec<Finding> {
-        let own = self.refused.iter().filter(|((c, _), _)| c == cluster);
+    fn refusal_findings(&self, cluster: &ClusterName, now: BootTime) -> Vec<Finding> {
+        let own = self.refused.get(cluster).into_iter().flatten();
         let recent = own.filter(|(_, (at, _))| now.since(*at) <= REFUSAL_TTL);
         recent
-            .map(|((_, member), (_, rejection))| Finding::RegistrationRefused {
+            .map(|(member, (_, rejection))| Finding::RegistrationRefused {
                 member: member.clone(),
                 rule: rejection.rule(),
                 why: rejection.to_string(),
@@ -98,7 +162,11 @@ impl LeaderMemory {
                     ledger: LeaderLedger::new(role.term, since),
                     observations: BTreeMap::new(),
                     findings: BTreeMap::new(),
-                    reported: BTreeSet::new(),
+                    sessions: Sessions::default(),
+                    schedule: Schedule::default(),
+                    changed: BTreeSet::new(),
+                    presence_changes: 0,
+                    presence_changed: BTreeMap::new(),
                     refused: BTreeMap::new(),
                     catalogs: BTreeMap::new(),
                 });
@@ -109,22 +177,84 @@ impl LeaderMemory {
         role.established
     }
 
-    /// Records a member's status report in the Raft leader's memory. Returns `false` if this node
-    /// is not the leader.
+    /// Records a member's status report. `run` is the run of the agent whose heartbeats confirm it,
+    /// if any do. Returns `false` if this node is not the leader.
     pub(super) fn record_report(
         &self,
-        cluster: ClusterName,
-        member: MemberName,
-        report: MemberReport,
+        request: ReportRequest,
+        run: Option<u64>,
         now: BootTime,
     ) -> bool {
+        let ReportRequest { cluster, member, node, report, .. } = request;
         let mut inner = self.lock();
         let Some(leadership) = &mut *inner else { return false };
-        leadership.reported.insert(cluster.clone());
-        leadership.observations.entry(cluster).or_default().record(member, report, now);
+        leadership.confirm(&cluster);
+        let (observed, sequence) =
+            (leadership.observations.entry(cluster.clone()).or_default(), report.sequence);
+        observed.record(member.clone(), report, now);
+        if observed.members.get(&member).is_some_and(|newest| newest.report.sequence == sequence) {
+            leadership.sessions.record_sender((&cluster, &member), &node, run);
+        }
+        leadership.record_event(&cluster, now);
         drop(inner);
         self.wake.notify_one();
         true
+    }
+
+    /// Records a node's heartbeat. Returns `None` if this node is not the leader.
+    pub(super) fn record_heartbeat(
+        &self,
+        node: &NodeName,
+        heartbeat: Heartbeat,
+        claims: &[LeaseClaim],
+        now: BootTime,
+    ) -> Option<HeartbeatReply> {
+        let mut inner = self.lock();
+        let leadership = inner.as_mut()?;
+        if let Some(differences) = leadership.sessions.differences(node, &heartbeat, claims) {
+            for cluster in &differences {
+                // The previous heartbeat's confirmation is about to be overwritten.
+                leadership.confirm(cluster);
+                leadership.record_event(cluster, now);
+                self.wake.notify_one();
+            }
+            leadership.sessions.record_heartbeat(node, heartbeat, claims, now);
+        }
+        let polling = leadership.sessions.is_polling(node);
+        Some(HeartbeatReply { term: leadership.ledger.term(), polling })
+    }
+
+    /// Records that the leader could not serve its agents in time from `from` until `now`.
+    pub(super) fn record_lateness(&self, from: BootTime, now: BootTime) {
+        if let Some(leadership) = &mut *self.lock() {
+            leadership.ledger.lateness.record(from, now);
+        }
+    }
+
+    pub(super) fn presence_revision(&self) -> PresenceRevision {
+        let revision =
+            |l: &Leadership| PresenceRevision { term: l.ledger.term(), number: l.presence_changes };
+        self.lock().as_ref().map(revision).unwrap_or_default()
+    }
+
+    /// Checks whether the presence of a member of these clusters differs from that of revision
+    /// `known`. That of an unreachable member always does, because it includes the time.
+    pub(super) fn has_new_presence(
+        &self,
+        clusters: &[ClusterName],
+        known: PresenceRevision,
+    ) -> bool {
+        let inner = self.lock();
+        let Some(leadership) = &*inner else { return false };
+        let is_unreachable = |f: &Finding| matches!(f, Finding::MemberUnreachable { .. });
+        known.term != leadership.ledger.term()
+            || clusters.iter().any(|cluster| {
+                leadership.presence_changed.get(cluster).is_some_and(|at| *at > known.number)
+                    || leadership
+                        .findings
+                        .get(cluster)
+                        .is_some_and(|f| f.iter().any(is_unreachable))
+            })
     }
 
     /// Checks whether the Raft leader should ask the sender of `report` for its catalog of
@@ -157,7 +287,8 @@ impl LeaderMemory {
         state: &ControlState,
         now: BootTime,
     ) -> Result<FeatureLevel, String> {
-        let inner = self.lock();
+        let mut inner = self.lock();
+        inner.iter_mut().for_each(Leadership::confirm_all);
         let observations = inner.as_ref().map(|l| &l.observations);
         let mut level = FeatureLevel(u32::MAX);
         for (cluster, c) in &state.clusters {
@@ -183,11 +314,16 @@ impl LeaderMemory {
     ) {
         let mut inner = self.lock();
         let Some(leadership) = &mut *inner else { return };
-        let key = (cluster.clone(), member.clone());
+        let refused = leadership.refused.entry(cluster.clone()).or_default();
         match refusal {
-            Some(rejection) => _ = leadership.refused.insert(key, (now, rejection)),
-            None => _ = leadership.refused.remove(&key),
+            Some(rejection) => _ = refused.insert(member.clone(), (now, rejection)),
+            None => _ = refused.remove(member),
         }
+        if refused.is_empty() {
+            leadership.refused.remove(cluster);
+        }
+        leadership.schedule.record_event(cluster, now);
+        self.wake.notify_one();
     }
 
     /// Records the arrival of lease renewals at the Raft leader. Returns a ticket that identifies
@@ -231,6 +367,8 @@ impl LeaderMemory {
                 .entry(cluster.clone())
                 .or_default()
                 .confirm_timing(revision, now);
+            leadership.schedule.record_event(cluster, now);
+            self.wake.notify_one();
         }
     }
 
@@ -242,8 +380,9 @@ impl LeaderMemory {
         members: impl Iterator<Item = &'a MemberName>,
         now: BootTime,
     ) -> BTreeMap<MemberName, MemberPresence> {
-        let inner = self.lock();
-        let Some(leadership) = &*inner else { return BTreeMap::new() };
+        let mut inner = self.lock();
+        let Some(leadership) = &mut *inner else { return BTreeMap::new() };
+        leadership.confirm(cluster);
         let observations = leadership.observations.get(cluster);
         let lsn = |report: &MemberReport| match &report.condition {
             // A standby that is not streaming may have diverged from the primary's WAL.
@@ -280,13 +419,36 @@ impl LeaderMemory {
         members.map(|name| (name.clone(), presence_of(name))).collect()
     }
 
+    /// Returns the leader's view of a cluster, if this node is the leader and has observed it.
+    pub fn cluster(&self, name: &ClusterName, now: BootTime) -> Option<ClusterView> {
+        let mut inner = self.lock();
+        let leadership = inner.as_mut().filter(|l| l.observations.contains_key(name))?;
+        Some(leadership.view(name, now))
+    }
+
+    /// Returns the clusters that have a new report or other findings since the last call.
+    pub fn take_changed(&self) -> BTreeSet<ClusterName> {
+        self.lock().as_mut().map(|l| std::mem::take(&mut l.changed)).unwrap_or_default()
+    }
+
+    /// Waits until [`Self::take_changed`] has something to return.
+    pub async fn changed(&self) {
+        while self.lock().as_ref().is_none_or(|l| l.changed.is_empty()) {
+            self.wake_view.notified().await;
+        }
+    }
+
+    pub(super) fn notify_changed(&self) {
+        self.wake_view.notify_one();
+    }
+
     /// Returns the leader's view of each cluster; empty if this node is not the leader. The lock is
     /// taken per cluster, so a concurrent renewal waits for at most one copy.
     pub fn clusters(&self, now: BootTime) -> BTreeMap<ClusterName, ClusterView> {
         let names = |l: &Leadership| l.observations.keys().cloned().collect();
         let names: Vec<ClusterName> = self.lock().as_ref().map(names).unwrap_or_default();
         let view = |name: ClusterName| {
-            let view = self.lock().as_ref()?.view(&name, now);
+            let view = self.lock().as_mut()?.view(&name, now);
             Some((name, view))
         };
         names.into_iter().filter_map(view).collect()

@@ -1,22 +1,22 @@
 //! The controller's RPC handlers for agents: registration, reports, polls and lease renewals.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_agent_rpc::forwarding;
 use quorate_agent_rpc::wire::{
-    self, CatalogReply, CatalogRequest, DrainReply, DrainRequest, LeaseClaim, Method, PollReply,
-    PollRequest, RegisterReply, RegisterRequest, RenewReply, RenewRequest, Renewal, ReportReply,
-    ReportRequest, RpcError, Transport, TransportError,
+    self, CatalogReply, CatalogRequest, DrainReply, DrainRequest, LeaseClaim, Method,
+    RegisterReply, RegisterRequest, RenewReply, RenewRequest, Renewal, ReportReply, ReportRequest,
+    ReportsReply, ReportsRequest, RpcError, Transport, TransportError,
 };
-use quorate_domain::member::logical_slots;
+use quorate_domain::RaftPosition;
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::protocol::lease::RenewalTicket;
+use quorate_domain::protocol::overload::LATENESS_MIN;
 use quorate_domain::spec::settings_catalog::ENTRIES_MAX;
 use quorate_domain::state::command::{Change, Command, CommandReply};
+use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::generation::Generation;
-use quorate_domain::state::nodes::RaftMember;
 use quorate_domain::state::{ClusterPhase, ClusterSpec, ClusterState};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Boxed, Runtime as _};
@@ -24,21 +24,32 @@ use quorate_host::watch;
 use quorate_raft::{AppliedState, BarrierError, FatalReason, LeaderInfo, ProposeError};
 use quorate_types::{BootTime, ClusterName, Epoch, MemberName, NodeName};
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
+use crate::admission::{Admission, CallQueue, yield_now};
 use crate::barrier_batch::BarrierBatcher;
 use crate::change_index::{self, ChangeIndex};
 use crate::{Consensus, LeaderMemory};
 
 /// Maximum number of lease claims in one renewal request from an agent.
 const CLAIMS_MAX: usize = 10_000;
-/// Maximum time for which the controller holds an agent's long poll before it replies.
-const POLL_WAIT_MAX: Duration = Duration::from_secs(10);
+/// Maximum time for which the controller holds a drain request before it replies.
+const DRAIN_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Maximum wait for a Raft read barrier, in which a quorum confirms that this node is still the
 /// leader. The calling agent's own timeout, which follows from its lease, normally cancels the
 /// request first.
-const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of the Raft proposal that registers a cluster member.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Number of calls other than renewals that are served at a time, the number that may wait, and for
+/// how long. The refusal arrives before the agent would repeat the call.
+const CALL_TURNS: usize = 2;
+const CALLS_WAITING_MAX: usize = 2048;
+const CALL_WAIT_MAX: Duration = LATENESS_MIN;
+/// The same for registrations that need a Raft log entry.
+const REGISTRATION_TURNS: usize = 64;
+const REGISTRATIONS_WAITING_MAX: usize = 8192;
+const REGISTRATION_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// Callback that names the proxies for which a primary must still wait while it drains its clients,
 /// given its cluster, its epoch and how long it has waited.
@@ -50,31 +61,31 @@ type Forwarder =
 
 /// Handles RPCs from agents. Clones share one service.
 pub struct ControllerService<R: Consensus, C> {
-    raft: R,
-    memory: Arc<LeaderMemory>,
-    clock: Arc<C>,
-    changes: Arc<ChangeIndex>,
+    pub(super) raft: R,
+    pub(super) memory: Arc<LeaderMemory>,
+    pub(super) clock: Arc<C>,
+    pub(super) changes: Arc<ChangeIndex>,
     batcher: Arc<BarrierBatcher>,
-    address: Option<String>,
+    calls: Arc<CallQueue>,
+    registrations: Arc<CallQueue>,
+    pub(super) address: Option<String>,
     proxies: Option<(AwaitedProxies, watch::Receiver<()>)>,
     forwarder: Option<Forwarder>,
 }
 
 impl<R: Consensus, C> Clone for ControllerService<R, C> {
     fn clone(&self) -> Self {
-        let Self { raft, memory, clock, changes, batcher, address, proxies, forwarder } = self;
-        let (memory, clock) = (memory.clone(), clock.clone());
-        let (changes, batcher) = (changes.clone(), batcher.clone());
-        let (address, proxies) = (address.clone(), proxies.clone());
         Self {
-            raft: raft.clone(),
-            memory,
-            clock,
-            changes,
-            batcher,
-            address,
-            proxies,
-            forwarder: forwarder.clone(),
+            raft: self.raft.clone(),
+            memory: self.memory.clone(),
+            clock: self.clock.clone(),
+            changes: self.changes.clone(),
+            batcher: self.batcher.clone(),
+            calls: self.calls.clone(),
+            registrations: self.registrations.clone(),
+            address: self.address.clone(),
+            proxies: self.proxies.clone(),
+            forwarder: self.forwarder.clone(),
         }
     }
 }
@@ -95,6 +106,12 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
             clock,
             changes,
             batcher: Arc::default(),
+            calls: Arc::new(CallQueue::new(CALL_TURNS, CALLS_WAITING_MAX, CALL_WAIT_MAX)),
+            registrations: Arc::new(CallQueue::new(
+                REGISTRATION_TURNS,
+                REGISTRATIONS_WAITING_MAX,
+                REGISTRATION_WAIT_MAX,
+            )),
             address: None,
             proxies: None,
             forwarder: None,
@@ -147,33 +164,74 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
 
     /// Handles one RPC request from an agent. Application errors are encoded in the reply.
     pub async fn handle(&self, method: Method, body: &[u8]) -> Result<Vec<u8>, TransportError> {
-        if let Some(reply) = self.forward(method, body).await {
-            return Ok(reply);
+        match self.admit(method).await {
+            Ok(admission) => self.serve(admission, method, body).await,
+            Err(refusal) => Ok(refusal),
+        }
+    }
+
+    /// Waits for a call's turn, or returns the encoded refusal.
+    pub async fn admit(&self, method: Method) -> Result<Admission, Vec<u8>> {
+        if method == Method::Renew || without(Mutant::NoAdmission) {
+            return Ok(Admission::IMMEDIATE);
+        }
+        self.take_turn().await.ok_or_else(|| reply::<()>(Err(self.busy())).unwrap_or_default())
+    }
+
+    /// Waits for a turn to do work of lower priority than a renewal.
+    pub(super) async fn take_turn(&self) -> Option<Admission> {
+        let arrived = self.clock.now();
+        let turn = self.calls.enter::<R::Runtime>().await;
+        if turn.is_some() {
+            yield_now().await;
+        }
+        let now = self.clock.now();
+        if now.since(arrived) >= LATENESS_MIN {
+            self.memory.record_lateness(arrived, now);
+        }
+        turn
+    }
+
+    pub(super) fn busy(&self) -> RpcError {
+        match self.raft.level() >= FeatureLevel::THIRD {
+            true => RpcError::Busy,
+            false => RpcError::Unavailable { why: "the controller is overloaded".to_owned() },
+        }
+    }
+
+    /// Serves an admitted call. Its turn ends before it waits for anything.
+    pub async fn serve(
+        &self,
+        admission: Admission,
+        method: Method,
+        body: &[u8],
+    ) -> Result<Vec<u8>, TransportError> {
+        let mut admission = Some(admission);
+        if !self.raft.role().borrow().is_leader {
+            admission = None;
+            if let Some(reply) = self.forward(method, body).await {
+                return Ok(reply);
+            }
         }
         match method {
-            Method::Register => reply(match wire::decode(body) {
+            Method::Register => reply(match decode_and_release(body, admission) {
                 Ok(request) => self.register(request).await,
-                Err(error) => Err(malformed(&error)),
+                Err(error) => Err(error),
             }),
-            Method::Report => reply(match wire::decode(body) {
-                Ok(request) => self.report(request),
-                Err(error) => Err(malformed(&error)),
-            }),
-            Method::Poll => reply(match wire::decode(body) {
+            Method::Report => reply(decode(body).and_then(|request| self.report(request, None))),
+            Method::Reports => reply(decode(body).and_then(|request| self.reports(request))),
+            Method::Poll => reply(match decode_and_release(body, admission) {
                 Ok(request) => self.poll(request).await,
-                Err(error) => Err(malformed(&error)),
+                Err(error) => Err(error),
             }),
-            Method::Catalog => reply(match wire::decode(body) {
-                Ok(request) => self.receive_catalog(request),
-                Err(error) => Err(malformed(&error)),
-            }),
-            Method::Drain => reply(match wire::decode(body) {
+            Method::Catalog => reply(decode(body).and_then(|r| self.receive_catalog(r))),
+            Method::Drain => reply(match decode_and_release(body, admission) {
                 Ok(request) => self.drain(request).await,
-                Err(error) => Err(malformed(&error)),
+                Err(error) => Err(error),
             }),
-            Method::Renew => reply(match wire::decode(body) {
+            Method::Renew => reply(match decode_and_release(body, admission) {
                 Ok(request) => self.renew(request).await,
-                Err(error) => Err(malformed(&error)),
+                Err(error) => Err(error),
             }),
             Method::Promise => Err(TransportError::Refused(
                 "failsafe requests must be sent to an agent, not a controller".to_owned(),
@@ -181,7 +239,7 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         }
     }
 
-    fn not_leader(&self) -> RpcError {
+    pub(super) fn not_leader(&self) -> RpcError {
         // A leader that has not yet committed an entry of its own names no leader, because no other
         // node can serve the request.
         not_leader(self.raft.known_leader())
@@ -190,14 +248,14 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
     /// Checks whether this node is the Raft leader and able to act. A leader that is unable to act
     /// may have been deposed long ago without knowing it, and an agent that kept calling it would
     /// never reach the real leader.
-    fn is_active_leader(&self) -> bool {
+    pub(super) fn is_active_leader(&self) -> bool {
         self.raft.role().get().established && self.raft.is_fit() && self.raft.superseded().is_none()
     }
 
     /// Refuses a caller that follows a higher generation of the control plane, created by a manual
     /// recovery from a lost majority. Such a call also stops this controller, because the recovered
     /// Raft group has replaced its own.
-    fn check_generation(&self, generation: Generation) -> Result<(), RpcError> {
+    pub(super) fn check_generation(&self, generation: Generation) -> Result<(), RpcError> {
         self.raft.observe_generation(generation);
         match self.raft.superseded() {
             Some(FatalReason::Superseded { by, .. }) => {
@@ -209,6 +267,14 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
 
     async fn propose(&self, cluster: &ClusterName, change: Change) -> Result<(), RpcError> {
         let command = Command { cluster: cluster.clone(), at: self.clock.wall(), change };
+        if changes_nothing(&self.raft.applied().get(), &command) {
+            return Ok(());
+        }
+        let _turn = self.registrations.enter::<R::Runtime>().await.ok_or_else(|| self.busy())?;
+        // Another member of the cluster may have created it meanwhile.
+        if changes_nothing(&self.raft.applied().get(), &command) {
+            return Ok(());
+        }
         match self.raft.propose(command, PROPOSE_TIMEOUT).await {
             Ok(CommandReply::Rejected(rejection)) => Err(RpcError::Rejected(rejection)),
             Ok(_) => Ok(()),
@@ -265,7 +331,21 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         Ok(RegisterReply { differences })
     }
 
-    fn report(&self, request: ReportRequest) -> Result<ReportReply, RpcError> {
+    fn reports(&self, request: ReportsRequest) -> Result<ReportsReply, RpcError> {
+        let term = self.memory.presence_revision().term;
+        let mut replies = Vec::new();
+        for report in request.reports {
+            match self.report(report, Some(request.run)) {
+                Err(error @ (RpcError::NotLeader { .. } | RpcError::Generation { .. })) => {
+                    return Err(error);
+                }
+                outcome => replies.push(outcome),
+            }
+        }
+        Ok(ReportsReply { term, replies })
+    }
+
+    fn report(&self, request: ReportRequest, run: Option<u64>) -> Result<ReportReply, RpcError> {
         self.check_generation(request.generation)?;
         if !self.is_active_leader() {
             return Err(self.not_leader());
@@ -280,9 +360,9 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         let wants_catalog = state
             .cluster(&request.cluster)
             .is_some_and(|c| self.memory.needs_catalog(&request.cluster, c, &request.report));
-        let ReportRequest { cluster, member, report, .. } = request;
-        let shutdown_age = report.service.shutdown_ms.map(Duration::from_millis);
-        if !self.memory.record_report(cluster.clone(), member.clone(), report, now) {
+        let (cluster, member) = (request.cluster.clone(), request.member.clone());
+        let shutdown_age = request.report.service.shutdown_ms.map(Duration::from_millis);
+        if !self.memory.record_report(request, run, now) {
             return Err(self.not_leader());
         }
         let shutdown = shutdown_age.and_then(|age| {
@@ -324,7 +404,7 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
             let elapsed = self.clock.now().since(started);
             let waited = Duration::from_millis(request.waited_ms).saturating_add(elapsed);
             let proxies = awaited((&request.cluster, request.epoch), waited);
-            let remaining = wait.min(POLL_WAIT_MAX).saturating_sub(elapsed);
+            let remaining = wait.min(DRAIN_WAIT_MAX).saturating_sub(elapsed);
             if proxies.is_empty() || remaining.is_zero() {
                 return Ok(DrainReply { proxies });
             }
@@ -355,102 +435,6 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         Ok(())
     }
 
-    async fn poll(&self, request: PollRequest) -> Result<PollReply, RpcError> {
-        self.check_generation(request.generation)?;
-        // An index from an older generation is meaningless in this one.
-        let same_generation = request.generation == self.raft.generation();
-        let known_index = if same_generation { request.known_index } else { 0 };
-        let request = PollRequest { known_index, ..request };
-        let wait = Duration::from_millis(request.wait_ms).min(POLL_WAIT_MAX);
-        let deadline = self.clock.now().plus(wait);
-        let mut role = self.raft.role();
-        let mut fitness = self.raft.fitness();
-        if request.known_index == 0 {
-            // An agent without any state cannot detect a stale one, and a deposed leader may not
-            // know that it was deposed. So a quorum must confirm the first reply.
-            return match self.raft.read_barrier(BARRIER_TIMEOUT).await {
-                Ok(latest) => Ok(self.poll_reply(&request, &latest, latest.index)),
-                Err(error) => Err(barrier_error(error)),
-            };
-        }
-        let mut subscription = self.changes.subscribe(&request.clusters);
-        // A new leader's state may briefly lag behind what the agent has seen.
-        loop {
-            if !self.is_active_leader() {
-                return Err(self.not_leader());
-            }
-            let latest = self.raft.applied().get();
-            // Update first, so that the reply's content is never newer than the index it reports.
-            self.changes.update(latest.clone());
-            let changed = subscription.last_change();
-            let remaining = deadline.since(self.clock.now());
-            if changed > request.known_index || remaining.is_zero() {
-                return Ok(self.poll_reply(&request, &latest, changed));
-            }
-            let timer = R::Runtime::sleep(remaining);
-            runtime::first_of(vec![
-                Box::pin(subscription.next_change()),
-                Box::pin(role.changed_or_pending()),
-                Box::pin(fitness.changed_or_pending()),
-                Box::pin(timer),
-            ])
-            .await;
-        }
-    }
-
-    /// Builds the reply to an agent's long poll. `changed` is the index of the last Raft log entry
-    /// that changed the state that the agent asks for. An agent that already has that change gets
-    /// its own index back; a reply with any other index carries the full state.
-    fn poll_reply(&self, request: &PollRequest, applied: &AppliedState, changed: u64) -> PollReply {
-        let mut clusters: BTreeMap<ClusterName, ClusterState> = BTreeMap::new();
-        let mut presence = BTreeMap::new();
-        let now = self.clock.now();
-        let is_current = (changed..=applied.index).contains(&request.known_index);
-        let index = if is_current { request.known_index } else { applied.index };
-        let has_changes = index != request.known_index;
-        for name in &request.clusters {
-            if let Some(cluster) = applied.state.cluster(name) {
-                if has_changes {
-                    clusters.insert(name.clone(), without_history(cluster));
-                }
-                let members = self.memory.presence(name, cluster.members.keys(), now);
-                presence.insert(name.clone(), members);
-            }
-        }
-        let own_address = |id: &u64| self.address.as_ref().filter(|_| *id == self.raft.node_id());
-        let controller = |(id, n): (&u64, &RaftMember)| wire::ControllerInfo {
-            id: *id,
-            name: n.name.clone(),
-            address: own_address(id).unwrap_or(&n.address).clone(),
-        };
-        let controllers = applied.state.nodes.voters().map(controller).collect();
-        let gone =
-            request.clusters.iter().filter(|name| has_changes && applied.state.is_removed(name));
-        let removed = gone.cloned().collect();
-        let generation = self.raft.generation();
-        let level = applied.state.level;
-        let mut former: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-        for gone in applied.state.removed_clusters.iter().filter(|_| has_changes) {
-            if let Some(id) = gone.system_id.filter(|_| request.clusters.contains(&gone.name)) {
-                former.entry(gone.name.clone()).or_default().insert(id);
-            }
-        }
-        let access = &applied.state.access;
-        let access = request.needs_access_rules(access).then(|| access.without_audit_log());
-        PollReply {
-            index,
-            clusters,
-            removed,
-            presence,
-            controllers,
-            generation,
-            level,
-            former,
-            access,
-            crowd: u32::try_from(applied.state.clusters.len()).unwrap_or(u32::MAX),
-        }
-    }
-
     /// Renews the leases that an agent's request claims. One Raft read barrier (a quorum's
     /// confirmation of leadership) serves all claims of a call and all calls waiting for one. The
     /// barrier starts after their arrival was recorded, and every claim is checked against the
@@ -468,6 +452,16 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         }
         let claims = request.claims.iter().map(|c| (c.cluster.clone(), c.epoch));
         let now = self.clock.now();
+        let heartbeat = request.heartbeat.and_then(|heartbeat| {
+            self.memory.record_heartbeat(&request.node, heartbeat, &request.claims, now)
+        });
+        if request.claims.is_empty() {
+            // Without a lease to renew, leadership needs no confirmation.
+            return match self.is_active_leader() {
+                true => Ok(RenewReply { renewals: Vec::new(), generation: own, heartbeat }),
+                false => Err(self.not_leader()),
+            };
+        }
         let Some(pending) = PendingRenewals::record(self.memory.clone(), claims, now) else {
             return Err(self.not_leader());
         };
@@ -475,7 +469,9 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         if !wait.is_zero() {
             R::Runtime::sleep(wait).await;
         }
+        let mut lateness = BarrierWait { service: self, since: Some(now) };
         let barrier = self.raft.read_barrier(BARRIER_TIMEOUT).await;
+        lateness.since.take_if(|_| barrier.is_ok());
         let renewals: Vec<Renewal> = match &barrier {
             Ok(applied) => request.claims.iter().map(|c| evaluate_claim(applied, c)).collect(),
             Err(_) => Vec::new(),
@@ -490,19 +486,43 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         match barrier {
             Err(error) => Err(barrier_error(error)),
             Ok(_) if !still_leads => Err(self.not_leader()),
-            Ok(_) => Ok(RenewReply { renewals, generation: own }),
+            Ok(_) => Ok(RenewReply { renewals, generation: own, heartbeat }),
         }
     }
+}
+
+/// Checks whether a command would succeed without any effect, and so needs no Raft log entry.
+fn changes_nothing(applied: &AppliedState, command: &Command) -> bool {
+    let Some(before) = applied.state.cluster(&command.cluster) else { return false };
+    let mut after = quorate_domain::ControlState::clone(&applied.state);
+    let position = RaftPosition { term: applied.term, index: applied.index + 1 };
+    matches!(quorate_domain::apply(&mut after, position, command), CommandReply::Nothing)
+        && after.cluster(&command.cluster) == Some(before)
 }
 
 fn not_leader(leader: Option<LeaderInfo>) -> RpcError {
     RpcError::NotLeader { leader: leader.map(|l| l.peer.address) }
 }
 
-fn barrier_error(error: BarrierError) -> RpcError {
+pub(super) fn barrier_error(error: BarrierError) -> RpcError {
     match error {
         BarrierError::NotLeader { leader } => not_leader(leader),
         other => RpcError::Unavailable { why: other.to_string() },
+    }
+}
+
+/// Counts the wait for a read barrier as the leader's lateness if the barrier fails, or if the
+/// caller gives up first.
+struct BarrierWait<'a, R: Consensus, C: Clock> {
+    service: &'a ControllerService<R, C>,
+    since: Option<BootTime>,
+}
+
+impl<R: Consensus, C: Clock> Drop for BarrierWait<'_, R, C> {
+    fn drop(&mut self) {
+        if let Some(since) = self.since {
+            self.service.memory.record_lateness(since, self.service.clock.now());
+        }
     }
 }
 
@@ -571,17 +591,6 @@ fn evaluate_claim(applied: &AppliedState, claim: &LeaseClaim) -> Renewal {
     }
 }
 
-fn without_history(cluster: &ClusterState) -> ClusterState {
-    let mut copy = cluster.clone();
-    copy.history.clear();
-    copy.history.extend(logical_slots::last_closure(cluster).cloned());
-    copy.spec_history.clear();
-    copy.finished.clear();
-    copy.alarms.clear();
-    copy.noticed.clear();
-    copy
-}
-
 /// Returns the spec keys in which a node's configuration differs from the cluster's. Once the spec
 /// has been changed through the API, only immutable keys are compared, because the file holds just
 /// the initial spec.
@@ -605,8 +614,15 @@ fn spec_differences(cluster: &ClusterState, local: &ClusterSpec) -> Vec<String> 
     keys
 }
 
-fn malformed(error: &TransportError) -> RpcError {
-    RpcError::Malformed { why: error.to_string() }
+fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, RpcError> {
+    wire::decode(body).map_err(|error| RpcError::Malformed { why: error.to_string() })
+}
+
+fn decode_and_release<T: DeserializeOwned>(
+    body: &[u8],
+    _turn: Option<Admission>,
+) -> Result<T, RpcError> {
+    decode(body)
 }
 
 fn reply<T: Serialize>(outcome: Result<T, RpcError>) -> Result<Vec<u8>, TransportError> {

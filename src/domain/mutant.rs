@@ -112,6 +112,14 @@ pub enum Mutant {
     /// Injected fault: every short network outage causes an early failover (before the primary's
     /// lease expires).
     NoDamping,
+    /// Injected fault: lease renewals wait in one queue with all other calls of agents.
+    NoAdmission,
+    /// Injected fault: time in which the Raft leader was late counts against the primary.
+    LatenessIsSilence,
+    /// Injected fault: epochs are closed as usual when many nodes become unreachable at once.
+    NoMassDamping,
+    /// Injected fault: a heartbeat confirms a status report that has changed since.
+    ChangedReportConfirmed,
 
     // ---- failed promotions ----
     /// Injected fault: a member whose promotion failed is ranked like any other failover candidate.

@@ -17,6 +17,7 @@ mod jobs;
 mod monitor;
 mod operation;
 mod partition;
+mod postponement;
 mod ranking;
 mod reconnect;
 mod recovery;
@@ -50,6 +51,7 @@ pub use operation::{
     OperationProblem, SlotPolicy, check_failover, check_reinitialize, check_switchover,
     check_switchover_with,
 };
+pub use postponement::Postponement;
 pub use ranking::CATCH_UP_START_TIMEOUT;
 pub use reconnect::{RECONNECT_GRACE, standby_is_reconnecting};
 pub use removal::{PossiblyRunning, check_member_removal, members_not_down};

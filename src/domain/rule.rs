@@ -206,7 +206,10 @@ rules! {
         Refused "wait a few seconds; if this persists, save the output of `hactl report` and report \
              a bug";
     "takeover.catch-up" => Refused "";
-"takeover.lease-lost" =>
+    "takeover.postponed" =>
+        Refused "check the CPU load and the network of the Raft leader; the failover starts within \
+             30 s";
+    "takeover.lease-lost" =>
         Refused "check that the primary's host is up and reachable, and run `systemctl status \
              quorate` there";
     "takeover.unreachable" =>

@@ -58,6 +58,11 @@ pub enum Finding {
         member: MemberName,
         silence: Duration,
     },
+    /// The primary is unreachable, but that may not be its fault.
+    FailoverPostponed {
+        member: MemberName,
+        reason: super::Postponement,
+    },
     /// Commits wait because these standbys cannot connect to the primary. The rate limit delays the
     /// failover by `wait`.
     PrimaryUnreachable {
@@ -247,6 +252,7 @@ impl Finding {
             Finding::Adopting { .. } => rule!("adopt"),
             Finding::HolderStopped { .. } => rule!("takeover.proven-stop"),
             Finding::HolderUnreachable { .. } => rule!("takeover.lease-lost"),
+            Finding::FailoverPostponed { .. } => rule!("takeover.postponed"),
             Finding::PrimaryUnreachable { .. } => rule!("takeover.unreachable"),
             Finding::FailoverWouldFail { .. } => rule!("takeover.likely-quorum"),
             Finding::Promoting { .. } => rule!("promotion"),
@@ -320,6 +326,7 @@ impl Finding {
             | Finding::Adoptable { member, .. }
             | Finding::Adopting { member, .. }
             | Finding::HolderStopped { member, .. }
+            | Finding::FailoverPostponed { member, .. }
             | Finding::HolderUnreachable { member, .. }
             | Finding::PrimaryUnreachable { member, .. }
             | Finding::Promoting { member, .. }
@@ -420,6 +427,9 @@ impl fmt::Display for Finding {
                         wait.as_secs()
                     )
                 })
+            }
+            Finding::FailoverPostponed { member, reason } => {
+                write!(f, "the failover from {member} is postponed: {reason}")
             }
             Finding::HolderUnreachable { member, silence } => {
                 write!(

@@ -165,7 +165,8 @@ impl PlanPass<'_> {
         let timing = self.state.timing_bound();
         let last_renewal =
             self.ledger.unreachable_since(self.cluster, tenure.epoch, timing, self.now);
-        let silence = self.now.since(last_renewal.max(seen.unwrap_or(self.now)));
+        let silent_since = last_renewal.max(seen.unwrap_or(self.now));
+        let silence = self.now.since(silent_since);
         // A holder that never renewed with this leader may have failed together with the previous
         // leader, before the election.
         let is_inherited = matches!(tenure.stage, TenureStage::Active { .. })
@@ -183,6 +184,10 @@ impl PlanPass<'_> {
         // closed. The record is durable, so its age does not matter.
         let report = self.observed.members.get(&tenure.member).map(|o| &o.report);
         let epoch_ended = report.is_some_and(|r| r.ended >= tenure.epoch);
+        if !epoch_ended && let Some(reason) = self.reason_to_postpone(tenure, silent_since) {
+            findings.push(Finding::FailoverPostponed { member: tenure.member.clone(), reason });
+            return Some(None);
+        }
         if !epoch_ended && !failsafe::is_lapsed(self.state, tenure, &self.predicted_witnesses()) {
             // It may still be running under failsafe, and then no successor could be granted an
             // epoch.

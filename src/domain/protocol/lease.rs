@@ -13,6 +13,7 @@ use quorate_types::{BootTime, ClusterName, Epoch};
 use serde::{Deserialize, Serialize};
 
 use crate::mutant::{self, Mutant};
+use crate::protocol::overload::Lateness;
 
 /// Timing parameters of the lease protocol. One set per cluster, replicated through Raft.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -142,6 +143,7 @@ impl HolderLease {
 pub struct RenewalTicket {
     term: u64,
     number: u64,
+    slot: usize,
 }
 
 /// The Raft leader's record of the lease renewals that it acknowledged. It starts empty at every
@@ -150,13 +152,24 @@ pub struct RenewalTicket {
 pub struct LeaderLedger {
     term: u64,
     elected: BootTime,
-    acknowledged: BTreeMap<ClusterName, (Epoch, BootTime)>,
+    // Index into `leases`, so that answering a renewal needs no search.
+    slots: BTreeMap<ClusterName, usize>,
+    leases: Vec<ClusterLeases>,
+    next_ticket: u64,
+    /// The periods in which this leader was late.
+    pub lateness: Lateness,
+    /// Whether so many nodes are unreachable that the fault is more likely the leader's.
+    pub mass_outage: bool,
+}
+
+#[derive(Debug, Clone, Default)]
+struct ClusterLeases {
+    acknowledged: Option<(Epoch, BootTime)>,
     // Renewals that have arrived but are not answered yet. Each may still be acknowledged, however
     // long this process is stalled, so each counts as acknowledged.
-    pending: BTreeMap<RenewalTicket, (ClusterName, Epoch, BootTime)>,
+    pending: Vec<(RenewalTicket, Epoch, BootTime)>,
     // Last arrival of a renewal, whatever its outcome.
-    last_arrival: BTreeMap<ClusterName, (Epoch, BootTime)>,
-    next_ticket: u64,
+    last_arrival: Option<(Epoch, BootTime)>,
 }
 
 impl LeaderLedger {
@@ -166,11 +179,22 @@ impl LeaderLedger {
         Self {
             term,
             elected: now,
-            acknowledged: BTreeMap::new(),
-            pending: BTreeMap::new(),
-            last_arrival: BTreeMap::new(),
+            slots: BTreeMap::new(),
+            leases: Vec::new(),
             next_ticket: 0,
+            lateness: Lateness::default(),
+            mass_outage: false,
         }
+    }
+
+    fn leases(&self, cluster: &ClusterName) -> Option<&ClusterLeases> {
+        self.leases.get(*self.slots.get(cluster)?)
+    }
+
+    fn take_pending(&mut self, ticket: RenewalTicket) -> Option<(Epoch, BootTime)> {
+        let pending = &mut self.leases.get_mut(ticket.slot)?.pending;
+        let (_, epoch, at) = pending.remove(pending.iter().position(|p| p.0 == ticket)?);
+        Some((epoch, at))
     }
 
     pub fn term(&self) -> u64 {
@@ -190,11 +214,15 @@ impl LeaderLedger {
         epoch: Epoch,
         now: BootTime,
     ) -> RenewalTicket {
-        let ticket = RenewalTicket { term: self.term, number: self.next_ticket };
+        let slot = *self.slots.entry(cluster).or_insert_with(|| {
+            self.leases.push(ClusterLeases::default());
+            self.leases.len() - 1
+        });
+        let ticket = RenewalTicket { term: self.term, number: self.next_ticket, slot };
         self.next_ticket += 1;
-        let last_arrival = self.last_arrival.entry(cluster.clone()).or_insert((epoch, now));
-        *last_arrival = (epoch, now).max(*last_arrival);
-        self.pending.insert(ticket, (cluster, epoch, now));
+        let leases = &mut self.leases[slot];
+        leases.last_arrival = leases.last_arrival.max(Some((epoch, now)));
+        leases.pending.push((ticket, epoch, now));
         ticket
     }
 
@@ -203,10 +231,11 @@ impl LeaderLedger {
     /// if the ticket is not from this ledger; the renewal must then not be acknowledged.
     #[must_use]
     pub fn acknowledge(&mut self, ticket: RenewalTicket) -> bool {
-        let Some((cluster, epoch, at)) = self.pending.remove(&ticket) else { return false };
-        let entry = self.acknowledged.entry(cluster).or_insert((epoch, at));
-        if epoch > entry.0 || (epoch == entry.0 && at > entry.1) {
-            *entry = (epoch, at);
+        let Some((epoch, at)) = self.take_pending(ticket) else { return false };
+        // By arrival, because the epochs of a cluster that is removed and created again start over.
+        let newest = &mut self.leases[ticket.slot].acknowledged;
+        if newest.is_none_or(|(known, since)| (since, known) < (at, epoch)) {
+            *newest = Some((epoch, at));
         }
         true
     }
@@ -214,19 +243,15 @@ impl LeaderLedger {
     /// Removes from the leader's ledger a lease renewal that was refused, or abandoned before a
     /// reply was sent.
     pub fn refuse(&mut self, ticket: RenewalTicket) {
-        self.pending.remove(&ticket);
+        self.take_pending(ticket);
     }
 
     /// Returns the latest time from which a lease of `epoch` may have been counted.
     pub fn latest_lease_start(&self, cluster: &ClusterName, epoch: Epoch) -> BootTime {
-        let acknowledged =
-            self.acknowledged.get(cluster).filter(|(e, _)| *e == epoch).map(|(_, at)| *at);
+        let acknowledged = self.last_acknowledged(cluster, epoch);
         let counts = !mutant::without(Mutant::PendingNotCounted);
-        let pending = self
-            .pending
-            .values()
-            .filter(|(c, e, _)| counts && c == cluster && *e == epoch)
-            .map(|p| p.2);
+        let pending = self.leases(cluster).into_iter().flat_map(|leases| &leases.pending);
+        let pending = pending.filter(|(_, e, _)| counts && *e == epoch).map(|p| p.2);
         let begin = match mutant::without(Mutant::NoFullWindow) {
             true => BootTime::default(),
             false => self.elected,
@@ -245,15 +270,16 @@ impl LeaderLedger {
         now: BootTime,
     ) -> BootTime {
         let base = self.latest_lease_start(cluster, epoch);
-        let last_arrival = self.last_arrival.get(cluster).filter(|(e, _)| *e == epoch);
+        let last_arrival =
+            self.leases(cluster).and_then(|l| l.last_arrival).filter(|(e, _)| *e == epoch);
         last_arrival
             .filter(|_| now.since(base) < timing.write_window())
-            .map_or(base, |(_, at)| base.max(*at))
+            .map_or(base, |(_, at)| base.max(at))
     }
 
     /// Returns the arrival time of the last renewal of `epoch` that this leader acknowledged.
     pub fn last_acknowledged(&self, cluster: &ClusterName, epoch: Epoch) -> Option<BootTime> {
-        self.acknowledged.get(cluster).filter(|(e, _)| *e == epoch).map(|(_, at)| *at)
+        self.leases(cluster)?.acknowledged.filter(|(e, _)| *e == epoch).map(|(_, at)| at)
     }
 
     /// Returns the time at which the lease of the deposed primary of `epoch` has certainly expired.
@@ -331,6 +357,17 @@ mod tests {
         assert_eq!(ledger.unreachable_since(&main, Epoch(2), &timing, ms(2699)), ms(0));
         assert_eq!(ledger.unreachable_since(&main, Epoch(1), &timing, ms(2700)), ms(0));
         assert_eq!(ledger.latest_lease_start(&main, Epoch(1)), ms(0));
+    }
+
+    #[test]
+    fn renewals_of_a_recreated_cluster_count() {
+        let main = ClusterName::new("main").unwrap();
+        let mut ledger = LeaderLedger::new(1, ms(0));
+        for (epoch, at) in [(9, 100), (2, 5000)] {
+            let ticket = ledger.record_arrival(main.clone(), Epoch(epoch), ms(at));
+            assert!(ledger.acknowledge(ticket));
+        }
+        assert_eq!(ledger.latest_lease_start(&main, Epoch(2)), ms(5000));
     }
 
     #[test]

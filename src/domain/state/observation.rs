@@ -431,7 +431,7 @@ pub enum Fencing {
 /// A report with the time at which the leader received it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ReceivedReport {
-    /// Time at which the member's report arrived, by the leader's clock.
+    /// Time at which the report arrived or was last confirmed, by the leader's clock.
     pub at: BootTime,
     /// The member's status report, shared with all readers.
     pub report: Arc<MemberReport>,
@@ -519,6 +519,34 @@ impl Observations {
         if self.members.get(&member).is_some_and(is_stale) {
             return;
         }
+        self.derive_from(&member, &report, now);
+        self.members.insert(member, ReceivedReport { at: now, report: Arc::new(report) });
+    }
+
+    /// Records that these members' reports were still current at the given times. The effect is that
+    /// of receiving each report again.
+    pub fn confirm(&mut self, confirmations: &[(&MemberName, BootTime)]) {
+        let mut confirmed = Vec::new();
+        for (member, at) in confirmations {
+            let Some(received) = self.members.get_mut(*member).filter(|r| r.at < *at) else {
+                continue;
+            };
+            let nanos_per_ms = 1_000_000;
+            let elapsed_ms = at.as_nanos() / nanos_per_ms - received.at.as_nanos() / nanos_per_ms;
+            let wall = &mut Arc::make_mut(&mut received.report).about.wall;
+            if wall.0 > 0 {
+                wall.0 = wall.0.saturating_add(elapsed_ms);
+            }
+            received.at = *at;
+            confirmed.push((*member, received.clone()));
+        }
+        // Only now, because a primary's report is compared with the current ones of its standbys.
+        for (member, ReceivedReport { at, report }) in confirmed {
+            self.derive_from(member, &report, at);
+        }
+    }
+
+    fn derive_from(&mut self, member: &MemberName, report: &MemberReport, now: BootTime) {
         if let MemberCondition::Primary(view) = &report.condition
             && self.epoch_seen.is_some_and(|(epoch, _)| epoch == view.epoch)
         {
@@ -547,9 +575,8 @@ impl Observations {
         {
             self.record_primary_end(*end);
         }
-        self.flushed.note_report(&member, &report.condition);
-        self.impostors.note_member(&member, &report.condition);
-        self.members.insert(member, ReceivedReport { at: now, report: Arc::new(report) });
+        self.flushed.note_report(member, &report.condition);
+        self.impostors.note_member(member, &report.condition);
     }
 
     fn record_acks(&mut self, view: &PrimaryView, now: BootTime) {

@@ -150,7 +150,7 @@ pub struct AgentView {
 }
 
 /// The replicated state and its Raft log index, as the leader sends it to an agent.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct AgentSnapshot {
     /// Generation of the Raft group that the state comes from. It increases with each recovery from
     /// a lost majority.

@@ -237,6 +237,7 @@ async fn verify_secret(join: &JoinFile, secret: &str) -> Result<(), Error> {
         known_index: 0,
         known_access: 0,
         wait_ms: 0,
+        changes_only: None,
         generation: quorate_domain::state::generation::Generation::FIRST,
     };
     let deadline = tokio::time::Instant::now() + JOIN_TIMEOUT;

@@ -85,9 +85,12 @@ impl Drop for Reservation<'_> {
 fn lane(method: Method) -> Method {
     match method {
         Method::Renew | Method::Promise => method,
-        Method::Register | Method::Report | Method::Poll | Method::Catalog | Method::Drain => {
-            Method::Report
-        }
+        Method::Register
+        | Method::Report
+        | Method::Reports
+        | Method::Poll
+        | Method::Catalog
+        | Method::Drain => Method::Report,
     }
 }
 
@@ -106,6 +109,7 @@ impl Transport for GrpcTransport {
         let method = match method {
             Method::Register => pb::AgentMethod::Register,
             Method::Report => pb::AgentMethod::Report,
+            Method::Reports => pb::AgentMethod::Reports,
             Method::Poll => pb::AgentMethod::Poll,
             Method::Renew => pb::AgentMethod::Renew,
             Method::Catalog => pb::AgentMethod::Catalogue,

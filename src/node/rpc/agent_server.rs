@@ -58,6 +58,7 @@ impl<R: Consensus, C: Clock> Agent for GrpcService<R, C> {
         let method = match request.method() {
             pb::AgentMethod::Register => Method::Register,
             pb::AgentMethod::Report => Method::Report,
+            pb::AgentMethod::Reports => Method::Reports,
             pb::AgentMethod::Poll => Method::Poll,
             pb::AgentMethod::Renew => Method::Renew,
             pb::AgentMethod::Catalogue => Method::Catalog,

@@ -119,6 +119,7 @@ fn session(all: &mut Vec<Seed>) {
         known_index: 7,
         known_access: 0,
         wait_ms: 1000,
+        changes_only: None,
         generation: Default::default(),
     };
     put(2, "poll", json(&poll));
@@ -128,10 +129,18 @@ fn session(all: &mut Vec<Seed>) {
     put(
         3,
         "renew",
-        json(&RenewRequest { node, claims: vec![claim], generation, timing_changes: [].into() }),
+        json(&RenewRequest {
+            node,
+            claims: vec![claim],
+            generation,
+            timing_changes: [].into(),
+            heartbeat: None,
+        }),
     );
     let reply = PollReply {
         crowd: 1,
+        partial: false,
+        revision: Default::default(),
         index: 7,
         clusters: [(cluster.clone(), running())].into(),
         removed: Default::default(),

@@ -1,0 +1,135 @@
+//! Proposes the planner's changes to Raft, and ranks them by urgency.
+
+use std::time::Duration;
+
+use quorate_domain::state::clusters::ClustersChange;
+use quorate_domain::state::command::{Change, Command, CommandReply};
+use quorate_domain::state::membership::MembershipChange;
+use quorate_raft::ProposeError;
+use tracing::warn;
+
+use crate::{Consensus, decision_log};
+
+/// Disk write latency above which purely informational Raft log entries are postponed; a small
+/// fraction of the lease duration.
+const INFORMATIONAL_WRITE_TIMEOUT: Duration = Duration::from_millis(150);
+
+/// The order in which waiting changes are proposed. Work that has begun comes before new work, so
+/// that the number of clusters in transition stays small.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Priority {
+    FinishFailover,
+    CloseStopped,
+    CloseUnreachable,
+    Other,
+    BeginBootstrap,
+    /// The change only records a member's alarms or the primary's LSN.
+    Informational,
+}
+
+impl Priority {
+    pub(super) fn of(change: &Change) -> Self {
+        match change {
+            Change::Grant(_)
+            | Change::RecordStop { .. }
+            | Change::CatchUp(_)
+            | Change::RecordPromotion { .. }
+            | Change::Activate { .. } => Self::FinishFailover,
+            Change::Close { stopped: true, .. } => Self::CloseStopped,
+            Change::Close { .. } => Self::CloseUnreachable,
+            Change::BeginBootstrap { .. } => Self::BeginBootstrap,
+            Change::NoteHealth { .. } | Change::NotePosition { .. } => Self::Informational,
+            _ => Self::Other,
+        }
+    }
+}
+
+/// Proposes a change for the reason `why`. Returns `true` if it was applied.
+pub(super) async fn propose<R: Consensus>(
+    raft: &R,
+    command: Command,
+    why: &str,
+    timeout: Duration,
+) -> bool {
+    let (cluster, kind) = (command.cluster.clone(), change_name(&command.change));
+    let informational = Priority::of(&command.change) == Priority::Informational;
+    // An entry that the controllers' disks cannot write delays renewals. If they share a disk with
+    // PostgreSQL, that disk's trouble is exactly what these entries would record.
+    if informational && !raft.probe_disk(INFORMATIONAL_WRITE_TIMEOUT).await {
+        return false;
+    }
+    let before = decision_log::running_operation(&raft.applied().get().state, &cluster);
+    match raft.propose(command, timeout).await {
+        Ok(CommandReply::Applied { .. }) if informational => {
+            tracing::debug!(%cluster, change = kind, why, "noted");
+            true
+        }
+        Ok(reply @ CommandReply::Applied { .. }) => {
+            let applied = raft.applied().get();
+            decision_log::log_decision(
+                (&applied.state, applied.term),
+                (Some(&cluster), kind),
+                (before, &reply),
+                &why,
+            );
+            true
+        }
+        Ok(CommandReply::Nothing) => true,
+        Ok(CommandReply::Rejected(rejection)) => {
+            warn!(%cluster, change = kind, rule = rejection.rule().name, %rejection, "rejected");
+            false
+        }
+        Err(ProposeError::NotLeader { .. }) => false,
+        Err(error) => {
+            warn!(%cluster, change = kind, %error, "could not commit the change to the Raft log");
+            false
+        }
+    }
+}
+
+fn change_name(change: &Change) -> &'static str {
+    match change {
+        Change::CreateCluster { .. } => "create cluster",
+        Change::RegisterMember { .. } => "register member",
+        Change::SetZone { .. } => "record zone",
+        Change::BeginBootstrap { .. } => "begin bootstrap",
+        Change::AbandonBootstrap { .. } => "abandon bootstrap",
+        Change::FinishBootstrap { .. } => "finish bootstrap",
+        Change::Close { .. } => "close epoch",
+        Change::RecordStop { .. } => "record stop",
+        Change::RaiseEpoch { .. } => "raise epoch",
+        Change::Grant(_) => "grant epoch",
+        Change::RecordPromotion { .. } => "record promotion",
+        Change::Activate { .. } => "activate",
+        Change::BeginSyncChange { .. } => "begin change of synchronous standbys",
+        Change::FinishSyncChange { .. } => "finish change of synchronous standbys",
+        Change::StartSwitchover { .. } => "start switchover",
+        Change::StartFailover { .. } => "start failover",
+        Change::StartRestart { .. } => "start restart",
+        Change::StartReload { .. } => "start reload",
+        Change::StartReinitialise { .. } => "start re-clone",
+        Change::StartRestore { .. } => "start restore",
+        Change::Upgrade(_) => "take the next step of an upgrade",
+        Change::StepOperation { .. } => "take the next step of a rolling restart",
+        Change::Schedule { .. } => "schedule an operation",
+        Change::StartScheduled { .. } => "start a scheduled operation",
+        Change::CancelOperation { .. } => "cancel an operation",
+        Change::Pause { .. } => "pause",
+        Change::Resume { .. } => "resume",
+        Change::Requested { change, .. } => change_name(change),
+        Change::CatchUp(_) => "order catch-up",
+        Change::NotePosition { .. } => "record LSN",
+        Change::NoteHealth { .. } => "record health",
+        Change::UpdateSpec { .. } => "change cluster configuration",
+        Change::FinishTimingChange { .. } => "finish change of lease timing",
+        Change::RollBackSpec { .. } => "roll back cluster configuration",
+        Change::FinishOperation { .. } => "finish operation",
+        Change::Adopt(_) => "begin adoption",
+        Change::Membership(MembershipChange::BeginRemoval { .. }) => "begin removal",
+        Change::Membership(MembershipChange::AbandonRemoval { .. }) => "abandon removal",
+        Change::Membership(MembershipChange::FinishRemoval { .. }) => "remove member",
+        Change::Membership(MembershipChange::Permit { .. }) => "permit member",
+        Change::Clusters(ClustersChange::Create { .. }) => "create cluster",
+        Change::Clusters(ClustersChange::Remove { .. }) => "remove cluster",
+    }
+}

@@ -1,0 +1,141 @@
+//! Decides when each cluster is planned next.
+//!
+//! A cluster is planned at every event: a report, a committed change, or a node that becomes
+//! overdue or returns. The planner's timeouts all start at such an event, so the interval after it
+//! can grow with its age and still end each timeout only a fraction late.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use quorate_domain::ClusterState;
+use quorate_domain::plan::{Finding, Plan};
+use quorate_domain::state::observation::{MemberCondition, Observations};
+use quorate_types::{BootTime, ClusterName};
+
+const REST_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const INTERVAL_MAX: Duration = Duration::from_secs(30);
+/// Maximum interval for a cluster that waits for a time of day, or has no working primary.
+const ACTIVE_INTERVAL_MAX: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Default)]
+pub(super) struct Schedule {
+    queue: BTreeSet<(BootTime, ClusterName)>,
+    clusters: BTreeMap<ClusterName, Entry>,
+}
+
+#[derive(Debug, Default)]
+struct Entry {
+    due: Option<BootTime>,
+    last_event: BootTime,
+}
+
+impl Schedule {
+    /// Records an event, after which the cluster is due at once.
+    pub(super) fn record_event(&mut self, cluster: &ClusterName, now: BootTime) {
+        self.clusters.entry(cluster.clone()).or_default().last_event = now;
+        self.plan_by(cluster, now);
+    }
+
+    /// Makes the cluster due at `due`, unless it is due earlier.
+    pub(super) fn plan_by(&mut self, cluster: &ClusterName, due: BootTime) {
+        let entry = self.clusters.entry(cluster.clone()).or_default();
+        if entry.due.is_some_and(|earlier| earlier <= due) {
+            return;
+        }
+        if let Some(later) = entry.due.replace(due) {
+            self.queue.remove(&(later, cluster.clone()));
+        }
+        self.queue.insert((due, cluster.clone()));
+    }
+
+    /// Returns the time since the cluster's last event.
+    pub(super) fn quiet_for(&self, cluster: &ClusterName, now: BootTime) -> Duration {
+        self.clusters.get(cluster).map_or(Duration::ZERO, |entry| now.since(entry.last_event))
+    }
+
+    pub(super) fn next_due(&self) -> Option<BootTime> {
+        self.queue.first().map(|(due, _)| *due)
+    }
+
+    /// Removes and returns the cluster that has been due for the longest time.
+    pub(super) fn pop_due(&mut self, now: BootTime) -> Option<ClusterName> {
+        self.next_due().filter(|due| *due <= now)?;
+        let (_, cluster) = self.queue.pop_first()?;
+        self.clusters.get_mut(&cluster)?.due = None;
+        Some(cluster)
+    }
+
+    pub(super) fn forget(&mut self, cluster: &ClusterName) {
+        if let Some(due) = self.clusters.remove(cluster).and_then(|entry| entry.due) {
+            self.queue.remove(&(due, cluster.clone()));
+        }
+    }
+}
+
+/// Returns the time until a cluster that has had no event for `quiet` is planned again.
+pub(super) fn interval(
+    (state, observed): (&ClusterState, &Observations),
+    plan: &Plan,
+    quiet: Duration,
+    tick: Duration,
+) -> Duration {
+    let mut is_active = state.tenure.is_some() && state.active_primary().is_none()
+        || state.running_operations().next().is_some()
+        || !state.scheduled.is_empty()
+        || state.paused.as_ref().is_some_and(|pause| pause.until.is_some());
+    let mut deadline = INTERVAL_MAX;
+    for finding in &plan.findings {
+        match finding {
+            Finding::AwaitingExpiry { remaining, .. } => deadline = *remaining,
+            Finding::HolderUnreachable { .. } => is_active = true,
+            _ => {}
+        }
+    }
+    if !is_active && is_at_rest(state, observed, plan) {
+        return (quiet / 4).clamp(REST_INTERVAL_MIN, INTERVAL_MAX);
+    }
+    let longest = if is_active { ACTIVE_INTERVAL_MAX } else { INTERVAL_MAX };
+    (quiet / 20).min(longest).max(tick).min(deadline)
+}
+
+/// Checks that every member streams and acknowledges, and that all reported at about the same time.
+/// A node that is overdue fails the last test, even before its report is too old.
+fn is_at_rest(state: &ClusterState, observed: &Observations, plan: &Plan) -> bool {
+    let is_steady = |condition: &MemberCondition| match condition {
+        MemberCondition::Primary(view) => view.standbys.values().all(|s| s.streaming),
+        MemberCondition::Standby(view) => view.streaming.is_some() && view.gone.is_none(),
+        _ => false,
+    };
+    let acknowledges =
+        |member| observed.ack_progress.get(member).is_some_and(|acks| acks.stalled_since.is_none());
+    plan.proposal.is_none()
+        && plan
+            .findings
+            .iter()
+            .all(|f| matches!(f, Finding::Settled | Finding::MemberProblem { .. }))
+        && state.timing_change.is_none()
+        && state.drained_nodes.is_empty()
+        && state.syncs.iter().flat_map(|sync| &sync.members).all(acknowledges)
+        && state.members.keys().all(|member| {
+            observed.members.get(member).is_some_and(|o| is_steady(&o.report.condition))
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_domain::fixture::{at_ms, cluster};
+
+    use super::*;
+
+    #[test]
+    fn event_makes_a_cluster_due_once_and_is_never_postponed() {
+        let mut schedule = Schedule::default();
+        schedule.plan_by(&cluster(), at_ms(30_000));
+        assert_eq!(schedule.pop_due(at_ms(100)), None);
+        schedule.record_event(&cluster(), at_ms(200));
+        schedule.plan_by(&cluster(), at_ms(30_000));
+        assert_eq!(schedule.pop_due(at_ms(200)), Some(cluster()));
+        assert_eq!(schedule.next_due(), None);
+        assert_eq!(schedule.quiet_for(&cluster(), at_ms(1200)), Duration::from_secs(1));
+    }
+}
