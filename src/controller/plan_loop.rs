@@ -263,7 +263,15 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
         }
         if plan.proposal.is_none() {
             let quiet = leadership.schedule.quiet_for(name, now);
-            let interval = schedule::interval((cluster, observed), &plan, quiet, self.options.tick);
+            let renewed = leadership.ledger.last_acknowledged(name, cluster.epoch);
+            let is_heard = leadership.sessions.heard_members(name) >= cluster.members.len()
+                && renewed.is_some_and(|at| now.since(at) < cluster.spec.timing.overdue_timeout());
+            let interval = schedule::interval(
+                (cluster, observed),
+                &plan,
+                (quiet, is_heard),
+                self.options.tick,
+            );
             leadership.schedule.plan_by(name, now.plus(interval));
         }
         let proposal = plan.proposal.map(|change| {

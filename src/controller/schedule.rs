@@ -73,10 +73,11 @@ impl Schedule {
 }
 
 /// Returns the time until a cluster that has had no event for `quiet` is planned again.
+/// `is_heard` says whether heartbeats confirm all its reports and renew its lease in time.
 pub(super) fn interval(
     (state, observed): (&ClusterState, &Observations),
     plan: &Plan,
-    quiet: Duration,
+    (quiet, is_heard): (Duration, bool),
     tick: Duration,
 ) -> Duration {
     let mut is_active = state.tenure.is_some() && state.active_primary().is_none()
@@ -91,15 +92,14 @@ pub(super) fn interval(
             _ => {}
         }
     }
-    if !is_active && is_at_rest(state, observed, plan) {
+    if !is_active && is_heard && is_at_rest(state, observed, plan) {
         return (quiet / 4).clamp(REST_INTERVAL_MIN, INTERVAL_MAX);
     }
     let longest = if is_active { ACTIVE_INTERVAL_MAX } else { INTERVAL_MAX };
     (quiet / 20).min(longest).max(tick).min(deadline)
 }
 
-/// Checks that every member streams and acknowledges, and that all reported at about the same time.
-/// A node that is overdue fails the last test, even before its report is too old.
+/// Checks that every member streams and acknowledges, so that no timeout is running.
 fn is_at_rest(state: &ClusterState, observed: &Observations, plan: &Plan) -> bool {
     let is_steady = |condition: &MemberCondition| match condition {
         MemberCondition::Primary(view) => view.standbys.values().all(|s| s.streaming),

@@ -117,6 +117,16 @@ impl Sessions {
         confirmed.collect()
     }
 
+    /// Returns the number of the cluster's members that timely heartbeats confirm.
+    pub(super) fn heard_members(&self, cluster: &ClusterName) -> usize {
+        let is_heard = |(node, run): &&(NodeName, u64)| {
+            let session = self.nodes.get(node).filter(|session| !session.is_overdue);
+            let newest = session.and_then(|session| session.newest.as_ref());
+            newest.is_some_and(|(h, _)| h.run == *run && !h.unconfirmed.contains(cluster))
+        };
+        self.senders.get(cluster).map_or(0, |senders| senders.values().filter(is_heard).count())
+    }
+
     /// Marks the nodes whose heartbeat has become overdue. Returns their clusters, and the time at
     /// which the next node can become overdue.
     pub(super) fn expire(&mut self, now: BootTime) -> (Vec<ClusterName>, Option<BootTime>) {
