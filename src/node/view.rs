@@ -1,13 +1,18 @@
-//! The single task that builds and publishes the node's view: its snapshot of the replicated state,
-//! Raft status and local members.
+//! Builds and publishes the node's view: its snapshot of the replicated state, Raft status and local
+//! members.
+//!
+//! There is no timer. A task rebuilds the view when its sources notify a change, and a reader
+//! rebuilds it when it is outdated. A rebuild does not depend on the number of clusters.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_config::Config;
 use quorate_controller::LeaderMemory;
 use quorate_domain::ControlState;
+use quorate_domain::state::cow::CowArc;
+use quorate_domain::status::cluster_views::{ClusterViews, ObservationVersions};
 use quorate_domain::status::view::{
     AgentSnapshot, AgentView, ControllerInfo, NodeView, RaftLeadership,
 };
@@ -16,19 +21,14 @@ use quorate_host::runtime::{Boxed, first_of};
 use quorate_host::watch;
 use quorate_raft::Peer;
 use quorate_types::BootTime;
+use quorate_types::lock::MutexExt;
 
 use crate::Raft;
 use crate::controller::zones::{self, ControllerZones};
 
-/// Maximum age of the node's published state snapshot. Changes to the replicated state, the Raft
-/// role and the agent's state appear immediately. The Raft leader's observations of the clusters
-/// and the contacts between controllers have no change notification, so they are polled.
-const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
-/// Ratio of the interval between copies of the Raft leader's cluster observations to the duration
-/// of one copy, which takes milliseconds for a thousand clusters. It limits copying to a fiftieth
-/// of a core, but the interval never exceeds `COPY_INTERVAL_MAX`.
-const COPY_INTERVAL_FACTOR: u32 = 50;
-const COPY_INTERVAL_MAX: Duration = Duration::from_millis(500);
+/// Maximum age of the view that a reader gets. Changes to the replicated state, the Raft role, the
+/// agent's state and the leader's observations appear immediately.
+const VIEW_AGE_MAX: Duration = Duration::from_millis(100);
 
 /// Handles to the controller while it participates in the Raft group. They are replaced whenever
 /// the store is reopened.
@@ -53,9 +53,17 @@ pub(super) struct AgentAccessors {
     pub(super) controllers: watch::Receiver<Vec<quorate_agent_rpc::wire::ControllerInfo>>,
 }
 
-/// Builds and publishes the node's view: its snapshot of the replicated state, Raft status and
-/// local members.
-pub(super) struct ViewWriter<C> {
+/// Keeps the node's view current. Its channel closes when the last clone is dropped.
+pub(super) struct ViewWriter<C>(Arc<Mutex<ViewBuilder<C>>>);
+
+impl<C> Clone for ViewWriter<C> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+/// The sources of the view, and the channel on which it is published.
+struct ViewBuilder<C> {
     clock: Arc<C>,
     controller: watch::Receiver<ControllerAvailability>,
     agent: Option<AgentAccessors>,
@@ -63,8 +71,8 @@ pub(super) struct ViewWriter<C> {
     zones: watch::Receiver<ControllerZones>,
     /// When the local members were last polled.
     members_polled_at: BootTime,
-    /// When the Raft leader's observations of the clusters are next copied into the node's view.
-    copy_at: BootTime,
+    /// Whether the leader's observations have changed since the view was built.
+    is_outdated: bool,
 }
 
 impl<C: Clock> ViewWriter<C> {
@@ -91,32 +99,38 @@ impl<C: Clock> ViewWriter<C> {
             local_access: crate::security::api_access::load(config),
             ..NodeView::default()
         }));
-        let (members_polled_at, copy_at) = Default::default();
         let zones = zones::track(config, controller.clone());
-        let mut writer = Self { clock, controller, agent, view, zones, members_polled_at, copy_at };
-        writer.write();
-        writer
+        let (members_polled_at, is_outdated) = Default::default();
+        let mut builder =
+            ViewBuilder { clock, controller, agent, view, zones, members_polled_at, is_outdated };
+        builder.write();
+        Self(Arc::new(Mutex::new(builder)))
     }
 
-    /// Subscribes to the node's view of the cluster state.
+    /// Subscribes to the node's view. Reading it rebuilds it if it is outdated.
     pub(super) fn view(&self) -> watch::Receiver<Arc<NodeView>> {
-        self.view.subscribe()
+        let builder = Arc::downgrade(&self.0);
+        self.0.lock_unpoisoned().view.subscribe().with_refresh(move || {
+            if let Some(builder) = builder.upgrade() {
+                builder.lock_unpoisoned().write_if_outdated();
+            }
+        })
     }
 
-    /// Keeps refreshing the node's view of the cluster state until the future is dropped.
-    pub(super) async fn run(mut self) {
+    /// Rebuilds the view whenever Raft or the agent has a change, until the future is dropped.
+    pub(super) async fn run(self) {
+        let mut controllers = self.0.lock_unpoisoned().controller.clone();
+        let agent = self.0.lock_unpoisoned().agent.clone();
         loop {
             // Mark the values as seen before reading them, so that no change is missed.
-            let controller = self.controller.borrow_and_update().clone().ok();
+            let controller = controllers.borrow_and_update().clone().ok();
             let raft = controller.map(|RunningController { raft, .. }| {
                 (raft.applied(), raft.role(), raft.fitness())
             });
             let mut raft = raft.map(|(a, r, f)| (mark_seen(a), mark_seen(r), mark_seen(f)));
-            let mut snapshot = self.agent.as_ref().map(|agent| mark_seen(agent.snapshot.clone()));
-            self.write();
-            let refresh = tokio::time::sleep(REFRESH_INTERVAL);
-            let mut wakeups: Vec<Boxed<'_, ()>> =
-                vec![Box::pin(self.controller.changed_or_pending()), Box::pin(refresh)];
+            let mut snapshot = agent.as_ref().map(|agent| mark_seen(agent.snapshot.clone()));
+            self.0.lock_unpoisoned().write();
+            let mut wakeups: Vec<Boxed<'_, ()>> = vec![Box::pin(controllers.changed_or_pending())];
             if let Some((applied, role, fitness)) = &mut raft {
                 wakeups.push(Box::pin(applied.changed_or_pending()));
                 wakeups.push(Box::pin(role.changed_or_pending()));
@@ -129,9 +143,50 @@ impl<C: Clock> ViewWriter<C> {
         }
     }
 
+    /// Publishes which clusters have new reports or findings, until the future is dropped.
+    pub(super) async fn publish_observations(self, versions: watch::Sender<ObservationVersions>) {
+        let mut controllers = self.0.lock_unpoisoned().controller.clone();
+        let mut state = Arc::<ControlState>::default();
+        loop {
+            // The Raft handle is not kept, because it would keep a failed store open.
+            let controller = controllers.borrow_and_update().clone().ok();
+            let Some((memory, applied)) = controller.map(|c| (c.memory, c.raft.applied())) else {
+                controllers.changed_or_pending().await;
+                continue;
+            };
+            tokio::select! {
+                () = controllers.changed_or_pending() => continue,
+                () = memory.changed() => {}
+            }
+            let changed = memory.take_changed();
+            // Before the notification, so that a woken subscriber reads the new observations.
+            self.0.lock_unpoisoned().is_outdated = true;
+            let before = std::mem::replace(&mut state, applied.get().state.clone());
+            versions.send_if_modified(|versions| {
+                versions.extend(changed.into_iter().map(|name| (name, CowArc::default())));
+                for name in state.removed_since(&before) {
+                    versions.remove(&name);
+                }
+                true
+            });
+            // Under a steady stream of reports nothing above suspends.
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+impl<C: Clock> ViewBuilder<C> {
+    fn write_if_outdated(&mut self) {
+        // The local members are the oldest part of the view.
+        if self.is_outdated || self.clock.now().since(self.members_polled_at) >= VIEW_AGE_MAX {
+            self.write();
+        }
+    }
+
     /// Publishes a new snapshot of the node's state. Subscribers are woken only if the replicated
     /// state or the Raft leadership changed.
     fn write(&mut self) {
+        self.is_outdated = false;
         let view = Arc::new(self.build_view().with_current_access());
         self.view.send_if_modified(|current| {
             let changed = view.index != current.index
@@ -163,8 +218,8 @@ impl<C: Clock> ViewWriter<C> {
         let controller = self.controller.get().ok();
         let raft = controller.as_ref().map(|controller| &controller.raft);
         let leadership = raft.map(leadership).unwrap_or_default();
-        let due = now.since(self.members_polled_at) >= REFRESH_INTERVAL
-            || leadership != before.leadership;
+        let due =
+            now.since(self.members_polled_at) >= VIEW_AGE_MAX || leadership != before.leadership;
         if due {
             self.members_polled_at = now;
         }
@@ -180,18 +235,10 @@ impl<C: Clock> ViewWriter<C> {
             }
             _ => (before.index, before.state.clone()),
         };
-        let clusters = match &controller {
-            None => Arc::default(),
-            Some(_) if now < self.copy_at && leadership == before.leadership => {
-                before.clusters.clone()
-            }
-            Some(controller) => {
-                let clusters = Arc::new(controller.memory.clusters(now).into_iter().collect());
-                let pause = COPY_INTERVAL_FACTOR * self.clock.now().since(now);
-                self.copy_at = now.plus(pause.clamp(REFRESH_INTERVAL, COPY_INTERVAL_MAX));
-                clusters
-            }
-        };
+        let clusters = controller.as_ref().map(|controller| {
+            let memory = controller.memory.clone();
+            Arc::new(ClusterViews::lazy(move |name| memory.cluster(name, now)))
+        });
         let leader = leadership.leader.as_ref().map(|l| l.id);
         let leader = leader.or(leadership.is_leader.then_some(before.node_id));
         let metrics = raft.map(|raft| raft.metrics());
@@ -224,7 +271,7 @@ impl<C: Clock> ViewWriter<C> {
             commit_latency: metrics.map(|n| n.commit_latency).unwrap_or_default(),
             group: raft.and_then(|raft| raft.group()).map(|(group, _)| group),
             leadership,
-            clusters,
+            clusters: clusters.unwrap_or_default(),
             agent,
         }
     }
@@ -320,7 +367,7 @@ mod tests {
     fn node_without_controller_shows_its_agents_snapshot() {
         let snapshot = watch::Sender::<Arc<AgentSnapshot>>::default();
         let controller = watch::Sender::new(Err("this node has no controller".to_owned()));
-        let mut writer = ViewWriter {
+        let mut writer = ViewBuilder {
             clock: Arc::new(BootClock),
             controller: controller.subscribe(),
             agent: Some(AgentAccessors {
@@ -334,9 +381,9 @@ mod tests {
             view: watch::Sender::default(),
             zones: watch::Sender::default().subscribe(),
             members_polled_at: BootTime::default(),
-            copy_at: BootTime::default(),
+            is_outdated: false,
         };
-        let mut view = writer.view();
+        let mut view = writer.view.subscribe();
         writer.write();
         let first = view.borrow_and_update().agent.clone().unwrap();
         assert!(first.has_primary && first.received_at.is_none());
@@ -364,5 +411,29 @@ mod tests {
         let later = view.get();
         assert!(Arc::ptr_eq(&later.state, &second.state) && later.now > second.now);
         assert!(later.agent.as_ref().unwrap().received_at.unwrap() > received_at);
+    }
+
+    #[test]
+    fn reader_rebuilds_an_old_view() {
+        let controller = watch::Sender::new(Err("this node has no controller".to_owned()));
+        let writer = ViewWriter(Arc::new(Mutex::new(ViewBuilder {
+            clock: Arc::new(BootClock),
+            controller: controller.subscribe(),
+            agent: None,
+            view: watch::Sender::default(),
+            zones: watch::Sender::default().subscribe(),
+            members_polled_at: BootTime::default(),
+            is_outdated: false,
+        })));
+        let (view, before) = (writer.view(), BootClock.now());
+        let first = view.get();
+        assert!(first.now >= before);
+
+        // A view that stays young, however slowly this test runs.
+        writer.0.lock_unpoisoned().members_polled_at = before.plus(Duration::from_secs(3600));
+        assert!(Arc::ptr_eq(&view.get(), &first));
+        writer.0.lock_unpoisoned().is_outdated = true;
+        let second = view.get();
+        assert!(!Arc::ptr_eq(&second, &first) && Arc::ptr_eq(&view.get(), &second));
     }
 }

@@ -15,6 +15,7 @@ use quorate_domain::state::access::AccessCommand;
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::nodes::NodesCommand;
 use quorate_domain::state::stored_text;
+use quorate_domain::status::cluster_views::ObservationVersions;
 use quorate_domain::status::view::NodeView;
 use quorate_domain::{Command, CommandReply};
 use quorate_host::clock::{BootClock, Clock};
@@ -43,6 +44,7 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 /// is running.
 pub(crate) struct DaemonSource {
     view: Receiver<Arc<NodeView>>,
+    observations: Receiver<ObservationVersions>,
     controller: Receiver<ControllerAvailability>,
     join_terms: JoinSettings,
     clock: Arc<BootClock>,
@@ -60,6 +62,7 @@ impl DaemonSource {
         config: &Config,
         clock: Arc<BootClock>,
         (view, controller): (Receiver<Arc<NodeView>>, Receiver<ControllerAvailability>),
+        observations: Receiver<ObservationVersions>,
         (identity, secrets): (NodeIdentity, Receiver<Arc<NodeSecrets>>),
         (logs, diagnostics): (NodeLogs, HostDiagnostics),
     ) -> Self {
@@ -68,6 +71,7 @@ impl DaemonSource {
         let (join_terms, proxies) = (join_terms(config), Arc::default());
         Self {
             view,
+            observations,
             controller,
             join_terms,
             clock,
@@ -148,6 +152,10 @@ fn convert_propose_result(
 impl NodeSource for DaemonSource {
     fn watch_view(&self) -> Receiver<Arc<NodeView>> {
         self.view.clone()
+    }
+
+    fn watch_observations(&self) -> Receiver<ObservationVersions> {
+        self.observations.clone()
     }
 
     fn join_settings(&self) -> JoinSettings {

@@ -46,6 +46,7 @@ pub(crate) fn start_view(
 ) -> Receiver<Arc<NodeView>> {
     let writer = ViewWriter::new(config, clock, slots.controller.subscribe(), agent);
     let view = writer.view();
+    tokio::spawn(writer.clone().publish_observations(slots.observations.clone()));
     tokio::spawn(writer.run());
     #[cfg(feature = "otel")]
     tokio::spawn(crate::telemetry::trace_export::export_loop(view.clone()));
@@ -104,6 +105,7 @@ impl NodeContext<'_> {
             self.config,
             self.clock.clone(),
             (view, controller),
+            self.service_slots.observations.subscribe(),
             (self.identity.clone(), secrets),
             (logs, diagnostics),
         ))

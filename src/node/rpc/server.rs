@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quorate_config::{Config, Role};
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
+use quorate_domain::status::cluster_views::ObservationVersions;
 use quorate_host::clock::BootClock;
 use quorate_host::runtime::BootRuntime;
 use quorate_net::{Listener, NodeIdentity, ServiceSlot};
@@ -27,6 +28,8 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Raft group.
 pub(crate) struct ControllerSlots {
     pub(crate) controller: quorate_host::watch::Sender<ControllerAvailability>,
+    /// Names the clusters whose reports or findings changed on the controller.
+    pub(crate) observations: quorate_host::watch::Sender<ObservationVersions>,
     pub(crate) peers: ServiceSlot<quorate_raft::RaftService<BootRuntime>>,
     pub(crate) agents: ServiceSlot<
         quorate_controller::ControllerService<quorate_raft::RaftHandle<BootRuntime>, BootClock>,
@@ -43,6 +46,7 @@ impl ControllerSlots {
         let status = quorate_host::watch::Sender::new(Err(reason.to_owned()));
         Self {
             controller: status,
+            observations: quorate_host::watch::Sender::default(),
             peers: ServiceSlot::default(),
             agents: ServiceSlot::default(),
             agent_client: ServiceSlot::default(),
