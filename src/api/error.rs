@@ -23,6 +23,8 @@ const VALUE_CHARS_MAX: usize = 100;
 /// details.
 const PROBLEMS_MAX: usize = 5;
 const INFOS_MAX: usize = 20;
+/// Maximum number of cluster names in an error message, which must fit in the response headers.
+const LISTED_CLUSTERS_MAX: usize = 20;
 
 /// Error of an API call.
 #[derive(Debug, thiserror::Error)]
@@ -80,6 +82,9 @@ pub enum Error {
     TooManyWatches { max: usize },
     #[error("too many proxies are connected to the Raft leader (limit {max})")]
     TooManyProxies { max: usize },
+    /// The call was not started, and can be retried.
+    #[error("this node is busy with other status requests")]
+    Busy,
     #[error("this node is shutting down")]
     ShuttingDown,
     #[error("the request is for control plane {meant:?}, but this is control plane {this}")]
@@ -130,6 +135,7 @@ impl Error {
             Error::NoCatalog { .. } => rule!("spec.catalogue"),
             Error::NoEffect => rule!("command.effect"),
             Error::TooManyWatches { .. } | Error::TooManyProxies { .. } => rule!("watch.bound"),
+            Error::Busy => rule!("api.busy"),
             Error::ShuttingDown => rule!("node.serving"),
             Error::OtherControlPlane { .. } => rule!("control-plane.same"),
         }
@@ -222,6 +228,10 @@ fn leader_text(leader: Option<&ControllerInfo>) -> String {
 fn list(names: &[ClusterName]) -> String {
     match names {
         [] => "none".to_owned(),
+        _ if names.len() > LISTED_CLUSTERS_MAX => {
+            let (listed, others) = names.split_at(LISTED_CLUSTERS_MAX);
+            format!("{} and {} more", list(listed), others.len())
+        }
         _ => names.iter().map(ClusterName::as_str).collect::<Vec<_>>().join(", "),
     }
 }

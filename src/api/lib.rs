@@ -24,6 +24,7 @@ mod request;
 mod service;
 mod source;
 mod timer;
+mod work_queue;
 
 use std::sync::Arc;
 
@@ -36,17 +37,18 @@ use tonic::service::interceptor::InterceptedService;
 use auth::AuthLayer;
 pub use auth::caller;
 pub use error::Error;
-pub use handlers::clients::ProxyRegistry;
+pub use handlers::clients::{PROXIES_MAX, ProxyRegistry};
 pub use in_process::InProcessClient;
 pub use service::Api;
 pub use source::{
     FileSystemUsage, JoinSettings, LogBatch, LogFilter, LogReader, LoggedLine, NodeDescription,
     NodeSource, ProposeError,
 };
+pub use work_queue::QUEUED_CALLS_MAX;
 
 /// Maximum size of a control API request, in bytes.
 pub const REQUEST_BYTES_MAX: usize = 1024 * 1024;
-/// Maximum number of concurrent streaming API calls (watches) of all kinds.
+/// Maximum number of concurrent streaming API calls (watches), apart from those of proxies.
 pub const WATCHES_MAX: usize = 256;
 /// Metadata key with which a caller may name the intended control plane. A wrong name is refused.
 /// The key is optional, so that manual calls work.

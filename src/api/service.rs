@@ -17,6 +17,7 @@ use crate::handlers::watch::{self, ResponseStream, StatusQuery, StreamContext};
 use crate::handlers::{activity, describe_node, logs};
 use crate::proxy::route_publisher::RoutePublisher;
 use crate::source::NodeSource;
+use crate::work_queue::WorkQueues;
 use crate::{WATCHES_MAX, convert, request};
 
 /// The service `quorate.v1.ControlPlane`.
@@ -25,6 +26,7 @@ pub struct Api {
     operations: Operations,
     watches: Arc<Semaphore>,
     routes: RoutePublisher,
+    queues: WorkQueues,
     shutdown: Receiver<bool>,
 }
 
@@ -34,7 +36,8 @@ impl Api {
         let operations = Operations { source: source.clone(), shutdown: shutdown.clone() };
         let routes = RoutePublisher::new(source.clone(), shutdown.clone());
         let watches = Arc::new(Semaphore::new(WATCHES_MAX));
-        Self { source, operations, watches, routes, shutdown }
+        let queues = WorkQueues::new(&source);
+        Self { source, operations, watches, routes, queues, shutdown }
     }
 
     fn stream_context(&self) -> Result<StreamContext, Error> {
@@ -52,10 +55,12 @@ impl Api {
 
     async fn status(&self, request: v1::GetStatusRequest) -> Result<v1::Status, Error> {
         let cluster = request::cluster_or_all(&request.cluster)?;
+        let call = self.queues.admit(cluster.as_ref())?;
         if request.linearizable {
             self.operations.confirmed_state().await?;
         }
-        status(&self.source.view(), cluster.as_ref(), request.glance)
+        let glance = request.glance;
+        call.queue.run(move |node| status(&node.view(), cluster.as_ref(), glance)).await
     }
 
     async fn events(&self, request: &v1::HistoryRequest) -> Result<v1::HistoryResponse, Error> {
@@ -76,6 +81,7 @@ impl Api {
 
     async fn explanation(&self, request: v1::ExplainRequest) -> Result<v1::ExplainResponse, Error> {
         let name = request::cluster(&request.cluster)?;
+        let _call = self.queues.admit(Some(&name))?;
         let state = self.operations.confirmed_state().await?;
         let cluster = find_cluster(&state, &name)?;
         let snapshot = DoctorSnapshot::new(self.source.view());
@@ -102,10 +108,14 @@ impl Api {
         request: &v1::DiagnoseRequest,
     ) -> Result<v1::DiagnoseResponse, Error> {
         let cluster = request::cluster_or_all(&request.cluster)?;
+        let call = self.queues.admit(cluster.as_ref())?;
         let state = self.operations.confirmed_state().await?;
-        let view = self.source.view();
-        let proxies = self.source.proxies().recent(view.now);
-        doctor::diagnose(view, &state, &proxies, cluster.as_ref())
+        let diagnosis = call.queue.run(move |node| {
+            let view = node.view();
+            let proxies = node.proxies().recent(view.now);
+            doctor::diagnose(view, &state, &proxies, cluster.as_ref())
+        });
+        diagnosis.await
     }
 
     fn connection(
@@ -145,9 +155,10 @@ impl ControlPlane for Api {
         // Refuse before the stream starts, so that the client moves on to the leader immediately.
         let query =
             StatusQuery { cluster, from_leader: request.from_leader, with_summary: request.glance };
-        query.run(&self.source.view())?;
+        query.check(&self.source.view())?;
         let context = self.stream_context()?;
-        let stream = watch::statuses(context, query, heartbeat);
+        let queue = self.queues.for_watch(query.cluster.as_ref());
+        let stream = watch::statuses(context, queue, query, heartbeat);
         Ok(Response::new(stream))
     }
 
@@ -291,10 +302,11 @@ impl ControlPlane for Api {
         &self,
         request: Request<v1::GetSnapshotRequest>,
     ) -> Result<Response<v1::GetSnapshotResponse>, Status> {
+        let call = self.queues.admit(None)?;
         if !request.get_ref().stale {
             self.operations.confirmed_state().await?;
         }
-        let file = self.source.snapshot().map_err(Error::from)?;
+        let file = call.queue.run(|node| node.snapshot().map_err(Error::from)).await?;
         Ok(Response::new(v1::GetSnapshotResponse { file }))
     }
 
@@ -419,8 +431,10 @@ impl ControlPlane for Api {
         &self,
         request: Request<v1::GetActivityRequest>,
     ) -> Result<Response<v1::GetActivityResponse>, Status> {
-        let (view, proxies) = (self.source.view(), self.source.proxies());
-        Ok(Response::new(activity::activity(&view, &proxies, request.get_ref())?))
+        let (call, request) = (self.queues.admit(None)?, request.into_inner());
+        let activity =
+            call.queue.run(move |node| activity::activity(&node.view(), &node.proxies(), &request));
+        Ok(Response::new(activity.await?))
     }
 
     async fn list_clients(
@@ -517,6 +531,7 @@ impl ControlPlane for Api {
         &self,
         _: Request<v1::ListClustersRequest>,
     ) -> Result<Response<v1::ListClustersResponse>, Status> {
+        let _call = self.queues.admit(None)?;
         Ok(Response::new(self.operations.list_clusters().await?))
     }
 }

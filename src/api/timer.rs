@@ -25,6 +25,16 @@ pub(super) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     tokio::spawn(task);
 }
 
+/// Runs `work` on a blocking thread. Returns `None` if the runtime shuts down first.
+pub(super) async fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(result) => Some(result),
+        Err(error) => error.try_into_panic().ok().map(|panic| std::panic::resume_unwind(panic)),
+    }
+}
+
 pub(super) fn sleep(d: Duration) -> tokio::time::Sleep {
     tokio::time::sleep(d)
 }

@@ -9,6 +9,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod node_credentials;
+mod route_stream;
 mod upgrade;
 
 use std::collections::BTreeMap;
@@ -24,6 +25,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Response, Status};
 
 use crate::node_credentials::NodeCredentials;
+pub use crate::route_stream::RouteStream;
 
 /// Timeout for establishing one connection.
 pub const CONNECT_MAX: Duration = Duration::from_secs(1);
@@ -127,6 +129,8 @@ enum NextStep {
     Other,
     /// The endpoint runs a version without this call. Another endpoint may be newer.
     Older(Refusal),
+    /// The endpoint did not start the call because it is overloaded. Retry there after a delay.
+    Busy(Refusal),
     /// Return this error to the caller.
     Stop(Error),
 }
@@ -156,7 +160,7 @@ pub fn node_of(endpoint: &str) -> &str {
 #[derive(Debug, Clone)]
 pub struct Client {
     endpoints: Vec<String>,
-    /// Controllers that a status has listed and `endpoints` lacks. They are tried last. Clones
+    /// Controllers that the leader has listed and `endpoints` lacks. They are tried last. Clones
     /// share them.
     discovered: watch::Sender<Vec<String>>,
     holder: Option<Holder>,
@@ -242,14 +246,8 @@ impl Client {
         &self.endpoints
     }
 
-    /// Remembers the controllers in `status`, so that a long-lived client still finds the leader
+    /// Remembers the controllers at `addresses`, so that a long-lived client still finds the leader
     /// after all its endpoints have moved or been replaced.
-    pub fn discover_controllers(&self, status: &v1::Status) {
-        let controllers = status.raft.iter().flat_map(|raft| &raft.controllers);
-        self.remember_controllers(controllers.map(|controller| controller.address.clone()));
-    }
-
-    /// Like [`Client::discover_controllers`], for the controllers at `addresses`.
     pub fn remember_controllers(&self, addresses: impl Iterator<Item = String>) {
         let unlisted = addresses.filter(|address| !self.endpoints.contains(address));
         self.discovered.send_replace(unlisted.collect());
@@ -698,6 +696,14 @@ impl Client {
                         to_try.extend(self.others(&endpoint, endpoint_deadline).await);
                     }
                     NextStep::Older(refusal) => unimplemented = Some(refusal),
+                    NextStep::Busy(refusal) => {
+                        if Instant::now() + 2 * RETRY_BACKOFF >= deadline {
+                            return Err(Error::Refused(refusal));
+                        }
+                        sleep(RETRY_BACKOFF).await;
+                        tried.pop();
+                        to_try.push(endpoint);
+                    }
                     NextStep::Stop(error) => {
                         if !self.switch_to_node_credentials(&error, deadline).await {
                             return Err(error);
@@ -804,6 +810,7 @@ impl Client {
                 None => NextStep::Other,
             },
             "leader.available" | "node.serving" => NextStep::Other,
+            "api.busy" => NextStep::Busy(refusal),
             "outcome.known" => match kind {
                 CallKind::Read => NextStep::Other,
                 CallKind::Once | CallKind::Change => {

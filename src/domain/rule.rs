@@ -74,6 +74,7 @@ rules! {
              and can reach each other";
     "node.serving" => Unavailable "connect to another node with --endpoint";
     "outcome.known" => Unknown "run `hactl history` to see whether the change took effect before you try again";
+    "api.busy" => Unavailable "try again; ask for one cluster instead of all, or poll less often";
     "watch.bound" => Exhausted "close some watches (such as `hactl top` or `hactl events --follow`), or connect to \
          another node with --endpoint";
     "control-plane.same" => Denied "check --endpoint and the endpoints in hactl.toml: they belong to another control plane";

@@ -211,8 +211,8 @@ pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
     raise_oom_score();
     open_files::raise_limit(&settings);
     let (routes, mut routes_rx) = watch::channel(Arc::default());
-    let (leader_found, leader_changes) = watch::channel(());
-    tokio::spawn(watch_routes::run(client.clone(), zone, routes, leader_found));
+    let (leader_found, leader) = watch::channel(client);
+    tokio::spawn(watch_routes::run(watch_routes::request(&settings), zone, routes, leader_found));
     let shared = pid_file.is_some() || reload::is_successor();
     if shared {
         // The current owner of the ports has routes, so take over only once this process has them
@@ -232,12 +232,7 @@ pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
         isolation::mark_cut_off(routes_rx, pid_file.as_deref().and_then(std::path::Path::parent));
     let (hold, routes_rx) = node_shutdown::TransactionHold::new(routes_rx);
     let proxy = Proxy::start(&settings, routes_rx, tls, shared)?;
-    let reporter = tokio::spawn(report_clients::run(
-        client.clone(),
-        name.clone(),
-        proxy.stats(),
-        leader_changes,
-    ));
+    let reporter = tokio::spawn(report_clients::run(name.clone(), proxy.stats(), leader.clone()));
     let lock = match &pid_file {
         Some(path) => Some(handover::acquire_ports(path).await?),
         None => {
@@ -281,6 +276,7 @@ pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
     }
     proxy.shutdown().await;
     reporter.abort();
+    let client = leader.borrow().clone();
     report_clients::report_shutdown(client, &name).await;
     Ok(())
 }

@@ -21,9 +21,17 @@ use crate::request;
 
 /// Time after which a proxy that does not report is forgotten. Proxies report every three seconds.
 const REPORT_TTL: Duration = Duration::from_secs(10);
-/// Limits on the number of proxies, sessions per cluster, and characters per string. Any caller
-/// with read access can send reports.
-pub(crate) const PROXIES_MAX: usize = 4096;
+/// Interval at which expired reports are deleted.
+const PURGE_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of proxy processes whose routes, commands and reports the leader serves.
+pub const PROXIES_MAX: usize = 4096;
+/// Number of clusters, sessions and usage entries in all reports above which further reports are
+/// stored without their details.
+const ROWS_MAX: usize = 500_000;
+/// Number of clusters that are stored of a report without details.
+const BRIEF_CLUSTERS_MAX: usize = 50;
+/// Limits on the number of sessions per cluster, and characters per string. Any caller with read
+/// access can send reports.
 const SESSIONS_MAX: usize = 50;
 const TEXT_MAX: usize = 200;
 /// Maximum number of clusters for which a proxy can subscribe to routes or admin commands in one call.
@@ -39,9 +47,46 @@ const DRAIN_GRACE: Duration = Duration::from_millis(200);
 /// Reports that this node received from proxies while it was the leader.
 #[derive(Debug, Default)]
 pub struct ProxyRegistry {
-    reports: Mutex<BTreeMap<(String, u32), ProxyReport>>,
+    reports: Mutex<ProxyReports>,
     updates: watch::Sender<()>,
     pub(crate) broker: Arc<CommandBroker>,
+}
+
+#[derive(Debug, Default)]
+struct ProxyReports {
+    by_process: BTreeMap<(String, u32), ProxyReport>,
+    /// Sum of the reports' [`ProxyReport::rows`].
+    rows: usize,
+    purged_at: BootTime,
+}
+
+impl ProxyReports {
+    /// Stores a report if the limits allow it. Returns whether that can affect a drain.
+    fn insert(&mut self, mut report: ProxyReport) -> bool {
+        let now = report.at;
+        if now.since(self.purged_at) >= PURGE_INTERVAL {
+            self.by_process.retain(|_, report| report.is_recent(now));
+            self.rows = self.by_process.values().map(ProxyReport::rows).sum();
+            self.purged_at = now;
+        }
+        let key = (report.proxy.name.clone(), report.proxy.process);
+        let before = self.by_process.remove(&key);
+        self.rows -= before.as_ref().map_or(0, ProxyReport::rows);
+        if self.by_process.len() >= PROXIES_MAX {
+            return false;
+        }
+        if self.rows + report.rows() > ROWS_MAX {
+            report.drop_details();
+        }
+        let is_news = before.is_none_or(|before| !before.drains().eq(report.drains()));
+        self.rows += report.rows();
+        self.by_process.insert(key, report);
+        is_news
+    }
+
+    fn values(&self) -> impl Iterator<Item = &ProxyReport> {
+        self.by_process.values()
+    }
 }
 
 /// The latest report of one proxy process.
@@ -56,6 +101,22 @@ struct ProxyReport {
 impl ProxyReport {
     fn is_recent(&self, now: BootTime) -> bool {
         now.since(self.at) < REPORT_TTL
+    }
+
+    fn rows(&self) -> usize {
+        let clusters = self.proxy.clusters.iter().map(|cluster| 1 + cluster.sessions.len());
+        clusters.sum::<usize>() + self.usage.len()
+    }
+
+    fn drop_details(&mut self) {
+        self.usage = Vec::new();
+        self.proxy.clusters.truncate(BRIEF_CLUSTERS_MAX);
+        self.proxy.clusters.shrink_to_fit();
+        self.proxy.clusters.iter_mut().for_each(|cluster| cluster.sessions = Vec::new());
+    }
+
+    fn drains(&self) -> impl Iterator<Item = (&str, u64, u64)> {
+        self.proxy.clusters.iter().map(|c| (c.cluster.as_str(), c.drained_epoch, c.drain_ms))
     }
 }
 
@@ -73,24 +134,22 @@ impl ProxyRegistry {
         let v1::ReportClientsRequest { proxy, accepts_commands, mut usage } = report;
         let mut proxy = proxy.unwrap_or_default();
         sanitize(&mut proxy.name);
-        proxy.clusters.truncate(SESSIONS_MAX);
+        proxy.clusters.truncate(CLUSTERS_MAX);
+        proxy.clusters.shrink_to_fit();
         proxy.clusters.iter_mut().for_each(sanitize_cluster);
         usage.truncate(USAGE_MAX);
         usage.shrink_to_fit();
         for v1::PoolUsage { cluster, user, database, .. } in &mut usage {
             [cluster, user, database].into_iter().for_each(sanitize);
         }
-        let mut all = self.reports.lock_unpoisoned();
-        all.retain(|_, report| report.is_recent(now));
-        let key = (proxy.name.clone(), proxy.process);
-        if all.len() < PROXIES_MAX || all.contains_key(&key) {
-            all.insert(key, ProxyReport { at: now, proxy, accepts_commands, usage });
+        let report = ProxyReport { at: now, proxy, accepts_commands, usage };
+        let affects_drains = self.reports.lock_unpoisoned().insert(report);
+        if affects_drains {
+            self.updates.send_replace(());
         }
-        drop(all);
-        self.updates.send_replace(());
     }
 
-    /// Returns a receiver that is notified whenever a proxy reports on its clients.
+    /// Returns a receiver that is notified whenever a proxy reports progress of a drain.
     pub fn updates(&self) -> watch::Receiver<()> {
         self.updates.subscribe()
     }
@@ -120,6 +179,17 @@ impl ProxyRegistry {
         let all = self.reports.lock_unpoisoned();
         let recent = all.values().filter(|report| report.is_recent(now));
         recent.map(|report| report.proxy.clone()).collect()
+    }
+
+    /// Returns the recent reports on one cluster, ordered by proxy name.
+    fn recent_of(&self, now: BootTime, name: &ClusterName) -> Vec<v1::Proxy> {
+        let only = |ProxyReport { proxy, .. }: &ProxyReport| {
+            let cluster = proxy.clusters.iter().find(|c| c.cluster == name.as_str())?;
+            let clusters = vec![cluster.clone()];
+            Some(v1::Proxy { name: proxy.name.clone(), process: proxy.process, clusters })
+        };
+        let all = self.reports.lock_unpoisoned();
+        all.values().filter(|report| report.is_recent(now)).filter_map(only).collect()
     }
 
     /// Returns the proxies' connection pool metrics, per user and database.
@@ -166,6 +236,7 @@ pub(crate) fn sanitize_cluster(cluster: &mut v1::ProxyCluster) {
     cluster.ports.truncate(4);
     cluster.ports.iter_mut().for_each(|port| sanitize(&mut port.port));
     cluster.sessions.truncate(SESSIONS_MAX);
+    cluster.sessions.shrink_to_fit();
     for session in &mut cluster.sessions {
         let v1::ProxySession { port, user, application, address, bound, .. } = session;
         [port, user, application, address, bound].into_iter().for_each(sanitize);
@@ -203,11 +274,7 @@ impl Operations {
     pub(crate) async fn clients_of(&self, name: &ClusterName, state: &ClusterState) -> v1::Clients {
         let summaries = self.proxy_summaries(name).await;
         let view = self.source.view();
-        let mut proxies = self.source.proxies().recent(view.now);
-        for proxy in &mut proxies {
-            proxy.clusters.retain(|cluster| cluster.cluster == name.as_str());
-        }
-        proxies.retain(|proxy| !proxy.clusters.is_empty());
+        let mut proxies = self.source.proxies().recent_of(view.now, name);
         for v1::ProxyResult { proxy: name, process, summary, .. } in summaries {
             let reported = proxies.iter_mut().find(|p| p.name == name && p.process == process);
             if let Some((proxy, summary)) = reported.zip(summary) {
@@ -316,8 +383,9 @@ mod tests {
         let sessions = vec![session; 3 * SESSIONS_MAX];
         let cluster = v1::ProxyCluster { sessions, ..Default::default() };
         let large = v1::Proxy { clusters: vec![cluster], ..proxy("n1", 0) };
-        (0..2 * PROXIES_MAX as u32).for_each(|process| {
-            proxies.record_report(now, report(v1::Proxy { process, ..large.clone() }));
+        proxies.record_report(now, report(large));
+        (1..2 * PROXIES_MAX as u32).for_each(|process| {
+            proxies.record_report(now, report(proxy("n1", process)));
         });
         let recent = proxies.recent(now);
         assert_eq!(recent.len(), PROXIES_MAX);

@@ -1,6 +1,6 @@
 //! Runs the `hactl doctor` checks on the leader, against the committed state.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,13 +30,18 @@ pub(crate) fn diagnose(
     let snapshot = DoctorSnapshot::new(view);
     let mut findings = snapshot.controller_findings();
     findings.extend(doctor::check_drained_nodes(state).iter().map(|d| diagnosis("", d)));
+    let mut proxy_names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for proxy in proxies {
+        for served in &proxy.clusters {
+            proxy_names.entry(&served.cluster).or_default().push(&proxy.name);
+        }
+    }
     let mut awaited = BTreeSet::new();
     let mut elected = Duration::ZERO;
     for (name, state) in &clusters {
         let input = snapshot.input_for(name, state);
         findings.extend(doctor::cluster(&input).iter().map(|d| diagnosis(name.as_str(), d)));
-        let serves = |proxy: &&v1::Proxy| proxy.clusters.iter().any(|c| c.cluster == name.as_str());
-        let names: Vec<&str> = proxies.iter().filter(serves).map(|p| p.name.as_str()).collect();
+        let names = proxy_names.remove(name.as_str()).unwrap_or_default();
         findings
             .extend(doctor::proxies(&input, &names).iter().map(|d| diagnosis(name.as_str(), d)));
         awaited.extend(input.live_status().awaited_members());

@@ -20,6 +20,7 @@ use crate::handlers::operations::require_leader;
 use crate::handlers::status::{find_cluster, status, without_time_fields};
 use crate::source::NodeSource;
 use crate::timer::sleep;
+use crate::work_queue::WorkQueue;
 
 /// A stream of API responses.
 pub(crate) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -50,6 +51,7 @@ pub(crate) async fn await_shutdown(shutdown: &mut watch::Receiver<bool>) {
 }
 
 /// Parameters of a status watch.
+#[derive(Clone)]
 pub(crate) struct StatusQuery {
     /// The cluster whose status is watched, or `None` for all clusters.
     pub(crate) cluster: Option<ClusterName>,
@@ -60,12 +62,17 @@ pub(crate) struct StatusQuery {
 }
 
 impl StatusQuery {
-    /// Returns the requested cluster status. Fails if only the leader may answer and this node is
-    /// not the leader.
-    pub(crate) fn run(&self, view: &Arc<NodeView>) -> Result<v1::Status, Error> {
+    /// Fails if the cluster does not exist, or if only the leader may answer and this node is not
+    /// the leader.
+    pub(crate) fn check(&self, view: &NodeView) -> Result<(), Error> {
         if self.from_leader {
             require_leader(view)?;
         }
+        self.cluster.iter().try_for_each(|name| find_cluster(&view.state, name).map(drop))
+    }
+
+    fn run(&self, view: &Arc<NodeView>) -> Result<v1::Status, Error> {
+        self.check(view)?;
         status(view, self.cluster.as_ref(), self.with_summary)
     }
 }
@@ -73,11 +80,12 @@ impl StatusQuery {
 struct StatusWatch {
     context: StreamContext,
     view: Receiver<Arc<NodeView>>,
+    queue: WorkQueue,
     query: StatusQuery,
     heartbeat: Duration,
     heartbeat_timer: Pin<Box<dyn Future<Output = ()> + Send>>,
     /// Debounces a status watch: completes one interval after the last status change. The first
-    /// change after a quiet period is sent immediately, because proxies wait for it.
+    /// change after a quiet period is sent immediately, because older proxies wait for it.
     debounce: Pin<Box<dyn Future<Output = ()> + Send>>,
     last: Option<v1::Status>,
     finished: bool,
@@ -86,6 +94,7 @@ struct StatusWatch {
 /// Streams cluster status to an API client: immediately, on every change, and at each heartbeat.
 pub(crate) fn statuses(
     context: StreamContext,
+    queue: WorkQueue,
     query: StatusQuery,
     heartbeat: Duration,
 ) -> ResponseStream<v1::WatchStatusResponse> {
@@ -95,6 +104,7 @@ pub(crate) fn statuses(
     let watch = StatusWatch {
         context,
         view,
+        queue,
         query,
         heartbeat,
         heartbeat_timer,
@@ -119,12 +129,17 @@ impl StatusWatch {
             if self.context.stopping() {
                 return Err(Error::ShuttingDown);
             }
-            let view = self.view.borrow_and_update().clone();
-            let status = self.query.run(&view)?;
-            let comparable = without_time_fields(&status);
-            let changed = self.last.as_ref() != Some(&comparable);
-            if changed || heartbeat {
-                self.last = Some(comparable);
+            drop(self.view.borrow_and_update());
+            let (query, last) = (self.query.clone(), self.last.take());
+            let update = self.queue.run(move |node| {
+                let status = query.run(&node.view())?;
+                let comparable = without_time_fields(&status);
+                let changed = last.as_ref() != Some(&comparable);
+                Ok(((changed || heartbeat).then_some(status), comparable, changed))
+            });
+            let (status, comparable, changed) = update.await?;
+            self.last = Some(comparable);
+            if let Some(status) = status {
                 self.heartbeat_timer = Box::pin(sleep(self.heartbeat));
                 return Ok(v1::WatchStatusResponse { status: Some(status), heartbeat: !changed });
             }

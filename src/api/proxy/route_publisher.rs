@@ -5,11 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use quorate_domain::ControlState;
+use quorate_domain::status::cluster_views::ObservationVersions;
 use quorate_domain::status::view::NodeView;
-use quorate_host::watch::Receiver;
 use quorate_pb::v1;
 use quorate_types::ClusterName;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::task::coop::consume_budget;
+use tokio::task::yield_now;
 
 use crate::error::Error;
 use crate::handlers::clients::{CLUSTERS_MAX, PROXIES_MAX};
@@ -21,8 +24,8 @@ use crate::request;
 use crate::source::NodeSource;
 use crate::timer::{self, Stopwatch, sleep};
 
-/// Interval at which the members' reports are checked for changes. Committed changes do not wait
-/// for it.
+/// Interval at which the members' reports are checked for changes. Committed changes, and reports
+/// during a switchover or failover, do not wait for it.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum time between two checks for committed changes, as a multiple of the duration of the last
 /// check. It limits them to a fraction of a core.
@@ -140,43 +143,55 @@ async fn publish(
     mut shutdown: watch::Receiver<bool>,
     mut requests: mpsc::UnboundedReceiver<Request>,
 ) {
-    let (mut table, mut views) = (RouteTable::default(), source.watch_view());
+    let (mut views, mut observations) = (source.watch_view(), source.watch_observations());
+    let mut table = RouteTable::default();
     let (mut sweep, mut next_check) =
         (Box::pin(sleep(SWEEP_INTERVAL)), Box::pin(sleep(Duration::ZERO)));
     loop {
-        let is_watched = !table.subscribers.is_empty();
-        let view_change = async {
+        let (is_watched, is_urgent) = (!table.subscribers.is_empty(), !table.changing.is_empty());
+        let change = async {
             next_check.as_mut().await;
-            changed_view(&mut views).await
+            tokio::select! {
+                changed = views.changed() => changed.is_ok(),
+                () = observations.changed_or_pending(), if is_urgent => true,
+            }
         };
-        tokio::select! {
-            request = requests.recv() => match request {
-                Some(Request::Subscribe(subscriber)) => table.add(subscriber, &source.view()).await,
-                Some(Request::Unsubscribe { subscriber, .. }) => table.remove(&subscriber),
-                None => return,
-            },
-            () = await_shutdown(&mut shutdown), if is_watched => table.close(|| Error::ShuttingDown),
-            view = view_change, if is_watched => {
-                let check = Stopwatch::start();
-                match view {
-                    Some(view) => table.apply_commits(&view).await,
-                    None => table.close(|| Error::ShuttingDown),
+        let is_sweep = tokio::select! {
+            request = requests.recv() => {
+                match request {
+                    Some(Request::Subscribe(subscriber)) => {
+                        let (versions, view) = (observations.get(), source.view());
+                        table.update(&view, versions, false).await;
+                        table.add(subscriber, &view).await;
+                    }
+                    Some(Request::Unsubscribe { subscriber, .. }) => table.remove(&subscriber),
+                    None => return,
                 }
-                let interval = (CHECK_INTERVAL_FACTOR * check.elapsed()).min(SWEEP_INTERVAL);
-                next_check = Box::pin(sleep(interval));
+                continue;
             }
-            () = &mut sweep, if is_watched => {
-                table.apply_reports(&source.view()).await;
-                sweep = Box::pin(sleep(SWEEP_INTERVAL));
+            () = await_shutdown(&mut shutdown), if is_watched => {
+                table.close(|| Error::ShuttingDown);
+                continue;
             }
+            is_published = change, if is_watched => {
+                if !is_published {
+                    table.close(|| Error::ShuttingDown);
+                    continue;
+                }
+                false
+            }
+            () = &mut sweep, if is_watched => true,
+        };
+        // The view is read last, so that it includes the observations.
+        let (check, versions, view) = (Stopwatch::start(), observations.get(), source.view());
+        table.update(&view, versions, is_sweep).await;
+        if is_sweep {
+            sweep = Box::pin(sleep(SWEEP_INTERVAL));
+        } else {
+            let interval = (CHECK_INTERVAL_FACTOR * check.elapsed()).min(SWEEP_INTERVAL);
+            next_check = Box::pin(sleep(interval));
         }
     }
-}
-
-/// Returns the next view, or `None` once the node publishes none.
-async fn changed_view(views: &mut Receiver<Arc<NodeView>>) -> Option<Arc<NodeView>> {
-    views.changed().await.ok()?;
-    Some(views.borrow_and_update().clone())
 }
 
 /// The watched clusters and their subscribers.
@@ -184,25 +199,19 @@ async fn changed_view(views: &mut Receiver<Arc<NodeView>>) -> Option<Arc<NodeVie
 struct RouteTable {
     subscribers: BTreeMap<usize, Arc<Subscriber>>,
     clusters: BTreeMap<ClusterName, WatchedCluster>,
+    /// The watched clusters whose primary is changing.
+    changing: BTreeSet<ClusterName>,
     controllers: Vec<String>,
+    /// The state and the observations at the last update.
+    state: Arc<ControlState>,
+    observed: ObservationVersions,
 }
 
 #[derive(Default)]
 struct WatchedCluster {
     subscribers: BTreeMap<usize, Arc<Subscriber>>,
     cache: CachedRoutes,
-}
-
-impl WatchedCluster {
-    fn rebuild(&mut self, name: &ClusterName, view: &NodeView) {
-        let Some(change) = self.cache.rebuild(name, view) else { return };
-        let is_wanted = |s: &&Arc<Subscriber>| change == RouteChange::Servers || s.wants_replay_lag;
-        for subscriber in self.subscribers.values().filter(is_wanted) {
-            subscriber.outbox.put(|unread| {
-                unread.clusters.insert(name.clone(), self.cache.routes());
-            });
-        }
-    }
+    has_new_reports: bool,
 }
 
 impl RouteTable {
@@ -210,17 +219,17 @@ impl RouteTable {
         if let Err(error) = require_leader(view) {
             return subscriber.outbox.put(|unread| unread.error = Some(error));
         }
-        self.update_controllers(view);
         let mut clusters = BTreeMap::new();
         for (done, name) in subscriber.clusters.iter().enumerate() {
-            let cluster = self.clusters.entry(name.clone()).or_default();
-            if cluster.cache.has_new_commits(name, view) {
-                cluster.rebuild(name, view);
+            if !self.clusters.contains_key(name) {
+                self.clusters.insert(name.clone(), WatchedCluster::default());
+                self.rebuild(name, view);
             }
+            let cluster = self.clusters.entry(name.clone()).or_default();
             cluster.subscribers.insert(subscriber.id(), subscriber.clone());
             clusters.extend(cluster.cache.routes().map(|routes| (name.clone(), Some(routes))));
             if done % BATCH_CLUSTERS == 0 {
-                tokio::task::yield_now().await;
+                yield_now().await;
             }
         }
         subscriber.outbox.put(|unread| {
@@ -238,6 +247,7 @@ impl RouteTable {
             cluster.subscribers.remove(&subscriber.id());
             if cluster.subscribers.is_empty() {
                 self.clusters.remove(name);
+                self.changing.remove(name);
             }
         }
     }
@@ -259,34 +269,59 @@ impl RouteTable {
         }
     }
 
-    /// Publishes the clusters whose replicated state has changed.
-    async fn apply_commits(&mut self, view: &NodeView) {
-        self.rebuild(view, CachedRoutes::has_new_commits).await;
-    }
-
-    /// Publishes the clusters whose members' reports have changed or expired.
-    async fn apply_reports(&mut self, view: &NodeView) {
-        self.rebuild(view, CachedRoutes::is_outdated).await;
-    }
-
-    async fn rebuild(
-        &mut self,
-        view: &NodeView,
-        is_due: fn(&CachedRoutes, &ClusterName, &NodeView) -> bool,
-    ) {
+    /// Publishes committed changes, and the new reports of clusters whose primary is changing. A
+    /// sweep also publishes all other reports and their expiry.
+    async fn update(&mut self, view: &NodeView, versions: ObservationVersions, is_sweep: bool) {
         if !view.leadership.is_leader {
             return self.close(|| Error::NotLeader { leader: view.leadership.leader.clone() });
         }
         self.update_controllers(view);
-        let mut built = 0;
-        for (name, cluster) in &mut self.clusters {
-            if is_due(&cluster.cache, name, view) {
-                cluster.rebuild(name, view);
-                built += 1;
-                if built % BATCH_CLUSTERS == 0 {
-                    tokio::task::yield_now().await;
-                }
+        let state = std::mem::replace(&mut self.state, view.state.clone());
+        let observed = std::mem::replace(&mut self.observed, versions);
+        if self.clusters.is_empty() {
+            return;
+        }
+        let mut due = BTreeSet::from_iter(view.state.clusters.removed_since(&state.clusters));
+        due.extend(view.state.clusters.changed_since(&state.clusters).into_iter().cloned());
+        for name in self.observed.changed_since(&observed) {
+            if self.changing.contains(name) {
+                due.insert(name.clone());
+            } else if let Some(cluster) = self.clusters.get_mut(name) {
+                cluster.has_new_reports = true;
             }
+        }
+        if is_sweep {
+            for (name, cluster) in &mut self.clusters {
+                if cluster.has_new_reports || cluster.cache.has_expired_report(name, view) {
+                    due.insert(name.clone());
+                }
+                consume_budget().await;
+            }
+        }
+        for (done, name) in due.iter().enumerate() {
+            self.rebuild(name, view);
+            if (done + 1) % BATCH_CLUSTERS == 0 {
+                yield_now().await;
+            }
+        }
+    }
+
+    /// Builds a cluster's routes if it is watched, and passes a change to its subscribers.
+    fn rebuild(&mut self, name: &ClusterName, view: &NodeView) {
+        let Some(cluster) = self.clusters.get_mut(name) else { return };
+        cluster.has_new_reports = false;
+        let change = cluster.cache.rebuild(name, view);
+        if cluster.cache.is_changing_primary() {
+            self.changing.insert(name.clone());
+        } else {
+            self.changing.remove(name);
+        }
+        let Some(change) = change else { return };
+        let is_wanted = |s: &&Arc<Subscriber>| change == RouteChange::Servers || s.wants_replay_lag;
+        for subscriber in cluster.subscribers.values().filter(is_wanted) {
+            subscriber.outbox.put(|unread| {
+                unread.clusters.insert(name.clone(), cluster.cache.routes());
+            });
         }
     }
 }

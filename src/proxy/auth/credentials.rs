@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use quorate_types::lock::MutexExt;
+use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use crate::auth::local_catalog::LocalCatalog;
@@ -33,7 +34,10 @@ pub(crate) struct RoleId {
 /// The credentials of all roles of one cluster. An entry lives as long as any [`ScramKeys`] refer
 /// to it.
 #[derive(Debug, Default)]
-pub(crate) struct CredentialRegistry(Mutex<BTreeMap<RoleId, Weak<RoleCredentials>>>);
+pub(crate) struct CredentialRegistry {
+    roles: Mutex<BTreeMap<RoleId, Weak<RoleCredentials>>>,
+    role_added: Notify,
+}
 
 /// The server that a password was verified against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -84,7 +88,7 @@ impl CredentialRegistry {
     }
 
     fn entry(&self, id: &RoleId) -> Arc<RoleCredentials> {
-        let mut roles = self.0.lock_unpoisoned();
+        let mut roles = self.roles.lock_unpoisoned();
         if let Some(role) = roles.get(id).and_then(Weak::upgrade) {
             return role;
         }
@@ -95,13 +99,14 @@ impl CredentialRegistry {
             sessions: Mutex::default(),
         });
         roles.insert(id.clone(), Arc::downgrade(&role));
+        self.role_added.notify_one();
         role
     }
 
     /// Returns the credentials of the roles that have sessions, and drops the registry's
     /// unreferenced entries.
     fn in_use(&self) -> Vec<Arc<RoleCredentials>> {
-        let mut roles = self.0.lock_unpoisoned();
+        let mut roles = self.roles.lock_unpoisoned();
         roles.retain(|_, role| role.strong_count() > 0);
         roles.values().filter_map(Weak::upgrade).filter(|role| role.has_sessions()).collect()
     }
@@ -111,6 +116,9 @@ impl CredentialRegistry {
     /// stay unchanged.
     pub(crate) async fn monitor(&self, member: &LocalCatalog) {
         loop {
+            if self.roles.lock_unpoisoned().is_empty() {
+                self.role_added.notified().await;
+            }
             sleep(CHECK_INTERVAL).await;
             let roles = self.in_use();
             if roles.is_empty() {

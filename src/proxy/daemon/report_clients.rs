@@ -36,11 +36,13 @@ const USAGE_MAX: usize = 1000;
 /// new leader, which has no earlier reports. Also subscribes to that leader's commands on the same
 /// connection.
 pub(super) async fn run(
-    mut client: Client,
     name: String,
     mut stats: StatsHandle,
-    mut leaders: watch::Receiver<()>,
+    mut leaders: watch::Receiver<Client>,
 ) {
+    // The route watch's connection is shared, so that its heartbeats replace keepalive pings.
+    let _ = leaders.changed().await;
+    let mut client = leaders.borrow_and_update().clone();
     let clusters = stats.clusters();
     let share = (USAGE_MAX / clusters.len().max(1)).saturating_sub(1).min(USAGE_PER_CLUSTER);
     let mut trackers: Vec<_> =
@@ -73,7 +75,7 @@ pub(super) async fn run(
         tokio::select! {
             () = sleep(delay) => {}
             () = stats.drain_changed() => {}
-            Ok(()) = leaders.changed() => {}
+            Ok(()) = leaders.changed() => client = leaders.borrow_and_update().clone(),
             Some(_) = subscription.join_next() => sleep(RETRY_BACKOFF).await,
         }
     }

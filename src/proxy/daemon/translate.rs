@@ -129,6 +129,16 @@ impl RouteBuilder {
         }
     }
 
+    /// Checks whether an upgrade pauses the writes of any cluster. Such a pause ends with time.
+    pub(super) fn has_write_pause(&self) -> bool {
+        !self.pauses.is_empty()
+    }
+
+    /// Returns the lease durations of the primaries with best-effort fencing.
+    pub(super) fn unfenced_leases(&self) -> impl Iterator<Item = Duration> {
+        self.unfenced.values().copied()
+    }
+
     /// Returns the routes to use after the control plane's leader has been unreachable for the
     /// given time. Drops each primary with best-effort fencing whose lease may have expired,
     /// because another member may have been promoted.

@@ -1,121 +1,184 @@
-//! Watches the status stream of the current Raft leader and publishes routes from it.
+//! Watches the routes of the proxy's clusters on the current Raft leader, and publishes them.
 //!
 //! While there is no leader, or none responds, the last routes stay in effect: servers report their
 //! own role.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_client::Client;
+use quorate_client::{Client, Error, RouteStream};
 use quorate_pb::v1;
 use quorate_types::ZoneName;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
 
 use super::translate::RouteBuilder;
-use crate::Routes;
+use crate::{ClusterSettings, Routes, Settings};
 
-/// Interval at which the leader sends its status even if nothing has changed.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// The leader is presumed down after this long without a message.
+/// After this long without an update the proxy looks for another leader. It keeps listening to the
+/// current one, which sends a heartbeat every second and may only be slow.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1300);
+/// The leader is presumed down after this long without an update.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(1800);
 /// Delay before searching for the leader again.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+/// Delay after the leader has refused the watch, for example because it has too many.
+const REFUSAL_BACKOFF: Duration = Duration::from_secs(1);
+/// Maximum time for which the leader holds back a change.
+const UPDATE_DELAY_MAX_MS: u64 = 500;
 
-/// Publishes the server addresses from the Raft leader's status on `routes`, until that channel has
-/// no receivers. Signals `found` whenever a leader is found.
+/// Returns the request for the routes that a proxy with these settings needs.
+pub(super) fn request(settings: &Settings) -> v1::WatchRoutesRequest {
+    let limits_lag = |c: &ClusterSettings| c.lag_bytes_max.is_some() || c.lag_ms_max.is_some();
+    v1::WatchRoutesRequest {
+        clusters: settings.clusters.iter().map(|cluster| cluster.name.clone()).collect(),
+        replay_lag: settings.clusters.iter().any(limits_lag),
+    }
+}
+
+/// Publishes the server addresses from the Raft leader on `routes`, until that channel has no
+/// receivers. Whenever a leader is found, `leader` gets a client that is connected to it.
 pub(super) async fn run(
-    mut client: Client,
+    request: v1::WatchRoutesRequest,
     zone: Option<ZoneName>,
     routes: watch::Sender<Arc<Routes>>,
-    found: watch::Sender<()>,
+    leader: watch::Sender<Client>,
 ) {
     let mut watcher = RouteWatcher {
         started: Instant::now(),
-        last_message_at: Instant::now(),
+        last_update_at: Instant::now(),
+        known: v1::Status::default(),
+        follows_lag: request.replay_lag,
         translator: RouteBuilder::new(zone),
         routes,
-        leader_found: found,
     };
-    let mut has_warned = false;
+    let (mut stream, mut search_delay) = (None, Duration::ZERO);
     while !watcher.routes.is_closed() {
-        let before = watcher.last_message_at;
-        let reason = watcher.watch_leader(&mut client).await;
-        if watcher.last_message_at != before {
-            has_warned = false;
+        let last_update_at = watcher.last_update_at;
+        let search = async {
+            sleep(search_delay).await;
+            let client = leader.borrow().clone();
+            find_leader(client, &request, last_update_at).await
+        };
+        let update = tokio::select! {
+            biased;
+            update = next_update(&mut stream) => update,
+            (client, found, first) = search => {
+                if watcher.known.clusters.is_empty() {
+                    info!(node = first.node, "received routes from the control plane");
+                    // A starting proxy waits for this, even if its clusters do not exist yet.
+                    watcher.routes.send_modify(|_| {});
+                }
+                stream = Some(found);
+                leader.send_replace(client);
+                // The first update lists the clusters that exist, and no others.
+                Some(v1::WatchRoutesResponse { removed: request.clusters.clone(), ..first })
+            }
+            never = watcher.expire_unfenced_primaries() => match never {},
+        };
+        let Some(mut update) = update else {
+            (stream, search_delay) = (None, RETRY_BACKOFF);
+            continue;
+        };
+        search_delay = HEARTBEAT_TIMEOUT;
+        if !update.controllers.is_empty() {
+            leader.borrow().remember_controllers(update.controllers.drain(..));
         }
-        watcher.expire_unfenced_primaries();
+        watcher.apply(update);
+    }
+}
+
+/// Returns the stream's next update, or `None` if it has ended. Never completes without a stream.
+async fn next_update(stream: &mut Option<RouteStream>) -> Option<v1::WatchRoutesResponse> {
+    match stream {
+        Some(stream) => stream.message().await.ok().flatten(),
+        None => std::future::pending().await,
+    }
+}
+
+/// Retries until a leader has sent its first update.
+async fn find_leader(
+    mut client: Client,
+    request: &v1::WatchRoutesRequest,
+    last_update_at: Instant,
+) -> (Client, RouteStream, v1::WatchRoutesResponse) {
+    let mut has_warned = false;
+    loop {
+        let (reason, backoff) = match client.watch_routes(request).await {
+            Ok(mut stream) => match timeout(LEADER_TIMEOUT, stream.message()).await {
+                Ok(Ok(Some(first))) => return (client, stream, first),
+                Ok(Ok(None)) => ("the Raft leader closed the stream".to_owned(), RETRY_BACKOFF),
+                Ok(Err(status)) => (status.message().to_owned(), RETRY_BACKOFF),
+                Err(_) => ("timed out waiting for the Raft leader".to_owned(), RETRY_BACKOFF),
+            },
+            Err(error @ Error::Refused(_)) => (error.to_string(), REFUSAL_BACKOFF),
+            Err(error) => (error.to_string(), RETRY_BACKOFF),
+        };
         // A leader change is routine. Only a lasting absence deserves a warning.
-        if !has_warned && watcher.last_message_at.elapsed() > LEADER_TIMEOUT * 2 {
+        if !has_warned && last_update_at.elapsed() > LEADER_TIMEOUT * 2 {
             warn!(
                 reason,
                 "the control plane is unreachable; routing clients by the last known state"
             );
             has_warned = true;
         }
-        sleep(RETRY_BACKOFF).await;
+        sleep(backoff).await;
     }
 }
 
 struct RouteWatcher {
     started: Instant,
-    /// Time of the last message from the leader.
-    last_message_at: Instant,
+    /// Time of the last update or heartbeat from the leader.
+    last_update_at: Instant,
+    /// The clusters as the leader last described them.
+    known: v1::Status,
+    /// Whether replay lag decides which standbys serve reads.
+    follows_lag: bool,
     translator: RouteBuilder,
     routes: watch::Sender<Arc<Routes>>,
-    leader_found: watch::Sender<()>,
 }
 
 impl RouteWatcher {
-    /// Consumes one leader's status stream, and returns the reason why it ended.
-    async fn watch_leader(&mut self, client: &mut Client) -> String {
-        let heartbeat_ms = u32::try_from(HEARTBEAT_INTERVAL.as_millis()).unwrap_or(u32::MAX);
-        let request = v1::WatchStatusRequest {
-            cluster: String::new(),
-            from_leader: true,
-            heartbeat_ms,
-            glance: false,
-        };
-        let call = |mut c: quorate_client::Connection, request| async move {
-            c.watch_status(request).await
-        };
-        let mut stream = match client.ask(true, &request, call).await {
-            Ok(stream) => stream,
-            Err(error) => return error.to_string(),
-        };
-        self.leader_found.send_replace(());
-        loop {
-            match timeout(LEADER_TIMEOUT, stream.message()).await {
-                Ok(Ok(Some(response))) => {
-                    let status = response.status.unwrap_or_default();
-                    client.discover_controllers(&status);
-                    self.apply_status(&status);
-                }
-                Ok(Ok(None)) => return "the Raft leader closed the status stream".to_owned(),
-                Ok(Err(status)) => return status.message().to_owned(),
-                Err(_) => return "timed out waiting for the Raft leader".to_owned(),
-            }
+    fn apply(&mut self, update: v1::WatchRoutesResponse) {
+        let silence = std::mem::replace(&mut self.last_update_at, Instant::now()).elapsed();
+        let is_heartbeat = update.clusters.is_empty() && update.removed.is_empty();
+        let depends_on_time = self.follows_lag || self.translator.has_write_pause();
+        // After a long silence, the routes may lack a primary that is confirmed now.
+        let was_silent = silence >= LEADER_TIMEOUT;
+        if is_heartbeat && !depends_on_time && !was_silent {
+            return;
         }
-    }
-
-    fn apply_status(&mut self, status: &v1::Status) {
-        if self.routes.borrow().clusters.is_empty() {
-            info!(node = status.node, "received routes from the control plane");
+        let now_ms = millis(self.started.elapsed());
+        if depends_on_time && !is_heartbeat && !was_silent && millis(silence) > UPDATE_DELAY_MAX_MS
+        {
+            // The old LSNs were still current then. Without this sample, the first commit after a
+            // heartbeat would look up to a second old.
+            self.translator.routes(&self.known, now_ms.saturating_sub(UPDATE_DELAY_MAX_MS));
         }
-        self.last_message_at = Instant::now();
-        let now_ms = self.started.elapsed().as_millis();
-        let routes = self.translator.routes(status, u64::try_from(now_ms).unwrap_or(u64::MAX));
+        let is_replaced = |name: &String| {
+            update.removed.contains(name) || update.clusters.iter().any(|c| c.name == *name)
+        };
+        self.known.clusters.retain(|cluster| !is_replaced(&cluster.name));
+        self.known.clusters.extend(update.clusters);
+        let routes = self.translator.routes(&self.known, now_ms);
         self.publish(routes);
     }
 
     /// Stops routing new clients to a primary with best-effort fencing once the Raft leader has
     /// been unreachable for longer than the primary's lease. Such a primary may keep running after
     /// another member was promoted.
-    fn expire_unfenced_primaries(&mut self) {
-        let current = self.routes.borrow().clone();
-        let routes = self.translator.without_leader(&current, self.last_message_at.elapsed());
-        self.publish(routes);
+    async fn expire_unfenced_primaries(&self) -> Infallible {
+        let mut leases: Vec<Duration> = self.translator.unfenced_leases().collect();
+        leases.sort_unstable();
+        for lease in leases {
+            let silence = (lease + Duration::from_millis(1)).max(LEADER_TIMEOUT);
+            sleep_until(self.last_update_at + silence).await;
+            let current = self.routes.borrow().clone();
+            self.publish(self.translator.without_leader(&current, self.last_update_at.elapsed()));
+        }
+        std::future::pending().await
     }
 
     fn publish(&self, routes: Routes) {
@@ -127,4 +190,8 @@ impl RouteWatcher {
             is_new
         });
     }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
