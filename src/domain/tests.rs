@@ -9,6 +9,7 @@ pub(crate) mod failsafe_walk;
 pub(crate) mod jobs;
 pub(crate) mod lease;
 pub(crate) mod loss;
+mod overload;
 pub(crate) mod partition;
 pub(crate) mod plan_modes;
 pub(crate) mod spec;
