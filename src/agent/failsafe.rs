@@ -1,4 +1,4 @@
-//! Failsafe mode: while no controller responds, a primary's lease is extended as long as all other
+//! Failsafe mode: while no controller responds, a primary's lease is extended as long as enough
 //! members promise not to help replace it. This module collects such promises, and gives them to
 //! other primaries.
 //!
@@ -6,7 +6,6 @@
 //! while the lease renewal task keeps trying the controllers. The first acknowledgment or refusal
 //! from a controller ends failsafe mode.
 
-use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
@@ -17,7 +16,7 @@ use quorate_agent_rpc::{RpcClient, Transport};
 use quorate_domain::member::reconcile::ProcessState;
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::protocol::failsafe::{
-    PromiseDenial, PromiseRequest, RETRY_BACKOFF, check_request, extendable_tenure,
+    PromiseDenial, PromiseQuorum, PromiseRequest, RETRY_BACKOFF, check_request, extendable_tenure,
     next_request_time,
 };
 use quorate_domain::protocol::lease::{HolderLease, LeaseTiming};
@@ -73,7 +72,7 @@ pub(super) fn handle_promise_request<D: Database, C: Clock>(
 
 // ---- this member's lease ----
 
-/// A primary's lease that may be extended while no controller responds, if all other members
+/// A primary's lease that may be extended while no controller responds, if enough other members
 /// promise not to help choose a new primary.
 struct FailsafeLease {
     epoch: Epoch,
@@ -86,6 +85,8 @@ struct FailsafeLease {
     /// The members that the primary asks to promise not to help replace it, with their agent
     /// addresses if known.
     peers: Vec<(MemberName, Option<String>)>,
+    /// How many of `peers` may fail to promise in a successful round.
+    spare: usize,
 }
 
 pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
@@ -127,7 +128,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
             Err(reason) => {
                 debug!(
                     member = %shared.member.name, epoch = %candidate.epoch, why = %reason,
-                    "failsafe: not all members have agreed"
+                    "failsafe: too few members have agreed"
                 );
                 shared.set_problem(
                     "failsafe",
@@ -151,6 +152,7 @@ fn extendable_lease<D: Database, C: Clock>(
     let lease = valid_lease(&inner, now)?;
     let (_, guard) = inner.postmaster.claim.clone()?;
     let tenure = extendable_tenure(state, &shared.member.name, lease.epoch, &guard)?;
+    let quorum = PromiseQuorum::for_round(state, tenure)?;
     let timing = state.spec.timing;
     let address = |m: &MemberName| state.members.get(m).and_then(|m| m.agent_address.clone());
     let is_asked = |m: &&MemberName| {
@@ -165,7 +167,9 @@ fn extendable_lease<D: Database, C: Clock>(
             Some(ServerStatus::Primary { flushed, .. }) => Some(*flushed),
             _ => None,
         },
-        peers: tenure.peers.iter().filter(is_asked).map(|m| (m.clone(), address(m))).collect(),
+        peers: quorum.members.iter().filter(is_asked).map(|m| (m.clone(), address(m))).collect(),
+        spare: quorum.members.len().saturating_sub(quorum.needed)
+            + usize::from(without(Mutant::PeerMissing)),
     })
 }
 
@@ -184,8 +188,8 @@ fn valid_lease(inner: &MemberRuntime, now: BootTime) -> Option<HolderLease> {
     fit.then_some(lease)
 }
 
-/// Asks all other members concurrently to promise not to help choose a new primary. The first
-/// failure ends the round.
+/// Asks the members concurrently to promise not to help choose a new primary. The round ends as soon
+/// as its outcome is known, so an unreachable standby does not delay it.
 async fn request_promises<RT: Runtime, T: Transport, D: Database, C: Clock>(
     shared: &MemberContext<D, C>,
     client: &RpcClient<T>,
@@ -195,9 +199,6 @@ async fn request_promises<RT: Runtime, T: Transport, D: Database, C: Clock>(
     let deadline = candidate.timing.renew_interval();
     let mut requests: Vec<Boxed<'_, Result<(), String>>> = Vec::new();
     for (peer, address) in &candidate.peers {
-        let Some(address) = address else {
-            return Err(format!("the agent address of {peer} is unknown"));
-        };
         let request = PromiseRequest {
             cluster: shared.member.cluster.clone(),
             peer: peer.clone(),
@@ -209,6 +210,9 @@ async fn request_promises<RT: Runtime, T: Transport, D: Database, C: Clock>(
             end: candidate.end,
         };
         requests.push(Box::pin(async move {
+            let Some(address) = address else {
+                return Err(format!("the agent address of {peer} is unknown"));
+            };
             match RT::timeout(deadline, client.request_promise(address, &request, deadline)).await {
                 Ok(Ok(PromiseReply::Promised)) => Ok(()),
                 Ok(Ok(PromiseReply::Denied(reason))) => Err(format!("{peer} refused: {reason}")),
@@ -217,33 +221,35 @@ async fn request_promises<RT: Runtime, T: Transport, D: Database, C: Clock>(
             }
         }));
     }
-    try_join_all(requests).await
+    join_quorum(requests, candidate.spare).await
 }
 
-/// Waits until all futures have succeeded or one has failed.
-async fn try_join_all(mut futures: Vec<Boxed<'_, Result<(), String>>>) -> Result<(), String> {
-    let mut ignore_one_failure = without(Mutant::PeerMissing);
+/// Waits until all but `spare` futures have succeeded, or more than `spare` have failed.
+async fn join_quorum(
+    mut futures: Vec<Boxed<'_, Result<(), String>>>,
+    spare: usize,
+) -> Result<(), String> {
+    let mut failures = Vec::new();
     poll_fn(move |cx| {
-        let mut failed = None;
         futures.retain_mut(|future| match future.as_mut().poll(cx) {
             Poll::Pending => true,
-            Poll::Ready(Ok(())) => false,
-            Poll::Ready(Err(_)) if std::mem::take(&mut ignore_one_failure) => false,
-            Poll::Ready(Err(reason)) => {
-                failed.get_or_insert(reason);
+            Poll::Ready(outcome) => {
+                failures.extend(outcome.err());
                 false
             }
         });
-        match failed {
-            Some(reason) => Poll::Ready(Err(reason)),
-            None if futures.is_empty() => Poll::Ready(Ok(())),
-            None => Poll::Pending,
+        if failures.len() > spare {
+            Poll::Ready(Err(failures.join("; ")))
+        } else if failures.len() + futures.len() <= spare {
+            Poll::Ready(Ok(()))
+        } else {
+            Poll::Pending
         }
     })
     .await
 }
 
-/// Extends the primary's lease after all peers have promised not to help replace it. The extension
+/// Extends the primary's lease after a quorum has promised not to help replace it. The extension
 /// counts from before the requests were sent. Returns whether the lease was extended.
 async fn extend<RT: Runtime, D: Database, C: Clock>(
     shared: &MemberContext<D, C>,
@@ -290,14 +296,14 @@ async fn extend<RT: Runtime, D: Database, C: Clock>(
     };
     shared.set_problem("failsafe", None);
     if began {
-        let peers: BTreeSet<&str> = candidate.peers.iter().map(|(m, _)| m.as_str()).collect();
-        let peers: Vec<&str> = peers.into_iter().collect();
+        let peers: Vec<&str> = candidate.peers.iter().map(|(m, _)| m.as_str()).collect();
         let text = format!(
             "no controller is renewing the lease for timeline {}; failsafe keeps {} running as \
-             primary as long as all other members ({}) agree not to take part in a failover; \
+             primary as long as {} of its standbys ({}) agree not to take part in a failover; \
              restore a majority of the controllers",
             candidate.epoch,
             shared.member.name,
+            peers.len().saturating_sub(candidate.spare),
             peers.join(", ")
         );
         shared.raise_alarm(Alarm::new(AlarmCode::Failsafe, text.clone()));

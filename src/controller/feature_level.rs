@@ -20,6 +20,9 @@ use crate::{Consensus, LeaderMemory};
 /// Interval between attempts to enable newer features across the control plane (raise its feature
 /// level), while this node supports more than is in use.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// [`CHECK_INTERVAL`] while a cluster with failsafe is being created. Its first epoch keeps the
+/// failsafe rule of the level at which it is granted.
+const BOOTSTRAP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The Raft leader's state between attempts to raise the feature level, the version number that
@@ -47,8 +50,13 @@ impl LevelRaiser {
         let applied = raft.applied().get();
         let Some(level) = level_in_use(&applied, R::term(anchor)) else { return };
         let now = clock.now();
-        let checked_recently = self.checked_at.is_some_and(|at| now.since(at) < CHECK_INTERVAL);
-        if level >= raft.level() || checked_recently {
+        let checked_within = |interval| self.checked_at.is_some_and(|at| now.since(at) < interval);
+        if level >= raft.level() || checked_within(BOOTSTRAP_CHECK_INTERVAL) {
+            return;
+        }
+        let is_creating =
+            applied.state.clusters.values().any(|c| c.spec.failsafe && c.tenure.is_none());
+        if !is_creating && checked_within(CHECK_INTERVAL) {
             return;
         }
         self.checked_at = Some(now);

@@ -22,12 +22,14 @@ use quorate_types::{Epoch, GuardId, MemberName, WallMillis};
 
 use crate::mutant::{self, Mutant};
 use crate::protocol::candidate::{self, CandidateRefusal, GrantProof};
+use crate::protocol::failsafe::FailsafeRule;
 use crate::protocol::lineage::Lineage;
 use crate::protocol::sync_config::{SyncConfig, UncoveredConfig};
 use crate::protocol::zones::check_member_change;
 use crate::state::alarm::{ALARMS_MAX, Alarm, NOTICES_MAX, Notice, bounded};
 use crate::state::command::{Change, Command, CommandReply, Grant, GrantBasis, Rejection};
 use crate::state::event::{DataLossRisk, Event, EventKind};
+use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::{ReportSequence, SealedState};
 use crate::state::{
     CloseReason, ClusterPhase, ClusterState, ControlState, EpochClosure, HISTORY_MAX, Member,
@@ -73,7 +75,7 @@ pub fn apply(state: &mut ControlState, position: RaftPosition, command: &Command
     if let Err(rejection) = timing::check_level(state.level, cluster, &command.change) {
         return CommandReply::Rejected(rejection);
     }
-    let reply = apply_to_cluster(cluster, position, command.at, &command.change);
+    let reply = apply_to_cluster(cluster, state.level, position, command.at, &command.change);
     // The member may be the cluster's first on a node that was drained earlier.
     if let (Change::RegisterMember { node, .. }, Ok(_)) = (&command.change, &reply)
         && state.nodes.drained.contains_key(node)
@@ -88,6 +90,7 @@ const APPLIED: CommandReply = CommandReply::Applied { operation: None };
 // Every arm checks all of its preconditions before it changes anything.
 fn apply_to_cluster(
     state: &mut ClusterState,
+    level: FeatureLevel,
     position: RaftPosition,
     at: WallMillis,
     change: &Change,
@@ -115,7 +118,7 @@ fn apply_to_cluster(
         Change::RaiseEpoch { expect_epoch, known, accept_missing } => {
             verify::raise_epoch(state, at, *expect_epoch, known, *accept_missing)
         }
-        Change::Grant(grant) => apply_grant(state, position, at, grant),
+        Change::Grant(grant) => apply_grant(state, level, position, at, grant),
         Change::RecordPromotion { expect_epoch, guard, lineage } => {
             record_promotion(state, at, *expect_epoch, guard, lineage)
         }
@@ -128,9 +131,9 @@ fn apply_to_cluster(
         Change::FinishSyncChange { expect_epoch, expect_syncs } => {
             finish_sync_change(state, at, *expect_epoch, expect_syncs)
         }
-        Change::Requested { token, change } => {
-            state.execute_once(token, |state| self::apply_to_cluster(state, position, at, change))
-        }
+        Change::Requested { token, change } => state.execute_once(token, |state| {
+            self::apply_to_cluster(state, level, position, at, change)
+        }),
         Change::CatchUp(order) => {
             expect_closed(state, order.epoch)?;
             expect_promotable(state, &order.member)?;
@@ -511,6 +514,7 @@ fn finish_bootstrap(
         closed: Some(EpochClosure { reason: CloseReason::Initial, at }),
         stopped: true,
         failsafe: false,
+        failsafe_rule: FailsafeRule::AllPeers,
         peers: BTreeSet::new(),
         waived: false,
     });
@@ -555,6 +559,7 @@ fn record_stop(
 
 fn apply_grant(
     state: &mut ClusterState,
+    level: FeatureLevel,
     position: RaftPosition,
     at: WallMillis,
     grant: &Grant,
@@ -646,6 +651,10 @@ fn apply_grant(
         closed: None,
         stopped: false,
         failsafe: state.spec.failsafe && !peers.is_empty(),
+        failsafe_rule: match peers.is_empty() {
+            true => FailsafeRule::AllPeers,
+            false => FailsafeRule::for_grant(&state.spec, level),
+        },
         peers,
         waived,
     });

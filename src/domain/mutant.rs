@@ -211,6 +211,17 @@ pub enum Mutant {
     /// Injected fault: the primary asks the cluster's initial members for failsafe promises, not
     /// the members at the time its epoch was granted.
     OldPeersAsked,
+    /// Injected fault: one sealed synchronous standby counts as proof that the failsafe promises
+    /// have lapsed, although W others are left.
+    OneWitnessSuffices,
+    /// Injected fault: only the newest synchronous configuration in force needs failsafe witnesses.
+    NewestSyncWitnessed,
+    /// Injected fault: the primary asks the standbys of the oldest synchronous configuration that it
+    /// knows for failsafe promises.
+    OldestSyncPromises,
+    /// Injected fault: a grant does not wait for a lease that was extended under a synchronous
+    /// configuration that has since been dropped.
+    DroppedSyncLeaseIgnored,
 
     // ---- changes of the lease timing ----
     /// Injected fault: a shorter lease timing applies to the Raft leader once it is committed.

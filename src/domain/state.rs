@@ -35,6 +35,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
+use crate::protocol::failsafe::FailsafeRule;
 use crate::protocol::lease::LeaseTiming;
 use crate::protocol::lineage::Lineage;
 use crate::protocol::sync_config::SyncConfig;
@@ -342,8 +343,8 @@ pub struct ClusterSpec {
     pub crash_failovers_max: u32,
     /// Length of the window for `crash_failovers_max`, in milliseconds.
     pub crash_window_ms: u64,
-    /// Whether a primary that cannot reach a controller keeps running while every other member
-    /// promises not to take part in a failover.
+    /// Whether a primary that cannot reach a controller keeps running while its synchronous
+    /// standbys promise not to take part in a failover.
     #[serde(default)]
     pub failsafe: bool,
     /// Whether the next epoch may start before the previous lease expires, once the old primary can
@@ -545,11 +546,14 @@ pub struct Tenure {
     /// for its lease to expire.
     #[serde(default)]
     pub stopped: bool,
-    /// Whether the primary may extend its lease while no controller answers, if all `peers` promise
-    /// not to take part in a failover. Copied from the cluster configuration when the epoch is
-    /// granted; a later change applies from the next epoch.
+    /// Whether the primary may extend its lease while no controller answers, if other members
+    /// promise not to take part in a failover. Copied from the cluster configuration when the epoch
+    /// is granted; a later change applies from the next epoch.
     #[serde(default)]
     pub failsafe: bool,
+    /// Whose promises extend the lease. Fixed when the epoch is granted.
+    #[serde(default, skip_serializing_if = "FailsafeRule::is_all_peers")]
+    pub failsafe_rule: FailsafeRule,
     /// The primary's failsafe peers: all other members that were registered when the epoch was
     /// granted and have not been removed since.
     #[serde(default)]

@@ -99,8 +99,8 @@ impl LeasedPrimary {
             cluster: local.cluster.clone(),
             lease,
             timing: state.spec.timing,
-            // Under failsafe all peers have promised to take no part in a failover until the lease
-            // ends.
+            // Under failsafe a member of every read quorum has promised to take no part in a
+            // failover until the lease ends.
             is_replaceable: allows_early_failover(state) && sync.w > 0 && !view.failsafe,
             write_quorum: sync.w as usize,
             standbys: sync.members.iter().map(standby).collect(),

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use quorate_api::*;
 use quorate_domain::plan::Finding;
+use quorate_domain::protocol::failsafe::FailsafeRule;
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::event::{Event, EventKind};
@@ -159,6 +160,7 @@ fn state() -> ControlState {
         closed: None,
         stopped: false,
         failsafe: false,
+        failsafe_rule: FailsafeRule::AllPeers,
         peers: BTreeSet::new(),
         waived: false,
     });

@@ -18,6 +18,7 @@ use quorate_types::{ClusterName, MemberName};
 use tokio::sync::watch::Receiver;
 
 use crate::error::Error;
+use crate::handlers::access::AccessError;
 use crate::handlers::status::find_cluster;
 use crate::handlers::watch::await_shutdown;
 use crate::source::NodeSource;
@@ -223,9 +224,16 @@ impl Operations {
         if accept_data_loss {
             auth::require_role(Role::Admin, "accepting data loss")?;
         }
+        let primary_is_down = request.primary_is_down;
+        if primary_is_down {
+            auth::require_role(Role::Admin, "declaring the primary down")?;
+        }
         let fingerprint = v1::FailoverRequest { wait: false, timeout_ms: 0, ..request.clone() };
         let token = request::token(&request.request_id, "failover", &fingerprint)?;
         let state = self.confirmed_state().await?;
+        if primary_is_down && state.level < FeatureLevel::THIRD {
+            return Err(AccessError::OutdatedNodes.into());
+        }
         let committed = find_cluster(&state, &cluster)?;
         if let Some(started) =
             self.replay_request(&cluster, committed, token.as_ref(), wait).await?
@@ -248,7 +256,8 @@ impl Operations {
             &observed.observations,
             observed.lease_age,
             target.as_ref(),
-            accept_data_loss,
+            // The statement replaces the failsafe witnesses, and is false if the primary is healthy.
+            accept_data_loss && !primary_is_down,
             view.now,
         );
         response.problems = report_or_refuse(checked, request.dry_run)?;
@@ -265,6 +274,7 @@ impl Operations {
                 expect_epoch: committed.epoch,
                 target,
                 accept_data_loss,
+                primary_is_down,
                 by,
             };
             response.operation = Some(self.start(cluster, change, started, wait, token).await?);

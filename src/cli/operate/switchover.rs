@@ -62,6 +62,10 @@ pub(crate) struct FailoverArgs {
     /// Promote even if acknowledged commits may be lost. No other check is skipped
     #[arg(long)]
     accept_data_loss: bool,
+    /// State that the old primary is powered off or fenced, so that failsafe mode cannot keep it
+    /// running. A wrong statement causes split brain
+    #[arg(long)]
+    primary_is_down: bool,
     /// Run the checks without changing anything
     #[arg(long)]
     dry_run: bool,
@@ -215,6 +219,7 @@ pub(crate) async fn failover(
         cluster: cluster.clone(),
         target: args.to.clone().unwrap_or_default(),
         accept_data_loss: args.accept_data_loss,
+        primary_is_down: args.primary_is_down,
         requested_by: requested_by(),
         dry_run: true,
         ..Default::default()
@@ -235,11 +240,13 @@ pub(crate) async fn failover(
         let question = format!(
             "Fail over cluster {cluster}: fence the current primary and promote {target_name}?"
         );
-        if args.accept_data_loss {
-            let question = format!("{question} ACKNOWLEDGED COMMITS MAY BE LOST.");
-            args.consent.ask_for_name(&question, &cluster)?;
-        } else {
+        let loss = args.accept_data_loss.then_some(" ACKNOWLEDGED COMMITS MAY BE LOST.");
+        let down = args.primary_is_down.then_some(" THE OLD PRIMARY MUST BE DOWN.");
+        let risks: String = loss.into_iter().chain(down).collect();
+        if risks.is_empty() {
             args.consent.ask(&question)?;
+        } else {
+            args.consent.ask_for_name(&format!("{question}{risks}"), &cluster)?;
         }
         // The request cannot name the primary, which may have changed while the prompt was open.
         check_primary(&mut context, &cluster, args.primary.as_deref()).await?;

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 
 use quorate_types::MemberName;
 
-use crate::protocol::failsafe::{is_lapsed, leaves_no_peer, sealed_promises};
+use crate::protocol::failsafe::{
+    FailsafeRule, is_lapsed, leaves_no_peer, possible_witnesses, sealed_promises,
+};
 use crate::state::command::{Grant, GrantBasis, Rejection};
 use crate::state::membership::MembershipRefusal;
 use crate::state::{ClusterState, Tenure};
@@ -23,10 +25,19 @@ pub(super) fn expect_lapsed(
         GrantBasis::Expired { .. } | GrantBasis::Sealed
             if !is_lapsed(state, tenure, &sealed_promises(&grant.evidence, &grant.witnesses)) =>
         {
-            let peers = tenure.peers.iter().cloned().collect();
+            let peers = possible_witnesses(state, tenure).into_iter().collect();
             Err(Rejection::FailsafePeers { epoch: tenure.epoch, peers })
         }
         GrantBasis::Expired { .. } | GrantBasis::Sealed | GrantBasis::Stopped => Ok(()),
+    }
+}
+
+/// Records the operator's statement that the primary of the closed epoch is down. It replaces the
+/// failsafe witnesses until the next grant, and outlasts the failover operation so that a restore
+/// can rely on it too.
+pub(super) fn waive_witnesses(state: &mut ClusterState) {
+    if let Some(tenure) = state.tenure.as_mut().filter(|t| t.failsafe && t.closed.is_some()) {
+        tenure.failsafe_rule = FailsafeRule::Waived;
     }
 }
 

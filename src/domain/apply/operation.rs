@@ -89,8 +89,13 @@ fn start(
         _ if scheduled.is_some() => Err(Rejection::BadSchedule {
             why: "only a switchover or a restart can be scheduled".to_owned(),
         }),
-        Change::StartFailover { expect_epoch, target, accept_data_loss, by } => {
-            start_failover(state, at, *expect_epoch, target.as_ref(), *accept_data_loss, by)
+        Change::StartFailover { expect_epoch, target, accept_data_loss, primary_is_down, by } => {
+            let reply =
+                start_failover(state, at, *expect_epoch, target.as_ref(), *accept_data_loss, by)?;
+            if *primary_is_down {
+                super::failsafe::waive_witnesses(state);
+            }
+            Ok(reply)
         }
         Change::StartRestore { expect_epoch, member, by } => {
             start_restore(state, at, *expect_epoch, member, by)

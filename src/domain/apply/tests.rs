@@ -317,6 +317,7 @@ fn operations_run_one_at_a_time() {
         expect_epoch: Epoch(epoch),
         target: target.map(m),
         accept_data_loss,
+        primary_is_down: false,
         by: "test".to_owned(),
     };
     assert_eq!(rejection_rule(&mut bench, switchover(1, "b")), "epoch.current");
@@ -354,6 +355,7 @@ fn accepted_data_loss_needs_its_own_operation() {
         expect_epoch: Epoch(2),
         target: None,
         accept_data_loss: true,
+        primary_is_down: false,
         by: "test".to_owned(),
     });
     let alone = grant(&bench, "c", vec![sealed("c", 3, 2, 300)], any(3, 1, "b"));

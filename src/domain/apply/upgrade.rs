@@ -11,6 +11,7 @@ use super::{
     expect_not_paused, expect_promotable, push_sync, record_event,
 };
 use crate::mutant::{self, Mutant};
+use crate::protocol::failsafe::FailsafeRule;
 use crate::protocol::sync_config::SyncConfig;
 use crate::state::command::{CommandReply, Rejection};
 use crate::state::event::EventKind;
@@ -259,6 +260,7 @@ fn commit(state: &mut ClusterState, at: WallMillis, id: u64, ready: &[Readiness]
         closed: Some(EpochClosure { reason: CloseReason::Initial, at }),
         stopped: true,
         failsafe: false,
+        failsafe_rule: FailsafeRule::AllPeers,
         peers: BTreeSet::new(),
         waived: false,
     });

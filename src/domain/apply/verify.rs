@@ -79,6 +79,9 @@ pub(super) fn raise_epoch(
         verify.raised = true;
         verify.complete = true;
         verify.lost.extend(missing.iter().cloned());
+        if !old.failsafe_rule.is_all_peers() {
+            verify.unreachable.extend(missing.iter().cloned());
+        }
     }
     state.epoch = to;
     // This epoch was never granted: no guard has the all-zero ID.
@@ -90,6 +93,7 @@ pub(super) fn raise_epoch(
         closed: Some(EpochClosure { reason: CloseReason::Recovered, at }),
         stopped: false,
         failsafe: old.failsafe,
+        failsafe_rule: old.failsafe_rule,
         peers: old.peers,
         waived: false,
     });

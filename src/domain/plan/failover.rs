@@ -147,6 +147,7 @@ impl PlanPass<'_> {
             return Ok(GrantBasis::Stopped);
         }
         let expires = self.ledger.expires(self.cluster, tenure.epoch, self.state.timing_bound());
+        let expires = expires.max(self.observed.dropped_sync_expiry(self.state).unwrap_or(expires));
         if self.now >= expires {
             return Ok(GrantBasis::Expired { term: self.ledger.term() });
         }
@@ -347,8 +348,9 @@ impl PlanPass<'_> {
             return Witnesses::new();
         }
         let not_in_evidence = |m: &&MemberName| !evidence.iter().any(|s| s.member == **m);
-        let peers = tenure.peers.iter().chain([&tenure.member]);
-        peers
+        failsafe::possible_witnesses(self.state, tenure)
+            .iter()
+            .chain([&tenure.member])
             .filter(|m| self.state.members.contains_key(*m))
             .filter(not_in_evidence)
             .filter_map(|m| Some((m.clone(), self.current_seal(m)?.promised)))

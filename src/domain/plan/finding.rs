@@ -91,7 +91,7 @@ pub enum Finding {
         member: MemberName,
     },
     /// The failover waits because the old primary may still run in failsafe mode (without
-    /// controllers, on its peers' promises not to fail over), and none of those peers has joined
+    /// controllers, on its peers' promises not to fail over), and too few of those peers have joined
     /// the failover.
     AwaitingPeers {
         member: MemberName,
@@ -459,8 +459,9 @@ impl fmt::Display for Finding {
             Finding::AwaitingPeers { member, peers } => write!(
                 f,
                 "{member} may still be primary in failsafe mode; the failover waits until \
-                 {member} confirms that it has stopped, or one of its failsafe peers ({}) \
-                 responds and stops streaming",
+                 {member} confirms that it has stopped, or enough of its standbys ({}) \
+                 respond and stop streaming; if {member} is powered off or fenced, state that \
+                 with `hactl failover --primary-is-down`",
                 MemberName::list(peers)
             ),
             Finding::AwaitingCandidates { refusal, sealed } => {

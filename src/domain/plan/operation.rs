@@ -15,6 +15,7 @@ use super::{
     fresh_report,
 };
 use crate::protocol::candidate::CandidateRefusal;
+use crate::protocol::failsafe::{FailsafeRule, is_lapsed};
 use crate::rule::Rule;
 use crate::state::command::Change;
 use crate::state::observation::{
@@ -205,6 +206,11 @@ pub enum OperationProblem {
     },
     #[error("{0} is a healthy primary, so no failover is needed")]
     PrimaryHealthy(MemberName),
+    #[error(
+        "{0} may still be primary in failsafe mode, together with standbys that are unreachable \
+         too; make sure that {0} is powered off or fenced, then add --primary-is-down"
+    )]
+    PrimaryMayRun(MemberName),
 }
 
 impl OperationProblem {
@@ -237,6 +243,7 @@ impl OperationProblem {
             OperationProblem::NotRunning(_) => rule!("restart.running"),
             OperationProblem::NeededForQuorum { .. } => rule!("reinitialise.write-quorum"),
             OperationProblem::PrimaryHealthy(_) => rule!("failover.primary-gone"),
+            OperationProblem::PrimaryMayRun(_) => rule!("failsafe.peer-sealed"),
         }
     }
 }
@@ -480,6 +487,16 @@ pub fn check_failover(
         && !accept_data_loss
     {
         problems.push(OperationProblem::PrimaryHealthy(primary.clone()));
+    }
+    // Without a read quorum the failsafe witnesses are missing too, and the failover would time out.
+    if let Some(tenure) = state.tenure.as_ref().filter(|t| accept_data_loss && !t.stopped)
+        && tenure.failsafe_rule == FailsafeRule::SyncQuorum
+    {
+        let reporting = state.members.keys().filter(|m| fresh_report(observed, m, now).is_some());
+        let witnesses = reporting.map(|m| (m.clone(), state.epoch.next())).collect();
+        if !is_lapsed(state, tenure, &witnesses) {
+            problems.push(OperationProblem::PrimaryMayRun(tenure.member.clone()));
+        }
     }
     if problems.is_empty() { Ok(()) } else { Err(problems) }
 }

@@ -63,7 +63,9 @@ pub fn check_member_removal(
     member: &MemberName,
     now: BootTime,
 ) -> Result<(), MembershipRefusal> {
-    if let Some(tenure) = state.open_tenure().filter(|t| t.failsafe && t.peers.contains(member)) {
+    if let Some(tenure) =
+        state.open_tenure().filter(|t| t.needs_peer_witness() && t.peers.contains(member))
+    {
         // A peer that is permanently down cannot serve as a witness.
         let is_reporting =
             |m: &&MemberName| *m != member && fresh_report(observed, m, now).is_some();

@@ -1,13 +1,16 @@
 //! Failsafe mode: how a primary keeps running while no controller responds.
 //!
-//! A primary whose lease renewals go unanswered asks *every* peer (the other members of its epoch)
-//! not to take part in a failover for the length of a lease. The lease is extended only if all of
-//! them promise. A primary that may have extended its lease this way, and is not proven to have
-//! stopped, is replaced only once a peer joins the failover, which shows that its promise has
-//! lapsed. `docs/design/leases.md` has the proof.
+//! A primary whose lease renewals go unanswered asks other members not to take part in a failover
+//! for the length of a lease. The lease is extended only if a [`PromiseQuorum`] promises: W of the N
+//! synchronous standbys, or every peer (the other members of its epoch). A primary that may have
+//! extended its lease this way, and is not proven to have stopped, is replaced only once a member of
+//! every such quorum joins the failover, which shows that its promise has lapsed.
+//! `docs/design/leases.md` has the proof.
 //!
 //! Failsafe applies only to unreachable controllers. A controller that refuses a renewal ends
 //! failsafe mode, and the mode never makes a member primary.
+
+mod quorum;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,8 +20,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::mutant::{self, Mutant};
 use crate::protocol::lease::{HolderLease, LeaseTiming};
+use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::SealedState;
 use crate::state::{ClusterState, Tenure, TenureStage};
+
+pub use quorum::{FailsafeRule, PromiseQuorum};
 
 /// Delay before a primary that cannot reach a controller retries asking its peers to promise not to
 /// fail over.
@@ -191,7 +197,7 @@ pub fn extendable_tenure<'a>(
 ) -> Option<&'a Tenure> {
     state.open_tenure().filter(|t| {
         t.failsafe
-            && !t.peers.is_empty()
+            && PromiseQuorum::for_round(state, t).is_some()
             && t.epoch == epoch
             && t.member == *member
             && t.guard == *guard
@@ -229,41 +235,75 @@ pub fn sealed_promises(evidence: &[SealedState], witnesses: &Witnesses) -> Witne
 }
 
 /// Whether these participants of a failover show that the deposed primary can no longer extend its
-/// lease through its peers' promises not to fail over. An extension needs every peer, so one peer
-/// whose promise has lapsed and that will not promise again is enough. It is also enough that the
-/// old primary itself takes part in the failover.
+/// lease through promises not to fail over: every quorum includes a member whose promise has lapsed
+/// and that will not promise again. It is also enough that the old primary itself takes part in the
+/// failover.
 pub fn is_lapsed(state: &ClusterState, tenure: &Tenure, promises: &Witnesses) -> bool {
     if !tenure.failsafe {
         return true;
     }
+    let is_witness = |m: &MemberName| promises.get(m).is_some_and(|epoch| *epoch > tenure.epoch);
     // After a manual recovery, the only evidence may be the operator's statement that they are all
     // permanently lost.
     let lost = |m: &MemberName| state.verify.as_ref().is_some_and(|v| v.lost.contains(m));
     let is_participant = |m: &MemberName| {
         tenure.peers.contains(m) || *m == tenure.member || mutant::without(Mutant::AnyMemberIsPeer)
     };
-    promises.iter().any(|(member, promised)| *promised > tenure.epoch && is_participant(member))
-        || tenure.peers.iter().chain([&tenure.member]).all(lost)
+    let lacks_a_peer = promises.keys().any(|m| is_witness(m) && is_participant(m))
+        || tenure.peers.iter().chain([&tenure.member]).all(lost);
+    match tenure.failsafe_rule {
+        FailsafeRule::AllPeers => lacks_a_peer,
+        FailsafeRule::SyncQuorum if quorum::is_in_doubt(state, tenure) => {
+            lacks_a_peer && !quorum::leaves_unknown_pair(state, is_witness)
+        }
+        FailsafeRule::SyncQuorum => quorum::blocks_every_round(state, tenure, is_witness),
+        FailsafeRule::Waived => true,
+    }
+}
+
+/// Returns the members besides the holder whose seals can count in [`is_lapsed`].
+pub fn possible_witnesses(state: &ClusterState, tenure: &Tenure) -> BTreeSet<MemberName> {
+    let mut members = tenure.peers.clone();
+    if tenure.failsafe_rule == FailsafeRule::SyncQuorum {
+        match quorum::is_in_doubt(state, tenure) {
+            true => members.extend(state.members.keys().cloned()),
+            false => members.extend(state.syncs.iter().flat_map(|c| c.members.iter().cloned())),
+        }
+        members.remove(&tenure.member);
+    }
+    members
+}
+
+impl Tenure {
+    /// Whether every failover without a proven stop needs a peer as its failsafe witness.
+    pub fn needs_peer_witness(&self) -> bool {
+        self.failsafe && self.failsafe_rule.is_all_peers()
+    }
 }
 
 /// Whether removing the members in `gone` leaves no peer that could confirm that the primary has
 /// stopped extending its lease without controllers (failsafe mode). No failover would then be
 /// possible after a permanent loss of the primary.
 pub fn leaves_no_peer(tenure: &Tenure, gone: &BTreeSet<&MemberName>) -> bool {
-    tenure.failsafe && tenure.peers.iter().all(|peer| gone.contains(peer))
+    tenure.needs_peer_witness() && tenure.peers.iter().all(|peer| gone.contains(peer))
 }
 
 /// After a control plane recovery, assumes that the current primary may use failsafe mode, because
 /// the recovered cluster state may be stale. The primary of a later, unknown epoch may have
 /// extended its lease through its peers' promises. Every peer of this epoch is also a peer of that
 /// one, or its primary.
-pub fn assume_failsafe(state: &mut ClusterState) {
+pub fn assume_failsafe(state: &mut ClusterState, level: FeatureLevel) {
     let Some(tenure) = &mut state.tenure else { return };
     if tenure.peers.is_empty() {
         // The state predates the recording of peers.
         tenure.peers = state.members.keys().filter(|m| **m != tenure.member).cloned().collect();
     }
     tenure.failsafe = true;
+    // The operator's statement about a closed epoch says nothing about a later one.
+    tenure.failsafe_rule = match tenure.failsafe_rule {
+        FailsafeRule::AllPeers => FailsafeRule::for_grant(&state.spec, level),
+        FailsafeRule::SyncQuorum | FailsafeRule::Waived => FailsafeRule::SyncQuorum,
+    };
 }
 
 #[cfg(test)]

@@ -18,10 +18,11 @@ impl Change {
             }
             Self::Clusters(ClustersChange::Remove { .. }) => "removed the cluster".to_owned(),
             Self::StartSwitchover { target, .. } => format!("switchover to {target}"),
-            Self::StartFailover { target, accept_data_loss, .. } => {
+            Self::StartFailover { target, accept_data_loss, primary_is_down, .. } => {
                 let to = target.as_ref().map(|target| format!(" to {target}")).unwrap_or_default();
                 let loss = if *accept_data_loss { ", data loss accepted" } else { "" };
-                format!("failover{to}{loss}")
+                let down = if *primary_is_down { ", primary declared down" } else { "" };
+                format!("failover{to}{loss}{down}")
             }
             Self::StartRestart { restart, .. } => match restart {
                 Restart::Member { member, .. } | Restart::Primary { member } => {

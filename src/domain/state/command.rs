@@ -153,6 +153,10 @@ pub enum Change {
         target: Option<MemberName>,
         /// Whether acknowledged commits may be lost.
         accept_data_loss: bool,
+        /// Whether the operator states that the old primary is down, which replaces the failsafe
+        /// witnesses. Needs `FeatureLevel::THIRD`.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        primary_is_down: bool,
         /// User who requested the failover.
         by: String,
     },
@@ -425,10 +429,10 @@ pub enum Rejection {
     #[error("the primary of timeline {epoch} is not confirmed stopped")]
     NotStopped { epoch: Epoch },
     /// A new primary cannot be chosen yet: in failsafe mode the other members may still be
-    /// extending the old primary's lease, and none of them has joined the failover.
+    /// extending the old primary's lease, and too few of them have joined the failover.
     #[error(
         "the primary of timeline {epoch} may still be running in failsafe mode: it must confirm \
-         that it has stopped, or one of its failsafe peers ({}) must stop streaming",
+         that it has stopped, or enough of its standbys ({}) must stop streaming",
         MemberName::list(peers)
     )]
     FailsafePeers { epoch: Epoch, peers: Vec<MemberName> },

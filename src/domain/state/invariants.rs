@@ -111,6 +111,9 @@ pub fn check_step(before: &ControlState, after: &ControlState) -> Vec<InvariantV
             if a.epoch == b.epoch && (a.failsafe != b.failsafe || !b.peers.is_subset(&a.peers)) {
                 broken("no peer is added within an epoch", format!("epoch {}", a.epoch));
             }
+            if a.epoch == b.epoch && a.failsafe_rule != b.failsafe_rule && b.closed.is_none() {
+                broken("an open epoch keeps its failsafe rule", format!("epoch {}", a.epoch));
+            }
             if b.epoch > a.epoch && a.closed.is_none() {
                 broken("no grant while an epoch is open", format!("epoch {}", b.epoch));
             }

@@ -451,6 +451,9 @@ pub struct Observations {
     pub closed_seen: Option<(Epoch, BootTime)>,
     /// The revision of the pending timing change, and when the primary confirmed it to this leader.
     pub timing_confirmed: Option<(u64, BootTime)>,
+    /// Sequence number of the active primary's oldest synchronous configuration, and when this
+    /// leader saw the one before it dropped.
+    pub oldest_sync: Option<(u64, Option<BootTime>)>,
     /// When this leader first saw each running operation.
     pub operations_seen: BTreeMap<u64, BootTime>,
     /// ID of the operation that asks the primary to step down, and when this leader first saw that
@@ -605,6 +608,7 @@ impl Observations {
         self.sync_lag_bytes_max = state.spec.sync_lag_bytes_max;
         self.first_observed = self.first_observed.or(Some(now));
         self.flushed.note_state(state, self.level);
+        self.observe_syncs(state, now);
         // A cluster that is removed and created again reuses revision numbers.
         self.timing_confirmed = self.timing_confirmed.filter(|_| state.timing_change.is_some());
         if self.epoch_seen.is_none_or(|(seen, _)| seen != state.epoch) {

@@ -39,6 +39,10 @@ pub struct Verification {
     /// not wait for them.
     #[serde(default)]
     pub lost: BTreeSet<MemberName>,
+    /// The members in `lost` that the operator only accepted as missing, so that they may still
+    /// run. Recorded only for an epoch with the failsafe quorum rule.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unreachable: BTreeSet<MemberName>,
     /// Whether the operator declared that no members exist besides those in this state and those
     /// that register. A member that joined later might be the only one with acknowledged commits.
     #[serde(default)]

@@ -824,6 +824,7 @@ impl ClusterModel {
                     expect_epoch,
                     target: None,
                     accept_data_loss: true,
+                    primary_is_down: false,
                     by: String::new(),
                 };
                 if let CommandReply::Applied { operation: Some(id) } = self.bench.run(change) {

@@ -344,6 +344,7 @@ fn a_peer_that_is_lost_after_the_epoch_was_raised_can_be_accepted() {
         expect_epoch: first,
         target: None,
         accept_data_loss: true,
+        primary_is_down: false,
         by: "me".to_owned(),
     });
     // While c reports, it only has to be sealed.

@@ -50,7 +50,13 @@ fn receive_uncounted(leader: &mut TestLeader, members: &[(&str, u64)]) {
 
 fn failover(target: Option<&str>, accept_data_loss: bool) -> Change {
     let target = target.map(m);
-    Change::StartFailover { expect_epoch: Epoch(2), target, accept_data_loss, by: "test".into() }
+    Change::StartFailover {
+        expect_epoch: Epoch(2),
+        target,
+        accept_data_loss,
+        primary_is_down: false,
+        by: "test".into(),
+    }
 }
 
 #[test]

@@ -516,6 +516,7 @@ impl RandomCommand {
                 expect_epoch,
                 target: (self.w > 0).then_some(pick),
                 accept_data_loss: self.flag,
+                primary_is_down: false,
                 by: "x".repeat(600),
             },
             21 => Change::NoteHealth {

@@ -82,7 +82,13 @@ fn member_with_complete_or_cut_off_wal_counts_in_read_quorum() {
 fn operator_can_fail_over_to_member_whose_lsn_regressed() {
     let (mut bench, mut leader) = failed(900, 600);
     let (expect_epoch, target, by) = (Epoch(2), Some(m("b")), "test".into());
-    bench.ok(Change::StartFailover { expect_epoch, target, accept_data_loss: true, by });
+    bench.ok(Change::StartFailover {
+        expect_epoch,
+        target,
+        accept_data_loss: true,
+        primary_is_down: false,
+        by,
+    });
     let grant = leader.plan(&bench).proposal;
     assert_eq!(grantee(grant.clone()), "b");
     bench.ok(grant.unwrap());

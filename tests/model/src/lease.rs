@@ -12,6 +12,7 @@
 
 mod cases;
 mod clocks;
+pub mod failsafe_quorum;
 mod liveness;
 mod member;
 mod memo;

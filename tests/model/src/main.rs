@@ -44,6 +44,7 @@ fn main() -> ExitCode {
         data::run,
         lease::mutations,
         lease::timing_change::run,
+        lease::failsafe_quorum::run,
         data::mutations,
         upgrade::run,
     ];

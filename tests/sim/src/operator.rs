@@ -386,7 +386,13 @@ async fn failover(
         plan::check_failover(committed, observed, age, target.as_ref(), accept_data_loss, now)
             .map_err(|problems| join_problems(&problems))?;
         let expect_epoch = committed.epoch;
-        Ok(Change::StartFailover { expect_epoch, target, accept_data_loss, by: actor() })
+        Ok(Change::StartFailover {
+            expect_epoch,
+            target,
+            accept_data_loss,
+            primary_is_down: false,
+            by: actor(),
+        })
     })
     .await
 }

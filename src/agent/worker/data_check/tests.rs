@@ -363,6 +363,7 @@ async fn accepted_loss_trusts_data_for_older_controllers() {
             expect_epoch,
             target,
             accept_data_loss: true,
+            primary_is_down: false,
             by,
         });
         harness.level = level;

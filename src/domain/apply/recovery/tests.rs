@@ -193,6 +193,7 @@ fn lost_member_requires_accepting_data_loss() {
         expect_epoch,
         target: None,
         accept_data_loss: true,
+        primary_is_down: false,
         by: "me".to_owned(),
     });
     leader.plan(&bench);
@@ -300,6 +301,7 @@ fn incomplete_member_list_requires_accepting_data_loss() {
         expect_epoch,
         target: None,
         accept_data_loss: true,
+        primary_is_down: false,
         by: "me".to_owned(),
     });
     leader.plan(&bench);

@@ -280,6 +280,7 @@ fn lease_expiry_alone_allows_no_grant_after_failsafe_epoch() {
         expect_epoch: Epoch(2),
         target: None,
         accept_data_loss: true,
+        primary_is_down: false,
         by: "ops".to_owned(),
     });
     let mut waived = grant(&bench, "d", vec![d.clone()], any(3, 1, "b"));
@@ -412,17 +413,22 @@ fn recovered_state_assumes_failsafe() {
     let mut bench = active("a b c", false);
     bench.ok(register("d", "node-d", None));
     let mut state = bench.state().clone();
-    super::assume_failsafe(&mut state);
+    super::assume_failsafe(&mut state, super::FeatureLevel::FIRST);
     let tenure = state.tenure.clone().unwrap();
     assert_eq!((tenure.failsafe, &tenure.peers), (true, &names("b c")));
     assert!(!lapsed(&state, &tenure, &[sealed("d", 3, 2, 100)]));
     assert!(lapsed(&state, &tenure, &[sealed("c", 3, 2, 100)]));
     // The operator declared the holder and all peers permanently lost.
     let lost = names("a b c");
-    state.verify =
-        Some(crate::state::recovery::Verification { raised: true, lost, complete: true });
+    state.verify = Some(crate::state::recovery::Verification {
+        unreachable: [].into(),
+        raised: true,
+        lost,
+        complete: true,
+    });
     assert!(lapsed(&state, &tenure, &[sealed("d", 3, 2, 100)]));
     state.verify = Some(crate::state::recovery::Verification {
+        unreachable: [].into(),
         raised: true,
         lost: names("a b"),
         complete: true,
@@ -430,7 +436,7 @@ fn recovered_state_assumes_failsafe() {
     assert!(!lapsed(&state, &tenure, &[sealed("d", 3, 2, 100)]));
     // A state from before peers were recorded.
     state.tenure.as_mut().unwrap().peers.clear();
-    super::assume_failsafe(&mut state);
+    super::assume_failsafe(&mut state, super::FeatureLevel::FIRST);
     assert_eq!(state.tenure.unwrap().peers, names("b c d"));
 }
 

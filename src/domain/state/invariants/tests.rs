@@ -132,6 +132,7 @@ fn change(bench: &Bench, (kind, who, bits, number, fits, flag): Dice) -> Change 
             expect_epoch: epoch,
             target: flag.then_some(member),
             accept_data_loss: number % 2 == 0,
+            primary_is_down: false,
             by: "x".to_owned(),
         },
         _ => Change::FinishOperation {

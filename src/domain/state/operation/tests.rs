@@ -92,6 +92,7 @@ fn failover(target: Option<&str>, accept_data_loss: bool) -> Change {
         expect_epoch: Epoch(2),
         target: target.map(m),
         accept_data_loss,
+        primary_is_down: false,
         by: "test".to_owned(),
     }
 }

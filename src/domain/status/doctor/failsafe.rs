@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use quorate_types::MemberName;
 
 use super::{Diagnosis, DoctorInput, Voter};
+use crate::protocol::failsafe::PromiseQuorum;
 use crate::state::Tenure;
 
 const CHECK: &str = "cluster.failsafe";
@@ -16,9 +17,14 @@ pub(super) fn failsafe(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     if !input.state.spec.failsafe && armed.is_none() {
         return;
     }
-    shared_hosts(input, findings);
     match (tenure, armed) {
-        (_, Some(tenure)) => peers(input, tenure, findings),
+        (_, Some(tenure)) => {
+            unavailable_promises(input, tenure, findings);
+            if tenure.needs_peer_witness() {
+                shared_hosts(input, findings);
+                peer_count(tenure, findings);
+            }
+        }
         (Some(tenure), None) if input.state.members.len() > 1 => findings.push(Diagnosis::warning(
             CHECK,
             format!(
@@ -79,11 +85,15 @@ fn shared_hosts(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     }
 }
 
-/// Checks that every failsafe peer (another member) can extend the primary's lease by promising to
-/// stay out of failovers, and that enough peers remain for a failover.
-fn peers(input: &DoctorInput<'_>, tenure: &Tenure, findings: &mut Vec<Diagnosis>) {
-    for peer in &tenure.peers {
-        let Some(reason) = peer_problem(input, tenure, peer) else { continue };
+/// Checks that enough members can extend the primary's lease by promising to stay out of failovers.
+fn unavailable_promises(input: &DoctorInput<'_>, tenure: &Tenure, findings: &mut Vec<Diagnosis>) {
+    let Some(quorum) = PromiseQuorum::for_round(input.state, tenure) else { return };
+    let problems = quorum.members.iter().filter_map(|m| Some((m, peer_problem(input, tenure, m)?)));
+    let problems: Vec<_> = problems.collect();
+    if quorum.members.len() - problems.len() >= quorum.needed {
+        return;
+    }
+    for (peer, reason) in problems {
         let message = format!(
             "primary {} will stop if the controllers are unreachable: failsafe peer {peer} \
              {reason}",
@@ -93,6 +103,10 @@ fn peers(input: &DoctorInput<'_>, tenure: &Tenure, findings: &mut Vec<Diagnosis>
              reach its node.listen address, or run `hactl member remove MEMBER`";
         findings.push(Diagnosis::warning(CHECK, message, hint).for_member(peer, input.state));
     }
+}
+
+/// Checks that enough peers remain as witnesses for a failover.
+fn peer_count(tenure: &Tenure, findings: &mut Vec<Diagnosis>) {
     let hint = "add a member, then run `hactl switchover` or restart the primary: new members become \
          failsafe peers at the next promotion";
     match tenure.peers.len() {

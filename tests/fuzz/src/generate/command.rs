@@ -176,6 +176,7 @@ fn change(input: &mut FuzzInput<'_>, state: &ClusterState, term: u64) -> Change 
             expect_epoch: current,
             target: input.option(member),
             accept_data_loss: input.flag(),
+            primary_is_down: false,
             by: input.text(),
         },
         224..=229 => Change::NotePosition { expect_epoch: current, lsn: lsn(input) },

@@ -325,7 +325,13 @@ impl InternTables {
             if epoch_to_u8(expect_epoch) < self.bounds.last_epoch {
                 let text = format!("operator: failover to {target}");
                 let (target, accept_data_loss) = (Some(target), false);
-                let change = Change::StartFailover { expect_epoch, target, accept_data_loss, by };
+                let change = Change::StartFailover {
+                    expect_epoch,
+                    target,
+                    accept_data_loss,
+                    primary_is_down: false,
+                    by,
+                };
                 self.propose(id, change, ProposalKind::Operation, &text, out);
             }
         }

@@ -11,7 +11,7 @@
 use quorate_domain::ControlState;
 use quorate_domain::apply::{RaftPosition, apply};
 use quorate_domain::mutant::{self, Mutant};
-use quorate_domain::protocol::failsafe::{Abstention, PromiseRequest};
+use quorate_domain::protocol::failsafe::{Abstention, FailsafeRule, PromiseRequest};
 use quorate_domain::protocol::lease::LeaderLedger;
 use quorate_domain::state::command::{Change, Command};
 use quorate_domain::state::feature_level::FeatureLevel;
@@ -166,6 +166,7 @@ impl TimingModel {
                 closed: None,
                 stopped: false,
                 failsafe,
+                failsafe_rule: FailsafeRule::AllPeers,
                 peers: [].into(),
                 waived: false,
             });

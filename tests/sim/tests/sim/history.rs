@@ -87,6 +87,7 @@ fn forced_grant_reports_accepted_loss() {
             closed: None,
             stopped: false,
             failsafe: false,
+            failsafe_rule: quorate_domain::protocol::failsafe::FailsafeRule::AllPeers,
             peers: Default::default(),
             waived: false,
         });
