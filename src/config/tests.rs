@@ -76,6 +76,7 @@ fn a_valid_file_gets_the_documented_defaults() {
             node_id: Some(1),
             join: false,
             heartbeat_ms: 100,
+            is_heartbeat_set: false,
             election_min_ms: 500,
             election_max_ms: 1000
         }

@@ -250,6 +250,7 @@ impl ControllerRunner {
         options.zone.clone_from(&config.zone);
         options.may_found = !config.raft.join && !grown;
         options.heartbeat = Duration::from_millis(config.raft.heartbeat_ms);
+        options.is_heartbeat_fixed = config.raft.is_heartbeat_set;
         options.election_min = Duration::from_millis(config.raft.election_min_ms);
         options.election_max = Duration::from_millis(config.raft.election_max_ms);
         let peers = crate::rpc::raft::GrpcTransport::new(self.identity.clone(), dial_options());

@@ -33,6 +33,8 @@ struct Inner {
     applied: OnceLock<watch::Receiver<Arc<AppliedState>>>,
     claims: Mutex<BTreeMap<u64, AddressClaim>>,
     verified: Mutex<BTreeMap<u64, VerifiedAddress>>,
+    /// Signals each claim and each verified address.
+    changes: watch::Sender<()>,
 }
 
 /// The address that a peer last announced.
@@ -55,7 +57,8 @@ struct VerifiedAddress {
 impl AddressBook {
     pub(crate) fn new(own_id: u64, configured: BTreeMap<u64, Peer>) -> Self {
         let (claims, verified) = (Mutex::default(), Mutex::default());
-        Self(Arc::new(Inner { own_id, configured, applied: OnceLock::new(), claims, verified }))
+        let (applied, changes) = (OnceLock::new(), watch::Sender::new(()));
+        Self(Arc::new(Inner { own_id, configured, applied, claims, verified, changes }))
     }
 
     /// Starts using the moves in the applied state.
@@ -101,6 +104,7 @@ impl AddressBook {
         let refusal = claims.remove(&id).filter(|c| c.address == address).and_then(|c| c.refusal);
         let (store, is_pending) = (store.clone(), true);
         claims.insert(id, AddressClaim { address, store, is_pending, refusal: refusal.clone() });
+        self.0.changes.send_replace(());
         refusal
     }
 
@@ -117,6 +121,7 @@ impl AddressBook {
     fn accept(&self, id: u64, address: String) {
         let overrides = self.recorded(id);
         self.0.verified.lock_unpoisoned().insert(id, VerifiedAddress { address, overrides });
+        self.0.changes.send_replace(());
     }
 
     /// Stores the outcome of checking a claim. Returns whether it differs from the previous one.
@@ -126,6 +131,11 @@ impl AddressBook {
             return false;
         };
         std::mem::replace(&mut claim.refusal, refusal) != claim.refusal
+    }
+
+    /// Whether a verified address has yet to be recorded in the replicated state.
+    fn has_unrecorded(&self) -> bool {
+        !self.0.verified.lock_unpoisoned().is_empty()
     }
 
     /// Drops overridden verifications, which would apply again if a controller moved back.

@@ -14,6 +14,7 @@
 mod addresses;
 mod barrier;
 mod commit_floor;
+mod early_election;
 pub mod error;
 mod formation;
 mod generation;
@@ -25,6 +26,7 @@ mod removal;
 mod role;
 mod start;
 pub mod storage;
+mod ticker;
 mod transfer;
 pub mod transport;
 pub mod types;

@@ -13,6 +13,10 @@ use quorate_types::ZoneName;
 use crate::commit_floor;
 use crate::types::Peer;
 
+/// Upper limit of the automatic heartbeat interval of an idle leader. A dead leader is probed only
+/// after a heartbeat is overdue.
+const IDLE_HEARTBEAT_MAX: Duration = Duration::from_millis(200);
+
 /// Raft options of one controller.
 #[derive(Debug, Clone)]
 pub struct Options {
@@ -31,6 +35,9 @@ pub struct Options {
     pub control_plane: String,
     /// Interval between the leader's heartbeats.
     pub heartbeat: Duration,
+    /// Whether `heartbeat` also applies while all members respond promptly. Otherwise the leader
+    /// then uses a longer interval.
+    pub is_heartbeat_fixed: bool,
     /// Minimum time without a leader before an election.
     pub election_min: Duration,
     /// Maximum time without a leader before an election. A leader also steps down if its own append
@@ -65,6 +72,7 @@ impl Options {
             may_found: true,
             control_plane: control_plane.into(),
             heartbeat: Duration::from_millis(100),
+            is_heartbeat_fixed: false,
             election_min: Duration::from_millis(500),
             election_max: Duration::from_millis(1000),
             snapshot_entries: 2000,
@@ -119,6 +127,23 @@ impl Options {
     /// is, the slower a voter's disk may be.
     pub(super) fn vote_timeout(&self) -> Duration {
         (self.election_max / 2 * 7 / 10).max(self.election_min / 2)
+    }
+
+    /// Interval between heartbeats while all members respond promptly.
+    pub(super) fn idle_heartbeat(&self) -> Duration {
+        if self.is_heartbeat_fixed { self.heartbeat } else { self.longest_heartbeat() }
+    }
+
+    /// Time after a leader's message at which its next one is overdue. The leader's options may
+    /// differ from this node's.
+    pub(super) fn heartbeat_overdue(&self) -> Duration {
+        self.longest_heartbeat() * 5 / 4
+    }
+
+    /// A fifth of `election_max` lets two heartbeats fit into the leader's lease, and four into a
+    /// follower's timeout.
+    fn longest_heartbeat(&self) -> Duration {
+        (self.election_max / 5).min(IDLE_HEARTBEAT_MAX).max(self.heartbeat)
     }
 
     /// Timeout of one append or heartbeat. A read barrier takes at most `election_max`.

@@ -18,6 +18,7 @@ use crate::error::StartError;
 use crate::formation::{self, FormationDecision};
 use crate::generation::{self, GenerationTracker};
 use crate::handle::{HandleState, RaftHandle};
+use crate::health::leader_probe::LeaderProbe;
 use crate::health::stalls::StallTracker;
 use crate::health::watchdog::{self, WatchdogTiming};
 use crate::health::{disk_probe, liveness, quorum_loss};
@@ -28,6 +29,7 @@ use crate::storage::identity::{self, IdentityManager, PeerStores};
 use crate::storage::kv::KvEngine;
 use crate::storage::log_store::LogStore;
 use crate::storage::state_machine::StateMachine;
+use crate::ticker;
 use crate::transport::network::{NetworkFactory, NodeIdentity, PeerCaller};
 use crate::transport::service::RaftService;
 use crate::transport::wire::{Hello, StoreId, Transport};
@@ -172,6 +174,11 @@ impl<RT: AsyncRuntime, T: Transport> StartingNode<RT, T> {
         let supersede_task =
             generation::stop_when_superseded::<RT>(standing.clone(), identity, core.clone());
         drop(RT::spawn(supersede_task));
+        let (contact, acks) = (service.leader_contact(), caller.acknowledgements.clone());
+        let probe =
+            LeaderProbe::new(core.clone(), caller.clone(), contact.clone(), options.clone());
+        drop(RT::spawn(probe.run(role.clone())));
+        drop(RT::spawn(ticker::run(core.clone(), role.clone(), contact, acks, options.clone())));
         let monitor = log.monitor();
         let (heartbeat, election_max) = (options.heartbeat, options.election_max);
         // A follower waits for the leader's lease to expire and then for its own election timeout.

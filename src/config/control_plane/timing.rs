@@ -29,6 +29,8 @@ pub struct RaftConfig {
     pub join: bool,
     /// Interval between heartbeats of the Raft leader, in milliseconds.
     pub heartbeat_ms: u64,
+    /// Whether the file sets `heartbeat_ms`. If not, an idle leader uses a longer interval.
+    pub is_heartbeat_set: bool,
     /// Minimum election timeout, in milliseconds.
     pub election_min_ms: u64,
     /// Maximum election timeout, in milliseconds.
@@ -43,10 +45,14 @@ pub(super) fn reelection_ms(raft: &RaftConfig) -> u64 {
 
 /// Reads the `[raft]` section of the configuration file.
 pub(crate) fn read_raft(mut s: Section, problems: &mut Vec<ConfigProblem>) -> Option<RaftConfig> {
+    let join = s.flag("join", false);
+    let node_id = s.number("node_id", 1..=i64::MAX as u64);
+    let heartbeat_ms = s.number("heartbeat_ms", 10..=10_000);
     let raft = RaftConfig {
-        join: s.flag("join", false),
-        node_id: s.number("node_id", 1..=i64::MAX as u64),
-        heartbeat_ms: s.number_or("heartbeat_ms", 10..=10_000, 100),
+        join,
+        node_id,
+        heartbeat_ms: heartbeat_ms.unwrap_or(100),
+        is_heartbeat_set: heartbeat_ms.is_some(),
         election_min_ms: s.number_or("election_min_ms", 50..=60_000, 500),
         election_max_ms: s.number_or("election_max_ms", 50..=60_000, 1000),
     };

@@ -168,7 +168,7 @@ pub(super) const RAFT: SectionInfo = SectionInfo {
         option(
             "heartbeat_ms",
             Type::Duration,
-            Value("100"),
+            Derived("100; up to 200 while all controllers respond promptly"),
             "Interval between heartbeats of the Raft leader.",
         ),
         option(

@@ -286,12 +286,11 @@ impl NodeSource for DaemonSource {
 fn join_terms(config: &Config) -> JoinSettings {
     let map = |pairs: &[(&str, u64)]| pairs.iter().map(|(k, v)| ((*k).to_owned(), *v)).collect();
     let (raft, timing) = (&config.raft, &config.timing);
+    let mut raft_options =
+        vec![("election_min_ms", raft.election_min_ms), ("election_max_ms", raft.election_max_ms)];
+    raft_options.extend(raft.is_heartbeat_set.then_some(("heartbeat_ms", raft.heartbeat_ms)));
     JoinSettings {
-        raft: map(&[
-            ("heartbeat_ms", raft.heartbeat_ms),
-            ("election_min_ms", raft.election_min_ms),
-            ("election_max_ms", raft.election_max_ms),
-        ]),
+        raft: map(&raft_options),
         timing: map(&[
             ("renew_ms", timing.renew_ms),
             ("ttl_ms", timing.ttl_ms),

@@ -1,11 +1,13 @@
 //! The production Raft transport: client and server adapters between `Transport` and the gRPC
 //! service `quorate.internal.v1.Raft`. Payloads are opaque here.
 
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use openraft::AsyncRuntime;
 use pb::raft_client::RaftClient;
 use pb::raft_server::{Raft, RaftServer};
+use quorate_domain::protocol::primary_probe::ProbeResult;
 use quorate_net::{ChannelPool, DialOptions, NodeIdentity, ServiceSlot};
 use quorate_pb::internal::v1 as pb;
 use quorate_raft::transport::service::RaftService;
@@ -58,6 +60,15 @@ impl Transport for GrpcTransport {
             }
             code => TransportError::Refused(format!("{code:?}: {}", status.message())),
         })
+    }
+
+    async fn probe_host(&self, target: &Peer, deadline: Duration) -> ProbeResult {
+        match quorate_net::probe_tcp(&target.address, deadline).await.map_err(|e| e.kind()) {
+            Err(ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset) => ProbeResult::Refused,
+            Err(ErrorKind::TimedOut) => ProbeResult::TimedOut,
+            // A probe that could not be made does not prove that the host is down.
+            Ok(()) | Err(_) => ProbeResult::Accepted,
+        }
     }
 }
 

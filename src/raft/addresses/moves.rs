@@ -24,6 +24,8 @@ use crate::transport::wire::{Announcement, HelloReply, Method, StoreId, Transpor
 use crate::types::Peer;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between checks for a lost leader while no controller is moving.
+const IDLE_INTERVAL: Duration = Duration::from_secs(3);
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -52,17 +54,25 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
     pub async fn follow_moves(self, clock: Arc<dyn Clock>) {
         let announcing = async {
             let mut logged = BTreeSet::new();
+            let mut changes = self.0.addresses.0.changes.subscribe();
             loop {
+                self.0.addresses.drop_overridden();
                 let is_confirmed = self.announce(&mut logged).await;
                 self.record_moves(is_confirmed, &*clock).await;
-                RT::sleep(POLL_INTERVAL).await;
+                if self.is_address_settled() && !self.0.addresses.has_unrecorded() {
+                    let _ = RT::timeout(IDLE_INTERVAL, changes.changed_or_pending()).await;
+                } else {
+                    RT::sleep(POLL_INTERVAL).await;
+                }
             }
         };
         let verifying = async {
+            let mut changes = self.0.addresses.0.changes.subscribe();
             loop {
                 self.0.addresses.drop_overridden();
                 self.verify_claims().await;
                 RT::sleep(POLL_INTERVAL).await;
+                changes.changed_or_pending().await;
             }
         };
         join(announcing, verifying).await;
@@ -79,14 +89,19 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
         membership.membership().nodes().map(stored).collect()
     }
 
+    /// Whether the replicated state has this controller's address, and a leader is in contact.
+    fn is_address_settled(&self) -> bool {
+        let stored = self.stored_members().remove(&self.0.node_id);
+        stored.is_some_and(|stored| stored.address == self.0.addresses.own_address())
+            && (self.0.role.get().is_leader || self.known_leader().is_some())
+    }
+
     /// Announces this controller's address if a peer may lack it. Returns whether a majority of the
     /// voters has accepted it as a new address. `logged` holds the refusals that were reported.
     async fn announce(&self, logged: &mut BTreeSet<(u64, String)>) -> bool {
         let (book, own) = (&self.0.addresses, self.0.addresses.own_address());
         let mut members = self.stored_members();
-        let Some(stored) = members.remove(&self.0.node_id) else { return false };
-        let has_leader = self.0.role.get().is_leader || self.known_leader().is_some();
-        if stored.address == own && has_leader {
+        if members.remove(&self.0.node_id).is_none() || self.is_address_settled() {
             return false;
         }
         // If all controllers moved at once, only the configuration file has their addresses.

@@ -10,6 +10,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use openraft::{AsyncRuntime, Instant};
+use quorate_host::watch;
 use quorate_types::lock::MutexExt;
 
 struct MonitorState<I> {
@@ -19,15 +20,16 @@ struct MonitorState<I> {
 }
 
 /// Append latency measurements, shared between the log store and its observers.
-pub struct AppendMonitor<RT: AsyncRuntime>(Mutex<MonitorState<RT::Instant>>);
+pub struct AppendMonitor<RT: AsyncRuntime>(Mutex<MonitorState<RT::Instant>>, watch::Sender<()>);
 
 impl<RT: AsyncRuntime> Default for AppendMonitor<RT> {
     fn default() -> Self {
-        Self(Mutex::new(MonitorState {
+        let state = MonitorState {
             in_flight: VecDeque::new(),
             last_latency: Duration::ZERO,
             probe_started: None,
-        }))
+        };
+        Self(Mutex::new(state), watch::Sender::new(()))
     }
 }
 
@@ -35,6 +37,12 @@ impl<RT: AsyncRuntime> AppendMonitor<RT> {
     /// Records that Raft log write `number` was submitted to the disk.
     pub(crate) fn begin(&self, number: u64) {
         self.0.lock_unpoisoned().in_flight.push_back((number, RT::Instant::now()));
+        self.1.send_replace(());
+    }
+
+    /// Subscribes to the start of appends and probes, so that observers of an idle disk can sleep.
+    pub(crate) fn writes(&self) -> watch::Receiver<()> {
+        self.1.subscribe()
     }
 
     /// Records that write `number` and all earlier ones have completed.
@@ -56,6 +64,8 @@ impl<RT: AsyncRuntime> AppendMonitor<RT> {
         if free {
             state.probe_started = Some(RT::Instant::now());
         }
+        drop(state);
+        self.1.send_replace(());
         free
     }
 

@@ -8,9 +8,11 @@
 //! needs no disk.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::select;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{AsyncRuntime, Instant};
 use quorate_host::watch;
@@ -32,9 +34,13 @@ pub(crate) async fn monitor_idle_disk<RT: AsyncRuntime>(
     (interval, stall_timeout): (Duration, Duration),
 ) {
     let metrics = core.metrics();
+    let mut writes = monitor.writes();
     loop {
         if role::wait_until_leader(&mut role).await.is_err() {
             return;
+        }
+        if monitor.probe_pending_since().is_none() && role.borrow().ended.is_none() {
+            select(pin!(writes.changed_or_pending()), pin!(role.changed_or_pending())).await;
         }
         RT::sleep(interval).await;
         let term = {
@@ -75,6 +81,6 @@ pub(crate) async fn monitor_idle_disk<RT: AsyncRuntime>(
 
 /// Checks whether `voters` could elect a Raft leader: they are a majority of every voter set in
 /// `configs`.
-fn can_elect(configs: &[BTreeSet<u64>], voters: &BTreeSet<u64>) -> bool {
+pub(crate) fn can_elect(configs: &[BTreeSet<u64>], voters: &BTreeSet<u64>) -> bool {
     configs.iter().all(|config| 2 * config.intersection(voters).count() > config.len())
 }

@@ -7,8 +7,10 @@
 //! the leader's lease expires, so an outage of little more than a second would cost an election,
 //! and it continues to replicate, which followers take for heartbeats.
 
+use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::future::select;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{AsyncRuntime, Instant};
 use quorate_host::watch;
@@ -42,13 +44,19 @@ pub(crate) async fn monitor_quorum<RT: AsyncRuntime>(
 ) {
     // The term that this node leads, and when that was first observed.
     let mut leadership: Option<(u64, RT::Instant)> = None;
+    // Time until a quiet period could begin.
+    let mut remaining = Duration::ZERO;
     loop {
         if leadership.is_none() && role::wait_until_leader(&mut role).await.is_err() {
             return;
         }
-        RT::sleep(schedule.poll_interval).await;
+        if remaining > schedule.poll_interval {
+            select(pin!(RT::sleep(remaining)), pin!(role.changed_or_pending())).await;
+        } else {
+            RT::sleep(schedule.poll_interval).await;
+        }
         let now = RT::Instant::now();
-        let quiet = {
+        let since_ack = {
             let metrics = core.metrics();
             let m = metrics.borrow_watched();
             if m.running_state.is_err() {
@@ -60,11 +68,13 @@ pub(crate) async fn monitor_quorum<RT: AsyncRuntime>(
             }
             // A single voter is its own majority and receives no acknowledgments.
             let alone = m.membership_config.voter_ids().count() < 2;
-            leadership.filter(|_| !alone).is_some_and(|(_, since)| {
+            leadership.map(|(_, since)| {
                 let last_ack = m.last_quorum_acked.as_deref().copied().unwrap_or(since).max(since);
-                is_quiet(now.saturating_duration_since(last_ack), schedule)
+                if alone { Duration::ZERO } else { now.saturating_duration_since(last_ack) }
             })
         };
+        remaining = since_ack.map_or(Duration::ZERO, |d| schedule.start_delay.saturating_sub(d));
+        let quiet = since_ack.is_some_and(|since_ack| is_quiet(since_ack, schedule));
         if !fitness.update(|f| f.quorum_lost = quiet).quorum_lost && quiet {
             tracing::warn!(
                 "this Raft leader has lost contact with a majority of controllers; suspending \

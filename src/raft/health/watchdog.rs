@@ -22,7 +22,7 @@ use crate::transport::service::RaftCore;
 use crate::types::TypeConfig;
 
 pub(crate) struct WatchdogTiming {
-    /// Interval at which the Raft leader checks for a stalled disk.
+    /// Interval between checks for a stalled disk while an append is in flight.
     pub(crate) poll_interval: Duration,
     /// The disk counts as stalled when an append to the Raft log takes longer than this.
     pub(crate) append_timeout: Duration,
@@ -41,12 +41,12 @@ pub(crate) async fn monitor_appends<RT: AsyncRuntime>(
 ) {
     let mut last_attempt: Option<(RT::Instant, usize)> = None;
     let mut slow = false;
+    let mut writes = monitor.writes();
     loop {
-        if role.borrow_and_update().is_leader {
-            RT::sleep(timing.poll_interval).await;
-        } else {
-            select(pin!(RT::sleep(timing.append_timeout)), pin!(role.changed_or_pending())).await;
+        if monitor.append_in_flight_since().is_none() && !fitness.get().disk_stalled {
+            select(pin!(writes.changed_or_pending()), pin!(role.changed_or_pending())).await;
         }
+        RT::sleep(timing.poll_interval).await;
         let now = RT::Instant::now();
         let latency = monitor.last_append_latency();
         if latency > timing.vote_timeout / 2 && !slow {

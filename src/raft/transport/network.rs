@@ -19,6 +19,7 @@ use openraft::raft::{
 };
 use openraft::{AsyncRuntime, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::protocol::primary_probe::ProbeResult;
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::generation::Generation;
 use quorate_types::ZoneName;
@@ -130,6 +131,17 @@ impl<T: Transport> PeerCaller<T> {
             self.warned.lock_unpoisoned().remove(&target);
         }
         Ok(result?)
+    }
+
+    /// Probes the port of `peer`.
+    pub(crate) async fn probe_host<RT: AsyncRuntime>(
+        &self,
+        peer: &Peer,
+        timeout: Duration,
+    ) -> ProbeResult {
+        // Name resolution may take as long again. A probe that hangs says nothing about the host.
+        let probe = RT::timeout(3 * timeout, self.transport.probe_host(peer, timeout));
+        probe.await.unwrap_or(ProbeResult::Accepted)
     }
 
     async fn decode_reply<RT: AsyncRuntime, R: DeserializeOwned>(

@@ -19,6 +19,8 @@ use serde::Serialize;
 
 use crate::addresses::AddressBook;
 use crate::commit_floor::CommitFloor;
+use crate::early_election;
+use crate::health::leader_contact::SharedContact;
 use crate::storage::identity::PeerStores;
 use crate::storage::log_store::LogStore;
 use crate::storage::state_machine::{AppliedState, StateMachine};
@@ -56,6 +58,8 @@ struct Inner<RT: AsyncRuntime> {
     applied: OnceLock<watch::Receiver<Arc<AppliedState>>>,
     /// When the last message from a leader arrived.
     last_leader_contact: Mutex<Option<RT::Instant>>,
+    /// Like `last_leader_contact`, but without messages from deposed leaders.
+    contact: SharedContact<RT::Instant>,
     /// Partially received snapshots, at most one per peer.
     incoming: Mutex<BTreeMap<u64, IncomingSnapshot>>,
 }
@@ -90,6 +94,7 @@ impl<RT: AsyncRuntime> RaftService<RT> {
             core,
             applied,
             last_leader_contact: last_contact,
+            contact: SharedContact::new(),
             incoming,
         }))
     }
@@ -98,6 +103,10 @@ impl<RT: AsyncRuntime> RaftService<RT> {
     pub(crate) fn leader_contact_within(&self, time: Duration) -> bool {
         let last_contact = *self.0.last_leader_contact.lock_unpoisoned();
         last_contact.is_some_and(|at| RT::Instant::now().saturating_duration_since(at) <= time)
+    }
+
+    pub(crate) fn leader_contact(&self) -> SharedContact<RT::Instant> {
+        self.0.contact.clone()
     }
 
     fn record_leader_contact(&self) {
@@ -224,6 +233,7 @@ impl<RT: AsyncRuntime> RaftService<RT> {
                 let request: AppendEntriesRequest<TypeConfig<RT>> = message.body()?;
                 self.admit_leader(core, &request.vote)?;
                 self.0.floor.raise(request.leader_commit);
+                self.0.contact.record(request.vote, RT::Instant::now());
                 self.encode(
                     to,
                     &Ok(core
@@ -243,10 +253,13 @@ impl<RT: AsyncRuntime> RaftService<RT> {
             Method::PreVote => {
                 let request: VoteRequest<TypeConfig<RT>> = message.body()?;
                 self.admit_candidate(core, &request)?;
-                self.encode(
-                    to,
-                    &Ok(core.pre_vote(request).await.map_err(|e| refusal_from_raft_error(&e))?),
-                )
+                let reply = if request.leadership_transfer {
+                    early_election::answer_pre_vote(core, &self.0.contact, own.node_id, request)
+                        .await
+                } else {
+                    core.pre_vote(request).await
+                };
+                self.encode(to, &Ok(reply.map_err(|e| refusal_from_raft_error(&e))?))
             }
             Method::TransferLeader => {
                 let request: TransferLeaderRequest<TypeConfig<RT>> = message.body()?;

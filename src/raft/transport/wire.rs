@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
+use quorate_domain::protocol::primary_probe::ProbeResult;
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::generation::Generation;
 use quorate_types::{ZoneName, hex};
@@ -52,6 +53,16 @@ pub trait Transport: Send + Sync + 'static {
         payload: Vec<u8>,
         deadline: Duration,
     ) -> impl Future<Output = Result<Vec<u8>, TransportError>> + Send;
+
+    /// Opens a TCP connection to `target` and closes it. A transport that cannot probe reports
+    /// `Accepted`, which leaves a dead leader to the election timeout.
+    fn probe_host(
+        &self,
+        _target: &Peer,
+        _deadline: Duration,
+    ) -> impl Future<Output = ProbeResult> + Send {
+        std::future::ready(ProbeResult::Accepted)
+    }
 }
 
 /// Why no reply arrived. The peer may still have executed the request.

@@ -147,6 +147,10 @@ impl raft::Transport for SimTransport {
             CallError::Unreachable(reason) => raft::TransportError::Unreachable(reason.to_owned()),
         })
     }
+
+    async fn probe_host(&self, target: &Peer, deadline: Duration) -> ProbeResult {
+        quorate_agent_rpc::Transport::probe(self, &target.address, deadline).await
+    }
 }
 
 impl quorate_agent_rpc::Transport for SimTransport {
