@@ -39,9 +39,9 @@ pub const PREPARE_SQL: &str = "CREATE ROLE bench LOGIN PASSWORD 'a-client-of-ben
     CREATE TABLE probe (id bigint PRIMARY KEY);
     GRANT ALL ON probe TO bench";
 
-/// Returns the lines of `[[cluster]]` in which `hactl init` departs from the defaults.
+/// Returns the lines of `[[cluster]]` in which `hactl init` departs from the harness's defaults.
 pub fn init_settings(early_failover: bool) -> Vec<String> {
-    vec![format!("early_failover = {early_failover}")]
+    vec![format!("early_failover = {early_failover}"), quorate_harness::DEFAULT_FAILSAFE.to_owned()]
 }
 
 /// Creates the benchmark role and the probe's table in a cluster.

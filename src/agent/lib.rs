@@ -84,6 +84,9 @@ pub struct ManagedMember {
     pub standby_cluster: bool,
     /// Cluster configuration from this node's file. Used only when the cluster is created.
     pub spec: ClusterSpec,
+    /// Whether the file sets `failsafe`. If not, its value in `spec` is the default for new
+    /// clusters, which a cluster from an earlier release does not share.
+    pub sets_failsafe: bool,
 }
 
 /// Options of the agent.

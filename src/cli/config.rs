@@ -340,13 +340,16 @@ fn change_text(c: &v1::SpecChange) -> String {
 async fn change(
     mut context: CommandContext,
     base: v1::GetSpecResponse,
-    table: Table,
+    mut table: Table,
     args: &ChangeArgs,
 ) -> Result<(), Failure> {
     if !args.dry_run {
         args.consent.require_promptable()?;
     }
     let members: BTreeSet<String> = base.members.iter().map(|m| m.member.clone()).collect();
+    // The default depends on the release that created the cluster, so omitting it changes nothing.
+    let failsafe = base.spec.as_ref().is_some_and(|current| current.failsafe);
+    table.entry("failsafe").or_insert(toml::Value::Boolean(failsafe));
     let spec = document::read(table, &base.cluster, &members)?;
     if spec.timing.is_some() && base.spec.as_ref().is_none_or(|current| current.timing.is_none()) {
         return Err(Failure::refused(

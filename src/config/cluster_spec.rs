@@ -95,6 +95,8 @@ pub fn parse_spec_document(
     }
     let all = members.iter().map(|m| Value::String(m.to_string())).collect();
     table.insert("bootstrap_members".to_owned(), Value::Array(all));
+    // Only a new cluster gets failsafe without asking for it.
+    table.entry("failsafe").or_insert(Value::Boolean(false));
     read_named(name, table, LeaseTiming::default(), found)
 }
 
@@ -164,6 +166,8 @@ pub(super) fn read(
     let members = read_bootstrap_members(&mut s);
     let count = members.len();
     let mut spec = ClusterSpec { timing, ..ClusterSpec::new(members.into_iter().collect()) };
+    // Not in `ClusterSpec::new`, which also stands for the defaults of earlier releases.
+    spec.failsafe = count > 1;
     let strict = s.flag("strict", false);
     let mut nested_problems = Vec::new();
     for key in SPEC_OPTIONS {

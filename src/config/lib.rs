@@ -254,6 +254,8 @@ pub struct Config {
     pub report_ms: u64,
     /// The spec of each cluster, identical on every node that lists it.
     pub clusters: BTreeMap<ClusterName, ClusterSpec>,
+    /// The clusters whose section does not set `failsafe`.
+    pub failsafe_unset: BTreeSet<ClusterName>,
     /// The members of this node.
     pub members: Vec<MemberConfig>,
     /// Proxy settings, if this node routes client connections.

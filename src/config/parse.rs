@@ -52,7 +52,7 @@ pub(super) fn read_config(table: Table, file: &Path) -> Result<Config, Vec<Confi
     let timing = timing::read_timing(timing, &mut problems);
     let controllers: Vec<_> =
         controllers.into_iter().map(|s| read_controller(s, &mut problems)).collect();
-    let clusters = read_clusters(clusters, timing, &mut problems);
+    let (clusters, failsafe_unset) = read_clusters(clusters, timing, &mut problems);
     let hooks = crate::member::hooks::read(hooks, &mut problems);
     let members: Vec<_> = members
         .into_iter()
@@ -91,6 +91,7 @@ pub(super) fn read_config(table: Table, file: &Path) -> Result<Config, Vec<Confi
         report_ms,
         controllers: controllers.into_iter().flatten().collect(),
         clusters,
+        failsafe_unset,
         members: members.into_iter().flatten().collect(),
         proxy,
         backup,
@@ -256,17 +257,22 @@ fn read_controller(mut s: Section, problems: &mut Vec<ConfigProblem>) -> Option<
     Some(ControllerConfig { id: id?, name: name?, address: address? })
 }
 
+/// Returns the cluster configurations, and the names of those that do not set `failsafe`.
 fn read_clusters(
     sections: Vec<Section>,
     timing: Option<(LeaseTiming, u64)>,
     problems: &mut Vec<ConfigProblem>,
-) -> BTreeMap<ClusterName, ClusterSpec> {
-    let mut clusters = BTreeMap::new();
-    for (i, s) in sections.into_iter().enumerate() {
+) -> (BTreeMap<ClusterName, ClusterSpec>, BTreeSet<ClusterName>) {
+    let (mut clusters, mut failsafe_unset) = (BTreeMap::new(), BTreeSet::new());
+    for (i, mut s) in sections.into_iter().enumerate() {
+        let sets_failsafe = s.has("failsafe");
         // The file's timing is validated together with Raft's, once for all clusters.
         let read = cluster_spec::read(s, LeaseTiming::default(), problems);
         let Some((name, mut spec)) = read else { continue };
         spec.timing = timing.map_or(spec.timing, |(timing, _)| timing);
+        if !sets_failsafe {
+            failsafe_unset.insert(name.clone());
+        }
         match clusters.entry(name) {
             Entry::Vacant(slot) => _ = slot.insert(spec),
             Entry::Occupied(first) => {
@@ -277,7 +283,7 @@ fn read_clusters(
             }
         }
     }
-    clusters
+    (clusters, failsafe_unset)
 }
 
 /// Converts a configuration value to `u32`. Its range must already have been checked.

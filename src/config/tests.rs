@@ -97,7 +97,7 @@ fn a_valid_file_gets_the_documented_defaults() {
     assert_eq!(cluster.timing, c.timing);
     assert_eq!((cluster.synchronous, cluster.write_quorum), (SynchronousMode::Quorum, 1));
     assert_eq!((cluster.crash_failovers_max, cluster.crash_window_ms), (3, 600_000));
-    assert!(!cluster.failsafe, "off by default");
+    assert!(cluster.failsafe && c.failsafe_unset.len() == 1, "on by default");
     assert_eq!(cluster.parameters["shared_buffers"], "128MB");
     let m = &c.members[0];
     assert_eq!(m.listen_addresses, "10.0.0.1");
@@ -215,7 +215,9 @@ fn warnings_do_not_fail_parsing() {
     assert_eq!(later.warnings[0].key, "member[main/d].name");
 
     let failsafe = edited("hba =", "failsafe = true\nhba =");
-    assert!(only_cluster(&parse(&failsafe).unwrap()).failsafe);
+    assert!(parse(&failsafe).unwrap().failsafe_unset.is_empty());
+    let off = edited("hba =", "failsafe = false\nhba =");
+    assert!(!only_cluster(&parse(&off).unwrap()).failsafe);
     let alone = failsafe.replace("[\"a\", \"b\", \"c\"]", "[\"a\"]");
     assert_eq!(parse(&alone).unwrap().warnings[0].key, "cluster[main].failsafe");
 

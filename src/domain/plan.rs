@@ -213,8 +213,8 @@ fn tenure_guard(state: &ClusterState) -> quorate_types::GuardId {
     }
 }
 
-fn awaiting_peers(tenure: &Tenure) -> Finding {
-    let peers = tenure.peers.iter().cloned().collect();
+fn awaiting_peers(state: &ClusterState, tenure: &Tenure) -> Finding {
+    let peers = crate::protocol::failsafe::possible_witnesses(state, tenure).into_iter().collect();
     Finding::AwaitingPeers { member: tenure.member.clone(), peers }
 }
 

@@ -134,6 +134,7 @@ async fn open_members(
             adopt: member.adopt,
             standby_cluster: member.follow,
             spec: spec.clone(),
+            sets_failsafe: !config.failsafe_unset.contains(&member.cluster),
         };
         members.push((definition, Arc::new(database)));
     }

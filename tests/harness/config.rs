@@ -23,6 +23,9 @@ pub const POOL_PORT: u16 = 16_434;
 /// Proxy port with read/write splitting.
 pub const AUTO_PORT: u16 = 16_435;
 
+/// A line for [`Options::cluster`] that leaves failsafe at the product's default.
+pub const DEFAULT_FAILSAFE: &str = "# failsafe has its default";
+
 /// Options of a test cluster.
 #[derive(Debug, Clone)]
 pub struct Options {
@@ -36,7 +39,7 @@ pub struct Options {
     pub dedicated_controllers: bool,
     /// Lines for `[cluster.parameters]`.
     pub parameters: Vec<String>,
-    /// Lines for `[[cluster]]`.
+    /// Lines for `[[cluster]]`. Failsafe is off unless one of them mentions it.
     pub cluster: Vec<String>,
     /// Lines for `[[member]]`.
     pub member: Vec<String>,
@@ -225,7 +228,7 @@ log_line_prefix = "%m [%p] "
 {}
 "#,
         members.join(", "),
-        options.cluster.join("\n"),
+        cluster_lines(options),
         timing(options),
         options.parameters.join("\n"),
     );
@@ -250,4 +253,11 @@ superuser_password_file = "superuser"
         );
     }
     out
+}
+
+/// Returns the lines of `[[cluster]]`. Many tests stop a primary by taking its controllers away, so
+/// failsafe is opt-in.
+fn cluster_lines(options: &Options) -> String {
+    let lines = options.cluster.join("\n");
+    if lines.contains("failsafe") { lines } else { format!("failsafe = false\n{lines}") }
 }

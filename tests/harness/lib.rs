@@ -45,7 +45,9 @@ pub use address::{API_PORT, ClusterPermit, Loopback};
 pub use browser::Browser;
 pub use client::{APP_PASSWORD, APP_USER, Conn, Endpoint, application, superuser};
 pub use cluster::{Cluster, HactlOutput};
-pub use config::{CLUSTER, Options, SUPERUSER_PASSWORD, restart_timing, text, write_file};
+pub use config::{
+    CLUSTER, DEFAULT_FAILSAFE, Options, SUPERUSER_PASSWORD, restart_timing, text, write_file,
+};
 pub use disk::{HangingDisk, SmallDisk};
 pub use journal::{Entry, Journal, Outcome};
 pub use latency::DelayedLink;

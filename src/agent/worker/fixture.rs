@@ -66,6 +66,7 @@ pub(super) fn worker_fixture<D: Database>(
         adopt: false,
         standby_cluster: false,
         spec: state.spec.clone(),
+        sets_failsafe: true,
     };
     let (_, node_alarms) = watch::channel(Vec::new());
     let options = Options {

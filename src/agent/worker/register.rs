@@ -57,7 +57,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         // After a cancellation the outcome is unknown, so registration is retried.
         let Some(answer) = self.unless_stopped(work).await else { return };
         match answer {
-            Ok(reply) => {
+            Ok(mut reply) => {
+                reply
+                    .differences
+                    .retain(|key| key != "failsafe" || self.shared.member.sets_failsafe);
                 self.registered = Some(data);
                 self.shared.set_problem("registration", None);
                 let differences = (!reply.differences.is_empty()).then(|| {

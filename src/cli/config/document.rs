@@ -184,6 +184,11 @@ pub(crate) fn unset(table: &mut Table, key: &str) -> Result<(), Failure> {
         table.insert(key, defaults.into());
         return Ok(());
     }
+    // So would `failsafe`.
+    if key == "failsafe" {
+        table.insert(key, true.into());
+        return Ok(());
+    }
     let (inner, name) = parent_table(table, &key)?;
     if let Some(default) = defaults.remove(name).filter(|_| key.starts_with("timing.")) {
         inner.insert(name.to_owned(), default);

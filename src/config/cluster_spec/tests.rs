@@ -82,6 +82,13 @@ fn parses_a_standalone_cluster_definition() {
 }
 
 #[test]
+fn failsafe_is_the_default_only_of_new_clusters_with_a_standby() {
+    assert!(define("bootstrap_members = ['a', 'b']").unwrap().failsafe);
+    assert!(!define("bootstrap_members = ['a']").unwrap().failsafe);
+    assert!(!read("").unwrap().failsafe);
+}
+
+#[test]
 fn invalid_definition_names_the_problem() {
     let cases = [
         ("bootstrap_members = [", "TOML"),

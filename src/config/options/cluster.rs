@@ -90,9 +90,9 @@ pub(super) const CLUSTER: SectionInfo = SectionInfo {
         option(
             "failsafe",
             Type::Boolean,
-            Value("false"),
-            "Keep the primary running while no controller is reachable, as long as all other \
-             members promise not to take part in a failover. See \
+            Derived("`true` for a new cluster; `false` with one bootstrap member"),
+            "Keep the primary running while no controller is reachable, as long as its \
+             synchronous standbys promise not to take part in a failover. See \
              [Failsafe mode](../nodes.md#failsafe-mode).",
         ),
         option(

@@ -96,7 +96,7 @@ impl PlanPass<'_> {
         let witnesses = self.failsafe_witnesses(tenure, &evidence);
         let promises = failsafe::sealed_promises(&evidence, &witnesses);
         if !tenure.stopped && !failsafe::is_lapsed(self.state, tenure, &promises) {
-            findings.push(super::awaiting_peers(tenure));
+            findings.push(super::awaiting_peers(self.state, tenure));
             return self.fail_overdue_operation(findings);
         }
         let best = Some(&chosen.member).filter(|_| accepted.is_none() && uncounted.is_empty());

@@ -188,10 +188,14 @@ impl PlanPass<'_> {
             findings.push(Finding::FailoverPostponed { member: tenure.member.clone(), reason });
             return Some(None);
         }
-        if !epoch_ended && !failsafe::is_lapsed(self.state, tenure, &self.predicted_witnesses()) {
+        // Under the quorum rule, a missing read quorum is the cause that the operator must see.
+        if !epoch_ended
+            && !failsafe::is_lapsed(self.state, tenure, &self.predicted_witnesses())
+            && (tenure.needs_peer_witness() || self.predicted_refusal().is_none())
+        {
             // It may still be running under failsafe, and then no successor could be granted an
             // epoch.
-            findings.push(awaiting_peers(tenure));
+            findings.push(awaiting_peers(self.state, tenure));
             return Some(None);
         }
         match self.predicted_refusal().filter(|_| !epoch_ended) {

@@ -10,13 +10,14 @@ use crate::fixture::{
     holder, m, names, numbered, promotion, register, report, rules, sealed, sealed_report, spec,
     standby,
 };
-use crate::protocol::failsafe::Witnesses;
+use crate::protocol::failsafe::{FailsafeRule, Witnesses, is_lapsed};
 use crate::protocol::lineage::Lineage;
 use crate::state::command::{Change, Command, Grant, GrantBasis, Rejection};
+use crate::state::feature_level::FeatureLevel;
 use crate::state::generation::Generation;
 use crate::state::membership::{MembershipChange, MembershipRefusal};
 use crate::state::observation::{MemberCondition, MemberReport, SealedState};
-use crate::state::recovery::{Recovery, RecoverySource};
+use crate::state::recovery::{Recovery, RecoverySource, Verification};
 use crate::state::{CloseReason, ClusterSpec, SynchronousMode};
 
 const EPOCH: Epoch = Epoch(2);
@@ -66,6 +67,59 @@ fn grant_with_witnesses(bench: &Bench, witnesses: &[(&str, u64)]) -> Change {
         grant.witnesses = promises.collect();
     }
     change
+}
+
+/// Returns [`bench`] with the quorum rule, `ANY 1 (list)`, and the epoch closed.
+fn closed_with_quorum_rule(list: &str, reason: CloseReason) -> Bench {
+    let mut bench = bench();
+    change_sync_to(&mut bench, list);
+    bench.control.level = FeatureLevel::THIRD;
+    bench.close(CloseReason::LeaseLost, false);
+    let tenure = bench.control.clusters.get_mut(&cluster()).unwrap().tenure.as_mut().unwrap();
+    tenure.failsafe_rule = FailsafeRule::SyncQuorum;
+    tenure.closed.as_mut().unwrap().reason = reason;
+    bench
+}
+
+fn is_lapsed_with(bench: &Bench, witnesses: &[&str]) -> bool {
+    let promises: Witnesses = witnesses.iter().map(|name| (m(name), Epoch(3))).collect();
+    is_lapsed(bench.state(), bench.state().tenure.as_ref().unwrap(), &promises)
+}
+
+#[test]
+fn read_quorum_that_joined_later_is_witness_under_the_quorum_rule() {
+    assert_eq!(bench().state().tenure.as_ref().unwrap().failsafe_rule, FailsafeRule::AllPeers);
+    let mut bench = closed_with_quorum_rule("d", CloseReason::LeaseLost);
+    assert!(!is_lapsed_with(&bench, &["b", "c"]), "d alone extends the lease");
+    bench.ok(grant_with_witnesses(&bench, &[]));
+    assert_eq!(bench.state().tenure.as_ref().unwrap().failsafe_rule, FailsafeRule::SyncQuorum);
+}
+
+#[test]
+fn only_the_statement_that_the_primary_is_down_replaces_witnesses() {
+    for primary_is_down in [false, true] {
+        let mut bench = closed_with_quorum_rule("b d", CloseReason::LeaseLost);
+        assert!(is_lapsed_with(&bench, &["b", "d"]) && is_lapsed_with(&bench, &["a"]));
+        bench.ok(Change::StartFailover {
+            expect_epoch: EPOCH,
+            target: None,
+            accept_data_loss: true,
+            primary_is_down,
+            by: "test".into(),
+        });
+        assert_eq!(is_lapsed_with(&bench, &["d"]), primary_is_down);
+    }
+}
+
+#[test]
+fn two_missing_members_may_be_primary_and_standby_of_a_forgotten_epoch() {
+    let mut bench = closed_with_quorum_rule("d", CloseReason::Recovered);
+    for (unreachable, is_enough) in [("a b", false), ("a", true)] {
+        let (lost, unreachable) = (names("a b"), names(unreachable));
+        bench.control.clusters.get_mut(&cluster()).unwrap().verify =
+            Some(Verification { raised: true, lost, unreachable, complete: true });
+        assert_eq!(is_lapsed_with(&bench, &["c", "d"]), is_enough);
+    }
 }
 
 #[test]

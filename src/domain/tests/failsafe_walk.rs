@@ -17,7 +17,9 @@ use crate::fixture::{
 };
 use crate::member::desired::{DesiredState, desired};
 use crate::protocol::candidate::{self, GrantProof};
-use crate::protocol::failsafe::{Abstention, PromiseRequest, check_request, extendable_tenure};
+use crate::protocol::failsafe::{
+    Abstention, FailsafeRule, PromiseQuorum, PromiseRequest, check_request, extendable_tenure,
+};
 use crate::protocol::lease::{HolderLease, LeaderLedger, LeaseTiming};
 use crate::protocol::lineage::Lineage;
 use crate::state::command::{Change, GrantBasis};
@@ -84,6 +86,8 @@ struct Peer {
 struct Round {
     sent: BootTime,
     missing: BTreeSet<MemberName>,
+    /// How many promises the round can do without.
+    spare: usize,
 }
 
 struct Controllers {
@@ -143,10 +147,21 @@ fn initial_cluster() -> &'static Bench {
     })
 }
 
+/// Returns [`initial_cluster`] under `rule`. With the quorum rule, any two standbys extend the lease.
+fn cluster_under(rule: FailsafeRule) -> Bench {
+    let mut bench = initial_cluster().clone();
+    if rule == FailsafeRule::SyncQuorum {
+        let main = bench.control.clusters.get_mut(&cluster()).unwrap();
+        main.syncs[0].w = 2;
+        main.tenure.as_mut().unwrap().failsafe_rule = rule;
+    }
+    bench
+}
+
 impl FailsafeModel {
-    fn new(without: OmittedRule, seed: u64) -> Self {
+    fn new(rule: FailsafeRule, without: OmittedRule, seed: u64) -> Self {
         let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x5eed);
-        let bench = initial_cluster().clone();
+        let bench = cluster_under(rule);
         let timing = bench.state().spec.timing;
         let mut ppm = || match random.below(3) {
             0 => -PPM,
@@ -227,11 +242,13 @@ impl FailsafeModel {
         let Some(mut round) = self.round.take() else {
             let extendable = extendable_tenure(&self.holder_state, &m("a"), EPOCH, &guard(b'a'));
             if let Some(tenure) = extendable.filter(|_| self.may_write() && !self.refused) {
-                self.round = Some(Round { sent: now, missing: tenure.peers.clone() });
+                let quorum = PromiseQuorum::for_round(&self.holder_state, tenure).unwrap();
+                let spare = quorum.members.len() - quorum.needed;
+                self.round = Some(Round { sent: now, missing: quorum.members.clone(), spare });
             }
             return;
         };
-        let enough = usize::from(self.without == OmittedRule::EveryPeer);
+        let enough = round.spare + usize::from(self.without == OmittedRule::EveryPeer);
         if round.missing.len() <= enough {
             if self.may_write() && !self.refused {
                 let from = if self.without == OmittedRule::SentBefore { now } else { round.sent };
@@ -415,8 +432,8 @@ impl FailsafeModel {
 
 /// Runs one random walk of the failsafe simulation. Returns whether two primaries had a lease at
 /// once, how often the peers extended the lease, and whether a new primary was chosen.
-fn walk(without: OmittedRule, seed: u64) -> (bool, u32, bool) {
-    let mut world = FailsafeModel::new(without, seed);
+fn walk(rule: FailsafeRule, without: OmittedRule, seed: u64) -> (bool, u32, bool) {
+    let mut world = FailsafeModel::new(rule, without, seed);
     for _ in 0..STEPS {
         world.step();
         if world.bench.state().epoch > EPOCH && world.lease_runs() {
@@ -430,7 +447,7 @@ fn walk(without: OmittedRule, seed: u64) -> (bool, u32, bool) {
 fn leases_never_overlap() {
     let (mut extended, mut granted, mut both) = (0, 0, 0);
     for seed in 0..WALKS {
-        let (broken, rounds, next) = walk(OmittedRule::Nothing, seed);
+        let (broken, rounds, next) = walk(FailsafeRule::AllPeers, OmittedRule::Nothing, seed);
         assert!(!broken, "seed {seed}");
         extended += u32::from(rounds > 0);
         granted += u32::from(next);
@@ -438,6 +455,22 @@ fn leases_never_overlap() {
     }
     // Check that the walks reach the interesting states.
     assert!(extended > 1_000 && granted > 200 && both > 100, "{extended} {granted} {both}");
+}
+
+#[test]
+fn leases_never_overlap_with_a_quorum_of_promises() {
+    let walk_without = |without, seed| walk(FailsafeRule::SyncQuorum, without, seed);
+    let mut extended_and_granted = 0;
+    for seed in 0..WALKS {
+        let (broken, rounds, next) = walk_without(OmittedRule::Nothing, seed);
+        assert!(!broken, "seed {seed}");
+        extended_and_granted += u32::from(rounds > 0 && next);
+    }
+    assert!(extended_and_granted > 0);
+    for without in [OmittedRule::Promise, OmittedRule::EveryPeer] {
+        let is_found = (0..20 * WALKS).any(|seed| walk_without(without, seed).0);
+        assert!(is_found, "omitting {without:?} caused no violation");
+    }
 }
 
 #[test]
@@ -451,7 +484,7 @@ fn each_rule_is_needed() {
         OmittedRule::SentBefore,
         OmittedRule::NextEpochBinds,
     ] {
-        let found = (0..20 * WALKS).find(|seed| walk(without, *seed).0);
+        let found = (0..20 * WALKS).find(|seed| walk(FailsafeRule::AllPeers, without, *seed).0);
         assert!(found.is_some(), "omitting {without:?} caused no violation");
     }
 }

@@ -184,7 +184,10 @@ fn cluster_recovers_from_random_faults() {
         let repository = restored::repository_dir();
         let backup = restored::backup_section(repository.path(), 1);
         let is_long = dir.is_some() && released.is_none();
-        let mut keys = vec!["crash_failovers_max = 1000".to_owned()];
+        let mut keys = vec![
+            "crash_failovers_max = 1000".to_owned(),
+            quorate_harness::DEFAULT_FAILSAFE.to_owned(),
+        ];
         keys.extend(early.then(|| "early_takeover = true".to_owned()));
         let options = Options {
             cluster: keys,

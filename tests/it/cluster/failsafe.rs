@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use quorate_harness::{
-    Cluster, Entry, HEAL_TIMEOUT, Mode, Options, Outcome, PrivateNetwork, STEP_TIMEOUT, Status,
-    until,
+    Cluster, DEFAULT_FAILSAFE, Entry, HEAL_TIMEOUT, Mode, Options, Outcome, PrivateNetwork,
+    STEP_TIMEOUT, Status, until,
 };
 
 /// Options for three database nodes and three separate controllers.
@@ -38,22 +38,25 @@ fn start_controllers(cluster: &Cluster) {
     }
 }
 
-/// While all other members respond, the primary keeps running long after its controllers are lost.
-/// It continues in the same epoch when they return.
+/// By default, the primary keeps committing long after its controllers are lost, and one standby
+/// with them. It continues in the same epoch when they return, and stops without any standby.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_primary_outlives_all_controllers() {
-    let options = separate_controllers(&["failsafe = true"]);
+    let options = separate_controllers(&[DEFAULT_FAILSAFE]);
     let cluster = Cluster::start("a_primary_outlives_all_controllers", &options).await;
     let before = cluster.wait_healthy().await;
     assert_eq!(failsafe(&before), "armed");
     let primary = cluster.primary().await;
     let init = primary.tree().init;
 
-    eprintln!("-- all controllers are killed");
+    let standby = cluster.standbys().await[0];
+
+    eprintln!("-- all controllers and one standby are killed");
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
     cluster.wait_for_rows(20).await;
     kill_controllers(&cluster).await;
+    standby.kill_everything().await;
     let lost = Instant::now();
     // Much longer than a lease: rows that start several lease periods later are still acknowledged.
     until("rows are acknowledged 12 s later", HEAL_TIMEOUT, || async {
@@ -76,6 +79,7 @@ async fn a_primary_outlives_all_controllers() {
 
     eprintln!("-- the controllers restart");
     start_controllers(&cluster);
+    standby.start();
     let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "the epoch must not change");
     assert_eq!(after.primary(), before.primary());
@@ -86,7 +90,7 @@ async fn a_primary_outlives_all_controllers() {
     cluster.verify_rows(writers, since).await;
     assert_eq!(failsafe(&cluster.leader_status().await), "armed");
 
-    eprintln!("-- all controllers are killed, and then a standby");
+    eprintln!("-- all controllers are killed, and then both standbys");
     let since = Instant::now();
     let mut writers = vec![cluster.writer(Mode::Fresh)];
     writers.extend(cluster.probes());
@@ -94,7 +98,7 @@ async fn a_primary_outlives_all_controllers() {
     let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;
     let tree = primary.tree();
-    let standby = cluster.standbys().await[0];
+    let standbys = cluster.standbys().await;
     kill_controllers(&cluster).await;
     let log = |text: &'static str| {
         let path = primary.log_path();
@@ -107,14 +111,21 @@ async fn a_primary_outlives_all_controllers() {
     .await;
     let end = tree.watch_exit();
     let stopped = Instant::now();
-    standby.kill_daemon().await;
+    for standby in &standbys {
+        standby.kill_daemon().await;
+    }
     let gone = end.exit_time().await;
     // The last round of promises may have completed just before.
-    eprintln!("the primary exited {:?} after its peer was killed", gone.duration_since(stopped));
+    eprintln!(
+        "the primary exited {:?} after its standbys were killed",
+        gone.duration_since(stopped)
+    );
 
-    eprintln!("-- the controllers and the standby restart");
+    eprintln!("-- the controllers and the standbys restart");
     start_controllers(&cluster);
-    standby.start();
+    for standby in &standbys {
+        standby.start();
+    }
     let after = cluster.wait_for_new_epoch(before.epoch()).await;
     assert!(after.primary().is_some());
     cluster.wait_for_rows(20).await;
@@ -163,7 +174,7 @@ fn a_primary_that_only_its_peers_reach_is_replaced() {
     });
 }
 
-/// Failsafe is off by default: without controllers, the primary stops when its lease expires.
+/// With failsafe off and without controllers, the primary stops when its lease expires.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_failsafe_the_primary_stops() {
     let cluster =

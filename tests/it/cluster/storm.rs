@@ -16,7 +16,10 @@ async fn overload_causes_no_failover() {
         std::env::var("QUORATE_STORM_MINUTES").map_or(60, |n| n.parse().expect("minutes"));
     let repository = restored::repository_dir();
     let options = Options {
-        cluster: vec!["early_takeover = true".to_owned()],
+        cluster: vec![
+            "early_takeover = true".to_owned(),
+            quorate_harness::DEFAULT_FAILSAFE.to_owned(),
+        ],
         member: vec![restored::backup_section(repository.path(), 0)],
         ..Options::default()
     };

@@ -284,6 +284,7 @@ impl Sim {
                 adopt: false,
                 standby_cluster: false,
                 spec: settings.spec.clone(),
+                sets_failsafe: true,
             });
             let setup = NodeSetup {
                 location: locations[index].clone(),

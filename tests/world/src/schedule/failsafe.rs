@@ -61,6 +61,9 @@ pub(super) fn adjust(rng: &mut Rng, settings: &mut PlanSettings) {
         spec.synchronous = SynchronousMode::Async;
         spec.write_quorum_min = 0;
         spec.max_lag_bytes = rng.percent(85).then_some(1 << 24);
+    } else {
+        // The quorum of promises follows the synchronous configuration, so let that change often.
+        spec.shrink_after_ms = spec.shrink_after_ms.min(2000);
     }
     if rng.percent(30) {
         spec.timing.clock_error_ppm = 100_000;
