@@ -130,6 +130,9 @@ pub enum Mutant {
     /// Injected fault: in a failover, a standby fetches missing WAL from a member although its own
     /// WAL has diverged from that member's.
     CatchUpDiverged,
+    /// Injected fault: standbys follow a new primary as soon as it is chosen, before its timeline
+    /// history is recorded.
+    FollowsUnrecorded,
 
     // ---- zones ----
     /// Injected fault: a standby in the primary's zone may be a synchronous standby.

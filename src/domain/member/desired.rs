@@ -2,6 +2,7 @@
 
 use quorate_types::{Epoch, GuardId, MemberName, NodeName, SystemId};
 
+use crate::mutant::{self, Mutant};
 use crate::protocol::lineage::Lineage;
 use crate::protocol::sync_config::SyncConfig;
 use crate::state::{ClusterPhase, ClusterState, TenureStage};
@@ -196,9 +197,11 @@ pub fn desired(state: &ClusterState, member: &MemberName) -> DesiredState {
         });
     }
     match tenure.stage {
-        // Until it is promoted, the grantee may have only WAL of older epochs to send.
-        TenureStage::Granted => DesiredState::Sealed { promise: tenure.epoch },
-        TenureStage::Promoted | TenureStage::Active { .. } => {
+        // WAL of an epoch that is not in the lineage yet would count in no read quorum.
+        TenureStage::Granted if !mutant::without(Mutant::FollowsUnrecorded) => {
+            DesiredState::Sealed { promise: tenure.epoch }
+        }
+        TenureStage::Granted | TenureStage::Promoted | TenureStage::Active { .. } => {
             match state.members.get(&tenure.member) {
                 Some(primary) => DesiredState::Follow(StandbyDuty {
                     epoch: tenure.epoch,

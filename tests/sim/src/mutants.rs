@@ -809,6 +809,7 @@ pub const DETECTED_ELSEWHERE: &[(Mutant, &str)] = &[
     (Mutant::AnyTimingChangeFinishes, MODEL),
     (Mutant::AsyncIsSilenced, MODEL),
     (Mutant::CatchUpDiverged, MODEL),
+    (Mutant::FollowsUnrecorded, MODEL),
     (Mutant::DroppedSyncLeaseIgnored, MODEL),
     (Mutant::NewestIsSilenced, MODEL),
     (Mutant::NewestSyncWitnessed, MODEL),

@@ -321,6 +321,12 @@ fn mutants() -> Vec<Case> {
             100_000,
         ),
         liveness_mutant_case(
+            "data-without-record-before-following",
+            Mutant::FollowsUnrecorded,
+            Bounds { last_epoch: 4, writes: 0, ..MEMBER_LOSS },
+            200_000,
+        ),
+        liveness_mutant_case(
             "data-without-patience-of-diverged",
             Mutant::RewindAtOnce,
             Bounds { last_epoch: 4, ..MEMBER_LOSS },
