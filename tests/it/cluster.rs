@@ -47,6 +47,7 @@ mod patroni_writes;
 mod pitr;
 mod postgres_features;
 mod quorum_loss;
+mod raft_leader_loss;
 mod readiness;
 mod refused_logins;
 mod rejoin;

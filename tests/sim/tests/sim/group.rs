@@ -12,11 +12,11 @@ use quorate_domain::state::command::{Change, Command};
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_sim::world::Sim;
 use quorate_types::{ClusterName, MemberName, WallMillis};
-use quorate_world::exec;
 use quorate_world::schedule::{
     self, ControllerRole, Fault, FaultKind, FaultPlan, NodeSelector, OperatorAction,
     PlannedOperation, Profile, Topology, WipeScope,
 };
+use quorate_world::{exec, net};
 
 /// Builds a plan with voters followed by spare controllers, and with no members or faults.
 fn plan(seed: u64, voters: usize, spares: usize) -> FaultPlan {
@@ -147,6 +147,43 @@ fn runs_are_identical_across_processes() {
         text[at..at + 16].to_owned()
     };
     assert_eq!(hash(), hash());
+}
+
+/// Starts a group whose followers have been in contact with their leader, and returns the leader.
+fn settled(seed: u64, voters: usize) -> (Sim, usize) {
+    let sim = started(&plan(seed, voters, 0));
+    create(&sim, "a");
+    run(&sim, 1_000 + 37 * seed);
+    let leader = leader(&sim);
+    (sim, leader)
+}
+
+/// A regular election begins 850 ms after the last heartbeat, so at least 650 ms after the loss.
+#[test]
+fn dead_leader_is_replaced_before_the_election_timeout() {
+    for seed in 0..8 {
+        let (sim, old) = settled(seed, if seed < 4 { 3 } else { 5 });
+        if seed % 2 == 0 {
+            sim.nodes()[old].hold(true);
+            sim.nodes()[old].kill_daemon();
+        } else {
+            sim.nodes()[old].power_off(false);
+        }
+        let is_replaced = |sim: &Sim| sim.leader().is_some_and(|new| new != old);
+        run_until(&sim, &format!("seed {seed} has another leader"), 640, is_replaced);
+    }
+}
+
+#[test]
+fn one_broken_link_causes_no_election() {
+    let (sim, old) = settled(0, 3);
+    let term = |sim: &Sim| sim.observer().observed().roles.values().map(|role| role.term).max();
+    let before = term(&sim);
+    let [a, b] = [old, (old + 1) % 3].map(|node| sim.nodes()[node].location().machine);
+    net::cut(a, b, true);
+    net::cut(b, a, true);
+    run(&sim, 5_000);
+    assert_eq!((sim.leader(), term(&sim)), (Some(old), before));
 }
 
 #[test]
