@@ -170,7 +170,13 @@ impl Abstention {
     /// state. Without a state, the member abstains indefinitely: it cannot rule out a failsafe
     /// promise from before its restart.
     pub fn until(&self, state: Option<&ClusterState>) -> BootTime {
-        let failsafe = |state: &ClusterState| state.tenure.as_ref().is_some_and(|t| t.failsafe);
+        // A forgotten promise matters only if the primary may have asked for one, and may still run.
+        let failsafe = |state: &ClusterState| {
+            state.tenure.as_ref().is_some_and(|t| {
+                let was_active = matches!(t.stage, TenureStage::Active { .. });
+                t.failsafe && !t.stopped && (was_active || state.verify.is_some())
+            })
+        };
         match state {
             None => BootTime::from_nanos(u64::MAX),
             Some(_) if mutant::without(Mutant::PromiseNotKept) => BootTime::default(),

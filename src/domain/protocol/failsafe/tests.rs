@@ -217,6 +217,9 @@ fn restarted_agent_abstains_as_if_it_had_promised() {
         abstention.until(Some(with.state())),
         started.plus(LeaseTiming::default().failover_wait())
     );
+    let mut stopped = with.clone();
+    stopped.close(CloseReason::Switchover, true);
+    assert_eq!(abstention.until(Some(stopped.state())), at_ms(0), "a switchover does not wait");
     let without = active("a b c", false);
     assert_eq!(
         abstention.until(Some(without.state())),

@@ -162,7 +162,7 @@ impl TimingModel {
                 epoch: EPOCH,
                 member: model.holder.clone(),
                 guard: GuardId::from_bytes([1; 16]),
-                stage: TenureStage::Promoted,
+                stage: TenureStage::Active { postmaster_start_us: 0 },
                 closed: None,
                 stopped: false,
                 failsafe,
