@@ -11,6 +11,7 @@ use quorate_host::clock::Clock;
 use quorate_raft::Peer;
 use quorate_types::{BootTime, ClusterName, Epoch, MemberName};
 
+use crate::memory::Leadership;
 use crate::{AwaitedProxies, Consensus, LeaderMemory};
 
 /// How long a drained node remains the Raft leader, and how long while a cluster has no working
@@ -33,7 +34,8 @@ pub(super) fn successors_drained_last<R: Consensus>(raft: &R, lag_max: u64) -> V
 impl LeaderMemory {
     /// Checks whether the node is drained, or one of its members reports that it is shutting down.
     pub(super) fn is_departing(&self, state: &ControlState, node: &str, now: BootTime) -> bool {
-        let inner = self.lock();
+        let mut inner = self.lock();
+        inner.iter_mut().for_each(Leadership::confirm_all);
         let mut clusters = inner.iter().flat_map(|leadership| &leadership.observations);
         state.is_node_drained(node)
             || clusters.any(|(cluster, observed)| {
@@ -69,7 +71,8 @@ impl LeaderMemory {
         proxies: Option<&AwaitedProxies>,
         clock: &impl Clock,
     ) -> Option<ShutdownAdvice> {
-        let inner = self.lock();
+        let mut inner = self.lock();
+        inner.as_mut()?.confirm(cluster);
         let (state, observed) =
             (state.cluster(cluster)?, inner.as_ref()?.observations.get(cluster)?);
         let status = DrainStatus { state, observed, now: clock.now(), wall: clock.wall() };

@@ -27,6 +27,10 @@ use crate::status::api_access::LocalAccess;
 use crate::status::cluster_views::ClusterViews;
 use crate::status::local_member::LocalMember;
 
+/// Maximum number of clusters searched for a controller's zone. Every status request searches when
+/// no zones are configured.
+const ZONE_SEARCH_CLUSTERS_MAX: usize = 256;
+
 /// A snapshot of this node's state.
 #[derive(Debug, Clone, Default)]
 pub struct NodeView {
@@ -76,7 +80,7 @@ impl NodeView {
     /// Returns the zone that a controller reported, or else that of a member on its node.
     pub fn controller_zone(&self, controller: &ControllerInfo) -> Option<&ZoneName> {
         self.controller_zones.get(&controller.id).or_else(|| {
-            self.state.clusters.values().find_map(|cluster| {
+            self.state.clusters.values().take(ZONE_SEARCH_CLUSTERS_MAX).find_map(|cluster| {
                 let mut zones = cluster.zones.iter();
                 let node_of = |name: &MemberName| Some(cluster.members.get(name)?.node.as_str());
                 zones
