@@ -70,7 +70,7 @@ pub(super) async fn propose<R: Consensus>(
                 (&applied.state, applied.term),
                 (Some(&cluster), kind),
                 (before, &reply),
-                &why,
+                why,
             );
             true
         }

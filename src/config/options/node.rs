@@ -239,7 +239,7 @@ pub(super) const TIMING: SectionInfo = SectionInfo {
             "report_ms",
             Type::Duration,
             Value("500"),
-            "Interval between a member's status reports to the Raft leader.",
+            "Interval at which a member's status is checked and, if it has changed, reported.",
         ),
     ],
 };
