@@ -39,7 +39,7 @@ fn main() -> ExitCode {
         return ExitCode::from(2);
     };
     report::select(Selection { only, trace });
-    let parts: [fn(Scale) -> Vec<ExplorationResult>; 6] = [
+    let parts: [fn(Scale) -> Vec<ExplorationResult>; 7] = [
         lease::run,
         data::run,
         lease::mutations,
