@@ -164,7 +164,9 @@ pub struct LeaderLedger {
 
 #[derive(Debug, Clone, Default)]
 struct ClusterLeases {
-    acknowledged: Option<(Epoch, BootTime)>,
+    // An entry is dropped only for one that is at least as new in both epoch and time, because the
+    // epochs of a cluster that is removed and created again start over.
+    acknowledged: Vec<(Epoch, BootTime)>,
     // Renewals that have arrived but are not answered yet. Each may still be acknowledged, however
     // long this process is stalled, so each counts as acknowledged.
     pending: Vec<(RenewalTicket, Epoch, BootTime)>,
@@ -232,10 +234,10 @@ impl LeaderLedger {
     #[must_use]
     pub fn acknowledge(&mut self, ticket: RenewalTicket) -> bool {
         let Some((epoch, at)) = self.take_pending(ticket) else { return false };
-        // By arrival, because the epochs of a cluster that is removed and created again start over.
-        let newest = &mut self.leases[ticket.slot].acknowledged;
-        if newest.is_none_or(|(known, since)| (since, known) < (at, epoch)) {
-            *newest = Some((epoch, at));
+        let acknowledged = &mut self.leases[ticket.slot].acknowledged;
+        if !acknowledged.iter().any(|(known, since)| *known >= epoch && *since >= at) {
+            acknowledged.retain(|(known, since)| *known > epoch || *since > at);
+            acknowledged.push((epoch, at));
         }
         true
     }
@@ -279,7 +281,7 @@ impl LeaderLedger {
 
     /// Returns the arrival time of the last renewal of `epoch` that this leader acknowledged.
     pub fn last_acknowledged(&self, cluster: &ClusterName, epoch: Epoch) -> Option<BootTime> {
-        self.leases(cluster)?.acknowledged.filter(|(e, _)| *e == epoch).map(|(_, at)| at)
+        self.leases(cluster)?.acknowledged.iter().find(|(e, _)| *e == epoch).map(|(_, at)| *at)
     }
 
     /// Returns the time at which the lease of the deposed primary of `epoch` has certainly expired.
