@@ -21,7 +21,8 @@ QUICK_MUTANTS := same-zone-acknowledges unknown-zone-is-outside old-data-counts 
 	record-not-synced reopens-after-crash death-is-proof guard-not-armed guard-counts-monotonic follows-diverged \
 	opens-with-newest counting-member-leaves asks-one-controller peer-missing promise-forgotten promise-not-kept \
 	failed-promotion-keeps-rank no-catch-up unreadable-wal-counts regressed-counts clone-counts late-reply-dropped no-forwarding \
-	timing-shortened-at-once unreachable-primary-kept no-damping reverted-not-resent reverted-votes
+	timing-shortened-at-once unreachable-primary-kept no-damping reverted-not-resent reverted-votes \
+	no-admission lateness-is-silence
 
 SCRIPTS := $(wildcard scripts/*.sh) $(wildcard packaging/*.sh) $(wildcard packaging/debian/*) \
 	$(wildcard tests/*/*.sh) .ci/run
@@ -105,6 +106,7 @@ test-simulated: ## run only the model checker and the simulator of `make test`
 	$(SIM) run --seeds 8 --fast --profile upgrade --out $(CARGO_TARGET_DIR)/sim-plans
 	$(SIM) run --seeds 6 --profile zones --out $(CARGO_TARGET_DIR)/sim-plans
 	$(SIM) run --seeds 6 --verify --profile degraded --out $(CARGO_TARGET_DIR)/sim-plans
+	$(SIM) run --seeds 8 --profile overload --out $(CARGO_TARGET_DIR)/sim-plans
 	for profile in settings data rude operator failsafe early witnesses; do \
 		$(SIM) run --seeds 8 --fast --profile $$profile \
 			--out $(CARGO_TARGET_DIR)/sim-plans || exit 1; done

@@ -85,6 +85,8 @@ pub enum Precondition {
     Zones,
     /// Major version upgrades.
     Upgrades,
+    /// More calls than the Raft leader can serve.
+    Overload,
     /// Timing too precise for generated plans. The plan named after the mutant in `directed/` runs
     /// with successive seeds.
     Directed,
@@ -529,6 +531,22 @@ pub const CASES: &[MutantCase] = &[
     )
     .with(Precondition::Degraded),
     case(
+        Mutant::NoAdmission,
+        ExpectedChecker::Failovers,
+        RunKind::Raft,
+        "The leader receives three times the calls that it can serve. Lease renewals wait behind \
+         them until the lease of a healthy primary expires.",
+    )
+    .with(Precondition::Overload),
+    case(
+        Mutant::LatenessIsSilence,
+        ExpectedChecker::Failovers,
+        RunKind::Raft,
+        "The only controller stalls for longer than suspect_ms but less than the lease. It plans \
+         before it reads the waiting renewal, and deposes a healthy primary.",
+    )
+    .with(Precondition::Overload),
+    case(
         Mutant::RevertedNotResent,
         ExpectedChecker::Failovers,
         RunKind::Raft,
@@ -825,6 +843,8 @@ pub const DETECTED_ELSEWHERE: &[(Mutant, &str)] = &[
     (Mutant::UpgradeCommitsEarly, MODEL),
     (Mutant::LateReplyConfirms, "the Raft group test with slow replies"),
     (Mutant::BarrierShared, "the test of `raft::barrier`"),
+    (Mutant::ChangedReportConfirmed, "the tests of `agent_rpc::reports`"),
+    (Mutant::NoMassDamping, "the test of `is_mass_outage`"),
 ];
 
 const MODEL: &str = "the model checker";

@@ -115,21 +115,24 @@ const RAFT_METHODS: [(raft::Method, &str); 6] = [
     (raft::Method::TransferLeader, "transfer-leader"),
 ];
 
-const RPC_METHODS: [(quorate_agent_rpc::Method, &str); 6] = [
+const RPC_METHODS: [(quorate_agent_rpc::Method, &str); 8] = [
     (quorate_agent_rpc::Method::Register, "register"),
     (quorate_agent_rpc::Method::Report, "report"),
     (quorate_agent_rpc::Method::Poll, "poll"),
     (quorate_agent_rpc::Method::Renew, "renew"),
     (quorate_agent_rpc::Method::Catalog, "catalogue"),
     (quorate_agent_rpc::Method::Promise, "promise"),
+    (quorate_agent_rpc::Method::Reports, "reports"),
+    (quorate_agent_rpc::Method::Drain, "drain"),
 ];
 
 fn method_code<M: Copy + PartialEq>(
     methods: &[(M, &'static str)],
     method: M,
 ) -> (u8, &'static str) {
-    let at = methods.iter().position(|(m, _)| *m == method).unwrap_or(methods.len());
-    (u8::try_from(at).unwrap_or(u8::MAX), methods.get(at).map_or("", |(_, name)| *name))
+    let known = (0..).zip(methods).find(|(_, (m, _))| *m == method);
+    let Some((code, (_, name))) = known else { panic!("the simulator lacks an RPC method") };
+    (code, name)
 }
 
 impl raft::Transport for SimTransport {

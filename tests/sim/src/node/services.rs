@@ -144,9 +144,13 @@ impl NodeServices {
             return quorate_agent_rpc::wire::encode(&reply).map_err(|_| ServiceUnavailable);
         }
         let service = self.lock().agents.clone().ok_or(ServiceUnavailable)?;
+        let admission = match service.admit(method).await {
+            Ok(admission) => admission,
+            Err(refusal) => return Ok(refusal),
+        };
         let is_renewal = method == quorate_agent_rpc::Method::Renew;
         self.charge(|costs| if is_renewal { costs.renew_us } else { costs.serve_us }).await;
         drop(queued);
-        service.handle(method, body).await.map_err(|_| ServiceUnavailable)
+        service.serve(admission, method, body).await.map_err(|_| ServiceUnavailable)
     }
 }

@@ -79,6 +79,7 @@ pub fn profiles(case: &MutantCase) -> &'static [Profile] {
         Precondition::TimingChanges => &[Profile::Timing],
         Precondition::Zones => &[Profile::Zones],
         Precondition::Upgrades => &[Profile::Upgrade],
+        Precondition::Overload => &[Profile::Overload],
         Precondition::Failsafe => &[Profile::Failsafe],
         Precondition::Openings => &[Profile::Openings],
         Precondition::Early => &[Profile::Early],
