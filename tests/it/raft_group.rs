@@ -217,7 +217,11 @@ impl Group {
 
     /// Creates another cluster through the current leader and returns the new number of clusters.
     pub(crate) async fn add_cluster(&self, ids: &[u64]) -> usize {
-        let command = (self.command)();
+        self.create(ids, (self.command)()).await
+    }
+
+    /// Commits a command that creates a cluster, and returns the number of clusters.
+    async fn create(&self, ids: &[u64], command: Command) -> usize {
         loop {
             let node = &self.nodes[&self.leader(ids).await];
             match node.propose(command.clone(), SHORT_TIMEOUT).await {
@@ -566,8 +570,13 @@ fn a_follower_far_behind_gets_a_snapshot() {
         group.start(&[1, 2, 3]).await;
         group.add_cluster(&[1, 2, 3]).await;
         group.stop(3).await;
-        for n in 2..=300 {
+        for n in 2..300 {
             assert_eq!(group.add_cluster(&[1, 2]).await, n);
+        }
+        // A snapshot of a large state waits for four entries per cluster.
+        let repeated = add();
+        for _ in 0..1000 {
+            assert_eq!(group.create(&[1, 2], repeated.clone()).await, 300);
         }
         until("the Raft log is purged", || {
             group.nodes.values().all(|node| node.metrics().purged > Some(100))
