@@ -1,5 +1,5 @@
-//! Shared benchmark code: the outage probe, the load generator, the baseline cluster and result
-//! reporting.
+//! Shared benchmark code: the outage probe, the load generator, the baseline cluster, Patroni on
+//! virtual hosts, and result reporting.
 //!
 //! Managed clusters come from the integration tests' support code, which uses only the interfaces
 //! available to an operator.
@@ -10,16 +10,20 @@
 pub mod baseline;
 pub mod cluster_pair;
 pub mod domain;
+pub mod etcd;
 pub mod group;
+pub mod hosts;
 pub mod latency;
 pub mod load;
 pub mod machine;
 pub mod outcome;
+pub mod patroni;
 pub mod pgbench;
 pub mod plot;
 pub mod probe;
 pub mod settings;
 pub mod stats;
+pub mod system;
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;

@@ -3,12 +3,11 @@
 
 use std::process::Command;
 
-use quorate_harness::{STEP_TIMEOUT, until};
-
-use crate::hosts::{PORT, VirtualHosts, run, try_run};
-use crate::system::{
+use quorate_bench::hosts::{PORT, VirtualHosts, run, try_run};
+use quorate_bench::system::{
     HaSystem, RECOVERY_TIMEOUT, SERVERS, query_value, superuser, wait_until_stable,
 };
+use quorate_harness::{STEP_TIMEOUT, until};
 
 /// Index of the monitor's host, which follows the database hosts.
 const MONITOR: usize = SERVERS;

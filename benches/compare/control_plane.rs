@@ -4,13 +4,12 @@
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use quorate_bench::etcd::{self, EtcdClient, EtcdMember};
 use quorate_bench::group::{self, PAYLOAD_BYTES};
 use quorate_bench::latency::{self, CallStats};
 use quorate_bench::{runtime, since_ms};
 use quorate_harness::until;
 use serde_json::{Value, json};
-
-use crate::etcd::{self, EtcdClient, EtcdMember};
 
 /// Number of calls in the single-caller case.
 const CALLS: usize = 2000;

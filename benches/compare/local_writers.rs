@@ -9,11 +9,10 @@ use std::time::{Duration, Instant};
 
 use quorate_bench::outcome::WrittenRow;
 use quorate_bench::pause_for;
+use quorate_bench::system::{query_value, superuser};
 use quorate_harness::Endpoint;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
-
-use crate::system::{query_value, superuser};
 
 /// Delay between two inserts.
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);

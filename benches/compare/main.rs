@@ -12,14 +12,10 @@
 
 mod auto_failover;
 mod control_plane;
-mod etcd;
-mod hosts;
 mod local_writers;
-mod patroni;
 mod quorate;
 mod repmgr;
 mod round;
-mod system;
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -29,19 +25,19 @@ use std::sync::{Arc, Mutex};
 
 use clap::builder::PossibleValuesParser;
 use clap::{Parser, ValueEnum};
+use quorate_bench::hosts::VirtualHosts;
 use quorate_bench::outcome::FaultOutcome;
+use quorate_bench::patroni::Patroni;
 use quorate_bench::stats::{output_dir, write_json};
+use quorate_bench::system::SERVERS;
 use quorate_bench::{isolated, log_progress, machine};
 use quorate_harness::{PrivateNetwork, hanode_bin};
 use quorate_types::lock::MutexExt;
 
 use auto_failover::AutoFailover;
-use hosts::VirtualHosts;
-use patroni::Patroni;
 use quorate::Quorate;
 use repmgr::Repmgr;
 use round::{Fault, RoundEvent, run_round};
-use system::SERVERS;
 
 /// Compares Quorate with other high-availability systems.
 #[derive(Debug, Clone, Parser)]

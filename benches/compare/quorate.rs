@@ -2,11 +2,10 @@
 
 use std::process::Command;
 
+use quorate_bench::hosts::{VirtualHosts, run, try_run};
+use quorate_bench::system::{HaSystem, SERVERS, ServerLocation};
 use quorate_harness::config::{self, CLUSTER, Options};
 use quorate_harness::{Node, Status, hactl_bin, hanode_bin};
-
-use crate::hosts::{VirtualHosts, run, try_run};
-use crate::system::{HaSystem, SERVERS, ServerLocation};
 
 /// Three nodes, each with a controller and a member.
 pub struct Quorate {

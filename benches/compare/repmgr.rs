@@ -7,11 +7,10 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
+use quorate_bench::hosts::{VirtualHosts, run};
 use quorate_bench::machine;
+use quorate_bench::system::{HaSystem, RECOVERY_TIMEOUT, SERVERS, primary, query_value, superuser};
 use quorate_harness::{until, write_file};
-
-use crate::hosts::{VirtualHosts, run};
-use crate::system::{HaSystem, RECOVERY_TIMEOUT, SERVERS, primary, query_value, superuser};
 
 /// Settings of the fast variant. The manual gives no minimum values.
 const FAST_SETTINGS: &str = "monitor_interval_secs=1\nreconnect_attempts=2\nreconnect_interval=1\n";

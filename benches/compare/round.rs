@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use clap::ValueEnum;
 use quorate_bench::outcome::{FaultOutcome, seconds, split_brain_duration};
 use quorate_bench::probe::{self, WriteProbe};
+use quorate_bench::system::{HaSystem, RECOVERY_TIMEOUT, SERVERS, primary, wait_until_stable};
 use quorate_bench::{PREPARE_SQL, log_progress, ms, pause_for};
 use quorate_harness::{Conn, STEP_TIMEOUT};
 
 use crate::local_writers::LocalWriters;
-use crate::system::{HaSystem, RECOVERY_TIMEOUT, SERVERS, primary, wait_until_stable};
 
 /// Faults injected on the primary's host, in injection order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -13,26 +13,14 @@
 // Benchmarks drive real processes, so they use the real clock.
 #![allow(clippy::disallowed_methods)]
 
-// The comparison's setup of Patroni, without the faults that it injects.
-#[allow(dead_code)]
-#[path = "../compare/etcd.rs"]
-mod etcd;
-#[allow(dead_code)]
-#[path = "../compare/hosts.rs"]
-mod hosts;
-#[allow(dead_code)]
-#[path = "../compare/patroni.rs"]
-mod patroni;
 mod reference;
-#[allow(dead_code)]
-#[path = "../compare/system.rs"]
-mod system;
 mod usage;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Parser;
+use quorate_bench::hosts::VirtualHosts;
 use quorate_bench::stats::{Table, write_json};
 use quorate_bench::{init_settings, log_progress, machine, pause_for, runtime};
 use quorate_harness::{Cluster, Node, Options, Proc, Status};
@@ -86,7 +74,7 @@ impl MeasuredNode {
     }
 
     fn of_reference((i, processes): (usize, &HostProcesses)) -> MeasuredNode {
-        let (name, managers) = (hosts::VirtualHosts::name(i), processes.clone());
+        let (name, managers) = (VirtualHosts::name(i), processes.clone());
         MeasuredNode { name, role: REFERENCE_ROLE, managers, postgres: Vec::new() }
     }
 

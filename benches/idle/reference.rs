@@ -2,12 +2,11 @@
 
 use std::path::Path;
 
+use quorate_bench::hosts::VirtualHosts;
+use quorate_bench::patroni::Patroni;
+use quorate_bench::system::{HaSystem, SERVERS, wait_until_stable};
 use quorate_harness::{PrivateNetwork, Proc, process};
 use tokio::sync::oneshot;
-
-use crate::hosts::VirtualHosts;
-use crate::patroni::Patroni;
-use crate::system::{HaSystem, SERVERS, wait_until_stable};
 
 /// Directory into which `scripts/get-ha-systems.sh`, run by root, installs the programs.
 const PROGRAMS: &str = "/var/cache/quorate/peers";

@@ -15,10 +15,11 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, User};
-use quorate_bench::{create_server_dir, machine, server_user};
 use quorate_harness::reaper::Reaper;
 use quorate_harness::{Endpoint, PrivateNetwork, Proc, write_file};
 use quorate_types::lock::MutexExt;
+
+use crate::{create_server_dir, machine, server_user};
 
 /// Default PostgreSQL port.
 pub const PORT: u16 = 5432;

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use quorate_bench::{machine, pause_for};
 use quorate_harness::{STEP_TIMEOUT, SUPERUSER_PASSWORD, until};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -12,6 +11,7 @@ use tokio::time::timeout;
 use crate::etcd::{self, EtcdClient, EtcdMember};
 use crate::hosts::{PORT, VirtualHosts, run};
 use crate::system::{HaSystem, SERVERS};
+use crate::{machine, pause_for};
 
 /// Port of Patroni's REST API.
 const API_PORT: u16 = 8008;

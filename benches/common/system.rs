@@ -26,6 +26,7 @@ pub struct ServerLocation {
 }
 
 /// Three PostgreSQL servers managed by a high-availability system.
+#[allow(async_fn_in_trait, reason = "each system is driven by the thread of its network namespace")]
 pub trait HaSystem {
     fn hosts(&self) -> &VirtualHosts;
 
