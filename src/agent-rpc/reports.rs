@@ -122,10 +122,17 @@ impl Outbox {
     /// of the reports.
     pub fn observe_term(&mut self, term: u64) -> bool {
         let changed = std::mem::replace(&mut self.term, term) != term;
-        for entry in self.members.values_mut().filter(|_| changed) {
-            entry.postpone_at_most(BootTime::default(), BootTime::default());
+        if changed {
+            self.resend();
         }
         changed
+    }
+
+    /// Makes every report due at once.
+    pub fn resend(&mut self) {
+        for entry in self.members.values_mut() {
+            entry.postpone_at_most(BootTime::default(), BootTime::default());
+        }
     }
 
     /// Returns the next heartbeat of a node that sends one every `interval`.

@@ -217,6 +217,8 @@ pub struct HeartbeatReply {
     pub term: u64,
     /// Whether the leader holds a long poll of the node, and so will send it every change.
     pub polling: bool,
+    /// Whether a delayed report of an earlier run has replaced one of this run.
+    pub resend: bool,
 }
 
 /// Asks a long poll to return only changes, and to stay open while there are none. The node's

@@ -104,8 +104,9 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
         let candidate = state.as_deref().and_then(|state| extendable_lease(&shared, state, now));
         let Some(candidate) = candidate else {
             let tenure = state.as_ref().and_then(|state| state.tenure.as_ref());
-            if !report_if_ended(&shared, now) && !tenure.is_some_and(|tenure| tenure.failsafe) {
-                // This epoch has no lease to extend.
+            let is_holder = tenure.is_some_and(|t| t.failsafe && t.member == shared.member.name);
+            if !report_if_ended(&shared, now) && !is_holder {
+                // This member has no lease to extend in this epoch.
                 changes.changed_or_pending().await;
             } else {
                 RT::sleep(IDLE_INTERVAL).await;

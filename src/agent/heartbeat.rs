@@ -39,6 +39,9 @@ impl LeaderSession {
 
     /// Handles the reply to a heartbeat that was sent at `sent`.
     pub fn on_reply(&self, reply: HeartbeatReply, sent: BootTime, cache: &StateCache) {
+        if reply.resend {
+            self.outbox().resend();
+        }
         if self.outbox().observe_term(reply.term) {
             self.wake_reporter.notify_one();
         }

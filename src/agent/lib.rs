@@ -52,6 +52,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_agent_rpc::{PromiseHandler, RpcClient, Transport};
+use quorate_domain::protocol::lease::HolderLease;
 use quorate_domain::state::alarm::Alarm;
 use quorate_domain::state::{ClusterSpec, Tags};
 use quorate_domain::status::local_member::LocalMember;
@@ -128,9 +129,9 @@ pub type LocalMembersFn = Arc<dyn Fn() -> Vec<LocalMember> + Send + Sync>;
 /// its schedule.
 pub type ObserveFn = Arc<dyn Fn(&ClusterName) + Send + Sync>;
 
-/// Callback that tells the agent whether its primary of a cluster is cut off from the network.
-/// Returns whether that primary may currently be read-only for this reason.
-pub type SetCutOffFn = Arc<dyn Fn(&ClusterName, bool) -> bool + Send + Sync>;
+/// Callback that tells the agent under which lease its primary of a cluster is cut off from the
+/// network, if it is. Returns whether that primary may currently be read-only for this reason.
+pub type SetCutOffFn = Arc<dyn Fn(&ClusterName, Option<HolderLease>) -> bool + Send + Sync>;
 
 impl<D: Database, C: Clock> Agent<D, C> {
     /// Creates an agent for these members without starting it.
@@ -181,9 +182,9 @@ impl<D: Database, C: Clock> Agent<D, C> {
     /// Returns a callback that makes a primary read-only while it is cut off from the network.
     pub fn cut_off_handler(&self) -> SetCutOffFn {
         let members = self.members.clone();
-        Arc::new(move |cluster, is_cut_off| {
+        Arc::new(move |cluster, lease| {
             let of_cluster = members.iter().filter(|m| m.member.cluster == *cluster);
-            of_cluster.filter(|m| m.set_cut_off(is_cut_off)).count() > 0
+            of_cluster.filter(|m| m.set_cut_off(lease)).count() > 0
         })
     }
 

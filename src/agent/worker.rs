@@ -193,6 +193,8 @@ struct RunningServer {
     /// Time of the next maintenance run, and the inputs of the last one.
     maintenance_at: BootTime,
     maintenance_inputs: Option<MaintenanceInputs>,
+    /// Whether the last seal found no WAL beyond the replay LSN.
+    is_sealed_without_tail: bool,
     /// The lineage to report when the promotion starts, if it is known in advance.
     announced_lineage: Option<Lineage>,
     /// The epoch that an upgrade has closed while this standby was running.

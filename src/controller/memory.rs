@@ -211,6 +211,7 @@ impl LeaderMemory {
     ) -> Option<HeartbeatReply> {
         let mut inner = self.lock();
         let leadership = inner.as_mut()?;
+        let resend = leadership.sessions.has_lost_reports(node, heartbeat.run);
         if let Some(differences) = leadership.sessions.differences(node, &heartbeat, claims) {
             for cluster in &differences {
                 // The previous heartbeat's confirmation is about to be overwritten.
@@ -221,7 +222,7 @@ impl LeaderMemory {
             leadership.sessions.record_heartbeat(node, heartbeat, claims, now);
         }
         let polling = leadership.sessions.is_polling(node);
-        Some(HeartbeatReply { term: leadership.ledger.term(), polling })
+        Some(HeartbeatReply { term: leadership.ledger.term(), polling, resend })
     }
 
     /// Records that the leader could not serve its agents in time from `from` until `now`.

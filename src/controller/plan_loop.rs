@@ -261,17 +261,15 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
             leadership.ledger.mass_outage = is_mass_outage(state, &leadership.ledger, now);
             plan = plan::plan(name, cluster, observed, &leadership.ledger, now, wall);
         }
-        if plan.proposal.is_none() {
-            let quiet = leadership.schedule.quiet_for(name, now);
-            let renewed = leadership.ledger.last_acknowledged(name, cluster.epoch);
-            let is_heard = leadership.sessions.heard_members(name) >= cluster.members.len()
-                && renewed.is_some_and(|at| now.since(at) < cluster.spec.timing.overdue_timeout());
-            let interval = schedule::interval(
-                (cluster, observed),
-                &plan,
-                (quiet, is_heard),
-                self.options.tick,
-            );
+        // Also with a proposal: a timeout must not wait for a queued change of low priority.
+        let quiet = leadership.schedule.quiet_for(name, now);
+        let renewed = leadership.ledger.last_acknowledged(name, cluster.epoch);
+        let is_heard = leadership.sessions.heard_members(name) >= cluster.members.len()
+            && renewed.is_some_and(|at| now.since(at) < cluster.spec.timing.overdue_timeout());
+        let interval =
+            schedule::interval((cluster, observed), &plan, (quiet, is_heard), self.options.tick);
+        // A cluster without a primary to lose needs no timer while it waits for its bootstrap.
+        if plan.proposal.as_ref().is_none_or(|c| Priority::of(c) != Priority::BeginBootstrap) {
             leadership.schedule.plan_by(name, now.plus(interval));
         }
         let proposal = plan.proposal.map(|change| {

@@ -12,6 +12,8 @@ use quorate_domain::plan::{Finding, Plan};
 use quorate_domain::state::observation::{MemberCondition, Observations};
 use quorate_types::{BootTime, ClusterName};
 
+use crate::proposals::Priority;
+
 const REST_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// Maximum interval for a cluster that waits for a time of day, or has no working primary.
@@ -108,7 +110,7 @@ fn is_at_rest(state: &ClusterState, observed: &Observations, plan: &Plan) -> boo
     };
     let acknowledges =
         |member| observed.ack_progress.get(member).is_some_and(|acks| acks.stalled_since.is_none());
-    plan.proposal.is_none()
+    plan.proposal.as_ref().is_none_or(|change| Priority::of(change) == Priority::Informational)
         && plan
             .findings
             .iter()

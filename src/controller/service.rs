@@ -193,7 +193,7 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
     }
 
     pub(super) fn busy(&self) -> RpcError {
-        match self.raft.level() >= FeatureLevel::THIRD {
+        match self.raft.applied().get().state.level >= FeatureLevel::THIRD {
             true => RpcError::Busy,
             false => RpcError::Unavailable { why: "the controller is overloaded".to_owned() },
         }

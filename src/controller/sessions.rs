@@ -23,6 +23,8 @@ struct Session {
     claims: Vec<LeaseClaim>,
     /// The clusters for which the node has reported.
     clusters: BTreeSet<ClusterName>,
+    /// For each cluster, the run whose report was last replaced by that of another run.
+    replaced: BTreeMap<ClusterName, u64>,
     is_overdue: bool,
     open_polls: usize,
 }
@@ -45,17 +47,26 @@ impl Sessions {
         node: &NodeName,
         run: Option<u64>,
     ) {
-        let Some(run) = run else {
-            if let Some(senders) = self.senders.get_mut(cluster) {
-                senders.remove(member);
-            }
-            return;
+        let senders = self.senders.entry(cluster.clone()).or_default();
+        let previous = match run {
+            Some(run) => senders.insert(member.clone(), (node.clone(), run)),
+            None => senders.remove(member),
         };
-        self.session(node).clusters.insert(cluster.clone());
-        self.senders
-            .entry(cluster.clone())
-            .or_default()
-            .insert(member.clone(), (node.clone(), run));
+        if let Some((node, previous)) = previous.filter(|(_, previous)| Some(*previous) != run) {
+            self.session(&node).replaced.insert(cluster.clone(), previous);
+        }
+        if let Some(run) = run {
+            let session = self.session(node);
+            session.clusters.insert(cluster.clone());
+            if session.replaced.get(cluster) == Some(&run) {
+                session.replaced.remove(cluster);
+            }
+        }
+    }
+
+    /// Checks whether a report of this run was replaced. Its agent would not send it again unasked.
+    pub(super) fn has_lost_reports(&self, node: &NodeName, run: u64) -> bool {
+        self.nodes.get(node).is_some_and(|session| session.replaced.values().any(|r| *r == run))
     }
 
     /// Returns the clusters for which this heartbeat says something other than the previous one, or
@@ -147,7 +158,9 @@ impl Sessions {
 
     pub(super) fn forget_cluster(&mut self, cluster: &ClusterName) {
         for (node, _) in self.senders.remove(cluster).unwrap_or_default().values() {
-            self.session(node).clusters.remove(cluster);
+            let session = self.session(node);
+            session.clusters.remove(cluster);
+            session.replaced.remove(cluster);
         }
     }
 
@@ -194,6 +207,15 @@ mod tests {
             assert_eq!(sessions.differences(&node, &other, &[]), Some(vec![cluster()]));
             sessions.record_heartbeat(&node, other, &[], at_ms(1500));
             assert!(sessions.confirmations(&cluster(), 7).is_empty());
+        }
+    }
+
+    #[test]
+    fn report_that_an_earlier_run_has_replaced_is_requested_again() {
+        let (mut sessions, node) = reporting();
+        for (run, is_lost) in [(2, false), (1, true), (2, false)] {
+            sessions.record_sender((&cluster(), &m("a")), &node, Some(run));
+            assert_eq!(sessions.has_lost_reports(&node, 2), is_lost, "after run {run}");
         }
     }
 

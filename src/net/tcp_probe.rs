@@ -14,7 +14,7 @@ use quorate_host::resolver;
 ///
 /// # Errors
 /// `ConnectionRefused` means that nothing listens on the port. `TimedOut` means no response within
-/// `deadline`. Any other error says nothing about the host.
+/// `deadline`, or no route. Any other error says nothing about the host.
 pub async fn probe_tcp(address: &str, deadline: Duration) -> io::Result<()> {
     // A DNS timeout says nothing about the host.
     let unknown = |_| io::Error::other("timed out resolving the host name");
@@ -24,12 +24,14 @@ pub async fn probe_tcp(address: &str, deadline: Duration) -> io::Result<()> {
     let connected = tokio::time::timeout(deadline, probe_any(&addresses)).await;
     match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
         Ok(()) => Ok(()),
-        // Its neighbors on the network can no longer reach the host.
-        Err(error) if error.kind() == io::ErrorKind::HostUnreachable => {
-            Err(io::ErrorKind::TimedOut.into())
-        }
+        Err(error) if is_unreachable(&error) => Err(io::ErrorKind::TimedOut.into()),
         Err(error) => Err(error),
     }
+}
+
+/// Checks whether the host's neighbors no longer reach it, or the route to its zone is gone.
+fn is_unreachable(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable)
 }
 
 /// Probes the addresses in order until one responds. Returns the last error if none does.

@@ -237,7 +237,8 @@ async fn monitor(agent: AgentAccessors, published: watch::Sender<Primaries>) {
             let monitor = monitors.entry(primary.cluster.clone()).or_default();
             let mut status = monitor.status(primary, now);
             // The proxy holds its clients until the primary is writable again.
-            if (agent.set_cut_off)(&primary.cluster, status == IsolationStatus::CutOff) {
+            let lease = (status == IsolationStatus::CutOff).then_some(primary.lease);
+            if (agent.set_cut_off)(&primary.cluster, lease) {
                 status = IsolationStatus::CutOff;
                 pause = pause.min(POLL_INTERVAL);
             }

@@ -22,6 +22,8 @@ pub struct SealedWalEnd {
     /// Evidence that the standby has unreadable WAL, if its end of replay, `lsn`, is followed by
     /// complete records that it cannot replay.
     pub unreadable: Option<String>,
+    /// Whether the standby has received WAL beyond `lsn`, such as the start of a record.
+    pub has_tail: bool,
 }
 
 /// Outcome of a rewind.

@@ -5,9 +5,10 @@
 //! After the promotion, the synchronous standbys must acknowledge a WAL record (the barrier), and
 //! only then are writes accepted.
 //!
-//! Standbys may connect before the promotion. Their walsenders then cascade, and release no commit.
-//! Each stops at the end of the old timeline, and PostgreSQL applies a pending reload before the
-//! next replication command. Whichever walsender sends the new timeline has the new settings.
+//! Standbys may connect before the promotion, but only if the server has received no WAL beyond the
+//! fork. Their walsenders then cascade, and release no commit. Each stops at the fork, and
+//! PostgreSQL applies a pending reload before the next replication command. Whichever walsender
+//! sends the new timeline has the new settings.
 
 use std::time::Duration;
 

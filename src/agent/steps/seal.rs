@@ -98,7 +98,7 @@ pub async fn seal<RT: Runtime, D: Driver>(
             return Err(Error::NotReady(format!("replay has continued past LSN {lsn}")));
         }
     }
-    Ok(SealedWalEnd { wal_epoch, lsn, lineage, unreadable })
+    Ok(SealedWalEnd { wal_epoch, lsn, lineage, unreadable, has_tail: received > Some(lsn) })
 }
 
 /// Waits until the standby accepts connections, so that its replication can be stopped (sealed).

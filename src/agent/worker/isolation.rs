@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
 use quorate_domain::member::reconcile::ProcessState;
+use quorate_domain::protocol::lease::HolderLease;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use tracing::warn;
@@ -20,11 +21,10 @@ use crate::shared::MemberContext;
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<D: Database, C: Clock> MemberContext<D, C> {
-    /// Records whether the primary is cut off. Returns whether it may currently be read-only for
-    /// that reason.
-    pub(crate) fn set_cut_off(&self, is_cut_off: bool) -> bool {
+    /// Records the lease under which the primary was found to be cut off, if it was. A renewal ends
+    /// that verdict. Returns whether the primary may currently be read-only because of it.
+    pub(crate) fn set_cut_off(&self, lease: Option<HolderLease>) -> bool {
         let mut inner = self.lock();
-        let lease = inner.running_lease().filter(|_| is_cut_off);
         if std::mem::replace(&mut inner.postmaster.cut_off_lease, lease) != lease {
             self.wake.notify_one();
         }

@@ -42,7 +42,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Derives the lineage of the coming promotion while the member is still sealed.
     pub(super) fn prepare_announcement(&mut self, state: &ClusterState) {
         self.running.announced_lineage = match &self.shared.lock().process {
-            ProcessState::Sealed { position: Some(own), .. } => announced_lineage(state, own),
+            ProcessState::Sealed { position: Some(own), .. } => {
+                announced_lineage(state, own, !self.running.is_sealed_without_tail)
+            }
             _ => None,
         };
     }

@@ -220,6 +220,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
         };
         self.running.sealing = None;
+        self.running.is_sealed_without_tail = !position.has_tail;
         self.running.idle_at = Some(self.shared.clock.now().plus(SEALED_IDLE_DELAY));
         {
             let inner = &mut *self.shared.lock();

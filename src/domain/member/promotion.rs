@@ -17,9 +17,18 @@ use crate::state::{ClusterState, OperationKind, SynchronousMode};
 ///
 /// Only the plain case qualifies: the holder has WAL of the previous epoch, and the same timeline
 /// history as the cluster.
-pub fn announced_lineage(state: &ClusterState, own: &SealedState) -> Option<Lineage> {
+///
+/// `has_tail` says that the holder has received part of a record beyond `own`. Until it is promoted,
+/// it would send that to its standbys. Their flush LSNs would then be past the fork, and would
+/// count as acknowledgments of WAL of the new epoch.
+pub fn announced_lineage(
+    state: &ClusterState,
+    own: &SealedState,
+    has_tail: bool,
+) -> Option<Lineage> {
     let tenure = state.open_tenure().filter(|t| t.member == own.member && !t.waived)?;
     let is_plain = own.wal_epoch.next() == tenure.epoch
+        && !has_tail
         && own.lineage == state.lineage
         && own.lineage.0.len() > 1
         && state.verify.is_none()
@@ -60,13 +69,14 @@ mod tests {
         bench.close(CloseReason::Crashed, true);
         let lineage = bench.state().lineage.clone();
         let seal = |name| SealedState { lineage: lineage.clone(), ..sealed(name, 3, 2, 900) };
-        assert_eq!(announced_lineage(bench.state(), &seal("b")), None);
+        assert_eq!(announced_lineage(bench.state(), &seal("b"), false), None);
         let change = grant(&bench, "b", vec![seal("b"), seal("c")], any(3, 1, "a c"));
         bench.ok(change);
-        let announced = announced_lineage(bench.state(), &seal("b"));
+        let announced = announced_lineage(bench.state(), &seal("b"), false);
         assert_eq!(announced, Some(lineage.with(Epoch(3), Lsn(900))));
-        assert_eq!(announced_lineage(bench.state(), &seal("c")), None);
-        assert_eq!(announced_lineage(bench.state(), &sealed("b", 3, 1, 50)), None);
+        assert_eq!(announced_lineage(bench.state(), &seal("b"), true), None);
+        assert_eq!(announced_lineage(bench.state(), &seal("c"), false), None);
+        assert_eq!(announced_lineage(bench.state(), &sealed("b", 3, 1, 50), false), None);
     }
 
     #[test]

@@ -208,7 +208,8 @@ pub enum OperationProblem {
     PrimaryHealthy(MemberName),
     #[error(
         "{0} may still be primary in failsafe mode, together with standbys that are unreachable \
-         too; make sure that {0} is powered off or fenced, then add --primary-is-down"
+         too; make sure that {0} is powered off or fenced, and state that with `hactl failover \
+         --primary-is-down`"
     )]
     PrimaryMayRun(MemberName),
 }
@@ -489,16 +490,30 @@ pub fn check_failover(
         problems.push(OperationProblem::PrimaryHealthy(primary.clone()));
     }
     // Without a read quorum the failsafe witnesses are missing too, and the failover would time out.
-    if let Some(tenure) = state.tenure.as_ref().filter(|t| accept_data_loss && !t.stopped)
-        && tenure.failsafe_rule == FailsafeRule::SyncQuorum
-    {
-        let reporting = state.members.keys().filter(|m| fresh_report(observed, m, now).is_some());
-        let witnesses = reporting.map(|m| (m.clone(), state.epoch.next())).collect();
-        if !is_lapsed(state, tenure, &witnesses) {
-            problems.push(OperationProblem::PrimaryMayRun(tenure.member.clone()));
-        }
+    if accept_data_loss {
+        let primary = primary_that_may_run(state, observed, None, now);
+        problems.extend(primary.map(OperationProblem::PrimaryMayRun));
     }
     if problems.is_empty() { Ok(()) } else { Err(problems) }
+}
+
+/// Returns the primary if too few members can seal to show that failsafe no longer keeps it running.
+/// A `restoring` member seals its restored data.
+pub(super) fn primary_that_may_run(
+    state: &ClusterState,
+    observed: &Observations,
+    restoring: Option<&MemberName>,
+    now: BootTime,
+) -> Option<MemberName> {
+    let tenure = state.tenure.as_ref().filter(|t| !t.stopped)?;
+    let can_seal = |member: &&MemberName| {
+        fresh_report(observed, member, now)
+            .is_some_and(|o| o.report.data != DataDirState::Empty || restoring == Some(member))
+    };
+    let sealing = state.members.keys().filter(can_seal);
+    let witnesses = sealing.map(|m| (m.clone(), state.epoch.next())).collect();
+    (tenure.failsafe_rule == FailsafeRule::SyncQuorum && !is_lapsed(state, tenure, &witnesses))
+        .then(|| tenure.member.clone())
 }
 
 /// Checks whether `member` can be reinitialized now, which discards its data.

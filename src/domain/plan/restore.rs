@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_types::{BootTime, MemberName};
 
-use super::operation::ensure_idle;
+use super::operation::{ensure_idle, primary_that_may_run};
 use super::version::is_outdated;
 use super::{Finding, OperationProblem, PlanPass, fresh_report};
 use crate::protocol::candidate;
@@ -116,5 +116,7 @@ pub fn check_restore(
     if state.tenure.is_none() {
         problems.push(OperationProblem::NoPrimary);
     }
+    let primary = primary_that_may_run(state, observed, Some(member), now);
+    problems.extend(primary.map(OperationProblem::PrimaryMayRun));
     if problems.is_empty() { Ok(()) } else { Err(problems) }
 }

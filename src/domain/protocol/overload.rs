@@ -59,8 +59,11 @@ pub fn is_mass_outage(state: &ControlState, ledger: &LeaderLedger, now: BootTime
             continue;
         };
         let silence = now.since(ledger.latest_lease_start(name, cluster.epoch));
-        *overdue.entry(&primary.node).or_insert(true) &=
-            silence >= cluster.timing_bound().overdue_timeout();
+        let timing = cluster.timing_bound();
+        // A primary that could not be replaced is no evidence of a present outage.
+        if silence < timing.suspect_timeout() + POSTPONEMENT_MAX {
+            *overdue.entry(&primary.node).or_insert(true) &= silence >= timing.overdue_timeout();
+        }
     }
     let count = overdue.values().filter(|is_overdue| **is_overdue).count();
     count >= MASS_OUTAGE_NODES_MIN

@@ -10,6 +10,7 @@ use crate::fixture::{
     holder, m, names, numbered, promotion, register, report, rules, sealed, sealed_report, spec,
     standby,
 };
+use crate::plan::{OperationProblem, check_restore};
 use crate::protocol::failsafe::{FailsafeRule, Witnesses, is_lapsed};
 use crate::protocol::lineage::Lineage;
 use crate::state::command::{Change, Command, Grant, GrantBasis, Rejection};
@@ -108,6 +109,18 @@ fn only_the_statement_that_the_primary_is_down_replaces_witnesses() {
             by: "test".into(),
         });
         assert_eq!(is_lapsed_with(&bench, &["d"]), primary_is_down);
+    }
+}
+
+#[test]
+fn restore_is_refused_while_failsafe_may_keep_the_primary_running() {
+    let bench = closed_with_quorum_rule("b d", CloseReason::LeaseLost);
+    let mut leader = TestLeader::new();
+    for (name, may_run) in [("d", true), ("b", false)] {
+        leader.receive(name, standby(name, 2, 500));
+        let level = FeatureLevel::THIRD;
+        let checked = check_restore(bench.state(), &leader.observed, &m("d"), level, leader.now);
+        assert_eq!(checked.err(), may_run.then(|| vec![OperationProblem::PrimaryMayRun(m("a"))]));
     }
 }
 

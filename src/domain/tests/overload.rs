@@ -63,5 +63,12 @@ fn mass_outage_is_more_than_a_third_of_the_nodes_and_at_least_three() {
             }
         }
         assert_eq!(is_mass_outage(&state, &ledger, at_ms(3_000)), expected, "{lost} of {nodes}");
+        // An hour later, the lost nodes no longer count toward the loss of another.
+        for (name, n) in (2 * lost..2 * nodes).map(|n| (format!("c{n}"), n)) {
+            let at = at_ms(if n / 2 == lost { 3_597_000 } else { 3_599_900 });
+            let ticket = ledger.record_arrival(ClusterName::new(name).unwrap(), Epoch(2), at);
+            assert!(ledger.acknowledge(ticket));
+        }
+        assert!(!is_mass_outage(&state, &ledger, at_ms(3_600_000)), "{lost} of {nodes}");
     }
 }

@@ -107,10 +107,16 @@ impl PgDatabase {
             self.reconfigure(&mut session, &files).await?;
             self.worker_session.put(session);
         }
-        while self.new_session_settings().await?.held != Some(wanted) {
-            tokio::time::sleep(RELOAD_POLL_INTERVAL).await;
+        loop {
+            match self.new_session_settings().await {
+                Ok(settings) if settings.held == Some(wanted) => return Ok(()),
+                Ok(_) => tokio::time::sleep(RELOAD_POLL_INTERVAL).await,
+                // The reload is done. Clients that the proxy holds meanwhile may occupy every
+                // connection slot, so a failed login must not keep them waiting.
+                Err(_) if !wanted => return Ok(()),
+                Err(error) => return Err(error),
+            }
         }
-        Ok(())
     }
 
     /// Starts a primary's first checkpoint, which `pg_rewind` on a diverged member requires. It

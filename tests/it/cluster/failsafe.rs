@@ -174,6 +174,30 @@ fn a_primary_that_only_its_peers_reach_is_replaced() {
     });
 }
 
+/// The primary and one standby may be committing behind a partition, so accepting data loss does
+/// not promote the last member. The statement that the primary is down does.
+#[tokio::test(flavor = "multi_thread")]
+async fn last_member_is_promoted_once_the_primary_is_stated_down() {
+    let options = separate_controllers(&[DEFAULT_FAILSAFE]);
+    let cluster = Cluster::start("last_member_is_promoted", &options).await;
+    let before = cluster.wait_healthy().await;
+    let (primary, standbys) = (cluster.primary().await, cluster.standbys().await);
+    tokio::join!(primary.kill_everything(), standbys[0].kill_everything());
+
+    let failover = ["failover", "--accept-data-loss", "--yes"];
+    until("the failover is refused", HEAL_TIMEOUT, || async {
+        let checked = cluster.hactl(&[&failover[..], &["--dry-run"]].concat()).await;
+        let text = checked.stdout + &checked.stderr;
+        (checked.code != 0 && text.contains("--primary-is-down")).then_some(())
+    })
+    .await;
+    let forced = cluster.hactl(&[&failover[..], &["--primary-is-down"]].concat()).await;
+    assert_eq!(forced.code, 0, "{forced:?}");
+    let after = cluster.leader_status().await;
+    assert!(after.epoch() > before.epoch());
+    assert_eq!(after.primary().as_deref(), Some(standbys[1].member.as_str()));
+}
+
 /// With failsafe off and without controllers, the primary stops when its lease expires.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_failsafe_the_primary_stops() {

@@ -27,7 +27,8 @@ async fn sealed_standby(env: &DriverEnv) -> (DriverMember, DriverMember, SealedW
     eventually("b has all rows", || async { (b.row_count("t").await == Some(ROWS)).then_some(()) })
         .await;
     a.kill_and_prove().await;
-    let at = b.seal(3).await;
+    // A restart forgets any partial record.
+    let at = SealedWalEnd { has_tail: false, ..b.seal(3).await };
     (b, c, at)
 }
 
@@ -80,4 +81,32 @@ async fn standby_is_promoted_with_all_acknowledged_wal() {
     c.follow(&b.follow_duty(4, &lineage)).await;
     eventually("c has all rows", || async { (c.row_count("t").await == Some(ROWS)).then_some(()) })
         .await;
+}
+
+/// A holder with such a tail must not let standbys connect before its promotion.
+#[tokio::test(flavor = "multi_thread")]
+async fn seal_finds_the_start_of_a_record_beyond_the_replay_lsn() {
+    // Every 15 s, the background writer flushes the rest of the record.
+    for _ in 0..3 {
+        let env = DriverEnv::new();
+        let (a, _, lineage) = first_primary(&env).await;
+        let b = env.member("b").await;
+        b.clone_and_start(&a.follow_duty(2, &lineage)).await;
+        b.wait_for_streaming(2).await;
+        // In an open transaction, only the full pages of the record are flushed.
+        let mut session = a.session();
+        session.query("BEGIN").await.unwrap();
+        let write = "SELECT pg_logical_emit_message(false, 'test', repeat('x', 100000))";
+        session.query(write).await.unwrap();
+        eventually("b has received part of a record", || async {
+            let status = b.session().standby_status().await.ok()?;
+            (status.receive?.0 > status.replay?.0 + 50_000).then_some(())
+        })
+        .await;
+        a.kill_and_prove().await;
+        if b.seal(3).await.has_tail {
+            return;
+        }
+    }
+    panic!("no seal found the partial record");
 }

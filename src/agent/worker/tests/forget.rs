@@ -176,6 +176,7 @@ impl Harness {
             lsn: Lsn(100),
             lineage: Lineage::root(Epoch(1)),
             unreadable: None,
+            has_tail: false,
         };
         let state = MockState {
             sealed: Ok(position),

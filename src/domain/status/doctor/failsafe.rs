@@ -23,6 +23,11 @@ pub(super) fn failsafe(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
             if tenure.needs_peer_witness() {
                 shared_hosts(input, findings);
                 peer_count(tenure, findings);
+            } else if tenure.peers.is_empty()
+                && PromiseQuorum::for_round(input.state, tenure).is_none()
+            {
+                // Without synchronous standbys, the quorum rule depends on the peers too.
+                peer_count(tenure, findings);
             }
         }
         (Some(tenure), None) if input.state.members.len() > 1 => findings.push(Diagnosis::warning(

@@ -173,7 +173,8 @@ fn announce(next: &mut Successors<'_>, mut to: DataState, i: usize, epoch: u8) {
     let m = to.members[i];
     let own = next.tables.sealed(i, m.guard, m.promised, m.held, m.wal.epoch(), m.wal);
     let cluster = next.tables.cluster(to.cluster);
-    let announced = cluster.control.clusters.values().find_map(|s| announced_lineage(s, &own));
+    let announced =
+        cluster.control.clusters.values().find_map(|s| announced_lineage(s, &own, false));
     if let Some(lineage) = announced.filter(|_| cluster.epoch == epoch) {
         to.reported_promotion = m.wal.with_start(epoch);
         assert_eq!(lineage, to.reported_promotion.lineage(), "the promotion forks elsewhere");
