@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use quorate_domain::protocol::overload;
 use quorate_domain::state::observation::REPORT_TTL;
 
 /// The number of clusters in the control plane (0 if unknown), by which an agent lengthens the
@@ -33,7 +34,7 @@ impl Pacing {
     /// Returns the minimum interval between two reports of a member that differ only in its
     /// progress. Below a thousand clusters it is shorter than the interval at which they are built.
     pub fn progress_interval(self) -> Duration {
-        Duration::from_millis(u64::from(self.0) / 2).min(Duration::from_secs(5))
+        overload::progress_interval(self.0 as usize)
     }
 
     /// Returns the backoff after a failed lease renewal, short enough for several attempts within

@@ -1,9 +1,14 @@
 //! Reduces a cluster's status to the fields that proxies route by.
 
+use std::time::Duration;
+
 use quorate_pb::v1;
 
-/// Returns the part of a cluster's status that connection routing needs.
-pub(crate) fn routes(cluster: v1::Cluster) -> v1::Cluster {
+/// Returns the part of a cluster's status that connection routing needs. `lsn_age` is the time for
+/// which agents may hold back a new LSN.
+pub(crate) fn routes(cluster: v1::Cluster, lsn_age: Duration) -> v1::Cluster {
+    // Rounded, so that a new cluster does not change the routes of all others.
+    let lsn_age_ms = u64::try_from(lsn_age.as_millis().next_multiple_of(500)).ok();
     // A primary's problems tell whether it is still writing the checkpoint before its shutdown.
     let has_operation = cluster.operation.is_some();
     let member = |member: v1::Member| v1::Member {
@@ -19,6 +24,7 @@ pub(crate) fn routes(cluster: v1::Cluster) -> v1::Cluster {
         former_data: member.former_data,
         flush_lsn: member.flush_lsn,
         replay_lsn: member.replay_lsn,
+        report_age_ms: lsn_age_ms,
         replay_lag_bytes: member.replay_lag_bytes,
         following: member.following,
         problems: if has_operation { member.problems } else { Vec::new() },

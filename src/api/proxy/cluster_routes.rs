@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use quorate_domain::protocol::overload::progress_interval;
 use quorate_domain::state::live_status::LiveStatus;
 use quorate_domain::state::observation::{MemberReport, REPORT_TTL};
 use quorate_domain::status::view::NodeView;
@@ -87,7 +88,8 @@ impl CachedRoutes {
             .is_some_and(|state| state.operation.is_some() || state.active_primary().is_none());
         self.reports = LiveReports::read(name, view);
         let status = state.map(|state| cluster_status(view, name, state));
-        let routes = status.map(convert::routes);
+        let lsn_age = progress_interval(view.state.clusters.len());
+        let routes = status.map(|status| convert::routes(status, lsn_age));
         if self.routes.as_deref() == routes.as_ref() {
             return None;
         }

@@ -20,6 +20,12 @@ const MASS_OUTAGE_NODES_MIN: usize = 3;
 /// Number of late periods that the leader remembers.
 const PERIODS_MAX: usize = 256;
 
+/// Returns the minimum interval between two reports of a member that differ only in its progress,
+/// in a control plane with this many clusters.
+pub fn progress_interval(clusters: usize) -> Duration {
+    Duration::from_millis(clusters as u64 / 2).min(Duration::from_secs(5))
+}
+
 /// The recent periods in which the leader could not serve its agents in time, disjoint and in order.
 #[derive(Debug, Clone, Default)]
 pub struct Lateness(VecDeque<(BootTime, BootTime)>);

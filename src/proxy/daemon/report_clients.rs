@@ -75,7 +75,11 @@ pub(super) async fn run(
         tokio::select! {
             () = sleep(delay) => {}
             () = stats.drain_changed() => {}
-            Ok(()) = leaders.changed() => client = leaders.borrow_and_update().clone(),
+            Ok(()) = leaders.changed() => {
+                client = leaders.borrow_and_update().clone();
+                // A subscription on a lost host would last until its keepalive fails.
+                subscription.shutdown().await;
+            }
             Some(_) = subscription.join_next() => sleep(RETRY_BACKOFF).await,
         }
     }

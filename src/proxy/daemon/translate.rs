@@ -13,6 +13,9 @@ use crate::{ClusterRoutes, LagEstimator, Routes, ServerEndpoint, StandbyRoute, p
 /// take long, and it keeps serving clients meanwhile.
 const PRE_CHECKPOINT_MESSAGE: &str = "before PostgreSQL is stopped a checkpoint is written";
 
+/// Usual interval between a member's reports, which limits the precision of every lag estimate.
+const REPORT_INTERVAL_MS: u64 = 500;
+
 /// Converts the control plane's status messages to proxy routes. Keeps earlier samples of each
 /// primary's LSN, from which replay lag is estimated.
 #[derive(Debug, Default)]
@@ -86,6 +89,9 @@ impl RouteBuilder {
         let wal_end = current.filter_map(|m| parse_lsn(&m.flush_lsn)).max();
         let wal_end =
             wal_end.filter(|_| pause.is_some() && (!is_active || tenure.closed.is_some()));
+        // In a large control plane, the primary may have written for seconds since its last report.
+        let report_age_ms = holder.and_then(|m| m.report_age_ms).unwrap_or(0);
+        let unseen_ms = report_age_ms.saturating_sub(REPORT_INTERVAL_MS);
         let standby = |m: &v1::Member| {
             let tags = m.tags.clone().unwrap_or_default();
             let missing = wal_end.zip(parse_lsn(&m.replay_lsn));
@@ -97,7 +103,7 @@ impl RouteBuilder {
                     .following
                     .map(|following| following.lag_ms)
                     .or(missing.filter(|bytes| *bytes == 0))
-                    .or_else(|| lag.lag_ms(now_ms, parse_lsn(&m.replay_lsn)?)),
+                    .or_else(|| Some(lag.lag_ms(now_ms, parse_lsn(&m.replay_lsn)?)? + unseen_ms)),
                 noloadbalance: tags.noloadbalance || tags.delay_ms > 0,
             }
         };
@@ -227,6 +233,13 @@ mod tests {
         let promoted = status(TenureStage::Promoted);
         let routes = RouteBuilder::default().routes(&promoted, 0);
         assert_eq!(routes.clusters["main"].primary, None);
+    }
+
+    #[test]
+    fn time_without_a_report_of_the_primary_counts_as_lag() {
+        let lag =
+            |age_ms| translated(|c| c.members[0].report_age_ms = Some(age_ms)).standbys[0].lag_ms;
+        assert_eq!(lag(5000), Some(lag(500).unwrap() + 4500));
     }
 
     #[test]
