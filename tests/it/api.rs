@@ -496,6 +496,36 @@ async fn history_pages_and_follows() {
 }
 
 #[tokio::test]
+async fn more_proxies_than_status_watches_get_their_routes_and_only_changes() {
+    let served = FakeServer::new(FakeNode::leader()).await;
+    let mut streams = Vec::new();
+    for _ in 0..=WATCHES_MAX {
+        let clusters = vec!["main".to_owned(), "absent".to_owned()];
+        let request = v1::WatchRoutesRequest { clusters, replay_lag: false };
+        let mut stream = api(&served).await.watch_routes(request).await.unwrap().into_inner();
+        let first = with_timeout(stream.message()).await.unwrap().unwrap();
+        let routes: Vec<_> = first.clusters.iter().map(|c| (&*c.name, &*c.primary)).collect();
+        assert_eq!(routes, [("main", "a")]);
+        streams.push(stream);
+    }
+    let heartbeat = with_timeout(streams[0].message()).await.unwrap().unwrap();
+    assert_eq!(heartbeat, v1::WatchRoutesResponse::default());
+
+    // Nothing announces that the members' reports have expired.
+    served.fake.update_view(|view| view.now = view.now.plus(Duration::from_secs(5)));
+    for stream in &mut streams {
+        let changed = with_timeout(async {
+            loop {
+                if let Some(cluster) = stream.message().await.unwrap().unwrap().clusters.pop() {
+                    break cluster;
+                }
+            }
+        });
+        assert_eq!(changed.await.members[1].reachability(), v1::Reachability::Silent);
+    }
+}
+
+#[tokio::test]
 async fn watches_are_limited_and_released() {
     let served = FakeServer::new(FakeNode::leader()).await;
     let mut api = api(&served).await;

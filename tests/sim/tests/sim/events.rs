@@ -71,7 +71,7 @@ fn every_event_triggers_its_fault() {
     let (events, mut faults) = triggered_faults(TriggerEvent::Elected);
     // Clients keep writing to the isolated primary, so it must be rewound.
     faults.push(
-        Fault::at(9000, FaultKind::Isolate { node: NodeSelector::Holder, clients: false })
+        Fault::at(15_000, FaultKind::Isolate { node: NodeSelector::Holder, clients: false })
             .lasting(8000),
     );
     let wiped = FaultKind::WipeDisk { node: NodeSelector::Standby(0), what: WipeScope::Data };

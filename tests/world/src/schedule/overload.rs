@@ -29,7 +29,8 @@ pub(super) fn plan(seed: u64) -> FaultPlan {
     match seed % 4 {
         // A single controller remains the leader however long it stalls.
         1 => drop(plan.topology.nodes.drain(..2)),
-        3 => plan.topology = Topology::uniform(3),
+        // Only short stalls: a long one of the primary's own daemon would end its lease.
+        0 => plan.topology = Topology::uniform(3),
         _ => {}
     }
     let settings = &mut plan.settings;
