@@ -1,55 +1,15 @@
 //! The control plane under measurement: three controller processes without members.
 
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use quorate_bench::{log_progress, machine, pause_for, since_ms};
+use quorate_bench::{log_progress, machine, since_ms};
 use quorate_harness::{Cluster, Node, Options, STEP_TIMEOUT, hactl_bin, until, write_file};
-use quorate_net::NodeIdentity;
 use serde_json::Value;
 
 /// Three controller processes.
 pub struct Controllers(Cluster);
-
-/// CPU time and memory of each controller at one moment, and the leader's index.
-pub struct UsageSample {
-    at: Instant,
-    leader: usize,
-    cpu: Vec<Duration>,
-    rss_mb: Vec<f64>,
-}
-
-/// CPU and memory use of the controllers between two samples.
-pub struct IdleUsage {
-    pub leader_percent: f64,
-    pub follower_percent: f64,
-    pub all_percent: f64,
-    pub leader_mb: f64,
-    pub follower_mb: f64,
-}
-
-impl UsageSample {
-    pub fn since(&self, before: &UsageSample) -> IdleUsage {
-        let seconds = self.at.duration_since(before.at).as_secs_f64();
-        let used = self.cpu.iter().zip(&before.cpu);
-        let percent: Vec<f64> = used
-            .map(|(now, then)| 100.0 * now.saturating_sub(*then).as_secs_f64() / seconds)
-            .collect();
-        if self.leader != before.leader {
-            log_progress("the Raft leader changed during the measurement");
-        }
-        let follower_mean = |values: &[f64]| {
-            (values.iter().sum::<f64>() - values[self.leader]) / (values.len() - 1) as f64
-        };
-        IdleUsage {
-            leader_percent: percent[self.leader],
-            follower_percent: follower_mean(&percent),
-            all_percent: percent.iter().sum(),
-            leader_mb: self.rss_mb[self.leader],
-            follower_mb: follower_mean(&self.rss_mb),
-        }
-    }
-}
 
 /// Returns the configuration file of controller `i`.
 fn controller_config(i: usize, nodes: &[Node]) -> String {
@@ -89,9 +49,9 @@ impl Controllers {
         self.0.nodes.iter().map(Node::api).collect()
     }
 
-    /// Returns the identity with which a node authenticates to the controllers.
-    pub fn identity(&self) -> NodeIdentity {
-        self.0.nodes[0].identity()
+    /// Returns the configuration file of one controller.
+    pub fn config(&self) -> PathBuf {
+        self.0.nodes[0].config()
     }
 
     fn command(&self, endpoints: &str, arguments: &[&str]) -> Command {
@@ -139,7 +99,7 @@ impl Controllers {
     }
 
     /// Returns the zero-based index of the leader.
-    async fn leader(&self) -> usize {
+    pub async fn leader(&self) -> usize {
         let endpoints = self.addresses().join(",");
         until("a Raft leader is elected", STEP_TIMEOUT, || async {
             let listing = self.list_nodes(&endpoints).await?;
@@ -150,32 +110,39 @@ impl Controllers {
         .await
     }
 
-    /// Samples each controller's cumulative CPU time and current memory.
-    pub async fn sample(&self) -> UsageSample {
-        let leader = self.leader().await;
-        let dirs: Vec<_> =
-            self.0.nodes.iter().map(|node| format!("/proc/{}", node.daemon().pid())).collect();
-        let rss = |dir: &String| {
-            let text = std::fs::read_to_string(format!("{dir}/status")).unwrap_or_default();
-            let line = text.lines().find_map(|l| l.strip_prefix("VmRSS:"));
-            let kb = line.and_then(|l| l.split_ascii_whitespace().next()?.parse::<f64>().ok());
-            kb.unwrap_or_default() * 1024.0 / 1e6
-        };
-        UsageSample {
-            at: Instant::now(),
-            leader,
-            cpu: dirs.iter().map(|dir| machine::cpu_time(dir)).collect(),
-            rss_mb: dirs.iter().map(rss).collect(),
-        }
+    /// Returns the planner's explanation of a cluster's state.
+    pub async fn explain(&self, cluster: &str) -> String {
+        let arguments = ["explain", cluster];
+        let (_, text, _) = self.run_hactl(&self.addresses().join(","), &arguments).await;
+        String::from_utf8_lossy(&text).into_owned()
     }
 
-    /// Kills the leader and restarts it after `time`.
-    pub async fn kill_leader_for(&self, time: Duration) {
-        let node = &self.0.nodes[self.leader().await];
-        node.kill_daemon().await;
-        pause_for(time).await;
-        node.start();
-        pause_for(time / 4).await;
+    /// Returns the process ID of each controller that is running.
+    fn pids(&self) -> impl Iterator<Item = Option<i32>> {
+        self.0.nodes.iter().map(|node| node.exit_status().is_none().then(|| node.daemon().pid()))
+    }
+
+    /// Returns each controller's cumulative CPU time.
+    pub fn cpu_times(&self) -> Vec<Duration> {
+        self.pids().map(|pid| pid.map_or(Duration::ZERO, machine::precise_cpu_time)).collect()
+    }
+
+    /// Returns each controller's resident memory in megabytes.
+    pub fn memory_mb(&self) -> Vec<f64> {
+        let resident_kb = |pid: Option<i32>| {
+            let text = std::fs::read_to_string(format!("/proc/{}/status", pid?)).ok()?;
+            let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+            line.split_ascii_whitespace().next()?.parse::<f64>().ok()
+        };
+        self.pids().map(|pid| resident_kb(pid).unwrap_or_default() * 1024.0 / 1e6).collect()
+    }
+
+    pub async fn kill(&self, i: usize) {
+        self.0.nodes[i].kill_daemon().await;
+    }
+
+    pub fn start_again(&self, i: usize) {
+        self.0.nodes[i].start();
     }
 
     /// Restarts a follower and returns the milliseconds until it has caught up with the Raft log.

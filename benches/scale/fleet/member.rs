@@ -1,15 +1,18 @@
 //! Simulated member without PostgreSQL, which reaches its desired state instantly and reports it.
 
 use quorate_agent_rpc::wire::LeaseClaim;
-use quorate_domain::member::desired::{DesiredState, PrimaryDuty, StandbyDuty, desired};
+use quorate_domain::member::desired::{DesiredState, PrimaryDuty, desired};
+use quorate_domain::protocol::lease::{HolderLease, LeaseTiming};
 use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::state::TenureStage;
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::observation::{
     ConfirmedSync, DataDirState, MemberCondition, MemberReport, NodeInfo, PrimaryView,
     PromotionProgress, ReportSequence, SealedState, StandbyProgress, StandbyView,
 };
 use quorate_domain::{ClusterState, fixture};
-use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, SystemId};
+use quorate_host::clock::{BootClock, Clock};
+use quorate_types::{BootTime, ClusterName, Epoch, GuardId, Lsn, MemberName, SystemId};
 
 /// Member names within each cluster.
 pub const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -24,12 +27,22 @@ pub fn member_name(m: usize) -> MemberName {
     MemberName::new(NAMES[m]).expect("a valid name")
 }
 
+/// What a member sees of the other members of its cluster.
+pub struct PeerView {
+    /// The standbys that stream from it, if it is the primary.
+    pub standbys: Vec<MemberName>,
+    /// Whether it streams from the primary, if it is a standby.
+    pub streams: bool,
+    /// Whether its probes find the primary's host down.
+    pub is_primary_gone: bool,
+}
+
 #[derive(Debug)]
 pub struct SimulatedMember {
     pub cluster: ClusterName,
     pub name: MemberName,
     /// Cluster index, member index and the number of times that its processes have exited.
-    id: (usize, usize, u8),
+    id: (usize, usize, u32),
     desired: DesiredState,
     has_data: bool,
     promised: Epoch,
@@ -39,8 +52,10 @@ pub struct SimulatedMember {
     wal_end: (Epoch, Lsn),
     lineage: Lineage,
     emptied: Vec<GuardId>,
-    /// Accepted epoch, and whether its lease was acknowledged.
-    accepted: Option<(Epoch, bool)>,
+    /// The epoch whose grant the member has accepted.
+    accepted: Option<Epoch>,
+    /// The lease of that epoch. The member is promoted once it has one.
+    lease: Option<HolderLease>,
     reports: u64,
 }
 
@@ -60,28 +75,62 @@ impl SimulatedMember {
             lineage: Lineage::default(),
             emptied: Vec::new(),
             accepted: None,
+            lease: None,
             reports: 0,
         }
     }
 
     fn guard(&self) -> GuardId {
         let (n, m, incarnation) = self.id;
-        let number = ((n as u128) << 16) | ((m as u128) << 8) | u128::from(incarnation);
+        let number = ((n as u128) << 40) | ((m as u128) << 32) | u128::from(incarnation);
         GuardId::from_bytes(number.to_be_bytes())
+    }
+
+    pub fn system_id(&self) -> Option<SystemId> {
+        self.has_data.then_some(SystemId(7_000_000_000_000_000_000 + self.id.0 as u64))
+    }
+
+    pub fn lease(&self) -> Option<HolderLease> {
+        self.lease
+    }
+
+    /// Checks whether the member's last known state lists it.
+    pub fn is_listed(&self) -> bool {
+        self.desired != DesiredState::Register
+    }
+
+    /// Returns the epoch in which the member accepts writes.
+    pub fn writable_epoch(&self) -> Option<Epoch> {
+        let DesiredState::Primary(duty) = &self.desired else { return None };
+        let is_active = matches!(duty.stage, TenureStage::Active { .. });
+        (is_active && self.lease.is_some()).then_some(duty.epoch)
+    }
+
+    /// Checks whether the member is a primary whose other members are all synchronous standbys.
+    pub fn has_all_synchronous(&self) -> bool {
+        let DesiredState::Primary(duty) = &self.desired else { return false };
+        matches!(&duty.syncs[..], [sync] if sync.w > 0 && sync.members.len() == NAMES.len() - 1)
+    }
+
+    /// Returns the epoch that the member follows as a standby.
+    pub fn followed_epoch(&self) -> Option<Epoch> {
+        match &self.desired {
+            DesiredState::Follow(duty) => Some(duty.epoch),
+            _ => None,
+        }
     }
 
     /// Moves to the state that `state` requires of this member.
     pub fn apply_state(&mut self, state: &ClusterState) {
         self.desired = desired(state, &self.name);
-        let own_guard = self.guard();
-        let accepted = match &self.desired {
-            DesiredState::Primary(duty) if duty.guard == own_guard => Some(duty.epoch),
+        let granted = match &self.desired {
+            DesiredState::Primary(duty) if duty.guard == self.guard() => Some(duty.epoch),
             _ => None,
         };
-        if let Some((epoch, _)) = self.accepted.filter(|(epoch, _)| Some(*epoch) != accepted) {
-            (self.ended, self.held, self.accepted) = (epoch, epoch, None);
-            self.emptied = vec![own_guard];
-            self.id.2 += 1;
+        if self.accepted.is_some() && self.accepted != granted {
+            self.stop();
+        } else {
+            self.accepted = granted;
         }
         match &self.desired {
             DesiredState::Bootstrap => {
@@ -97,68 +146,78 @@ impl SimulatedMember {
                 self.lineage.clone_from(&duty.lineage);
                 self.wal_end = lineage_wal_end(&duty.lineage);
             }
-            DesiredState::Primary(duty) if accepted.is_some() && self.accepted.is_none() => {
-                self.accepted = Some((duty.epoch, false));
-            }
             _ => {}
         }
     }
 
+    /// Stops the member's processes, which ends its epoch if it has one.
+    pub fn stop(&mut self) {
+        if let Some(epoch) = self.accepted.take() {
+            (self.ended, self.held, self.lease) = (epoch, epoch, None);
+        }
+        self.emptied = vec![self.guard()];
+        self.id.2 += 1;
+    }
+
+    /// Stops the member and discards what its agent knew of the cluster.
+    pub fn power_off(&mut self) {
+        self.stop();
+        self.desired = DesiredState::Register;
+    }
+
     /// Returns the lease that the member wants renewed.
     pub fn claim(&self) -> Option<LeaseClaim> {
-        let (epoch, _) = self.accepted?;
+        let epoch = self.accepted?;
         let (cluster, member) = (self.cluster.clone(), self.name.clone());
         Some(LeaseClaim { cluster, member, guard: self.guard(), epoch })
     }
 
-    /// Records an acknowledged lease. Returns `true` for the first of the epoch, which promotes the
-    /// member.
-    pub fn on_lease_acknowledged(&mut self, lease_epoch: Epoch) -> bool {
-        match &mut self.accepted {
-            Some((epoch, leased)) if *epoch == lease_epoch && !*leased => {
-                *leased = true;
-                self.lineage = self.lineage.with(lease_epoch, self.wal_end.1);
-                self.wal_end = lineage_wal_end(&self.lineage);
-                true
-            }
-            _ => false,
-        }
+    /// Checks whether the member has accepted the grant of `epoch` and not stopped since.
+    pub fn holds(&self, epoch: Epoch) -> bool {
+        self.accepted == Some(epoch)
     }
 
-    /// Returns the member's status report. `others` are its streaming standbys if it is the
-    /// primary.
-    pub fn report(&mut self, others: impl Iterator<Item = MemberName>) -> MemberReport {
+    /// Records the acknowledgment of a renewal that was sent at `sent`. The first of an epoch
+    /// promotes the member.
+    pub fn extend_lease(&mut self, sent: BootTime) {
+        let Some(epoch) = self.accepted else { return };
+        if self.lease.is_none() {
+            self.lineage = self.lineage.with(epoch, self.wal_end.1);
+            self.wal_end = lineage_wal_end(&self.lineage);
+        }
+        let lease = HolderLease::from_renewal(epoch, sent, &LeaseTiming::default());
+        self.lease = Some(self.lease.map_or(lease, |older| older.extend(lease)));
+    }
+
+    /// Returns the member's next status report in this `run` of its agent.
+    pub fn report(&mut self, run: u64, peers: PeerView) -> MemberReport {
         self.reports += 1;
         let condition = match &self.desired {
-            DesiredState::Sealed { .. } if self.has_data => self.standby(None),
-            DesiredState::Follow(StandbyDuty { epoch, .. }) => self.standby(Some(*epoch)),
-            DesiredState::Primary(duty) if self.accepted.is_some() => self.primary(duty, others),
+            DesiredState::Sealed { .. } if self.has_data => self.standby(None, &peers),
+            DesiredState::Follow(duty) => self.standby(Some(duty.epoch), &peers),
+            DesiredState::Primary(duty) if self.accepted.is_some() => self.primary(duty, peers),
             _ => MemberCondition::Down,
         };
-        let data = match self.has_data {
-            true => DataDirState::Present {
-                system_id: SystemId(7_000_000_000_000_000_000 + self.id.0 as u64),
-            },
-            false => DataDirState::Empty,
-        };
+        let present = |system_id| DataDirState::Present { system_id };
         MemberReport {
             guard: (condition != MemberCondition::Down).then(|| self.guard()),
-            sequence: ReportSequence { run: 1, number: self.reports },
+            sequence: ReportSequence { run, number: self.reports },
             ended: self.ended,
             emptied: self.emptied.clone(),
             promised: self.promised,
-            data,
+            data: self.system_id().map_or(DataDirState::Empty, present),
             about: NodeInfo {
                 hanode: env!("CARGO_PKG_VERSION").to_owned(),
                 postgresql: "15.0".to_owned(),
+                wall: BootClock.wall(),
                 level: FeatureLevel::KNOWN,
-                ..NodeInfo::default()
+                zone: None,
             },
             ..fixture::report(NAMES[0], condition)
         }
     }
 
-    fn standby(&self, streaming: Option<Epoch>) -> MemberCondition {
+    fn standby(&self, followed: Option<Epoch>, peers: &PeerView) -> MemberCondition {
         let (wal_epoch, lsn) = self.wal_end;
         let sealed = SealedState {
             member: self.name.clone(),
@@ -172,25 +231,21 @@ impl SimulatedMember {
             system_id: None,
         };
         MemberCondition::Standby(StandbyView {
-            streaming,
+            streaming: followed.filter(|_| peers.streams),
             replay: lsn,
             flushed: lsn,
             wal_epoch,
             held: self.held,
-            sealed: streaming.is_none().then_some(sealed),
+            sealed: followed.is_none().then_some(sealed),
             counts: true,
-            primary_end: streaming.map(|epoch| (epoch, lsn)),
+            primary_end: followed.map(|epoch| (epoch, lsn)),
             upstream: None,
-            gone: None,
+            gone: followed.filter(|_| peers.is_primary_gone),
         })
     }
 
-    fn primary(
-        &self,
-        duty: &PrimaryDuty,
-        others: impl Iterator<Item = MemberName>,
-    ) -> MemberCondition {
-        let promoted = self.accepted.is_some_and(|(_, leased)| leased);
+    fn primary(&self, duty: &PrimaryDuty, peers: PeerView) -> MemberCondition {
+        let promoted = self.lease.is_some();
         let lsn = self.wal_end.1;
         let streams = StandbyProgress { streaming: true, flushed: lsn, replayed: lsn };
         MemberCondition::Primary(PrimaryView {
@@ -200,7 +255,7 @@ impl SimulatedMember {
                 false => PromotionProgress::Accepted,
             },
             flushed: lsn,
-            standbys: others.map(|name| (name, streams.clone())).collect(),
+            standbys: peers.standbys.into_iter().map(|name| (name, streams.clone())).collect(),
             confirmed: promoted
                 .then(|| ConfirmedSync { syncs: duty.syncs.clone(), postmaster_start_us: 1 }),
             failsafe: false,
