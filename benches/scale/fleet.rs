@@ -1,4 +1,7 @@
 //! The process of the simulated nodes and proxies. It executes the benchmark's commands.
+//!
+//! Calls between agents are not simulated. In particular, failsafe extends no lease, so every late
+//! renewal that would need it counts as a lost primary.
 
 mod cluster;
 mod heartbeat;
@@ -15,12 +18,18 @@ mod world;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_agent_rpc::RpcClient;
+use quorate_agent_rpc::wire::PollRequest;
 use quorate_bench::stats::Series;
 use quorate_bench::{ms, runtime};
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::generation::Generation;
+use quorate_harness::{STEP_TIMEOUT, until};
 use quorate_host::clock::boot_now;
 use quorate_types::BootTime;
 use quorate_types::lock::MutexExt;
 use serde_json::{Value, json};
+use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 use crate::messages::{Census, FailoverTimes, FleetCommand, FleetSettings, Latencies};
@@ -34,6 +43,7 @@ use world::World;
 const DETECTION_DELAY: Duration = Duration::from_millis(750);
 /// Age of its last confirming heartbeat from which a node counts as lagging.
 const CONFIRMATION_AGE_MAX: Duration = Duration::from_secs(1);
+const LEVEL_POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Executes commands from standard input, and exits when it ends.
 pub fn serve() -> ! {
@@ -65,6 +75,7 @@ struct Fleet {
 impl Fleet {
     fn start(settings: FleetSettings) -> Self {
         let world = Arc::new(World::new(settings));
+        Handle::current().block_on(wait_for_feature_level(&world));
         tokio::spawn(world.clone().measure_timer_delay());
         let agents = (0..world.layout.nodes()).map(|_| None).collect();
         let mut fleet = Self { world, started: boot_now(), agents, lost: Default::default() };
@@ -120,21 +131,26 @@ impl Fleet {
         }
     }
 
-    /// Powers off nodes of one zone, and returns the number of primaries on them.
+    /// Powers off nodes of the zone with the most primaries. Returns the number of their primaries.
     fn power_off(&mut self, count: Option<usize>) -> usize {
         let world = self.world.clone();
         let primaries = |node: usize| {
             let members = world.layout.members_of(node);
             members.filter(|(n, m)| world.cluster(*n).primary() == Some(*m)).map(|(n, _)| n)
         };
-        let zone = (0..self.agents.len()).step_by(ZONES);
+        let zones = (0..ZONES).map(|zone| (zone..self.agents.len()).step_by(ZONES));
+        let zone = zones.max_by_key(|zone| zone.clone().flat_map(primaries).count());
+        let zone = zone.expect("there are zones");
         let nodes: Vec<usize> = match count {
             Some(count) => zone.filter(|node| primaries(*node).count() > 0).take(count).collect(),
             None => zone.collect(),
         };
         self.lost = (boot_now(), nodes.iter().flat_map(|node| primaries(*node)).collect());
-        for (_, task) in nodes.iter().filter_map(|node| self.agents[*node].take()) {
-            task.abort();
+        let agents: Vec<_> = nodes.iter().filter_map(|node| self.agents[*node].take()).collect();
+        agents.iter().for_each(|(_, task)| task.abort());
+        for (_, task) in agents {
+            // A task that is still running could undo the power-off of its members.
+            drop(Handle::current().block_on(task));
         }
         let members: Vec<_> =
             nodes.iter().flat_map(|node| world.layout.members_of(*node)).collect();
@@ -151,8 +167,8 @@ impl Fleet {
     /// Returns the times from the last power-off until one step of its failovers.
     fn time_until(&self, step: impl Fn(&StepTimes) -> BootTime) -> Latencies {
         let (lost_at, clusters) = &self.lost;
-        let elapsed = |n: &usize| ms(step(&self.world.cluster(*n).times).since(*lost_at));
-        Series(clusters.iter().map(elapsed).collect()).into()
+        let reached = clusters.iter().map(|n| step(&self.world.cluster(*n).times));
+        Series(reached.filter(|at| at > lost_at).map(|at| ms(at.since(*lost_at))).collect()).into()
     }
 
     fn census(&self) -> Census {
@@ -170,4 +186,22 @@ impl Fleet {
         calls.timer_delay_ms = 0.0;
         census
     }
+}
+
+/// Waits until the control plane has enabled heartbeats, as one that has been running would have.
+async fn wait_for_feature_level(world: &World) {
+    let client = RpcClient::new(Arc::new(world.transport()), world.settings.controllers.clone());
+    let request = PollRequest {
+        clusters: Vec::new(),
+        known_index: 0,
+        known_access: 0,
+        wait_ms: 0,
+        generation: Generation::FIRST,
+        changes_only: None,
+    };
+    until("the control plane supports heartbeats", STEP_TIMEOUT, || async {
+        let reply = client.poll(&request, LEVEL_POLL_TIMEOUT).await.ok()?;
+        (reply.level >= FeatureLevel::THIRD).then_some(())
+    })
+    .await;
 }

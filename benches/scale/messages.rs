@@ -114,6 +114,9 @@ pub struct CallCounts {
     /// Calls that failed for another reason.
     pub failed: u64,
     pub last_failure: String,
+    /// Attempts of proxies to open a route stream that failed.
+    pub failed_watches: u64,
+    pub last_watch_failure: String,
     /// Longest delay of a timer of the simulated nodes since the previous census. It shows whether
     /// they, and not the controllers, were short of CPU.
     pub timer_delay_ms: f64,

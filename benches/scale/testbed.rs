@@ -28,7 +28,7 @@ pub struct Testbed {
     pub figures: Figures,
     timeout: Duration,
     phase: &'static str,
-    phase_started: Instant,
+    phase_start: CpuSample,
     /// Longest delay of a timer of the simulated nodes in this phase.
     timer_delay_ms: f64,
     last_progress: CpuSample,
@@ -64,6 +64,7 @@ impl Testbed {
     pub async fn start(clusters: usize, timeout: Duration) -> Self {
         let (controllers, fleet) = (Controllers::start().await, FleetProcess::spawn());
         Self {
+            phase_start: CpuSample::take(&controllers, &fleet),
             last_progress: CpuSample::take(&controllers, &fleet),
             fleet,
             controllers,
@@ -71,14 +72,13 @@ impl Testbed {
             figures: Figures::from_iter([("clusters".to_owned(), json!(clusters))]),
             timeout,
             phase: "",
-            phase_started: Instant::now(),
             timer_delay_ms: 0.0,
         }
     }
 
     /// Begins the phase whose name prefixes the following figures and progress lines.
     pub fn begin(&mut self, phase: &'static str) {
-        (self.phase, self.phase_started, self.timer_delay_ms) = (phase, Instant::now(), 0.0);
+        (self.phase, self.phase_start, self.timer_delay_ms) = (phase, self.sample_cpu(), 0.0);
         self.last_progress = self.sample_cpu();
     }
 
@@ -96,7 +96,7 @@ impl Testbed {
         self.record("late_heartbeats", now.calls.late_heartbeats - before.calls.late_heartbeats);
         self.record("route_streams", now.calls.route_streams - before.calls.route_streams);
         self.record("timer_delay_ms", self.timer_delay_ms);
-        self.log_census(&now);
+        self.log_census(&now, &self.phase_start);
     }
 
     pub fn sample_cpu(&self) -> CpuSample {
@@ -120,7 +120,7 @@ impl Testbed {
         let census: Census = self.fleet.call(&FleetCommand::Census).await;
         self.timer_delay_ms = self.timer_delay_ms.max(census.calls.timer_delay_ms);
         if self.last_progress.at.elapsed() >= PROGRESS_INTERVAL {
-            self.log_census(&census);
+            self.log_census(&census, &self.last_progress);
             self.last_progress = self.sample_cpu();
         }
         census
@@ -150,6 +150,7 @@ impl Testbed {
             if started.elapsed() > self.timeout {
                 log_progress(&format!("{}: timed out waiting until {what}", self.phase));
                 log_progress(&format!("last failed call: {}", census.calls.last_failure));
+                log_progress(&format!("last failed watch: {}", census.calls.last_watch_failure));
                 if let Some(cluster) = &census.straggler {
                     log_progress(&self.controllers.explain(cluster).await);
                 }
@@ -176,9 +177,10 @@ impl Testbed {
         Ok(quiet.map_or(f64::NAN, |(began, _)| began.duration_since(since).as_secs_f64()))
     }
 
-    fn log_census(&self, census: &Census) {
+    /// Logs a progress line, with the CPU use since `before`.
+    fn log_census(&self, census: &Census, before: &CpuSample) {
         let Census { registered, bootstrapped, writable, routed, at_rest, calls, .. } = census;
-        let cpu = self.cpu_since(&self.last_progress);
+        let cpu = self.cpu_since(before);
         let controllers: Vec<_> = cpu.controllers.iter().map(|cpu| format!("{cpu:.0}")).collect();
         let overload = match census.overload {
             counts if self.phase == "overload" => format!("; {counts:?}"),
@@ -188,9 +190,10 @@ impl Testbed {
             "{} {:.0} s: registered {registered}, bootstrapped {bootstrapped}, writable {writable}, \
              routed {routed}, at rest {at_rest}; lagging nodes {}; expired {}, deposed {}, \
              failovers {}; reports {}, polls {}, late heartbeats {}, refused {}, failed {}; \
+             route streams {}, failed {}; \
              CPU {} %, nodes {:.0} %, timer delay {:.0} ms{overload}",
             self.phase,
-            self.phase_started.elapsed().as_secs_f64(),
+            self.phase_start.at.elapsed().as_secs_f64(),
             census.lagging_nodes,
             census.expired,
             census.deposed,
@@ -200,6 +203,8 @@ impl Testbed {
             calls.late_heartbeats,
             calls.refused,
             calls.failed,
+            calls.route_streams,
+            calls.failed_watches,
             controllers.join("/"),
             cpu.fleet,
             self.timer_delay_ms,

@@ -93,7 +93,7 @@ impl SimulatedProxy {
                 Err(error @ Error::Refused(_)) => (error.to_string(), REFUSAL_BACKOFF),
                 Err(error) => (error.to_string(), RETRY_BACKOFF),
             };
-            self.world.count_error(format!("route watch: {reason}"));
+            self.world.count_watch_failure(reason);
             sleep(backoff).await;
         }
     }

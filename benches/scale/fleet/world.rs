@@ -79,16 +79,19 @@ impl World {
     }
 
     pub fn count_failure(&self, call: &str, failure: &RpcFailure) {
-        match failure {
-            RpcFailure::Remote { error: RpcError::Busy, .. } => self.calls().refused += 1,
-            _ => self.count_error(format!("{call}: {failure}")),
+        let mut calls = self.calls();
+        if let RpcFailure::Remote { error: RpcError::Busy, .. } = failure {
+            calls.refused += 1;
+        } else {
+            calls.failed += 1;
+            calls.last_failure = format!("{call}: {failure}");
         }
     }
 
-    pub fn count_error(&self, text: String) {
+    pub fn count_watch_failure(&self, reason: String) {
         let mut calls = self.calls();
-        calls.failed += 1;
-        calls.last_failure = text;
+        calls.failed_watches += 1;
+        calls.last_watch_failure = reason;
     }
 
     /// Records how late the timers of this process fire.
