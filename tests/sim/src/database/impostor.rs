@@ -17,6 +17,8 @@ use crate::raft::AsyncRuntime as _;
 const ACK_INTERVAL: Duration = Duration::from_millis(10);
 /// The clone's ID as a connection initiator. Servers are numbered from 1.
 const DIALER_ID: u32 = 0;
+/// As in the real driver, a younger walsender is spared because it may serve the real member.
+const CLONE_AGE_MIN: Duration = Duration::from_secs(4);
 
 impl Machine {
     /// Runs a clone of `member` against this machine's server until the given fault ends or the
@@ -45,12 +47,14 @@ impl Machine {
         }));
     }
 
-    /// Terminates the walsender that holds the slot of `member`.
+    /// Terminates the walsender that holds the slot of `member`, if it is old enough.
     pub(super) fn terminate_walsender_of(&self, member: &MemberName) {
         self.with(|inner, now| {
             let server = &mut inner.host.server;
             let slot = server.dir().and_then(|dir| dir.slots.get(&member.slot_name()));
-            if let Some(pid) = slot.and_then(|slot| slot.active_pid) {
+            let Some(pid) = slot.and_then(|slot| slot.active_pid) else { return };
+            let mut walsenders = server.status().into_iter().flat_map(|status| status.walsenders);
+            if walsenders.any(|w| w.pid == pid && now.since(w.started_at) >= CLONE_AGE_MIN) {
                 server.terminate(now, pid);
             }
         });
