@@ -10,6 +10,7 @@
 
 mod node_credentials;
 mod route_stream;
+mod route_watch;
 mod upgrade;
 
 use std::collections::BTreeMap;
@@ -26,6 +27,7 @@ use tonic::{Code, Response, Status};
 
 use crate::node_credentials::NodeCredentials;
 pub use crate::route_stream::RouteStream;
+pub use crate::route_watch::{RouteUpdate, RouteWatch};
 
 /// Timeout for establishing one connection.
 pub const CONNECT_MAX: Duration = Duration::from_secs(1);
@@ -171,6 +173,8 @@ pub struct Client {
     patience: Duration,
     channels: BTreeMap<String, Channel>,
     leader: Option<String>,
+    /// An endpoint that is not called, even if another names it as the leader.
+    excluded: Option<String>,
 }
 
 impl Client {
@@ -193,6 +197,7 @@ impl Client {
             patience: operation_timeout,
             channels,
             leader: None,
+            excluded: None,
         })
     }
 
@@ -233,6 +238,7 @@ impl Client {
             patience: operation_timeout,
             channels,
             leader: None,
+            excluded: None,
         }
     }
 
@@ -641,7 +647,7 @@ impl Client {
             let mut unreachable = Vec::new();
             let mut refusal = None;
             let mut unimplemented = None;
-            let mut tried: Vec<String> = Vec::new();
+            let mut tried = Vec::from_iter(self.excluded.clone());
             let mut to_try = self.discovered.borrow().clone();
             to_try.extend(self.endpoints.iter().rev().cloned());
             to_try.extend(self.leader.clone());

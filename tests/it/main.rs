@@ -26,5 +26,6 @@ mod raft_reverted;
 mod raft_store;
 mod reconnect;
 mod released;
+mod route_watch;
 mod terminal;
 mod web_ui;

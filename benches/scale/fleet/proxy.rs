@@ -1,4 +1,4 @@
-//! Simulated proxies, which follow the route stream as `src/proxy/daemon/watch_routes.rs` does.
+//! Simulated proxies, which follow the routes with the same code as real ones.
 //!
 //! They have no clients, report no statistics, and outlive the power-off of their node.
 
@@ -6,10 +6,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_client::{Client, Error, RouteStream};
+use quorate_client::{Client, RouteWatch};
 use quorate_pb::v1::{self, TenureStage};
 use quorate_types::Epoch;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::layout::ZONES;
 use super::member::cluster_name;
@@ -17,10 +17,6 @@ use super::world::World;
 use crate::messages::ProxyPlacement;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1300);
-const LEADER_TIMEOUT: Duration = Duration::from_millis(1800);
-const RETRY_BACKOFF: Duration = Duration::from_millis(100);
-const REFUSAL_BACKOFF: Duration = Duration::from_secs(1);
 
 struct SimulatedProxy {
     world: Arc<World>,
@@ -53,48 +49,15 @@ pub fn start_all(world: &Arc<World>, ramp: Duration) -> usize {
 impl SimulatedProxy {
     async fn run(self, delay: Duration) {
         let client = Client::new(&self.world.settings.controllers, REQUEST_TIMEOUT);
-        let mut leader = client.expect("the controllers' addresses are valid");
-        let (mut stream, mut search_delay) = (None, delay);
+        let client = client.expect("the controllers' addresses are valid");
+        let mut watch = RouteWatch::new(client, self.request.clone());
+        sleep(delay).await;
         loop {
-            let search = async {
-                sleep(search_delay).await;
-                // Boxed, so that each heartbeat does not move the large future.
-                Box::pin(self.find_leader(leader.clone())).await
-            };
-            let update = tokio::select! {
-                biased;
-                update = next_update(&mut stream) => update,
-                (client, found, first) = search => {
-                    (leader, stream) = (client, Some(found));
-                    self.world.calls().route_streams += 1;
-                    Some(first)
-                }
-            };
-            let Some(update) = update else {
-                (stream, search_delay) = (None, RETRY_BACKOFF);
-                continue;
-            };
-            search_delay = HEARTBEAT_TIMEOUT;
-            update.clusters.into_iter().for_each(|cluster| self.apply(cluster));
-        }
-    }
-
-    /// Retries until a leader has sent its first update.
-    async fn find_leader(
-        &self,
-        mut client: Client,
-    ) -> (Client, RouteStream, v1::WatchRoutesResponse) {
-        loop {
-            let (reason, backoff) = match client.watch_routes(&self.request).await {
-                Ok(mut stream) => match timeout(LEADER_TIMEOUT, stream.message()).await {
-                    Ok(Ok(Some(first))) => return (client, stream, first),
-                    _ => ("no first update".to_owned(), RETRY_BACKOFF),
-                },
-                Err(error @ Error::Refused(_)) => (error.to_string(), REFUSAL_BACKOFF),
-                Err(error) => (error.to_string(), RETRY_BACKOFF),
-            };
-            self.world.count_watch_failure(reason);
-            sleep(backoff).await;
+            let update = watch.next(|reason| self.world.count_watch_failure(reason.into())).await;
+            if update.new_leader.is_some() {
+                self.world.calls().route_streams += 1;
+            }
+            update.changes.clusters.into_iter().for_each(|cluster| self.apply(cluster));
         }
     }
 
@@ -108,13 +71,5 @@ impl SimulatedProxy {
         };
         let primary = cluster.tenure.filter(is_active).map(|t| (Epoch(t.epoch), t.member));
         self.world.cluster(n).set_route(self.slot, primary);
-    }
-}
-
-/// Returns the stream's next update, or `None` if it has ended. Never completes without a stream.
-async fn next_update(stream: &mut Option<RouteStream>) -> Option<v1::WatchRoutesResponse> {
-    match stream {
-        Some(stream) => stream.message().await.ok().flatten(),
-        None => std::future::pending().await,
     }
 }

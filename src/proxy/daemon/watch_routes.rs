@@ -7,25 +7,18 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_client::{Client, Error, RouteStream};
+use quorate_client::{Client, RouteUpdate, RouteWatch};
 use quorate_pb::v1;
 use quorate_types::ZoneName;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
 use super::translate::RouteBuilder;
 use crate::{ClusterSettings, Routes, Settings};
 
-/// After this long without an update the proxy looks for another leader. It keeps listening to the
-/// current one, which sends a heartbeat every second and may only be slow.
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1300);
 /// The leader is presumed down after this long without an update.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(1800);
-/// Delay before searching for the leader again.
-const RETRY_BACKOFF: Duration = Duration::from_millis(100);
-/// Delay after the leader has refused the watch, for example because it has too many.
-const REFUSAL_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum time for which the leader holds back a change.
 const UPDATE_DELAY_MAX_MS: u64 = 500;
 
@@ -54,77 +47,36 @@ pub(super) async fn run(
         translator: RouteBuilder::new(zone),
         routes,
     };
-    let (mut stream, mut search_delay) = (None, Duration::ZERO);
+    let clusters = request.clusters.clone();
+    let mut watch = RouteWatch::new(leader.borrow().clone(), request);
     while !watcher.routes.is_closed() {
-        let last_update_at = watcher.last_update_at;
-        let search = async {
-            sleep(search_delay).await;
-            let client = leader.borrow().clone();
-            find_leader(client, &request, last_update_at).await
-        };
-        let update = tokio::select! {
-            biased;
-            update = next_update(&mut stream) => update,
-            (client, found, first) = search => {
-                if watcher.known.clusters.is_empty() {
-                    info!(node = first.node, "received routes from the control plane");
-                    // A starting proxy waits for this, even if its clusters do not exist yet.
-                    watcher.routes.send_modify(|_| {});
-                }
-                stream = Some(found);
-                leader.send_replace(client);
-                // The first update lists the clusters that exist, and no others.
-                Some(v1::WatchRoutesResponse { removed: request.clusters.clone(), ..first })
+        let (last_update_at, mut has_warned) = (watcher.last_update_at, false);
+        let warn_once = |reason: &str| {
+            // A leader change is routine. Only a lasting absence deserves a warning.
+            if !has_warned && last_update_at.elapsed() > LEADER_TIMEOUT * 2 {
+                warn!(
+                    reason,
+                    "the control plane is unreachable; routing clients by the last known state"
+                );
+                has_warned = true;
             }
+        };
+        let RouteUpdate { mut changes, new_leader } = tokio::select! {
+            biased;
+            update = watch.next(warn_once) => update,
             never = watcher.expire_unfenced_primaries() => match never {},
         };
-        let Some(mut update) = update else {
-            (stream, search_delay) = (None, RETRY_BACKOFF);
-            continue;
-        };
-        search_delay = HEARTBEAT_TIMEOUT;
-        if !update.controllers.is_empty() {
-            leader.borrow().remember_controllers(update.controllers.drain(..));
+        if let Some(client) = new_leader {
+            if watcher.known.clusters.is_empty() {
+                info!(node = changes.node, "received routes from the control plane");
+                // A starting proxy waits for this, even if its clusters do not exist yet.
+                watcher.routes.send_modify(|_| {});
+            }
+            leader.send_replace(client);
+            // The first update lists the clusters that exist, and no others.
+            changes.removed.clone_from(&clusters);
         }
-        watcher.apply(update);
-    }
-}
-
-/// Returns the stream's next update, or `None` if it has ended. Never completes without a stream.
-async fn next_update(stream: &mut Option<RouteStream>) -> Option<v1::WatchRoutesResponse> {
-    match stream {
-        Some(stream) => stream.message().await.ok().flatten(),
-        None => std::future::pending().await,
-    }
-}
-
-/// Retries until a leader has sent its first update.
-async fn find_leader(
-    mut client: Client,
-    request: &v1::WatchRoutesRequest,
-    last_update_at: Instant,
-) -> (Client, RouteStream, v1::WatchRoutesResponse) {
-    let mut has_warned = false;
-    loop {
-        let (reason, backoff) = match client.watch_routes(request).await {
-            Ok(mut stream) => match timeout(LEADER_TIMEOUT, stream.message()).await {
-                Ok(Ok(Some(first))) => return (client, stream, first),
-                Ok(Ok(None)) => ("the Raft leader closed the stream".to_owned(), RETRY_BACKOFF),
-                Ok(Err(status)) => (status.message().to_owned(), RETRY_BACKOFF),
-                Err(_) => ("timed out waiting for the Raft leader".to_owned(), RETRY_BACKOFF),
-            },
-            Err(error @ Error::Refused(_)) => (error.to_string(), REFUSAL_BACKOFF),
-            Err(error) => (error.to_string(), RETRY_BACKOFF),
-        };
-        // A leader change is routine. Only a lasting absence deserves a warning.
-        if !has_warned && last_update_at.elapsed() > LEADER_TIMEOUT * 2 {
-            warn!(
-                reason,
-                "the control plane is unreachable; routing clients by the last known state"
-            );
-            has_warned = true;
-        }
-        sleep(backoff).await;
+        watcher.apply(changes);
     }
 }
 
