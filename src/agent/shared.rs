@@ -412,6 +412,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             service: ClientAvailability {
                 readies: inner.postmaster.service.readies || self.database.is_stopping(),
                 shutdown_ms: inner.handover.as_ref().map(|h| h.age_ms(self.clock.now())),
+                opening: matches!(inner.process, ProcessState::Primary { writes_open: false, .. }),
                 ..inner.postmaster.service
             },
         }

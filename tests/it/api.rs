@@ -434,6 +434,29 @@ async fn wait_returns_when_the_operation_finishes() {
     assert_eq!(response.operation.unwrap().state(), v1::OperationState::Running);
 }
 
+/// A script that connects right after `hactl switchover` must find a primary that accepts writes.
+#[tokio::test]
+async fn operation_is_reported_done_only_once_the_primary_accepts_writes() {
+    let served = FakeServer::new(FakeNode::leader()).await;
+    let set_opening = |opening| {
+        served.fake.update_view(|view| {
+            let cluster = Arc::make_mut(&mut view.clusters).get_mut(&main_cluster()).unwrap();
+            let observed = cluster.observations.members.get_mut(&member("a")).unwrap();
+            Arc::make_mut(&mut observed.report).service.opening = opening;
+        });
+    };
+    let mut api = api(&served).await;
+    api.switchover(switchover_to("b")).await.unwrap();
+    set_opening(true);
+    finish(&served.fake, OperationOutcome::Done { primary: member("a") });
+    let request = v1::GetOperationRequest { cluster: "main".into(), operation: 1 };
+    let mut response = std::pin::pin!(api.get_operation(request));
+    assert!(timeout(Duration::from_millis(200), &mut response).await.is_err());
+    set_opening(false);
+    let operation = with_timeout(response).await.unwrap().into_inner().operation.unwrap();
+    assert_eq!(operation.state(), v1::OperationState::Done);
+}
+
 #[tokio::test]
 async fn status_watch_sends_changes_and_heartbeats_until_shutdown() {
     let served = FakeServer::new(FakeNode::leader()).await;

@@ -332,7 +332,11 @@ impl Operations {
             0 => convert::latest_operation(&name, cluster, Some(&observed)),
             id => convert::find_operation(&name, cluster, Some(&observed), id),
         };
-        found.ok_or(Error::NoOperation { cluster: name, id: request.operation })
+        let Some(operation) = found else {
+            return Err(Error::NoOperation { cluster: name, id: request.operation });
+        };
+        self.await_writes(&name, &operation).await;
+        Ok(operation)
     }
 
     pub(crate) async fn cancel(

@@ -32,6 +32,9 @@ pub(crate) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Poll interval while waiting for members' reports.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Poll interval and timeout while waiting for a new primary to enable writes.
+const WRITES_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const WRITES_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Handlers of the calls that change state or need a linearizable read.
 #[derive(Clone)]
@@ -382,7 +385,23 @@ impl Operations {
             }
         };
         let _ = with_timeout(limit, end).await;
+        self.await_writes(cluster, &latest).await;
         latest
+    }
+
+    /// Waits until the primary that a completed operation installed accepts writes. The operation
+    /// completes in the Raft log first, and a caller may connect as soon as it hears of that.
+    pub(crate) async fn await_writes(&self, cluster: &ClusterName, operation: &v1::Operation) {
+        let Ok(primary) = MemberName::new(&*operation.primary) else { return };
+        let is_opening = || {
+            let view = self.source.view();
+            let observed = view.clusters.get(cluster)?.observations.members.get(&primary)?;
+            let is_current = view.state.cluster(cluster)?.active_primary() == Some(&primary)
+                && view.now.since(observed.at) <= REPORT_TTL;
+            Some(is_current && observed.report.service.opening)
+        };
+        let is_open = || (is_opening() != Some(true)).then_some(());
+        poll_until(WRITES_POLL_INTERVAL, WRITES_TIMEOUT, is_open).await;
     }
 }
 

@@ -212,6 +212,9 @@ pub struct ClientAvailability {
     /// Time since the member's node began to shut down, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shutdown_ms: Option<u64>,
+    /// Whether the member is the designated primary and has not enabled writes yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub opening: bool,
 }
 
 impl Observations {
