@@ -197,9 +197,7 @@ async fn is_reachable(address: &str) -> bool {
             sleep(delay).await;
             match quorate_net::probe_tcp(address, PROBE_TIMEOUT).await.map_err(|error| error.kind())
             {
-                Err(
-                    ErrorKind::TimedOut | ErrorKind::NetworkUnreachable | ErrorKind::NetworkDown,
-                ) => Err(()),
+                Err(ErrorKind::TimedOut | ErrorKind::NetworkDown) => Err(()),
                 _ => Ok(()),
             }
         })

@@ -323,6 +323,8 @@ async fn unreachable_repository_retains_wal_only_up_to_the_limit() {
     let (repository, away) = (dir.path().join("site"), dir.path().join("away"));
     std::fs::rename(&repository, &away).expect("rename");
     let mut segments = Vec::new();
+    // The archiver may have read the current segment already, so it must not contain a row.
+    conn.must("SELECT pg_switch_wal()").await;
     for id in 1..=8 {
         conn.must(&format!("INSERT INTO q_rows (id) VALUES ({id})")).await;
         segments.push(conn.must("SELECT pg_walfile_name(pg_switch_wal())").await);

@@ -178,7 +178,8 @@ fn a_primary_that_only_its_peers_reach_is_replaced() {
 /// not promote the last member. The statement that the primary is down does.
 #[tokio::test(flavor = "multi_thread")]
 async fn last_member_is_promoted_once_the_primary_is_stated_down() {
-    let options = separate_controllers(&[DEFAULT_FAILSAFE]);
+    // With the default minimum, the last member would wait for a standby before it accepts writes.
+    let options = separate_controllers(&[DEFAULT_FAILSAFE, "write_quorum_min = 0"]);
     let cluster = Cluster::start("last_member_is_promoted", &options).await;
     let before = cluster.wait_healthy().await;
     let (primary, standbys) = (cluster.primary().await, cluster.standbys().await);
