@@ -1,5 +1,8 @@
 //! Entry point of `hanode`, the daemon that runs on each node.
 
+// Optimized builds compute the layout of the agent's deeply nested futures in this crate.
+#![recursion_limit = "256"]
+
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
