@@ -60,6 +60,9 @@ impl WorkerPool {
         for index in 0..WORKERS {
             let (reserve, (started, has_started)) = (reserve.clone(), mpsc::channel::<()>());
             runtime.spawn(async move {
+                if index == WORKERS - 1 {
+                    reserve.begin_holding(limit);
+                }
                 drop(started);
                 if index == 0 {
                     reserve.watch_timer();
@@ -69,7 +72,6 @@ impl WorkerPool {
             });
             let _ = has_started.recv();
         }
-        *reserve.phase.lock_unpoisoned() = Phase::Holding;
         Ok(Self { runtime, reserve })
     }
 
@@ -100,6 +102,13 @@ struct Reserve {
 }
 
 impl Reserve {
+    /// Called by the active worker. It is awake, and may run a task that blocks before it first
+    /// sleeps, so the timer must start now.
+    fn begin_holding(&self, limit: Duration) {
+        *self.phase.lock_unpoisoned() = Phase::Holding;
+        self.set_timer(limit);
+    }
+
     /// Sets the timer while the spare workers are held. Zero disarms it.
     fn set_timer(&self, delay: Duration) {
         let phase = self.phase.lock_unpoisoned();
