@@ -17,7 +17,7 @@ use crate::heartbeat::{self, LeaderSession};
 
 /// Maximum time that the leader holds a poll open while nothing changes.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_millis(500);
-/// The same while heartbeats confirm that it is open. A follower forwards a call for up to 30 s.
+/// Long poll timeout for a node that sends heartbeats. A follower forwards a call for up to 30 s.
 const IDLE_POLL_TIMEOUT: Duration = Duration::from_secs(25);
 /// Time allowed for the leader's reply, in addition to the wait of the long poll.
 const REPLY_GRACE: Duration = Duration::from_millis(400);

@@ -14,7 +14,7 @@ use crate::{Client, Error, MIN_ENDPOINT_TIMEOUT, RouteStream};
 /// After this long without an update the watch looks for another leader. It keeps listening to the
 /// current one, which sends a heartbeat every second.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1300);
-/// After this long without an update the watch also opens a new stream to the same leader.
+/// After this long without an update the watch drops its stream and tries all controllers.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before searching for the leader again.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
