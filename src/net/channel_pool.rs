@@ -6,11 +6,12 @@
 //!
 //! However, every handshake adds load to a node that is merely busy, and with hundreds of callers
 //! it would never catch up. So each consecutive connection gets a longer timeout than the previous
-//! one, and a connection that the kernel monitors gets the longest.
+//! one, and a connection that the kernel monitors gets a long one from its handshake on.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use quorate_types::lock::MutexExt;
@@ -26,6 +27,10 @@ const ROTATION_RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
 /// `STALL_BACKOFF_MAX`.
 const STALL_BACKOFF: Duration = Duration::from_secs(1);
 const STALL_BACKOFF_MAX: Duration = Duration::from_secs(4);
+/// The extra timeout of a connection that the kernel closes if the network fails, and that of each
+/// replacement. If such a connection is open but silent, the peer is most likely busy.
+const MONITORED_TIMEOUT: Duration = Duration::from_secs(4);
+const MONITORED_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 
 /// A node's pooled gRPC connections to other nodes, one per address and kind of traffic (lane).
 /// Separate lanes avoid head-of-line blocking.
@@ -37,22 +42,25 @@ pub struct ChannelPool<L> {
     /// Whether `TCP_USER_TIMEOUT` is set, so that the kernel closes a broken connection.
     has_tcp_timeout: bool,
     connections: Mutex<BTreeMap<(String, L), PooledChannel>>,
+    dialed: AtomicU64,
 }
+
+/// Distinguishes a pooled connection from those that replace it. It is in the extensions of each
+/// request, for callers that keep a stream open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ChannelId(u64);
 
 struct PooledChannel {
     channel: Channel,
     /// Version of the node's credentials when the connection was dialed.
     credentials_version: u64,
     created_at: Instant,
-    /// Distinguishes this pooled connection from later ones that replace it for the same address
-    /// and kind of traffic.
-    id: Arc<()>,
+    id: ChannelId,
     last_response_at: Option<Instant>,
     /// Start time of the earliest RPC that has timed out since this connection's last response.
     stalled_since: Option<Instant>,
-    /// Extra time that this connection may stay unresponsive before it is replaced, on top of the
-    /// pool's stall timeout.
-    extra_timeout: Duration,
+    /// Number of connections before this one that stalled, with no response since.
+    stalls: u32,
     /// Set when the connection has been unresponsive for too long and must be replaced.
     is_stalled: bool,
 }
@@ -62,11 +70,21 @@ impl<L: Ord + Copy> ChannelPool<L> {
     pub fn new(identity: NodeIdentity, options: DialOptions, stall_timeout: Duration) -> Self {
         let has_tcp_timeout =
             options.tcp_user_timeout.is_some() && identity.certificates().is_some();
-        Self { identity, options, stall_timeout, has_tcp_timeout, connections: Mutex::default() }
+        let (connections, dialed) = Default::default();
+        Self { identity, options, stall_timeout, has_tcp_timeout, connections, dialed }
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<(String, L), PooledChannel>> {
         self.connections.lock_unpoisoned()
+    }
+
+    /// Returns the extra timeout of a connection after this many consecutive ones have stalled.
+    fn extra_timeout(&self, stalls: u32) -> Duration {
+        match (self.has_tcp_timeout, stalls) {
+            (true, 0) => MONITORED_TIMEOUT,
+            (true, _) => MONITORED_TIMEOUT_MAX,
+            (false, _) => STALL_BACKOFF.saturating_mul(stalls).min(STALL_BACKOFF_MAX),
+        }
     }
 
     /// Makes one call to the node at `address`, with `deadline` as its timeout. Dropping the future
@@ -88,6 +106,7 @@ impl<L: Ord + Copy> ChannelPool<L> {
         let mut call = call.map_err(|error| Status::unavailable(error.to_string()))?;
         let mut request = Request::new(message);
         request.set_timeout(deadline);
+        request.extensions_mut().insert(call.channel_id);
         // The gRPC header informs the peer. The local timeout covers a peer that does not respond
         // at all.
         let result = tokio::time::timeout(deadline, send(call.channel.clone(), request)).await;
@@ -131,9 +150,8 @@ impl<L: Ord + Copy> ChannelPool<L> {
                 || rotating && pooled.created_at.elapsed() >= ROTATION_RECONNECT_INTERVAL
         };
         let stalled = connections.get(&key).filter(|pooled| pooled.is_stalled);
-        let extra_timeout =
-            stalled.map(|stalled| (stalled.extra_timeout + STALL_BACKOFF).min(STALL_BACKOFF_MAX));
-        if extra_timeout.is_some() || connections.get(&key).is_some_and(is_old) {
+        let stalls = stalled.map(|stalled| stalled.stalls.saturating_add(1));
+        if stalls.is_some() || connections.get(&key).is_some_and(is_old) {
             connections.remove(&key);
         }
         Ok(match connections.entry(key) {
@@ -145,10 +163,10 @@ impl<L: Ord + Copy> ChannelPool<L> {
                     channel,
                     credentials_version: version,
                     created_at: Instant::now(),
-                    id: Arc::default(),
+                    id: ChannelId(self.dialed.fetch_add(1, Ordering::Relaxed)),
                     last_response_at: None,
                     stalled_since: None,
-                    extra_timeout: extra_timeout.unwrap_or_default(),
+                    stalls: stalls.unwrap_or_default(),
                     is_stalled: false,
                 })
             }
@@ -164,7 +182,7 @@ impl<L: Ord + Copy> ChannelPool<L> {
         let key = (address.to_owned(), lane);
         let mut connections = self.lock();
         let pooled = self.connections(&mut connections, key.clone())?;
-        let (channel, channel_id) = (pooled.channel.clone(), pooled.id.clone());
+        let (channel, channel_id) = (pooled.channel.clone(), pooled.id);
         let outcome = CallOutcome::Dropped;
         Ok(InFlightCall {
             pool: self,
@@ -194,7 +212,7 @@ struct InFlightCall<'a, L: Ord + Copy> {
     pool: &'a ChannelPool<L>,
     key: (String, L),
     channel: Channel,
-    channel_id: Arc<()>,
+    channel_id: ChannelId,
     started_at: Instant,
     timeout: Duration,
     outcome: CallOutcome,
@@ -205,7 +223,7 @@ impl<L: Ord + Copy> Drop for InFlightCall<'_, L> {
         let now = Instant::now();
         let mut connections = self.pool.lock();
         let Some(pooled) = connections.get_mut(&self.key) else { return };
-        if !Arc::ptr_eq(&pooled.id, &self.channel_id) {
+        if pooled.id != self.channel_id {
             return;
         }
         if self.outcome == CallOutcome::Unauthenticated {
@@ -214,8 +232,7 @@ impl<L: Ord + Copy> Drop for InFlightCall<'_, L> {
         }
         if self.outcome == CallOutcome::Responded {
             (pooled.last_response_at, pooled.stalled_since) = (Some(now), None);
-            pooled.extra_timeout =
-                if self.pool.has_tcp_timeout { STALL_BACKOFF_MAX } else { Duration::ZERO };
+            pooled.stalls = 0;
             return;
         }
         let in_time = self.outcome == CallOutcome::Dropped && now < self.started_at + self.timeout;
@@ -223,7 +240,7 @@ impl<L: Ord + Copy> Drop for InFlightCall<'_, L> {
             return;
         }
         let since = *pooled.stalled_since.get_or_insert(self.started_at);
-        pooled.is_stalled |=
-            now.saturating_duration_since(since) >= self.pool.stall_timeout + pooled.extra_timeout;
+        let timeout = self.pool.stall_timeout + self.pool.extra_timeout(pooled.stalls);
+        pooled.is_stalled |= now.saturating_duration_since(since) >= timeout;
     }
 }

@@ -15,6 +15,10 @@ use crate::identity::CallerCredentials;
 /// A gRPC channel to a node, which adds the caller's credentials to every call.
 pub type Channel = InterceptedService<transport::Channel, CallerCredentials>;
 
+/// Minimum interval and timeout of HTTP/2 pings on a connection that the kernel monitors. They then
+/// only detect a relay that acknowledges data and drops it, and must not give up on a busy peer.
+const MONITORED_PING_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Connect timeout and keepalive settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DialOptions {
@@ -26,7 +30,8 @@ pub struct DialOptions {
     pub keepalive_timeout: Duration,
     /// `TCP_USER_TIMEOUT`: how long sent data may remain unacknowledged. The peer's kernel
     /// acknowledges data however busy its processes are, so this distinguishes a network failure
-    /// from overload. When set, only the kernel probes idle connections.
+    /// from overload. When set, only the kernel probes idle TLS connections, and busy ones
+    /// get few HTTP/2 pings.
     pub tcp_user_timeout: Option<Duration>,
 }
 
@@ -53,8 +58,14 @@ pub fn dial(
     caller: CallerCredentials,
     options: &DialOptions,
 ) -> Result<Channel, Error> {
-    let endpoint = endpoint(address, options)?;
-    let channel = match NodeConnector::for_caller(&caller, options) {
+    let mut endpoint = endpoint(address, options)?;
+    let connector = NodeConnector::for_caller(&caller, options);
+    if connector.is_some() && options.tcp_user_timeout.is_some() {
+        endpoint = endpoint
+            .http2_keep_alive_interval(options.keepalive_interval.max(MONITORED_PING_INTERVAL))
+            .keep_alive_timeout(options.keepalive_timeout.max(MONITORED_PING_INTERVAL));
+    }
+    let channel = match connector {
         // Allow for the whole handshake: restarting it would only add load to a slow node.
         Some(connector) => endpoint
             .connect_timeout(options.connect_timeout + HANDSHAKE_TIMEOUT)

@@ -31,7 +31,7 @@ const PLAINTEXT_REJECTED: &str = "this control plane requires encryption between
 const RETIRED_SECRET_REJECTED: &str =
     "this connection was authenticated with a shared secret that is no longer valid";
 /// Path prefix of the services that only nodes may call.
-const INTERNAL_SERVICE_PREFIX: &str = "/quorate.internal.";
+pub(super) const INTERNAL_SERVICE_PREFIX: &str = "/quorate.internal.";
 
 /// How long connections between nodes remain accepted after the shared secret that authenticated
 /// them was rotated out. Every node reconnects within this time.

@@ -5,4 +5,6 @@ pub mod agent_client;
 pub mod agent_server;
 pub(crate) mod package;
 pub mod raft;
+mod renewal_client;
+pub mod renewal_server;
 pub(crate) mod server;

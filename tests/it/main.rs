@@ -26,6 +26,7 @@ mod raft_reverted;
 mod raft_store;
 mod reconnect;
 mod released;
+mod renewal_stream;
 mod route_watch;
 mod terminal;
 mod web_ui;

@@ -9,7 +9,9 @@ use futures_util::future::{join_all, pending};
 use quorate_agent_rpc::{Transport as _, wire};
 use quorate_host::boot_runtime::BootRuntime;
 use quorate_host::clock::{BootClock, boot_now};
-use quorate_net::{CallerCredentials, DialOptions, Listener, NodeIdentity, ServiceSlot};
+use quorate_net::{
+    CaSeed, CallerCredentials, DialOptions, Listener, NodeCertificates, NodeIdentity, ServiceSlot,
+};
 use quorate_pb::internal::v1 as pb;
 use quorate_raft::{AsyncRuntime, Method, Peer, Transport as _, TransportError};
 use tokio::net::{TcpListener, TcpStream};
@@ -118,6 +120,25 @@ fn busy_node_is_not_reconnected_for_every_call() {
             assert_eq!(call.await, Err(wire::TransportError::TimedOut));
         }
         assert!(accepted.load(Ordering::SeqCst) < 10, "{accepted:?}");
+    });
+}
+
+/// A handshake that is started again costs the busy node its work so far.
+#[test]
+fn slow_tls_handshake_outlives_the_calls_that_wait_for_it() {
+    run(async {
+        let keys = NodeCertificates::new("cp", "n1", &[CaSeed { id: 7, key: [7; 32] }], None);
+        let identity = NodeIdentity::new("cp", "secret").unwrap().with_certificates(keys.unwrap());
+        let (address, accepted) = server(&identity, u64::MAX).await;
+        let transport =
+            quorate_node::rpc::agent_client::GrpcTransport::new(identity, without_keepalive());
+        let (deadline, started) = (Duration::from_millis(30), boot_now());
+        for _ in 0..20 {
+            let reply = transport.call(&address, wire::Method::Poll, Vec::new(), deadline).await;
+            assert!(reply.is_err());
+        }
+        let allowed = 1 + boot_now().since(started).as_secs() / 4;
+        assert!(accepted.load(Ordering::SeqCst) <= allowed, "{accepted:?}");
     });
 }
 

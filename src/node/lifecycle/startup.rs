@@ -178,7 +178,13 @@ impl NodeContext<'_> {
         socket: Option<tokio::net::UnixListener>,
     ) -> Result<(), Error> {
         let Self { config, identity, alarms, service_slots, shutting_down, .. } = *self;
-        let services = service_slots.services(config, source, promises, shutting_down.clone())?;
+        let services = service_slots.services(
+            config,
+            source,
+            promises,
+            identity.clone(),
+            shutting_down.clone(),
+        )?;
         if let Some(socket) = socket {
             tokio::spawn(server::serve_local(
                 services.clone(),

@@ -9,10 +9,12 @@ use std::time::Duration;
 use pb::agent_client::AgentClient;
 use quorate_agent_rpc::wire::{MESSAGE_BYTES_MAX, Method, Transport, TransportError};
 use quorate_domain::protocol::primary_probe::ProbeResult;
-use quorate_net::{ChannelPool, DialOptions, NodeIdentity};
+use quorate_net::{ChannelId, ChannelPool, DialOptions, NodeIdentity};
 use quorate_pb::internal::v1 as pb;
 use quorate_types::lock::MutexExt as _;
-use tonic::Code;
+use tonic::{Code, Response};
+
+use crate::rpc::renewal_client::RenewalStreams;
 
 /// How long TCP data sent by the agent may stay unacknowledged before the connection is closed:
 /// about one lease renewal attempt, including one retransmission.
@@ -38,6 +40,8 @@ pub struct GrpcTransport {
     /// partition they are slow to recover, so each carries one renewal at a time, and retries use
     /// `calls`.
     slow_calls: Arc<ChannelPool<Method>>,
+    /// The open streams on `slow_calls`.
+    streams: Arc<RenewalStreams>,
     /// Controller addresses with a lease renewal in flight on the latency-tolerant connection
     /// (`slow_calls`).
     busy: Arc<Mutex<BTreeSet<String>>>,
@@ -57,6 +61,7 @@ impl GrpcTransport {
             slow_calls: Arc::new(ChannelPool::new(identity.clone(), slow, Duration::ZERO)),
             calls: Arc::new(ChannelPool::new(identity, options, Duration::ZERO)),
             busy: Arc::default(),
+            streams: Arc::default(),
             renewals: Arc::default(),
         }
     }
@@ -106,6 +111,8 @@ impl Transport for GrpcTransport {
         let may_be_slow = method == Method::Renew && deadline >= SLOW_TIMEOUT_MIN;
         let reservation = if may_be_slow { self.reserve(address) } else { None };
         let calls = if reservation.is_some() { &self.slow_calls } else { &self.calls };
+        // An empty request only tests or opens the connection.
+        let streams = (reservation.is_some() && !body.is_empty()).then_some(&self.streams);
         let method = match method {
             Method::Register => pb::AgentMethod::Register,
             Method::Report => pb::AgentMethod::Report,
@@ -118,6 +125,13 @@ impl Transport for GrpcTransport {
         };
         let request = pb::AgentRequest { method: method.into(), body };
         let reply = calls.call(to, deadline, request, |channel, request| async move {
+            if let Some(streams) = streams
+                && let Some(id) = request.extensions().get::<ChannelId>()
+                && let Some(reply) =
+                    streams.renew(address, (&channel, *id), &request.get_ref().body).await?
+            {
+                return Ok(Response::new(reply));
+            }
             let client = AgentClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
             client.max_encoding_message_size(MESSAGE_BYTES_MAX).call(request).await
         });

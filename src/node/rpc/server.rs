@@ -19,6 +19,7 @@ use crate::alarms::NodeAlarms;
 use crate::lifecycle::shutdown::wait_for_shutdown;
 use crate::rpc::agent_client::GrpcTransport;
 use crate::rpc::package::LocalDatabases;
+use crate::rpc::renewal_server;
 use crate::view::ControllerAvailability;
 
 /// Delay before retrying a port that could not be bound.
@@ -66,9 +67,10 @@ impl ControllerSlots {
         config: &Config,
         source: Arc<dyn quorate_api::NodeSource>,
         promises: Option<quorate_agent_rpc::PromiseHandler>,
+        identity: NodeIdentity,
         shutdown_rx: watch::Receiver<bool>,
     ) -> Result<Routes, Error> {
-        let services = quorate_api::routes(source, shutdown_rx)?.add_service(
+        let services = quorate_api::routes(source, shutdown_rx.clone())?.add_service(
             crate::rpc::agent_server::server(
                 self.agents.clone(),
                 promises,
@@ -77,7 +79,9 @@ impl ControllerSlots {
             ),
         );
         Ok(match config.has_role(Role::Controller) {
-            true => services.add_service(crate::rpc::raft::server(self.peers.clone())),
+            true => services
+                .add_service(crate::rpc::raft::server(self.peers.clone()))
+                .add_service(renewal_server::server(self.agents.clone(), identity, shutdown_rx)),
             false => services,
         })
     }
