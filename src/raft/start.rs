@@ -139,6 +139,7 @@ impl<RT: AsyncRuntime, T: Transport> StartingNode<RT, T> {
             caller.floor.initialize::<RT, T>(caller.clone(), peers, store.clone(), hello);
         }
         let (machine, applied) = StateMachine::open(engine.clone())?;
+        let machine = machine.staggered(options.node_id);
         machine.check_snapshot_covers_purged(&log)?;
         caller.addresses.follow(applied.clone());
         let machine = machine.with_identity(identity.clone());

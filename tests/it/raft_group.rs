@@ -573,9 +573,9 @@ fn a_follower_far_behind_gets_a_snapshot() {
         for n in 2..300 {
             assert_eq!(group.add_cluster(&[1, 2]).await, n);
         }
-        // A snapshot of a large state waits for four entries per cluster.
+        // A snapshot of a large state waits for up to six entries per cluster on these nodes.
         let repeated = add();
-        for _ in 0..1000 {
+        for _ in 0..1700 {
             assert_eq!(group.create(&[1, 2], repeated.clone()).await, 300);
         }
         until("the Raft log is purged", || {

@@ -34,6 +34,9 @@ const PUBLISH_ENTRIES_MAX: usize = 64;
 /// Minimum number of entries between two snapshots, per cluster. A snapshot costs time in
 /// proportion to the clusters, so this keeps its cost per entry constant.
 const SNAPSHOT_ENTRIES_PER_CLUSTER: u64 = 4;
+/// Number of different snapshot intervals among the controllers. Writing a large snapshot delays a
+/// controller's Raft log, so a majority must not do that at the same time.
+const SNAPSHOT_INTERVALS: u64 = 5;
 /// Largest state, in clusters or in serialized bytes, that is encoded or decoded on a runtime
 /// worker. A larger one gets a thread, so that it delays no heartbeat or lease renewal.
 const INLINE_CLUSTERS_MAX: usize = 16;
@@ -55,6 +58,8 @@ pub struct StateMachine {
     last_applied: Option<LogId>,
     membership: StoredMembership,
     snapshots: SnapshotStore,
+    /// Number of entries between two snapshots of a large state, per cluster.
+    snapshot_entries_per_cluster: u64,
     /// Persists the feature level of the store.
     identity: Option<Arc<IdentityManager>>,
     publish: watch::Sender<Arc<AppliedState>>,
@@ -72,10 +77,17 @@ impl StateMachine {
             last_applied: None,
             membership: StoredMembership::default(),
             snapshots: SnapshotStore::open(engine)?,
+            snapshot_entries_per_cluster: SNAPSHOT_ENTRIES_PER_CLUSTER,
             identity: None,
             publish,
         };
         Ok((machine, applied))
+    }
+
+    /// Gives this controller its own interval between large snapshots.
+    pub(crate) fn staggered(self, node_id: u64) -> Self {
+        let entries = SNAPSHOT_ENTRIES_PER_CLUSTER + node_id % SNAPSHOT_INTERVALS;
+        Self { snapshot_entries_per_cluster: entries, ..self }
     }
 
     /// Attaches the store identity, in which the feature level of the state is recorded.
@@ -146,7 +158,7 @@ impl StateMachine {
     fn is_snapshot_due(&self) -> bool {
         let entries = next_index(self.last_applied).saturating_sub(self.snapshots.covered());
         !is_large(&self.state)
-            || entries >= SNAPSHOT_ENTRIES_PER_CLUSTER * self.state.clusters.len() as u64
+            || entries >= self.snapshot_entries_per_cluster * self.state.clusters.len() as u64
     }
 
     fn meta(&self) -> SnapshotMeta {
