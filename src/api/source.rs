@@ -27,7 +27,7 @@ pub trait NodeSource: Send + Sync + 'static {
     }
     /// Subscribes to new reports and findings, which do not wake [`watch_view`](Self::watch_view).
     /// `changed_since` on two values names the clusters; a view read afterwards includes the change.
-    /// A report that expires is no change. Wait with `changed_or_pending`.
+    /// A report that expires is a change too. Wait with `changed_or_pending`.
     fn watch_observations(&self) -> Receiver<ObservationVersions> {
         quorate_host::watch::Sender::default().subscribe()
     }

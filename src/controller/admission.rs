@@ -57,6 +57,11 @@ impl CallQueue {
         let turn = RT::timeout(self.wait_max, self.turns.clone().acquire_owned()).await;
         Some(Admission(Some(turn.ok()?.ok()?)))
     }
+
+    /// Waits for a turn however long that takes. The caller must bound the number of such waits.
+    pub(super) async fn enter_without_refusal(&self) -> Option<Admission> {
+        Some(Admission(Some(self.turns.clone().acquire_owned().await.ok()?)))
+    }
 }
 
 /// Lets all tasks that are ready run first.

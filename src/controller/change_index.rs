@@ -3,7 +3,6 @@
 //! An agent waits for changes to the clusters of its own members. With a thousand clusters
 //! something is committed all the time, so unaffected agents are neither woken nor sent anything.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
 use quorate_domain::ControlState;
@@ -12,6 +11,7 @@ use quorate_host::watch;
 use quorate_raft::AppliedState;
 use quorate_types::ClusterName;
 use quorate_types::lock::MutexExt;
+use rustc_hash::FxHashMap;
 
 /// The Raft log index of the last change of each cluster. An index may be too high, which only
 /// causes a redundant update.
@@ -24,7 +24,7 @@ struct Inner {
     /// Raft log index at which tracking began. A cluster may have been removed at any time before.
     first_index: u64,
     /// Includes removed clusters, and those that an agent waits for.
-    clusters: BTreeMap<ClusterName, watch::Sender<u64>>,
+    clusters: FxHashMap<ClusterName, watch::Sender<u64>>,
 }
 
 impl ChangeIndex {

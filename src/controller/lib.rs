@@ -12,6 +12,7 @@ pub mod decision_log;
 mod drain;
 mod feature_level;
 mod leadership_transfer;
+mod liveness;
 mod memory;
 mod node_changes;
 mod plan_loop;
@@ -21,6 +22,7 @@ mod schedule;
 mod service;
 mod sessions;
 mod shutdown;
+mod transitions;
 
 pub use admission::Admission;
 pub use consensus::Consensus;

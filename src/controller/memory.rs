@@ -13,6 +13,7 @@ use quorate_domain::protocol::lease::{LeaderLedger, RenewalTicket};
 use quorate_domain::spec::settings_catalog::SettingsCatalog;
 use quorate_domain::state::command::Rejection;
 use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::live_status::LiveStatus;
 use quorate_domain::state::observation::{MemberCondition, MemberReport, Observations, REPORT_TTL};
 use quorate_domain::status::view::{ClusterView, MemberPresence};
 use quorate_domain::{ClusterState, ControlState};
@@ -20,8 +21,10 @@ use quorate_host::clock::Clock;
 use quorate_raft::Role;
 use quorate_types::lock::MutexExt;
 use quorate_types::{BootTime, ClusterName, Epoch, MemberName, NodeName};
+use rustc_hash::FxHashMap;
 use tokio::sync::Notify;
 
+use crate::liveness::Liveness;
 use crate::schedule::Schedule;
 use crate::sessions::Sessions;
 
@@ -39,19 +42,20 @@ pub struct LeaderMemory {
 /// timers would be stale.
 pub(super) struct Leadership {
     pub(super) ledger: LeaderLedger,
-    pub(super) observations: BTreeMap<ClusterName, Observations>,
-    pub(super) findings: BTreeMap<ClusterName, Vec<Finding>>,
+    pub(super) observations: FxHashMap<ClusterName, Observations>,
+    pub(super) findings: FxHashMap<ClusterName, Vec<Finding>>,
+    liveness: FxHashMap<ClusterName, Liveness>,
     pub(super) sessions: Sessions,
     pub(super) schedule: Schedule,
-    /// Clusters that have a new report or other findings since [`LeaderMemory::take_changed`].
+    /// Clusters whose reports or findings have changed since [`LeaderMemory::take_changed`].
     pub(super) changed: BTreeSet<ClusterName>,
     /// The number of changes to the members' presence, and that of each cluster's last change.
     presence_changes: u64,
-    presence_changed: BTreeMap<ClusterName, u64>,
+    presence_changed: FxHashMap<ClusterName, u64>,
     /// The latest refused registration of each member, with its time.
     refused: BTreeMap<ClusterName, BTreeMap<MemberName, (BootTime, Rejection)>>,
     /// The catalog of PostgreSQL parameters of each cluster.
-    pub(super) catalogs: BTreeMap<ClusterName, Arc<SettingsCatalog>>,
+    pub(super) catalogs: FxHashMap<ClusterName, Arc<SettingsCatalog>>,
 }
 
 /// How long the Raft leader keeps reporting that a member's registration was refused. The member
@@ -59,6 +63,22 @@ pub(super) struct Leadership {
 const REFUSAL_TTL: Duration = Duration::from_secs(10);
 
 impl Leadership {
+    fn new(term: u64, since: BootTime) -> Self {
+        Self {
+            ledger: LeaderLedger::new(term, since),
+            observations: FxHashMap::default(),
+            findings: FxHashMap::default(),
+            liveness: FxHashMap::default(),
+            sessions: Sessions::default(),
+            schedule: Schedule::default(),
+            changed: BTreeSet::new(),
+            presence_changes: 0,
+            presence_changed: FxHashMap::default(),
+            refused: BTreeMap::new(),
+            catalogs: FxHashMap::default(),
+        }
+    }
+
     /// Brings the times of a cluster's reports up to the heartbeats that confirmed them.
     pub(super) fn confirm(&mut self, cluster: &ClusterName) {
         if let Some(observed) = self.observations.get_mut(cluster) {
@@ -98,10 +118,27 @@ impl Leadership {
         }
     }
 
+    /// Announces what has changed only because time has passed, so that readers need not poll.
+    pub(super) fn record_liveness(
+        &mut self,
+        name: &ClusterName,
+        state: &ClusterState,
+        now: BootTime,
+    ) {
+        let Some(observations) = self.observations.get(name) else { return };
+        let lease_age = self.ledger.last_acknowledged(name, state.epoch).map(|at| now.since(at));
+        let liveness = Liveness::of(&LiveStatus { state, observations, lease_age, now });
+        if self.liveness.get(name) != Some(&liveness) {
+            self.liveness.insert(name.clone(), liveness);
+            self.changed.insert(name.clone());
+        }
+    }
+
     /// Discards what is known about a removed cluster.
     pub(super) fn forget(&mut self, cluster: &ClusterName) {
         self.observations.remove(cluster);
         self.findings.remove(cluster);
+        self.liveness.remove(cluster);
         self.catalogs.remove(cluster);
         self.presence_changed.remove(cluster);
         self.sessions.forget_cluster(cluster);
@@ -114,10 +151,20 @@ impl Leadership {
         let observations = self.observations.get(cluster).cloned().unwrap_or_default();
         let epoch = observations.epoch_seen.map(|(epoch, _)| epoch);
         let renewed = epoch.and_then(|e| self.ledger.last_acknowledged(cluster, e));
+        let lease_age = renewed.map(|at| now.since(at));
+        if self
+            .liveness
+            .get(cluster)
+            .is_some_and(|l| l.misses_expiry(&observations, lease_age, now))
+        {
+            // The planner would not announce the end of an expiry that only this reader has seen.
+            self.liveness.remove(cluster);
+            self.schedule.record_event(cluster, now);
+        }
         ClusterView {
             observations,
             findings: self.findings.get(cluster).cloned().unwrap_or_default(),
-            lease_age: renewed.map(|at| now.since(at)),
+            lease_age,
             catalog: self.catalogs.get(cluster).cloned(),
         }
     }
@@ -158,18 +205,7 @@ impl LeaderMemory {
                     Some(l) if without(Mutant::LedgerKept) => l.ledger.elected(),
                     _ => clock.now().max(role.since),
                 };
-                *inner = Some(Leadership {
-                    ledger: LeaderLedger::new(role.term, since),
-                    observations: BTreeMap::new(),
-                    findings: BTreeMap::new(),
-                    sessions: Sessions::default(),
-                    schedule: Schedule::default(),
-                    changed: BTreeSet::new(),
-                    presence_changes: 0,
-                    presence_changed: BTreeMap::new(),
-                    refused: BTreeMap::new(),
-                    catalogs: BTreeMap::new(),
-                });
+                *inner = Some(Leadership::new(role.term, since));
             }
             _ if without(Mutant::LedgerKept) => {}
             _ => *inner = None,
@@ -239,11 +275,12 @@ impl LeaderMemory {
     }
 
     /// Checks whether the presence of a member of these clusters differs from that of revision
-    /// `known`. That of an unreachable member always does, because it includes the time.
+    /// `known`. That of an unreachable member includes the time, so it does if `counts_silence`.
     pub(super) fn has_new_presence(
         &self,
         clusters: &[ClusterName],
         known: PresenceRevision,
+        counts_silence: bool,
     ) -> bool {
         let inner = self.lock();
         let Some(leadership) = &*inner else { return false };
@@ -251,10 +288,11 @@ impl LeaderMemory {
         known.term != leadership.ledger.term()
             || clusters.iter().any(|cluster| {
                 leadership.presence_changed.get(cluster).is_some_and(|at| *at > known.number)
-                    || leadership
-                        .findings
-                        .get(cluster)
-                        .is_some_and(|f| f.iter().any(is_unreachable))
+                    || counts_silence
+                        && leadership
+                            .findings
+                            .get(cluster)
+                            .is_some_and(|f| f.iter().any(is_unreachable))
             })
     }
 
@@ -427,7 +465,8 @@ impl LeaderMemory {
         Some(leadership.view(name, now))
     }
 
-    /// Returns the clusters that have a new report or other findings since the last call.
+    /// Returns the clusters that have a new report or other findings since the last call, or in
+    /// which a report or the lease has expired.
     pub fn take_changed(&self) -> BTreeSet<ClusterName> {
         self.lock().as_mut().map(|l| std::mem::take(&mut l.changed)).unwrap_or_default()
     }
@@ -453,5 +492,45 @@ impl LeaderMemory {
             Some((name, view))
         };
         names.into_iter().filter_map(view).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_domain::fixture::{Bench, at_ms, cluster, m, standby};
+
+    use super::*;
+
+    #[test]
+    fn expiry_of_a_report_is_announced_once() {
+        let (name, state) = (cluster(), Bench::active("a b c", 1).state().clone());
+        let mut leadership = Leadership::new(1, at_ms(0));
+        let observed = leadership.observations.entry(cluster()).or_default();
+        observed.record(m("b"), standby("b", 2, 100), at_ms(0));
+        let mut is_announced = |now| {
+            leadership.record_liveness(&name, &state, now);
+            leadership.changed.remove(&name)
+        };
+        let expiry = at_ms(0).plus(REPORT_TTL);
+        assert!(is_announced(at_ms(0)) && !is_announced(expiry));
+        assert!(is_announced(expiry.plus(Duration::from_millis(1))));
+        assert!(!is_announced(expiry.plus(REPORT_TTL)));
+    }
+
+    #[test]
+    fn recovery_is_announced_if_only_a_reader_saw_the_expiry() {
+        let (name, state) = (cluster(), Bench::active("a b c", 1).state().clone());
+        let mut leadership = Leadership::new(1, at_ms(0));
+        let observed = leadership.observations.entry(cluster()).or_default();
+        observed.record(m("b"), standby("b", 2, 100), at_ms(0));
+        leadership.record_liveness(&name, &state, at_ms(0));
+        leadership.changed.clear();
+        drop(leadership.view(&name, at_ms(1000)));
+        assert_eq!(leadership.schedule.next_due(), None);
+        drop(leadership.view(&name, at_ms(9000)));
+        assert_eq!(leadership.schedule.next_due(), Some(at_ms(9000)));
+        leadership.observations.get_mut(&name).unwrap().confirm(&[(&m("b"), at_ms(9001))]);
+        leadership.record_liveness(&name, &state, at_ms(9001));
+        assert!(leadership.changed.contains(&name));
     }
 }

@@ -15,12 +15,14 @@ use quorate_domain::protocol::overload::{LATENESS_MIN, is_mass_outage};
 use quorate_domain::state::command::{Change, Command};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Boxed, Runtime as _};
-use quorate_types::{BootTime, ClusterName};
+use quorate_types::{BootTime, ClusterName, NodeName};
 
 use crate::admission::yield_now;
 use crate::memory::Leadership;
 use crate::proposals::{self, Priority};
-use crate::{Consensus, LeaderMemory, schedule};
+use crate::schedule::{self, Ticks};
+use crate::transitions::Transitions;
+use crate::{Consensus, LeaderMemory};
 
 /// Maximum number of clusters that are planned before other tasks get their turn.
 const PLAN_BATCH_SIZE: usize = 32;
@@ -32,8 +34,10 @@ const INFORMATIONAL_IN_FLIGHT_MAX: usize = 8;
 /// the leader is.
 const NODE_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(20);
 const NODE_CHECK_INTERVAL_MAX: Duration = Duration::from_millis(750);
-/// Time for which the count of unreachable nodes is reused, because it visits all clusters.
-const OUTAGE_COUNT_TTL: Duration = Duration::from_millis(100);
+/// Time for which the count of unreachable nodes is reused, per cluster and at least. It visits all
+/// clusters.
+const OUTAGE_COUNT_TTL_PER_CLUSTER: Duration = Duration::from_micros(50);
+const OUTAGE_COUNT_TTL_MIN: Duration = Duration::from_millis(100);
 /// Ratio of the pause between checks for a leadership transfer to the duration of one check, which
 /// visits all clusters.
 const TRANSFER_PAUSE_FACTOR: u32 = 200;
@@ -87,6 +91,8 @@ pub async fn run<R: Consensus, C: Clock>(
                 waiting: BTreeSet::new(),
                 queued: BTreeMap::new(),
                 busy: BTreeSet::new(),
+                transitions: Transitions::default(),
+                ticks: Ticks::new(options.tick, 0, 0),
                 check_nodes_at: BootTime::default(),
                 count_outage_at: BootTime::default(),
                 check_transfer_at: BootTime::default(),
@@ -117,15 +123,28 @@ pub(super) struct PlanLoop<R: Consensus, C> {
     pub(super) stable_since: Option<BootTime>,
     /// The control plane state of the previous pass.
     planned: Arc<ControlState>,
-    /// The clusters whose change waits for its turn, with the time at which it began to wait.
-    waiting: BTreeSet<(Priority, BootTime, ClusterName)>,
+    /// The clusters whose change waits for its turn.
+    waiting: BTreeSet<(Priority, Position, ClusterName)>,
     /// The key of each cluster in `waiting`.
-    queued: BTreeMap<ClusterName, (Priority, BootTime)>,
+    queued: BTreeMap<ClusterName, (Priority, Position)>,
     /// The clusters that have a proposal in flight.
     busy: BTreeSet<ClusterName>,
+    transitions: Transitions,
+    ticks: Ticks,
     check_nodes_at: BootTime,
     count_outage_at: BootTime,
     check_transfer_at: BootTime,
+}
+
+/// The order of waiting changes of one priority.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Position {
+    /// Before all changes.
+    Start,
+    /// The time at which the change began to wait.
+    Since(BootTime),
+    /// For a bootstrap, the first of its cluster's nodes, so that a node's clusters start together.
+    Node(Option<NodeName>),
 }
 
 /// Proposals in flight. Each gives its cluster and whether it was applied.
@@ -205,6 +224,11 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
         if now >= self.check_nodes_at {
             let (overdue, next) = leadership.sessions.expire(now);
             overdue.iter().for_each(|name| leadership.record_event(name, now));
+            let overdue_members = leadership.sessions.overdue_members();
+            self.ticks = Ticks::new(self.options.tick, state.clusters.len(), overdue_members);
+            let was_late =
+                !leadership.ledger.lateness.after(self.transitions.updated_at()).is_zero();
+            self.transitions.update(state.clusters.len(), was_late, now);
             let wait = next.map_or(NODE_CHECK_INTERVAL_MAX, |next| next.since(now));
             self.check_nodes_at =
                 now.plus(wait.clamp(NODE_CHECK_INTERVAL_MIN, NODE_CHECK_INTERVAL_MAX));
@@ -220,10 +244,11 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
         }
         let mut budget = PLAN_BATCH_SIZE;
         while budget > 0
-            && self.waiting.first().is_some_and(|(priority, ..)| self.has_room(*priority))
-            && let Some((_, _, name)) = self.waiting.pop_first()
+            && let Some(next) = self.next_waiting().filter(|next| self.has_room(next.0)).cloned()
         {
             budget -= 1;
+            self.waiting.remove(&next);
+            let (_, _, name) = next;
             self.queued.remove(&name);
             if let Some((change, why)) = self.plan(leadership, state, &name) {
                 match self.has_room(Priority::of(&change)) {
@@ -257,19 +282,26 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
         let mut plan = plan::plan(name, cluster, observed, &leadership.ledger, now, wall);
         let is_unreachable = |f: &Finding| matches!(f, Finding::HolderUnreachable { .. });
         if now >= self.count_outage_at && plan.findings.iter().any(is_unreachable) {
-            self.count_outage_at = now.plus(OUTAGE_COUNT_TTL);
+            let clusters = u32::try_from(state.clusters.len()).unwrap_or(u32::MAX);
+            let ttl = (clusters * OUTAGE_COUNT_TTL_PER_CLUSTER).max(OUTAGE_COUNT_TTL_MIN);
+            self.count_outage_at = now.plus(ttl);
             leadership.ledger.mass_outage = is_mass_outage(state, &leadership.ledger, now);
             plan = plan::plan(name, cluster, observed, &leadership.ledger, now, wall);
         }
         // Also with a proposal: a timeout must not wait for a queued change of low priority.
         let quiet = leadership.schedule.quiet_for(name, now);
         let renewed = leadership.ledger.last_acknowledged(name, cluster.epoch);
-        let is_heard = leadership.sessions.heard_members(name) >= cluster.members.len()
-            && renewed.is_some_and(|at| now.since(at) < cluster.spec.timing.overdue_timeout());
-        let interval =
-            schedule::interval((cluster, observed), &plan, (quiet, is_heard), self.options.tick);
-        // A cluster without a primary to lose needs no timer while it waits for its bootstrap.
-        if plan.proposal.as_ref().is_none_or(|c| Priority::of(c) != Priority::BeginBootstrap) {
+        let is_heard = leadership.sessions.heard_members(name) >= cluster.members.len();
+        let is_renewed =
+            renewed.is_some_and(|at| now.since(at) < cluster.spec.timing.overdue_timeout());
+        let interval = schedule::interval(
+            (cluster, observed),
+            &plan,
+            (quiet, is_heard, is_renewed),
+            self.ticks,
+        );
+        // No timeout leads to anything more urgent, and the cluster is planned again at its turn.
+        if plan.proposal.as_ref().is_none_or(|change| !Priority::of(change).begins_transition()) {
             leadership.schedule.plan_by(name, now.plus(interval));
         }
         let proposal = plan.proposal.map(|change| {
@@ -277,37 +309,62 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
             (change, decisive.map(Finding::to_string).collect::<Vec<_>>().join("; "))
         });
         leadership.record_findings(name, plan.findings, now);
+        leadership.record_liveness(name, cluster, now);
+        if cluster.active_primary().is_some() {
+            self.transitions.finish(name);
+        }
         proposal
     }
 
+    /// Returns the first waiting change. Those that wait for other clusters to get their primary
+    /// are skipped, because a change of lower priority may unblock commits.
+    fn next_waiting(&self) -> Option<&(Priority, Position, ClusterName)> {
+        let (_, _, any) = self.waiting.first()?;
+        let mut admitted = Priority::ALL.into_iter().filter(|p| self.transitions.admits(*p));
+        admitted.find_map(|priority| {
+            let from = (priority, Position::Start, any.clone());
+            self.waiting.range(from..).next().filter(|(found, ..)| *found == priority)
+        })
+    }
+
     fn has_room(&self, priority: Priority) -> bool {
-        self.busy.len()
-            < match priority {
-                Priority::Informational => INFORMATIONAL_IN_FLIGHT_MAX,
-                Priority::BeginBootstrap => BOOTSTRAP_IN_FLIGHT_MAX,
-                _ => IN_FLIGHT_MAX,
-            }
+        self.transitions.admits(priority)
+            && self.busy.len()
+                < match priority {
+                    Priority::Informational => INFORMATIONAL_IN_FLIGHT_MAX,
+                    Priority::BeginBootstrap => BOOTSTRAP_IN_FLIGHT_MAX,
+                    _ => IN_FLIGHT_MAX,
+                }
     }
 
     /// Proposes a change if nothing of at least its priority waits, and queues its cluster otherwise.
     fn propose_or_queue(&mut self, planned: PlannedChange, in_flight: &mut InFlight) {
         let (name, priority) = (&planned.0, Priority::of(&planned.1));
         let earlier = self.queued.remove(name);
-        if let Some((priority, since)) = earlier {
-            self.waiting.remove(&(priority, since, name.clone()));
+        if let Some((priority, position)) = earlier.clone() {
+            self.waiting.remove(&(priority, position, name.clone()));
         }
-        if self.has_room(priority) && self.waiting.first().is_none_or(|(p, ..)| *p > priority) {
+        if self.has_room(priority) && self.next_waiting().is_none_or(|(p, ..)| *p > priority) {
             return self.propose(planned, in_flight);
         }
-        let since = earlier.map_or_else(|| self.clock.now(), |(_, since)| since);
-        self.queued.insert(name.clone(), (priority, since));
-        self.waiting.insert((priority, since, name.clone()));
+        let position = match (priority, earlier) {
+            (Priority::BeginBootstrap, _) => {
+                let members =
+                    self.planned.cluster(name).into_iter().flat_map(|c| c.members.values());
+                Position::Node(members.map(|member| &member.node).min().cloned())
+            }
+            (_, Some((_, since @ Position::Since(_)))) => since,
+            _ => Position::Since(self.clock.now()),
+        };
+        self.queued.insert(name.clone(), (priority, position.clone()));
+        self.waiting.insert((priority, position, name.clone()));
     }
 
     fn propose(&mut self, (cluster, change, why): PlannedChange, in_flight: &mut InFlight) {
         if Priority::of(&change) != Priority::Informational {
             self.stable_since = None;
         }
+        self.transitions.record_proposal(&cluster, Priority::of(&change), self.clock.now());
         self.busy.insert(cluster.clone());
         let command = Command { cluster: cluster.clone(), at: self.clock.wall(), change };
         let (raft, timeout) = (self.raft.clone(), self.options.propose_timeout);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quorate_agent_rpc::wire::{self, PollReply, PollRequest, RpcError};
 use quorate_domain::member::logical_slots;
+use quorate_domain::protocol::overload::progress_interval;
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::nodes::RaftMember;
 use quorate_host::clock::Clock;
@@ -80,12 +81,15 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
             let mut is_due = subscription.last_change() > request.known_index || now >= deadline;
             if !is_due && now >= check_at {
                 let known = changes_only.map(|c| c.known).unwrap_or_default();
-                is_due = self.memory.has_new_presence(&request.clusters, known);
+                // When a zone is lost, every node has unreachable peers.
+                let clusters = self.raft.applied().get().state.clusters.len();
+                let counts_silence = now.since(started) >= progress_interval(clusters);
+                is_due = self.memory.has_new_presence(&request.clusters, known, counts_silence);
                 check_at = next_check(now);
             }
             if is_due {
                 // Changes that are committed during this wait share the reply.
-                let _turn = self.take_turn().await.ok_or_else(|| self.busy())?;
+                let _turn = self.take_poll_turn().await.ok_or_else(|| self.busy())?;
                 let latest = self.raft.applied().get();
                 // Update first, so that the reply's content is never newer than its index.
                 self.changes.update(latest.clone());
@@ -135,7 +139,7 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
             }
             if is_sent
                 || !partial
-                || self.memory.has_new_presence(std::slice::from_ref(name), known)
+                || self.memory.has_new_presence(std::slice::from_ref(name), known, true)
             {
                 presence
                     .insert(name.clone(), self.memory.presence(name, cluster.members.keys(), now));

@@ -28,10 +28,26 @@ pub(super) enum Priority {
 }
 
 impl Priority {
+    /// All priorities, the highest first.
+    pub(super) const ALL: [Self; 6] = [
+        Self::FinishFailover,
+        Self::CloseStopped,
+        Self::CloseUnreachable,
+        Self::Other,
+        Self::BeginBootstrap,
+        Self::Informational,
+    ];
+
+    /// Checks whether the change begins a failover or a bootstrap.
+    pub(super) fn begins_transition(self) -> bool {
+        matches!(self, Self::CloseStopped | Self::CloseUnreachable | Self::BeginBootstrap)
+    }
+
     pub(super) fn of(change: &Change) -> Self {
         match change {
             Change::Grant(_)
             | Change::RecordStop { .. }
+            | Change::RaiseEpoch { .. }
             | Change::CatchUp(_)
             | Change::RecordPromotion { .. }
             | Change::Activate { .. } => Self::FinishFailover,

@@ -4,13 +4,14 @@
 //! overdue or returns. The planner's timeouts all start at such an event, so the interval after it
 //! can grow with its age and still end each timeout only a fraction late.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_domain::ClusterState;
 use quorate_domain::plan::{Finding, Plan};
 use quorate_domain::state::observation::{MemberCondition, Observations};
 use quorate_types::{BootTime, ClusterName};
+use rustc_hash::FxHashMap;
 
 use crate::proposals::Priority;
 
@@ -19,10 +20,29 @@ const INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// Maximum interval for a cluster that waits for a time of day, or has no working primary.
 const ACTIVE_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
+/// The shortest intervals at which clusters are planned without an event. They grow with the number
+/// of clusters that may need them, which bounds the planner's share of the CPU.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Ticks {
+    /// For a cluster that may need a failover or runs an operation.
+    urgent: Duration,
+    calm: Duration,
+}
+
+impl Ticks {
+    pub(super) fn new(tick: Duration, clusters: usize, overdue_members: usize) -> Self {
+        let millis = |count: usize| Duration::from_millis(count as u64);
+        Self {
+            urgent: millis(overdue_members / 4).min(ACTIVE_INTERVAL_MAX).max(tick),
+            calm: millis(clusters).min(REST_INTERVAL_MIN).max(tick),
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
     queue: BTreeSet<(BootTime, ClusterName)>,
-    clusters: BTreeMap<ClusterName, Entry>,
+    clusters: FxHashMap<ClusterName, Entry>,
 }
 
 #[derive(Debug, Default)]
@@ -75,12 +95,13 @@ impl Schedule {
 }
 
 /// Returns the time until a cluster that has had no event for `quiet` is planned again.
-/// `is_heard` says whether heartbeats confirm all its reports and renew its lease in time.
+/// `is_heard` says whether heartbeats confirm all its reports, and `is_renewed` whether they renew
+/// its lease in time.
 pub(super) fn interval(
     (state, observed): (&ClusterState, &Observations),
     plan: &Plan,
-    (quiet, is_heard): (Duration, bool),
-    tick: Duration,
+    (quiet, is_heard, is_renewed): (Duration, bool, bool),
+    ticks: Ticks,
 ) -> Duration {
     let mut is_active = state.tenure.is_some() && state.active_primary().is_none()
         || state.running_operations().next().is_some()
@@ -94,10 +115,12 @@ pub(super) fn interval(
             _ => {}
         }
     }
-    if !is_active && is_heard && is_at_rest(state, observed, plan) {
+    if !is_active && is_heard && is_renewed && is_at_rest(state, observed, plan) {
         return (quiet / 4).clamp(REST_INTERVAL_MIN, INTERVAL_MAX);
     }
     let longest = if is_active { ACTIVE_INTERVAL_MAX } else { INTERVAL_MAX };
+    let is_urgent = is_active || state.tenure.is_some() && !is_renewed;
+    let tick = if is_urgent { ticks.urgent } else { ticks.calm };
     (quiet / 20).min(longest).max(tick).min(deadline)
 }
 

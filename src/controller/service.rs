@@ -43,7 +43,7 @@ pub(super) const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of calls other than renewals that are served at a time, the number that may wait, and for
 /// how long. The refusal arrives before the agent would repeat the call.
-const CALL_TURNS: usize = 2;
+const CALL_TURNS: usize = 8;
 const CALLS_WAITING_MAX: usize = 2048;
 const CALL_WAIT_MAX: Duration = LATENESS_MIN;
 /// The same for registrations that need a Raft log entry.
@@ -180,8 +180,18 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
 
     /// Waits for a turn to do work of lower priority than a renewal.
     pub(super) async fn take_turn(&self) -> Option<Admission> {
+        self.await_turn(self.calls.enter::<R::Runtime>()).await
+    }
+
+    /// Waits for a turn to answer a node's long poll. A refusal would cost as much as the reply, and
+    /// the node would learn of a grant only after its backoff.
+    pub(super) async fn take_poll_turn(&self) -> Option<Admission> {
+        self.await_turn(self.calls.enter_without_refusal()).await
+    }
+
+    async fn await_turn(&self, turn: impl Future<Output = Option<Admission>>) -> Option<Admission> {
         let arrived = self.clock.now();
-        let turn = self.calls.enter::<R::Runtime>().await;
+        let turn = turn.await;
         if turn.is_some() {
             yield_now().await;
         }
@@ -465,7 +475,7 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         let Some(pending) = PendingRenewals::record(self.memory.clone(), claims, now) else {
             return Err(self.not_leader());
         };
-        let wait = self.batcher.delay(now);
+        let wait = self.batcher.delay(now, self.raft.applied().get().state.clusters.len());
         if !wait.is_zero() {
             R::Runtime::sleep(wait).await;
         }

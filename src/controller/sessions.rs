@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use quorate_agent_rpc::wire::{Heartbeat, LeaseClaim};
 use quorate_types::{BootTime, ClusterName, MemberName, NodeName};
+use rustc_hash::FxHashMap;
 
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
-    nodes: BTreeMap<NodeName, Session>,
+    nodes: FxHashMap<NodeName, Session>,
     /// The node and the agent run that sent each member's newest report, if heartbeats confirm it.
-    senders: BTreeMap<ClusterName, BTreeMap<MemberName, (NodeName, u64)>>,
+    senders: FxHashMap<ClusterName, BTreeMap<MemberName, (NodeName, u64)>>,
 }
 
 #[derive(Debug, Default)]
@@ -154,6 +155,12 @@ impl Sessions {
             }
         }
         (clusters, next)
+    }
+
+    /// Returns the number of members on nodes whose heartbeat is overdue.
+    pub(super) fn overdue_members(&self) -> usize {
+        let overdue = self.nodes.values().filter(|session| session.is_overdue);
+        overdue.map(|session| session.clusters.len()).sum()
     }
 
     pub(super) fn forget_cluster(&mut self, cluster: &ClusterName) {

@@ -534,8 +534,9 @@ async fn more_proxies_than_status_watches_get_their_routes_and_only_changes() {
     let heartbeat = with_timeout(streams[0].message()).await.unwrap().unwrap();
     assert_eq!(heartbeat, v1::WatchRoutesResponse::default());
 
-    // Nothing announces that the members' reports have expired.
+    // The members' reports expire.
     served.fake.update_view(|view| view.now = view.now.plus(Duration::from_secs(5)));
+    served.fake.announce_observations();
     for stream in &mut streams {
         let changed = with_timeout(async {
             loop {

@@ -20,6 +20,7 @@ use quorate_domain::state::observation::{
     PromotionProgress, ReportSequence, StandbyProgress, StandbyView,
 };
 use quorate_domain::state::{ClusterPhase, ClusterSpec, ClusterState, Member, Tenure, TenureStage};
+use quorate_domain::status::cluster_views::ObservationVersions;
 use quorate_domain::status::view::{ClusterView, ControllerInfo, NodeView, RaftLeadership};
 use quorate_domain::{Command, CommandReply, ControlState, RaftPosition, apply};
 use quorate_net::NodeIdentity;
@@ -49,6 +50,7 @@ pub enum ProposalMode {
 
 pub struct FakeNode {
     view: quorate_host::watch::Sender<Arc<NodeView>>,
+    observations: quorate_host::watch::Sender<ObservationVersions>,
     pub proposals: Mutex<ProposalMode>,
     pub barriers: Mutex<u64>,
 }
@@ -70,6 +72,7 @@ impl FakeNode {
         let view = NodeView { node: name.to_owned(), leadership, ..view() };
         Arc::new(FakeNode {
             view: quorate_host::watch::Sender::new(Arc::new(view)),
+            observations: quorate_host::watch::Sender::default(),
             proposals: Mutex::new(ProposalMode::Apply),
             barriers: Mutex::new(0),
         })
@@ -93,6 +96,14 @@ impl FakeNode {
         });
     }
 
+    /// Announces that the members' reports have changed or expired, as the planner would.
+    pub fn announce_observations(&self) {
+        self.observations.send_if_modified(|versions| {
+            versions.insert(main_cluster(), Default::default());
+            true
+        });
+    }
+
     /// Changes the state as a committed command would.
     pub fn update_cluster(&self, f: impl FnOnce(&mut ClusterState)) {
         self.update_view(|view| {
@@ -111,6 +122,10 @@ impl NodeSource for FakeNode {
     fn watch_view(&self) -> quorate_host::watch::Receiver<Arc<NodeView>> {
         self.view.subscribe()
     }
+    fn watch_observations(&self) -> quorate_host::watch::Receiver<ObservationVersions> {
+        self.observations.subscribe()
+    }
+
     async fn propose(&self, command: Command) -> Result<CommandReply, ProposeError> {
         let proposals = *self.proposals.lock().unwrap();
         if proposals == ProposalMode::Unavailable {

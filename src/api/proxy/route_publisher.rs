@@ -12,7 +12,6 @@ use quorate_pb::v1;
 use quorate_types::ClusterName;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::coop::consume_budget;
-use tokio::task::yield_now;
 
 use crate::error::Error;
 use crate::handlers::clients::{CLUSTERS_MAX, PROXIES_MAX};
@@ -30,8 +29,6 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum time between two checks for committed changes, as a multiple of the duration of the last
 /// check. It limits them to a fraction of a core.
 const CHECK_INTERVAL_FACTOR: u32 = 4;
-/// Number of clusters that are built before other tasks get a turn.
-const BATCH_CLUSTERS: usize = 32;
 
 /// Subscribes proxies to routes. The task starts with the first subscription.
 pub(crate) struct RoutePublisher {
@@ -144,7 +141,7 @@ async fn publish(
     mut requests: mpsc::UnboundedReceiver<Request>,
 ) {
     let (mut views, mut observations) = (source.watch_view(), source.watch_observations());
-    let mut table = RouteTable::default();
+    let (mut table, mut batch) = (RouteTable::default(), Vec::new());
     let (mut sweep, mut next_check) =
         (Box::pin(sleep(SWEEP_INTERVAL)), Box::pin(sleep(Duration::ZERO)));
     loop {
@@ -157,16 +154,11 @@ async fn publish(
             }
         };
         let is_sweep = tokio::select! {
-            request = requests.recv() => {
-                match request {
-                    Some(Request::Subscribe(subscriber)) => {
-                        let (versions, view) = (observations.get(), source.view());
-                        table.update(&view, versions, false).await;
-                        table.add(subscriber, &view).await;
-                    }
-                    Some(Request::Unsubscribe { subscriber, .. }) => table.remove(&subscriber),
-                    None => return,
+            count = requests.recv_many(&mut batch, PROXIES_MAX) => {
+                if count == 0 {
+                    return;
                 }
+                table.apply(std::mem::take(&mut batch), observations.get(), &source.view()).await;
                 continue;
             }
             () = await_shutdown(&mut shutdown), if is_watched => {
@@ -201,6 +193,8 @@ struct RouteTable {
     clusters: BTreeMap<ClusterName, WatchedCluster>,
     /// The watched clusters whose primary is changing.
     changing: BTreeSet<ClusterName>,
+    /// The other clusters whose reports have changed or expired since their routes were built.
+    reported: BTreeSet<ClusterName>,
     controllers: Vec<String>,
     /// The state and the observations at the last update.
     state: Arc<ControlState>,
@@ -211,16 +205,41 @@ struct RouteTable {
 struct WatchedCluster {
     subscribers: BTreeMap<usize, Arc<Subscriber>>,
     cache: CachedRoutes,
-    has_new_reports: bool,
 }
 
 impl RouteTable {
+    /// Serves all waiting requests with one update. All proxies turn to a new leader at once, and an
+    /// update for each would take longer than they wait.
+    async fn apply(
+        &mut self,
+        requests: Vec<Request>,
+        versions: ObservationVersions,
+        view: &NodeView,
+    ) {
+        let mut added = BTreeMap::new();
+        for request in requests {
+            match request {
+                Request::Subscribe(subscriber) => _ = added.insert(subscriber.id(), subscriber),
+                Request::Unsubscribe { subscriber, .. } => {
+                    added.remove(&subscriber.id());
+                    self.remove(&subscriber);
+                }
+            }
+        }
+        if !added.is_empty() {
+            self.update(view, versions, false).await;
+        }
+        for subscriber in added.into_values() {
+            self.add(subscriber, view).await;
+        }
+    }
+
     async fn add(&mut self, subscriber: Arc<Subscriber>, view: &NodeView) {
         if let Err(error) = require_leader(view) {
             return subscriber.outbox.put(|unread| unread.error = Some(error));
         }
         let mut clusters = BTreeMap::new();
-        for (done, name) in subscriber.clusters.iter().enumerate() {
+        for name in &subscriber.clusters {
             if !self.clusters.contains_key(name) {
                 self.clusters.insert(name.clone(), WatchedCluster::default());
                 self.rebuild(name, view);
@@ -228,9 +247,7 @@ impl RouteTable {
             let cluster = self.clusters.entry(name.clone()).or_default();
             cluster.subscribers.insert(subscriber.id(), subscriber.clone());
             clusters.extend(cluster.cache.routes().map(|routes| (name.clone(), Some(routes))));
-            if done % BATCH_CLUSTERS == 0 {
-                yield_now().await;
-            }
+            consume_budget().await;
         }
         subscriber.outbox.put(|unread| {
             unread.clusters = clusters;
@@ -286,30 +303,23 @@ impl RouteTable {
         for name in self.observed.changed_since(&observed) {
             if self.changing.contains(name) {
                 due.insert(name.clone());
-            } else if let Some(cluster) = self.clusters.get_mut(name) {
-                cluster.has_new_reports = true;
+            } else {
+                self.reported.insert(name.clone());
             }
         }
         if is_sweep {
-            for (name, cluster) in &mut self.clusters {
-                if cluster.has_new_reports || cluster.cache.has_expired_report(name, view) {
-                    due.insert(name.clone());
-                }
-                consume_budget().await;
-            }
+            due.append(&mut self.reported);
         }
-        for (done, name) in due.iter().enumerate() {
+        for name in &due {
             self.rebuild(name, view);
-            if (done + 1) % BATCH_CLUSTERS == 0 {
-                yield_now().await;
-            }
+            consume_budget().await;
         }
     }
 
     /// Builds a cluster's routes if it is watched, and passes a change to its subscribers.
     fn rebuild(&mut self, name: &ClusterName, view: &NodeView) {
         let Some(cluster) = self.clusters.get_mut(name) else { return };
-        cluster.has_new_reports = false;
+        self.reported.remove(name);
         let change = cluster.cache.rebuild(name, view);
         if cluster.cache.is_changing_primary() {
             self.changing.insert(name.clone());

@@ -6,10 +6,10 @@
 //! remaining difference between clock rates is covered by [`LeaseTiming::failover_wait`]. The proof
 //! is in `docs/design/leases.md`.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_types::{BootTime, ClusterName, Epoch};
+use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
 
 use crate::mutant::{self, Mutant};
@@ -153,7 +153,7 @@ pub struct LeaderLedger {
     term: u64,
     elected: BootTime,
     // Index into `leases`, so that answering a renewal needs no search.
-    slots: BTreeMap<ClusterName, usize>,
+    slots: FxHashMap<ClusterName, usize>,
     leases: Vec<ClusterLeases>,
     next_ticket: u64,
     /// The periods in which this leader was late.
@@ -181,7 +181,7 @@ impl LeaderLedger {
         Self {
             term,
             elected: now,
-            slots: BTreeMap::new(),
+            slots: FxHashMap::default(),
             leases: Vec::new(),
             next_ticket: 0,
             lateness: Lateness::default(),

@@ -10,7 +10,8 @@ use quorate_types::ClusterName;
 use crate::state::cluster_map::ClusterMap;
 use crate::status::view::ClusterView;
 
-/// One marker per observed cluster, replaced whenever the cluster gets a new report or finding.
+/// One marker per observed cluster, replaced whenever the cluster gets a new report or finding, and
+/// when a report or its primary's lease expires.
 /// [`ClusterMap::changed_since`] names the clusters that changed between any two copies.
 pub type ObservationVersions = ClusterMap<()>;
 
