@@ -40,7 +40,7 @@ pub struct Arguments {
     #[arg(long, default_value_t = 3.0)]
     pub overload_factor: f64,
     /// Timeout of each wait for primaries or for rest, in seconds. It aborts the run.
-    #[arg(long, alias = "patience", default_value_t = 120)]
+    #[arg(long, alias = "patience", default_value_t = 300)]
     pub timeout: u64,
     /// Runs the simulated nodes, controlled through standard input.
     #[arg(long, hide = true)]

@@ -20,16 +20,17 @@ use std::time::Duration;
 
 use quorate_agent_rpc::RpcClient;
 use quorate_agent_rpc::wire::PollRequest;
+use quorate_bench::ms;
 use quorate_bench::stats::Series;
-use quorate_bench::{ms, runtime};
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::generation::Generation;
 use quorate_harness::{STEP_TIMEOUT, until};
 use quorate_host::clock::boot_now;
+use quorate_host::priority;
 use quorate_types::BootTime;
 use quorate_types::lock::MutexExt;
 use serde_json::{Value, json};
-use tokio::runtime::Handle;
+use tokio::runtime::{Builder, Handle};
 use tokio::task::JoinHandle;
 
 use crate::messages::{Census, FailoverTimes, FleetCommand, FleetSettings, Latencies};
@@ -47,7 +48,15 @@ const LEVEL_POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Executes commands from standard input, and exits when it ends.
 pub fn serve() -> ! {
-    let runtime = runtime();
+    // Real agents have the controllers' priority. Without it these would starve.
+    priority::leave_session().expect("start a session");
+    priority::raise_session(priority::DAEMON_NICE);
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(2)
+        .on_thread_start(priority::raise_daemon_thread)
+        .enable_all()
+        .build()
+        .expect("create the runtime");
     let _context = runtime.enter();
     let mut fleet: Option<Fleet> = None;
     for line in std::io::stdin().lines().map_while(Result::ok) {

@@ -9,6 +9,7 @@ use quorate_domain::protocol::failsafe::PromiseRequest;
 use quorate_domain::protocol::primary_probe::ProbeResult;
 use quorate_domain::state::generation::Generation;
 use quorate_host::watch;
+use quorate_types::BootTime;
 use quorate_types::lock::MutexExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -28,6 +29,8 @@ const BUSY_BACKOFF: Duration = Duration::from_millis(250);
 /// Maximum number of concurrent registrations of a node, so that the load on the leader follows the
 /// number of nodes when all members start at once.
 const REGISTRATIONS_MAX: usize = 4;
+/// Time added to the timeout of the first poll each time all controllers have failed it.
+const FIRST_POLL_EXTENSION: Duration = Duration::from_secs(1);
 
 /// Failure of an RPC to a controller.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
@@ -57,17 +60,21 @@ struct ControllerAddresses {
     all: Vec<String>,
     // Generation and index of the last controller list from the leader.
     reported_at: (Generation, u64),
-    pacing: Pacing,
+    // `None` until the first poll is answered.
+    pacing: Option<Pacing>,
     // Number of consecutive failed calls.
     failures: usize,
     // Controllers that did not answer. If one of them leads, a follower forwards calls to it.
     unreachable: BTreeSet<String>,
     // Duration of the last successful report or renewal.
     latency: Duration,
+    // The same for the last call that took a turn in the leader's queue, even if it was refused.
+    queue_latency: Duration,
     // Whether the node sends heartbeats. They alone then decide whether a controller responds, so
     // that slow calls of lower priority do not send the lease renewals elsewhere.
     has_heartbeat: bool,
     registrations: usize,
+    last_registration: Option<BootTime>,
 }
 
 #[derive(Debug, Clone)]
@@ -77,22 +84,18 @@ struct NextTarget {
 }
 
 /// Counts a registration until it is answered or canceled.
-struct OpenRegistration<'a> {
-    controllers: &'a Mutex<ControllerAddresses>,
-    count: usize,
-}
+struct OpenRegistration<'a>(&'a Mutex<ControllerAddresses>);
 
 impl<'a> OpenRegistration<'a> {
     fn new(controllers: &'a Mutex<ControllerAddresses>) -> Self {
-        let count = &mut controllers.lock_unpoisoned().registrations;
-        *count += 1;
-        Self { controllers, count: *count }
+        controllers.lock_unpoisoned().registrations += 1;
+        Self(controllers)
     }
 }
 
 impl Drop for OpenRegistration<'_> {
     fn drop(&mut self) {
-        self.controllers.lock_unpoisoned().registrations -= 1;
+        self.0.lock_unpoisoned().registrations -= 1;
     }
 }
 
@@ -117,12 +120,14 @@ impl<T: Transport> RpcClient<T> {
                 configured: controllers.clone(),
                 all: controllers,
                 reported_at: (Generation(0), 0),
-                pacing: Pacing::default(),
+                pacing: None,
                 failures: 0,
                 unreachable: BTreeSet::new(),
                 latency: Duration::ZERO,
+                queue_latency: Duration::ZERO,
                 has_heartbeat: false,
                 registrations: 0,
+                last_registration: None,
             })),
             reported_controllers: Arc::default(),
             next: Arc::new(Mutex::new(NextTarget { address, index: 0 })),
@@ -138,7 +143,7 @@ impl<T: Transport> RpcClient<T> {
     /// Returns the parameter that lengthens the agent's RPC intervals as the number of clusters
     /// grows, as last reported by the control plane leader.
     pub fn pacing(&self) -> Pacing {
-        self.addresses().pacing
+        self.addresses().pacing.unwrap_or_default()
     }
 
     /// Returns the parameter that lengthens the backoff after a failed RPC as the number of
@@ -146,7 +151,7 @@ impl<T: Transport> RpcClient<T> {
     /// leader may simply have changed.
     pub fn retry_pacing(&self) -> Pacing {
         let addresses = self.addresses();
-        if addresses.failures > addresses.all.len() { addresses.pacing } else { Pacing::default() }
+        addresses.pacing.filter(|_| addresses.failures > addresses.all.len()).unwrap_or_default()
     }
 
     /// Returns the delay before a failed call is repeated, at least `usual`.
@@ -321,7 +326,8 @@ impl<T: Transport> RpcClient<T> {
                     RpcError::Unavailable { .. } | RpcError::Generation { .. } => {
                         self.switch_from(address, None);
                     }
-                    RpcError::Rejected(_) | RpcError::Malformed { .. } | RpcError::Busy => {}
+                    RpcError::Busy => self.addresses().queue_latency = BUSY_BACKOFF,
+                    RpcError::Rejected(_) | RpcError::Malformed { .. } => {}
                 }
             }
         }
@@ -336,8 +342,12 @@ impl<T: Transport> RpcClient<T> {
         self.switch_from(address, None);
     }
 
-    pub(super) fn note_latency(&self, latency: Duration) {
-        self.addresses().latency = latency;
+    pub(super) fn note_latency(&self, method: Method, latency: Duration) {
+        let addresses = &mut *self.addresses();
+        addresses.latency = latency;
+        if method != Method::Renew {
+            addresses.queue_latency = latency;
+        }
     }
 
     /// Directs the next RPC back to a controller that turned out to be slow, not down.
@@ -357,17 +367,47 @@ impl<T: Transport> RpcClient<T> {
         }
     }
 
-    /// Registers a member. Fails as busy while too many registrations of the node are open.
+    /// Checks whether a member of the node may register now, and if so counts on it doing that.
+    pub fn take_registration_turn(&self, now: BootTime) -> bool {
+        let addresses = &mut *self.addresses();
+        let spacing = match addresses.pacing {
+            // The size of the control plane is unknown.
+            None => Some(Duration::ZERO),
+            Some(pacing) => {
+                pacing.registration_spacing(addresses.latency.max(addresses.queue_latency))
+            }
+        };
+        let is_due =
+            |spacing| addresses.last_registration.is_none_or(|at| now.since(at) >= spacing);
+        let has_turn = match spacing {
+            Some(spacing) => addresses.registrations == 0 && is_due(spacing),
+            None => addresses.registrations < REGISTRATIONS_MAX,
+        };
+        if has_turn {
+            addresses.last_registration = Some(now);
+        }
+        has_turn
+    }
+
+    /// Registers a member.
     pub async fn register(
         &self,
         request: &RegisterRequest,
         deadline: Duration,
     ) -> Result<RegisterReply, RpcFailure> {
-        let registration = OpenRegistration::new(&self.controllers);
-        if registration.count > REGISTRATIONS_MAX {
-            return Err(RpcFailure::Remote { address: self.target(), error: RpcError::Busy });
+        let _open = OpenRegistration::new(&self.controllers);
+        let result = self.attempt(Method::Register, request, deadline).await;
+        let addresses = &mut *self.addresses();
+        match &result {
+            // No report may follow that measures it again.
+            Ok(_) => addresses.queue_latency /= 2,
+            // It causes no work, and is repeated, so it must not use up the other members' turns.
+            Err(RpcFailure::Remote { error: RpcError::Rejected(_), .. }) => {
+                addresses.last_registration = None;
+            }
+            Err(_) => {}
         }
-        self.attempt(Method::Register, request, deadline).await
+        result
     }
 
     /// Reports a member's status.
@@ -385,8 +425,16 @@ impl<T: Transport> RpcClient<T> {
         request: &PollRequest,
         deadline: Duration,
     ) -> Result<PollReply, RpcFailure> {
+        // Until the first reply nothing tells how slow the leader is. If it is busy with the
+        // handshakes of all nodes, short timeouts would only send the node to each controller in turn.
+        let rounds = {
+            let addresses = self.addresses();
+            let failures = if addresses.pacing.is_none() { addresses.failures } else { 0 };
+            u32::try_from(failures / addresses.all.len().max(1)).unwrap_or(u32::MAX)
+        };
+        let deadline = deadline + (rounds * FIRST_POLL_EXTENSION).min(EXTENSION_MAX);
         let reply: PollReply = self.attempt(Method::Poll, request, deadline).await?;
-        self.addresses().pacing = Pacing(reply.crowd);
+        self.addresses().pacing = Some(Pacing(reply.crowd));
         Ok(reply)
     }
 
@@ -466,6 +514,23 @@ mod tests {
             address: (*address).to_owned(),
         };
         (1..).zip(list).map(controller).collect()
+    }
+
+    #[test]
+    fn registrations_are_spaced_by_the_latency_of_a_large_control_plane() {
+        let client = RpcClient::new(Arc::new(UnreachableTransport), vec!["n1".to_owned()]);
+        let has_turn = |ms| client.take_registration_turn(quorate_domain::fixture::at_ms(ms));
+        client.note_latency(Method::Reports, Duration::from_millis(100));
+        client.note_latency(Method::Renew, Duration::from_millis(1));
+        client.addresses().pacing = Some(Pacing(10));
+        assert!(has_turn(0) && has_turn(0));
+        client.addresses().pacing = Some(Pacing(1000));
+        assert!(!has_turn(3999) && has_turn(4000) && !has_turn(4000));
+        client.note_latency(Method::Reports, Duration::from_millis(1));
+        let open = OpenRegistration::new(&client.controllers);
+        assert!(!has_turn(4040));
+        drop(open);
+        assert!(has_turn(4040));
     }
 
     #[test]

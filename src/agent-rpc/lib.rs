@@ -4,9 +4,9 @@
 //! server side is in `controller`.
 //!
 //! An agent registers its members, reports their status, long-polls for the committed state, renews
-//! its leases and, on request, sends PostgreSQL's settings catalog. All calls are unary, so that a
-//! lost, a slow and a simulated leader look the same. One call is between agents: a primary that
-//! cannot reach any controller asks its peers to promise not to take part in a grant.
+//! its leases and, on request, sends PostgreSQL's settings catalog. Each call has one reply, so
+//! that a lost, a slow and a simulated leader look the same. One call is between agents: a primary
+//! that cannot reach any controller asks its peers to promise not to take part in a grant.
 
 pub mod client;
 pub mod forwarding;

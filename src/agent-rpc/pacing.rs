@@ -9,6 +9,12 @@ use std::time::Duration;
 use quorate_domain::protocol::overload;
 use quorate_domain::state::observation::REPORT_TTL;
 
+/// Number of clusters from which a node spaces its registrations.
+const SPACED_REGISTRATION_CLUSTERS: u32 = 100;
+/// The time between two registrations as a multiple of the leader's latency, and its maximum.
+const REGISTRATION_SPACING_FACTOR: u32 = 40;
+const REGISTRATION_SPACING_MAX: Duration = Duration::from_secs(20);
+
 /// The number of clusters in the control plane (0 if unknown), by which an agent lengthens the
 /// intervals between its repeated RPCs.
 #[derive(Debug, Clone, Copy, Default)]
@@ -35,6 +41,13 @@ impl Pacing {
     /// progress. Below a thousand clusters it is shorter than the interval at which they are built.
     pub fn progress_interval(self) -> Duration {
         overload::progress_interval(self.0 as usize)
+    }
+
+    /// Returns the time between two registrations of a node, or `None` if they may overlap. Each
+    /// registration leads to a bootstrap or a clone, so a slow leader must get fewer of them.
+    pub fn registration_spacing(self, latency: Duration) -> Option<Duration> {
+        (self.0 >= SPACED_REGISTRATION_CLUSTERS)
+            .then(|| (REGISTRATION_SPACING_FACTOR * latency).min(REGISTRATION_SPACING_MAX))
     }
 
     /// Returns the backoff after a failed lease renewal, short enough for several attempts within

@@ -86,6 +86,10 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
             };
             requests.send(&request, timed.collect(), now, timeout);
             due = now.plus(interval.max(HEDGE_DELAY));
+            if claims.is_empty() {
+                // No lease depends on it, so a slow leader gets the next one only after its reply.
+                due = due.max(requests.overdue_at().unwrap_or(due));
+            }
         }
         let wake_at = requests.overdue_at().map_or(due, |at| at.min(due));
         let wait = if is_idle { Duration::from_secs(1) } else { wake_at.since(now) };
@@ -151,7 +155,11 @@ fn schedule<D: Database, C: Clock>(
     cache: &StateCache,
     claims: &[LeaseClaim],
 ) -> (Duration, Duration) {
-    let (mut interval, mut timeout) = (LeaseTiming::default().renew_interval(), HEDGE_DELAY);
+    let default = LeaseTiming::default();
+    // The late reply to a heartbeat without leases still shows that the leader is alive, and
+    // a longer timeout lets it wait longer for a slow leader.
+    let mut timeout = if claims.is_empty() { 2 * default.write_window() } else { HEDGE_DELAY };
+    let mut interval = default.renew_interval();
     for (_, timing) in claims.iter().filter_map(|claim| claimant(members, cache, claim)) {
         interval = interval.min(timing.renew_interval());
         timeout = timeout.max(timing.write_window());

@@ -48,7 +48,13 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
         let mut wake_at = next_scan;
         for (i, member) in members.iter().enumerate() {
             // The leader forgets the reports of a cluster that is removed and created again.
-            let state = member.state().map(|state| (state.next_event, state.epoch));
+            let name = &member.member.name;
+            let state = member
+                .state()
+                .filter(|state| {
+                    state.members.contains_key(name) || state.removed.contains_key(name)
+                })
+                .map(|state| (state.next_event, state.epoch));
             if std::mem::replace(&mut states[i], state) != state {
                 let key = (member.member.cluster.clone(), member.member.name.clone());
                 session.outbox().forget(&key);
@@ -56,7 +62,9 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
             }
             // Read first, so that a promise that expires meanwhile is not missed.
             let withheld = member.seal_withheld_for();
+            // The leader would refuse the report of a member that is not registered.
             if (scan || woken[i])
+                && state.is_some()
                 && let Some(request) = crate::report::request(member)
             {
                 let pace =

@@ -22,6 +22,9 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 const REFUSAL_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum number of times that consecutive slow attempts double the timeout and the backoff.
 const DOUBLINGS_MAX: u32 = 3;
+/// Time for which a late update extends the heartbeat timeout, and the longest extension.
+const LATENESS_TTL: Duration = Duration::from_secs(10);
+const EXTENSION_MAX: Duration = Duration::from_secs(5);
 
 /// A change of routes, or a heartbeat.
 #[derive(Debug)]
@@ -38,12 +41,14 @@ pub struct RouteWatch {
     client: Client,
     request: v1::WatchRoutesRequest,
     stream: Option<RouteStream>,
+    /// By how much a recent update was late, and when it arrived.
+    lateness: Option<(Duration, Instant)>,
 }
 
 impl RouteWatch {
     /// Creates the watch. It connects when [`Self::next`] is called.
     pub fn new(client: Client, request: v1::WatchRoutesRequest) -> Self {
-        Self { client, request, stream: None }
+        Self { client, request, stream: None, lateness: None }
     }
 
     /// Waits for the next update, however long there is no leader. Calls `on_failure` with the
@@ -52,23 +57,34 @@ impl RouteWatch {
         let (client, request) = (&self.client, &self.request);
         let mut replacement = None;
         if let Some(stream) = &mut self.stream {
+            let started = Instant::now();
+            // A leader that was slow is likely to be slow again, and each search costs connections.
+            let lateness = self.lateness.filter(|(_, at)| started - *at < LATENESS_TTL);
+            let search_delay = HEARTBEAT_TIMEOUT
+                + lateness
+                    .map_or(Duration::ZERO, |(by, _)| (HEARTBEAT_TIMEOUT + by).min(EXTENSION_MAX));
             let search = async {
-                sleep(HEARTBEAT_TIMEOUT).await;
+                sleep(search_delay).await;
                 let others = Client { excluded: client.leader.clone(), ..client.clone() };
                 // Boxed, so that each heartbeat does not move a large future.
                 let among_others = Box::pin(find_leader(others, request, &mut on_failure));
-                timeout(STREAM_TIMEOUT - HEARTBEAT_TIMEOUT, among_others).await.ok()
+                timeout(STREAM_TIMEOUT - search_delay, among_others).await.ok()
             };
             tokio::select! {
                 biased;
                 message = stream.message() => match message {
-                    Ok(Some(changes)) => return self.update(changes, None),
+                    Ok(Some(changes)) => {
+                        if let Some(by) = started.elapsed().checked_sub(HEARTBEAT_TIMEOUT) {
+                            self.lateness = Some((by, Instant::now()));
+                        }
+                        return self.update(changes, None);
+                    }
                     Ok(None) | Err(_) => sleep(jittered(RETRY_BACKOFF)).await,
                 },
                 found = search => replacement = found,
             }
         }
-        self.stream = None;
+        (self.stream, self.lateness) = (None, None);
         let (client, stream, first) = match replacement {
             Some(found) => found,
             None => Box::pin(find_leader(client.clone(), request, &mut on_failure)).await,

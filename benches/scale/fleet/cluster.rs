@@ -137,12 +137,13 @@ impl SimulatedCluster {
     }
 
     pub fn is_report_due(&self, m: usize) -> bool {
-        self.is_report_due[m]
+        self.is_report_due[m] && self.members[m].is_listed()
     }
 
     /// Returns the report of member `m` if its status may have changed since the last one.
     pub fn take_report(&mut self, m: usize, run: u64) -> Option<MemberReport> {
-        std::mem::take(&mut self.is_report_due[m]).then(|| self.report(m, run))
+        let is_due = self.members[m].is_listed() && std::mem::take(&mut self.is_report_due[m]);
+        is_due.then(|| self.report(m, run))
     }
 
     pub fn report(&mut self, m: usize, run: u64) -> MemberReport {

@@ -39,7 +39,6 @@ pub async fn run(node: &SimulatedNode) {
         if now >= due || has_new_claim || overdue {
             let heartbeat = node.outbox().heartbeat(now, interval);
             let confirms_all = heartbeat.unconfirmed.is_empty();
-            let timeout = if claims.is_empty() { HEDGE_DELAY } else { timing.write_window() };
             let request = RenewRequest {
                 node: node.name.clone(),
                 claims,
@@ -47,8 +46,12 @@ pub async fn run(node: &SimulatedNode) {
                 generation: Generation::FIRST,
                 heartbeat: Some(heartbeat),
             };
+            let timeout = timing.write_window() * if held.is_empty() { 2 } else { 1 };
             requests.send(&request, (held.clone(), confirms_all), now, timeout);
             due = now.plus(interval.max(HEDGE_DELAY));
+            if held.is_empty() {
+                due = due.max(requests.overdue_at().unwrap_or(due));
+            }
         }
         let wake_at = [Some(due), requests.overdue_at(), next_expiry].into_iter().flatten().min();
         let CompletedCall { key: (claimed, confirms_all), sent, is_newest, result } = tokio::select! {

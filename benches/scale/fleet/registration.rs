@@ -15,9 +15,6 @@ use super::node::{HostedMember, SimulatedNode, sleep_until};
 
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(4);
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
-/// The client's limit on concurrent registrations. Checking it here spares building the requests
-/// that the client would refuse.
-const OPEN_MAX: usize = 4;
 
 #[derive(Clone, Default)]
 struct Registration {
@@ -32,7 +29,7 @@ pub async fn run(node: &SimulatedNode) {
     let mut registrations = vec![Registration::default(); node.members.len()];
     let mut open = FuturesUnordered::new();
     loop {
-        let (now, mut wake_at) = (boot_now(), None);
+        let (now, mut wake_at, mut has_begun) = (boot_now(), None, false);
         for (i, (hosted, registration)) in node.members.iter().zip(&mut registrations).enumerate() {
             let (is_listed, is_primary, system_id) = {
                 let member = &node.world.cluster(hosted.n).members[hosted.m];
@@ -44,7 +41,10 @@ pub async fn run(node: &SimulatedNode) {
             }
             if now >= registration.next_attempt {
                 registration.next_attempt = now.plus(RETRY_INTERVAL);
-                if open.len() < OPEN_MAX {
+                // The client counts a registration only once its future is polled.
+                if !std::mem::replace(&mut has_begun, true)
+                    && node.client.take_registration_turn(now)
+                {
                     registration.is_open = true;
                     let request = request(node, hosted, system_id);
                     open.push(async move {

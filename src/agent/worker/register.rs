@@ -33,7 +33,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         // A slow control plane must not delay a running primary.
         let is_primary = self.shared.lock().primary_epoch().is_some();
-        if is_primary && listed {
+        if is_primary && listed || !self.client.take_registration_turn(now) {
             return;
         }
         self.register_at = now.plus(Duration::from_millis(300));
