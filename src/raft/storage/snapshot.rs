@@ -4,13 +4,15 @@
 //! the leader while a local one is being built, and the log before the newer one may already be
 //! purged.
 
+use std::io::{self, BufWriter};
 use std::sync::{Arc, Mutex};
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use openraft::AsyncRuntime;
 use quorate_domain::ControlState;
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_types::lock::MutexExt;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::storage::kv::{Batch, Error, Keyspace, KvEngine};
 use crate::storage::log_store::submit_synced;
@@ -36,8 +38,44 @@ struct LevelOnly {
     level: FeatureLevel,
 }
 
+/// Number of clusters from which the state is compressed. The Raft log waits while a snapshot is
+/// written, and each cluster adds several kilobytes of repetitive JSON.
+const COMPRESSED_CLUSTERS_MIN: usize = 64;
+const COMPRESSION_LEVEL: i32 = 1;
+/// The first bytes of a serialized [`CompressedState`].
+const COMPRESSED_PREFIX: &[u8] = br#"{"zstd":"#;
+
+/// A large state. It is still JSON, so that older versions can read its feature level.
+#[derive(Serialize, Deserialize)]
+struct CompressedState {
+    /// The state's JSON, compressed and in Base64.
+    zstd: String,
+    level: FeatureLevel,
+    /// Keeps this object from being parsed as a state without clusters.
+    clusters: (),
+}
+
+impl CompressedState {
+    fn new(state: &ControlState) -> io::Result<Self> {
+        let mut writer = BufWriter::new(zstd::Encoder::new(Vec::new(), COMPRESSION_LEVEL)?);
+        serde_json::to_writer(&mut writer, state)?;
+        let compressed = writer.into_inner()?.finish()?;
+        Ok(Self { zstd: BASE64_STANDARD.encode(compressed), level: state.level, clusters: () })
+    }
+
+    fn json(&self) -> io::Result<Vec<u8>> {
+        zstd::decode_all(&BASE64_STANDARD.decode(&self.zstd).map_err(io::Error::other)?[..])
+    }
+}
+
 pub(crate) fn encode_state(state: &ControlState) -> Result<Vec<u8>, Error> {
-    let text = record::encode(state)?;
+    let is_large = state.clusters.len() >= COMPRESSED_CLUSTERS_MIN;
+    let text = if is_large && state.level >= FeatureLevel::THIRD {
+        let failed = |e| Error::Io(format!("could not compress the snapshot: {e}"));
+        record::encode(&CompressedState::new(state).map_err(failed)?)?
+    } else {
+        record::encode(state)?
+    };
     Ok(if state.level.is_first() { text } else { [LEVEL_HEADER.as_bytes(), &text].concat() })
 }
 
@@ -53,7 +91,15 @@ pub(crate) fn decode_level(data: &[u8]) -> Result<FeatureLevel, serde_json::Erro
 }
 
 pub(crate) fn decode_state(data: &[u8]) -> Result<ControlState, serde_json::Error> {
-    serde_json::from_slice(strip_header(data))
+    if !is_compressed(data) {
+        return serde_json::from_slice(strip_header(data));
+    }
+    let compressed: CompressedState = serde_json::from_slice(strip_header(data))?;
+    serde_json::from_slice(&compressed.json().map_err(serde_json::Error::io)?)
+}
+
+pub(crate) fn is_compressed(data: &[u8]) -> bool {
+    strip_header(data).starts_with(COMPRESSED_PREFIX)
 }
 
 /// Stores the single current snapshot. Clones share it.
@@ -139,6 +185,9 @@ fn split(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_domain::state::{ClusterSpec, ClusterState};
+    use quorate_types::ClusterName;
+
     use super::*;
 
     #[test]
@@ -158,6 +207,28 @@ mod tests {
                 (read.level, data)
             );
         }
+    }
+
+    #[test]
+    fn large_state_is_compressed_once_all_nodes_can_read_that() {
+        let mut state = ControlState { level: FeatureLevel::SECOND, ..ControlState::default() };
+        let cluster = ClusterState::new(ClusterSpec::new(Vec::new()));
+        let names = (0..500).map(|n| ClusterName::new(format!("c{n}")).unwrap());
+        state.clusters.extend(names.map(|name| (name, cluster.clone().into())));
+        let parse_as_released = |data| serde_json::from_slice::<ControlState>(strip_header(data));
+        let plain = encode_state(&state).unwrap();
+        assert!(parse_as_released(&plain).unwrap() == state);
+
+        state.level = FeatureLevel::THIRD;
+        let compressed = encode_state(&state).unwrap();
+        assert!(compressed.len() < plain.len() / 10, "{} bytes", compressed.len());
+        assert!(decode_state(&compressed).unwrap() == state);
+        assert_eq!(decode_level(&compressed).unwrap(), FeatureLevel::THIRD);
+        assert!(parse_as_released(&compressed).is_err());
+
+        let mut truncated = CompressedState::new(&state).unwrap();
+        truncated.zstd.truncate(truncated.zstd.len() - 8);
+        assert!(decode_state(&record::encode(&truncated).unwrap()).is_err());
     }
 
     #[test]

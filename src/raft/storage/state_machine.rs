@@ -22,7 +22,9 @@ use crate::storage::identity::IdentityManager;
 use crate::storage::kv::{Error, KvEngine};
 use crate::storage::log_store::LogStore;
 use crate::storage::log_tail::next_index;
-use crate::storage::snapshot::{SnapshotStore, decode_level, decode_state, encode_state, to_batch};
+use crate::storage::snapshot::{
+    SnapshotStore, decode_level, decode_state, encode_state, is_compressed, to_batch,
+};
 use crate::types::{
     Entry, LogId, Peer, Proposal, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
@@ -251,7 +253,7 @@ impl<RT: AsyncRuntime> RaftStateMachine<TypeConfig<RT>> for StateMachine {
         meta: &SnapshotMeta,
         snapshot: Vec<u8>,
     ) -> Result<(), io::Error> {
-        let is_slow = snapshot.len() > INLINE_BYTES_MAX;
+        let is_slow = snapshot.len() > INLINE_BYTES_MAX || is_compressed(&snapshot);
         // Check the level first: a state of an unknown level may not be parsable.
         let (level, snapshot) = offload::<RT, _>(is_slow, move || {
             Ok((decode_level(&snapshot).map_err(invalid_data)?, snapshot))
