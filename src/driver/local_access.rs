@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate_config::LocalAccess;
 use quorate_domain::spec::PendingSetting;
-use quorate_host::clock::{BootClock, Clock as _};
+use quorate_host::runtime::sleep_until_tick;
 use quorate_postgres::files;
 use quorate_postgres::process::log_links::LogLinks;
 use quorate_postgres::process::{binaries, sockets};
@@ -166,7 +166,7 @@ impl PgDatabase {
                         warn!(%error, dir = %dir.display(), "could not link to the server log");
                     }
                     has_warned = result.is_err();
-                    tokio::time::sleep(BootClock.until_tick(LOG_LINK_INTERVAL)).await;
+                    sleep_until_tick(LOG_LINK_INTERVAL).await;
                 }
             });
         }

@@ -2,7 +2,7 @@
 //!
 //! tokio's timers use CLOCK_MONOTONIC, which stops while the machine is suspended. Every timer of
 //! [`BootRuntime`] rechecks CLOCK_BOOTTIME when polled, so that openraft's election timeouts and
-//! leases include suspended time.
+//! leases include suspended time. In the daemon, the timers themselves run on CLOCK_BOOTTIME.
 
 // This is the wrapper that all other code must use instead of tokio.
 #![allow(clippy::disallowed_methods)]
@@ -20,7 +20,8 @@ use openraft_rt::OptionalSend;
 use openraft_rt_tokio::{TokioMpsc, TokioMutex, TokioOneshot, TokioRuntime, TokioWatch};
 use quorate_types::BootTime;
 
-use crate::clock::boot_now;
+use crate::clock::{boot_now, next_tick};
+use crate::timers::Timer;
 
 /// An instant on CLOCK_BOOTTIME. Its arithmetic saturates instead of panicking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,13 +71,28 @@ impl openraft_rt::Instant for BootInstant {
 /// Sleeps until an instant of CLOCK_BOOTTIME.
 pub struct BootSleep {
     deadline: BootInstant,
-    timer: Pin<Box<tokio::time::Sleep>>,
+    timer: SleepTimer,
+}
+
+enum SleepTimer {
+    Queued(Timer),
+    /// Outside of a [`WorkerPool`](crate::workers::WorkerPool).
+    Tokio(Pin<Box<tokio::time::Sleep>>),
 }
 
 impl BootSleep {
     fn until(deadline: BootInstant) -> Self {
-        Self { deadline, timer: Box::pin(tokio::time::sleep(deadline.remaining())) }
+        let timer = match Timer::in_current_queue() {
+            Some(timer) => SleepTimer::Queued(timer),
+            None => SleepTimer::Tokio(Box::pin(tokio::time::sleep(deadline.remaining()))),
+        };
+        Self { deadline, timer }
     }
+}
+
+/// Sleeps until the next multiple of `interval`, when the other periodic tasks wake too.
+pub fn sleep_until_tick(interval: Duration) -> BootSleep {
+    BootSleep::until(BootInstant(next_tick(boot_now(), interval)))
 }
 
 impl Future for BootSleep {
@@ -88,12 +104,20 @@ impl Future for BootSleep {
             if left.is_zero() {
                 return Poll::Ready(());
             }
-            if self.timer.as_mut().poll(cx).is_pending() {
+            let deadline = self.deadline.0;
+            let timer = match &mut self.timer {
+                SleepTimer::Queued(timer) => {
+                    timer.wake_at(deadline, cx.waker());
+                    return Poll::Pending;
+                }
+                SleepTimer::Tokio(timer) => timer,
+            };
+            if timer.as_mut().poll(cx).is_pending() {
                 return Poll::Pending;
             }
             // tokio rounds to milliseconds and uses another clock, so sleep again for the
             // remainder.
-            self.timer.as_mut().reset(tokio::time::Instant::now() + left);
+            timer.as_mut().reset(tokio::time::Instant::now() + left);
         }
     }
 }

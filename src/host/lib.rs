@@ -12,5 +12,6 @@ pub mod priority;
 pub mod resolver;
 pub mod runtime;
 pub mod systemd;
+mod timers;
 pub mod watch;
 pub mod workers;

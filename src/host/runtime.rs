@@ -6,7 +6,7 @@ use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::task::Poll;
 
-pub use crate::boot_runtime::BootRuntime;
+pub use crate::boot_runtime::{BootRuntime, sleep_until_tick};
 pub use openraft_rt::AsyncRuntime as Runtime;
 
 /// A boxed future.
@@ -24,4 +24,17 @@ pub async fn first_of<T>(mut futures: Vec<Boxed<'_, T>>) -> T {
         Poll::Pending
     })
     .await
+}
+
+/// Lets all tasks that are ready run first.
+pub async fn yield_now() {
+    let mut yielded = false;
+    poll_fn(|cx| {
+        if std::mem::replace(&mut yielded, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }

@@ -169,7 +169,7 @@ impl ServiceManager {
         };
         loop {
             self.send("WATCHDOG=1");
-            tokio::time::sleep(interval / 2).await;
+            crate::runtime::sleep_until_tick(interval / 2).await;
         }
     }
 }

@@ -19,6 +19,7 @@ use quorate_types::lock::MutexExt;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::priority;
+use crate::timers::TimerQueue;
 
 const WORKERS: usize = 4;
 /// Time for which the only active worker may stay awake before the spare workers start. It is well
@@ -29,6 +30,7 @@ const BUSY_MAX: Duration = Duration::from_millis(100);
 pub struct WorkerPool {
     runtime: Runtime,
     reserve: Arc<Reserve>,
+    timers: Arc<TimerQueue>,
 }
 
 impl WorkerPool {
@@ -47,13 +49,22 @@ impl WorkerPool {
             released: Condvar::new(),
         });
         let (waking, parking) = (reserve.clone(), reserve.clone());
+        let timers = TimerQueue::new()?;
+        let (thread_timers, parked_timers) = (timers.clone(), timers.clone());
         let runtime = Builder::new_multi_thread()
             .worker_threads(WORKERS)
-            .on_thread_start(priority::raise_daemon_thread)
+            .on_thread_start(move || {
+                priority::raise_daemon_thread();
+                TimerQueue::set_current(Some(thread_timers.clone()));
+            })
             .on_thread_unpark(move || waking.set_timer(limit))
-            .on_thread_park(move || parking.set_timer(Duration::ZERO))
+            .on_thread_park(move || {
+                parking.set_timer(Duration::ZERO);
+                parked_timers.skip_canceled();
+            })
             .enable_all()
             .build()?;
+        runtime.block_on(async { timers.start() })?;
         // Each task but the last occupies its worker. They start one at a time, so that none is
         // queued behind another. The last one wakes the remaining worker, which then takes over the
         // timers and sockets.
@@ -72,12 +83,15 @@ impl WorkerPool {
             });
             let _ = has_started.recv();
         }
-        Ok(Self { runtime, reserve })
+        Ok(Self { runtime, reserve, timers })
     }
 
     /// Runs `future` on the calling thread.
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {
-        self.runtime.block_on(future)
+        TimerQueue::set_current(Some(self.timers.clone()));
+        let output = self.runtime.block_on(future);
+        TimerQueue::set_current(None);
+        output
     }
 
     /// Stops the runtime, and waits up to `timeout` for its threads.
@@ -168,6 +182,45 @@ mod tests {
         pool.shutdown(TIMEOUT);
         threads.dedup();
         assert_eq!(threads.len(), 1);
+    }
+
+    #[test]
+    fn worker_wakes_once_per_timer_and_never_for_a_canceled_one() {
+        const ROUNDS: u64 = 10;
+        let pool = WorkerPool::with_busy_limit(TIMEOUT).unwrap();
+        let metrics = pool.runtime.metrics();
+        let parks = move || (0..WORKERS).map(|i| metrics.worker_park_count(i)).sum::<u64>();
+        let task = pool.runtime.spawn(async move {
+            let before = parks();
+            for _ in 0..ROUNDS {
+                let canceled = BootRuntime::sleep(Duration::from_millis(30));
+                _ = BootRuntime::timeout(Duration::ZERO, canceled).await;
+                BootRuntime::sleep(Duration::from_millis(100)).await;
+            }
+            parks() - before
+        });
+        let parks = pool.block_on(task).unwrap();
+        pool.shutdown(TIMEOUT);
+        assert!(parks <= ROUNDS + 2, "{parks} wake-ups");
+    }
+
+    #[test]
+    fn no_timer_is_lost_while_all_workers_set_and_cancel_them() {
+        let pool = WorkerPool::start().unwrap();
+        pool.reserve.release();
+        let (done, is_done) = mpsc::channel();
+        for task in 0..200_u64 {
+            let done = done.clone();
+            pool.runtime.spawn(async move {
+                for round in 0..200 {
+                    let sleep = BootRuntime::sleep(Duration::from_micros(task * round % 2000));
+                    BootRuntime::timeout(Duration::MAX, sleep).await.unwrap();
+                }
+                done.send(())
+            });
+        }
+        (0..200).for_each(|_| is_done.recv_timeout(TIMEOUT).unwrap());
+        pool.shutdown(TIMEOUT);
     }
 
     #[test]

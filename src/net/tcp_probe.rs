@@ -8,6 +8,7 @@ use socket2::SockRef;
 use tokio::net::TcpSocket;
 
 use quorate_host::resolver;
+use quorate_host::runtime::{BootRuntime, Runtime as _};
 
 /// Starts a TCP handshake with `address` and aborts it. The host's kernel responds, whatever its
 /// processes are doing, and does not wake the listening process.
@@ -18,10 +19,10 @@ use quorate_host::resolver;
 pub async fn probe_tcp(address: &str, deadline: Duration) -> io::Result<()> {
     // A DNS timeout says nothing about the host.
     let unknown = |_| io::Error::other("timed out resolving the host name");
-    let addresses = tokio::time::timeout(deadline, resolver::resolve_socket_addrs(address))
+    let addresses = BootRuntime::timeout(deadline, resolver::resolve_socket_addrs(address))
         .await
         .map_err(unknown)??;
-    let connected = tokio::time::timeout(deadline, probe_any(&addresses)).await;
+    let connected = BootRuntime::timeout(deadline, probe_any(&addresses)).await;
     match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
         Ok(()) => Ok(()),
         Err(error) if is_unreachable(&error) => Err(io::ErrorKind::TimedOut.into()),

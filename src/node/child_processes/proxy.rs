@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use quorate_config::{Config, Role};
 use quorate_host::atomic_file;
-use quorate_host::clock::{BootClock, Clock as _};
+use quorate_host::runtime::sleep_until_tick;
 use quorate_net::{NodeCertificates, NodeIdentity};
 use quorate_proxy::daemon;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tracing::warn;
 
 use crate::child_processes::supervisor;
@@ -64,7 +64,7 @@ impl ProxyCertIssuer {
 
     async fn run(self) {
         loop {
-            sleep(BootClock.until_tick(CERTIFICATE_CHECK_INTERVAL)).await;
+            sleep_until_tick(CERTIFICATE_CHECK_INTERVAL).await;
             self.write().await;
         }
     }

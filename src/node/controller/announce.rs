@@ -12,6 +12,7 @@ use quorate_agent_rpc::wire::encode;
 use quorate_domain::ControlState;
 use quorate_domain::state::observation::REPORT_TTL;
 use quorate_domain::status::view::NodeView;
+use quorate_host::runtime::sleep_until_tick;
 use quorate_host::watch::Receiver;
 use quorate_net::{ChannelPool, NodeIdentity};
 use quorate_pb::internal::v1 as pb;
@@ -26,7 +27,7 @@ pub(crate) async fn announce_to_agents(view: Receiver<Arc<NodeView>>, identity: 
     let channels = ChannelPool::<()>::new(identity, crate::dial_options(), Duration::ZERO);
     let mut agents = AgentDirectory::default();
     loop {
-        tokio::time::sleep(ANNOUNCE_INTERVAL).await;
+        sleep_until_tick(ANNOUNCE_INTERVAL).await;
         let view = view.get();
         if !view.leadership.established || view.state.nodes.moved.is_empty() {
             agents = AgentDirectory::default();

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_config::Config;
+use quorate_host::runtime::sleep_until_tick;
 use quorate_host::watch;
 use quorate_types::{NodeId, ZoneName};
 
@@ -44,6 +45,6 @@ async fn poll_peers(
                 true
             });
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        sleep_until_tick(POLL_INTERVAL).await;
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_config::{ConfigProblem, TlsFiles, read_private};
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_host::clock::{BootClock, Clock as _};
+use quorate_host::runtime::sleep_until_tick;
 use quorate_net::{CustomCertificate, NodeIdentity};
 use quorate_types::plural::counted;
 use tracing::{info, warn};
@@ -55,7 +56,7 @@ pub(crate) async fn reload_loop(
             warn!(text = %alarm.text, "problem with the TLS certificate for clients");
         }
         alarms.set_about(AlarmCode::Credentials, ALARM_SUBJECT, alarm);
-        tokio::time::sleep(BootClock.until_tick(RELOAD_INTERVAL)).await;
+        sleep_until_tick(RELOAD_INTERVAL).await;
     }
 }
 

@@ -8,6 +8,7 @@ use quorate_domain::state::access::{AccessChange, AccessCommand, NodeEncryption}
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::status::view::NodeView;
 use quorate_host::clock::{BootClock, Clock as _};
+use quorate_host::runtime::sleep_until_tick;
 use quorate_host::watch::Receiver;
 use quorate_net::TlsPolicy;
 use quorate_raft::Proposal;
@@ -87,7 +88,7 @@ pub(crate) async fn require_when_possible(
     clock: Arc<BootClock>,
 ) {
     loop {
-        tokio::time::sleep(clock.until_tick(CHECK_INTERVAL)).await;
+        sleep_until_tick(CHECK_INTERVAL).await;
         let (current, Ok(part)) = (view.get(), part.get()) else { continue };
         let is_ready_leader = current.leadership.established
             && current.now.since(current.leadership.since) >= OBSERVATION_DELAY

@@ -20,6 +20,7 @@ use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::status::view::NodeView;
 use quorate_driver::{Keyring, credentials};
 use quorate_host::clock::{BootClock, Clock as _};
+use quorate_host::runtime::sleep_until_tick;
 use quorate_host::watch::{Receiver, Sender};
 use quorate_net::{CaSeed, NodeCertificates, NodeIdentity, PeerSecrets};
 use quorate_postgres::config::tls::Certificate;
@@ -77,7 +78,7 @@ type PendingRead = Pin<Box<dyn Future<Output = Option<Result<Secret, ConfigProbl
 /// Reads the shared secret from `file` after waiting for the poll interval.
 fn read_after_delay(file: PathBuf) -> PendingRead {
     Box::pin(async move {
-        tokio::time::sleep(BootClock.until_tick(FILE_POLL_INTERVAL)).await;
+        sleep_until_tick(FILE_POLL_INTERVAL).await;
         // Read on a blocking thread, so that a hung disk delays nothing else.
         tokio::task::spawn_blocking(move || Secret::load(&file)).await.ok()
     })
@@ -263,7 +264,7 @@ pub(crate) async fn commit_rotation(
     clock: Arc<BootClock>,
 ) {
     loop {
-        tokio::time::sleep(clock.until_tick(ROTATION_CHECK_INTERVAL)).await;
+        sleep_until_tick(ROTATION_CHECK_INTERVAL).await;
         let (current_view, known, Ok(part)) = (view.get(), secrets.get(), part.get()) else {
             continue;
         };
