@@ -23,6 +23,9 @@ use crate::connection::PeerConnection;
 use crate::node_certificates::{NODE_SERVER_NAME, untrusted_peer_reason};
 use crate::{CallerCredentials, DialOptions, NodeIdentity, PeerTransport, UntrustedPeer};
 
+/// The largest value of `TCP_KEEPCNT` that Linux accepts.
+const KEEPALIVE_PROBES_MAX: u64 = 127;
+
 /// The TLS connector for gRPC channels to nodes.
 pub(super) struct NodeConnector {
     client_kind: ClientKind,
@@ -158,6 +161,11 @@ async fn connect_tcp(address: &str, options: &DialOptions) -> io::Result<TcpStre
     if let Some(max) = options.tcp_user_timeout {
         let ms = u32::try_from(max.as_millis()).unwrap_or(u32::MAX);
         setsockopt(&stream, sockopt::TcpUserTimeout, &ms)?;
+    } else {
+        // One probe per second until the timeout, because a single one may be lost.
+        let probes = options.keepalive_timeout.as_secs().clamp(1, KEEPALIVE_PROBES_MAX) as u32;
+        setsockopt(&stream, sockopt::TcpKeepInterval, &1)?;
+        setsockopt(&stream, sockopt::TcpKeepCount, &probes)?;
     }
     Ok(stream)
 }

@@ -65,6 +65,10 @@ pub fn dial(
             .http2_keep_alive_interval(options.keepalive_interval.max(MONITORED_PING_INTERVAL))
             .keep_alive_timeout(options.keepalive_timeout.max(MONITORED_PING_INTERVAL));
     }
+    if connector.is_some() && matches!(caller, CallerCredentials::Node(_)) {
+        // The connector has the kernel probe an idle connection, which wakes neither process.
+        endpoint = endpoint.keep_alive_while_idle(false);
+    }
     let channel = match connector {
         // Allow for the whole handshake: restarting it would only add load to a slow node.
         Some(connector) => endpoint

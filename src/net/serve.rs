@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures_util::future::Either;
 use futures_util::{Stream, TryStreamExt as _};
 use quorate_host::resolver;
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
 use tonic::body::Body;
@@ -30,9 +31,15 @@ use crate::{Error, NodeIdentity, PeerInfo};
 /// renewals.
 const PENDING_RESET_STREAMS_MAX: usize = 4096;
 
-/// HTTP/2 keepalive interval and timeout for idle clients. It is long because closing them only
-/// frees memory, and thousands of agents keep connections to controllers that are not the leader.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
+/// HTTP/2 keepalive interval and timeout for idle clients. They are long because closing such a
+/// client only frees memory, and thousands of agents keep connections to every controller.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Length of the accept queue, which the kernel limits to `net.core.somaxconn`. All nodes and proxies
+/// connect to a new Raft leader at once. While the queue is full, the kernel also ignores the probes
+/// of the followers, which then take the leader for dead.
+const BACKLOG: i32 = i32::MAX;
 
 /// A bound TCP listener.
 pub struct Listener {
@@ -80,6 +87,7 @@ pub async fn bind(address: &str) -> Result<Listener, Error> {
     // Resolve through the DNS cache, so that binding works during a DNS outage.
     let addresses = resolver::resolve_socket_addrs(address).await.map_err(error)?;
     let listener = TcpListener::bind(addresses.as_slice()).await.map_err(error)?;
+    SockRef::from(&listener).listen(BACKLOG).map_err(error)?;
     let local = listener.local_addr().map_err(error)?;
     Ok(Listener { address: local, listener })
 }
@@ -133,7 +141,7 @@ async fn serve_incoming(
     let service = AuthorizingService { identity, services: services.prepare() };
     Server::builder()
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(KEEPALIVE_INTERVAL))
+        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         .http2_max_pending_accept_reset_streams(Some(PENDING_RESET_STREAMS_MAX))
         .serve_with_incoming_shutdown(service, incoming, shutdown)
         .await
@@ -173,6 +181,16 @@ impl Service<GrpcRequest> for AuthorizingService {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn probe_succeeds_while_hundreds_of_connections_await_accept() {
+        let timeout = Duration::from_secs(10);
+        let limit = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
+        let listener = bind("127.0.0.1:0").await.unwrap();
+        let connect = |_| std::net::TcpStream::connect_timeout(&listener.address, timeout).unwrap();
+        let _waiting: Vec<_> = (1..500.min(limit.trim().parse().unwrap())).map(connect).collect();
+        crate::probe_tcp(&listener.address.to_string(), timeout).await.unwrap();
+    }
 
     #[tokio::test]
     async fn bind_error_names_the_address() {

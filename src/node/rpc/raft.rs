@@ -18,6 +18,8 @@ use tonic::{Code, Request, Response, Status};
 /// A connection is re-established after this long without a response: well before an election, but
 /// after several heartbeats, so that a busy peer is not redialed repeatedly.
 const REDIAL_TIMEOUT: Duration = Duration::from_millis(500);
+/// Heartbeats find a broken connection first, and each keepalive timer wakes an idle node.
+const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(20);
 
 /// Sends Raft messages to other controllers over gRPC. Each peer has one cached connection, and a
 /// second one for snapshots, which would delay heartbeats.
@@ -26,6 +28,8 @@ pub struct GrpcTransport(ChannelPool<bool>);
 impl GrpcTransport {
     /// Creates a transport that presents `identity` to every peer.
     pub fn new(identity: NodeIdentity, options: DialOptions) -> Self {
+        let keepalive_interval = options.keepalive_interval.max(KEEPALIVE_INTERVAL_MIN);
+        let options = DialOptions { keepalive_interval, ..options };
         Self(ChannelPool::new(identity, options, REDIAL_TIMEOUT))
     }
 }
