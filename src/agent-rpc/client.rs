@@ -48,6 +48,7 @@ pub struct RpcClient<T> {
     transport: Arc<T>,
     controllers: Arc<Mutex<ControllerAddresses>>,
     reported_controllers: Arc<watch::Sender<Vec<ControllerInfo>>>,
+    elections: Arc<watch::Sender<()>>,
     // The controller to call next: an index into `controllers`, or an address from a redirect.
     next: Arc<Mutex<NextTarget>>,
 }
@@ -83,17 +84,10 @@ struct NextTarget {
     index: usize,
 }
 
-/// Counts a registration until it is answered or canceled.
-struct OpenRegistration<'a>(&'a Mutex<ControllerAddresses>);
+/// Counts toward the limit of concurrent registrations until it is dropped.
+pub struct RegistrationTurn(Arc<Mutex<ControllerAddresses>>);
 
-impl<'a> OpenRegistration<'a> {
-    fn new(controllers: &'a Mutex<ControllerAddresses>) -> Self {
-        controllers.lock_unpoisoned().registrations += 1;
-        Self(controllers)
-    }
-}
-
-impl Drop for OpenRegistration<'_> {
+impl Drop for RegistrationTurn {
     fn drop(&mut self) {
         self.0.lock_unpoisoned().registrations -= 1;
     }
@@ -105,6 +99,7 @@ impl<T> Clone for RpcClient<T> {
             transport: self.transport.clone(),
             controllers: self.controllers.clone(),
             reported_controllers: self.reported_controllers.clone(),
+            elections: self.elections.clone(),
             next: self.next.clone(),
         }
     }
@@ -130,6 +125,7 @@ impl<T: Transport> RpcClient<T> {
                 last_registration: None,
             })),
             reported_controllers: Arc::default(),
+            elections: Arc::default(),
             next: Arc::new(Mutex::new(NextTarget { address, index: 0 })),
         }
     }
@@ -228,6 +224,20 @@ impl<T: Transport> RpcClient<T> {
         self.reported_controllers.subscribe()
     }
 
+    /// Directs the next calls to a newly elected leader. If that did not answer this client before,
+    /// they go to a follower, which forwards them.
+    pub fn follow_leader(&self, address: &str) {
+        if !self.addresses().unreachable.contains(address) {
+            self.return_to(address);
+        }
+        self.elections.send_replace(());
+    }
+
+    /// Subscribes to the calls of [`Self::follow_leader`].
+    pub fn elections(&self) -> watch::Receiver<()> {
+        self.elections.subscribe()
+    }
+
     fn target(&self) -> String {
         self.next.lock_unpoisoned().address.clone()
     }
@@ -242,7 +252,12 @@ impl<T: Transport> RpcClient<T> {
             Some(leader) if leader != failed => next.address = leader.to_owned(),
             _ => {
                 let addresses = self.addresses();
-                next.index = (next.index + 1) % addresses.all.len().max(1);
+                // A redirect leaves the index behind, so the next address may be the same.
+                let step = |index: usize| (index + 1) % addresses.all.len().max(1);
+                next.index = step(next.index);
+                if addresses.all.get(next.index).is_some_and(|address| address == failed) {
+                    next.index = step(next.index);
+                }
                 if let Some(address) = addresses.all.get(next.index) {
                     next.address.clone_from(address);
                 }
@@ -342,12 +357,16 @@ impl<T: Transport> RpcClient<T> {
         self.switch_from(address, None);
     }
 
-    pub(super) fn note_latency(&self, method: Method, latency: Duration) {
+    /// Records how long a call took. Returns that time without the leader's deliberate delay.
+    pub(super) fn note_latency(&self, method: Method, took: Duration) -> Duration {
         let addresses = &mut *self.addresses();
-        addresses.latency = latency;
-        if method != Method::Renew {
-            addresses.queue_latency = latency;
+        if method == Method::Renew {
+            let held = addresses.pacing.unwrap_or_default().barrier_interval();
+            addresses.latency = took.saturating_sub(held);
+        } else {
+            (addresses.latency, addresses.queue_latency) = (took, took);
         }
+        addresses.latency
     }
 
     /// Directs the next RPC back to a controller that turned out to be slow, not down.
@@ -367,8 +386,8 @@ impl<T: Transport> RpcClient<T> {
         }
     }
 
-    /// Checks whether a member of the node may register now, and if so counts on it doing that.
-    pub fn take_registration_turn(&self, now: BootTime) -> bool {
+    /// Returns a turn if a member of the node may register now. Keep it until the call has ended.
+    pub fn take_registration_turn(&self, now: BootTime) -> Option<RegistrationTurn> {
         let addresses = &mut *self.addresses();
         let spacing = match addresses.pacing {
             // The size of the control plane is unknown.
@@ -383,10 +402,11 @@ impl<T: Transport> RpcClient<T> {
             Some(spacing) => addresses.registrations == 0 && is_due(spacing),
             None => addresses.registrations < REGISTRATIONS_MAX,
         };
-        if has_turn {
+        has_turn.then(|| {
             addresses.last_registration = Some(now);
-        }
-        has_turn
+            addresses.registrations += 1;
+            RegistrationTurn(self.controllers.clone())
+        })
     }
 
     /// Registers a member.
@@ -395,7 +415,6 @@ impl<T: Transport> RpcClient<T> {
         request: &RegisterRequest,
         deadline: Duration,
     ) -> Result<RegisterReply, RpcFailure> {
-        let _open = OpenRegistration::new(&self.controllers);
         let result = self.attempt(Method::Register, request, deadline).await;
         let addresses = &mut *self.addresses();
         match &result {
@@ -519,18 +538,36 @@ mod tests {
     #[test]
     fn registrations_are_spaced_by_the_latency_of_a_large_control_plane() {
         let client = RpcClient::new(Arc::new(UnreachableTransport), vec!["n1".to_owned()]);
-        let has_turn = |ms| client.take_registration_turn(quorate_domain::fixture::at_ms(ms));
+        let turn = |ms| client.take_registration_turn(quorate_domain::fixture::at_ms(ms));
+        let has_turn = |ms| turn(ms).is_some();
         client.note_latency(Method::Reports, Duration::from_millis(100));
         client.note_latency(Method::Renew, Duration::from_millis(1));
         client.addresses().pacing = Some(Pacing(10));
-        assert!(has_turn(0) && has_turn(0));
+        assert_eq!([0; 9].map(turn).iter().flatten().count(), REGISTRATIONS_MAX);
         client.addresses().pacing = Some(Pacing(1000));
         assert!(!has_turn(3999) && has_turn(4000) && !has_turn(4000));
         client.note_latency(Method::Reports, Duration::from_millis(1));
-        let open = OpenRegistration::new(&client.controllers);
-        assert!(!has_turn(4040));
+        let open = turn(4040).unwrap();
+        assert!(!has_turn(4080));
         drop(open);
-        assert!(has_turn(4040));
+        assert!(has_turn(4080));
+        client.note_latency(
+            Method::Renew,
+            client.pacing().barrier_interval() + Duration::from_millis(2),
+        );
+        assert!(!has_turn(4159) && has_turn(4160));
+    }
+
+    #[test]
+    fn announced_leader_is_called_unless_it_was_unreachable() {
+        let controllers = ["n1", "n2", "n3"].map(str::to_owned).to_vec();
+        let client = RpcClient::new(Arc::new(UnreachableTransport), controllers);
+        client.follow_leader("n2");
+        assert_eq!(client.target(), "n2");
+        client.note_unanswered("n2");
+        assert_eq!(client.target(), "n3");
+        client.follow_leader("n2");
+        assert_eq!(client.target(), "n3");
     }
 
     #[test]

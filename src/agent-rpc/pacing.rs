@@ -9,6 +9,9 @@ use std::time::Duration;
 use quorate_domain::protocol::overload;
 use quorate_domain::state::observation::REPORT_TTL;
 
+/// Interval between the read barriers of routine renewals, per cluster, and its maximum.
+const BARRIER_INTERVAL_PER_CLUSTER: Duration = Duration::from_micros(100);
+const BARRIER_INTERVAL_MAX: Duration = Duration::from_millis(50);
 /// Number of clusters from which a node spaces its registrations.
 const SPACED_REGISTRATION_CLUSTERS: u32 = 100;
 /// The time between two registrations as a multiple of the leader's latency, and its maximum.
@@ -41,6 +44,18 @@ impl Pacing {
     /// progress. Below a thousand clusters it is shorter than the interval at which they are built.
     pub fn progress_interval(self) -> Duration {
         overload::progress_interval(self.0 as usize)
+    }
+
+    /// Returns the longest time for which the leader holds a renewal, so that it shares a read
+    /// barrier with others. That much of a renewal's latency is no sign of load or of a fault.
+    pub fn barrier_interval(self) -> Duration {
+        (self.0 * BARRIER_INTERVAL_PER_CLUSTER).min(BARRIER_INTERVAL_MAX)
+    }
+
+    /// Returns the part of [`Self::barrier_interval`] that a node waits at most if it renews at
+    /// `renew_interval`.
+    pub fn batch_delay(self, renew_interval: Duration) -> Duration {
+        self.barrier_interval().min(renew_interval / 10)
     }
 
     /// Returns the time between two registrations of a node, or `None` if they may overlap. Each

@@ -112,8 +112,7 @@ impl<'a, T: Transport, K, R: DeserializeOwned + 'a> Pipeline<'a, T, K, R> {
             self.client.note_result(self.method, &call.address, &result);
             if result.is_ok() {
                 self.newest_answered = call.number;
-                self.latency = now().since(call.sent);
-                self.client.note_latency(self.method, self.latency);
+                self.latency = self.client.note_latency(self.method, now().since(call.sent));
                 if was_overdue && self.client.detects_failure(self.method) {
                     self.client.return_to(&call.address);
                 }

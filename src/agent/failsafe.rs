@@ -115,7 +115,8 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
         };
         if now < candidate.due {
             report_if_ended(&shared, now);
-            RT::sleep(candidate.due.since(now).clamp(MIN_DELAY, IDLE_INTERVAL)).await;
+            let tick = shared.clock.until_tick(IDLE_INTERVAL);
+            RT::sleep(candidate.due.since(now).min(tick).max(MIN_DELAY)).await;
             continue;
         }
         let sent = now;

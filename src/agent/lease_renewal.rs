@@ -11,7 +11,7 @@ use quorate_agent_rpc::wire::{LeaseClaim, RenewReply, RenewRequest, Renewal};
 use quorate_agent_rpc::{Method, RpcClient, Transport};
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::protocol::lease::{HolderLease, LeaseTiming};
-use quorate_host::clock::Clock;
+use quorate_host::clock::{Clock, next_tick};
 use quorate_host::runtime::{self, Boxed, Runtime};
 use quorate_types::{BootTime, GuardId, NodeName};
 use tracing::{debug, warn};
@@ -42,7 +42,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
 ) {
     let mut due = clock.now();
     let mut held: Vec<LeaseClaim> = Vec::new();
-    let mut changes = cache.watch();
+    let (mut changes, mut elections) = (cache.watch(), client.elections());
     let mut requests: Pipeline<'_, T, Vec<(LeaseClaim, Option<LeaseTiming>)>, RenewReply> =
         Pipeline::new(&client, Method::Renew, HEDGE_DELAY);
     loop {
@@ -97,6 +97,10 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
         {
             let mut waits: Vec<Boxed<'_, ()>> = vec![
                 Box::pin(async { completed = Some(requests.next(|| clock.now()).await) }),
+                Box::pin(async {
+                    elections.changed_or_pending().await;
+                    due = now;
+                }),
                 Box::pin(RT::sleep(wait)),
                 Box::pin(changes.changed_or_pending()),
             ];
@@ -135,7 +139,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
                     session.on_reply(reply, sent, &cache);
                 }
                 if is_newest {
-                    due = sent.plus(interval);
+                    due = next_tick(sent, interval).min(sent.plus(interval));
                 }
             }
             Err(failure) => {

@@ -230,7 +230,7 @@ where
         state_cache.clone(),
         session.clone(),
     )));
-    tasks.push(Box::pin(state_poll::retry_unreachable::<RT, T>(client.clone())));
+    tasks.push(Box::pin(state_poll::retry_unreachable::<RT, T, C>(client.clone(), clock.clone())));
     tasks.push(Box::pin(lease_renewal::run::<RT, T, D, C>(
         options.node.clone(),
         all.clone(),

@@ -6,9 +6,8 @@ use std::time::Duration;
 use quorate_agent_rpc::pipeline::{CompletedCall, Pipeline};
 use quorate_agent_rpc::wire::{ReportsReply, ReportsRequest};
 use quorate_agent_rpc::{Method, RpcClient, Transport};
-use quorate_host::clock::Clock;
+use quorate_host::clock::{Clock, next_tick};
 use quorate_host::runtime::{self, Boxed, Runtime};
-use quorate_types::BootTime;
 use tracing::debug;
 
 use crate::driver::Database;
@@ -43,7 +42,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
         let now = clock.now();
         let scan = now >= next_scan;
         if scan {
-            next_scan = next_multiple(now, interval);
+            next_scan = next_tick(now, interval);
         }
         let mut wake_at = next_scan;
         for (i, member) in members.iter().enumerate() {
@@ -122,12 +121,6 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
             None => {}
         }
     }
-}
-
-/// Returns the next multiple of `interval` on the clock, at which other periodic tasks wake too.
-fn next_multiple(now: BootTime, interval: Duration) -> BootTime {
-    let nanos = u64::try_from(interval.as_nanos()).unwrap_or(u64::MAX).max(1);
-    BootTime::from_nanos((now.as_nanos() / nanos + 1).saturating_mul(nanos))
 }
 
 /// Returns the minimum interval between reports that only show progress. The leader must see

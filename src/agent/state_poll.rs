@@ -203,9 +203,12 @@ async fn until_lost<RT: Runtime, T: Transport>(
 
 /// Periodically retries unreachable controllers, so that RPCs stop being forwarded through a Raft
 /// follower once the leader can be reached directly again.
-pub(super) async fn retry_unreachable<RT: Runtime, T: Transport>(client: RpcClient<T>) {
+pub(super) async fn retry_unreachable<RT: Runtime, T: Transport, C: Clock>(
+    client: RpcClient<T>,
+    clock: Arc<C>,
+) {
     loop {
-        RT::sleep(RETRY_INTERVAL).await;
+        RT::sleep(clock.until_tick(RETRY_INTERVAL)).await;
         client.retry_unreachable(RETRY_INTERVAL).await;
     }
 }

@@ -4,10 +4,8 @@
 //! few run between two renewals or Raft messages. A call that cannot get its turn in time is
 //! refused before it is decoded.
 
-use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::Poll;
 use std::time::Duration;
 
 use quorate_host::runtime::Runtime;
@@ -62,19 +60,6 @@ impl CallQueue {
     pub(super) async fn enter_without_refusal(&self) -> Option<Admission> {
         Some(Admission(Some(self.turns.clone().acquire_owned().await.ok()?)))
     }
-}
-
-/// Lets all tasks that are ready run first.
-pub(super) async fn yield_now() {
-    let mut yielded = false;
-    poll_fn(|cx| {
-        if std::mem::replace(&mut yielded, true) {
-            return Poll::Ready(());
-        }
-        cx.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }
 
 #[cfg(test)]

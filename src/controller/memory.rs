@@ -365,6 +365,15 @@ impl LeaderMemory {
         self.wake.notify_one();
     }
 
+    /// Checks whether this leader has acknowledged a renewal of each of these leases.
+    pub(super) fn has_acknowledged(&self, claims: &[LeaseClaim]) -> bool {
+        self.lock().as_ref().is_some_and(|leadership| {
+            claims
+                .iter()
+                .all(|c| leadership.ledger.last_acknowledged(&c.cluster, c.epoch).is_some())
+        })
+    }
+
     /// Records the arrival of lease renewals at the Raft leader. Returns a ticket that identifies
     /// each renewal until it is answered, and the current Raft term.
     pub(super) fn record_renewals(

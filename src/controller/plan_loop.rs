@@ -3,7 +3,7 @@
 //! The loop never waits for a proposal. Each cluster has at most one in flight, and a change that
 //! had to wait for its turn is planned again, so that no outdated decision is carried out.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,11 +14,11 @@ use quorate_domain::plan::{self, Finding};
 use quorate_domain::protocol::overload::{LATENESS_MIN, is_mass_outage};
 use quorate_domain::state::command::{Change, Command};
 use quorate_host::clock::Clock;
-use quorate_host::runtime::{self, Boxed, Runtime as _};
-use quorate_types::{BootTime, ClusterName, NodeName};
+use quorate_host::runtime::{self, Boxed, Runtime as _, yield_now};
+use quorate_types::{BootTime, ClusterName};
 
-use crate::admission::yield_now;
 use crate::memory::Leadership;
+use crate::proposal_queue::{Position, ProposalQueue};
 use crate::proposals::{self, Priority};
 use crate::schedule::{self, Ticks};
 use crate::transitions::Transitions;
@@ -88,8 +88,7 @@ pub async fn run<R: Consensus, C: Clock>(
                 clock: clock.clone(),
                 stable_since: None,
                 planned: Arc::default(),
-                waiting: BTreeSet::new(),
-                queued: BTreeMap::new(),
+                waiting: ProposalQueue::default(),
                 busy: BTreeSet::new(),
                 transitions: Transitions::default(),
                 ticks: Ticks::new(options.tick, 0, 0),
@@ -123,10 +122,7 @@ pub(super) struct PlanLoop<R: Consensus, C> {
     pub(super) stable_since: Option<BootTime>,
     /// The control plane state of the previous pass.
     planned: Arc<ControlState>,
-    /// The clusters whose change waits for its turn.
-    waiting: BTreeSet<(Priority, Position, ClusterName)>,
-    /// The key of each cluster in `waiting`.
-    queued: BTreeMap<ClusterName, (Priority, Position)>,
+    waiting: ProposalQueue,
     /// The clusters that have a proposal in flight.
     busy: BTreeSet<ClusterName>,
     transitions: Transitions,
@@ -134,17 +130,6 @@ pub(super) struct PlanLoop<R: Consensus, C> {
     check_nodes_at: BootTime,
     count_outage_at: BootTime,
     check_transfer_at: BootTime,
-}
-
-/// The order of waiting changes of one priority.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Position {
-    /// Before all changes.
-    Start,
-    /// The time at which the change began to wait.
-    Since(BootTime),
-    /// For a bootstrap, the first of its cluster's nodes, so that a node's clusters start together.
-    Node(Option<NodeName>),
 }
 
 /// Proposals in flight. Each gives its cluster and whether it was applied.
@@ -244,12 +229,10 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
         }
         let mut budget = PLAN_BATCH_SIZE;
         while budget > 0
-            && let Some(next) = self.next_waiting().filter(|next| self.has_room(next.0)).cloned()
+            && let Some((_, name)) = self.next_waiting().filter(|next| self.has_room(next.0))
         {
             budget -= 1;
-            self.waiting.remove(&next);
-            let (_, _, name) = next;
-            self.queued.remove(&name);
+            self.waiting.remove(&name);
             if let Some((change, why)) = self.plan(leadership, state, &name) {
                 match self.has_room(Priority::of(&change)) {
                     true => self.propose((name, change, why), in_flight),
@@ -300,8 +283,12 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
             (quiet, is_heard, is_renewed),
             self.ticks,
         );
+        let interval = match schedule::inherited_deadline(cluster, observed) {
+            Some(deadline) if deadline > now => interval.min(deadline.since(now)),
+            _ => interval,
+        };
         // No timeout leads to anything more urgent, and the cluster is planned again at its turn.
-        if plan.proposal.as_ref().is_none_or(|change| !Priority::of(change).begins_transition()) {
+        if plan.proposal.as_ref().is_none_or(|change| Priority::of(change).begins().is_none()) {
             leadership.schedule.plan_by(name, now.plus(interval));
         }
         let proposal = plan.proposal.map(|change| {
@@ -318,13 +305,8 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
 
     /// Returns the first waiting change. Those that wait for other clusters to get their primary
     /// are skipped, because a change of lower priority may unblock commits.
-    fn next_waiting(&self) -> Option<&(Priority, Position, ClusterName)> {
-        let (_, _, any) = self.waiting.first()?;
-        let mut admitted = Priority::ALL.into_iter().filter(|p| self.transitions.admits(*p));
-        admitted.find_map(|priority| {
-            let from = (priority, Position::Start, any.clone());
-            self.waiting.range(from..).next().filter(|(found, ..)| *found == priority)
-        })
+    fn next_waiting(&self) -> Option<(Priority, ClusterName)> {
+        self.waiting.first(|priority| self.transitions.admits(priority))
     }
 
     fn has_room(&self, priority: Priority) -> bool {
@@ -340,11 +322,8 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
     /// Proposes a change if nothing of at least its priority waits, and queues its cluster otherwise.
     fn propose_or_queue(&mut self, planned: PlannedChange, in_flight: &mut InFlight) {
         let (name, priority) = (&planned.0, Priority::of(&planned.1));
-        let earlier = self.queued.remove(name);
-        if let Some((priority, position)) = earlier.clone() {
-            self.waiting.remove(&(priority, position, name.clone()));
-        }
-        if self.has_room(priority) && self.next_waiting().is_none_or(|(p, ..)| *p > priority) {
+        let earlier = self.waiting.remove(name);
+        if self.has_room(priority) && self.next_waiting().is_none_or(|(p, _)| p > priority) {
             return self.propose(planned, in_flight);
         }
         let position = match (priority, earlier) {
@@ -353,11 +332,10 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
                     self.planned.cluster(name).into_iter().flat_map(|c| c.members.values());
                 Position::Node(members.map(|member| &member.node).min().cloned())
             }
-            (_, Some((_, since @ Position::Since(_)))) => since,
+            (_, Some(since @ Position::Since(_))) => since,
             _ => Position::Since(self.clock.now()),
         };
-        self.queued.insert(name.clone(), (priority, position.clone()));
-        self.waiting.insert((priority, position, name.clone()));
+        self.waiting.insert(name, priority, position);
     }
 
     fn propose(&mut self, (cluster, change, why): PlannedChange, in_flight: &mut InFlight) {

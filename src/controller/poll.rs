@@ -8,10 +8,10 @@ use quorate_domain::member::logical_slots;
 use quorate_domain::protocol::overload::progress_interval;
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::nodes::RaftMember;
-use quorate_host::clock::Clock;
+use quorate_host::clock::{Clock, next_tick};
 use quorate_host::runtime::{self, Runtime as _};
 use quorate_raft::AppliedState;
-use quorate_types::{BootTime, ClusterName, NodeName};
+use quorate_types::{ClusterName, NodeName};
 
 use crate::change_index::ChangeSubscription;
 use crate::service::{BARRIER_TIMEOUT, barrier_error};
@@ -67,7 +67,7 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         let wait = |ms: u64| Duration::from_millis(ms).min(WAIT_MAX);
         let (started, interval) = (self.clock.now(), wait(request.wait_ms));
         let deadline = started.plus(changes_only.map_or(interval, |c| wait(c.idle_ms)));
-        let next_check = |now| next_multiple(now, interval.max(CHECK_INTERVAL_MIN)).min(deadline);
+        let next_check = |now| next_tick(now, interval.max(CHECK_INTERVAL_MIN)).min(deadline);
         let mut check_at = if changes_only.is_some() { next_check(started) } else { deadline };
         let (mut role, mut fitness) = (self.raft.role(), self.raft.fitness());
         let mut subscription = self.changes.subscribe(&request.clusters);
@@ -180,12 +180,6 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
             crowd: u32::try_from(applied.state.clusters.len()).unwrap_or(u32::MAX),
         }
     }
-}
-
-/// Returns the next multiple of `interval` on the clock, so that all polls share one wake-up.
-fn next_multiple(now: BootTime, interval: Duration) -> BootTime {
-    let nanos = u64::try_from(interval.as_nanos()).unwrap_or(u64::MAX);
-    BootTime::from_nanos((now.as_nanos() / nanos + 1).saturating_mul(nanos))
 }
 
 fn without_history(cluster: &ClusterState) -> ClusterState {

@@ -27,20 +27,21 @@ pub(super) enum Priority {
     Informational,
 }
 
-impl Priority {
-    /// All priorities, the highest first.
-    pub(super) const ALL: [Self; 6] = [
-        Self::FinishFailover,
-        Self::CloseStopped,
-        Self::CloseUnreachable,
-        Self::Other,
-        Self::BeginBootstrap,
-        Self::Informational,
-    ];
+/// The way in which a cluster gets a new primary.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Transition {
+    Bootstrap,
+    Failover,
+}
 
-    /// Checks whether the change begins a failover or a bootstrap.
-    pub(super) fn begins_transition(self) -> bool {
-        matches!(self, Self::CloseStopped | Self::CloseUnreachable | Self::BeginBootstrap)
+impl Priority {
+    /// Returns the transition that a change of this priority begins.
+    pub(super) fn begins(self) -> Option<Transition> {
+        match self {
+            Self::BeginBootstrap => Some(Transition::Bootstrap),
+            Self::CloseStopped | Self::CloseUnreachable => Some(Transition::Failover),
+            Self::FinishFailover | Self::Other | Self::Informational => None,
+        }
     }
 
     pub(super) fn of(change: &Change) -> Self {

@@ -124,6 +124,18 @@ pub(super) fn interval(
     (quiet / 20).min(longest).max(tick).min(deadline)
 }
 
+/// Returns when a new leader may replace a primary that a standby finds down. No event marks that time.
+pub(super) fn inherited_deadline(
+    state: &ClusterState,
+    observed: &Observations,
+) -> Option<BootTime> {
+    let (epoch, seen_at) = observed.epoch_seen?;
+    let mut conditions = observed.members.values().map(|received| &received.report.condition);
+    conditions
+        .any(|c| matches!(c, MemberCondition::Standby(view) if view.gone == Some(epoch)))
+        .then(|| seen_at.plus(state.timing_bound().inherited_timeout()))
+}
+
 /// Checks that every member streams and acknowledges, so that no timeout is running.
 fn is_at_rest(state: &ClusterState, observed: &Observations, plan: &Plan) -> bool {
     let is_steady = |condition: &MemberCondition| match condition {
@@ -148,9 +160,25 @@ fn is_at_rest(state: &ClusterState, observed: &Observations, plan: &Plan) -> boo
 
 #[cfg(test)]
 mod tests {
-    use quorate_domain::fixture::{at_ms, cluster};
+    use quorate_domain::fixture::{Bench, at_ms, cluster, m, standby};
 
     use super::*;
+
+    #[test]
+    fn new_leader_has_a_deadline_only_for_a_primary_that_a_standby_finds_down() {
+        let state = Bench::active("a b c", 1).state().clone();
+        let mut observed = Observations::default();
+        observed.observe_state(&state, at_ms(1000));
+        let mut report = standby("b", 2, 100);
+        observed.record(m("b"), report.clone(), at_ms(1010));
+        assert_eq!(inherited_deadline(&state, &observed), None);
+        if let MemberCondition::Standby(view) = &mut report.condition {
+            view.gone = Some(state.epoch);
+        }
+        report.sequence.number += 1;
+        observed.record(m("b"), report, at_ms(1020));
+        assert_eq!(inherited_deadline(&state, &observed), Some(at_ms(1250)));
+    }
 
     #[test]
     fn event_makes_a_cluster_due_once_and_is_never_postponed() {

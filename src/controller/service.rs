@@ -19,15 +19,15 @@ use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::generation::Generation;
 use quorate_domain::state::{ClusterPhase, ClusterSpec, ClusterState};
 use quorate_host::clock::Clock;
-use quorate_host::runtime::{self, Boxed, Runtime as _};
+use quorate_host::runtime::{self, Boxed, Runtime as _, yield_now};
 use quorate_host::watch;
 use quorate_raft::{AppliedState, BarrierError, FatalReason, LeaderInfo, ProposeError};
 use quorate_types::{BootTime, ClusterName, Epoch, MemberName, NodeName};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::admission::{Admission, CallQueue, yield_now};
-use crate::barrier_batch::BarrierBatcher;
+use crate::admission::{Admission, CallQueue};
+use crate::barrier_batch::{BarrierBatcher, Urgency};
 use crate::change_index::{self, ChangeIndex};
 use crate::{Consensus, LeaderMemory};
 
@@ -462,6 +462,12 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         }
         let claims = request.claims.iter().map(|c| (c.cluster.clone(), c.epoch));
         let now = self.clock.now();
+        let urgency = match self.memory.has_acknowledged(&request.claims) {
+            true => Urgency::Routine {
+                heartbeat: request.heartbeat.as_ref().map(|h| Duration::from_millis(h.interval_ms)),
+            },
+            false => Urgency::Urgent,
+        };
         let heartbeat = request.heartbeat.and_then(|heartbeat| {
             self.memory.record_heartbeat(&request.node, heartbeat, &request.claims, now)
         });
@@ -475,7 +481,7 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         let Some(pending) = PendingRenewals::record(self.memory.clone(), claims, now) else {
             return Err(self.not_leader());
         };
-        let wait = self.batcher.delay(now, self.raft.applied().get().state.clusters.len());
+        let wait = self.batcher.delay(urgency, now, self.raft.applied().get().state.clusters.len());
         if !wait.is_zero() {
             R::Runtime::sleep(wait).await;
         }

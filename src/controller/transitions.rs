@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate_types::{BootTime, ClusterName};
 
-use crate::proposals::Priority;
+use crate::proposals::{Priority, Transition};
 
 const BOOTSTRAPS: Limit = Limit { usual: 64, when_busy: 1, ttl: Duration::from_secs(2) };
 const FAILOVERS: Limit = Limit { usual: 256, when_busy: 64, ttl: Duration::from_secs(5) };
@@ -57,12 +57,10 @@ impl Window {
 impl Transitions {
     /// Checks whether a change of this priority may be proposed.
     pub(super) fn admits(&self, priority: Priority) -> bool {
-        match priority {
-            Priority::BeginBootstrap => self.bootstraps.has_room(&BOOTSTRAPS, self.updated_at),
-            Priority::CloseStopped | Priority::CloseUnreachable => {
-                self.failovers.has_room(&FAILOVERS, self.updated_at)
-            }
-            Priority::FinishFailover | Priority::Other | Priority::Informational => true,
+        match priority.begins() {
+            Some(Transition::Bootstrap) => self.bootstraps.has_room(&BOOTSTRAPS, self.updated_at),
+            Some(Transition::Failover) => self.failovers.has_room(&FAILOVERS, self.updated_at),
+            None => true,
         }
     }
 
@@ -72,10 +70,10 @@ impl Transitions {
         priority: Priority,
         now: BootTime,
     ) {
-        let window = match priority {
-            Priority::BeginBootstrap => &mut self.bootstraps,
-            Priority::CloseStopped | Priority::CloseUnreachable => &mut self.failovers,
-            Priority::FinishFailover | Priority::Other | Priority::Informational => return,
+        let window = match priority.begins() {
+            Some(Transition::Bootstrap) => &mut self.bootstraps,
+            Some(Transition::Failover) => &mut self.failovers,
+            None => return,
         };
         window.began.insert(cluster.clone(), now);
     }

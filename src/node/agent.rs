@@ -75,7 +75,9 @@ pub(super) async fn start(
     agent.reload_tags_with(&tag_reader(config));
     let promises = agent.failsafe_handler();
     let handover = Some(agent.handover::<BootRuntime>());
+    let paced = client.clone();
     let accessors = AgentAccessors {
+        pacing: Arc::new(move || paced.pacing()),
         snapshot: agent.watch_state(),
         has_primary: agent.leads(),
         local_members: agent.local_members(),

@@ -21,6 +21,7 @@ use quorate_controller::LeaderMemory;
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_host::clock::{BootClock, Clock as _};
 use quorate_host::runtime::BootRuntime;
+use quorate_host::runtime::sleep_until_tick;
 use quorate_net::NodeIdentity;
 use quorate_raft::Peer;
 use quorate_store::kv_rocks::KvRocks;
@@ -281,6 +282,13 @@ impl ControllerRunner {
             quorate_controller::change_nodes(raft.clone(), memory.clone(), clock.clone());
         tasks.push(tokio::spawn(changing));
         tasks.push(tokio::spawn(raft.clone().follow_moves(clock.clone())));
+        let agent = slots.agent_client.clone();
+        let notify = move |leader: &str| {
+            if let Ok(client) = agent.get() {
+                client.follow_leader(leader);
+            }
+        };
+        tasks.push(tokio::spawn(quorate_controller::announce_leaders(raft.clone(), notify)));
         let planning = quorate_controller::run(options, raft.clone(), memory, clock);
         tasks.push(tokio::spawn(planning));
         tasks.push(tokio::spawn(self.controller_cache.clone().sync_from_raft(raft.clone())));
@@ -333,7 +341,7 @@ impl ControllerRunner {
                 let codes = [AlarmCode::SpaceLow, AlarmCode::SpaceCritical];
                 alarms.set(&codes, alarm.into_iter().collect());
                 let interval = if is_low { LOW_SPACE_CHECK_INTERVAL } else { DISK_CHECK_INTERVAL };
-                tokio::time::sleep(BootClock.until_tick(interval)).await;
+                sleep_until_tick(interval).await;
             }
         }
     }

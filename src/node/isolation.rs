@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, select_ok};
 use quorate_agent::AgentSnapshot;
+use quorate_agent_rpc::pacing::Pacing;
 use quorate_config::{Config, Role};
 use quorate_domain::protocol::candidate::allows_early_failover;
 use quorate_domain::protocol::lease::{HolderLease, LeaseTiming};
@@ -21,12 +22,12 @@ use quorate_domain::protocol::primary_probe::PROBE_TIMEOUT;
 use quorate_domain::state::observation::MemberCondition;
 use quorate_domain::status::local_member::LocalMember;
 use quorate_host::clock::{boot_now, next_tick};
+use quorate_host::runtime::{BootRuntime, Runtime as _};
 use quorate_proxy::daemon::isolation::{IsolationReport, PrimaryContact, SOCKET};
 use quorate_types::{BootTime, ClusterName, Epoch};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
-use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::view::AgentAccessors;
@@ -64,6 +65,8 @@ struct LeasedPrimary {
     cluster: ClusterName,
     lease: HolderLease,
     timing: LeaseTiming,
+    /// The longest time for which the leader holds a renewal to batch it with others.
+    batch_delay: Duration,
     /// Whether early failover may promote another member before this primary's lease expires.
     is_replaceable: bool,
     /// Number of standbys that must acknowledge a commit.
@@ -82,7 +85,7 @@ struct SyncStandby {
 }
 
 impl LeasedPrimary {
-    fn from_member(local: &LocalMember, snapshot: &AgentSnapshot) -> Option<Self> {
+    fn from_member(local: &LocalMember, snapshot: &AgentSnapshot, pacing: Pacing) -> Option<Self> {
         let (lease, state) = (local.lease?, snapshot.clusters.get(&local.cluster)?);
         let (MemberCondition::Primary(view), Some(sync)) =
             (&local.report.condition, state.current_sync())
@@ -99,6 +102,7 @@ impl LeasedPrimary {
             cluster: local.cluster.clone(),
             lease,
             timing: state.spec.timing,
+            batch_delay: pacing.batch_delay(state.spec.timing.renew_interval()),
             // Under failsafe a member of every read quorum has promised to take no part in a
             // failover until the lease ends.
             is_replaceable: allows_early_failover(state) && sync.w > 0 && !view.failsafe,
@@ -112,7 +116,7 @@ impl LeasedPrimary {
     }
 
     fn overdue_at(&self) -> BootTime {
-        self.after_renewal(self.timing.renew_interval() + RENEWAL_GRACE)
+        self.after_renewal(self.timing.renew_interval() + self.batch_delay + RENEWAL_GRACE)
     }
 }
 
@@ -194,7 +198,7 @@ impl IsolationMonitor {
 async fn is_reachable(address: &str) -> bool {
     let probe = |delay| {
         Box::pin(async move {
-            sleep(delay).await;
+            BootRuntime::sleep(delay).await;
             match quorate_net::probe_tcp(address, PROBE_TIMEOUT).await.map_err(|error| error.kind())
             {
                 Err(ErrorKind::TimedOut | ErrorKind::NetworkDown) => Err(()),
@@ -224,8 +228,11 @@ async fn monitor(agent: AgentAccessors, published: watch::Sender<Primaries>) {
     let started = boot_now();
     loop {
         let (members, snapshot, now) = ((agent.local_members)(), agent.snapshot.get(), boot_now());
-        let primaries: Vec<_> =
-            members.iter().filter_map(|m| LeasedPrimary::from_member(m, &snapshot)).collect();
+        let pacing = (agent.pacing)();
+        let primaries: Vec<_> = members
+            .iter()
+            .filter_map(|m| LeasedPrimary::from_member(m, &snapshot, pacing))
+            .collect();
         let (mut statuses, mut probes) = (Primaries::new(), Vec::new());
         let awaits_lease = primaries.is_empty() && (agent.has_primary)();
         let is_starting = now.since(started) < STARTUP_PERIOD;
@@ -255,7 +262,7 @@ async fn monitor(agent: AgentAccessors, published: watch::Sender<Primaries>) {
         publish(&published, statuses);
         // Evaluate probe results immediately, and sleep only after that.
         if std::mem::take(&mut has_probed) || probes.is_empty() {
-            sleep(pause).await;
+            BootRuntime::sleep(pause).await;
             continue;
         }
         let results = join_all(probes.iter().map(|(_, address)| is_reachable(address))).await;
@@ -298,7 +305,7 @@ async fn serve(socket: PathBuf, primaries: watch::Receiver<Primaries>) {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => drop(tokio::spawn(report(stream, primaries.clone()))),
-            Err(_) => sleep(POLL_INTERVAL).await,
+            Err(_) => BootRuntime::sleep(POLL_INTERVAL).await,
         }
     }
 }
@@ -362,6 +369,7 @@ mod tests {
             cluster: "main".parse().unwrap(),
             lease: HolderLease::from_renewal(Epoch(1), at(sent), &timing),
             timing,
+            batch_delay: Duration::ZERO,
             is_replaceable: true,
             write_quorum: 1,
             standbys: vec![standby("b"), standby("c")],

@@ -49,6 +49,7 @@ pub(super) struct AgentAccessors {
     pub(super) local_members: quorate_agent::LocalMembersFn,
     pub(super) observe: quorate_agent::ObserveFn,
     pub(super) set_cut_off: quorate_agent::SetCutOffFn,
+    pub(super) pacing: Arc<dyn Fn() -> quorate_agent_rpc::pacing::Pacing + Send + Sync>,
     /// The controllers as the Raft leader last reported them to the agent.
     pub(super) controllers: watch::Receiver<Vec<quorate_agent_rpc::wire::ControllerInfo>>,
 }
@@ -371,6 +372,7 @@ mod tests {
             clock: Arc::new(BootClock),
             controller: controller.subscribe(),
             agent: Some(AgentAccessors {
+                pacing: Arc::new(Default::default),
                 observe: Arc::new(|_| {}),
                 set_cut_off: Arc::new(|_, _| false),
                 controllers: watch::Sender::default().subscribe(),

@@ -13,6 +13,7 @@ use openraft::async_runtime::{Oneshot, OneshotSender, WatchReceiver};
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::{AsyncRuntime, LinearizerOption};
 use quorate_domain::mutant::{Mutant, without};
+use quorate_host::runtime::yield_now;
 use quorate_host::watch;
 use quorate_types::lock::MutexExt;
 
@@ -80,6 +81,8 @@ impl<RT: AsyncRuntime> ReadBarriers<RT> {
     }
 
     async fn run_all(self: Arc<Self>) {
+        // Callers that were woken together with the first would otherwise need a second barrier.
+        yield_now().await;
         loop {
             let mut waiters = {
                 let mut queue = self.lock();
@@ -150,9 +153,31 @@ async fn read_index<RT: AsyncRuntime>(
 
 #[cfg(test)]
 mod tests {
+    use futures_util::future::try_join_all;
     use quorate_host::boot_runtime::BootRuntime;
 
     use super::*;
+
+    #[test]
+    fn callers_that_are_ready_together_share_one_barrier() {
+        BootRuntime::new(1).block_on(async {
+            let started = watch::Sender::new(0);
+            let run = move || -> BoxFuture<'static, Outcome> {
+                started.send_replace(started.get() + 1);
+                let applied = AppliedState { index: started.get(), ..AppliedState::default() };
+                Box::pin(async move { Ok(Arc::new(applied)) })
+            };
+            let barriers =
+                ReadBarriers::<BootRuntime>::with_runner(Box::new(run), Duration::from_secs(60));
+            let call = move |_| {
+                let barriers = barriers.clone();
+                BootRuntime::spawn(async move { barriers.pass().await.unwrap().index })
+            };
+            // Spawned by the only worker, so that none of them starts before all are ready.
+            let calls = BootRuntime::spawn(async move { try_join_all((0..10).map(call)).await });
+            assert_eq!(calls.await.unwrap().unwrap(), [1; 10]);
+        });
+    }
 
     /// A caller that arrives during a barrier is served by the next one, together with all others
     /// that arrived meanwhile.

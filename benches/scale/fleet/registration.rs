@@ -29,7 +29,7 @@ pub async fn run(node: &SimulatedNode) {
     let mut registrations = vec![Registration::default(); node.members.len()];
     let mut open = FuturesUnordered::new();
     loop {
-        let (now, mut wake_at, mut has_begun) = (boot_now(), None, false);
+        let (now, mut wake_at) = (boot_now(), None);
         for (i, (hosted, registration)) in node.members.iter().zip(&mut registrations).enumerate() {
             let (is_listed, is_primary, system_id) = {
                 let member = &node.world.cluster(hosted.n).members[hosted.m];
@@ -41,13 +41,11 @@ pub async fn run(node: &SimulatedNode) {
             }
             if now >= registration.next_attempt {
                 registration.next_attempt = now.plus(RETRY_INTERVAL);
-                // The client counts a registration only once its future is polled.
-                if !std::mem::replace(&mut has_begun, true)
-                    && node.client.take_registration_turn(now)
-                {
+                if let Some(turn) = node.client.take_registration_turn(now) {
                     registration.is_open = true;
                     let request = request(node, hosted, system_id);
                     open.push(async move {
+                        let _turn = turn;
                         (i, system_id, node.client.register(&request, REGISTER_TIMEOUT).await)
                     });
                     continue;
@@ -78,8 +76,7 @@ fn request(
     let members = (0..NAMES.len()).map(member_name).collect();
     RegisterRequest {
         cluster: hosted.cluster.clone(),
-        // Failsafe is the default of new clusters.
-        spec: ClusterSpec { failsafe: true, ..ClusterSpec::new(members) },
+        spec: ClusterSpec { failsafe: node.world.settings.failsafe, ..ClusterSpec::new(members) },
         member: hosted.name.clone(),
         node: node.name.clone(),
         address: format!("127.0.0.{}:5432", hosted.m + 1),

@@ -33,9 +33,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         // A slow control plane must not delay a running primary.
         let is_primary = self.shared.lock().primary_epoch().is_some();
-        if is_primary && listed || !self.client.take_registration_turn(now) {
+        if is_primary && listed {
             return;
         }
+        let Some(_turn) = self.client.take_registration_turn(now) else { return };
         self.register_at = now.plus(Duration::from_millis(300));
         let request = RegisterRequest {
             cluster: member.cluster.clone(),

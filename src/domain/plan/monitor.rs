@@ -172,7 +172,7 @@ impl PlanPass<'_> {
         let is_inherited = matches!(tenure.stage, TenureStage::Active { .. })
             && self.ledger.last_acknowledged(self.cluster, tenure.epoch).is_none();
         let min_silence =
-            if is_inherited { timing.overdue_timeout() / 3 } else { timing.overdue_timeout() };
+            if is_inherited { timing.inherited_timeout() } else { timing.overdue_timeout() };
         if silence < min_silence
             || (silence < timing.suspect_timeout() && !self.is_primary_host_down(tenure))
         {

@@ -69,6 +69,12 @@ impl LeaseTiming {
             .min(Duration::from_millis(self.renew_ms.saturating_add(self.renew_ms / 2)))
     }
 
+    /// Returns how long a new Raft leader waits for the first renewal of a primary whose standbys
+    /// find its host down.
+    pub fn inherited_timeout(&self) -> Duration {
+        self.overdue_timeout() / 3
+    }
+
     /// Returns how long the leader waits, by its own clock, until a lease has expired on every
     /// clock within the error bound: `ttl * (1 + rho) / (1 - rho)`, rounded up.
     pub fn failover_wait(&self) -> Duration {

@@ -216,9 +216,13 @@ impl SimController {
         let changing =
             quorate_controller::change_nodes(raft.clone(), active.memory.clone(), clock.clone());
         let planning = quorate_controller::run(options, raft.clone(), active.memory, clock);
+        let leader = self.services.leader.clone();
+        let notify = move |address: &str| drop(leader.send_replace(address.to_owned()));
+        let announcing = quorate_controller::announce_leaders(raft.clone(), notify);
         // The tasks are aborted when this function returns and drops the sender.
         let (_stop, stopped) = watch::channel(false);
-        for task in [Box::pin(changing) as Boxed<'_, ()>, Box::pin(planning)] {
+        for task in [Box::pin(changing) as Boxed<'_, ()>, Box::pin(planning), Box::pin(announcing)]
+        {
             drop(Rt::spawn(first_of(vec![Box::pin(wait_for_shutdown(stopped.clone())), task])));
         }
         first_of(vec![

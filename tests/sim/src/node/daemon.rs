@@ -197,6 +197,12 @@ impl Daemon {
             members.push((member.clone(), database));
         }
         let client = RpcClient::new(Arc::new(self.transport.clone()), self.controllers.clone());
+        let (follower, mut leader) = (client.clone(), self.services.leader.subscribe());
+        drop(Rt::spawn(async move {
+            while leader.changed().await.is_ok() {
+                follower.follow_leader(&leader.borrow_and_update());
+            }
+        }));
         let options = quorate_agent::Options {
             checks_readiness: false,
             zone: self.zone.clone(),

@@ -36,6 +36,8 @@ pub struct NodeServices {
     controller: Arc<Mutex<Inner>>,
     // The agent's service needs no controller and survives controller failures.
     promises: Arc<Mutex<Option<quorate_agent_rpc::PromiseHandler>>>,
+    /// The address of the leader that the controller last announced to the agent.
+    pub leader: quorate_host::watch::Sender<String>,
     costs: Option<CallCosts>,
     queued: Arc<AtomicUsize>,
 }
