@@ -27,6 +27,9 @@ pub struct Arguments {
     /// Placement of the simulated proxies.
     #[arg(long, default_value = "node")]
     pub proxies: ProxyPlacement,
+    /// Turn failsafe off, so that a primary stops when the leader does not renew its lease in time.
+    #[arg(long)]
+    pub no_failsafe: bool,
     /// Period over which the nodes start, in seconds.
     #[arg(long, default_value_t = 0)]
     pub ramp: u64,

@@ -1,7 +1,7 @@
 //! The process of the simulated nodes and proxies. It executes the benchmark's commands.
 //!
-//! Calls between agents are not simulated. In particular, failsafe extends no lease, so every late
-//! renewal that would need it counts as a lost primary.
+//! Calls between agents need no network here: a standby that follows its primary always gives a
+//! failsafe promise. The reports that failsafe causes do reach the leader.
 
 mod cluster;
 mod heartbeat;

@@ -32,6 +32,7 @@ pub struct FleetSettings {
     pub clusters: usize,
     pub members_per_node: usize,
     pub proxies: ProxyPlacement,
+    pub failsafe: bool,
     pub ramp_seconds: u64,
     pub controllers: Vec<String>,
     /// A controller's configuration file, which names the shared secret.
@@ -85,6 +86,8 @@ pub struct Census {
     pub expired: u64,
     /// Primaries on running nodes whose epoch was closed while their lease was valid.
     pub deposed: u64,
+    /// Number of times that a primary entered failsafe mode.
+    pub failsafe: u64,
     pub calls: CallCounts,
     pub overload: OverloadCounts,
 }

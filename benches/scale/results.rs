@@ -59,7 +59,11 @@ const PHASE_ROWS: &[(&str, &[Row])] = &[
 
 /// The rows that every phase has.
 const DISRUPTION_ROWS: &[Row] = &[
-    ("healthy primaries lost / failovers", &["lost", "failovers"], 0),
+    (
+        "healthy primaries lost / failovers / in failsafe mode",
+        &["lost", "failovers", "failsafe"],
+        0,
+    ),
     (
         "late heartbeats / refused calls / new route streams",
         &["late_heartbeats", "refused", "route_streams"],

@@ -92,6 +92,7 @@ impl Testbed {
         let now = self.census().await;
         self.record("lost", now.lost() - before.lost());
         self.record("failovers", now.failovers - before.failovers);
+        self.record("failsafe", now.failsafe - before.failsafe);
         self.record("refused", now.calls.refused - before.calls.refused);
         self.record("late_heartbeats", now.calls.late_heartbeats - before.calls.late_heartbeats);
         self.record("route_streams", now.calls.route_streams - before.calls.route_streams);
@@ -189,7 +190,7 @@ impl Testbed {
         log_progress(&format!(
             "{} {:.0} s: registered {registered}, bootstrapped {bootstrapped}, writable {writable}, \
              routed {routed}, at rest {at_rest}; lagging nodes {}; expired {}, deposed {}, \
-             failovers {}; reports {}, polls {}, late heartbeats {}, refused {}, failed {}; \
+             failovers {}, failsafe {}; reports {}, polls {}, late heartbeats {}, refused {}, failed {}; \
              route streams {}, failed {}; \
              CPU {} %, nodes {:.0} %, timer delay {:.0} ms{overload}",
             self.phase,
@@ -198,6 +199,7 @@ impl Testbed {
             census.expired,
             census.deposed,
             census.failovers,
+            census.failsafe,
             calls.reports,
             calls.polls,
             calls.late_heartbeats,

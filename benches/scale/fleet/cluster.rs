@@ -43,6 +43,7 @@ pub struct SimulatedCluster {
     closed: u64,
     expired: u64,
     deposed: u64,
+    failsafe: u64,
 }
 
 impl SimulatedCluster {
@@ -58,6 +59,7 @@ impl SimulatedCluster {
             closed: 0,
             expired: 0,
             deposed: 0,
+            failsafe: 0,
         }
     }
 
@@ -100,7 +102,7 @@ impl SimulatedCluster {
                 self.deposed += u64::from(had_lease);
             }
         }
-        if !had_lease || *renewal != Renewal::Acknowledged {
+        if member.set_failsafe(false) || !had_lease || *renewal != Renewal::Acknowledged {
             self.publish(m);
         }
     }
@@ -111,6 +113,17 @@ impl SimulatedCluster {
             self.members[m].stop();
             self.expired += 1;
             self.publish(m);
+        }
+    }
+
+    /// Extends the lease of member `m` through its standbys if no controller has renewed it.
+    pub fn run_failsafe(&mut self, m: usize, now: BootTime) {
+        if self.members[m].gets_promises(&self.members, now) {
+            self.members[m].extend_lease(now);
+            if self.members[m].set_failsafe(true) {
+                self.failsafe += 1;
+                self.publish(m);
+            }
         }
     }
 
@@ -193,5 +206,6 @@ impl SimulatedCluster {
         census.failovers += self.granted.saturating_sub(FIRST_PRIMARY_EPOCH);
         census.expired += self.expired;
         census.deposed += self.deposed;
+        census.failsafe += self.failsafe;
     }
 }

@@ -97,6 +97,7 @@ fn collect_claims(
     for hosted in &node.members {
         node.world.update(hosted.n, |cluster| {
             cluster.expire_lease(hosted.m, now);
+            cluster.run_failsafe(hosted.m, now);
             let member = &cluster.members[hosted.m];
             if let Some(claim) = member.claim() {
                 keys.push((hosted.n, hosted.m, claim.epoch));

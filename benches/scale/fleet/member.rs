@@ -2,9 +2,11 @@
 
 use quorate_agent_rpc::wire::LeaseClaim;
 use quorate_domain::member::desired::{DesiredState, PrimaryDuty, desired};
+use quorate_domain::protocol::failsafe::{PromiseQuorum, extendable_tenure, next_request_time};
 use quorate_domain::protocol::lease::{HolderLease, LeaseTiming};
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::state::TenureStage;
+use quorate_domain::state::alarm::{Alarm, AlarmCode, NOTICES_MAX, Notice, NoticeCode};
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::observation::{
     ConfirmedSync, DataDirState, MemberCondition, MemberReport, NodeInfo, PrimaryView,
@@ -56,6 +58,10 @@ pub struct SimulatedMember {
     accepted: Option<Epoch>,
     /// The lease of that epoch. The member is promoted once it has one.
     lease: Option<HolderLease>,
+    /// The members whose promises can extend the lease, and how many of them are needed.
+    promise_quorum: Option<(Vec<MemberName>, usize)>,
+    in_failsafe: bool,
+    notices: Vec<Notice>,
     reports: u64,
 }
 
@@ -76,6 +82,9 @@ impl SimulatedMember {
             emptied: Vec::new(),
             accepted: None,
             lease: None,
+            promise_quorum: None,
+            in_failsafe: false,
+            notices: Vec::new(),
             reports: 0,
         }
     }
@@ -132,6 +141,11 @@ impl SimulatedMember {
         } else {
             self.accepted = granted;
         }
+        self.promise_quorum = self.accepted.and_then(|epoch| {
+            let tenure = extendable_tenure(state, &self.name, epoch, &self.guard())?;
+            let quorum = PromiseQuorum::for_round(state, tenure)?;
+            Some((quorum.members.iter().cloned().collect(), quorum.needed))
+        });
         match &self.desired {
             DesiredState::Bootstrap => {
                 (self.has_data, self.ended, self.held) = (true, Epoch(1), Epoch(1));
@@ -155,6 +169,7 @@ impl SimulatedMember {
         if let Some(epoch) = self.accepted.take() {
             (self.ended, self.held, self.lease) = (epoch, epoch, None);
         }
+        self.set_failsafe(false);
         self.emptied = vec![self.guard()];
         self.id.2 += 1;
     }
@@ -163,6 +178,30 @@ impl SimulatedMember {
     pub fn power_off(&mut self) {
         self.stop();
         self.desired = DesiredState::Register;
+        self.notices.clear();
+    }
+
+    /// Checks whether a failsafe round is due, and enough of `peers` would promise.
+    pub fn gets_promises(&self, peers: &[Self], now: BootTime) -> bool {
+        let Some((lease, (asked, needed))) = self.lease.zip(self.promise_quorum.as_ref()) else {
+            return false;
+        };
+        let promises =
+            |peer: &&Self| asked.contains(&peer.name) && peer.followed_epoch() == Some(lease.epoch);
+        now >= next_request_time(&lease, self.in_failsafe, &LeaseTiming::default())
+            && peers.iter().filter(promises).count() >= *needed
+    }
+
+    /// Enters or leaves failsafe mode. Returns whether that is a change.
+    pub fn set_failsafe(&mut self, is_on: bool) -> bool {
+        let is_change = std::mem::replace(&mut self.in_failsafe, is_on) != is_on;
+        if is_change {
+            let code = if is_on { NoticeCode::FailsafeBegan } else { NoticeCode::FailsafeEnded };
+            let number = self.notices.last().map_or(1, |last| last.number + 1);
+            self.notices.push(Notice { number, code, text: code.name().to_owned() });
+            self.notices.drain(..self.notices.len().saturating_sub(NOTICES_MAX));
+        }
+        is_change
     }
 
     /// Returns the lease that the member wants renewed.
@@ -198,6 +237,7 @@ impl SimulatedMember {
             DesiredState::Primary(duty) if self.accepted.is_some() => self.primary(duty, peers),
             _ => MemberCondition::Down,
         };
+        let alarm = || Alarm::new(AlarmCode::Failsafe, "no controller is renewing the lease");
         let present = |system_id| DataDirState::Present { system_id };
         MemberReport {
             guard: (condition != MemberCondition::Down).then(|| self.guard()),
@@ -206,6 +246,8 @@ impl SimulatedMember {
             emptied: self.emptied.clone(),
             promised: self.promised,
             data: self.system_id().map_or(DataDirState::Empty, present),
+            alarms: self.in_failsafe.then(alarm).into_iter().collect(),
+            notices: self.notices.clone(),
             about: NodeInfo {
                 hanode: env!("CARGO_PKG_VERSION").to_owned(),
                 postgresql: "15.0".to_owned(),
@@ -258,7 +300,7 @@ impl SimulatedMember {
             standbys: peers.standbys.into_iter().map(|name| (name, streams.clone())).collect(),
             confirmed: promoted
                 .then(|| ConfirmedSync { syncs: duty.syncs.clone(), postmaster_start_us: 1 }),
-            failsafe: false,
+            failsafe: self.in_failsafe,
         })
     }
 }

@@ -12,6 +12,7 @@ pub async fn start_clusters(testbed: &mut Testbed, arguments: &Arguments) -> Res
         clusters,
         members_per_node: arguments.together.get(),
         proxies: arguments.proxies,
+        failsafe: !arguments.no_failsafe,
         ramp_seconds: arguments.ramp,
         controllers: testbed.controllers.addresses(),
         config: testbed.controllers.config(),
