@@ -21,7 +21,7 @@ use quorate_bench::baseline::BaselineCluster;
 use quorate_bench::load::{self, BackgroundLoad};
 use quorate_bench::probe::{self, WriteProbe};
 use quorate_bench::stats::{Series, Table, seconds, write_json};
-use quorate_bench::{isolated, log_progress, machine, ms, pause_for, runtime};
+use quorate_bench::{FAST_LOGIN_SQL, isolated, log_progress, machine, ms, pause_for, runtime};
 use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, PrivateNetwork, STEP_TIMEOUT, Status};
 use serde_json::json;
 
@@ -42,6 +42,9 @@ struct Arguments {
     /// Skip the cases that run `pgbench`.
     #[arg(long)]
     no_load: bool,
+    /// Log in with one SCRAM iteration. On a slow CPU the client's hashing saturates the machine.
+    #[arg(long)]
+    fast_login: bool,
     /// Only list the cases.
     #[arg(long)]
     list: bool,
@@ -271,6 +274,9 @@ async fn measure_product(
 ) {
     let Subject::Product { leader_colocated } = case.subject else { return };
     quorate_bench::prepare(&cluster).await;
+    if arguments.fast_login {
+        cluster.superuser(cluster.primary().await.index).await.must(FAST_LOGIN_SQL).await;
+    }
     let load = match case.load {
         true => Some(BackgroundLoad::start(&cluster.endpoints()).await),
         false => None,
@@ -395,6 +401,9 @@ fn repair_fault(cluster: &Cluster, fault: Fault, primary: usize) {
 
 async fn measure_baseline(case: Case, arguments: &Arguments, sender: &mpsc::Sender<CaseResults>) {
     let mut baseline = BaselineCluster::start().await;
+    if arguments.fast_login {
+        baseline.superuser().await.must(FAST_LOGIN_SQL).await;
+    }
     let load = match case.load {
         true => Some(BackgroundLoad::start(&baseline.endpoints()).await),
         false => None,
@@ -528,6 +537,7 @@ fn print_results(results: &[(Case, CaseResults)], arguments: &Arguments) {
         ("lease", "ttl 3 s, renewal 0.5 s, Raft heartbeat 0.1 s, election 0.5 to 1 s".to_owned()),
         ("synchronous", "ANY 1 of 2 standbys".to_owned()),
         ("probe", "a row every 20 ms, fresh connection, connect_timeout 1 s, SCRAM".to_owned()),
+        ("SCRAM iterations", if arguments.fast_login { "1" } else { "4096" }.to_owned()),
         ("load", format!("pgbench -c{}, scale {}", load::CLIENTS, load::SCALE)),
         ("seed", arguments.seed.to_string()),
     ];
