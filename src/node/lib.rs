@@ -4,6 +4,8 @@
 //! agent, the gRPC and HTTP servers and the proxy and backup child processes, and manage the node's
 //! secrets, certificates, alarms and logs.
 
+// The futures of a member's worker are nested more deeply than the default allows.
+#![recursion_limit = "256"]
 // This crate spawns the real runtime's tasks.
 #![allow(clippy::disallowed_methods)]
 
