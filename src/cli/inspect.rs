@@ -1,5 +1,6 @@
 //! Commands that show the state of a cluster.
 
+pub(crate) mod awaited;
 pub(crate) mod clients;
 pub(crate) mod doctor;
 pub(crate) mod events;

@@ -11,6 +11,7 @@ use v1::{MemberRole, Reachability};
 
 use crate::CommandContext;
 use crate::failure::Failure;
+use crate::inspect::awaited::is_awaited;
 use crate::render::output;
 use crate::render::progress::Progress;
 
@@ -111,7 +112,8 @@ fn rollout_state(cluster: &v1::Cluster, revision: u64) -> RolloutState {
         }
     }
     let names = |members: Vec<&v1::Member>| members.iter().map(|m| m.name.clone()).collect();
-    let late: Vec<_> = running.into_iter().filter(|m| m.spec_revision < revision).collect();
+    let mut late: Vec<_> = running.into_iter().filter(|m| m.spec_revision < revision).collect();
+    late.extend(absent.iter().filter(|m| is_awaited(m)));
     match late.is_empty() {
         true => RolloutState::Applied(names(absent)),
         false => RolloutState::Pending(names(late)),
@@ -174,5 +176,20 @@ mod tests {
         all.members[1].refused_spec =
             Some(v1::RefusedSpec { revision: 3, why: "no".into(), ..Default::default() });
         assert_eq!(rollout_state(&all, 3), RolloutState::Rejected("b".into(), "no".into()));
+    }
+
+    #[test]
+    fn waits_for_members_whose_state_is_not_known_yet() {
+        let unheard = |reachability: Reachability| v1::Member {
+            reachability: reachability.into(),
+            ..member("a", MemberRole::Unknown, 0)
+        };
+        let state = |reachability| rollout_state(&cluster(vec![unheard(reachability)]), 3);
+        for reachability in [Reachability::Awaited, Reachability::Unknown] {
+            assert_eq!(state(reachability), RolloutState::Pending(vec!["a".into()]));
+        }
+        for reachability in [Reachability::Silent, Reachability::NeverHeard] {
+            assert_eq!(state(reachability), RolloutState::Applied(vec!["a".into()]));
+        }
     }
 }

@@ -4,6 +4,7 @@ use quorate_pb::v1;
 
 use crate::CommandContext;
 use crate::failure::Failure;
+use crate::inspect::awaited::reported_members;
 use crate::render::output::{self, bytes};
 use crate::render::table::{CellText, Column, Screen, render};
 
@@ -18,8 +19,7 @@ const COLUMNS: [Column; 6] = [
 
 pub(crate) async fn run(mut context: CommandContext) -> Result<(), Failure> {
     let cluster = context.cluster().await?;
-    let status = context.client.status(&cluster).await?;
-    let members: Vec<v1::Member> = status.clusters.into_iter().flat_map(|c| c.members).collect();
+    let members = reported_members(&mut context, &cluster).await?;
     let rows = rows(&members);
     let kept: Vec<serde_json::Value> = members
         .iter()
