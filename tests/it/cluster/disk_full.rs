@@ -204,7 +204,10 @@ async fn standby_disk_fills_then_primary_disk() {
 /// space.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_disks_are_full() {
-    let options = options();
+    // A restartpoint that removed old WAL would free enough space for a promotion.
+    let mut options = options();
+    options.parameters.retain(|line| !line.starts_with("wal_keep_size"));
+    options.parameters.push("wal_keep_size = \"256MB\"".to_owned());
     let cluster = Cluster::prepare("all_disks_are_full", &options);
     let Some(disks) = data_disks(&cluster.nodes) else { return };
     cluster.bring_up(&options).await;
@@ -235,7 +238,8 @@ async fn all_disks_are_full() {
     // Check that this holds for much longer than a failover takes.
     let deadline = boot_now().plus(Duration::from_secs(8));
     while boot_now() < deadline {
-        assert_eq!(cluster.leader_status().await.epoch(), epoch, "no member may be promoted");
+        let status = cluster.leader_status().await;
+        assert_eq!(status.epoch(), epoch, "no member may be promoted: {}", status.0);
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     for disk in &disks {
