@@ -19,6 +19,7 @@ use tokio_rustls::TlsConnector;
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 
+use crate::coalesce::CoalescingStream;
 use crate::connection::PeerConnection;
 use crate::node_certificates::{NODE_SERVER_NAME, untrusted_peer_reason};
 use crate::{CallerCredentials, DialOptions, NodeIdentity, PeerTransport, UntrustedPeer};
@@ -104,6 +105,7 @@ async fn connect(
         Ok(stream) => {
             let chain = stream.get_ref().1.peer_certificates();
             let node = keys.and_then(|(identity, keys)| identity.record_peer(&keys, chain));
+            let stream = CoalescingStream::new(stream);
             return Ok(PeerConnection::new(stream, peer, PeerTransport::Encrypted { node }));
         }
         Err(error) => error,

@@ -10,6 +10,7 @@
 mod accept;
 mod browser;
 mod channel_pool;
+mod coalesce;
 mod connection;
 mod connector;
 mod custom_certificate;

@@ -167,16 +167,17 @@ async fn query_status(
     primary: bool,
 ) -> std::result::Result<RoleStatus, connection::Error> {
     if primary {
-        let status = session.primary_status().await?;
+        let (status, clients) = session.primary_status_with_clients().await?;
         if !status.in_recovery {
-            return Ok(RoleStatus::Primary(status, session.clients().await?));
+            return Ok(RoleStatus::Primary(status, clients));
         }
     }
     let status = session.standby_status().await?;
     if status.in_recovery || primary {
         return Ok(RoleStatus::Standby(status));
     }
-    Ok(RoleStatus::Primary(session.primary_status().await?, session.clients().await?))
+    let (status, clients) = session.primary_status_with_clients().await?;
+    Ok(RoleStatus::Primary(status, clients))
 }
 
 /// Builds a primary's status. Standbys are identified by the slots that they hold, because

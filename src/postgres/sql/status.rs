@@ -129,95 +129,49 @@ LEFT JOIN (SELECT * FROM c WHERE xact_start < clock_timestamp() - interval '1 se
  ORDER BY xact_start LIMIT 1) o ON true",
 )]);
 
+const PRIMARY_WITH_CLIENTS_QUERY: PreparedQuery = {
+    const STATUS: &[(&str, &str)] = PRIMARY_STATUS_QUERY.0;
+    PreparedQuery(&[STATUS[0], STATUS[1], STATUS[2], CLIENTS_QUERY.0[0]])
+};
+
+/// A primary's client load, and its oldest client transaction that has been open for at least one
+/// second.
+pub type Clients = (ClientLoad, Option<OpenTransaction>);
+
 impl SqlSession {
     /// Queries a standby's status.
     pub async fn standby_status(&mut self) -> Result<StandbyStatus, Error> {
-        match self.query_standby_status().await {
-            // The role has lost privileges and sees incomplete data. Reconnect, since another role
-            // may have them.
-            Err(Error::InvalidColumn(_)) => {
-                self.close();
-                self.query_standby_status().await
-            }
-            result => result,
-        }
+        self.query_status(&STANDBY_STATUS_QUERY, parse_standby_status).await
     }
 
     /// Queries a primary's status.
     pub async fn primary_status(&mut self) -> Result<PrimaryStatus, Error> {
-        match self.query_primary_status().await {
+        self.query_status(&PRIMARY_STATUS_QUERY, parse_primary_status).await
+    }
+
+    /// Queries a primary's status and its clients in one round trip.
+    pub async fn primary_status_with_clients(&mut self) -> Result<(PrimaryStatus, Clients), Error> {
+        let parse = |mut rows: Vec<Row>| {
+            let clients = parse_clients(&single_row(rows.pop().into_iter().collect())?)?;
+            Ok((parse_primary_status(rows)?, clients))
+        };
+        self.query_status(&PRIMARY_WITH_CLIENTS_QUERY, parse).await
+    }
+
+    async fn query_status<T>(
+        &mut self,
+        query: &PreparedQuery,
+        parse: fn(Vec<Row>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        match self.query_prepared(query).await.and_then(parse) {
+            // The role has lost privileges and sees incomplete data. Reconnect, since another role
+            // may have them.
             Err(Error::InvalidColumn(_)) => {
                 self.close();
-                self.query_primary_status().await
+                parse(self.query_prepared(query).await?)
             }
             result => result,
         }
-    }
-
-    async fn query_standby_status(&mut self) -> Result<StandbyStatus, Error> {
-        let row = single_row(self.query_prepared(&STANDBY_STATUS_QUERY).await?)?;
-        let text =
-            |column: &str| -> Result<_, Error> { Ok(row.optional(column)?.map(str::to_owned)) };
-        Ok(StandbyStatus {
-            in_recovery: row.flag("in_recovery")?,
-            replay: row.parse_optional("replay")?,
-            receive: row.parse_optional("receive")?,
-            received_timeline: row.parse_optional("received_tli")?.map(Timeline),
-            primary_end: row.parse_optional("latest_end_lsn")?,
-            has_receiver: row.flag("has_receiver")?,
-            receiver_status: text("receiver_status")?,
-            replay_paused: row.flag("paused")?,
-            startup_wait: text("wait_event")?,
-            startup_wait_type: text("wait_event_type")?,
-            startup_pid: row.parse_optional("startup_pid")?,
-            postmaster_start_us: row.parse("start_us")?,
-            last_replayed_commit_us: row.parse_optional("replayed_us")?,
-            checkpoint_timeline: Timeline(row.parse("checkpoint_tli")?),
-            control_timeline: Timeline(row.parse("control_tli")?),
-            role: text("role")?,
-            epoch: parse_epoch(&row)?,
-        })
-    }
-
-    async fn query_primary_status(&mut self) -> Result<PrimaryStatus, Error> {
-        let rows = self.query_prepared(&PRIMARY_STATUS_QUERY).await?;
-        let mut server = None;
-        let mut walsenders = Vec::new();
-        let mut slots = BTreeMap::new();
-        for row in rows {
-            match row.text("kind")? {
-                "server" => server = Some(row),
-                "walsender" => walsenders.push(parse_walsender(&row)?),
-                _ => {
-                    let slot = parse_slot(&row)?;
-                    slots.insert(slot.name.clone(), slot);
-                }
-            }
-        }
-        let row = server.ok_or_else(|| Error::InvalidColumn("kind".to_owned()))?;
-        Ok(PrimaryStatus {
-            in_recovery: row.flag("in_recovery")?,
-            write: row.parse_optional("write")?,
-            flush: row.parse_optional("flush")?,
-            timeline: row.parse_optional("tli")?.map(Timeline),
-            postmaster_start_us: row.parse("start_us")?,
-            synchronous_standby_names: row.text("names")?.to_owned(),
-            read_only: row.optional("read_only")? != Some("off"),
-            role: row.optional("role")?.map(str::to_owned),
-            epoch: parse_epoch(&row)?,
-            walsenders,
-            slots,
-        })
-    }
-
-    /// Returns a primary's client load, and its oldest client transaction that has been open for at
-    /// least one second.
-    pub async fn clients(&mut self) -> Result<(ClientLoad, Option<OpenTransaction>), Error> {
-        let row = single_row(self.query_prepared(&CLIENTS_QUERY).await?)?;
-        let load =
-            ClientLoad { connections: row.parse("connections")?, next_xid: row.parse("next_xid")? };
-        let oldest = row.optional("began_ms")?.map(|_| parse_transaction(&row)).transpose()?;
-        Ok((load, oldest))
     }
 
     /// Lists the replication slots for comparison between members.
@@ -229,6 +183,67 @@ impl SqlSession {
     pub async fn slots(&mut self) -> Result<BTreeMap<String, ReplicationSlot>, Error> {
         Ok(self.primary_status().await?.slots)
     }
+}
+
+fn parse_standby_status(rows: Vec<Row>) -> Result<StandbyStatus, Error> {
+    let row = single_row(rows)?;
+    let text = |column: &str| -> Result<_, Error> { Ok(row.optional(column)?.map(str::to_owned)) };
+    Ok(StandbyStatus {
+        in_recovery: row.flag("in_recovery")?,
+        replay: row.parse_optional("replay")?,
+        receive: row.parse_optional("receive")?,
+        received_timeline: row.parse_optional("received_tli")?.map(Timeline),
+        primary_end: row.parse_optional("latest_end_lsn")?,
+        has_receiver: row.flag("has_receiver")?,
+        receiver_status: text("receiver_status")?,
+        replay_paused: row.flag("paused")?,
+        startup_wait: text("wait_event")?,
+        startup_wait_type: text("wait_event_type")?,
+        startup_pid: row.parse_optional("startup_pid")?,
+        postmaster_start_us: row.parse("start_us")?,
+        last_replayed_commit_us: row.parse_optional("replayed_us")?,
+        checkpoint_timeline: Timeline(row.parse("checkpoint_tli")?),
+        control_timeline: Timeline(row.parse("control_tli")?),
+        role: text("role")?,
+        epoch: parse_epoch(&row)?,
+    })
+}
+
+fn parse_primary_status(rows: Vec<Row>) -> Result<PrimaryStatus, Error> {
+    let mut server = None;
+    let mut walsenders = Vec::new();
+    let mut slots = BTreeMap::new();
+    for row in rows {
+        match row.text("kind")? {
+            "server" => server = Some(row),
+            "walsender" => walsenders.push(parse_walsender(&row)?),
+            _ => {
+                let slot = parse_slot(&row)?;
+                slots.insert(slot.name.clone(), slot);
+            }
+        }
+    }
+    let row = server.ok_or_else(|| Error::InvalidColumn("kind".to_owned()))?;
+    Ok(PrimaryStatus {
+        in_recovery: row.flag("in_recovery")?,
+        write: row.parse_optional("write")?,
+        flush: row.parse_optional("flush")?,
+        timeline: row.parse_optional("tli")?.map(Timeline),
+        postmaster_start_us: row.parse("start_us")?,
+        synchronous_standby_names: row.text("names")?.to_owned(),
+        read_only: row.optional("read_only")? != Some("off"),
+        role: row.optional("role")?.map(str::to_owned),
+        epoch: parse_epoch(&row)?,
+        walsenders,
+        slots,
+    })
+}
+
+fn parse_clients(row: &Row) -> Result<Clients, Error> {
+    let load =
+        ClientLoad { connections: row.parse("connections")?, next_xid: row.parse("next_xid")? };
+    let oldest = row.optional("began_ms")?.map(|_| parse_transaction(row)).transpose()?;
+    Ok((load, oldest))
 }
 
 fn parse_epoch(row: &Row) -> Result<Option<u64>, Error> {
