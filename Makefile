@@ -107,6 +107,7 @@ test-simulated: ## run only the model checker and the simulator of `make test`
 	$(SIM) run --seeds 6 --profile zones --out $(CARGO_TARGET_DIR)/sim-plans
 	$(SIM) run --seeds 6 --verify --profile degraded --out $(CARGO_TARGET_DIR)/sim-plans
 	$(SIM) run --seeds 8 --profile overload --out $(CARGO_TARGET_DIR)/sim-plans
+	$(SIM) run --from 13 --seeds 3 --profile overload --out $(CARGO_TARGET_DIR)/sim-plans
 	for profile in settings data rude operator failsafe early witnesses; do \
 		$(SIM) run --seeds 8 --fast --profile $$profile \
 			--out $(CARGO_TARGET_DIR)/sim-plans || exit 1; done

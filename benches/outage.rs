@@ -42,7 +42,7 @@ struct Arguments {
     /// Skip the cases that run `pgbench`.
     #[arg(long)]
     no_load: bool,
-    /// Log in with one SCRAM iteration. On a slow CPU the client's hashing saturates the machine.
+    /// Log in with one SCRAM iteration. That leaves more CPU time to the servers.
     #[arg(long)]
     fast_login: bool,
     /// Only list the cases.

@@ -142,6 +142,10 @@ impl<T: Transport> RpcClient<T> {
         self.addresses().pacing.unwrap_or_default()
     }
 
+    pub(super) fn set_pacing(&self, pacing: Pacing) {
+        self.addresses().pacing = Some(pacing);
+    }
+
     /// Returns the parameter that lengthens the backoff after a failed RPC as the number of
     /// clusters grows. No slowdown applies until every controller has been tried, because the
     /// leader may simply have changed.
@@ -157,6 +161,22 @@ impl<T: Transport> RpcClient<T> {
                 self.pacing().repeat_interval(usual.max(BUSY_BACKOFF))
             }
             _ => self.retry_pacing().repeat_interval(usual),
+        }
+    }
+
+    /// Returns the pacing for rules that all controllers must know, which they do if the node sends
+    /// heartbeats.
+    pub(super) fn heartbeat_pacing(&self) -> Pacing {
+        let addresses = self.addresses();
+        addresses.pacing.filter(|_| addresses.has_heartbeat).unwrap_or_default()
+    }
+
+    /// Returns the extra time for which a call to `address` may be waiting in the leader's queue.
+    /// There is none once the client has moved to another controller.
+    pub fn queue_allowance(&self, address: &str) -> Duration {
+        match self.target() == address {
+            true => self.heartbeat_pacing().queue_allowance(),
+            false => Duration::ZERO,
         }
     }
 
@@ -238,7 +258,8 @@ impl<T: Transport> RpcClient<T> {
         self.elections.subscribe()
     }
 
-    fn target(&self) -> String {
+    /// Returns the address of the controller that gets the next call.
+    pub fn target(&self) -> String {
         self.next.lock_unpoisoned().address.clone()
     }
 
@@ -273,7 +294,7 @@ impl<T: Transport> RpcClient<T> {
         request: &Q,
         deadline: Duration,
     ) -> Result<R, RpcFailure> {
-        let deadline = self.extend_timeout(deadline);
+        let deadline = self.extend_timeout(deadline) + self.heartbeat_pacing().queue_allowance();
         let (address, body) = self.prepare_call(request, deadline);
         let result = self.exchange(address.clone(), method, body, deadline).await;
         self.note_result(method, &address, &result);
@@ -453,7 +474,7 @@ impl<T: Transport> RpcClient<T> {
         };
         let deadline = deadline + (rounds * FIRST_POLL_EXTENSION).min(EXTENSION_MAX);
         let reply: PollReply = self.attempt(Method::Poll, request, deadline).await?;
-        self.addresses().pacing = Some(Pacing(reply.crowd));
+        self.set_pacing(Pacing(reply.crowd));
         Ok(reply)
     }
 

@@ -12,6 +12,7 @@ pub mod client;
 pub mod forwarding;
 pub mod pacing;
 pub mod pipeline;
+pub mod renewals;
 pub mod reports;
 pub mod wire;
 

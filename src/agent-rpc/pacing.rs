@@ -12,6 +12,11 @@ use quorate_domain::state::observation::REPORT_TTL;
 /// Interval between the read barriers of routine renewals, per cluster, and its maximum.
 const BARRIER_INTERVAL_PER_CLUSTER: Duration = Duration::from_micros(100);
 const BARRIER_INTERVAL_MAX: Duration = Duration::from_millis(50);
+/// Extra time for the leader's reply per full hundred clusters, and its maximum.
+const ALLOWANCE_PER_100_CLUSTERS: Duration = Duration::from_millis(20);
+const ALLOWANCE_MAX: Duration = Duration::from_millis(800);
+/// The longest wait in the leader's queue grows by this multiple of the reply allowance.
+const QUEUE_WAIT_PER_ALLOWANCE: u32 = 5;
 /// Number of clusters from which a node spaces its registrations.
 const SPACED_REGISTRATION_CLUSTERS: u32 = 100;
 /// The time between two registrations as a multiple of the leader's latency, and its maximum.
@@ -24,6 +29,11 @@ const REGISTRATION_SPACING_MAX: Duration = Duration::from_secs(20);
 pub struct Pacing(pub u32);
 
 impl Pacing {
+    /// Returns the pacing of a control plane with this many clusters.
+    pub fn of(clusters: usize) -> Self {
+        Self(u32::try_from(clusters).unwrap_or(u32::MAX))
+    }
+
     /// Returns the base for scaled RPC intervals: one millisecond per cluster, capped so that one
     /// status report can be lost before a member counts as unreachable.
     fn base_interval(self) -> Duration {
@@ -56,6 +66,19 @@ impl Pacing {
     /// `renew_interval`.
     pub fn batch_delay(self, renew_interval: Duration) -> Duration {
         self.barrier_interval().min(renew_interval / 10)
+    }
+
+    /// Returns the extra time that the leader gets for a heartbeat before the node tries another
+    /// controller. A leader with many clusters is more often slow than down.
+    pub fn reply_allowance(self) -> Duration {
+        (self.0 / 100 * ALLOWANCE_PER_100_CLUSTERS).min(ALLOWANCE_MAX)
+    }
+
+    /// Returns the extra time for which other calls may wait in the leader's queue, and for which
+    /// their nodes do not repeat them. A new leader gets the reports of all nodes at once, and
+    /// sending one again costs about as much as serving it.
+    pub fn queue_allowance(self) -> Duration {
+        QUEUE_WAIT_PER_ALLOWANCE * self.reply_allowance()
     }
 
     /// Returns the time between two registrations of a node, or `None` if they may overlap. Each

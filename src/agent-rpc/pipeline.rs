@@ -62,9 +62,52 @@ impl<'a, T: Transport, K, R: DeserializeOwned + 'a> Pipeline<'a, T, K, R> {
 
     /// Starts an RPC to the current controller, and keeps it open for up to `timeout`.
     pub fn send(&mut self, request: &impl Serialize, key: K, now: BootTime, timeout: Duration) {
-        let timeout = if without(Mutant::LateReplyDropped) { self.expected } else { timeout };
-        // Bounded, so that several controllers can still be tried after one slow reply.
-        let wait = (self.expected + 2 * self.latency).min(timeout / 4).max(self.expected);
+        self.send_with_wait(request, key, now, self.usual_wait(timeout), timeout);
+    }
+
+    /// Starts an RPC that waits for its turn in the leader's queue, with time for that wait.
+    pub fn send_queued(
+        &mut self,
+        request: &impl Serialize,
+        key: K,
+        now: BootTime,
+        timeout: Duration,
+    ) {
+        let allowance = self.client.heartbeat_pacing().queue_allowance();
+        let wait = self.usual_wait(timeout) + allowance;
+        self.send_with_wait(request, key, now, wait, timeout + 2 * allowance);
+    }
+
+    /// Returns the time after which an RPC with this timeout is normally overdue. It is bounded, so
+    /// that several controllers can still be tried after one slow reply.
+    pub(super) fn usual_wait(&self, timeout: Duration) -> Duration {
+        (self.expected + 2 * self.latency).min(timeout / 4).max(self.expected)
+    }
+
+    pub(super) fn latency(&self) -> Duration {
+        self.latency
+    }
+
+    /// Withdraws the extra time of the open RPCs to the addresses that `filter` selects.
+    pub(super) fn shorten_waits(&mut self, filter: impl Fn(&str) -> bool) {
+        for call in self.calls.iter_mut().filter(|call| filter(&call.address)) {
+            call.overdue_at = call.overdue_at.map(|at| at.min(call.sent.plus(self.expected)));
+        }
+    }
+
+    /// Starts an RPC that is overdue after `wait`.
+    pub(super) fn send_with_wait(
+        &mut self,
+        request: &impl Serialize,
+        key: K,
+        now: BootTime,
+        wait: Duration,
+        timeout: Duration,
+    ) {
+        let (wait, timeout) = match without(Mutant::LateReplyDropped) {
+            true => (self.expected, self.expected),
+            false => (wait, timeout),
+        };
         let (client, method) = (self.client, self.method);
         let (address, body) = client.prepare_call(request, timeout);
         let to = address.clone();
@@ -81,6 +124,11 @@ impl<'a, T: Transport, K, R: DeserializeOwned + 'a> Pipeline<'a, T, K, R> {
 
     /// Switches the RPC client to the next controller if a call is overdue. Returns whether one is.
     pub fn expire(&mut self, now: BootTime) -> bool {
+        if !self.calls.is_empty() && !self.client.detects_failure(self.method) {
+            // The heartbeat may have given up on the controller of these calls.
+            let target = self.client.target();
+            self.shorten_waits(|address| address != target);
+        }
         let overdue = self.calls.iter().find(|call| call.overdue_at.is_some_and(|at| at <= now));
         let Some(address) = overdue.map(|call| call.address.clone()) else { return false };
         for call in self.calls.iter_mut().filter(|call| call.address == address) {

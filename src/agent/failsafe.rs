@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use quorate_agent_rpc::pacing::Pacing;
 use quorate_agent_rpc::wire::PromiseReply;
 use quorate_agent_rpc::{RpcClient, Transport};
 use quorate_domain::member::reconcile::ProcessState;
@@ -37,6 +38,9 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum delay between two iterations of the failsafe loop, which extends a lease while no
 /// controller responds.
 const MIN_DELAY: Duration = Duration::from_millis(1);
+
+/// Topic of the member's problem while its last round has failed.
+const PROBLEM: &str = "failsafe";
 
 // ---- promises to other members ----
 
@@ -100,12 +104,12 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
         // Read the clock first, so that a round with an old timing counts from before the agent
         // confirmed the new one.
         let now = shared.clock.now();
-        let state = shared.state();
+        let (state, Pacing(clusters)) = (shared.state(), client.pacing());
         let candidate = state.as_deref().and_then(|state| extendable_lease(&shared, state, now));
         let Some(candidate) = candidate else {
             let tenure = state.as_ref().and_then(|state| state.tenure.as_ref());
             let is_holder = tenure.is_some_and(|t| t.failsafe && t.member == shared.member.name);
-            if !report_if_ended(&shared, now) && !is_holder {
+            if !report_if_ended(&shared, clusters, now) && !is_holder {
                 // This member has no lease to extend in this epoch.
                 changes.changed_or_pending().await;
             } else {
@@ -114,7 +118,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
             continue;
         };
         if now < candidate.due {
-            report_if_ended(&shared, now);
+            report_if_ended(&shared, clusters, now);
             let tick = shared.clock.until_tick(IDLE_INTERVAL);
             RT::sleep(candidate.due.since(now).min(tick).max(MIN_DELAY)).await;
             continue;
@@ -123,7 +127,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
         let promised = request_promises::<RT, T, D, C>(&shared, &client, &candidate).await;
         match promised {
             Ok(()) => {
-                if !extend::<RT, D, C>(&shared, &candidate, sent).await {
+                if !extend::<RT, D, C>(&shared, &candidate, sent, clusters).await {
                     RT::sleep(RETRY_BACKOFF).await;
                 }
             }
@@ -132,15 +136,35 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
                     member = %shared.member.name, epoch = %candidate.epoch, why = %reason,
                     "failsafe: too few members have agreed"
                 );
-                shared.set_problem(
-                    "failsafe",
-                    Some(format!("failsafe cannot extend the lease: {reason}")),
-                );
+                report_failure(&shared, &reason);
                 let delay = RETRY_BACKOFF.saturating_sub(shared.clock.now().since(sent));
                 RT::sleep(delay.max(MIN_DELAY)).await;
             }
         }
     }
+}
+
+/// Reports a failed round. The lease now depends on the controllers alone.
+fn report_failure<D: Database, C: Clock>(shared: &MemberContext<D, C>, reason: &str) {
+    shared.set_problem(PROBLEM, Some(format!("failsafe cannot extend the lease: {reason}")));
+    shared.wake_renewer.notify_one();
+}
+
+/// Checks whether failsafe can be expected to extend this primary's lease if no controller does.
+pub(super) fn covers_lease<D: Database, C: Clock>(
+    shared: &MemberContext<D, C>,
+    now: BootTime,
+) -> bool {
+    let Some(lease) = shared.state().and_then(|state| extendable_lease(shared, &state, now)) else {
+        return false;
+    };
+    let inner = shared.lock();
+    let Some(ServerStatus::Primary { standbys, .. }) = &inner.postmaster.status else {
+        return false;
+    };
+    let is_missing = |(peer, _): &&(MemberName, _)| standbys.get(peer).is_none_or(|s| !s.streaming);
+    lease.peers.iter().filter(is_missing).count() <= lease.spare
+        && !inner.problems.contains_key(PROBLEM)
 }
 
 /// Returns this primary's lease if it may now be extended through the other members instead of a
@@ -257,6 +281,7 @@ async fn extend<RT: Runtime, D: Database, C: Clock>(
     shared: &MemberContext<D, C>,
     candidate: &FailsafeLease,
     sent: BootTime,
+    clusters: u32,
 ) -> bool {
     let lease = HolderLease::from_renewal(candidate.epoch, sent, &candidate.timing);
     let wanted = |inner: &MemberRuntime, now: BootTime| {
@@ -279,25 +304,22 @@ async fn extend<RT: Runtime, D: Database, C: Clock>(
             member = %shared.member.name, %error,
             "could not extend the guard's fencing deadline"
         );
-        let text = format!(
-            "failsafe cannot extend the lease: could not extend the guard's fencing deadline: \
-             {error}"
-        );
-        shared.set_problem("failsafe", Some(text));
+        report_failure(shared, &format!("could not extend the guard's fencing deadline: {error}"));
         return false;
     }
     let now = shared.clock.now();
-    let began = {
+    let (is_first, announces) = {
         let mut inner = shared.lock();
         if !wanted(&inner, now) {
             return false;
         }
         inner.postmaster.lease =
             Some(inner.postmaster.lease.map_or(lease, |older| older.extend(lease)));
-        !std::mem::replace(&mut inner.postmaster.in_failsafe, true)
+        inner.postmaster.in_failsafe = true;
+        (!inner.failsafe_episode.is_running(), inner.failsafe_episode.record_round(clusters, now))
     };
-    shared.set_problem("failsafe", None);
-    if began {
+    shared.set_problem(PROBLEM, None);
+    if announces {
         let peers: Vec<&str> = candidate.peers.iter().map(|(m, _)| m.as_str()).collect();
         let text = format!(
             "no controller is renewing the lease for timeline {}; failsafe keeps {} running as \
@@ -310,30 +332,38 @@ async fn extend<RT: Runtime, D: Database, C: Clock>(
         );
         shared.raise_alarm(Alarm::new(AlarmCode::Failsafe, text.clone()));
         shared.notice(NoticeCode::FailsafeBegan, text);
+    } else if is_first {
+        warn!(
+            cluster = %shared.member.cluster, member = %shared.member.name, epoch = %candidate.epoch,
+            "no controller has renewed the lease in time; failsafe extends it"
+        );
     }
     true
 }
 
-/// Reports the end of failsafe mode, in which peers extend the primary's lease, if a controller has
-/// renewed the lease or the lease is gone. Returns whether failsafe mode continues.
-fn report_if_ended<D: Database, C: Clock>(shared: &MemberContext<D, C>, now: BootTime) -> bool {
-    let (over, alarmed, in_failsafe) = {
+/// Reports the end of a failsafe episode if controllers have been renewing the lease again, or the
+/// lease is gone. Returns whether the episode continues.
+fn report_if_ended<D: Database, C: Clock>(
+    shared: &MemberContext<D, C>,
+    clusters: u32,
+    now: BootTime,
+) -> bool {
+    let (ending, continues) = {
         let mut inner = shared.lock();
-        let over = valid_lease(&inner, now).is_none();
-        if over {
+        let ending = if valid_lease(&inner, now).is_none() {
             inner.postmaster.in_failsafe = false;
-        }
-        let alarmed = inner.alarms.keys().any(|(code, _)| *code == AlarmCode::Failsafe);
-        (over, alarmed && !inner.postmaster.in_failsafe, inner.postmaster.in_failsafe)
-    };
-    shared.set_problem("failsafe", None);
-    if alarmed {
-        shared.set_alarms(&[AlarmCode::Failsafe], Vec::new());
-        let text = match over {
-            true => "failsafe mode ended: the primary stopped, or its lease renewal was refused",
-            false => "failsafe mode ended: a controller is renewing the lease again",
+            let was_announced = inner.failsafe_episode.end();
+            was_announced.then_some("the primary stopped, or its lease renewal was refused")
+        } else {
+            (!inner.postmaster.in_failsafe && inner.failsafe_episode.record_renewed(clusters, now))
+                .then_some("a controller is renewing the lease again")
         };
-        shared.notice(NoticeCode::FailsafeEnded, text);
+        (ending, inner.failsafe_episode.is_running())
+    };
+    shared.set_problem(PROBLEM, None);
+    if let Some(reason) = ending {
+        shared.set_alarms(&[AlarmCode::Failsafe], Vec::new());
+        shared.notice(NoticeCode::FailsafeEnded, format!("failsafe mode ended: {reason}"));
     }
-    in_failsafe
+    continues
 }

@@ -6,29 +6,24 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_agent_rpc::pipeline::{CompletedCall, Pipeline};
-use quorate_agent_rpc::wire::{LeaseClaim, RenewReply, RenewRequest, Renewal};
-use quorate_agent_rpc::{Method, RpcClient, Transport};
+use quorate_agent_rpc::pipeline::CompletedCall;
+use quorate_agent_rpc::renewals::{RenewalNeeds, Renewals};
+use quorate_agent_rpc::wire::{LeaseClaim, RenewRequest, Renewal};
+use quorate_agent_rpc::{RpcClient, Transport};
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::protocol::lease::{HolderLease, LeaseTiming};
 use quorate_host::clock::{Clock, next_tick};
 use quorate_host::runtime::{self, Boxed, Runtime};
+use quorate_host::watch;
 use quorate_types::{BootTime, GuardId, NodeName};
 use tracing::{debug, warn};
 
 use crate::driver::Database;
+use crate::failsafe;
 use crate::heartbeat::{self, LeaderSession};
 use crate::shared::MemberContext;
 use crate::state_poll::StateCache;
 
-/// Delay after which an unanswered lease renewal is also sent to the next controller. The first
-/// request stays open.
-const HEDGE_DELAY: Duration = Duration::from_millis(400);
-/// Maximum timeout of a lease renewal request. It bounds the number of open requests when leases
-/// are very long.
-const TIMEOUT_MAX: Duration = Duration::from_secs(10);
-/// Delay after a failed lease renewal.
-const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 /// Timeout for the guard process to arm the kernel timer that kills PostgreSQL at lease expiry.
 const ARM_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -38,17 +33,19 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
     client: RpcClient<T>,
     cache: StateCache,
     session: Arc<LeaderSession>,
+    renewed: watch::Sender<()>,
     clock: Arc<C>,
 ) {
-    let mut due = clock.now();
     let mut held: Vec<LeaseClaim> = Vec::new();
     let (mut changes, mut elections) = (cache.watch(), client.elections());
-    let mut requests: Pipeline<'_, T, Vec<(LeaseClaim, Option<LeaseTiming>)>, RenewReply> =
-        Pipeline::new(&client, Method::Renew, HEDGE_DELAY);
+    let mut renewals: Renewals<'_, T, Vec<(LeaseClaim, Option<LeaseTiming>)>> =
+        Renewals::new(&client);
     loop {
         let claims = claims(&members, &cache);
         // Renew a new claim at once: its holder cannot promote before the first renewal.
-        let has_new_claim = claims.iter().any(|c| !held.contains(c));
+        if claims.iter().any(|c| !held.contains(c)) {
+            renewals.force();
+        }
         held.clone_from(&claims);
         let now = clock.now();
         if without(Mutant::GrantIsLease) {
@@ -61,15 +58,15 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
                 }
             }
         }
-        let (interval, timeout) = schedule(&members, &cache, &claims);
-        let overdue = requests.expire(now);
-        if overdue {
+        let needs = needs(&members, &cache, &claims, now);
+        let interval = needs.interval;
+        if renewals.update(needs, now) {
             session.poll_doubted_at.send_replace(now);
         }
         let has_heartbeat = heartbeat::is_supported(&cache);
         client.set_heartbeat(has_heartbeat);
         let is_idle = claims.is_empty() && !has_heartbeat;
-        if !is_idle && (now >= due || has_new_claim || overdue) {
+        if !is_idle && now >= renewals.due_at() {
             // A lease has the timing from before its renewal was sent. A leader that acknowledges
             // the renewal knows that timing, but perhaps not one that was committed later.
             let known = cache.get();
@@ -84,22 +81,16 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
                 generation: known.generation,
                 heartbeat: has_heartbeat.then(|| session.outbox().heartbeat(now, interval)),
             };
-            requests.send(&request, timed.collect(), now, timeout);
-            due = now.plus(interval.max(HEDGE_DELAY));
-            if claims.is_empty() {
-                // No lease depends on it, so a slow leader gets the next one only after its reply.
-                due = due.max(requests.overdue_at().unwrap_or(due));
-            }
+            renewals.send(&request, timed.collect(), now);
         }
-        let wake_at = requests.overdue_at().map_or(due, |at| at.min(due));
-        let wait = if is_idle { Duration::from_secs(1) } else { wake_at.since(now) };
-        let mut completed = None;
+        let wait = if is_idle { Duration::from_secs(1) } else { renewals.due_at().since(now) };
+        let (mut completed, mut has_new_leader) = (None, false);
         {
             let mut waits: Vec<Boxed<'_, ()>> = vec![
-                Box::pin(async { completed = Some(requests.next(|| clock.now()).await) }),
+                Box::pin(async { completed = Some(renewals.next(|| clock.now()).await) }),
                 Box::pin(async {
                     elections.changed_or_pending().await;
-                    due = now;
+                    has_new_leader = true;
                 }),
                 Box::pin(RT::sleep(wait)),
                 Box::pin(changes.changed_or_pending()),
@@ -108,6 +99,9 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
                 waits.push(Box::pin(member.wake_renewer.notified()));
             }
             runtime::first_of(waits).await;
+        }
+        if has_new_leader {
+            renewals.force();
         }
         let Some(CompletedCall { key: claimed, sent, is_newest, result }) = completed else {
             continue;
@@ -119,7 +113,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
                     generation = %reply.generation,
                     "ignoring a lease from an older control plane generation"
                 );
-                due = clock.now().plus(RETRY_BACKOFF);
+                renewals.retry(clock.now());
             }
             Ok(reply) => {
                 let counted_from =
@@ -129,46 +123,46 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
                 for ((claim, timing), renewal) in claimed.iter().zip(reply.renewals) {
                     if current.contains(claim)
                         && let Some(timing) = timing
+                        // An acknowledgment may arrive after the end of the lease that it gives.
+                        && (renewal != Renewal::Acknowledged
+                            || clock.now().since(counted_from) < timing.write_window())
                         && let Some((member, _)) = claimant(&members, &cache, claim)
                     {
                         apply_renewal::<RT, D, C>(member, claim, renewal, counted_from, timing)
                             .await;
                     }
                 }
+                if !claimed.is_empty() {
+                    renewed.send_replace(());
+                }
                 if let Some(reply) = reply.heartbeat {
                     session.on_reply(reply, sent, &cache);
                 }
                 if is_newest {
-                    due = next_tick(sent, interval).min(sent.plus(interval));
+                    // Share a wake-up with the node's other timers.
+                    renewals.advance_to(next_tick(sent, interval));
                 }
             }
             Err(failure) => {
-                // Retry at once with the next controller: the lease has to outlive a Raft election.
                 debug!(%failure, "could not renew the lease");
                 session.poll_doubted_at.send_replace(clock.now());
-                due = clock.now().plus(client.retry_pacing().renew_backoff(RETRY_BACKOFF));
             }
         }
     }
 }
 
-/// Returns how often this node's primaries renew their leases, and for how long after a request its
-/// reply can still extend a lease.
-fn schedule<D: Database, C: Clock>(
+/// Returns what these claims require of the node's renewals.
+fn needs<D: Database, C: Clock>(
     members: &[Arc<MemberContext<D, C>>],
     cache: &StateCache,
     claims: &[LeaseClaim],
-) -> (Duration, Duration) {
-    let default = LeaseTiming::default();
-    // The late reply to a heartbeat without leases still shows that the leader is alive, and
-    // a longer timeout lets it wait longer for a slow leader.
-    let mut timeout = if claims.is_empty() { 2 * default.write_window() } else { HEDGE_DELAY };
-    let mut interval = default.renew_interval();
-    for (_, timing) in claims.iter().filter_map(|claim| claimant(members, cache, claim)) {
-        interval = interval.min(timing.renew_interval());
-        timeout = timeout.max(timing.write_window());
+    now: BootTime,
+) -> RenewalNeeds {
+    let mut needs = RenewalNeeds::default();
+    for (member, timing) in claims.iter().filter_map(|claim| claimant(members, cache, claim)) {
+        needs.add_lease(&timing, failsafe::covers_lease(member, now));
     }
-    (interval, timeout.min(TIMEOUT_MAX))
+    needs
 }
 
 /// Returns the cluster's lease timing settings as committed through Raft. The node's configuration

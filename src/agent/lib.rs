@@ -116,6 +116,7 @@ pub struct Agent<D, C> {
     options: Options,
     members: Vec<Arc<MemberContext<D, C>>>,
     state_cache: StateCache,
+    renewed: watch::Sender<()>,
     clock: Arc<C>,
 }
 
@@ -142,7 +143,7 @@ impl<D: Database, C: Clock> Agent<D, C> {
             Arc::new(MemberContext::new(member, options, database, state_cache, clock.clone()))
         };
         let members = members.into_iter().map(shared).collect();
-        Self { options, members, state_cache, clock }
+        Self { options, members, state_cache, renewed: watch::Sender::default(), clock }
     }
 
     /// Returns a receiver of the newest replicated state that the agent knows.
@@ -179,6 +180,11 @@ impl<D: Database, C: Clock> Agent<D, C> {
         })
     }
 
+    /// Subscribes to the leader's replies to lease renewals.
+    pub fn renewals(&self) -> watch::Receiver<()> {
+        self.renewed.subscribe()
+    }
+
     /// Returns a callback that makes a primary read-only while it is cut off from the network.
     pub fn cut_off_handler(&self) -> SetCutOffFn {
         let members = self.members.clone();
@@ -212,7 +218,7 @@ where
     D: Database,
     C: Clock,
 {
-    let Agent { options, members: all, state_cache, clock } = agent;
+    let Agent { options, members: all, state_cache, renewed, clock } = agent;
     let mut workers = Vec::new();
     let mut tasks: Vec<quorate_host::runtime::Boxed<'static, ()>> = Vec::new();
     let clusters = all.iter().map(|s| s.member.cluster.clone()).collect();
@@ -237,6 +243,7 @@ where
         client.clone(),
         state_cache.clone(),
         session,
+        renewed,
         clock,
     )));
     for shared in all {

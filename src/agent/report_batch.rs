@@ -80,7 +80,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
         } else if requests.overdue_at().is_none() {
             let due = session.outbox().due(now);
             if let Some(request) = due {
-                requests.send(&request.clone(), request, now, REQUEST_TIMEOUT);
+                requests.send_queued(&request.clone(), request, now, REQUEST_TIMEOUT);
             }
         }
         let wait = requests.overdue_at().map_or(wake_at, |at| at.min(wake_at)).since(now);

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use quorate_domain::member::cascade;
+use quorate_domain::member::failsafe_episode::FailsafeEpisode;
 use quorate_domain::member::member_record::{DataMark, MemberRecord};
 use quorate_domain::member::reconcile::{LocalState, ProcessState};
 use quorate_domain::protocol::connectivity::{BlockedReplication, Connectivity};
@@ -79,6 +80,7 @@ pub(super) struct MemberRuntime {
     /// Period during which the member takes no part in choosing a new primary, because it promised
     /// so to a primary that cannot reach any controller (failsafe).
     pub abstention: Abstention,
+    pub failsafe_episode: FailsafeEpisode,
     /// The standby to stream from instead of the primary, if any.
     pub upstream: cascade::UpstreamHealth,
     /// Results of probing the primary's host.
@@ -148,6 +150,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             loaded: false,
             custom_tags: member.tags.custom.clone(),
             initdb_support: None,
+            failsafe_episode: FailsafeEpisode::default(),
         };
         Self {
             member,
@@ -315,7 +318,11 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
         // Read under the same lock: actions from before a generation took effect must not be
         // reported to it.
         let generation = inner.record.generation;
-        inner.loaded.then(|| (self.build_report(&inner, participates, level), generation))
+        let mut report = inner.loaded.then(|| self.build_report(&inner, participates, level))?;
+        if let MemberCondition::Primary(view) = &mut report.condition {
+            view.failsafe &= inner.failsafe_episode.is_announced();
+        }
+        Some((report, generation))
     }
 
     /// Returns the member's status for local display, or `None` before its record is loaded.

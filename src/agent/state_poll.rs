@@ -190,12 +190,17 @@ async fn until_lost<RT: Runtime, T: Transport>(
 ) {
     let (mut term, mut doubts) = (session.term.subscribe(), session.poll_doubted_at.subscribe());
     let (known_term, grace) = (term.get(), client.extend_timeout(REPLY_GRACE));
+    let address = client.target();
     runtime::first_of(vec![
         Box::pin(async { _ = term.wait_for(|term| *term != known_term).await }),
         Box::pin(async {
             _ = doubts.wait_for(|at| *at >= sent.plus(grace / 2)).await;
             // The reply may be on its way.
             RT::sleep(grace).await;
+            let allowance = client.queue_allowance(&address);
+            if !allowance.is_zero() {
+                RT::sleep(allowance).await;
+            }
         }),
     ])
     .await;

@@ -16,7 +16,6 @@ pub(super) struct CallQueue {
     turns: Arc<Semaphore>,
     waiting: AtomicUsize,
     waiting_max: usize,
-    wait_max: Duration,
 }
 
 /// Permission to serve one call. The next call gets its turn when this is dropped.
@@ -37,13 +36,13 @@ impl Drop for Waiting<'_> {
 }
 
 impl CallQueue {
-    pub(super) fn new(turns: usize, waiting_max: usize, wait_max: Duration) -> Self {
+    pub(super) fn new(turns: usize, waiting_max: usize) -> Self {
         let turns = Arc::new(Semaphore::new(turns));
-        Self { turns, waiting: AtomicUsize::new(0), waiting_max, wait_max }
+        Self { turns, waiting: AtomicUsize::new(0), waiting_max }
     }
 
-    /// Waits for a turn. Returns `None` if the queue is full or the wait is too long.
-    pub(super) async fn enter<RT: Runtime>(&self) -> Option<Admission> {
+    /// Waits for a turn. Returns `None` if the queue is full or the wait exceeds `wait_max`.
+    pub(super) async fn enter<RT: Runtime>(&self, wait_max: Duration) -> Option<Admission> {
         if let Ok(turn) = self.turns.clone().try_acquire_owned() {
             return Some(Admission(Some(turn)));
         }
@@ -52,7 +51,7 @@ impl CallQueue {
         if ahead >= self.waiting_max {
             return None;
         }
-        let turn = RT::timeout(self.wait_max, self.turns.clone().acquire_owned()).await;
+        let turn = RT::timeout(wait_max, self.turns.clone().acquire_owned()).await;
         Some(Admission(Some(turn.ok()?.ok()?)))
     }
 
@@ -71,8 +70,8 @@ mod tests {
 
     #[tokio::test]
     async fn full_queue_refuses_at_once_and_waiting_calls_keep_their_order() {
-        let queue = CallQueue::new(1, 2, Duration::from_secs(3600));
-        let enter = || Box::pin(queue.enter::<BootRuntime>());
+        let queue = CallQueue::new(1, 2);
+        let enter = || Box::pin(queue.enter::<BootRuntime>(Duration::from_secs(3600)));
         let running = enter().await.unwrap();
         let (mut first, mut second) = (enter(), enter());
         assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());
@@ -86,8 +85,8 @@ mod tests {
 
     #[tokio::test]
     async fn call_that_waits_too_long_is_refused() {
-        let queue = CallQueue::new(1, 2, Duration::from_millis(1));
-        let _running = queue.enter::<BootRuntime>().await.unwrap();
-        assert!(queue.enter::<BootRuntime>().await.is_none());
+        let (queue, wait_max) = (CallQueue::new(1, 2), Duration::from_millis(1));
+        let _running = queue.enter::<BootRuntime>(wait_max).await.unwrap();
+        assert!(queue.enter::<BootRuntime>(wait_max).await.is_none());
     }
 }

@@ -36,13 +36,11 @@ pub(super) struct BarrierBatcher {
 impl BarrierBatcher {
     /// Returns how long a renewal that arrived at `now` waits for others to share its barrier. The
     /// first renewal after an idle period does not wait.
-    pub(super) fn delay(&self, urgency: Urgency, now: BootTime, clusters: usize) -> Duration {
-        let clusters = u32::try_from(clusters).unwrap_or(u32::MAX);
-        let pacing = Pacing(clusters);
+    pub(super) fn delay(&self, urgency: Urgency, now: BootTime, pacing: Pacing) -> Duration {
         let (next_start, interval) = match urgency {
             Urgency::Urgent => (
                 &self.urgent,
-                pacing.barrier_interval().min(clusters * URGENT_INTERVAL_PER_CLUSTER),
+                pacing.barrier_interval().min(pacing.0 * URGENT_INTERVAL_PER_CLUSTER),
             ),
             Urgency::Routine { heartbeat } => {
                 (&self.routine, pacing.batch_delay(heartbeat.unwrap_or(ASSUMED_HEARTBEAT)))
@@ -71,7 +69,7 @@ mod tests {
     fn nearly_simultaneous_renewals_share_a_read_barrier() {
         let batcher = BarrierBatcher::default();
         let waits = [100, 101, 105, 110, 111, 119, 200, 500]
-            .map(|at| batcher.delay(Urgency::Urgent, at_ms(at), 1000).as_millis());
+            .map(|at| batcher.delay(Urgency::Urgent, at_ms(at), Pacing(1000)).as_millis());
         // The second barrier starts at 110, so a renewal that arrives then joins the third.
         assert_eq!(waits, [0, 9, 5, 10, 9, 1, 0, 0]);
     }
@@ -79,7 +77,7 @@ mod tests {
     #[test]
     fn routine_renewals_delay_neither_a_promotion_nor_a_short_lease() {
         let batcher = BarrierBatcher::default();
-        let wait = |urgency, at| batcher.delay(urgency, at_ms(at), 1000).as_millis();
+        let wait = |urgency, at| batcher.delay(urgency, at_ms(at), Pacing(1000)).as_millis();
         assert_eq!([100, 101, 140].map(|at| wait(routine(500), at)), [0, 49, 10]);
         assert_eq!(wait(Urgency::Urgent, 141), 0);
         assert_eq!(wait(routine(50), 141), 5);

@@ -58,6 +58,15 @@ pub(super) struct Leadership {
     pub(super) catalogs: FxHashMap<ClusterName, Arc<SettingsCatalog>>,
 }
 
+/// The renewals of one call, as the ledger of one Raft term has recorded them.
+pub(super) struct Arrivals {
+    pub(super) term: u64,
+    /// Each identifies a renewal until it is answered.
+    pub(super) tickets: Vec<RenewalTicket>,
+    /// Whether this leader has acknowledged each of the leases before.
+    pub(super) are_routine: bool,
+}
+
 /// How long the Raft leader keeps reporting that a member's registration was refused. The member
 /// retries at a much shorter interval.
 const REFUSAL_TTL: Duration = Duration::from_secs(10);
@@ -252,7 +261,7 @@ impl LeaderMemory {
             for cluster in &differences {
                 // The previous heartbeat's confirmation is about to be overwritten.
                 leadership.confirm(cluster);
-                leadership.record_event(cluster, now);
+                leadership.schedule.record_event(cluster, now);
                 self.wake.notify_one();
             }
             leadership.sessions.record_heartbeat(node, heartbeat, claims, now);
@@ -365,28 +374,20 @@ impl LeaderMemory {
         self.wake.notify_one();
     }
 
-    /// Checks whether this leader has acknowledged a renewal of each of these leases.
-    pub(super) fn has_acknowledged(&self, claims: &[LeaseClaim]) -> bool {
-        self.lock().as_ref().is_some_and(|leadership| {
-            claims
-                .iter()
-                .all(|c| leadership.ledger.last_acknowledged(&c.cluster, c.epoch).is_some())
-        })
-    }
-
-    /// Records the arrival of lease renewals at the Raft leader. Returns a ticket that identifies
-    /// each renewal until it is answered, and the current Raft term.
+    /// Records the arrival of lease renewals. Returns `None` if this node is not the leader.
     pub(super) fn record_renewals(
         &self,
         claims: impl Iterator<Item = (ClusterName, Epoch)>,
         now: BootTime,
-    ) -> Option<(u64, Vec<RenewalTicket>)> {
+    ) -> Option<Arrivals> {
         let mut inner = self.lock();
-        let leadership = inner.as_mut()?;
-        let tickets = claims
-            .map(|(cluster, epoch)| leadership.ledger.record_arrival(cluster, epoch, now))
-            .collect();
-        Some((leadership.ledger.term(), tickets))
+        let (ledger, mut are_routine) = (&mut inner.as_mut()?.ledger, true);
+        let record = |(cluster, epoch)| {
+            are_routine &= ledger.last_acknowledged(&cluster, epoch).is_some();
+            ledger.record_arrival(cluster, epoch, now)
+        };
+        let tickets = claims.map(record).collect();
+        Some(Arrivals { term: ledger.term(), tickets, are_routine })
     }
 
     /// Acknowledges or refuses pending lease renewals. Returns `false` if the Raft leadership in

@@ -11,7 +11,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use quorate_domain::ControlState;
 use quorate_domain::plan::{self, Finding};
-use quorate_domain::protocol::overload::{LATENESS_MIN, is_mass_outage};
+use quorate_domain::protocol::overload::{LATENESS_MIN, is_mass_outage, recovery_period};
 use quorate_domain::state::command::{Change, Command};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Boxed, Runtime as _, yield_now};
@@ -208,9 +208,11 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
         }
         if now >= self.check_nodes_at {
             let (overdue, next) = leadership.sessions.expire(now);
-            overdue.iter().for_each(|name| leadership.record_event(name, now));
+            // Agents and proxies are told only if the planner then finds a difference.
+            overdue.iter().for_each(|name| leadership.schedule.record_event(name, now));
             let overdue_members = leadership.sessions.overdue_members();
             self.ticks = Ticks::new(self.options.tick, state.clusters.len(), overdue_members);
+            leadership.ledger.recovery_period = recovery_period(state.clusters.len());
             let was_late =
                 !leadership.ledger.lateness.after(self.transitions.updated_at()).is_zero();
             self.transitions.update(state.clusters.len(), was_late, now);
@@ -283,15 +285,20 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
             (quiet, is_heard, is_renewed),
             self.ticks,
         );
-        let interval = match schedule::inherited_deadline(cluster, observed) {
-            Some(deadline) if deadline > now => interval.min(deadline.since(now)),
-            _ => interval,
-        };
+        let suspected_at =
+            schedule::suspicion_deadline((name, cluster), observed, &leadership.ledger, now);
+        let deadlines = [
+            schedule::inherited_deadline(cluster, observed),
+            suspected_at.filter(|_| !is_renewed || !is_heard),
+        ];
+        let ahead = deadlines.into_iter().flatten().filter(|deadline| *deadline > now);
+        let interval = ahead.map(|deadline| deadline.since(now)).fold(interval, Duration::min);
         // No timeout leads to anything more urgent, and the cluster is planned again at its turn.
         if plan.proposal.as_ref().is_none_or(|change| Priority::of(change).begins().is_none()) {
             leadership.schedule.plan_by(name, now.plus(interval));
         }
-        let proposal = plan.proposal.map(|change| {
+        let is_deferred = self.transitions.defers(cluster, &plan);
+        let proposal = plan.proposal.filter(|_| !is_deferred).map(|change| {
             let decisive = plan.findings.iter().filter(|f| is_decisive(f));
             (change, decisive.map(Finding::to_string).collect::<Vec<_>>().join("; "))
         });

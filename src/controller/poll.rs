@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use quorate_agent_rpc::wire::{self, PollReply, PollRequest, RpcError};
 use quorate_domain::member::logical_slots;
-use quorate_domain::protocol::overload::progress_interval;
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::nodes::RaftMember;
 use quorate_host::clock::{Clock, next_tick};
@@ -82,8 +81,7 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
             if !is_due && now >= check_at {
                 let known = changes_only.map(|c| c.known).unwrap_or_default();
                 // When a zone is lost, every node has unreachable peers.
-                let clusters = self.raft.applied().get().state.clusters.len();
-                let counts_silence = now.since(started) >= progress_interval(clusters);
+                let counts_silence = now.since(started) >= self.pacing().progress_interval();
                 is_due = self.memory.has_new_presence(&request.clusters, known, counts_silence);
                 check_at = next_check(now);
             }
@@ -177,7 +175,7 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
             access,
             partial,
             revision,
-            crowd: u32::try_from(applied.state.clusters.len()).unwrap_or(u32::MAX),
+            crowd: self.pacing().0,
         }
     }
 }

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use quorate_domain::ClusterState;
 use quorate_domain::plan::{Finding, Plan};
+use quorate_domain::protocol::lease::LeaderLedger;
 use quorate_domain::state::observation::{MemberCondition, Observations};
-use quorate_types::{BootTime, ClusterName};
+use quorate_types::{BootTime, ClusterName, Epoch};
 use rustc_hash::FxHashMap;
 
 use crate::proposals::Priority;
@@ -24,7 +25,7 @@ const ACTIVE_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// of clusters that may need them, which bounds the planner's share of the CPU.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Ticks {
-    /// For a cluster that may need a failover or runs an operation.
+    /// For a cluster whose primary is down or being replaced, or that runs an operation.
     urgent: Duration,
     calm: Duration,
 }
@@ -34,7 +35,7 @@ impl Ticks {
         let millis = |count: usize| Duration::from_millis(count as u64);
         Self {
             urgent: millis(overdue_members / 4).min(ACTIVE_INTERVAL_MAX).max(tick),
-            calm: millis(clusters).min(REST_INTERVAL_MIN).max(tick),
+            calm: millis(clusters).min(REST_INTERVAL_MIN).max(millis(clusters / 4)).max(tick),
         }
     }
 }
@@ -103,23 +104,24 @@ pub(super) fn interval(
     (quiet, is_heard, is_renewed): (Duration, bool, bool),
     ticks: Ticks,
 ) -> Duration {
-    let mut is_active = state.tenure.is_some() && state.active_primary().is_none()
+    let is_active = state.tenure.is_some() && state.active_primary().is_none()
         || state.running_operations().next().is_some()
         || !state.scheduled.is_empty()
         || state.paused.as_ref().is_some_and(|pause| pause.until.is_some());
-    let mut deadline = INTERVAL_MAX;
+    let (mut deadline, mut is_suspected) = (INTERVAL_MAX, false);
     for finding in &plan.findings {
         match finding {
             Finding::AwaitingExpiry { remaining, .. } => deadline = *remaining,
-            Finding::HolderUnreachable { .. } => is_active = true,
+            Finding::HolderUnreachable { .. } => is_suspected = true,
             _ => {}
         }
     }
     if !is_active && is_heard && is_renewed && is_at_rest(state, observed, plan) {
         return (quiet / 4).clamp(REST_INTERVAL_MIN, INTERVAL_MAX);
     }
-    let longest = if is_active { ACTIVE_INTERVAL_MAX } else { INTERVAL_MAX };
-    let is_urgent = is_active || state.tenure.is_some() && !is_renewed;
+    let longest = if is_active || is_suspected { ACTIVE_INTERVAL_MAX } else { INTERVAL_MAX };
+    // A late renewal alone is not urgent: under a new or slow leader, all clusters have one.
+    let is_urgent = is_active || !is_renewed && is_found_down(observed, state.epoch);
     let tick = if is_urgent { ticks.urgent } else { ticks.calm };
     (quiet / 20).min(longest).max(tick).min(deadline)
 }
@@ -130,10 +132,25 @@ pub(super) fn inherited_deadline(
     observed: &Observations,
 ) -> Option<BootTime> {
     let (epoch, seen_at) = observed.epoch_seen?;
+    is_found_down(observed, epoch).then(|| seen_at.plus(state.timing_bound().inherited_timeout()))
+}
+
+/// Returns when the primary will have been unreachable for `suspect_ms`, unless it renews its lease.
+pub(super) fn suspicion_deadline(
+    (name, state): (&ClusterName, &ClusterState),
+    observed: &Observations,
+    ledger: &LeaderLedger,
+    now: BootTime,
+) -> Option<BootTime> {
+    let (epoch, timing) = (state.open_tenure()?.epoch, state.timing_bound());
+    let since = ledger.unreachable_since(name, epoch, timing, now).max(observed.epoch_seen?.1);
+    Some(since.plus(timing.suspect_timeout()))
+}
+
+/// Checks whether a standby finds the host of the primary of `epoch` down.
+fn is_found_down(observed: &Observations, epoch: Epoch) -> bool {
     let mut conditions = observed.members.values().map(|received| &received.report.condition);
-    conditions
-        .any(|c| matches!(c, MemberCondition::Standby(view) if view.gone == Some(epoch)))
-        .then(|| seen_at.plus(state.timing_bound().inherited_timeout()))
+    conditions.any(|c| matches!(c, MemberCondition::Standby(view) if view.gone == Some(epoch)))
 }
 
 /// Checks that every member streams and acknowledges, so that no timeout is running.
@@ -190,5 +207,21 @@ mod tests {
         assert_eq!(schedule.pop_due(at_ms(200)), Some(cluster()));
         assert_eq!(schedule.next_due(), None);
         assert_eq!(schedule.quiet_for(&cluster(), at_ms(1200)), Duration::from_secs(1));
+    }
+
+    #[test]
+    fn new_leader_does_not_poll_all_clusters_for_their_first_renewal() {
+        let (state, mut observed) =
+            (Bench::active("a b c", 1).state().clone(), Observations::default());
+        let plan = Plan { proposal: None, findings: Vec::new() };
+        let unrenewed = |clusters| {
+            let ticks = Ticks::new(Duration::from_millis(100), clusters, 0);
+            interval((&state, &observed), &plan, (Duration::ZERO, false, false), ticks).as_millis()
+        };
+        assert_eq!([1, 1000, 10_000].map(unrenewed), [100, 1000, 2500]);
+        let ledger = LeaderLedger::new(1, at_ms(1000));
+        observed.observe_state(&state, at_ms(1050));
+        let deadline = suspicion_deadline((&cluster(), &state), &observed, &ledger, at_ms(1100));
+        assert_eq!(deadline, Some(at_ms(3250)));
     }
 }

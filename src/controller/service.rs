@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_agent_rpc::forwarding;
+use quorate_agent_rpc::pacing::Pacing;
 use quorate_agent_rpc::wire::{
     self, CatalogReply, CatalogRequest, DrainReply, DrainRequest, LeaseClaim, Method,
     RegisterReply, RegisterRequest, RenewReply, RenewRequest, Renewal, ReportReply, ReportRequest,
@@ -11,7 +12,6 @@ use quorate_agent_rpc::wire::{
 };
 use quorate_domain::RaftPosition;
 use quorate_domain::mutant::{Mutant, without};
-use quorate_domain::protocol::lease::RenewalTicket;
 use quorate_domain::protocol::overload::LATENESS_MIN;
 use quorate_domain::spec::settings_catalog::ENTRIES_MAX;
 use quorate_domain::state::command::{Change, Command, CommandReply};
@@ -29,6 +29,7 @@ use serde::de::DeserializeOwned;
 use crate::admission::{Admission, CallQueue};
 use crate::barrier_batch::{BarrierBatcher, Urgency};
 use crate::change_index::{self, ChangeIndex};
+use crate::memory::Arrivals;
 use crate::{Consensus, LeaderMemory};
 
 /// Maximum number of lease claims in one renewal request from an agent.
@@ -42,9 +43,9 @@ pub(super) const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of the Raft proposal that registers a cluster member.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of calls other than renewals that are served at a time, the number that may wait, and for
-/// how long. The refusal arrives before the agent would repeat the call.
+/// how long in a small control plane. The refusal arrives before the agent would repeat the call.
 const CALL_TURNS: usize = 8;
-const CALLS_WAITING_MAX: usize = 2048;
+const CALLS_WAITING_MAX: usize = 4096;
 const CALL_WAIT_MAX: Duration = LATENESS_MIN;
 /// The same for registrations that need a Raft log entry.
 const REGISTRATION_TURNS: usize = 64;
@@ -106,12 +107,8 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
             clock,
             changes,
             batcher: Arc::default(),
-            calls: Arc::new(CallQueue::new(CALL_TURNS, CALLS_WAITING_MAX, CALL_WAIT_MAX)),
-            registrations: Arc::new(CallQueue::new(
-                REGISTRATION_TURNS,
-                REGISTRATIONS_WAITING_MAX,
-                REGISTRATION_WAIT_MAX,
-            )),
+            calls: Arc::new(CallQueue::new(CALL_TURNS, CALLS_WAITING_MAX)),
+            registrations: Arc::new(CallQueue::new(REGISTRATION_TURNS, REGISTRATIONS_WAITING_MAX)),
             address: None,
             proxies: None,
             forwarder: None,
@@ -180,7 +177,16 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
 
     /// Waits for a turn to do work of lower priority than a renewal.
     pub(super) async fn take_turn(&self) -> Option<Admission> {
-        self.await_turn(self.calls.enter::<R::Runtime>()).await
+        // Older agents would have repeated the call before a longer wait ends.
+        let wait_max = match self.raft.applied().get().state.level >= FeatureLevel::THIRD {
+            true => CALL_WAIT_MAX + self.pacing().queue_allowance(),
+            false => CALL_WAIT_MAX,
+        };
+        self.await_turn(self.calls.enter::<R::Runtime>(wait_max)).await
+    }
+
+    pub(super) fn pacing(&self) -> Pacing {
+        Pacing::of(self.raft.applied().get().state.clusters.len())
     }
 
     /// Waits for a turn to answer a node's long poll. A refusal would cost as much as the reply, and
@@ -280,7 +286,8 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         if changes_nothing(&self.raft.applied().get(), &command) {
             return Ok(());
         }
-        let _turn = self.registrations.enter::<R::Runtime>().await.ok_or_else(|| self.busy())?;
+        let turn = self.registrations.enter::<R::Runtime>(REGISTRATION_WAIT_MAX).await;
+        let _turn = turn.ok_or_else(|| self.busy())?;
         // Another member of the cluster may have created it meanwhile.
         if changes_nothing(&self.raft.applied().get(), &command) {
             return Ok(());
@@ -462,12 +469,7 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         }
         let claims = request.claims.iter().map(|c| (c.cluster.clone(), c.epoch));
         let now = self.clock.now();
-        let urgency = match self.memory.has_acknowledged(&request.claims) {
-            true => Urgency::Routine {
-                heartbeat: request.heartbeat.as_ref().map(|h| Duration::from_millis(h.interval_ms)),
-            },
-            false => Urgency::Urgent,
-        };
+        let interval = request.heartbeat.as_ref().map(|h| Duration::from_millis(h.interval_ms));
         let heartbeat = request.heartbeat.and_then(|heartbeat| {
             self.memory.record_heartbeat(&request.node, heartbeat, &request.claims, now)
         });
@@ -481,7 +483,11 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         let Some(pending) = PendingRenewals::record(self.memory.clone(), claims, now) else {
             return Err(self.not_leader());
         };
-        let wait = self.batcher.delay(urgency, now, self.raft.applied().get().state.clusters.len());
+        let urgency = match pending.arrivals.are_routine {
+            true => Urgency::Routine { heartbeat: interval },
+            false => Urgency::Urgent,
+        };
+        let wait = self.batcher.delay(urgency, now, self.pacing());
         if !wait.is_zero() {
             R::Runtime::sleep(wait).await;
         }
@@ -547,8 +553,7 @@ impl<R: Consensus, C: Clock> Drop for BarrierWait<'_, R, C> {
 /// can be sent.
 struct PendingRenewals {
     memory: Arc<LeaderMemory>,
-    term: u64,
-    tickets: Vec<RenewalTicket>,
+    arrivals: Arrivals,
 }
 
 impl PendingRenewals {
@@ -557,25 +562,26 @@ impl PendingRenewals {
         claims: impl Iterator<Item = (ClusterName, Epoch)>,
         now: BootTime,
     ) -> Option<Self> {
-        let (term, tickets) = memory.record_renewals(claims, now)?;
-        Some(Self { memory, term, tickets })
+        let arrivals = memory.record_renewals(claims, now)?;
+        Some(Self { memory, arrivals })
     }
 
     /// Records each pending lease renewal as acknowledged or refused. Returns `false` if Raft
     /// leadership has ended, so that none may be acknowledged.
     fn resolve(mut self, acknowledged: impl Fn(usize) -> bool) -> bool {
-        let tickets = std::mem::take(&mut self.tickets);
+        let tickets = std::mem::take(&mut self.arrivals.tickets);
         let verdicts: Vec<_> =
             tickets.into_iter().enumerate().map(|(i, ticket)| (ticket, acknowledged(i))).collect();
-        self.memory.resolve_renewals(self.term, &verdicts)
+        self.memory.resolve_renewals(self.arrivals.term, &verdicts)
     }
 }
 
 impl Drop for PendingRenewals {
     fn drop(&mut self) {
-        let refused: Vec<_> = self.tickets.drain(..).map(|ticket| (ticket, false)).collect();
+        let refused: Vec<_> =
+            self.arrivals.tickets.drain(..).map(|ticket| (ticket, false)).collect();
         if !refused.is_empty() {
-            self.memory.resolve_renewals(self.term, &refused);
+            self.memory.resolve_renewals(self.arrivals.term, &refused);
         }
     }
 }

@@ -7,12 +7,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_domain::ClusterState;
+use quorate_domain::plan::{Finding, Plan};
+use quorate_domain::state::command::Change;
 use quorate_types::{BootTime, ClusterName};
 
 use crate::proposals::{Priority, Transition};
 
 const BOOTSTRAPS: Limit = Limit { usual: 64, when_busy: 1, ttl: Duration::from_secs(2) };
 const FAILOVERS: Limit = Limit { usual: 256, when_busy: 64, ttl: Duration::from_secs(5) };
+/// Number of running failovers from which routine changes are deferred.
+const MASS_FAILOVER_MIN: usize = 16;
 /// Time for which the lower limits apply after the leader was busy.
 const BUSY_TTL: Duration = Duration::from_secs(1);
 /// Bootstraps also have their lower limit while this many clusters are created within
@@ -62,6 +67,15 @@ impl Transitions {
             Some(Transition::Failover) => self.failovers.has_room(&FAILOVERS, self.updated_at),
             None => true,
         }
+    }
+
+    /// Checks whether a planned change can wait while many clusters fail over. A lost zone also
+    /// changes the synchronous standbys of all other clusters, most of which still commit.
+    pub(super) fn defers(&self, state: &ClusterState, plan: &Plan) -> bool {
+        self.failovers.began.len() >= MASS_FAILOVER_MIN
+            && matches!(plan.proposal, Some(Change::BeginSyncChange { .. }))
+            && state.active_primary().is_some()
+            && !plan.findings.iter().any(|finding| matches!(finding, Finding::CommitsWait { .. }))
     }
 
     pub(super) fn record_proposal(
@@ -152,5 +166,23 @@ mod tests {
         assert_eq!(limits(1, true, 200), [BOOTSTRAPS.when_busy, FAILOVERS.when_busy]);
         assert_eq!(limits(CREATIONS_MAX, false, 200), [BOOTSTRAPS.when_busy, FAILOVERS.usual]);
         assert_eq!(limits(CREATIONS_MAX, true, 1200), [BOOTSTRAPS.usual, FAILOVERS.usual]);
+    }
+
+    #[test]
+    fn mass_failover_defers_a_change_of_standbys_unless_commits_wait() {
+        let state = quorate_domain::fixture::Bench::active("a b c", 1).state().clone();
+        let config = state.syncs[0].clone();
+        let (expect_epoch, expect_syncs) = (state.epoch, state.syncs.clone());
+        let change = Change::BeginSyncChange { expect_epoch, expect_syncs, to: config.clone() };
+        let mut plan = Plan { proposal: Some(change), findings: Vec::new() };
+        let mut transitions = Transitions::default();
+        for n in 0..MASS_FAILOVER_MIN {
+            assert!(!transitions.defers(&state, &plan));
+            let name = ClusterName::new(format!("c{n}")).unwrap();
+            transitions.record_proposal(&name, Priority::CloseUnreachable, BootTime::default());
+        }
+        assert!(transitions.defers(&state, &plan));
+        plan.findings.push(Finding::CommitsWait { config, streaming: 0 });
+        assert!(!transitions.defers(&state, &plan));
     }
 }

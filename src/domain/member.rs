@@ -3,6 +3,7 @@
 pub mod cascade;
 pub mod data_identity;
 pub mod desired;
+pub mod failsafe_episode;
 pub mod health;
 pub mod logical_slots;
 pub mod member_record;

@@ -83,6 +83,7 @@ pub(super) async fn start(
         local_members: agent.local_members(),
         observe: agent.observer(),
         set_cut_off: agent.cut_off_handler(),
+        renewals: agent.renewals(),
         controllers: client.reported_controllers(),
     };
     let running = quorate_agent::run::<BootRuntime, _, _, _>(agent, client.clone(), stopping);

@@ -222,7 +222,7 @@ pub(super) fn start(config: &Config, agent: Option<AgentAccessors>) -> watch::Re
     primaries
 }
 
-async fn monitor(agent: AgentAccessors, published: watch::Sender<Primaries>) {
+async fn monitor(mut agent: AgentAccessors, published: watch::Sender<Primaries>) {
     let mut monitors: BTreeMap<ClusterName, IsolationMonitor> = BTreeMap::new();
     let mut has_probed = false;
     let started = boot_now();
@@ -262,7 +262,8 @@ async fn monitor(agent: AgentAccessors, published: watch::Sender<Primaries>) {
         publish(&published, statuses);
         // Evaluate probe results immediately, and sleep only after that.
         if std::mem::take(&mut has_probed) || probes.is_empty() {
-            BootRuntime::sleep(pause).await;
+            // A timely renewal cancels the timer, which spares an idle node that wake-up.
+            let _ = BootRuntime::timeout(pause, agent.renewals.changed_or_pending()).await;
             continue;
         }
         let results = join_all(probes.iter().map(|(_, address)| is_reachable(address))).await;

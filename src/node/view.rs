@@ -49,6 +49,7 @@ pub(super) struct AgentAccessors {
     pub(super) local_members: quorate_agent::LocalMembersFn,
     pub(super) observe: quorate_agent::ObserveFn,
     pub(super) set_cut_off: quorate_agent::SetCutOffFn,
+    pub(super) renewals: watch::Receiver<()>,
     pub(super) pacing: Arc<dyn Fn() -> quorate_agent_rpc::pacing::Pacing + Send + Sync>,
     /// The controllers as the Raft leader last reported them to the agent.
     pub(super) controllers: watch::Receiver<Vec<quorate_agent_rpc::wire::ControllerInfo>>,
@@ -372,6 +373,7 @@ mod tests {
             clock: Arc::new(BootClock),
             controller: controller.subscribe(),
             agent: Some(AgentAccessors {
+                renewals: watch::Sender::default().subscribe(),
                 pacing: Arc::new(Default::default),
                 observe: Arc::new(|_| {}),
                 set_cut_off: Arc::new(|_, _| false),

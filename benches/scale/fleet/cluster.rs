@@ -2,6 +2,7 @@
 
 use quorate_agent_rpc::wire::Renewal;
 use quorate_domain::ClusterState;
+use quorate_domain::protocol::lease::LeaseTiming;
 use quorate_domain::state::observation::MemberReport;
 use quorate_host::clock::boot_now;
 use quorate_types::{BootTime, Epoch};
@@ -31,6 +32,8 @@ struct Replication {
 pub struct SimulatedCluster {
     pub members: [SimulatedMember; ZONES],
     pub times: StepTimes,
+    /// Number of clusters in the control plane.
+    clusters: u32,
     /// Unchanged by a power-off until the peers detect it, because a dead host closes no connection.
     replication: [Replication; ZONES],
     /// The last epoch whose primary's host the standbys found down.
@@ -47,11 +50,12 @@ pub struct SimulatedCluster {
 }
 
 impl SimulatedCluster {
-    pub fn new(n: usize, proxies: usize) -> Self {
+    pub fn new(n: usize, clusters: u32, proxies: usize) -> Self {
         Self {
             members: std::array::from_fn(|m| SimulatedMember::new(n, m)),
             times: StepTimes::default(),
             replication: Default::default(),
+            clusters,
             gone: None,
             is_report_due: [true; ZONES],
             routes: vec![None; proxies],
@@ -89,41 +93,45 @@ impl SimulatedCluster {
 
     /// Applies the answer to a renewal for `epoch` that member `m` sent at `sent`.
     pub fn apply_renewal(&mut self, m: usize, epoch: Epoch, renewal: &Renewal, sent: BootTime) {
-        self.expire_lease(m, boot_now());
+        let now = boot_now();
+        self.advance_lease(m, now);
         let member = &mut self.members[m];
         if !member.holds(epoch) {
             return;
         }
         let had_lease = member.lease().is_some();
         match renewal {
+            Renewal::Acknowledged if now.since(sent) >= LeaseTiming::default().write_window() => {
+                return;
+            }
             Renewal::Acknowledged => member.extend_lease(sent),
             Renewal::Refused { .. } => {
                 member.stop();
                 self.deposed += u64::from(had_lease);
             }
         }
-        if member.set_failsafe(false) || !had_lease || *renewal != Renewal::Acknowledged {
+        if member.leave_failsafe(self.clusters, now)
+            || !had_lease
+            || *renewal != Renewal::Acknowledged
+        {
             self.publish(m);
         }
     }
 
-    /// Stops member `m` if it is a primary whose lease has expired.
-    pub fn expire_lease(&mut self, m: usize, now: BootTime) {
+    /// Runs the failsafe rounds of member `m` that were due by `now`, and stops it if its lease has
+    /// expired. Real agents have their own CPUs, so the rounds count as on time even if this process
+    /// is late.
+    pub fn advance_lease(&mut self, m: usize, now: BootTime) {
+        while let Some(due) = self.members[m].next_failsafe_round().filter(|due| *due <= now)
+            && self.members[m].gets_promises(&self.members)
+        {
+            self.failsafe += u64::from(!self.members[m].is_in_failsafe());
+            self.is_report_due[m] |= self.members[m].run_failsafe_round(self.clusters, due);
+        }
         if self.members[m].lease().is_some_and(|lease| now >= lease.stop_at) {
             self.members[m].stop();
             self.expired += 1;
             self.publish(m);
-        }
-    }
-
-    /// Extends the lease of member `m` through its standbys if no controller has renewed it.
-    pub fn run_failsafe(&mut self, m: usize, now: BootTime) {
-        if self.members[m].gets_promises(&self.members, now) {
-            self.members[m].extend_lease(now);
-            if self.members[m].set_failsafe(true) {
-                self.failsafe += 1;
-                self.publish(m);
-            }
         }
     }
 

@@ -1,10 +1,8 @@
 //! Sends a node's heartbeats and renews its leases, as `src/agent/lease_renewal.rs` does.
 
-use std::time::Duration;
-
-use quorate_agent_rpc::Method;
-use quorate_agent_rpc::pipeline::{CompletedCall, Pipeline};
-use quorate_agent_rpc::wire::{HeartbeatReply, LeaseClaim, RenewReply, RenewRequest};
+use quorate_agent_rpc::pipeline::CompletedCall;
+use quorate_agent_rpc::renewals::{RenewalNeeds, Renewals};
+use quorate_agent_rpc::wire::{HeartbeatReply, LeaseClaim, RenewRequest};
 use quorate_bench::ms;
 use quorate_domain::protocol::lease::LeaseTiming;
 use quorate_domain::state::generation::Generation;
@@ -14,30 +12,26 @@ use quorate_types::{BootTime, Epoch};
 
 use super::node::{SimulatedNode, sleep_until};
 
-const HEDGE_DELAY: Duration = Duration::from_millis(400);
-const RETRY_BACKOFF: Duration = Duration::from_millis(20);
-
 /// The cluster index, member index and epoch of a claim.
 type ClaimKey = (usize, usize, Epoch);
 
 pub async fn run(node: &SimulatedNode) {
-    let (client, world, timing) = (&node.client, &node.world, LeaseTiming::default());
-    let interval = timing.renew_interval();
-    let mut requests: Pipeline<'_, _, (Vec<ClaimKey>, bool), RenewReply> =
-        Pipeline::new(client, Method::Renew, HEDGE_DELAY);
-    let (mut due, mut held) = (boot_now(), Vec::new());
+    let world = &node.world;
+    let mut renewals: Renewals<'_, _, (Vec<ClaimKey>, bool)> = Renewals::new(&node.client);
+    let mut held = Vec::new();
     loop {
         let now = boot_now();
-        let (keys, claims, next_expiry) = collect_claims(node, now);
-        let has_new_claim = keys.iter().any(|key| !held.contains(key));
+        let Claims { keys, claims, needs, next_expiry } = collect_claims(node, now);
+        if keys.iter().any(|key| !held.contains(key)) {
+            renewals.force();
+        }
         held = keys;
-        let overdue = requests.expire(now);
-        if overdue {
+        if renewals.update(needs, now) {
             node.poll_doubted_at.send_replace(now);
             world.calls().late_heartbeats += 1;
         }
-        if now >= due || has_new_claim || overdue {
-            let heartbeat = node.outbox().heartbeat(now, interval);
+        if now >= renewals.due_at() {
+            let heartbeat = node.outbox().heartbeat(now, needs.interval);
             let confirms_all = heartbeat.unconfirmed.is_empty();
             let request = RenewRequest {
                 node: node.name.clone(),
@@ -46,17 +40,12 @@ pub async fn run(node: &SimulatedNode) {
                 generation: Generation::FIRST,
                 heartbeat: Some(heartbeat),
             };
-            let timeout = timing.write_window() * if held.is_empty() { 2 } else { 1 };
-            requests.send(&request, (held.clone(), confirms_all), now, timeout);
-            due = now.plus(interval.max(HEDGE_DELAY));
-            if held.is_empty() {
-                due = due.max(requests.overdue_at().unwrap_or(due));
-            }
+            renewals.send(&request, (held.clone(), confirms_all), now);
         }
-        let wake_at = [Some(due), requests.overdue_at(), next_expiry].into_iter().flatten().min();
-        let CompletedCall { key: (claimed, confirms_all), sent, is_newest, result } = tokio::select! {
+        let wake_at = next_expiry.into_iter().chain([renewals.due_at()]).min();
+        let CompletedCall { key: (claimed, confirms_all), sent, result, .. } = tokio::select! {
             biased;
-            completed = requests.next(boot_now) => completed,
+            completed = renewals.next(boot_now) => completed,
             () = sleep_until(wake_at) => continue,
             () = node.wake_renewer.notified() => continue,
         };
@@ -73,41 +62,43 @@ pub async fn run(node: &SimulatedNode) {
                 if confirms_all {
                     *node.confirmed_at.lock_unpoisoned() = sent;
                 }
-                if is_newest {
-                    due = sent.plus(interval);
-                }
             }
             Err(failure) => {
                 world.count_failure("heartbeat", &failure);
                 world.calls().late_heartbeats += 1;
                 node.poll_doubted_at.send_replace(boot_now());
-                due = boot_now().plus(client.retry_pacing().renew_backoff(RETRY_BACKOFF));
             }
         }
     }
 }
 
-/// Stops the primaries whose lease has expired. Returns the claims of the others, and the time at
-/// which the next lease expires.
-fn collect_claims(
-    node: &SimulatedNode,
-    now: BootTime,
-) -> (Vec<ClaimKey>, Vec<LeaseClaim>, Option<BootTime>) {
-    let (mut keys, mut claims, mut next_expiry) = (Vec::new(), Vec::new(), None);
+/// The leases that a node's members want renewed.
+#[derive(Default)]
+struct Claims {
+    keys: Vec<ClaimKey>,
+    claims: Vec<LeaseClaim>,
+    needs: RenewalNeeds,
+    next_expiry: Option<BootTime>,
+}
+
+/// Stops the primaries whose lease has expired, and returns the claims of the others.
+fn collect_claims(node: &SimulatedNode, now: BootTime) -> Claims {
+    let mut all = Claims::default();
     for hosted in &node.members {
         node.world.update(hosted.n, |cluster| {
-            cluster.expire_lease(hosted.m, now);
-            cluster.run_failsafe(hosted.m, now);
+            cluster.advance_lease(hosted.m, now);
             let member = &cluster.members[hosted.m];
             if let Some(claim) = member.claim() {
-                keys.push((hosted.n, hosted.m, claim.epoch));
-                claims.push(claim);
+                all.keys.push((hosted.n, hosted.m, claim.epoch));
+                all.claims.push(claim);
+                all.needs
+                    .add_lease(&LeaseTiming::default(), member.gets_promises(&cluster.members));
             }
             let expiry = member.lease().map(|lease| lease.stop_at);
-            next_expiry = next_expiry.into_iter().chain(expiry).min();
+            all.next_expiry = all.next_expiry.into_iter().chain(expiry).min();
         });
     }
-    (keys, claims, next_expiry)
+    all
 }
 
 fn apply_reply(node: &SimulatedNode, reply: HeartbeatReply, sent: BootTime) {

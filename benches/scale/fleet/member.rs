@@ -2,6 +2,7 @@
 
 use quorate_agent_rpc::wire::LeaseClaim;
 use quorate_domain::member::desired::{DesiredState, PrimaryDuty, desired};
+use quorate_domain::member::failsafe_episode::FailsafeEpisode;
 use quorate_domain::protocol::failsafe::{PromiseQuorum, extendable_tenure, next_request_time};
 use quorate_domain::protocol::lease::{HolderLease, LeaseTiming};
 use quorate_domain::protocol::lineage::Lineage;
@@ -61,6 +62,7 @@ pub struct SimulatedMember {
     /// The members whose promises can extend the lease, and how many of them are needed.
     promise_quorum: Option<(Vec<MemberName>, usize)>,
     in_failsafe: bool,
+    episode: FailsafeEpisode,
     notices: Vec<Notice>,
     reports: u64,
 }
@@ -84,6 +86,7 @@ impl SimulatedMember {
             lease: None,
             promise_quorum: None,
             in_failsafe: false,
+            episode: FailsafeEpisode::default(),
             notices: Vec::new(),
             reports: 0,
         }
@@ -169,7 +172,10 @@ impl SimulatedMember {
         if let Some(epoch) = self.accepted.take() {
             (self.ended, self.held, self.lease) = (epoch, epoch, None);
         }
-        self.set_failsafe(false);
+        self.in_failsafe = false;
+        if self.episode.end() {
+            self.add_notice(NoticeCode::FailsafeEnded);
+        }
         self.emptied = vec![self.guard()];
         self.id.2 += 1;
     }
@@ -181,27 +187,43 @@ impl SimulatedMember {
         self.notices.clear();
     }
 
-    /// Checks whether a failsafe round is due, and enough of `peers` would promise.
-    pub fn gets_promises(&self, peers: &[Self], now: BootTime) -> bool {
+    /// Checks whether enough of `peers` would give a failsafe promise.
+    pub fn gets_promises(&self, peers: &[Self]) -> bool {
         let Some((lease, (asked, needed))) = self.lease.zip(self.promise_quorum.as_ref()) else {
             return false;
         };
         let promises =
             |peer: &&Self| asked.contains(&peer.name) && peer.followed_epoch() == Some(lease.epoch);
-        now >= next_request_time(&lease, self.in_failsafe, &LeaseTiming::default())
-            && peers.iter().filter(promises).count() >= *needed
+        peers.iter().filter(promises).count() >= *needed
     }
 
-    /// Enters or leaves failsafe mode. Returns whether that is a change.
-    pub fn set_failsafe(&mut self, is_on: bool) -> bool {
-        let is_change = std::mem::replace(&mut self.in_failsafe, is_on) != is_on;
-        if is_change {
-            let code = if is_on { NoticeCode::FailsafeBegan } else { NoticeCode::FailsafeEnded };
-            let number = self.notices.last().map_or(1, |last| last.number + 1);
-            self.notices.push(Notice { number, code, text: code.name().to_owned() });
-            self.notices.drain(..self.notices.len().saturating_sub(NOTICES_MAX));
-        }
-        is_change
+    pub fn is_in_failsafe(&self) -> bool {
+        self.in_failsafe
+    }
+
+    pub fn next_failsafe_round(&self) -> Option<BootTime> {
+        Some(next_request_time(&self.lease?, self.in_failsafe, &LeaseTiming::default()))
+    }
+
+    /// Extends the lease through the standbys. Returns whether the member's report changes.
+    pub fn run_failsafe_round(&mut self, clusters: u32, now: BootTime) -> bool {
+        self.extend_lease(now);
+        self.in_failsafe = true;
+        let announces = self.episode.record_round(clusters, now);
+        announces.then(|| self.add_notice(NoticeCode::FailsafeBegan)).is_some()
+    }
+
+    /// Records an answered renewal. Returns whether the member's report changes.
+    pub fn leave_failsafe(&mut self, clusters: u32, now: BootTime) -> bool {
+        self.in_failsafe = false;
+        let ends = self.episode.record_renewed(clusters, now);
+        ends.then(|| self.add_notice(NoticeCode::FailsafeEnded)).is_some()
+    }
+
+    fn add_notice(&mut self, code: NoticeCode) {
+        let number = self.notices.last().map_or(1, |last| last.number + 1);
+        self.notices.push(Notice { number, code, text: code.name().to_owned() });
+        self.notices.drain(..self.notices.len().saturating_sub(NOTICES_MAX));
     }
 
     /// Returns the lease that the member wants renewed.
@@ -246,7 +268,7 @@ impl SimulatedMember {
             emptied: self.emptied.clone(),
             promised: self.promised,
             data: self.system_id().map_or(DataDirState::Empty, present),
-            alarms: self.in_failsafe.then(alarm).into_iter().collect(),
+            alarms: self.episode.is_announced().then(alarm).into_iter().collect(),
             notices: self.notices.clone(),
             about: NodeInfo {
                 hanode: env!("CARGO_PKG_VERSION").to_owned(),
@@ -300,7 +322,7 @@ impl SimulatedMember {
             standbys: peers.standbys.into_iter().map(|name| (name, streams.clone())).collect(),
             confirmed: promoted
                 .then(|| ConfirmedSync { syncs: duty.syncs.clone(), postmaster_start_us: 1 }),
-            failsafe: self.in_failsafe,
+            failsafe: self.episode.is_announced(),
         })
     }
 }

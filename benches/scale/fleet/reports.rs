@@ -35,7 +35,7 @@ pub async fn run(node: &SimulatedNode) {
         if now >= retry_at && requests.overdue_at().is_none() {
             let due = node.outbox().due(now);
             if let Some(request) = due {
-                requests.send(&request.clone(), request, now, REQUEST_TIMEOUT);
+                requests.send_queued(&request.clone(), request, now, REQUEST_TIMEOUT);
             }
         }
         let next_scan = (now < scan_until).then(|| now.plus(REPORT_INTERVAL));

@@ -80,10 +80,11 @@ pub async fn run(node: &SimulatedNode) {
 /// Completes when the heartbeat shows that the poll that was sent at `sent` will get no reply.
 async fn until_lost(node: &SimulatedNode, sent: BootTime) {
     let (mut term, mut doubts) = (node.term.subscribe(), node.poll_doubted_at.subscribe());
-    let grace = node.client.extend_timeout(REPLY_GRACE);
+    let (grace, address) = (node.client.extend_timeout(REPLY_GRACE), node.client.target());
     let is_doubted = async {
         drop(doubts.wait_for(|at| *at >= sent.plus(grace / 2)).await);
         sleep(grace).await;
+        sleep(node.client.queue_allowance(&address)).await;
     };
     tokio::select! {
         _ = term.changed() => {}

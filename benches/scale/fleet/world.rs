@@ -48,7 +48,9 @@ impl World {
             heartbeat_ms: Mutex::default(),
             overload: Mutex::default(),
             identity: identity.expect("derive the nodes' identity"),
-            clusters: (0..clusters).map(|n| SimulatedCluster::new(n, proxies).into()).collect(),
+            clusters: (0..clusters)
+                .map(|n| SimulatedCluster::new(n, clusters as u32, proxies).into())
+                .collect(),
             calls: Mutex::default(),
             layout,
             settings,

@@ -18,6 +18,8 @@ const DOUBLINGS_MAX: usize = 2;
 pub enum Postponement {
     #[error("the Raft leader was overloaded or stalled")]
     LeaderLate,
+    #[error("the Raft leader is new or was overloaded, and not all nodes may have reached it yet")]
+    LeaderRecovering,
     #[error("more than a third of the nodes with primaries are unreachable at once")]
     MassOutage,
     #[error("earlier promotions have failed, so this one gets more time")]
@@ -42,8 +44,15 @@ impl PlanPass<'_> {
             return Some(Postponement::LeaderLate);
         }
         // Older standbys do not probe without early failover, so a lost zone would have to wait.
-        if self.ledger.mass_outage && self.observed.level >= FeatureLevel::THIRD {
-            return Some(Postponement::MassOutage);
+        if self.observed.level >= FeatureLevel::THIRD {
+            if self.ledger.mass_outage {
+                return Some(Postponement::MassOutage);
+            }
+            let busy_until = self.ledger.lateness.last().unwrap_or(self.ledger.elected());
+            let period = self.ledger.recovery_period;
+            if self.now.since(busy_until) < period && counted < suspect + period {
+                return Some(Postponement::LeaderRecovering);
+            }
         }
         let is_starting = tenure.stage == TenureStage::Granted
             && self.fresh_report(&tenure.member).is_some()

@@ -166,6 +166,9 @@ pub struct LeaderLedger {
     pub lateness: Lateness,
     /// Whether so many nodes are unreachable that the fault is more likely the leader's.
     pub mass_outage: bool,
+    /// Time after this leader's election or lateness in which a missing renewal alone closes no
+    /// epoch.
+    pub recovery_period: Duration,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -192,6 +195,7 @@ impl LeaderLedger {
             next_ticket: 0,
             lateness: Lateness::default(),
             mass_outage: false,
+            recovery_period: Duration::ZERO,
         }
     }
 

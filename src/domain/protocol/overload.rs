@@ -26,6 +26,12 @@ pub fn progress_interval(clusters: usize) -> Duration {
     Duration::from_millis(clusters as u64 / 2).min(Duration::from_secs(5))
 }
 
+/// Returns the time that the nodes of this many clusters may need to get through to a leader that is
+/// new or was late. Calls also wait in the kernel's queues, which the leader cannot see.
+pub fn recovery_period(clusters: usize) -> Duration {
+    Duration::from_millis(clusters as u64 / 100 * 200).min(Duration::from_secs(10))
+}
+
 /// The recent periods in which the leader could not serve its agents in time, disjoint and in order.
 #[derive(Debug, Clone, Default)]
 pub struct Lateness(VecDeque<(BootTime, BootTime)>);
@@ -44,6 +50,11 @@ impl Lateness {
         if self.0.len() > PERIODS_MAX {
             self.0.pop_front();
         }
+    }
+
+    /// Returns the end of the last period in which the leader was late.
+    pub fn last(&self) -> Option<BootTime> {
+        self.0.back().map(|(_, end)| *end)
     }
 
     /// Returns for how long the leader was late after `since`.

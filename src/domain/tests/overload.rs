@@ -3,12 +3,23 @@
 use quorate_types::{ClusterName, Epoch, NodeName};
 
 use crate::ControlState;
-use crate::fixture::{Bench, TERM, at_ms, cluster, m, rules, standby};
+use crate::fixture::{Bench, TERM, TestLeader, at_ms, cluster, m, rules, standby};
 use crate::plan::tests::healthy_cluster;
 use crate::protocol::lease::LeaderLedger;
-use crate::protocol::overload::is_mass_outage;
+use crate::protocol::overload::{is_mass_outage, recovery_period};
 use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::MemberCondition;
+
+/// Reports both standbys. Those in `down` find the primary's host down.
+fn report_standbys(leader: &mut TestLeader, down: &str) {
+    for name in ["b", "c"] {
+        let mut report = standby(name, 2, 500);
+        if let MemberCondition::Standby(view) = &mut report.condition {
+            view.gone = down.contains(name).then_some(Epoch(2));
+        }
+        leader.receive(name, report);
+    }
+}
 
 #[test]
 fn missing_renewals_close_an_epoch_later_unless_the_standbys_find_the_host_down() {
@@ -31,16 +42,29 @@ fn missing_renewals_close_an_epoch_later_unless_the_standbys_find_the_host_down(
         leader.advance_ms(late_ms);
         leader.ledger.lateness.record(renewed, leader.now);
         leader.advance_ms(after_ms - 1 - late_ms);
-        for name in ["b", "c"] {
-            let mut report = standby(name, 2, 500);
-            if let MemberCondition::Standby(view) = &mut report.condition {
-                view.gone = down.contains(name).then_some(Epoch(2));
-            }
-            leader.receive(name, report);
-        }
+        report_standbys(&mut leader, down);
         let plan = leader.plan(&bench);
         assert_eq!(plan.proposal, None, "{row:?}");
         assert_eq!(rules(&plan).contains(&"takeover.postponed"), after_ms > 2_200, "{row:?}");
+        leader.advance_ms(1);
+        assert!(leader.plan(&bench).proposal.is_some(), "{row:?}");
+    }
+}
+
+#[test]
+fn large_control_plane_gives_its_nodes_time_to_reach_a_leader_that_was_late() {
+    for row @ (clusters, is_down, after_ms) in
+        [(10, false, 2_500), (10_000, false, 10_300), (10_000, true, 2_200)]
+    {
+        let (bench, mut leader) = healthy_cluster("a b c", 1);
+        leader.observed.level = FeatureLevel::THIRD;
+        leader.ledger.recovery_period = recovery_period(clusters);
+        let renewed = leader.now;
+        leader.advance_ms(300);
+        leader.ledger.lateness.record(renewed, leader.now);
+        leader.advance_ms(after_ms - 301);
+        report_standbys(&mut leader, if is_down { "b c" } else { "" });
+        assert_eq!(leader.plan(&bench).proposal, None, "{row:?}");
         leader.advance_ms(1);
         assert!(leader.plan(&bench).proposal.is_some(), "{row:?}");
     }

@@ -60,6 +60,8 @@ pub struct NodeSetup {
     pub transport: SimTransport,
     /// The CPU time of the calls that the daemon receives, if they take any.
     pub call_costs: Option<schedule::CallCosts>,
+    /// The number of clusters that the controller tells agents, if it is not the true one.
+    pub paced_clusters: Option<u32>,
 }
 
 struct NodeState {
@@ -271,7 +273,7 @@ impl SimNode {
         let (signal, signal_rx) = watch::channel(None);
         let (shutdown, shutdown_rx) = watch::channel(false);
         let (alarms, alarms_rx) = NodeAlarms::new();
-        let services = NodeServices::new(setup.call_costs);
+        let services = NodeServices::new(setup.call_costs, setup.paced_clusters);
         let (scope, raft, member) = {
             let mut state = self.lock();
             state.daemon_starts += 1;

@@ -297,6 +297,7 @@ impl Sim {
                 report_interval: REPORT_INTERVAL,
                 transport: transport.clone(),
                 call_costs: settings.call_costs,
+                paced_clusters: settings.paced_clusters,
             };
             let sync_us = (settings.sync_us_max / 10, settings.sync_us_max);
             let latency = DiskLatency { sync_us, ..DiskLatency::default() };

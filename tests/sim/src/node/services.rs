@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use quorate_agent_rpc::wire::{self, PollReply, RpcError, TransportError};
 use quorate_controller::LeaderMemory;
 use quorate_types::lock::MutexExt;
 use quorate_world::exec;
@@ -39,6 +40,7 @@ pub struct NodeServices {
     /// The address of the leader that the controller last announced to the agent.
     pub leader: quorate_host::watch::Sender<String>,
     costs: Option<CallCosts>,
+    paced_clusters: Option<u32>,
     queued: Arc<AtomicUsize>,
 }
 
@@ -64,8 +66,8 @@ pub struct ServiceUnavailable;
 
 impl NodeServices {
     /// Creates empty slots. Calls take CPU time if `costs` is given.
-    pub fn new(costs: Option<CallCosts>) -> Self {
-        Self { costs, ..Self::default() }
+    pub fn new(costs: Option<CallCosts>, paced_clusters: Option<u32>) -> Self {
+        Self { costs, paced_clusters, ..Self::default() }
     }
 
     /// Returns the number of agent calls that wait for admission or for the CPU.
@@ -141,9 +143,9 @@ impl NodeServices {
         self.charge(|costs| costs.receive_us).await;
         if method == quorate_agent_rpc::Method::Promise {
             let promises = self.promises.lock_unpoisoned().clone();
-            let request = quorate_agent_rpc::wire::decode(body).map_err(|_| ServiceUnavailable)?;
+            let request = wire::decode(body).map_err(|_| ServiceUnavailable)?;
             let reply = promises.ok_or(ServiceUnavailable)?(&request);
-            return quorate_agent_rpc::wire::encode(&reply).map_err(|_| ServiceUnavailable);
+            return wire::encode(&reply).map_err(|_| ServiceUnavailable);
         }
         let service = self.lock().agents.clone().ok_or(ServiceUnavailable)?;
         let admission = match service.admit(method).await {
@@ -153,6 +155,16 @@ impl NodeServices {
         let is_renewal = method == quorate_agent_rpc::Method::Renew;
         self.charge(|costs| if is_renewal { costs.renew_us } else { costs.serve_us }).await;
         drop(queued);
-        service.serve(admission, method, body).await.map_err(|_| ServiceUnavailable)
+        let mut reply = service.serve(admission, method, body).await;
+        if let (quorate_agent_rpc::Method::Poll, Some(clusters)) = (method, self.paced_clusters) {
+            reply = reply.and_then(|reply| with_cluster_count(&reply, clusters));
+        }
+        reply.map_err(|_| ServiceUnavailable)
     }
+}
+
+/// Replaces the number of clusters in the reply to a poll.
+fn with_cluster_count(reply: &[u8], crowd: u32) -> Result<Vec<u8>, TransportError> {
+    let reply: Result<PollReply, RpcError> = wire::decode(reply)?;
+    wire::encode(&reply.map(|reply| PollReply { crowd, ..reply }))
 }

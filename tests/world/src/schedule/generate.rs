@@ -262,6 +262,7 @@ pub fn generate(seed: u64, profile: Profile) -> FaultPlan {
     let mut settings = random_settings(&mut rng, &topology, beyond, lying);
     // Uses a separate random stream, so that the rest of the plan does not depend on it.
     settings.upgraded = Rng::new(seed, 2).percent(75);
+    settings.paced_clusters = (profile == Profile::Failsafe && seed % 5 == 2).then_some(10_000);
     adjust(&mut rng, profile, &mut topology, &mut settings);
     let first = match profile {
         Profile::Failsafe => failsafe::late_member_scenario(&mut rng, &topology, &mut settings),
@@ -451,6 +452,7 @@ fn random_settings(rng: &mut Rng, topology: &Topology, beyond: bool, lying: bool
         upgraded: false,
         failovers: None,
         call_costs: None,
+        paced_clusters: None,
         workload,
         spec,
     }

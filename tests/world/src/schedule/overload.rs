@@ -19,7 +19,7 @@ const AFTERMATH_MS: u64 = 13_000;
 const COSTS: CallCosts = CallCosts { receive_us: 100, serve_us: 1900, renew_us: 100 };
 
 /// Returns the plan of a seed. Four consecutive seeds cover all kinds of plans, and the next four
-/// repeat them in failsafe mode.
+/// repeat them in failsafe mode. The next eight repeat all that with the pacing of 10,000 clusters.
 pub(super) fn plan(seed: u64) -> FaultPlan {
     let mut rng = Rng::new(seed, 41);
     let mut plan = generate(seed, Profile::Calm);
@@ -38,6 +38,7 @@ pub(super) fn plan(seed: u64) -> FaultPlan {
     settings.spec = ClusterSpec::new(members.collect());
     settings.spec.failsafe = seed / 4 % 2 == 1;
     settings.upgraded = true;
+    settings.paced_clusters = (seed / 8 % 2 == 1).then_some(10_000);
     settings.call_costs = Some(COSTS);
     settings.workload.write_every_ms = settings.workload.write_every_ms.max(200);
 

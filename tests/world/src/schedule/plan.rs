@@ -225,6 +225,9 @@ pub struct PlanSettings {
     /// The CPU time of calls. Without it, calls take no time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub call_costs: Option<CallCosts>,
+    /// The number of clusters by which agents pace their calls, if it is not the true one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub paced_clusters: Option<u32>,
     pub workload: Workload,
     /// Initial cluster configuration.
     pub spec: ClusterSpec,
