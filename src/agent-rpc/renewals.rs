@@ -25,7 +25,7 @@ const TIMEOUT_PER_ALLOWANCE: u32 = 20;
 /// Delay after a failed renewal.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
-/// What the leases of a node require of its renewals.
+/// Renewal timing requirements, combined over all leases of a node.
 #[derive(Debug, Clone, Copy)]
 pub struct RenewalNeeds {
     /// The shortest renewal interval.
@@ -120,7 +120,7 @@ impl<'a, T: Transport, K> Renewals<'a, T, K> {
         if !allowance.is_zero() {
             // A reply that is too late for any lease still tells how slow the leader is.
             timeout += TIMEOUT_PER_ALLOWANCE * allowance;
-            // This exceeds the allowance only for a leader so slow that it postpones failovers.
+            // This can exceed the margin: a slow link looks the same as an overloaded leader.
             let slow = (2 * self.requests.latency()).min(timeout / 4);
             wait = wait.max(HEDGE_DELAY + allowance).max(slow);
         }
