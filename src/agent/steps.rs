@@ -189,6 +189,10 @@ pub trait Driver: Sync {
     /// that the postmaster starts from now on has them too.
     fn effective_settings(&self) -> impl Future<Output = Result<EffectiveSettings>> + Send;
 
+    /// Checks whether the postmaster accepts a new connection, which shows that it has finished any
+    /// reload that it began earlier.
+    fn ping_postmaster(&self) -> impl Future<Output = bool> + Send;
+
     // ---- other ----
 
     /// Creates a member's replication slot if it has no usable one. `urgent` means that the

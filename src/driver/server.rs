@@ -13,8 +13,8 @@ use quorate_host::clock::boot_now;
 use quorate_postgres::config::conf::SEALED_RETRY_MS;
 use quorate_postgres::data_dir::layout::Layout;
 use quorate_postgres::process::os_user::OsUser;
-use quorate_postgres::sql::connection;
 use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::sql::{connection, ping};
 use quorate_postgres::wal;
 use quorate_postgres::wal::timeline_history;
 use quorate_types::lock::MutexExt;
@@ -217,6 +217,10 @@ impl<'a> steps::Driver for StepDriver<'a> {
         let names = synchronous(sync, &self.database.settings.keyring.names);
         let files = self.database.config_files_in_effect(role, names, self.spec).await?;
         self.database.reconfigure(server.session, &files).await
+    }
+
+    async fn ping_postmaster(&self) -> bool {
+        ping::is_accepting(&self.database.target(), crate::STATEMENT_TIMEOUT).await
     }
 
     async fn effective_settings(&self) -> Result<EffectiveSettings> {

@@ -2,6 +2,7 @@
 
 pub mod connection;
 pub mod logical_slots;
+pub mod ping;
 pub mod probe;
 pub mod readiness;
 pub mod remote;

@@ -60,10 +60,9 @@ pub async fn seal<RT: Runtime, D: Driver>(
         if !without(Mutant::NoSeal) {
             driver.write_sealed(server, promise).await?;
         }
-        let new_session = async {
-            driver.major() >= FAST_PATH_MAJOR_MIN && driver.effective_settings().await.is_ok()
-        };
-        await_replay_end::<RT, _>(server, promise, &mut last, new_session).await
+        let ping =
+            async { driver.major() >= FAST_PATH_MAJOR_MIN && driver.ping_postmaster().await };
+        await_replay_end::<RT, _>(server, promise, &mut last, ping).await
     };
     let Ok(replay_end) = RT::timeout(SEAL_TIMEOUT, work).await else {
         if let Some(last) = &last
@@ -120,7 +119,7 @@ async fn await_ready<RT: Runtime, S: Server>(server: &mut S) -> Result<()> {
 ///
 /// The waiting time only serves to show that nothing is left to replay. A standby that has replayed
 /// all received WAL shows that directly, once it cannot start another walreceiver. That holds when
-/// `new_session` succeeds, because the postmaster has signaled the startup process by then.
+/// `ping` succeeds, because the postmaster has signaled the startup process by then.
 ///
 /// # Errors
 /// The server is a primary or does not respond.
@@ -128,9 +127,9 @@ pub async fn await_replay_end<RT: Runtime, S: Server>(
     server: &mut S,
     promise: Epoch,
     last: &mut Option<StandbyStatus>,
-    new_session: impl Future<Output = bool> + Send,
+    ping: impl Future<Output = bool> + Send,
 ) -> Result<Lsn> {
-    let (mut new_session, mut is_signaled) = (Some(new_session), false);
+    let (mut ping, mut is_signaled) = (Some(ping), false);
     // The replay LSN, since when it is unchanged, and how often the startup process was seen
     // waiting.
     let mut idle: Option<(Lsn, BootTime, u32)> = None;
@@ -165,8 +164,8 @@ pub async fn await_replay_end<RT: Runtime, S: Server>(
         };
         let has_all = status.receive.is_some() && status.replay >= status.receive;
         *last = Some(status);
-        if let Some(new_session) = new_session.take_if(|_| has_all && idle.is_some())
-            && let Ok(true) = RT::timeout(S::SEALED_RETRY_INTERVAL, new_session).await
+        if let Some(ping) = ping.take_if(|_| has_all && idle.is_some())
+            && let Ok(true) = RT::timeout(S::SEALED_RETRY_INTERVAL, ping).await
         {
             // Only samples from here on count.
             (is_signaled, idle) = (true, None);

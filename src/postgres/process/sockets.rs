@@ -25,7 +25,7 @@ pub enum Error {
     File(#[from] files::Error),
 }
 
-fn socket_path(dir: &Path, port: u16) -> PathBuf {
+pub(crate) fn socket_path(dir: &Path, port: u16) -> PathBuf {
     dir.join(format!(".s.PGSQL.{port}"))
 }
 

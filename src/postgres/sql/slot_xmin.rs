@@ -17,6 +17,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
 use crate::auth::credentials::Login;
+use crate::process::sockets::socket_path;
 use crate::sql::connection::{Error, LocalTarget};
 use crate::sql::session::SqlSession;
 
@@ -106,7 +107,7 @@ fn protocol_error() -> Error {
 
 impl ReplicationConnection {
     async fn open(target: &LocalTarget, login: &Login) -> Result<Self, Error> {
-        let path = target.socket_dir.join(format!(".s.PGSQL.{}", target.port));
+        let path = socket_path(&target.socket_dir, target.port);
         let stream = UnixStream::connect(path).await.map_err(connection_lost)?;
         let mut connection = Self { stream };
         let mut body = PROTOCOL_VERSION.to_be_bytes().to_vec();

@@ -385,12 +385,17 @@ impl PgMember {
         deadline: Duration,
     ) -> Result<SealedAt, Option<StandbyStatus>> {
         self.become_role(ReplicationRole::Sealed { promised: Epoch(epoch) }).await;
-        let mut another = SqlSession::new(self.session.target().clone(), TEST_TIMEOUT);
-        let new_session = async { another.is_in_recovery().await.is_ok() };
+        let target = self.session.target().clone();
+        let ping = async {
+            let is_accepting =
+                quorate_postgres::sql::ping::is_accepting(&target, TEST_TIMEOUT).await;
+            assert!(is_accepting, "the postmaster responds to a ping");
+            is_accepting
+        };
         let mut server = self.server();
         let mut last = None;
         let settled =
-            await_replay_end::<BootRuntime, _>(&mut server, Epoch(epoch), &mut last, new_session);
+            await_replay_end::<BootRuntime, _>(&mut server, Epoch(epoch), &mut last, ping);
         let Ok(replay) = tokio::time::timeout(deadline, settled).await else { return Err(last) };
         let replay = replay.unwrap();
         let timeline =

@@ -315,6 +315,10 @@ impl<'a> steps::Driver for &'a SimDatabase {
             .await
     }
 
+    async fn ping_postmaster(&self) -> bool {
+        self.effective_settings().await.is_ok()
+    }
+
     async fn effective_settings(&self) -> Result<EffectiveSettings> {
         let status = self.machine.sql(|server, _| match server.stopped().postmaster {
             true => Err(ServerError::Unresponsive),
