@@ -261,6 +261,7 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
         let (now, wall) = (self.clock.now(), self.clock.wall());
         let observed = leadership.observations.entry(name.clone()).or_default();
         observed.level = state.level;
+        observed.recovery_period = leadership.ledger.recovery_period;
         observed.observe_state(cluster, now);
         leadership.confirm(name);
         let observed = leadership.observations.get(name)?;

@@ -15,7 +15,8 @@ pub(crate) fn is_awaited(member: &v1::Member) -> bool {
     matches!(member.reachability(), Reachability::Awaited | Reachability::Unknown)
 }
 
-/// Returns the members of a cluster once none is awaited, or at the command's timeout.
+/// Returns the members of a cluster once none is awaited. At the command's timeout, warns of those
+/// that still are.
 pub(crate) async fn reported_members(
     context: &mut CommandContext,
     cluster: &str,
@@ -25,6 +26,9 @@ pub(crate) async fn reported_members(
         let status = context.client.status(cluster).await?;
         let members: Vec<_> = status.clusters.into_iter().flat_map(|c| c.members).collect();
         if !members.iter().any(is_awaited) || Instant::now() >= deadline {
+            for member in members.iter().filter(|member| is_awaited(member)) {
+                eprintln!("warning: {} has not reported to the Raft leader yet", member.name);
+            }
             return Ok(members);
         }
         sleep(POLL_INTERVAL).await;

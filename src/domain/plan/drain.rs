@@ -164,15 +164,16 @@ impl DrainStatus<'_> {
             return Some(format!("the switchover to {target}"));
         }
         // A standby may be reconnecting, or may not have found a newly elected leader yet.
+        let grace = REPORT_TTL + self.observed.recovery_period;
         let is_new_leader =
-            self.observed.first_observed.is_none_or(|at| self.now.since(at) <= REPORT_TTL);
+            self.observed.first_observed.is_none_or(|at| self.now.since(at) <= grace);
         let may_become_target = |name: &MemberName| match self.condition(name) {
             Some(MemberCondition::Standby(_) | MemberCondition::Unknown) => true,
             Some(_) => false,
             None => is_new_leader,
         };
         let mut others = self.state.members.iter().filter(|(name, _)| !self.is_departing(name));
-        let waits = age < SHUTDOWN_TARGET_TIMEOUT
+        let waits = age < SHUTDOWN_TARGET_TIMEOUT + self.observed.recovery_period
             && others.any(|(name, other)| other.is_promotable() && may_become_target(name));
         waits.then(|| "a standby that can be promoted".to_owned())
     }

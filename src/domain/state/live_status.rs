@@ -122,10 +122,11 @@ impl<'a> LiveStatus<'a> {
     }
 
     pub fn reachability(&self, member: &MemberName) -> Reachability {
+        let grace = FIRST_REPORT_GRACE + self.observations.recovery_period;
         match self.observations.members.get(member).map(|o| self.now.since(o.at)) {
             Some(age) if age <= REPORT_TTL => Reachability::Reporting,
             Some(age) => Reachability::Unreachable(age),
-            None if self.observed_for() < FIRST_REPORT_GRACE => Reachability::Awaited,
+            None if self.observed_for() < grace => Reachability::Awaited,
             None => Reachability::NeverReported,
         }
     }

@@ -481,6 +481,8 @@ pub struct Observations {
     pub sync_lag_bytes_max: u64,
     /// When this leader first observed the cluster; `None` before that.
     pub first_observed: Option<BootTime>,
+    /// Additional time that the members of a large control plane need to reach a new leader.
+    pub recovery_period: Duration,
     /// Acknowledgment progress of each standby, as seen by the primary of the current epoch.
     pub ack_progress: BTreeMap<MemberName, AckProgress>,
     /// The highest LSN that each member is known to have flushed.

@@ -199,3 +199,15 @@ fn commit_status_covers_every_config_the_primary_may_use() {
     case.leader.receive("b", standby("b", 2, 500));
     assert_eq!(case.live_status().commit_status().map(|c| c.is_blocked()), Some(false));
 }
+
+#[test]
+fn members_are_awaited_during_the_recovery_period() {
+    let mut case = Fixture { bench: Bench::active("a b c", 1), leader: TestLeader::new() };
+    case.leader.plan(&case.bench);
+    case.advance_ms(5000);
+    assert_eq!(case.live_status().reachability(&m("b")), Reachability::NeverReported);
+    case.leader.observed.recovery_period = Duration::from_secs(10);
+    assert_eq!(case.live_status().reachability(&m("b")), Reachability::Awaited);
+    case.advance_ms(8000);
+    assert_eq!(case.live_status().reachability(&m("b")), Reachability::NeverReported);
+}
