@@ -3,6 +3,7 @@
 //! Calls between agents need no network here: a standby that follows its primary always gives a
 //! failsafe promise. The reports that failsafe causes do reach the leader.
 
+mod catalog;
 mod cluster;
 mod heartbeat;
 mod layout;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
+use std::hash::{DefaultHasher, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -261,6 +262,14 @@ pub struct CatalogRequest {
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct CatalogReply {}
+
+/// Identifies a catalog by its content. If two versions compute different digests, the leader
+/// merely requests a catalog that it already has.
+pub fn catalog_digest(catalog: &SettingsCatalog) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(&serde_json::to_vec(catalog).unwrap_or_default());
+    hasher.finish()
+}
 
 /// Sent by a primary before a switchover, to check whether proxy clients are still using it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

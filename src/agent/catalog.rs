@@ -6,8 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_agent_rpc::wire::CatalogRequest;
+use quorate_agent_rpc::wire::{CatalogRequest, catalog_digest};
 use quorate_agent_rpc::{RpcClient, Transport};
+use quorate_domain::spec::settings_catalog::SettingsCatalog;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use tracing::debug;
@@ -27,20 +28,34 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
 ) {
     loop {
         shared.catalog_wanted.notified().await;
-        send::<RT, T, D, C>(&shared, &client).await;
+        let guard = shared.lock().postmaster.guard.clone();
+        match RT::timeout(REQUEST_TIMEOUT, shared.database.catalog()).await {
+            Ok(Ok(catalog)) => {
+                // This read also answers the requests that arrived during it.
+                std::pin::pin!(shared.catalog_wanted.notified()).enable();
+                let digest = catalog_digest(&catalog);
+                let is_reported = shared.update(|inner| {
+                    inner.postmaster.guard == guard
+                        && inner.postmaster.catalog_digest.replace(digest).is_some()
+                });
+                if !is_reported {
+                    // The leader may have this catalog from another cluster. If not, it asks again.
+                    continue;
+                }
+                send(&shared, &client, catalog).await;
+            }
+            Ok(Err(error)) => debug!(%error, "could not read the parameter catalog"),
+            Err(_) => debug!("timed out reading the parameter catalog"),
+        }
         RT::sleep(RETRY_BACKOFF).await;
     }
 }
 
-async fn send<RT: Runtime, T: Transport, D: Database, C: Clock>(
+async fn send<T: Transport, D: Database, C: Clock>(
     shared: &MemberContext<D, C>,
     client: &RpcClient<T>,
+    catalog: SettingsCatalog,
 ) {
-    let catalog = match RT::timeout(REQUEST_TIMEOUT, shared.database.catalog()).await {
-        Ok(Ok(catalog)) => catalog,
-        Ok(Err(error)) => return debug!(%error, "could not read the parameter catalog"),
-        Err(_) => return debug!("timed out reading the parameter catalog"),
-    };
     let request = CatalogRequest {
         cluster: shared.member.cluster.clone(),
         member: shared.member.name.clone(),

@@ -33,6 +33,8 @@ pub(super) struct PostmasterState {
     pub service: ClientAvailability,
     /// Progress of this PostgreSQL server in applying the cluster's configured settings.
     pub settings: SettingsReport,
+    /// Digest of the parameter catalog, as last read.
+    pub catalog_digest: Option<u64>,
     /// Replication slots that belong to clients.
     pub slots: Vec<ClientSlot>,
     /// Names of the first few unlogged tables that were found on a primary.

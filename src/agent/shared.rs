@@ -402,6 +402,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             },
             settings: SettingsReport {
                 initdb: inner.initdb_support.clone(),
+                catalog_digest: inner.postmaster.catalog_digest,
                 ..inner.postmaster.settings.clone()
             },
             slots: inner.postmaster.slots.clone(),

@@ -6,6 +6,7 @@
 
 mod admission;
 mod barrier_batch;
+mod catalogs;
 mod change_index;
 mod consensus;
 pub mod decision_log;

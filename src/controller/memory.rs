@@ -1,11 +1,11 @@
 //! The Raft leader's in-memory state: member reports, the lease ledger and planner findings.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use quorate_agent_rpc::wire::{
-    Heartbeat, HeartbeatReply, LeaseClaim, PresenceRevision, ReportRequest,
+    Heartbeat, HeartbeatReply, LeaseClaim, PresenceRevision, ReportRequest, catalog_digest,
 };
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::plan::Finding;
@@ -24,6 +24,7 @@ use quorate_types::{BootTime, ClusterName, Epoch, MemberName, NodeName};
 use rustc_hash::FxHashMap;
 use tokio::sync::Notify;
 
+use crate::catalogs::Catalogs;
 use crate::liveness::Liveness;
 use crate::schedule::Schedule;
 use crate::sessions::Sessions;
@@ -55,7 +56,7 @@ pub(super) struct Leadership {
     /// The latest refused registration of each member, with its time.
     refused: BTreeMap<ClusterName, BTreeMap<MemberName, (BootTime, Rejection)>>,
     /// The catalog of PostgreSQL parameters of each cluster.
-    pub(super) catalogs: FxHashMap<ClusterName, Arc<SettingsCatalog>>,
+    pub(super) catalogs: Catalogs,
 }
 
 /// The renewals of one call, as the ledger of one Raft term has recorded them.
@@ -84,7 +85,7 @@ impl Leadership {
             presence_changes: 0,
             presence_changed: FxHashMap::default(),
             refused: BTreeMap::new(),
-            catalogs: FxHashMap::default(),
+            catalogs: Catalogs::default(),
         }
     }
 
@@ -174,7 +175,7 @@ impl Leadership {
             observations,
             findings: self.findings.get(cluster).cloned().unwrap_or_default(),
             lease_age,
-            catalog: self.catalogs.get(cluster).cloned(),
+            catalog: self.catalogs.get(cluster),
         }
     }
 
@@ -313,17 +314,16 @@ impl LeaderMemory {
         state: &ClusterState,
         report: &MemberReport,
     ) -> bool {
-        let inner = self.lock();
-        let Some(leadership) = &*inner else { return false };
-        report.has_better_catalog(state, leadership.catalogs.get(cluster).map(|c| c.major))
+        self.lock().as_mut().is_some_and(|l| l.catalogs.share_or_request((cluster, state), report))
     }
 
     /// Stores a cluster's catalog of PostgreSQL parameters in the Raft leader's memory. Returns
     /// `false` if this node is not the leader.
     pub(super) fn store_catalog(&self, cluster: ClusterName, catalog: SettingsCatalog) -> bool {
+        let digest = catalog_digest(&catalog);
         let mut inner = self.lock();
         let Some(leadership) = &mut *inner else { return false };
-        leadership.catalogs.insert(cluster, Arc::new(catalog));
+        leadership.catalogs.insert(cluster, digest, catalog);
         true
     }
 

@@ -207,6 +207,9 @@ pub struct SettingsReport {
     /// defaults or have not been checked yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub initdb: Option<initdb::InitdbSupport>,
+    /// Digest of the server's parameter catalog; `None` until a leader has asked for the catalog.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub catalog_digest: Option<u64>,
 }
 
 impl SettingsReport {

@@ -270,6 +270,7 @@ impl SimulatedMember {
             data: self.system_id().map_or(DataDirState::Empty, present),
             alarms: self.episode.is_announced().then(alarm).into_iter().collect(),
             notices: self.notices.clone(),
+            settings: super::catalog::settings_report(),
             about: NodeInfo {
                 hanode: env!("CARGO_PKG_VERSION").to_owned(),
                 postgresql: "15.0".to_owned(),

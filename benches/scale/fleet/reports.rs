@@ -52,6 +52,11 @@ pub async fn run(node: &SimulatedNode) {
                 let again_at = boot_now().plus(client.pacing().repeat_interval(REPORT_INTERVAL));
                 node.outbox().delivered(&request, &reply, again_at);
                 world.calls().reports += request.reports.len() as u64;
+                for (report, reply) in request.reports.iter().zip(&reply.replies) {
+                    if reply.as_ref().is_ok_and(|reply| reply.wants_catalogue) {
+                        super::catalog::send(node, report);
+                    }
+                }
                 if !reply.replies.iter().all(|r| r.as_ref().is_ok_and(|r| !r.wants_catalogue)) {
                     scan_until = again_at;
                 }
