@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::CommandContext;
 use crate::failure::Failure;
+use crate::render::output;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -27,7 +28,7 @@ pub(crate) async fn reported_members(
         let members: Vec<_> = status.clusters.into_iter().flat_map(|c| c.members).collect();
         if !members.iter().any(is_awaited) || Instant::now() >= deadline {
             for member in members.iter().filter(|member| is_awaited(member)) {
-                eprintln!("warning: {} has not reported to the Raft leader yet", member.name);
+                output::note(&format!("warning: {} has not reported yet", member.name))?;
             }
             return Ok(members);
         }
