@@ -224,8 +224,12 @@ impl BaselineCluster {
 
     fn configure(&self, i: usize, primary: Option<usize>) {
         let others: Vec<&str> = NAMES.iter().copied().filter(|n| *n != NAMES[i]).collect();
+        // Managed members encrypt replication, which costs throughput.
+        let has_tls = self.model.as_ref().is_some_and(|model| model.value("ssl") == Some("on"));
+        let tls = if has_tls { "require" } else { "disable" };
         let conninfo = primary.map_or_else(String::new, |p| {
-            format!("host=127.0.0.1 port={} user=repl application_name={}", self.ports[p], NAMES[i])
+            let (port, name) = (self.ports[p], NAMES[i]);
+            format!("host=127.0.0.1 port={port} user=repl application_name={name} sslmode={tls}")
         });
         let common_settings = match &self.model {
             // Theirs is beside each data directory, so that no copy takes it along.
@@ -271,6 +275,8 @@ impl BaselineCluster {
     fn command(&self, i: usize, program: &str) -> Command {
         let mut command = Command::new(machine::postgres_bin().join(program));
         command.current_dir(self.dir.join(NAMES[i])).stdin(Stdio::null());
+        // libpq cannot use TLS if it may not look for a client certificate in the home directory.
+        command.env("HOME", "/nonexistent");
         if let Some(user) = &self.user {
             command.uid(user.uid.as_raw()).gid(user.gid.as_raw());
         }
