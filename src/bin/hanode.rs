@@ -12,7 +12,7 @@ use quorate_cli::manual::{self, ManualArgs};
 use quorate_config::{Config, JoinOptions, LogFormat, ProxyHostConfig};
 use quorate_host::priority;
 use quorate_host::workers::WorkerPool;
-use quorate_node::{stop, telemetry};
+use quorate_node::{container, stop, telemetry};
 
 /// The Quorate node daemon: high availability, connection routing and backups for PostgreSQL.
 #[derive(Debug, Parser)]
@@ -32,6 +32,10 @@ enum NodeCommand {
         /// The configuration file.
         #[arg(long, short)]
         config: PathBuf,
+        /// Run as the main process of a container: SIGTERM switches over and stops PostgreSQL, and
+        /// SIGHUP restarts only the daemon. This is the default for PID 1.
+        #[arg(long)]
+        container: bool,
     },
     /// Join a control plane with a join file from `hactl node add`.
     ///
@@ -144,7 +148,7 @@ fn main() -> ExitCode {
         return quorate_cli::main();
     }
     match Arguments::parse().command {
-        NodeCommand::Run { config } => run(config),
+        NodeCommand::Run { config, container } => run(config, container),
         NodeCommand::Join { file, config, secret_file, data_dir, listen, with, no_start } => {
             let paths = (config, secret_file, data_dir);
             match join(&file, paths, listen, with) {
@@ -157,7 +161,7 @@ fn main() -> ExitCode {
                     );
                     ExitCode::SUCCESS
                 }
-                Ok(written) => run(written),
+                Ok(written) => run(written, false),
                 Err(error) => report(Err(error)),
             }
         }
@@ -192,7 +196,10 @@ fn program_name() -> Option<OsString> {
     called.file_name().map(OsString::from)
 }
 
-fn run(file: PathBuf) -> ExitCode {
+fn run(file: PathBuf, is_container: bool) -> ExitCode {
+    if is_container || std::process::id() == 1 {
+        return container::run(&file).unwrap_or_else(|error| report(Err(error.into())));
+    }
     // After a task panics, the others must not continue without it. The process aborts, PostgreSQL
     // continues under its guard, and the next daemon takes it over.
     let hook = std::panic::take_hook();

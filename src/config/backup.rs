@@ -5,8 +5,6 @@ pub mod repository;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use toml::Table;
-
 use crate::backup::repository::RepositoryConfig;
 use crate::options::Spelling;
 use crate::parse::section::Section;
@@ -83,7 +81,7 @@ impl RestoreHostConfig {
     pub fn load(path: &Path) -> Result<Option<Self>, Error> {
         let read_error = |source| Error::Read { file: path.to_path_buf(), source };
         let text = std::fs::read_to_string(path).map_err(read_error)?;
-        let table: Table = text.parse().map_err(|e| crate::syntax_error(path, &text, &e))?;
+        let table = crate::parse::read_table(&text, path)?;
         if !table.contains_key("backup") || table.contains_key("node") {
             return Ok(None);
         }
@@ -229,7 +227,7 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Result<BackupConfig, Vec<String>> {
-        let table: Table = text.parse().unwrap();
+        let table: toml::Table = text.parse().unwrap();
         let mut problems = Vec::new();
         let read = read(Section::new("backup", table), Path::new("/etc/quorate"), &mut problems);
         match read {

@@ -5,7 +5,7 @@
 //! carry their unit: `_ms` is milliseconds, `_bytes` is bytes.
 //!
 //! Validation has two steps. Both collect every problem instead of stopping at the first:
-//! - [`Config::load`] checks only the text. The same file gives the same result on every machine.
+//! - [`Config::load`] checks only the text, with the environment variables that it refers to.
 //! - [`check_machine`] checks what depends on the machine: permissions, users and socket path
 //!   lengths.
 //!
@@ -281,14 +281,13 @@ impl Config {
         Self::parse(&text, &file)
     }
 
-    /// Parses and validates `text` as the contents of `file`, without accessing the machine.
+    /// Parses and validates `text` as the contents of `file`, without accessing any file.
     /// Relative paths are resolved against the directory of `file`.
     ///
     /// # Errors
     /// [`Error::Syntax`], or [`Error::Invalid`] with all problems at once.
     pub fn parse(text: &str, file: &Path) -> Result<Self, Error> {
-        let table: toml::Table = text.parse().map_err(|e| syntax_error(file, text, &e))?;
-        parse::read_config(table, file)
+        parse::read_config(parse::read_table(text, file)?, file)
             .map_err(|problems| Error::Invalid { file: file.to_path_buf(), problems })
     }
 

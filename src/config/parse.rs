@@ -3,6 +3,7 @@
 //! Defaults and ranges of single options are defined here. Rules that involve several sections are
 //! checked afterwards.
 
+mod environment;
 pub(crate) mod section;
 pub(crate) mod units;
 
@@ -22,6 +23,16 @@ use crate::{
     Address, Config, ConfigProblem, ControllerConfig, FencingPolicy, Hooks, LogFormat,
     MemberConfig, NodeConfig, Role, Tags, TlsFiles, VirtualAddress, cluster_spec, validate,
 };
+
+/// Parses the text of a configuration file, and expands its references to environment variables.
+pub(crate) fn read_table(text: &str, file: &Path) -> Result<Table, crate::Error> {
+    let mut table = text.parse().map_err(|e| crate::syntax_error(file, text, &e))?;
+    let problems = environment::expand(&mut table, &|name| std::env::var_os(name));
+    match problems.is_empty() {
+        true => Ok(table),
+        false => Err(crate::Error::Invalid { file: file.to_owned(), problems }),
+    }
+}
 
 /// Reads the whole configuration, returning all problems at once.
 pub(super) fn read_config(table: Table, file: &Path) -> Result<Config, Vec<ConfigProblem>> {

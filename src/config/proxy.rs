@@ -5,11 +5,11 @@ pub(crate) mod settings;
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use quorate_host::secret_file;
 use quorate_types::{ClusterName, ZoneName};
-use toml::{Table, Value};
+use toml::Value;
 
 use crate::parse::section::{Section, describe_type};
 use crate::{
@@ -118,9 +118,9 @@ impl ProxyHostConfig {
         let read = |source| Error::Read { file: path.to_path_buf(), source };
         let text = std::fs::read_to_string(path).map_err(read)?;
         let found = Self::parse(&text, path)?;
-        let mode = std::fs::metadata(path).map_err(read)?.mode();
-        if found.as_ref().is_some_and(|host| host.key.is_some()) && mode & 0o077 != 0 {
-            let hint = format!("run `chmod 0600 {}`", path.display());
+        let is_private = secret_file::is_private(path, &std::fs::metadata(path).map_err(read)?);
+        if found.as_ref().is_some_and(|host| host.key.is_some()) && !is_private {
+            let hint = secret_file::hint(path);
             let problem = "the file contains an API token but has group or world access";
             let mut root = Section::new("", text.parse().unwrap_or_default());
             root.has("token");
@@ -136,7 +136,7 @@ impl ProxyHostConfig {
     /// # Errors
     /// [`Error::Syntax`], or [`Error::Invalid`] with all problems at once.
     pub fn parse(text: &str, file: &Path) -> Result<Option<Self>, Error> {
-        let mut table: Table = text.parse().map_err(|e| crate::syntax_error(file, text, &e))?;
+        let mut table = crate::parse::read_table(text, file)?;
         if !table.contains_key("proxy") || table.contains_key("node") {
             return Ok(None);
         }

@@ -12,6 +12,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use hmac::{Hmac, KeyInit, Mac};
+use quorate_host::secret_file;
 use quorate_types::{ClusterName, MemberName, hex};
 use sha2::Sha256;
 
@@ -177,18 +178,7 @@ pub(super) fn read_password(path: &Path, key: &str) -> Result<Password, ConfigPr
     Ok(Password(line.to_owned()))
 }
 
-/// Directory in which systemd provides credentials to services (systemd.exec(5), "Credentials").
-const SYSTEMD_CREDENTIALS_DIR: &str = "/run/credentials";
-
-/// Returns the mode bits that a secret file must not have. A systemd credential for a non-root
-/// service is owned by root and readable through an ACL, which shows as group read permission.
-fn forbidden_mode_bits(path: &Path) -> u32 {
-    let given = std::env::var_os("CREDENTIALS_DIRECTORY");
-    let given = given.filter(|dir| !dir.is_empty()).is_some_and(|dir| path.starts_with(dir));
-    if given || path.starts_with(SYSTEMD_CREDENTIALS_DIR) { 0o037 } else { 0o077 }
-}
-
-/// Reads a file that only its owner may access. Mode and content come from the same open file, so
+/// Reads a file that other users may not access. Mode and content come from the same open file, so
 /// it cannot be swapped between the check and the read.
 ///
 /// # Errors
@@ -220,10 +210,10 @@ pub fn read_private(path: &Path, key: &str) -> Result<String, ConfigProblem> {
     if !meta.is_file() {
         return refuse("is not a regular file".into(), "set the path of a regular file");
     }
-    if meta.mode() & forbidden_mode_bits(path) != 0 {
+    if !secret_file::is_private(path, &meta) {
         let mode = meta.mode() & 0o7777;
         let problem = format!("file has group or world access (mode {mode:04o})");
-        return refuse(problem, &format!("run `chmod 0600 {}`", path.display()));
+        return refuse(problem, &secret_file::hint(path));
     }
     let mut content = String::new();
     match file.take(FILE_BYTES_MAX + 1).read_to_string(&mut content) {
@@ -292,17 +282,14 @@ mod tests {
 
         assert!(problem(&path).contains("could not open file"));
         assert!(problem(dir.path()).contains("not a regular file"));
-        write(&"x".repeat(32), 0o640);
-        assert!(problem(&path).contains("mode 0640"));
+        write(&"x".repeat(32), 0o644);
+        assert!(problem(&path).contains("mode 0644"));
         write(&"x".repeat(31), 0o600);
         assert!(problem(&path).contains("fewer than 32"));
         write(&"x".repeat(5000), 0o600);
         assert!(problem(&path).contains("longer than 4096"));
         write(&"x".repeat(32), 0o600);
         assert!(Secret::load(&path).is_ok());
-        // A systemd credential for a non-root service is owned by root and read through an ACL.
-        let credential = Path::new(SYSTEMD_CREDENTIALS_DIR).join("quorate.service/secret");
-        assert_eq!((forbidden_mode_bits(&path), forbidden_mode_bits(&credential)), (0o077, 0o037));
         write("\nsecond\n", 0o600);
         assert!(
             read_password(&path, "k")

@@ -73,7 +73,7 @@ impl Cgroup {
         let close = |first: i32, last: i32| {
             if first <= last {
                 // SAFETY: takes only integers, and the closed descriptors are not used below.
-                unsafe { libc::close_range(first as u32, last as u32, 0) };
+                unsafe { sys::close_range(first, last) };
             }
         };
         // SAFETY: only creates a new session.

@@ -44,7 +44,7 @@ pub fn main(args: &[OsString]) -> i32 {
     }
     // Close descriptors leaked by the parent, which would otherwise stay open for a long time.
     // SAFETY: this process has not yet opened anything that it uses later.
-    unsafe { libc::close_range(3, libc::c_uint::MAX, 0) };
+    unsafe { sys::close_range(3, i32::MAX) };
     // The parent waits for one byte: the exit code it returns.
     let (reader, writer) = match nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC) {
         Ok(pipe) => pipe,

@@ -129,7 +129,7 @@ fn close_other_fds(control: &OwnedFd, lock: BorrowedFd<'_>) -> Option<OwnedFd> {
             && lock >= 0
             && libc::dup3(control, CONTROL_FD, libc::O_CLOEXEC) >= 0
             && libc::dup3(lock, LOCK_FD, libc::O_CLOEXEC) >= 0
-            && libc::close_range(5, libc::c_uint::MAX, 0) == 0;
+            && sys::close_range(LOCK_FD + 1, i32::MAX);
         ok.then(|| OwnedFd::from_raw_fd(CONTROL_FD))
     }
 }
@@ -240,8 +240,7 @@ fn exec_postmaster(p: &ExecArgs, kind: FencingKind, init_pid: u32) -> (StartStag
         if null >= 0 {
             libc::dup2(null, 0);
         }
-        // The pipe that reports failures stays open until exec.
-        libc::close_range(3, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC as i32);
+        // All other descriptors of the init process have `O_CLOEXEC`.
         libc::execve(p.program.as_ptr(), p.argv.as_ptr(), p.env.as_ptr());
     }
     failed(StartStage::Exec)

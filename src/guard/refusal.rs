@@ -114,8 +114,9 @@ pub enum GuardRefusal {
     /// retried.
     #[error(
         "no fencing method is available (PID namespace: {}; PID namespace in a user namespace: \
-         {}; cgroup: {}); allow PID namespaces, delegate a cgroup, or accept best-effort fencing",
-        describe_errno(*pid_namespace), describe_errno(*user_namespace), describe_errno(*cgroup)
+         {}); in a container, use the seccomp profile /usr/share/quorate/seccomp.json; on a host, \
+         run hanode as root, or allow unprivileged user namespaces",
+        describe_errno(*pid_namespace), describe_errno(*user_namespace)
     )]
     NoFencing {
         /// `errno` of the attempt to fence with a PID namespace alone, or 0 if it was not tried.

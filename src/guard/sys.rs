@@ -47,6 +47,29 @@ pub fn pidfd_pid(pidfd: BorrowedFd<'_>) -> io::Result<Option<i32>> {
     Ok(pid.filter(|pid| *pid > 0))
 }
 
+/// Closes the descriptors from `first` to `last`. Returns whether that succeeded.
+///
+/// # Safety
+/// The process must have one thread, and must not use these descriptors again.
+pub unsafe fn close_range(first: RawFd, last: RawFd) -> bool {
+    // SAFETY: takes only integers. glibc has a wrapper only since 2.34.
+    if unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) } == 0 {
+        return true;
+    }
+    // Linux before 5.9, or a seccomp profile without that call.
+    let Ok(entries) = fs::read_dir("/proc/self/fd") else { return false };
+    let Ok(names) = entries.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()
+    else {
+        return false;
+    };
+    let open = names.iter().filter_map(|name| name.to_str()?.parse().ok());
+    for fd in open.filter(|fd| (first..=last).contains(fd)) {
+        // SAFETY: the caller no longer uses the descriptor.
+        unsafe { libc::close(fd) };
+    }
+    true
+}
+
 /// The result of a fork, in the parent or in the child.
 pub enum Forked {
     Child,

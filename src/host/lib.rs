@@ -11,6 +11,7 @@ pub mod mounts;
 pub mod priority;
 pub mod resolver;
 pub mod runtime;
+pub mod secret_file;
 pub mod systemd;
 mod timers;
 pub mod watch;

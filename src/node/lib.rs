@@ -46,7 +46,7 @@ pub use crate::error::Error;
 pub use crate::http::web_ui;
 pub use crate::lifecycle::locale_check::check_locales;
 use crate::lifecycle::startup::NodeContext;
-pub use crate::lifecycle::{join, stop};
+pub use crate::lifecycle::{container, join, stop};
 use crate::lifecycle::{preflight, shutdown, startup};
 use crate::rpc::server::ControllerSlots;
 use crate::security::secret;

@@ -1,5 +1,6 @@
 //! Joining a control plane, and starting and stopping the daemon.
 
+pub mod container;
 pub mod join;
 pub(crate) mod locale_check;
 pub(crate) mod preflight;

@@ -2,6 +2,7 @@
 
 pub mod autostart;
 pub mod binaries;
+pub mod distribution;
 pub mod exit_reason;
 pub mod log_links;
 pub mod os_user;

@@ -18,6 +18,7 @@ mod chaos;
 mod closed_api;
 mod config_input;
 mod configuration;
+mod container;
 mod demo;
 mod disk_full;
 mod disks;

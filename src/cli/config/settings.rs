@@ -1,11 +1,11 @@
 //! Client settings of `hactl`: its configuration file, endpoint selection and timeout parsing.
 
-use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_client::{Client, Holder, SOCKET};
+use quorate_host::secret_file;
 use serde::Deserialize;
 
 use crate::config::local_node::{self, LocalNode};
@@ -58,12 +58,12 @@ impl HactlSettings {
             match std::fs::read_to_string(path) {
                 Ok(text) => {
                     let file = Self::parse(path, &text)?;
-                    let mode = std::fs::metadata(path).map_or(0, |meta| meta.mode());
-                    if file.key.is_some() && mode & 0o077 != 0 {
-                        let path = path.display();
+                    let is_exposed = |meta| !secret_file::is_private(path, &meta);
+                    if file.key.is_some() && std::fs::metadata(path).is_ok_and(is_exposed) {
                         let message = format!(
-                            "{path} contains an API token, but other users can access it: run \
-                             chmod 0600 {path}"
+                            "{} contains an API token, but other users can access it: {}",
+                            path.display(),
+                            secret_file::hint(path)
                         );
                         return Err(Failure::Usage(message));
                     }

@@ -77,7 +77,7 @@ impl NodeTemplate {
     /// As [`Config::parse`].
     pub fn parse(text: &str, file: &Path) -> Result<Self, Error> {
         let config = Config::parse(text, file)?;
-        let mut table: Table = text.parse().map_err(|e| crate::syntax_error(file, text, &e))?;
+        let mut table = crate::parse::read_table(text, file)?;
         // Parents come first, so a renamed section is found under its current name.
         for section in SECTIONS.iter().filter(|section| section.file == FileKind::Node) {
             for found in sections_mut(&mut table, section.path) {

@@ -97,8 +97,7 @@ pub fn reload_custom_tags(
 ) -> Result<Option<CustomTags>, String> {
     let failed = |reason: &str| format!("{}: {reason}", file.display());
     let text = std::fs::read_to_string(file).map_err(|e| failed(&e.to_string()))?;
-    // The complete error would quote the line, which can hold a secret.
-    let root: Table = text.parse().map_err(|e: toml::de::Error| failed(e.message().trim()))?;
+    let root = crate::parse::read_table(&text, file).map_err(|e| e.to_string())?;
     let members = root.get("member").and_then(Value::as_array).into_iter().flatten();
     let own = members.filter_map(Value::as_table).find(|table| {
         let text = |key: &str| table.get(key).and_then(Value::as_str);

@@ -21,6 +21,7 @@ use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::observation::DataDirState;
 use quorate_host::runtime::BootRuntime;
 use quorate_postgres::data_dir::volume;
+use quorate_postgres::process::distribution::server_package;
 use quorate_postgres::sql::remote::{RemoteServer, UpstreamInfo, WalPosition};
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::basebackup::SourceServer;
@@ -83,9 +84,10 @@ impl PgDatabase {
             DataDirectory::OtherVersion { found } => {
                 return Err(Error::Host(format!(
                     "{} was initialized by PostgreSQL {found}, but the binaries are version {}; \
-                     install the Debian package postgresql-{found}, or set bin_dir",
+                     install {}, or set bin_dir",
                     layout.pgdata.display(),
-                    self.binaries.major()
+                    self.binaries.major(),
+                    server_package(&found)
                 )));
             }
         })

@@ -9,6 +9,8 @@ use std::io::Read;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use quorate_host::secret_file;
+
 use crate::files;
 use crate::process::os_user::OsUser;
 
@@ -19,8 +21,8 @@ const PASSWORD_BYTES_MAX: usize = 512;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(
-        "password file {} has group or world access (mode {mode:04o}); run: chmod 600 {}",
-        path.display(), path.display()
+        "password file {} has group or world access (mode {mode:04o}); {}",
+        path.display(), secret_file::hint(path)
     )]
     Mode { path: PathBuf, mode: u32 },
     #[error(
@@ -53,7 +55,7 @@ impl Password {
         (fits && !text.chars().any(char::is_control)).then_some(Self(text))
     }
 
-    /// Reads a password from a file that only its owner can read. Strips one trailing newline.
+    /// Reads a password from a file that other users cannot read. Strips one trailing newline.
     pub fn load(path: &Path) -> Result<Self, Error> {
         let error = |action, e| files::Error::new(action, path, e);
         let file = std::fs::OpenOptions::new()
@@ -63,7 +65,7 @@ impl Password {
             .map_err(|e| error("open", e))?;
         let meta = file.metadata().map_err(|e| error("stat", e))?;
         let mode = meta.mode() & 0o7777;
-        if mode & 0o077 != 0 {
+        if !secret_file::is_private(path, &meta) {
             return Err(Error::Mode { path: path.to_owned(), mode });
         }
         let mut text = String::new();
@@ -217,10 +219,10 @@ mod tests {
         };
         assert_eq!(set("geheim\n", 0o600).unwrap(), Password("geheim".into()));
         assert_eq!(set("geheim", 0o400).unwrap(), Password("geheim".into()));
-        for mode in [0o640, 0o604, 0o660] {
+        for mode in [0o644, 0o604, 0o660] {
             let error = set("geheim", mode).unwrap_err();
             assert!(matches!(error, Error::Mode { .. }), "{error}");
-            assert!(error.to_string().contains("chmod 600"));
+            assert!(error.to_string().contains("chmod 0600"));
         }
         for bad in ["", "\n", "a\nb\n", &"x".repeat(513)] {
             assert!(matches!(set(bad, 0o600), Err(Error::Content { .. })), "{bad:?}");

@@ -9,6 +9,7 @@ use std::time::Duration;
 use quorate_types::lock::RwLockExt as _;
 use tracing::{info, warn};
 
+use crate::process::distribution::{BIN_DIRS, server_package};
 use crate::process::os_user::{self, Command, OsUser};
 
 pub use quorate_domain::spec::{MAJOR_MAX, MAJOR_MIN};
@@ -16,9 +17,6 @@ pub use quorate_domain::spec::{MAJOR_MAX, MAJOR_MIN};
 /// PostgreSQL programs that must be installed on every member.
 const REQUIRED_PROGRAMS: [&str; 5] =
     ["postgres", "initdb", "pg_basebackup", "pg_rewind", "pg_controldata"];
-
-/// Debian's installation root, with one directory per major version.
-const DEBIAN_INSTALL_ROOT: &str = "/usr/lib/postgresql";
 
 /// Placeholder for the major version in a configured directory of binaries.
 const MAJOR_PLACEHOLDER: &str = "{major}";
@@ -29,22 +27,21 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(
-        "could not find {program} in {}; install the Debian package postgresql-{package}, or set \
-         bin_dir", dir.display()
+        "could not find {program} in {}; install {package}, or set bin_dir", dir.display()
     )]
     Missing {
         dir: PathBuf,
         program: &'static str,
-        /// PostgreSQL version in the name of the package to install, such as "15".
+        /// The package to install.
         package: String,
     },
     /// No directory of PostgreSQL binaries is configured, and the search found none.
     #[error(
-        "could not find the PostgreSQL binaries in /usr/lib/postgresql/*/bin or in PATH; install \
-         the Debian package postgresql-{package}, or set bin_dir"
+        "could not find the PostgreSQL binaries in {} or PATH; install {package}, or set bin_dir",
+        BIN_DIRS.join(", ").replace(MAJOR_PLACEHOLDER, "*")
     )]
     NotFound {
-        /// PostgreSQL version in the name of the package to install.
+        /// The package to install.
         package: String,
     },
     /// The output of `postgres --version` cannot be parsed.
@@ -59,8 +56,8 @@ pub enum Error {
     /// The binaries do not match the major version of the data directory.
     #[error(
         "the data directory was initialized by PostgreSQL {wanted}, but the binaries in {} are \
-         version {version}; install the Debian package postgresql-{wanted}, or set bin_dir",
-        dir.display()
+         version {version}; install {}, or set bin_dir",
+        dir.display(), server_package(wanted)
     )]
     MajorMismatch {
         dir: PathBuf,
@@ -126,8 +123,8 @@ enum SearchPath {
     Fixed,
     /// A configured directory with [`MAJOR_PLACEHOLDER`].
     Template(String),
-    /// `<root>/<major>/bin`, and then `PATH`.
-    InstallRoot(PathBuf),
+    /// The distributions' directories with [`MAJOR_PLACEHOLDER`], and then `PATH`.
+    Standard(Vec<String>),
 }
 
 #[derive(Debug, Clone)]
@@ -138,7 +135,7 @@ struct SelectedBinaries {
 
 impl Binaries {
     /// Finds PostgreSQL's programs: in `configured`, or else the newest supported version (or the
-    /// one of `major`) in `/usr/lib/postgresql/*/bin`, or else in `PATH`. `{major}` in `configured`
+    /// one of `major`) in a distribution's directory, or else in `PATH`. `{major}` in `configured`
     /// stands for the version.
     pub async fn find(
         configured: Option<&Path>,
@@ -150,7 +147,7 @@ impl Binaries {
                 Some(template) => Self::find_by_template(template, major, user).await,
                 None => Self::check(dir, major, user).await,
             },
-            None => Self::find_in(Path::new(DEBIAN_INSTALL_ROOT), major, user).await,
+            None => Self::find_in(&BIN_DIRS.map(str::to_owned), major, user).await,
         }
     }
 
@@ -159,7 +156,7 @@ impl Binaries {
         major: Option<u32>,
         user: &OsUser,
     ) -> Result<Self, Error> {
-        let dir_of = |m: u32| PathBuf::from(template.replace(MAJOR_PLACEHOLDER, &m.to_string()));
+        let dir_of = |m: u32| with_major(template, m);
         let mut first_error = None;
         for candidate in major.map_or(MAJOR_MIN..=MAJOR_MAX, |major| major..=major).rev() {
             let dir = dir_of(candidate);
@@ -183,15 +180,15 @@ impl Binaries {
     }
 
     async fn find_in(
-        install_root: &Path,
+        templates: &[String],
         major: Option<u32>,
         user: &OsUser,
     ) -> Result<Self, Error> {
         let mut last = None;
-        for dir in candidates(install_root, major) {
+        for dir in candidates(templates, major) {
             match Self::check(&dir, major, user).await {
                 Ok(found) => {
-                    let search = SearchPath::InstallRoot(install_root.to_owned());
+                    let search = SearchPath::Standard(templates.to_vec());
                     return Ok(Self { search, ..found });
                 }
                 Err(e) => last = last.or(Some(e)),
@@ -205,10 +202,10 @@ impl Binaries {
         for program in REQUIRED_PROGRAMS {
             if !dir.join(program).is_file() {
                 let named = dir.parent().and_then(Path::file_name).and_then(|n| n.to_str());
-                let package = match named.filter(|n| n.bytes().all(|b| b.is_ascii_digit())) {
-                    Some(n) => n.to_owned(),
-                    None => package(major),
-                };
+                let digits = named.map(|n| n.trim_start_matches(|c: char| !c.is_ascii_digit()));
+                let named = digits.and_then(|digits| digits.parse().ok());
+                let package =
+                    package(named.filter(|n| (MAJOR_MIN..=MAJOR_MAX).contains(n)).or(major));
                 return Err(Error::Missing { dir: dir.to_owned(), program, package });
             }
         }
@@ -234,7 +231,7 @@ impl Binaries {
     pub async fn for_major(&self, major: u32, user: &OsUser) -> Result<Self, Error> {
         let found = match &self.search {
             SearchPath::Template(dir) => Self::find_by_template(dir, Some(major), user).await?,
-            SearchPath::InstallRoot(root) => Self::find_in(root, Some(major), user).await?,
+            SearchPath::Standard(dirs) => Self::find_in(dirs, Some(major), user).await?,
             SearchPath::Fixed => {
                 let dir = self.dir();
                 let found = Self::check(&dir, None, user).await?;
@@ -297,7 +294,11 @@ impl Binaries {
 }
 
 fn package(major: Option<u32>) -> String {
-    major.unwrap_or(MAJOR_MAX).to_string()
+    server_package(major.unwrap_or(MAJOR_MAX))
+}
+
+fn with_major(template: &str, major: u32) -> PathBuf {
+    template.replace(MAJOR_PLACEHOLDER, &major.to_string()).into()
 }
 
 /// Returns the major version of a data directory, or `None` if there is no data or the version is
@@ -309,16 +310,12 @@ pub fn data_major_version(pgdata: &Path) -> Option<u32> {
 }
 
 /// Returns the directories to search for PostgreSQL binaries, in order of preference.
-fn candidates(install_root: &Path, major: Option<u32>) -> Vec<PathBuf> {
-    let mut found: Vec<u32> = std::fs::read_dir(install_root)
-        .into_iter()
-        .flatten()
-        .filter_map(|e| e.ok()?.file_name().to_str()?.parse().ok())
-        .filter(|m| (MAJOR_MIN..=MAJOR_MAX).contains(m) && major.is_none_or(|want| want == *m))
+fn candidates(templates: &[String], major: Option<u32>) -> Vec<PathBuf> {
+    let majors = (MAJOR_MIN..=MAJOR_MAX).rev().filter(|m| major.is_none_or(|wanted| wanted == *m));
+    let mut dirs: Vec<_> = majors
+        .flat_map(|major| templates.iter().map(move |template| with_major(template, major)))
+        .filter(|dir| dir.is_dir())
         .collect();
-    found.sort_unstable_by(|a, b| b.cmp(a));
-    let mut dirs: Vec<_> =
-        found.into_iter().map(|m| install_root.join(m.to_string()).join("bin")).collect();
     let path = std::env::var_os("PATH").unwrap_or_default();
     dirs.extend(std::env::split_paths(&path).filter(|d| d.join("postgres").is_file()));
     dirs
@@ -348,13 +345,13 @@ mod tests {
     #[tokio::test]
     async fn a_missing_program_names_the_package() {
         let root = tempfile::tempdir().unwrap();
-        let dir = root.path().join("14/bin");
+        let dir = root.path().join("pgsql-14/bin");
         std::fs::create_dir_all(&dir).unwrap();
         std::fs::write(dir.join("postgres"), "").unwrap();
         let user = OsUser::current().unwrap();
         let error = Binaries::find(Some(&dir), None, &user).await.unwrap_err();
         assert!(matches!(error, Error::Missing { program: "initdb", .. }), "{error}");
-        assert!(error.to_string().contains("postgresql-14"), "{error}");
+        assert!(error.to_string().contains(&server_package(14)), "{error}");
     }
 
     /// Tests that the binaries of the data directory's major version are used after a distribution
@@ -374,13 +371,15 @@ mod tests {
             }
         }
         let (user, pgdata) = (OsUser::current().unwrap(), root.path().join("data"));
+        let dirs =
+            ["pgsql-{major}/bin", "{major}/bin"].map(|d| root.path().join(d).display().to_string());
         let found = async || {
-            let found = Binaries::find_in(root.path(), data_major_version(&pgdata), &user).await;
+            let found = Binaries::find_in(&dirs, data_major_version(&pgdata), &user).await;
             found.map(|b| b.major()).map_err(|e| e.to_string())
         };
         assert_eq!(found().await, Ok(17), "the newest version is used without a data directory");
         // Selected before any data exists; a copy or a mounted volume provides it later.
-        let early = Binaries::find_in(root.path(), None, &user).await.unwrap();
+        let early = Binaries::find_in(&dirs, None, &user).await.unwrap();
         std::fs::create_dir(&pgdata).unwrap();
         std::fs::write(pgdata.join("PG_VERSION"), "14\n").unwrap();
         assert_eq!(found().await, Ok(14));
@@ -390,7 +389,7 @@ mod tests {
         early.match_data_version(&pgdata, &user).await;
         assert_eq!(early.major(), 14, "the version stays if no matching binaries are installed");
         let error = found().await.unwrap_err();
-        assert!(error.contains("postgresql-16"), "{error}");
+        assert!(error.contains(&server_package(16)), "{error}");
 
         let template = root.path().join("{major}/bin");
         let own = Binaries::find(Some(&template), None, &user).await.unwrap();

@@ -386,6 +386,12 @@ impl Command {
         self
     }
 
+    /// Passes on the environment of this process. Use it only for Quorate's own programs.
+    pub fn inherit_env(mut self) -> Self {
+        self.env.extend(std::env::vars_os());
+        self
+    }
+
     /// Sets the program's standard input, which is empty by default.
     #[must_use]
     pub fn stdin(mut self, input: impl Into<Vec<u8>>) -> Self {

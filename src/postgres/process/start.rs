@@ -35,8 +35,8 @@ pub enum Error {
     NotData { pgdata: PathBuf, reason: String },
     #[error(
         "{} was initialized by PostgreSQL {found}, but the binaries are version {programs}; \
-         install the Debian package postgresql-{found}, or set bin_dir",
-        pgdata.display()
+         install {}, or set bin_dir",
+        pgdata.display(), super::distribution::server_package(found)
     )]
     OtherVersion {
         pgdata: PathBuf,

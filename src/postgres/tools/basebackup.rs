@@ -206,7 +206,9 @@ async fn copy_new(
     let command = match &job.custom_command {
         None => basebackup_command(binaries, user, &new, job),
         Some(custom) => {
-            Command::new(&custom.program, &OsUser::current()?, job.timeout).args(&custom.arguments)
+            // The node's configuration and the repository's credentials can depend on any variable.
+            let command = Command::new(&custom.program, &OsUser::current()?, job.timeout);
+            command.inherit_env().args(&custom.arguments)
         }
     };
     let mut output = command

@@ -182,8 +182,8 @@ pub(super) fn fencing(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
                 "fencing on {name} is best-effort, not enforced by the kernel: two primaries are \
                  possible for a short time (split brain)"
             );
-            let hint = "allow PID namespaces or delegate a cgroup (v2) to hanode, and remove fencing = \
-                 \"best-effort\" from hanode.toml";
+            let hint = "allow PID namespaces (in a container, with /usr/share/quorate/seccomp.json), \
+                 and remove fencing = \"best-effort\" from hanode.toml";
             findings.push(
                 Diagnosis::warning("member.fencing", message, hint).for_member(name, input.state),
             );

@@ -91,9 +91,11 @@ fn explain(options: &InitdbOptions, error: &str) -> ConfigProblem {
     if first.starts_with("invalid locale name")
         && let Some((option, locale)) = options.libc_locales().into_iter().find(is_named)
     {
-        let hint = "install the locale there (on Debian, enable it in /etc/locale.gen and run \
-                    locale-gen), or choose one that `locale -a` lists on every node";
-        return refuse(option, locale, "is not installed", hint);
+        let hint = format!(
+            "install the locale there ({}), or choose one that `locale -a` lists on every node",
+            crate::process::distribution::locale_hint()
+        );
+        return refuse(option, locale, "is not installed", &hint);
     }
     if first.contains("ICU is not supported") {
         let problem = "is not supported by this build of PostgreSQL";
