@@ -24,17 +24,17 @@ QUICK_MUTANTS := same-zone-acknowledges unknown-zone-is-outside old-data-counts 
 	timing-shortened-at-once unreachable-primary-kept no-damping reverted-not-resent reverted-votes \
 	no-admission lateness-is-silence
 
-SCRIPTS := $(wildcard scripts/*.sh) $(wildcard packaging/*.sh) $(wildcard packaging/debian/*) \
+SCRIPTS := $(wildcard scripts/*.sh) $(wildcard packaging/*.sh packaging/helm/*/files/*.sh) $(wildcard packaging/debian/*) \
 	$(wildcard tests/*/*.sh) .ci/run
 
 # `cargo test` succeeds if its filter matches nothing, so a target first checks that its test exists.
 require-test = cargo test $(ALL) $(1) --list | grep ': test$$' >/dev/null \
 	|| { echo "cargo test $(1) selects no test" >&2; exit 1; }
 
-.PHONY: help setup native build release demo demo-tour demo-stop clean-demo check lint test test-background test-simulated test-majors test-packages test-s3 test-upgrade verify fix bench compare chaos differential marathon storm model sim mutants teeth fuzz install deb
+.PHONY: help setup native build release demo demo-tour demo-stop clean-demo check lint test test-background test-simulated test-majors test-packages test-s3 test-upgrade verify fix bench compare chaos differential marathon storm model sim mutants teeth fuzz install deb dist lint-packaging
 
 help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
 setup: ## install missing prerequisites: Debian packages, cargo-nextest
 	scripts/setup.sh
@@ -121,8 +121,12 @@ test-s3: native ## test backups against a real S3 server: MinIO, which is downlo
 	minio=$$(scripts/get-minio.sh) && MINIO_BIN=$$minio cargo nextest run $(ALL) --profile $(NEXTEST_PROFILE) \
 		--run-ignored only --no-tests fail -E 'test(/(^|::)minio::/)'
 
-test-packages: native ## install, upgrade and purge the Debian package; rotate the secret on virtual hosts
+test-packages: setup native dist ## install and run the packages, image, role and chart: ONLY="rpm tarball ansible image helm cargo"
+	scripts/setup.sh test-packages
+	tests/package/run.sh dist $(ONLY)
+ifndef ONLY
 	cargo nextest run $(ALL) --profile $(NEXTEST_PROFILE) --run-ignored only --no-tests fail -E 'test(/^package::/)'
+endif
 
 test-upgrade: setup native ## build each release, and upgrade its cluster node by node under load
 	scripts/upgrade-test.sh
@@ -131,7 +135,10 @@ lint: ## check format and run clippy
 	cargo fmt --all --check
 	cargo clippy $(ALL) $(LINT_FEATURES) --all-targets -- -D warnings
 
-verify: lint ## also check the API documentation and the scripts; never writes to the checkout
+lint-packaging: ## lint the Ansible role and the Helm chart
+	scripts/lint-packaging.sh
+
+verify: lint lint-packaging ## also check the API documentation and the scripts; never writes to the checkout
 	RUSTDOCFLAGS="-D warnings" cargo doc $(ALL) $(LINT_FEATURES) --no-deps --lib
 	@if command -v shellcheck >/dev/null; then \
 		echo shellcheck $(SCRIPTS); shellcheck -x $(SCRIPTS); \
@@ -212,3 +219,8 @@ deb: ## build the Debian package into dist/
 	scripts/setup.sh package
 	$(MAKE) release
 	scripts/deb.sh release dist
+
+dist: ## build the .deb, the .rpm and the tarball for glibc 2.28 and later into dist/
+	scripts/setup.sh dist
+	scripts/build-portable.sh
+	scripts/dist.sh portable dist

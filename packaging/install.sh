@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
 # Installs the binaries, the systemd units and an example configuration:
-#   packaging/install.sh BINARY_DIRECTORY
+#   packaging/install.sh BINARY_DIRECTORY [--unconfigured]
 # DESTDIR sets a staging root for packaging. Never overwrites hanode.toml, and starts nothing.
+# With --unconfigured, the example is not copied to hanode.toml.
 set -euo pipefail
 
-[ $# -eq 1 ] || {
-  echo "usage: packaging/install.sh BINARY_DIRECTORY" >&2
+[[ $# -eq 1 || ($# -eq 2 && $2 == --unconfigured) ]] || {
+  echo "usage: packaging/install.sh BINARY_DIRECTORY [--unconfigured]" >&2
   exit 2
 }
 programs=$1
@@ -35,11 +36,13 @@ done
 for file in prometheus/quorate.rules.yml grafana/quorate.json; do
   install -D -m 0644 "$here/$file" "$dest/usr/share/quorate/$file"
 done
+install -m 0644 "$here/container/seccomp.json" "$dest/usr/share/quorate/seccomp.json"
+install -m 0644 "$here/container/hanode.toml" "$dest/usr/share/quorate/container.toml"
 install -D -m 0644 "$here/etc/needrestart.conf" "$dest/etc/needrestart/conf.d/quorate.conf"
-install -d -m 0755 "$dest/etc/quorate"
+[ -d "$dest/etc/quorate" ] || install -d -m 0755 "$dest/etc/quorate"
 # Use three-node.toml as the example, because the tests validate it.
 install -m 0644 "$here/../cluster-configs/three-node.toml" "$dest/etc/quorate/hanode.toml.example"
-if [ ! -e "$dest/etc/quorate/hanode.toml" ]; then
+if [ $# -eq 1 ] && [ ! -e "$dest/etc/quorate/hanode.toml" ]; then
   install -m 0644 "$here/../cluster-configs/three-node.toml" "$dest/etc/quorate/hanode.toml"
 fi
 cat <<'TEXT'

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Prints the copyright file of the Debian package: packaging/copyright, then the license and the
 # notices of every crate that is linked into hanode. Uses the sources that the build downloaded.
+# With --full, includes the license texts that Debian has on every system.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
@@ -12,7 +13,12 @@ shopt -s nullglob
 crates=$(cargo tree --frozen --color never --package quorate --features otel --edges normal,no-proc-macro \
   --prefix none --format '{p}|{l}' | sed 's/ (\*)$//' | grep -v '^[^|]*(' | sort -u)
 
-cat packaging/copyright
+full=${1:-}
+if [ -z "$full" ]; then
+  cat packaging/copyright
+else
+  sed 's/On Debian systems, the/The/; s|/usr/share/common-licenses/Apache-2.0|the file LICENSE|' packaging/copyright
+fi
 while IFS='|' read -r crate license; do
   crate=${crate/ v/-}
   sources=("${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/"$crate"/)
@@ -21,7 +27,7 @@ while IFS='|' read -r crate license; do
   # The depth reaches bundled libraries such as RocksDB and zstd.
   mapfile -t notices < <(find "${sources[0]}" -maxdepth 3 -type f ! -name '*.rs' \
     \( -iname 'licen[cs]e*' -o -iname 'copying*' -o -iname 'copyright*' -o -iname 'notice*' \) | sort)
-  awk -v crate="$crate" -v license="$license" -v source="${sources[0]}" '
+  awk -v full="$full" -v crate="$crate" -v license="$license" -v source="${sources[0]}" '
     { sub(/[ \t\r]+$/, "") }
     FILENAME ~ /Cargo\.toml$/ {
       if (/^authors = /) in_authors = 1
@@ -48,7 +54,7 @@ while IFS='|' read -r crate license; do
       if (count == 0) print " The crate declares this license in its manifest and includes no license file."
       for (i = 1; i <= count; i++) {
         printf "%s %s:\n .\n", (i > 1 ? " .\n" : ""), files[i]
-        printf "%s", (common[i] == "" ? text[i] : " See /usr/share/common-licenses/" common[i] ".\n")
+        printf "%s", (full != "" || common[i] == "" ? text[i] : " See /usr/share/common-licenses/" common[i] ".\n")
       }
     }
   ' "${sources[0]}Cargo.toml" "${notices[@]}"

@@ -8,28 +8,20 @@ set -euo pipefail
 cd "$root"
 
 [ $# -ge 2 ] || die "usage: scripts/deb.sh PROFILE OUTPUT_DIRECTORY [VERSION]"
-profile=$1 output=$2 version=${3:-}
-case $profile in
-dev) programs=$CARGO_TARGET_DIR/debug ;;
-*) programs=$CARGO_TARGET_DIR/$profile ;;
-esac
+profile=$1 output=$2 version=${3:-$(product_version)-1}
+programs=$(programs_dir "$profile")
 for tool in cargo dpkg-deb dpkg-shlibdeps; do
   command -v "$tool" >/dev/null 2>&1 || die "$tool not found" "run: scripts/setup.sh package"
 done
 for program in hanode hactl; do
   [ -x "$programs/$program" ] || die "$programs/$program does not exist" "build it first, or run: make deb"
 done
-if [ -z "$version" ]; then
-  version=$(awk -F'"' '/^version =/ { print $2; exit }' Cargo.toml)-1
-fi
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 tree=$work/debian/quorate symbols=$work/debian/quorate-dbgsym
 mkdir "$work/debian"
-DESTDIR=$tree packaging/install.sh "$programs" >/dev/null
-# The administrator must configure the node, so the package ships only the example.
-rm "$tree/etc/quorate/hanode.toml"
+DESTDIR=$tree packaging/install.sh "$programs" --unconfigured >/dev/null
 install -m 0644 packaging/etc/hactl.toml "$tree/etc/quorate/hactl.toml"
 doc_dir=$tree/usr/share/doc/quorate
 install -d -m 0755 "$doc_dir/examples"
@@ -38,7 +30,7 @@ find docs -type f -printf '%P\n' | while read -r page; do
 done
 scripts/copyright.sh >"$doc_dir/copyright"
 # The changelog is the commit history. An exported source tree has none.
-built=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || stat -c %Y Cargo.toml)}
+built=$(source_date)
 origin="the source archive"
 if [ -e .git ] && commit=$(git rev-parse --short HEAD 2>/dev/null); then
   origin="commit $commit; changelog.gz lists the changes"
@@ -96,5 +88,7 @@ printf 'Source: quorate\n\nPackage: quorate\nArchitecture: any\n' >"$work/debian
 install -d -m 0755 "$tree/DEBIAN"
 install -m 0755 packaging/debian/* "$tree/DEBIAN"
 libraries=$(cd "$work" && dpkg-shlibdeps -O "$program")
+# dpkg-shlibdeps knows only the host's packages, and would ask for newer ones than a portable program needs.
+if scripts/check-portable.sh "$program" 2>/dev/null; then libraries='=libc6 (>= 2.28), libgcc-s1 | libgcc1'; fi
 pack "$tree" < <(sed "/^#/d; s/@LIBRARIES@/${libraries#*=}/" packaging/control)
 print_line "$output/quorate_${version}_$(dpkg --print-architecture).deb"

@@ -44,3 +44,30 @@ native_dir() {
   [ -n "$version" ] || die "librocksdb-sys is not in Cargo.lock"
   printf '%s/quorate/native/librocksdb-sys-%s\n' "${XDG_CACHE_HOME:-$HOME/.cache}" "$version"
 }
+
+product_version() { awk -F'"' '/^version =/ { print $2; exit }' "$root/Cargo.toml"; }
+
+# Prints the time of the sources, in seconds since 1970.
+source_date() {
+  print_line "${SOURCE_DATE_EPOCH:-$(git -C "$root" log -1 --format=%ct 2>/dev/null || stat -c %Y "$root/Cargo.toml")}"
+}
+
+# Prints the directory of the programs of a cargo profile, or of "portable": programs_dir PROFILE
+programs_dir() {
+  case $1 in
+  dev) print_line "$CARGO_TARGET_DIR/debug" ;;
+  portable) print_line "$CARGO_TARGET_DIR/portable/release" ;;
+  *) print_line "$CARGO_TARGET_DIR/$1" ;;
+  esac
+}
+
+# Print the prefixes of the tools that lint and test the chart and the role.
+helm_prefix() { "$root/scripts/get-conda.sh" helm kubernetes-helm; }
+ansible_prefix() { "$root/scripts/get-conda.sh" ansible ansible-core ansible-lint; }
+
+# Prints the prefix of a compiler for glibc 2.28.
+toolchain_prefix() {
+  local platform
+  platform=linux-$(uname -m | sed s/x86_//)
+  "$root/scripts/get-conda.sh" toolchain "gxx_impl_$platform=14" "sysroot_$platform=2.28"
+}

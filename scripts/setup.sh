@@ -1,18 +1,20 @@
 #!/usr/bin/env bash
 # Installs the missing dependencies of the given tasks:
-#   setup.sh [build] [run] [test] [bench] [compare] [package]
+#   setup.sh [build] [run] [test] [bench] [compare] [package] [dist] [test-packages]
 #   build    compilers
 #   run      a PostgreSQL server
 #   test     both, and the tools that the tests run
 #   bench    the systems that `make bench` compares with Quorate
 #   compare  host tools for `make compare`; scripts/get-ha-systems.sh fetches the other systems
 #   package  Debian packaging tools, which come with the compilers
+#   dist     also rpmbuild
+#   test-packages  container tools for `make test-packages`
 # The default is test. Requires Debian or a derivative with apt, and root or sudo.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 
-build='' run='' test='' bench='' compare=''
+build='' run='' test='' bench='' compare='' dist='' containers=''
 [ $# -gt 0 ] || set -- test
 for part in "$@"; do
   case $part in
@@ -22,7 +24,9 @@ for part in "$@"; do
     bench) bench=yes ;;
     compare) compare=yes ;;
     package) build=yes ;;
-    *) die "unknown argument: $part" "run: scripts/setup.sh [build] [run] [test] [bench] [compare] [package]" ;;
+    dist) build=yes dist=yes ;;
+    test-packages) run=yes containers=yes ;;
+    *) die "unknown argument: $part" "run: scripts/setup.sh [build] [run] [test] [bench] [compare] [package] [dist] [test-packages]" ;;
   esac
 done
 
@@ -59,6 +63,9 @@ packages=()
 [ -z "$test" ] || packages+=(e2fsprogs xfsprogs procps)
 [ -z "$bench" ] || packages+=(iptables haproxy pgbouncer pgpool2 pgbackrest python3-venv)
 [ -z "$compare" ] || packages+=(iproute2 iptables python3-venv)
+[ -z "$dist" ] || packages+=(rpm)
+[ -z "$containers" ] || packages+=(aardvark-dns buildah conntrack containernetworking-plugins crun iptables jq mmdebstrap
+  netavark openssh-client openssl podman podman-compose runc systemd-container)
 # Client drivers. Node.js and Java are large and may come from elsewhere, so any existing installation is used.
 if [ -n "$test" ]; then
   packages+=(libpostgresql-jdbc-java libhikaricp-java)

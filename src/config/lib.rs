@@ -30,6 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+pub use crate::parse::environment::refers_to_environment;
 pub use backup::{BackupConfig, RestoreCommands, RestoreHostConfig, repository};
 pub use cluster_spec::initdb::initdb_to_table;
 pub use cluster_spec::{
@@ -281,7 +282,7 @@ impl Config {
         Self::parse(&text, &file)
     }
 
-    /// Parses and validates `text` as the contents of `file`, without accessing any file.
+    /// Parses and validates `text` as the contents of `file`, which need not exist.
     /// Relative paths are resolved against the directory of `file`.
     ///
     /// # Errors

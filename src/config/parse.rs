@@ -3,7 +3,7 @@
 //! Defaults and ranges of single options are defined here. Rules that involve several sections are
 //! checked afterwards.
 
-mod environment;
+pub(crate) mod environment;
 pub(crate) mod section;
 pub(crate) mod units;
 
@@ -27,7 +27,13 @@ use crate::{
 /// Parses the text of a configuration file, and expands its references to environment variables.
 pub(crate) fn read_table(text: &str, file: &Path) -> Result<Table, crate::Error> {
     let mut table = text.parse().map_err(|e| crate::syntax_error(file, text, &e))?;
-    let problems = environment::expand(&mut table, &|name| std::env::var_os(name));
+    if !environment::refers_to_environment(text) {
+        return Ok(table);
+    }
+    // On a host, `hanode stop`, `hactl` and package scripts do not have the daemon's environment.
+    let stored = environment::read_variables(&file.with_extension("env"))?;
+    let lookup = |name: &str| std::env::var_os(name).or_else(|| stored.get(name).map(Into::into));
+    let problems = environment::expand(&mut table, &lookup);
     match problems.is_empty() {
         true => Ok(table),
         false => Err(crate::Error::Invalid { file: file.to_owned(), problems }),

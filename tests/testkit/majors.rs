@@ -13,7 +13,11 @@ const DEFAULT_TARGET: u32 = 18;
 /// Returns the binary directory of a major version, which is downloaded if necessary. `None` if
 /// it is unavailable, which tests report with [`skip_version!`](crate::skip_version).
 pub fn bin_dir(major: u32) -> Option<PathBuf> {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts/get-majors.sh");
+    // Checkouts share a build directory, so this crate may have been compiled in another one.
+    let package =
+        std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or(env!("CARGO_MANIFEST_DIR").into());
+    let mut scripts = Path::new(&package).ancestors().map(|dir| dir.join("scripts/get-majors.sh"));
+    let script = scripts.find(|script| script.exists()).expect("find get-majors.sh");
     let output = Command::new(script).arg(major.to_string()).output().expect("run get-majors.sh");
     if output.status.code() == Some(UNAVAILABLE) {
         return None;

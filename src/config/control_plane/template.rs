@@ -78,6 +78,7 @@ impl NodeTemplate {
     pub fn parse(text: &str, file: &Path) -> Result<Self, Error> {
         let config = Config::parse(text, file)?;
         let mut table = crate::parse::read_table(text, file)?;
+        table.iter_mut().for_each(|(_, value)| crate::parse::environment::escape(value));
         // Parents come first, so a renamed section is found under its current name.
         for section in SECTIONS.iter().filter(|section| section.file == FileKind::Node) {
             for found in sections_mut(&mut table, section.path) {

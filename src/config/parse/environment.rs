@@ -3,7 +3,10 @@
 //! This works on parsed TOML, so a variable can never add an option. A plain `${NAME}` is left to
 //! the shell that runs commands such as `backup.command`.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::io;
+use std::path::Path;
 
 use toml::{Table, Value};
 
@@ -34,6 +37,49 @@ impl ReferenceError {
             Self::Unset(name) => format!("set it, or give a default: ${{env:{name}:-DEFAULT}}"),
             Self::Encoding(_) => "correct its value".into(),
         }
+    }
+}
+
+/// Checks whether the text of a configuration file may refer to environment variables.
+pub fn refers_to_environment(text: &str) -> bool {
+    text.contains(OPENING)
+}
+
+/// Reads a file of `NAME=VALUE` lines, which need not exist.
+pub(crate) fn read_variables(file: &Path) -> Result<BTreeMap<String, String>, crate::Error> {
+    let failed = |source| crate::Error::Read { file: file.to_owned(), source };
+    let text = match std::fs::read_to_string(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+        read => read.map_err(failed)?,
+    };
+    let mut variables = BTreeMap::new();
+    for (line, number) in text.trim_start_matches('\u{feff}').lines().map(str::trim).zip(1..) {
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let pair = line.split_once('=').map(|(name, value)| (name.trim(), value.trim()));
+        let Some((name, value)) = pair.filter(|(name, _)| is_name(name)) else {
+            let problem =
+                ConfigProblem::new(format!("line {number}"), "", "is invalid", "write NAME=VALUE");
+            return Err(crate::Error::Invalid { file: file.to_owned(), problems: vec![problem] });
+        };
+        let unquoted = ['"', '\''].into_iter().find_map(|q| value.strip_prefix(q)?.strip_suffix(q));
+        variables.insert(name.to_owned(), unquoted.unwrap_or(value).to_owned());
+    }
+    Ok(variables)
+}
+
+fn is_name(name: &str) -> bool {
+    !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_')
+}
+
+/// Keeps an expanded value from being expanded again when it is written to another file.
+pub(crate) fn escape(value: &mut Value) {
+    match value {
+        Value::Table(table) => table.iter_mut().for_each(|(_, value)| escape(value)),
+        Value::Array(items) => items.iter_mut().for_each(escape),
+        Value::String(text) => *text = text.replace(OPENING, "$${env:"),
+        _ => {}
     }
 }
 
@@ -91,8 +137,7 @@ impl Expansion<'_> {
     fn variable(&self, reference: &str) -> Result<String, ReferenceError> {
         let (name, default) =
             reference.split_once(":-").map_or((reference, None), |(name, d)| (name, Some(d)));
-        let is_name = name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
-        if name.is_empty() || !is_name || reference.contains("${") {
+        if !is_name(name) || reference.contains("${") {
             return Err(ReferenceError::Syntax);
         }
         match (self.lookup)(name).filter(|value| !value.is_empty()) {
@@ -162,5 +207,27 @@ mod tests {
         assert_eq!(problems.len(), 3, "{problems:?}");
         assert!(problems[0].contains("EMPTY is not set") && !problems[0].contains("hidden"));
         assert!(problems[1].starts_with("b.c") && problems[2].contains("invalid reference"));
+    }
+
+    #[test]
+    fn a_file_beside_the_configuration_supplies_unset_variables() {
+        let dir = tempfile::tempdir().unwrap();
+        let read = |variables: &str| {
+            std::fs::write(dir.path().join("hanode.env"), variables).unwrap();
+            let text = "a = '${env:FROM_THE_FILE}'\nb = '${env:PATH}'";
+            crate::parse::read_table(text, &dir.path().join("hanode.toml"))
+        };
+        let table = read("\u{feff}# comment\r\n\nFROM_THE_FILE = \"x=1\"\r\nPATH=other").unwrap();
+        assert_eq!(table["a"].as_str(), Some("x=1"));
+        assert_eq!(table["b"].as_str(), std::env::var("PATH").ok().as_deref());
+        assert!(read("A=1\nexport B=2").unwrap_err().to_string().contains("line 2"));
+    }
+
+    #[test]
+    fn escaped_values_survive_an_expansion() {
+        let original = Value::from(vec!["${env:N} $${env:N}"]);
+        let mut escaped = original.clone();
+        escape(&mut escaped);
+        assert_eq!(expanded(&format!("a = {escaped}")).unwrap()["a"], original);
     }
 }

@@ -16,8 +16,13 @@ use quorate_config::{Config, LogFormat};
 use quorate_host::clock::boot_now;
 use tracing::{error, warn};
 
-/// A daemon that fails sooner than this is not restarted, so that the container's status shows it.
+/// If the first daemon fails sooner than this, the container exits, so that its status shows it.
 const UPTIME_MIN: Duration = Duration::from_secs(3);
+/// Minimum interval between starts of a failing daemon.
+const RESTART_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for a starting daemon to install its signal handler.
+const HANDLER_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Request {
@@ -35,14 +40,16 @@ pub fn run(config: &Path) -> io::Result<ExitCode> {
     signals.thread_block()?;
     // The daemon reports an invalid file.
     crate::telemetry::start(Config::load(config).map_or(LogFormat::Text, |c| c.node.log_format));
+    let first_started = boot_now();
     loop {
         let started = boot_now();
         let (status, request) = wait_for_exit(spawn_daemon(config)?, &signals, config)?;
         match (status, request) {
             (_, Some(Request::Restart)) => {}
             (WaitStatus::Exited(_, 0), _) => return Ok(ExitCode::SUCCESS),
-            (_, None) if boot_now().since(started) >= UPTIME_MIN => {
+            (_, None) if boot_now().since(first_started) >= UPTIME_MIN => {
                 warn!(?status, "the daemon failed; restarting it");
+                std::thread::sleep(started.plus(RESTART_INTERVAL).since(boot_now()));
             }
             _ => return Ok(ExitCode::FAILURE),
         }
@@ -73,6 +80,7 @@ fn wait_for_exit(
         match (awaited.wait()?, request) {
             (Signal::SIGINT, _) | (Signal::SIGTERM, None) => {
                 request = Some(Request::Stop);
+                await_interrupt_handler(daemon);
                 kill(daemon, Signal::SIGINT)?;
             }
             (Signal::SIGHUP, None) => match validate(config) {
@@ -91,6 +99,20 @@ fn wait_for_exit(
                 return Ok((status, request));
             }
         }
+    }
+}
+
+/// Waits until SIGINT no longer kills a daemon that has only just started.
+fn await_interrupt_handler(daemon: Pid) {
+    let caught_signals = || {
+        let status = std::fs::read_to_string(format!("/proc/{daemon}/status")).ok()?;
+        let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:"))?;
+        u64::from_str_radix(mask.trim(), 16).ok()
+    };
+    let (interrupt, deadline) =
+        (1 << (Signal::SIGINT as u32 - 1), boot_now().plus(HANDLER_TIMEOUT));
+    while caught_signals().is_some_and(|mask| mask & interrupt == 0) && boot_now() < deadline {
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 

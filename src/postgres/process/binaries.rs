@@ -294,7 +294,8 @@ impl Binaries {
 }
 
 fn package(major: Option<u32>) -> String {
-    server_package(major.unwrap_or(MAJOR_MAX))
+    let any = || format!("{} (NN is {MAJOR_MIN} to {MAJOR_MAX})", server_package("NN"));
+    major.map_or_else(any, server_package)
 }
 
 fn with_major(template: &str, major: u32) -> PathBuf {

@@ -185,10 +185,19 @@ impl SettingsArgs {
         };
         let mut found = Err(Failure::Usage("no node has a member yet".to_owned()));
         for node in names {
-            let request = v1::DescribeNodeRequest { node };
+            let is_remote = Some(&node) != local.as_ref();
+            let request = v1::DescribeNodeRequest { node: node.clone() };
             let call =
                 |mut c: quorate_client::Connection, r| async move { c.describe_node(r).await };
             found = match context.client.ask(true, &request, call).await {
+                Ok(described)
+                    if is_remote
+                        && quorate_config::refers_to_environment(&described.configuration) =>
+                {
+                    Err(Failure::Usage(format!(
+                        "the configuration of {node} depends on its environment; run this command there"
+                    )))
+                }
                 Ok(described) => parse(&described.configuration, file).map(|template| Source {
                     template,
                     is_local: described.configuration == local_text,

@@ -1,0 +1,28 @@
+#!/usr/bin/env bash
+# Lints the Ansible role and the Helm chart. `make test-packages` runs them.
+set -euo pipefail
+# shellcheck source=scripts/lib.sh
+. "$(dirname "$0")/lib.sh"
+
+if ! helm=$(helm_prefix) || ! ansible=$(ansible_prefix); then
+  [ -z "${QUORATE_NO_SKIP:-}" ] || die "Helm and ansible-lint are not available"
+  warn "Helm and ansible-lint are not available: skipping the chart and the role"
+  exit
+fi
+PATH=$helm/bin:$ansible/bin:$PATH
+
+chart=$root/packaging/helm/quorate
+grep -qxF "appVersion: \"$(product_version)\"" "$chart/Chart.yaml" || die "appVersion in Chart.yaml differs from Cargo.toml"
+for values in instances=3 instances=2,antiAffinity=preferred \
+  instances=5,zones.enabled=true,backup.repository.address=s3://bucket,backup.existingSecret=s3; do
+  helm lint --strict --quiet "$chart" --set "image.repository=quorate,$values"
+  # The linter ignores the chart's own checks.
+  helm template db "$chart" --set "image.repository=quorate,$values" >/dev/null
+done
+
+# ansible-lint writes a cache beside the playbook.
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+cp -r "$root/packaging/ansible/." "$work"
+cd "$work"
+LC_ALL=C.UTF-8 ansible-lint --offline --strict --profile production site.yml </dev/null 2>&1 | cat
