@@ -7,9 +7,6 @@ set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 
-prefix=$(servers_cache)/minio
-umask 022
-
 is_complete() { [ -x "$1/minio" ] && [ -x "$1/mc" ]; }
 
 if [ -n "${MINIO_BIN:-}" ]; then
@@ -18,20 +15,8 @@ if [ -n "${MINIO_BIN:-}" ]; then
   exit
 fi
 
-mkdir -p "$(dirname "$prefix")"
-# A concurrent run waits, and then finds the download.
-exec 9>"$prefix.lock"
-flock 9
-# The marker distinguishes a finished download from an interrupted one.
-if ! { [ -e "$prefix/complete" ] && is_complete "$prefix/bin"; }; then
-  rm -rf "$prefix"
-  if ! micromamba create -y -q -p "$prefix" -c conda-forge minio-server minio-client >"$prefix.log" 2>&1 ||
-    ! is_complete "$prefix/bin"; then
-    rm -rf "$prefix"
-    tail -n 3 "$prefix.log" >&2
-    warn "could not fetch MinIO with micromamba: install minio and mc, and set MINIO_BIN to their directory."
-    exit 3
-  fi
-  touch "$prefix/complete"
+if ! prefix=$("$root/scripts/get-conda.sh" minio minio-server minio-client); then
+  warn "hint: or install minio and mc, and set MINIO_BIN to their directory"
+  exit 3
 fi
 print_line "$prefix/bin"

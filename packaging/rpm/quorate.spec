@@ -10,6 +10,8 @@ Version: %{quorate_version}
 Release: 1
 Summary: PostgreSQL high availability with failover, pooling and backups
 License: Apache-2.0
+Group: Applications/Databases
+Packager: The Quorate developers <quorate@localhost>
 Source0: %{tree}.tar.gz
 # For the object stores that hold backups. PostgreSQL is not required, because a witness does not need it.
 Requires: ca-certificates

@@ -4,7 +4,9 @@
 . tests/systemd-hosts.sh
 
 export ANSIBLE_SSH_ARGS="-F $PWD/ssh_config" ANSIBLE_PIPELINING=1 ANSIBLE_DISPLAY_SKIPPED_HOSTS=0
-play() { ansible-playbook -i inventory.yml release/packaging/ansible/site.yml "$@" >play.log 2>&1 || { tail -n 40 play.log && return 1; }; }
+play() {
+  ansible-playbook -i inventory.yml release/packaging/ansible/site.yml "$@" >play.log 2>&1 || { tail -n 60 play.log && return 1; }
+}
 changes_nothing() { play "$@" && prints '' sed -n '/^TASK/h; /^changed:/{x;p;x;p}' play.log; }
 add_host() {
   boot "$1"
@@ -59,15 +61,16 @@ stop_writers 10.77.0.4:6432
 prints "$epoch" cluster .epoch
 changes_nothing --check --limit n1,n4
 
-step "an invalid option stops the play before it changes a node"
+step "an invalid option stops the play at the first node, which keeps running"
 daemon=$(daemon_pid n1)
-refuses pool_sise play --limit n1 --extra-vars '{"quorate_proxy_options": {"pool_sise": 1}}'
+refuses pool_sise play --extra-vars '{"quorate_proxy_options": {"pool_sise": 1}}'
+prints 1 grep -c '^included: .*/node.yml' play.log
 prints "$daemon" daemon_pid n1
 
 step "a run repairs a node that does not stream"
 on n4 sh -c 'sed -i "s/^control_plane = .*/control_plane = \"other\"/" /etc/quorate/hanode.toml; systemctl restart quorate'
 eventually prints unknown cluster '.members[3].role'
-play --limit n4
+play --limit n1,n4
 eventually is_healthy 4
 
 step "a lost controller is replaced by a fresh host"

@@ -65,9 +65,10 @@ kubectl delete pod db-1
 eventually is_ready 3
 [ "$(cluster .primary)" != db-1 ]
 
-step "add an instance, remove it while it is the primary, and add it again"
+step "add an instance, remove it while it is the primary, add it again, and roll that back"
 deploy --set instances=4,synchronous.standbys=3,synchronous.minStandbys=2
 eventually is_ready 4
+eventually mentions 'cloned from the backup repository' kubectl logs db-3
 mentions 'write_quorum = 3' hactl config show
 make_primary db-3
 eventually is_ready 4
@@ -75,7 +76,7 @@ deploy --set instances=3,synchronous.standbys=1,synchronous.minStandbys=1
 eventually is_ready 3
 deploy --set instances=4
 eventually is_ready 4
-deploy --set instances=3
+helm rollback db --timeout 5m
 eventually is_ready 3
 stop_writers "$rw"
 
@@ -109,6 +110,14 @@ hactl member add db-2 >/dev/null
 kubectl delete pvc/data-db-2 pod/db-2
 eventually is_ready 3
 eventually mentions voter kubectl exec db-0 -- sh -c 'hactl node list | grep db-2'
+
+step "a pod that is killed loses no row"
+make_primary db-1
+eventually is_ready 3
+ctr -n k8s.io tasks kill --signal SIGKILL "$(kubectl get pod db-1 -o jsonpath='{.status.containerStatuses[0].containerID}' | cut -d/ -f3)"
+eventually prints 1 kubectl get pod db-1 -o jsonpath='{.status.containerStatuses[0].restartCount}'
+eventually is_ready 3
+has_all_rows "$rw"
 
 step "shrink to two instances and a witness"
 deploy --set instances=2,synchronous.minStandbys=0

@@ -63,6 +63,11 @@ eventually is_healthy 3
 has_all_rows 127.0.0.1:6502
 compose down --timeout 0
 
+step "the image's file is valid with other addresses and a Podman secret"
+head -c 32 /dev/urandom | base64 | podman secret create quorate -
+podman run --rm --network host --secret quorate,target=/etc/quorate/secrets/secret,gid=999,mode=0440 \
+  -e QUORATE_NODE_ID=1 -e QUORATE_HOST=10.0.0.1 -e QUORATE_HOST_1=10.0.0.1 localhost/quorate hanode check --config /etc/quorate/hanode.toml
+
 # As PID 1, with a secret as Kubernetes mounts it.
 container=single
 release/bin/hactl init --closed --node n1=127.0.0.1 --out single >/dev/null

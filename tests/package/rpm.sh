@@ -21,7 +21,8 @@ prints 0 daemon_pid n1
 step "a missing server is named as RHEL does, and then found in /usr/pgsql-15"
 start_single_node || true
 eventually mentions '-server from PGDG' on n1 journalctl -u quorate
-on n1 sh -ec 'mkdir /usr/pgsql-15; mv /srv/bin /usr/pgsql-15/; ln -sf /usr/pgsql-15/bin/psql /usr/bin; systemctl restart quorate'
+on n1 sh -ec 'mkdir /usr/pgsql-15; mv /srv/bin /usr/lib/postgresql/15/lib /usr/pgsql-15/
+  ln -sf /usr/pgsql-15/bin/psql /usr/bin; systemctl restart quorate'
 eventually is_healthy 1
 create_application
 postmaster=$(postmaster_pid n1)

@@ -21,4 +21,4 @@ ip link set lo up
 mkdir tmp release
 (cd dist && sha256sum --quiet --check SHA256SUMS)
 tar -xf dist/quorate-*.tar.gz -C release --strip-components 1
-HOME=$work TMPDIR=$work/tmp timeout 3600 bash "tests/$name.sh" </dev/null 2>&1 | cat
+HOME=$work TMPDIR=$work/tmp timeout --foreground 3600 bash "tests/$name.sh" </dev/null

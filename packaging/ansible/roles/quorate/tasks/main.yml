@@ -28,10 +28,10 @@
 
     # New nodes get a second turn, because each must list the controllers that were added after it.
     - name: Update or add one node at a time
-      ansible.builtin.include_tasks: node.yml
+      ansible.builtin.include_tasks: turn.yml
       loop: "{{ quorate_first | default([]) + quorate_hosts }}"
       loop_control: {loop_var: quorate_current, index_var: quorate_turn}
-      when: quorate_contact != '' and quorate_current == inventory_hostname
+      when: quorate_contact != ''
 
     - name: Apply the cluster configuration
       ansible.builtin.import_tasks: settings.yml
