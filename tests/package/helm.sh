@@ -124,8 +124,9 @@ deploy --set instances=2,synchronous.minStandbys=0
 eventually is_ready 2
 has_all_rows "$rw"
 
-step "install again on the kept volumes and secret"
-helm get values db -o yaml >values.yaml
+step "install again on the kept volumes and secret, without a seccomp profile"
+helm get values db -o json | jq 'del(.seccompProfile)' >values.yaml
+kubectl label namespace default --overwrite pod-security.kubernetes.io/enforce=baseline
 helm uninstall db
 kubectl wait --for delete pod/db-{0,1,2} --timeout 3m
 deploy --values values.yaml

@@ -4,12 +4,12 @@
   check_mode: false
   block:
     - name: Find the configured and running nodes
-      ansible.builtin.shell: | # noqa: risky-shell-pipe
+      ansible.builtin.shell: |
         if [ -e {{ quorate_founders_file }} ]; then
           echo configured
           if systemctl --quiet is-active quorate; then
             echo running
-            if hactl status --output json --timeout 3s | grep -q '"phase": "running"'; then echo joined; fi
+            case $(hactl status --output json --timeout 3s) in *'"phase": "running"'*) echo joined ;; esac
           fi
           if [ -e {{ quorate_joined_file }} ]; then echo joined; fi
         elif [ -e /etc/quorate/hanode.toml ]; then
