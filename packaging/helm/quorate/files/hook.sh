@@ -13,7 +13,7 @@ cluster() {
 }
 
 remove_surplus_members() {
-  local surplus target member settings revision
+  local surplus target member settings previous
   surplus=$(cluster '.members[].name | select(wanted | not)')
   [ -n "$surplus" ] || return 0
   member=$(cluster '[.members[] | select((.name | wanted) and .role != "primary" and (.streaming | not)).name] | join(", ")')
@@ -27,10 +27,10 @@ remove_surplus_members() {
   fi
   # Fewer members may not satisfy the previous quorum.
   mapfile -t settings <<<"${REPLICATION//\"/}"
-  revision=$(cluster .spec_revision)
+  previous=$(cluster .spec_revision)
   hactl config set --yes --no-wait "${settings[@]}"
   for member in $surplus; do
-    hactl member remove --yes --timeout 2m "$member" || { hactl config rollback --yes "$revision" && return 1; }
+    hactl member remove --yes --timeout 2m "$member" || { hactl config rollback --yes "$previous" && return 1; }
   done
 }
 
