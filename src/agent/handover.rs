@@ -23,6 +23,9 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(45);
 /// shut down too. It is longer than an election.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
+/// Number of report intervals to wait for the cluster's state. That leaves a primary enough of its
+/// lease for a clean shutdown.
+const FIRST_STATE_CHECKS: u32 = 10;
 
 /// A member's progress in the handover.
 #[derive(Debug)]
@@ -44,6 +47,13 @@ impl Handover {
 pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(
     mut members: Vec<Arc<MemberContext<D, C>>>,
 ) {
+    // A daemon that has only just started does not know the leader's feature level yet.
+    for _ in 0..FIRST_STATE_CHECKS {
+        if members.iter().all(|member| member.state().is_some()) {
+            break;
+        }
+        RT::sleep(REPORT_INTERVAL).await;
+    }
     // An older leader would never reply with advice.
     members.retain(|member| member.state_cache.get().level >= FeatureLevel::THIRD);
     for member in &members {

@@ -41,6 +41,8 @@ async fn sighup_keeps_postgres_and_sigterm_switches_over() {
 
     cluster.switchover(&node.member).await;
     cluster.wait_healthy().await;
+    // The request to stop reaches a daemon that is still starting.
+    node.daemon().signal(libc::SIGHUP);
     node.daemon().signal(libc::SIGTERM);
     assert!(node.wait_for_exit(HEAL_TIMEOUT).await.success());
     assert!(!postmaster.is_alive());
