@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
-use std::time::Instant;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
 
 use quorate_harness::{
     APP_PASSWORD, APP_USER, Cluster, Conn, Endpoint, HEAL_TIMEOUT, Mode, Node, Options,
@@ -11,17 +11,20 @@ use quorate_harness::{
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::process::Command;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 
-use super::{ChildGuard, RW, port};
+use super::{RW, port};
 
 const SLOTS: [&str; 3] = ["direct", "proxied", "idle"];
 /// The IDs of rows that only a lost primary had. The writers' IDs are positive.
 const LOST_ROWS: std::ops::RangeInclusive<i64> = -20_000..=-1;
 
-/// `pg_recvlogical`, which reconnects and resumes at the last LSN that it received.
+/// `pg_recvlogical`, which reconnects and resumes at the last LSN that it received. It exits if it
+/// loses a connection during its first query, so it is restarted as a service manager would.
 struct Consumer {
-    _process: ChildGuard,
+    _supervisor: JoinSet<()>,
     output: PathBuf,
 }
 
@@ -38,8 +41,16 @@ impl Consumer {
         let output = cluster.dir().join(format!("{slot}.changes"));
         let mut command = Command::new(postgres_program("pg_recvlogical"));
         command.args(["--start", "-s", "1", "-F", "1", "-S", slot, "-d", &dsn, "-f"]).arg(&output);
-        let process = command.stdin(Stdio::null()).spawn().expect("pg_recvlogical starts");
-        Self { _process: ChildGuard(process), output }
+        command.stdin(Stdio::null()).kill_on_drop(true);
+        let mut supervisor = JoinSet::new();
+        supervisor.spawn(async move {
+            loop {
+                let status = command.status().await.expect("pg_recvlogical starts");
+                eprintln!("   restarting pg_recvlogical after {status}");
+                sleep(Duration::from_secs(1)).await;
+            }
+        });
+        Self { _supervisor: supervisor, output }
     }
 
     fn ids(&self) -> BTreeSet<i64> {
@@ -169,6 +180,7 @@ fn logical_consumers_miss_no_row() {
         second.start();
         wait_for_copies(cluster, &SLOTS).await;
         let third = cluster.primary().await;
+        wait_for(third, "the consumers resume", &format!("count(*) = 2 {slots} AND active")).await;
         let other = 3 - third.index - second.index;
         cluster.network().cut(other, third.index);
         cluster.wait_for_rows(10).await;
