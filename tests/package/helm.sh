@@ -84,14 +84,21 @@ step "invalid values change nothing"
 refuses pool_sise deploy --set proxy.pool_sise=1
 refuses 'the cluster has [1,2,3]' deploy --set 'controllerIds={1,2,9}'
 refuses 'storage cannot be changed' deploy --set storage.size=20Gi
+kubectl create secret generic other --from-literal "secret=$(head -c 32 /dev/urandom | base64)" --from-literal password=other
+refuses 'different shared secret' deploy --set existingSecret=other
+kubectl get secret db -o json | jq '.metadata |= {name, labels, annotations}' >secret.json
+jq '.metadata = {name: "copy"}' secret.json | kubectl create -f -
+kubectl delete secret db
+refuses 'is missing' deploy
+kubectl create -f secret.json
 
-step "update the image, and a parameter that needs a restart"
+step "update the image, the name of the Secret, and a parameter that needs a restart"
 ctr -n k8s.io images tag localhost/quorate:latest localhost/quorate:next
 # As with a volume driver that applies fsGroup at every mount.
 chmod g-s volumes/*
 start_writer fresh "$rw"
 start_writer fresh "$(service pool)"
-deploy --set image.tag=next,parameters.max_connections=160
+deploy --set image.tag=next,existingSecret=copy,parameters.max_connections=160
 eventually is_ready 3
 stop_writers "$rw"
 prints 160 sql "$rw" 'SHOW max_connections'
@@ -125,7 +132,7 @@ eventually is_ready 2
 has_all_rows "$rw"
 
 step "install again on the kept volumes and secret, without a seccomp profile"
-helm get values db -o json | jq 'del(.seccompProfile)' >values.yaml
+helm get values db -o json | jq 'del(.seccompProfile, .existingSecret)' >values.yaml
 kubectl label namespace default --overwrite pod-security.kubernetes.io/enforce=baseline
 helm uninstall db
 kubectl wait --for delete pod/db-{0,1,2} --timeout 3m

@@ -16,4 +16,17 @@
 {{- if ne $storage (toJson $.Values.storage) }}
 {{- fail (printf "storage cannot be changed from %s: see \"Grow the volumes\" in docs/kubernetes.md" $storage) }}
 {{- end }}
+{{- /* A replaced pod with another shared secret could not reach the others. */}}
+{{- range .spec.template.spec.volumes }}
+{{- if eq .name "secrets" }}
+{{- $from := .secret.secretName }}{{ $to := include "quorate.secretName" $ }}
+{{- $current := lookup "v1" "Secret" $.Release.Namespace $from | dig "data" "secret" "" }}
+{{- $next := lookup "v1" "Secret" $.Release.Namespace $to | dig "data" "secret" "" }}
+{{- if not $next }}
+{{- fail (printf "Secret %q is missing or has no key \"secret\": create it with the cluster's shared secret, which running pods have in /etc/quorate/secrets" $to) }}
+{{- else if and $current (ne $current $next) }}
+{{- fail (printf "existingSecret selects Secret %q, which has a different shared secret: copy the key \"secret\" from Secret %q" $to $from) }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- end }}
