@@ -179,12 +179,23 @@ impl HaSystem for Repmgr {
         self.clone_standby(i, new).await;
     }
 
+    /// `repmgrd` notices a switchover only at its next reconnection attempt. If the new primary
+    /// fails before that, it promotes no standby.
     async fn is_ready_for_failover(&self, primary: usize) -> bool {
-        let Some(conn) = superuser(&self.hosts.socket(primary), "repmgr").await else {
-            return false;
-        };
-        query_value(&conn, "SELECT count(*) FROM repmgr.nodes WHERE active").await.as_deref()
-            == Some("3")
+        let primary_id = (primary + 1).to_string();
+        for i in 0..SERVERS {
+            let (sql, expected) = match i == primary {
+                true => ("SELECT count(*) FROM repmgr.nodes WHERE active", "3"),
+                false => ("SELECT repmgr.get_upstream_node_id()", primary_id.as_str()),
+            };
+            let Some(conn) = superuser(&self.hosts.socket(i), "repmgr").await else {
+                return false;
+            };
+            if query_value(&conn, sql).await.as_deref() != Some(expected) {
+                return false;
+            }
+        }
+        true
     }
 
     /// The command runs on the standby to be promoted.
