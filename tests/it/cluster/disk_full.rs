@@ -124,7 +124,9 @@ fn assert_recloned_only_for_truncated_record(node: &Node) {
 /// A standby's disk fills up, then the primary's.
 #[tokio::test(flavor = "multi_thread")]
 async fn standby_disk_fills_then_primary_disk() {
-    let options = options();
+    // A primary that recycles WAL can keep writing on a full disk, until the standby's is full too.
+    let mut options = options();
+    options.parameters.push("wal_recycle = \"off\"".to_owned());
     let cluster = Cluster::prepare("standby_then_primary_disk_full", &options);
     let Some(disks) = data_disks(&cluster.nodes[..2]) else { return };
     cluster.bring_up(&options).await;
@@ -184,7 +186,13 @@ async fn standby_disk_fills_then_primary_disk() {
     fill_until_space_low(&cluster, first, &disks[0]).await;
     disks[0].fill_to(0);
     wait_for_alarm(&cluster, &first.member, "space-critical", true).await;
-    write_wal(&conn, 200).await;
+    until("a write fails on the primary", HEAL_TIMEOUT, || async {
+        // Checkpoints free space by removing WAL.
+        disks[0].fill_to(0);
+        let written = tokio::time::timeout(STEP_TIMEOUT, conn.rows(sql)).await;
+        (!matches!(written, Ok(Ok(_)))).then_some(())
+    })
+    .await;
     let taken = cluster.wait_for_new_epoch(before.epoch()).await;
     assert_ne!(taken.primary().as_ref(), Some(&first.member));
     let gone_at = end.exit_time().await;
