@@ -20,5 +20,6 @@ def open_channel(endpoint, config):
         settings = tomllib.load(file)
     credentials = grpc.composite_channel_credentials(
         grpc.ssl_channel_credentials(settings["authority"].encode()),
-        grpc.access_token_call_credentials(settings["key"]))
+        grpc.access_token_call_credentials(settings["key"]),
+    )
     return grpc.secure_channel(endpoint, credentials, [("grpc.ssl_target_name_override", NODE_NAME)])

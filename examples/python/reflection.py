@@ -44,8 +44,11 @@ class Node:
         request = GetMessageClass(method.input_type)
         response = GetMessageClass(method.output_type)
         make = self.channel.unary_stream if method.server_streaming else self.channel.unary_unary
-        call = make(f"/{SERVICE}/{name}", request_serializer=request.SerializeToString,
-                    response_deserializer=response.FromString)
+        call = make(
+            f"/{SERVICE}/{name}",
+            request_serializer=request.SerializeToString,
+            response_deserializer=response.FromString,
+        )
         return call, request
 
     def call(self, name, deadline_s=DEADLINE_S, **fields):
@@ -85,8 +88,7 @@ def status(args):
 
 
 def watch(args):
-    stream = connect_to_leader(args).call("WatchStatus", deadline_s=None, from_leader=True,
-                                                   heartbeat_ms=1000)
+    stream = connect_to_leader(args).call("WatchStatus", deadline_s=None, from_leader=True, heartbeat_ms=1000)
     for seen, message in enumerate(stream, start=1):
         show(message)
         if seen == args.count:
@@ -95,8 +97,7 @@ def watch(args):
 
 
 def switchover(args):
-    response = connect_to_leader(args).call("Switchover", cluster=args.cluster, target=args.to,
-                                                   dry_run=True)
+    response = connect_to_leader(args).call("Switchover", cluster=args.cluster, target=args.to, dry_run=True)
     show(response)
     sys.exit(1 if response.problems else 0)
 

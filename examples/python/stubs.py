@@ -32,12 +32,14 @@ def generate():
     out = tempfile.mkdtemp(prefix="quorate-stubs-")
     google = importlib.resources.files("grpc_tools") / "_proto"
     files = sorted(str(f) for f in PROTO.glob("quorate/v1/*.proto"))
-    code = protoc.main(["protoc", f"-I{PROTO}", f"-I{google}", f"--python_out={out}",
-                        f"--grpc_python_out={out}", *files])
+    code = protoc.main(
+        ["protoc", f"-I{PROTO}", f"-I{google}", f"--python_out={out}", f"--grpc_python_out={out}", *files]
+    )
     if code != 0:
         sys.exit(f"protoc exited with status {code}")
     sys.path.insert(0, out)
     from quorate.v1 import control_plane_pb2, control_plane_pb2_grpc, status_pb2
+
     return control_plane_pb2, control_plane_pb2_grpc, status_pb2
 
 
@@ -90,6 +92,7 @@ def status(args):
 
 def watch(args):
     """Prints each change. The stream sends the full status, or a heartbeat if nothing changed."""
+
     def follow(client):
         seen = 0
         for message in client.WatchStatus(pb.WatchStatusRequest(from_leader=True, heartbeat_ms=1000)):
@@ -99,12 +102,18 @@ def watch(args):
             seen += 1
             if seen == args.count:
                 break
+
     call_leader(args, follow)
 
 
 def switchover(args):
-    request = pb.SwitchoverRequest(cluster=args.cluster, target=args.to, dry_run=not args.really,
-                                   wait=True, requested_by="examples/python/stubs.py")
+    request = pb.SwitchoverRequest(
+        cluster=args.cluster,
+        target=args.to,
+        dry_run=not args.really,
+        wait=True,
+        requested_by="examples/python/stubs.py",
+    )
     response = call_leader(args, lambda c: c.Switchover(request, timeout=90))
     for problem in response.problems:
         print(f"{problem.message} (rule {problem.rule})")

@@ -25,11 +25,22 @@ def assert_raises(error, action):
 
 
 def types(conn):
-    utc = datetime.timezone.utc
+    utc = datetime.UTC
     values = [
-        7, 2**40, 1.5, decimal.Decimal("12.50"), "zwölf", b"\0\xff", True, None,
-        datetime.date(2024, 2, 29), datetime.datetime(2024, 2, 29, 12, tzinfo=utc), datetime.timedelta(hours=3),
-        uuid.UUID(int=7), [1, 2, None], Jsonb({"a": [1, None]}),
+        7,
+        2**40,
+        1.5,
+        decimal.Decimal("12.50"),
+        "zwölf",
+        b"\0\xff",
+        True,
+        None,
+        datetime.date(2024, 2, 29),
+        datetime.datetime(2024, 2, 29, 12, tzinfo=utc),
+        datetime.timedelta(hours=3),
+        uuid.UUID(int=7),
+        [1, 2, None],
+        Jsonb({"a": [1, None]}),
     ]
     expected = [value.obj if isinstance(value, Jsonb) else value for value in values]
     query = "SELECT " + ", ".join(["%s"] * len(values))
@@ -130,7 +141,7 @@ def results(conn):
         assert sum(1 for _ in cursor) == 950
     conn.commit()
     with conn.cursor() as cursor:
-        assert sum(n for n, in cursor.stream("SELECT generate_series(1, 5000)")) == 12502500
+        assert sum(n for (n,) in cursor.stream("SELECT generate_series(1, 5000)")) == 12502500
     conn.commit()
 
 
@@ -148,7 +159,10 @@ def cancellation(conn):
 
 
 def notifications(port):
-    with psycopg.connect(port=port, autocommit=True) as listener, psycopg.connect(port=port, autocommit=True) as notifier:
+    with (
+        psycopg.connect(port=port, autocommit=True) as listener,
+        psycopg.connect(port=port, autocommit=True) as notifier,
+    ):
         listener.execute("LISTEN news")
         notifier.execute("SELECT pg_notify('news', 'there is some')")
         payloads = [notice.payload for notice in listener.notifies(timeout=20, stop_after=1)]
