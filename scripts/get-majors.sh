@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # Prints the binary directory of each given PostgreSQL major version, one per line, and downloads missing versions:
-# get-majors.sh MAJOR...
+#   get-majors.sh [--retry] MAJOR...
 #
-# Uses the first of: PGBIN_MAJOR (for example PGBIN_19=DIR), /usr/lib/postgresql, an earlier download, conda-forge
-# through micromamba, Debian's packages through apt. Nothing is installed on the machine. Exits with 3 and a hint if a
-# version is not available.
+# Uses the first of: PGBIN_MAJOR (for example PGBIN_19=DIR), an installed server, PGBIN, an earlier download,
+# conda-forge through micromamba, Debian's packages through apt. Nothing is installed on the machine. Exits with 3 and a
+# hint if a version is not available. Many tests ask for the same version, so a failed download is repeated only after
+# an hour, or with --retry.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
@@ -42,24 +43,34 @@ fetch_with_apt() {
   ln -s "usr/lib/postgresql/$1/bin" "$cache/$1/bin"
 }
 
+unavailable() {
+  [ ! -s "$cache/$1.log" ] || tail -n 3 "$cache/$1.log" >&2
+  warn "could not download PostgreSQL $1 with micromamba or apt"
+  warn "hint: set PGBIN_$1 to the directory of its programs, or run: scripts/get-majors.sh --retry $1"
+  exit 3
+}
+
 # Prints the binary directory of one version: find_bin_dir MAJOR
 find_bin_dir() {
-  local major=$1 override_var=PGBIN_$1 method
+  local major=$1 override_var=PGBIN_$1 failed=$cache/$1.failed bin method
   if [ -n "${!override_var:-}" ]; then
     is_complete "${!override_var}" || die "$override_var=${!override_var} does not contain all of: ${programs[*]}"
     printf '%s\n' "${!override_var}"
     return
   fi
-  if is_complete "/usr/lib/postgresql/$major/bin"; then
-    printf '%s\n' "/usr/lib/postgresql/$major/bin"
-    return
-  fi
+  while read -r bin; do
+    if is_complete "$bin" && [ "$(postgres_major "$bin")" = "$major" ]; then
+      print_line "$bin"
+      return
+    fi
+  done <<<"$(postgres_dirs && print_line "${PGBIN:-}")"
   mkdir -p "$cache"
   # A concurrent run waits, and then finds the download.
   exec 9>"$cache/$major.lock"
   flock 9
   for method in cached fetch_with_conda fetch_with_apt; do
     if [ "$method" != cached ]; then
+      [ -n "$retry" ] || [ -z "$(find "$failed" -mmin -60 2>/dev/null)" ] || unavailable "$major"
       rm -rf "${cache:?}/$major"
       "$method" "$major" || continue
     fi
@@ -70,13 +81,16 @@ find_bin_dir() {
     fi
   done
   rm -rf "${cache:?}/$major"
-  [ ! -s "$cache/$major.log" ] || tail -n 3 "$cache/$major.log" >&2
-  warn "could not download PostgreSQL $major with micromamba or apt: install it manually, and" \
-    "set $override_var to the directory of its programs."
-  exit 3
+  touch "$failed"
+  unavailable "$major"
 }
 
-[ $# -gt 0 ] || die "usage: scripts/get-majors.sh MAJOR..."
+retry=
+if [ "${1:-}" = --retry ]; then
+  retry=yes
+  shift
+fi
+[ $# -gt 0 ] || die "usage: scripts/get-majors.sh [--retry] MAJOR..."
 for major in "$@"; do
   [[ $major =~ ^[0-9]+$ ]] || die "invalid major version: $major" "use a number such as 17"
   find_bin_dir "$major"

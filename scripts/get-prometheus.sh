@@ -21,6 +21,7 @@ fetch() {
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/quorate
 prefix=$cache/prometheus
 if [ ! -x "$prefix/usr/bin/prometheus" ]; then
+  has apt-get || die "prometheus not found" "install Prometheus, with promtool, in a directory in PATH"
   mkdir -p "$cache"
   # A concurrent run waits, and then finds the download.
   exec 9>"$cache/prometheus.lock"

@@ -12,6 +12,10 @@ export CARGO_TARGET_DIR
 if ! command -v cargo >/dev/null 2>&1 && [ -x "$HOME/.cargo/bin/cargo" ]; then
   PATH=$HOME/.cargo/bin:$PATH
 fi
+# Debian leaves programs such as iptables out of an ordinary user's PATH.
+PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin
+
+has() { command -v "$1" >/dev/null 2>&1; }
 
 print_line() { printf '%s\n' "$*"; }
 warn() { printf '%s\n' "$*" >&2; }
@@ -27,6 +31,41 @@ die() {
 servers_cache() {
   if [ "$(id -u)" -eq 0 ]; then print_line /var/cache/quorate; else print_line "${XDG_CACHE_HOME:-$HOME/.cache}/quorate"; fi
 }
+
+# Succeeds if a version is not older than another: version_at_least VERSION MINIMUM
+version_at_least() { [[ $1 == [0-9]* ]] && printf '%s\n' "$2" "$1" | sort -C -V; }
+
+# Succeeds if this user can create namespaces, directly or inside a user namespace: can_unshare --pid
+can_unshare() { { unshare "$@" --fork true || unshare --user --map-root-user "$@" --fork true; } 2>/dev/null; }
+
+# Prints the Python that creates virtual environments. Others than the system's may lack the ensurepip module.
+system_python() { if [ -x /usr/bin/python3 ]; then print_line /usr/bin/python3; else print_line python3; fi; }
+
+# The supported major versions of PostgreSQL.
+postgres_major_min=13 postgres_major_max=19
+
+# Prints the major version of the PostgreSQL server in a directory, and fails if it is not supported: postgres_major DIR
+postgres_major() {
+  local pattern='\(PostgreSQL\) ([0-9]+)'
+  [[ $("$1/postgres" --version 2>/dev/null) =~ $pattern ]] &&
+    ((BASH_REMATCH[1] >= postgres_major_min && BASH_REMATCH[1] <= postgres_major_max)) &&
+    print_line "${BASH_REMATCH[1]}"
+}
+
+# Prints the directories of the installed PostgreSQL servers in hanode's order of preference: those of Debian, PGDG's
+# RPMs and SUSE, newest first, and then the one in PATH, as on Fedora and Arch.
+postgres_dirs() {
+  local major bin
+  for ((major = postgres_major_max; major >= postgres_major_min; major--)); do
+    for bin in "/usr/lib/postgresql/$major/bin" "/usr/pgsql-$major/bin" "/usr/lib/postgresql$major/bin"; do
+      [ ! -x "$bin/postgres" ] || print_line "$bin"
+    done
+  done
+  ! has postgres || dirname "$(realpath "$(command -v postgres)")"
+}
+
+# Prints the directory of the PostgreSQL server to use, or nothing if none is installed. PGBIN overrides the search.
+postgres_dir() { print_line "${PGBIN:-$(postgres_dirs | sed -n 1p)}"; }
 
 # Prints the version of a package in Cargo.lock: locked_version NAME
 locked_version() {
@@ -46,6 +85,15 @@ native_dir() {
 }
 
 product_version() { awk -F'"' '/^version =/ { print $2; exit }' "$root/Cargo.toml"; }
+
+# Prints VERSION-REVISION for the packages of a program: package_version HANODE
+# The revision identifies the other packaged files, unless they are from the program's commit.
+package_version() {
+  local version files
+  version=$("$1" --version) || return
+  files=$("$root/scripts/source-id.sh" LICENSE README.md cluster-configs docs packaging scripts) || return
+  if [ "${version#*+}" = "$files" ]; then print_line "${version#* }-1"; else print_line "${version#* }-1.$files"; fi
+}
 
 # Prints the time of the sources, in seconds since 1970.
 source_date() {

@@ -18,10 +18,7 @@ if ! is_up_to_date; then
   if ! is_up_to_date; then
     warn "Creating a Python virtual environment in $environment."
     rm -rf "$environment"
-    # Prefer the system Python: others may lack the ensurepip module.
-    python=/usr/bin/python3
-    [ -x "$python" ] || python=python3
-    "$python" -m venv "$environment"
+    "$(system_python)" -m venv "$environment"
     printf '%s\n' "$wanted" >"$environment/wanted.txt"
     "$environment/bin/pip" install --quiet --disable-pip-version-check --requirement "$environment/wanted.txt"
     mv "$environment/wanted.txt" "$environment/requirements.txt"
