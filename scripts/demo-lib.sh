@@ -87,6 +87,9 @@ option() {
   ' "$dir/$1.toml"
 }
 
+# Adds an option to a node's configuration file, unless it is set: set_default NODE SECTION NAME VALUE
+set_default() { [ -n "$(option "$1" "$2" "$3")" ] || sed -Ei "/^\[+$2\]/a $3 = $4" "$dir/$1.toml"; }
+
 # Succeeds if the demo has a proxy and backups. A directory that an earlier version created has neither.
 has_proxy_and_backups() {
   [ -n "$(option n1 proxy.cluster rw_port)" ] && grep -q '^\[\[backup\.' "$dir/n1.toml"
@@ -103,7 +106,7 @@ use_demo() {
   host=${HACTL_ENDPOINTS%%:*}
   # Debian does not put pg_ctl on the PATH, and pg_dump must be as new as the server.
   version=$(cat "$dir/n1/main/PG_VERSION" 2>/dev/null) || version=none
-  PATH=$dir/bin:$dir/postgresql/$version/bin:/usr/lib/postgresql/$version/bin:$PATH:/usr/sbin:/sbin
+  PATH=$dir/bin:$dir/postgresql/$version/bin:/usr/lib/postgresql/$version/bin:$PATH
 }
 
 # Makes a version of PostgreSQL available under the demo's bin_dir: link_binaries MAJOR BIN_DIR
@@ -154,6 +157,16 @@ has_primary() {
 members_with() { [ "$(grep -o "\"$1\":true" <<<"$status" | wc -l)" -ge "$2" ]; }
 
 healthy() { has_primary && members_with streaming 2; }
+
+# Prints the cluster's status, and a warning if a member in `status` has best-effort fencing.
+show_status() {
+  hactl status
+  [[ $status != *'"fencing":"best-effort"'* ]] || cat <<TEXT
+
+Warning: this host cannot create PID namespaces, so the demo uses best-effort fencing. Failover works, but the kernel
+does not guarantee that an old primary has stopped. Do not run a production cluster this way.
+TEXT
+}
 
 # Repeats a command until it succeeds: wait_for DESCRIPTION COMMAND...
 # Exits at the deadline, or as soon as a node that was started has exited.

@@ -15,6 +15,7 @@ has_proxy_and_backups ||
 for node in "${nodes[@]}"; do
   [ -n "$(daemon_pid "$node")" ] || die "node $node of the demo is not running" "run: make demo"
 done
+[ -s "$dir/password" ] || die "the demo in $dir has not finished starting" "run: make demo"
 exec 9>"$dir/tour.lock"
 flock -n 9 || die "another tour is running in $dir" "wait for it to finish"
 
@@ -28,7 +29,7 @@ if [ -n "$upgrade_to" ]; then
   grep -q '^bin_dir = .*{major}' "$dir/n1.toml" ||
     die "the demo in $dir has no bin_dir for several versions" "to delete its data and create a new one, run: make clean-demo demo"
   print_line "Looking for PostgreSQL $upgrade_to, which is downloaded if it is not installed."
-  new_bin_dir=$("$root/scripts/get-majors.sh" "$upgrade_to" 9>&-)
+  new_bin_dir=$("$root/scripts/get-majors.sh" --retry "$upgrade_to" 9>&-)
   link_binaries "$upgrade_to" "$new_bin_dir"
 fi
 
@@ -251,4 +252,4 @@ check_rows
 wait_for "a primary and two synchronous standbys" redundant
 step "Done. Rows lost: $lost of $acknowledged acknowledged. \`hactl history\` and the web UI show each event."
 print_line
-hactl status
+show_status

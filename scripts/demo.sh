@@ -4,6 +4,7 @@
 #   QUORATE_DEMO_DIR      the demo directory; see demo_dir in demo-lib.sh
 #   QUORATE_DEMO_HOST     the loopback address of a new demo (default: 127.0.0.1), to run several demos at once
 #   QUORATE_DEMO_BIN_DIR  the directory of hanode and hactl (default: the development build)
+#   PGBIN                 the directory of PostgreSQL's programs (default: the newest installed version)
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
@@ -32,18 +33,21 @@ for program in hanode hactl; do
 done
 "$root/scripts/secret.sh" "$dir/secret" >/dev/null
 # The members find their binaries through links, so that the tour can add a version that is not installed.
-for postgres in /usr/lib/postgresql/*/bin/postgres; do
-  [ ! -x "$postgres" ] || link_binaries "$(basename "${postgres%/bin/postgres}")" "${postgres%/postgres}"
-done
+# The preferred directory of a version comes last, and replaces the others.
+while read -r bin; do
+  if major=$(postgres_major "$bin"); then link_binaries "$major" "$(realpath "$bin")"; fi
+done <<<"${PGBIN:-$(postgres_dirs | tac)}"
+[ -d "$dir/postgresql" ] || die "could not find a supported PostgreSQL server${PGBIN:+ in $PGBIN}" "run: scripts/setup.sh run"
 for node in "${nodes[@]}"; do
   # Keep an existing file, which may have been edited.
   if [ ! -e "$dir/$node.toml" ]; then
     config=$(<"$root/cluster-configs/local/$node.toml")
     config=${config//127.0.0.1:/"$new_host:"}
-    [ ! -d "$dir/postgresql" ] ||
-      config=${config/'[[member]]'/$'[[member]]\nbin_dir = "/var/lib/quorate-demo/postgresql/{major}/bin"'}
+    config=${config/'[[member]]'/$'[[member]]\nbin_dir = "/var/lib/quorate-demo/postgresql/{major}/bin"'}
     print_line "${config//\/var\/lib\/quorate-demo/"$dir"}" >"$dir/$node.toml"
   fi
+  can_unshare --pid || set_default "$node" member fencing '"best-effort"  # this host cannot create PID namespaces'
+  can_unshare --net || set_default "$node" backup verify_days '0  # test restores need a network namespace'
 done
 use_demo
 
@@ -81,7 +85,7 @@ printf -v ctl %q "$dir/bin/hactl"
 printf -v superuser_psql 'PGPASSFILE=%q %s psql -U postgres' "$superuser_pgpass" "$ctl"
 
 if ! has_proxy_and_backups; then
-  hactl status
+  show_status
   cat <<TEXT
 
 Web UI:     $web_ui
@@ -113,6 +117,8 @@ wait_for "database $database to be created" create_database
 
 can_connect() { PGPASSWORD=$password PGCONNECT_TIMEOUT=5 psql -X "$(proxy_uri rw_port)" -c ''; }
 wait_for "the proxy to accept connections" can_connect
+# In a resumed demo, the first wait may have ended before a failover.
+wait_for "a primary and two streaming standbys" healthy
 
 uri() {
   local plain
@@ -121,7 +127,7 @@ uri() {
 }
 
 print_line
-hactl status
+show_status
 cat <<TEXT
 
 Web UI:   $web_ui

@@ -3,6 +3,7 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -12,13 +13,19 @@ use quorate_harness::{ClusterPermit, Loopback, STEP_TIMEOUT, hanode_bin, postgre
 struct Demo {
     dir: PathBuf,
     host: String,
+    without_namespaces: bool,
 }
 
 impl Demo {
     /// Runs a script that must succeed, and returns its standard output.
     fn run(&self, script: &str) -> String {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts").join(script);
-        let output = Command::new(path)
+        let mut command = Command::new(path);
+        if self.without_namespaces {
+            // SAFETY: the function only makes system calls, and does not allocate.
+            unsafe { command.pre_exec(deny_namespaces) };
+        }
+        let output = command
             .env("QUORATE_DEMO_DIR", &self.dir)
             .env("QUORATE_DEMO_HOST", &self.host)
             .env(
@@ -41,6 +48,35 @@ impl Demo {
             eprintln!("---- {name}\n{log}");
         }
     }
+}
+
+/// Forbids this process and its descendants to create namespaces, as Docker's seccomp profile does.
+fn deny_namespaces() -> std::io::Result<()> {
+    use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, BPF_W, seccomp_data};
+
+    // A jump skips `jt` instructions if its condition holds, and otherwise `jf`.
+    let op = |code: u32, k: u32, jt, jf| libc::sock_filter { code: code as u16, jt, jf, k };
+    let load = |offset: usize| op(BPF_LD | BPF_W | BPF_ABS, offset as u32, 0, 0);
+    let mut filter = [
+        load(std::mem::offset_of!(seccomp_data, nr)),
+        op(BPF_JMP | BPF_JEQ, libc::SYS_unshare as u32, 3, 0),
+        op(BPF_JMP | BPF_JEQ, libc::SYS_clone as u32, 0, 3),
+        load(std::mem::offset_of!(seccomp_data, args)),
+        op(BPF_JMP | BPF_JSET, (libc::CLONE_NEWPID | libc::CLONE_NEWUSER) as u32, 0, 1),
+        op(BPF_RET, libc::SECCOMP_RET_ERRNO | libc::EPERM as u32, 0, 0),
+        op(BPF_RET, libc::SECCOMP_RET_ALLOW, 0, 0),
+    ];
+    let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
+    // SAFETY: `program` and `filter` outlive the call, which copies them.
+    let is_set = unsafe {
+        libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1_usize, 0_usize, 0_usize, 0_usize) == 0
+            && libc::prctl(
+                libc::PR_SET_SECCOMP,
+                libc::SECCOMP_MODE_FILTER as usize,
+                &raw const program,
+            ) == 0
+    };
+    if is_set { Ok(()) } else { Err(std::io::Error::last_os_error()) }
 }
 
 fn words_starting_with<'a>(text: &'a str, prefix: &str) -> Vec<&'a str> {
@@ -69,6 +105,15 @@ fn http_get(url: &str) -> String {
 
 #[test]
 fn the_demo_starts_and_its_tour_loses_no_rows() {
+    run_demo_and_tour(false);
+}
+
+#[test]
+fn without_namespaces_the_demo_uses_best_effort_fencing() {
+    run_demo_and_tour(true);
+}
+
+fn run_demo_and_tour(without_namespaces: bool) {
     let _permit = ClusterPermit::acquire();
     let loopback = Loopback::take();
     let scratch = quorate_testkit::scratch::dir();
@@ -77,15 +122,21 @@ fn the_demo_starts_and_its_tour_loses_no_rows() {
     std::fs::set_permissions(scratch.path(), traversable).expect("chmod");
     // Kills what is left running after a panic.
     let _reaper = Reaper::watch(scratch.path());
-    let demo = Demo { dir: scratch.path().join("demo"), host: loopback.host(1) };
+    let demo =
+        Demo { dir: scratch.path().join("demo"), host: loopback.host(1), without_namespaces };
 
     let started = demo.run("demo.sh");
+    let warns = started.contains("the demo uses best-effort fencing");
+    assert!(warns || !without_namespaces, "{started}");
     let uris = words_starting_with(&started, "postgresql://");
     assert_eq!(uris.len(), 4, "one URI per kind of port: {started}");
     for uri in &uris {
         assert_eq!(query(uri, "SELECT current_user, current_database()"), "demo|demo");
     }
     query(uris[0], "CREATE TABLE mine AS SELECT 42 AS answer");
+    // Only in its own PID namespace does the postmaster have a PID this low.
+    let lock = std::fs::read_to_string(demo.dir.join("n1/main/postmaster.pid")).expect("read");
+    assert_eq!(warns, !lock.starts_with("2\n"), "{lock}\n{started}");
     let urls = words_starting_with(&started, "http://");
     assert_eq!(urls, [format!("http://{}:8008/", demo.host)]);
     let page = http_get(urls[0]);
