@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_domain::protocol::lease::LeaseTiming;
 use quorate_domain::spec::{
-    self, DatabaseSpec, OptionKind, RoleSpec, SPEC_OPTIONS, mode_name, validate_entries,
-    validate_spec,
+    self, DatabaseSpec, NewClusterOptions, OptionKind, RoleSpec, SPEC_OPTIONS, mode_name,
+    validate_entries, validate_spec,
 };
 use quorate_domain::state::{ClusterSpec, SynchronousMode};
 use quorate_types::{ClusterName, MemberName};
@@ -166,8 +166,7 @@ pub(super) fn read(
     let members = read_bootstrap_members(&mut s);
     let count = members.len();
     let mut spec = ClusterSpec { timing, ..ClusterSpec::new(members.into_iter().collect()) };
-    // Not in `ClusterSpec::new`, which also stands for the defaults of earlier releases.
-    spec.failsafe = count > 1;
+    spec.failsafe = NewClusterOptions::for_members(count).failsafe;
     let strict = s.flag("strict", false);
     let mut nested_problems = Vec::new();
     for key in SPEC_OPTIONS {

@@ -66,8 +66,8 @@ pub use validate::{absent_addresses, machine_warnings};
 use quorate_domain::protocol::lease::LeaseTiming;
 pub use quorate_domain::spec::hba::{self, check_hba_line as hba_problem, check_ident_line};
 pub use quorate_domain::spec::{
-    ConfigProblem, FORMERLY_CONFIGURABLE, MANAGED_SETTINGS, ManagedSetting, former_reason,
-    former_value, is_setting_name, managed_setting,
+    ConfigProblem, FORMERLY_CONFIGURABLE, MANAGED_SETTINGS, ManagedSetting, NewClusterOptions,
+    former_reason, former_value, is_setting_name, managed_setting,
 };
 use quorate_domain::state::ClusterSpec;
 use quorate_types::{ClusterName, MemberName, NodeId, NodeName, Tags, ZoneName};

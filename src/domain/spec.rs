@@ -7,6 +7,7 @@
 pub mod feedback;
 pub mod hba;
 pub mod initdb;
+mod new_cluster;
 mod objects;
 mod options;
 mod patroni;
@@ -21,6 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+pub use new_cluster::NewClusterOptions;
 pub use options::{OptionKind, SPEC_OPTIONS, SpecOption, display_name};
 pub use patroni::patroni_equivalent;
 pub use secrets::{REDACTED, is_secret_name, may_be_secret, redacted_value, without_auth_options};

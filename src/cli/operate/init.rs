@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use clap::Args;
-use quorate_config::{Address, Config};
+use quorate_config::{Address, Config, NewClusterOptions};
 use quorate_types::NodeName;
 
 use super::initdb_args::InitdbArgs;
@@ -284,6 +284,9 @@ fn config_file(args: &InitArgs, nodes: &[InitNode], this: usize) -> String {
         return out;
     }
     let databases = nodes.iter().filter(|n| n.has_postgres);
+    // The parser enables failsafe by the same rule.
+    let NewClusterOptions { early_failover, failsafe: _ } =
+        NewClusterOptions::for_members(databases.clone().count());
     let members = list(databases.map(|n| quoted(&n.name)).collect());
     let networks = args.setup.networks(&args.clients, nodes);
     let rules = networks.iter().map(|c| quoted(&format!("host all all {c} scram-sha-256")));
@@ -301,7 +304,7 @@ fn config_file(args: &InitArgs, nodes: &[InitNode], this: usize) -> String {
          # Fail over after about 1 s instead of 3 s when the primary's node is lost. Until its lease\n\
          # expires, the old primary may serve stale reads and grant locks that the new one also grants.\n\
          # Set this to false if applications use advisory locks for leader election.\n\
-         early_failover = true\n\
+         early_failover = {early_failover}\n\
          # Client authentication rules, as in pg_hba.conf.\n\
          hba = {}\n\n\
          {initdb}# The PostgreSQL instance on this node.\n\
