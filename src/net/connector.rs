@@ -6,6 +6,7 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use nix::sys::socket::{setsockopt, sockopt};
@@ -22,10 +23,13 @@ use tonic::codegen::http::Uri;
 use crate::coalesce::CoalescingStream;
 use crate::connection::PeerConnection;
 use crate::node_certificates::{NODE_SERVER_NAME, untrusted_peer_reason};
+use crate::overlapping::first_outcome;
 use crate::{CallerCredentials, DialOptions, NodeIdentity, PeerTransport, UntrustedPeer};
 
 /// The largest value of `TCP_KEEPCNT` that Linux accepts.
 const KEEPALIVE_PROBES_MAX: u64 = 127;
+/// Time without a response after which another TCP handshake starts beside the open ones.
+const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The TLS connector for gRPC channels to nodes.
 pub(super) struct NodeConnector {
@@ -153,7 +157,8 @@ fn is_plaintext_peer(error: &io::Error, tls_error: Option<&rustls::Error>) -> bo
 
 async fn connect_tcp(address: &str, options: &DialOptions) -> io::Result<TcpStream> {
     let attempt = async {
-        TcpStream::connect(resolver::resolve_socket_addrs(address).await?.as_slice()).await
+        let addresses = resolver::resolve_socket_addrs(address).await?;
+        first_outcome(CONNECT_RETRY_INTERVAL, || TcpStream::connect(addresses.as_slice())).await
     };
     let stream = timeout(options.connect_timeout, attempt).await??;
     stream.set_nodelay(true)?;

@@ -19,6 +19,7 @@ mod https_certificate;
 mod identity;
 mod node_certificates;
 mod open_call;
+mod overlapping;
 mod peer;
 mod peer_secrets;
 mod serve;

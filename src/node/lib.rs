@@ -54,8 +54,9 @@ use crate::telemetry::{Journal, JournalFile};
 
 type Raft = RaftHandle<BootRuntime>;
 
-/// Timeout for connecting to another node.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
+/// Timeout for connecting to another node. It exceeds the longest round trip with which a Raft
+/// leader works, 750 ms by default, because any connection may have to be replaced on such a link.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// Runs the node until it is asked to shut down. `journal` holds its recent log lines.
 ///

@@ -45,9 +45,7 @@ impl DelayedLink {
         // test's address is on the shared one.
         ip(&format!("link add line{node} type bridge"))?;
         ip(&format!("link set line{node} arp off"))?;
-        for port in [format!("near{node}"), format!("v{node}")] {
-            ip(&format!("link set {port} master line{node}"))?;
-        }
+        ip(&format!("link set near{node} master line{node}"))?;
         ip(&format!("link set far{node} master br0"))?;
         for device in ["near", "far", "line"] {
             ip(&format!("link set {device}{node} up"))?;
@@ -58,6 +56,9 @@ impl DelayedLink {
             let times = (delay, jitter, Xorshift::new(seed));
             line.relays.push(std::thread::spawn(move || relay_frames(&from, &to, times, &stopped)));
         }
+        // The node moves last. Frames that are lost during the setup would look like an outage, and
+        // get a slow Raft leader replaced.
+        ip(&format!("link set v{node} master line{node}"))?;
         Ok(line)
     }
 }

@@ -16,7 +16,7 @@ use super::cluster::SimulatedCluster;
 use super::layout::{Layout, ZONES};
 use crate::messages::{CallCounts, FleetSettings, OverloadCounts, ProxyPlacement};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(900);
 const TIMER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 pub struct World {

@@ -37,6 +37,9 @@ use crate::view::{ControllerAvailability, leader};
 
 /// Timeout for a Raft proposal.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for connecting to the node that gets a forwarded API call. It is short, so that the
+/// caller soon learns that the leader is down. No lease depends on these connections.
+const FORWARD_CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Timeout for a Raft read barrier, which ensures that an API read sees the latest committed state.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -66,8 +69,9 @@ impl DaemonSource {
         (identity, secrets): (NodeIdentity, Receiver<Arc<NodeSecrets>>),
         (logs, diagnostics): (NodeLogs, HostDiagnostics),
     ) -> Self {
-        let channels =
-            quorate_net::ChannelPool::new(identity.clone(), crate::dial_options(), Duration::ZERO);
+        let mut options = crate::dial_options();
+        options.connect_timeout = FORWARD_CONNECT_TIMEOUT;
+        let channels = quorate_net::ChannelPool::new(identity.clone(), options, Duration::ZERO);
         let (join_terms, proxies) = (join_terms(config), Arc::default());
         Self {
             view,

@@ -8,9 +8,29 @@ use quorate_harness::{Cluster, DelayedLink, HEAL_TIMEOUT, Mode, Options, Private
 /// Longer than the lease in these tests, so a primary that cannot renew has stopped by then.
 const LEASE_EXPIRY_WAIT: Duration = Duration::from_secs(7);
 
+/// One-way delay of a slow link.
+const DELAY: Duration = Duration::from_millis(225);
+
+/// Failsafe is off, because it would keep a primary running that cannot renew its lease.
 fn options() -> Options {
     let timing = vec!["ttl_ms = 6000".to_owned(), "suspect_ms = 5000".to_owned()];
-    Options { timing, cluster: vec!["shrink_after_ms = 8000".to_owned()], ..Options::default() }
+    let cluster = vec!["shrink_after_ms = 8000".to_owned()];
+    Options { timing, cluster, failsafe: false, early_failover: false, ..Options::shipped_timing() }
+}
+
+/// One lost packet can cost a connection, so a link is usable only if new ones succeed on it.
+#[test]
+fn node_reconnects_over_a_slow_link() {
+    PrivateNetwork::run(3, |network| async {
+        let cluster = Cluster::start_on("slow_reconnect", network, &Options::default()).await;
+        let leader = cluster.stable_leader().await.index;
+        let node = cluster.standbys().await.into_iter().find(|node| node.index != leader).unwrap();
+        node.kill_daemon().await;
+        let _line = DelayedLink::install(node.index, DELAY, Duration::ZERO).unwrap();
+        node.start();
+        // Only reports from after the restart count.
+        cluster.wait_healthy().await;
+    });
 }
 
 #[test]
@@ -23,8 +43,7 @@ fn only_blocked_replication_causes_a_failover() {
         let (since, writers) = (Instant::now(), vec![cluster.writer(Mode::Held)]);
 
         eprintln!("-- every round trip to the Raft leader takes 0.45 s");
-        let line =
-            DelayedLink::install(leader, Duration::from_millis(225), Duration::ZERO).unwrap();
+        let line = DelayedLink::install(leader, DELAY, Duration::ZERO).unwrap();
         tokio::time::sleep(LEASE_EXPIRY_WAIT).await;
         drop(line);
         assert_eq!(cluster.wait_healthy().await.epoch(), epoch, "slow replies caused a failover");
