@@ -51,6 +51,9 @@ fn quiet_primary() -> Postgres {
     let server = Postgres::primary();
     server.psql("ALTER SYSTEM SET autovacuum = off");
     server.psql("SELECT pg_reload_conf()");
+    // In a cluster, the agent's slot retains unarchived WAL. Without one, a checkpoint removes a
+    // segment once `archive_command` has copied it, even during the shutdown that completed it.
+    server.psql("SELECT pg_create_physical_replication_slot('keep_wal', true)");
     server.psql("CREATE TABLE t (id int)");
     create_server_dir(server.root.path().join("north"));
     server
