@@ -5,7 +5,7 @@
 
 use serde::Serialize;
 
-use super::plan::FaultPlan;
+use super::plan::{FaultPlan, Topology};
 
 /// Error in reading a plan.
 #[derive(Debug, thiserror::Error)]
@@ -29,14 +29,20 @@ fn list<T: Serialize>(values: &[T]) -> String {
     format!("[\n{}\n  ]", lines.join(",\n"))
 }
 
+/// Formats a further field of an object, unless it is empty.
+fn field<T: Serialize>(name: &str, values: &[T]) -> String {
+    if values.is_empty() { String::new() } else { format!(", \"{name}\": {}", line(&values)) }
+}
+
 /// Serializes a plan.
 pub fn write(plan: &FaultPlan) -> String {
     let FaultPlan { seed, horizon_ms, heal_ms, topology, settings, faults, operations } = plan;
+    let Topology { nodes, zones, file_clones } = topology;
+    let topology = list(nodes) + &field("zones", zones) + &field("file_clones", file_clones);
     format!(
         "{{\n  \"seed\": {seed},\n  \"horizon_ms\": {horizon_ms},\n  \"heal_ms\": {heal_ms},\n  \
-         \"topology\": {{\"nodes\": {}}},\n  \"settings\": {},\n  \"faults\": {},\n  \
+         \"topology\": {{\"nodes\": {topology}}},\n  \"settings\": {},\n  \"faults\": {},\n  \
          \"operations\": {}\n}}\n",
-        list(&topology.nodes),
         line(settings),
         list(faults),
         list(operations)
@@ -59,8 +65,9 @@ mod tests {
 
     #[test]
     fn plan_round_trips_through_text() {
-        for seed in 0..300 {
-            let plan = generate(seed, Profile::All);
+        let others = (0..300).zip(Profile::ALL.iter().map(|(_, profile)| *profile).cycle());
+        for (seed, profile) in (0..300).map(|seed| (seed, Profile::All)).chain(others) {
+            let plan = generate(seed, profile);
             let text = write(&plan);
             assert_eq!(read(&text).unwrap(), plan, "{text}");
             let faults = text.lines().filter(|l| l.starts_with("    {\"at_ms\"")).count();
