@@ -10,7 +10,7 @@ use quorate_sim::run::failure::{load_plan, run_and_report, save_plan, shrink_fai
 use quorate_sim::run::mutant_search;
 use quorate_sim::run::outcome::{RunOutcome, ViolationSummary};
 use quorate_sim::run::runner::{Verbosity, run_plan};
-use quorate_world::schedule::{self, FaultPlan, Profile};
+use quorate_world::schedule::{self, FaultPlan, OptionSet, Profile};
 
 // Abort the process if simulated code uses real time or real randomness.
 quorate_world::tripwire!();
@@ -45,6 +45,11 @@ impl ValueEnum for ProfileName {
     }
 }
 
+fn parse_options(name: &str) -> Result<OptionSet, String> {
+    let found = OptionSet::ALL.into_iter().find(|options| options.name() == name);
+    found.ok_or_else(|| format!("use one of {}", OptionSet::ALL.map(OptionSet::name).join(", ")))
+}
+
 #[derive(Debug, Subcommand)]
 enum SimCommand {
     /// Run many seeds.
@@ -64,6 +69,9 @@ enum SimCommand {
         /// Kind of plans to generate.
         #[arg(long, default_value = "all")]
         profile: ProfileName,
+        /// Use these options instead of the seed's: shipped, failsafe, early or neither.
+        #[arg(long, value_parser = parse_options)]
+        options: Option<OptionSet>,
         /// Replace Raft with a simplified consensus model, which makes runs faster.
         #[arg(long)]
         fast: bool,
@@ -154,6 +162,9 @@ struct PlanSelection {
     /// Kind of plan to generate from the seed.
     #[arg(long, default_value = "all")]
     profile: ProfileName,
+    /// Use these options instead of the seed's: shipped, failsafe, early or neither.
+    #[arg(long, value_parser = parse_options, conflicts_with = "plan")]
+    options: Option<OptionSet>,
     /// Replace Raft with a simplified consensus model.
     #[arg(long, conflicts_with = "plan")]
     fast: bool,
@@ -174,7 +185,13 @@ impl PlanSelection {
         }
         match (&self.plan, self.seed) {
             (Some(path), _) => load_plan(path),
-            (None, Some(seed)) => Ok(schedule::generate(seed, self.profile.0).fast(self.fast)),
+            (None, Some(seed)) => {
+                let options = self.options.unwrap_or_else(|| match self.without {
+                    Some(_) => mutant_search::OPTIONS,
+                    None => OptionSet::of_seed(seed),
+                });
+                Ok(schedule::generate_with(seed, self.profile.0, options).fast(self.fast))
+            }
             (None, None) => Err("specify --seed or --plan".to_owned()),
         }
     }
@@ -199,13 +216,15 @@ fn run(command: SimCommand) -> Result<bool, String> {
             jobs,
             verify,
             profile,
+            options,
             fast,
             violations_max,
             shrink_runs,
             out,
         } => {
             let profile = profile.0;
-            let campaign = Campaign { from, seeds, jobs, profile, fast, verify, violations_max };
+            let campaign =
+                Campaign { from, seeds, jobs, profile, options, fast, verify, violations_max };
             run_campaign(&campaign, shrink_runs, &out)
         }
         SimCommand::Replay { which, trace } => {
@@ -263,7 +282,9 @@ fn print_violation(outcome: &RunOutcome, campaign: &Campaign) {
         let (seed, seconds) = (outcome.seed, *at_us as f64 / 1e6);
         println!("seed {seed}: {rule} violated at {seconds:.3} s: {what}");
         let fast = if campaign.fast { " FAST=1" } else { "" };
-        println!("  to reproduce: make sim SEED={seed} PROFILE={}{fast}", campaign.profile.name());
+        let options = campaign.options.map(|options| format!(" OPTIONS={}", options.name()));
+        let (profile, options) = (campaign.profile.name(), options.unwrap_or_default());
+        println!("  to reproduce: make sim SEED={seed} PROFILE={profile}{options}{fast}");
     }
 }
 

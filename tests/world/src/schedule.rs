@@ -13,6 +13,7 @@ mod generate;
 mod json;
 mod maintenance;
 mod operation;
+mod options;
 mod overload;
 mod plan;
 mod random_faults;
@@ -28,9 +29,10 @@ pub use fault::{Fault, FaultKind};
 pub use fault_target::{
     DiskSelector, Links, NodeIndex, NodeSelector, ProcessSelector, Roles, Traffic, WipeScope,
 };
-pub use generate::{Profile, generate};
+pub use generate::{Profile, generate, generate_with};
 pub use json::{ReadError, read, write};
 pub use operation::{OperatorAction, PlannedOperation, SpecChange, Trigger, TriggerEvent};
+pub use options::OptionSet;
 pub use plan::{
     CallCosts, ClockClass, ControllerRole, DiskClass, FailoverBounds, FaultPlan, Guarantees,
     MemberPlan, NodePlan, PlanSettings, Topology, Workload,

@@ -11,7 +11,7 @@ use std::sync::mpsc;
 use std::thread;
 
 use quorate_world::check::CheckRule;
-use quorate_world::schedule::{self, FaultPlan, Profile};
+use quorate_world::schedule::{self, FaultPlan, OptionSet, Profile};
 
 use super::outcome::{CampaignStats, RunOutcome, ViolationSummary};
 use super::runner::{Verbosity, run_plan};
@@ -27,6 +27,8 @@ pub struct Campaign {
     pub jobs: u64,
     /// Kind of plans to generate.
     pub profile: Profile,
+    /// Options of all plans, instead of those that each seed draws.
+    pub options: Option<OptionSet>,
     /// Whether to replace Raft with the fast consensus model.
     pub fast: bool,
     /// Whether to repeat each run in a separate process and compare the hashes.
@@ -48,11 +50,12 @@ pub fn run_catching_panics(plan: &FaultPlan) -> RunOutcome {
 }
 
 /// Repeats a run in a new process and returns its trace hash.
-fn hash_in_subprocess(seed: u64, profile: Profile, fast: bool) -> Result<u64, String> {
+fn hash_in_subprocess(campaign: &Campaign, seed: u64) -> Result<u64, String> {
     let program = std::env::current_exe().map_err(|e| e.to_string())?;
     let output = Command::new(program)
-        .args(["outcome", "--seed", &seed.to_string(), "--profile", profile.name()])
-        .args(fast.then_some("--fast"))
+        .args(["outcome", "--seed", &seed.to_string(), "--profile", campaign.profile.name()])
+        .args(["--options", campaign.options_of(seed).name()])
+        .args(campaign.fast.then_some("--fast"))
         .output()
         .map_err(|e| e.to_string())?;
     let outcome: RunOutcome = serde_json::from_slice(&output.stdout)
@@ -64,7 +67,7 @@ fn run_seed(campaign: &Campaign, seed: u64) -> RunOutcome {
     let plan = campaign.plan(seed);
     let mut outcome = run_catching_panics(&plan);
     if campaign.verify && outcome.found.is_none() {
-        let what = match hash_in_subprocess(seed, campaign.profile, campaign.fast) {
+        let what = match hash_in_subprocess(campaign, seed) {
             Ok(hash) if hash == outcome.hash => None,
             Ok(hash) => Some(format!(
                 "the run is not deterministic: hash {:016x} in this process, {hash:016x} in \
@@ -82,7 +85,11 @@ fn run_seed(campaign: &Campaign, seed: u64) -> RunOutcome {
 impl Campaign {
     /// Generates the plan for a seed.
     pub fn plan(&self, seed: u64) -> FaultPlan {
-        schedule::generate(seed, self.profile).fast(self.fast)
+        schedule::generate_with(seed, self.profile, self.options_of(seed)).fast(self.fast)
+    }
+
+    fn options_of(&self, seed: u64) -> OptionSet {
+        self.options.unwrap_or_else(|| OptionSet::of_seed(seed))
     }
 
     /// Runs all seeds and calls `each` as every run finishes. Returns the totals and the failed

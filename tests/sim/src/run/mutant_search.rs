@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use quorate_domain::mutant::disable_rule;
 use quorate_types::lock::MutexExt;
-use quorate_world::schedule::{self, FaultPlan, Profile};
+use quorate_world::schedule::{self, FaultPlan, OptionSet, Profile};
 use serde::{Deserialize, Serialize};
 
 use super::campaign::run_catching_panics;
@@ -42,6 +42,9 @@ pub struct SearchResult {
     pub endless: bool,
 }
 
+/// The options under which mutants run. Failsafe hides a lost lease, and early failover permits two
+/// open servers.
+pub const OPTIONS: OptionSet = OptionSet::Neither;
 /// Extra time that a search may take beyond its limit, because a run in progress is not
 /// interrupted.
 const SEARCH_GRACE: Duration = Duration::from_secs(60);
@@ -90,18 +93,15 @@ pub fn profiles(case: &MutantCase) -> &'static [Profile] {
 }
 
 /// Returns the plan for a run and the name of its profile.
-fn plan_for_run(
-    case: &MutantCase,
-    seed: u64,
-    run: u64,
-) -> Result<(FaultPlan, &'static str), String> {
+fn plan_for_run(case: &MutantCase, seed: u64) -> Result<(FaultPlan, &'static str), String> {
     let profiles = profiles(case);
     if case.precondition == Precondition::Directed {
         let path = format!("{}/directed/{}.json", env!("CARGO_MANIFEST_DIR"), case.name());
         return Ok((FaultPlan { seed, ..load_plan(Path::new(&path))? }, DIRECTED));
     }
-    let profile = profiles[(run % profiles.len() as u64) as usize];
-    Ok((schedule::generate(seed, profile).fast(case.run_kind == RunKind::Fast), profile.name()))
+    let profile = profiles[(seed.saturating_sub(1) % profiles.len() as u64) as usize];
+    let plan = schedule::generate_with(seed, profile, OPTIONS);
+    Ok((plan.fast(case.run_kind == RunKind::Fast), profile.name()))
 }
 
 /// Runs seeds with a mutant in this process until a plan fails with the mutant and passes without
@@ -118,7 +118,7 @@ pub fn search(case: &MutantCase, limits: SearchLimits) -> Result<SearchResult, S
             break;
         }
         let seed = limits.from + run;
-        let (plan, profile) = plan_for_run(case, seed, run)?;
+        let (plan, profile) = plan_for_run(case, seed)?;
         disable_rule(Some(case.mutant));
         let outcome = run_catching_panics(&plan);
         disable_rule(None);

@@ -7,6 +7,7 @@ use quorate_types::Tags;
 
 use super::fault_target::NodeSelector;
 use super::operation::{OperatorAction, PlannedOperation, SpecChange};
+use super::options::OptionSet;
 use super::plan::{
     ClockClass, ControllerRole, DiskClass, FaultPlan, MemberPlan, NodePlan, PlanSettings, Topology,
     Workload,
@@ -195,6 +196,18 @@ const HEAL_MS: u64 = 120_000;
 /// Generates the plan of a seed deterministically. Changing this function changes what each seed
 /// means, so failing plans are saved as text.
 pub fn generate(seed: u64, profile: Profile) -> FaultPlan {
+    generate_with(seed, profile, OptionSet::of_seed(seed))
+}
+
+/// Generates the plan of a seed with `options` instead of those that the seed draws.
+pub fn generate_with(seed: u64, profile: Profile, options: OptionSet) -> FaultPlan {
+    let mut plan = base_plan(seed, profile);
+    options.enable_in(&mut plan.settings.spec);
+    plan
+}
+
+/// Generates a plan that has failsafe or early failover only if its faults are aimed at them.
+pub(super) fn base_plan(seed: u64, profile: Profile) -> FaultPlan {
     if profile == Profile::Maintenance {
         return super::maintenance::plan(seed);
     }

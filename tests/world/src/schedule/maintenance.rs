@@ -1,7 +1,7 @@
 //! Drains and orderly shutdowns, added to the faults of another plan.
 
 use super::fault_target::NodeSelector;
-use super::generate::{Profile, generate};
+use super::generate::{Profile, base_plan};
 use super::operation::{OperatorAction, PlannedOperation};
 use super::plan::FaultPlan;
 use super::random_faults::START_MS;
@@ -11,7 +11,7 @@ use super::rng::Rng;
 const BASES: [Profile; 4] = [Profile::Crashes, Profile::Operator, Profile::Data, Profile::Jobs];
 
 pub(super) fn plan(seed: u64) -> FaultPlan {
-    let mut plan = generate(seed, BASES[(seed % 4) as usize]);
+    let mut plan = base_plan(seed, BASES[(seed % 4) as usize]);
     plan.settings.upgraded = true;
     let mut rng = Rng::new(seed, 31);
     let mut at_ms = START_MS + rng.below(4000);

@@ -4,7 +4,7 @@ use quorate_domain::state::ClusterSpec;
 
 use super::fault::{Fault, FaultKind};
 use super::fault_target::{NodeSelector, ProcessSelector};
-use super::generate::{Profile, generate};
+use super::generate::{Profile, base_plan};
 use super::plan::{CallCosts, FailoverBounds, FaultPlan, Topology};
 use super::rng::Rng;
 use super::witnesses;
@@ -18,11 +18,11 @@ const AFTERMATH_MS: u64 = 13_000;
 /// Calls cost more than on real hardware, so that fewer of them saturate the leader.
 const COSTS: CallCosts = CallCosts { receive_us: 100, serve_us: 1900, renew_us: 100 };
 
-/// Returns the plan of a seed. Four consecutive seeds cover all kinds of plans, and the next four
-/// repeat them in failsafe mode. The next eight repeat all that with the pacing of 10,000 clusters.
+/// Returns the plan of a seed. Four consecutive seeds cover all kinds of plans. Every other group
+/// of eight seeds has the pacing of 10,000 clusters.
 pub(super) fn plan(seed: u64) -> FaultPlan {
     let mut rng = Rng::new(seed, 41);
-    let mut plan = generate(seed, Profile::Calm);
+    let mut plan = base_plan(seed, Profile::Calm);
     plan.operations.clear();
     plan.horizon_ms = BEGIN_MS + LENGTH_MS + AFTERMATH_MS;
     plan.topology = witnesses::topology();
@@ -36,7 +36,6 @@ pub(super) fn plan(seed: u64) -> FaultPlan {
     let settings = &mut plan.settings;
     let members = plan.topology.members().into_iter().map(Topology::member_name);
     settings.spec = ClusterSpec::new(members.collect());
-    settings.spec.failsafe = seed / 4 % 2 == 1;
     settings.upgraded = true;
     settings.paced_clusters = (seed / 8 % 2 == 1).then_some(10_000);
     settings.call_costs = Some(COSTS);

@@ -4,7 +4,7 @@ use quorate_domain::protocol::lease::LeaseTiming;
 
 use super::fault::{Fault, FaultKind};
 use super::fault_target::NodeSelector;
-use super::generate::{Profile, generate};
+use super::generate::{Profile, base_plan};
 use super::operation::{OperatorAction, PlannedOperation, SpecChange};
 use super::plan::FaultPlan;
 use super::random_faults::START_MS;
@@ -15,7 +15,7 @@ use super::rng::Rng;
 pub(super) fn plan(seed: u64) -> FaultPlan {
     let mut rng = Rng::new(seed, 3);
     let base = *rng.pick(&[Profile::Rude, Profile::Rude, Profile::Failsafe, Profile::Early]);
-    let mut plan = generate(seed, base);
+    let mut plan = base_plan(seed, base);
     plan.settings.upgraded = true;
     match seed % 2 {
         0 => lose_primary_during_change(&mut rng, &mut plan),

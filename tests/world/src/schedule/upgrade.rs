@@ -2,7 +2,7 @@
 
 use super::fault::{Fault, FaultKind};
 use super::fault_target::{DiskSelector, Links, NodeSelector, Traffic, WipeScope};
-use super::generate::{Profile, generate};
+use super::generate::{Profile, base_plan};
 use super::operation::{OperatorAction, PlannedOperation, Trigger, TriggerEvent};
 use super::plan::FaultPlan;
 use super::random_faults::START_MS;
@@ -54,7 +54,7 @@ struct UpgradeScript {
 }
 
 pub(super) fn plan(seed: u64) -> FaultPlan {
-    let plan = generate(seed, BASES[(seed % BASES.len() as u64) as usize]);
+    let plan = base_plan(seed, BASES[(seed % BASES.len() as u64) as usize]);
     let mut script = UpgradeScript { rng: Rng::new(seed, 41), plan, at_ms: START_MS + 4000 };
     script.adjust_base();
     let members = script.plan.topology.members().len();

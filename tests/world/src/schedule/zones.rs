@@ -5,7 +5,7 @@ use quorate_types::{Tags, ZoneName};
 
 use super::fault::{Fault, FaultKind};
 use super::fault_target::NodeSelector;
-use super::generate::{Profile, generate};
+use super::generate::{Profile, base_plan};
 use super::operation::OperatorAction;
 use super::plan::{FailoverBounds, FaultPlan};
 use super::random_faults::START_MS;
@@ -15,7 +15,7 @@ use super::rng::Rng;
 /// zones are lost among other faults; and the same with one member that has no zone.
 pub(super) fn plan(seed: u64) -> FaultPlan {
     let mut rng = Rng::new(seed, 4);
-    let mut plan = generate(seed, Profile::Five);
+    let mut plan = base_plan(seed, Profile::Five);
     let mut zones = match seed % 3 {
         2 => ["a", "a", "b", "c", ""],
         _ => ["a", "a", "b", "b", "c"],
@@ -45,7 +45,6 @@ fn adjust(rng: &mut Rng, plan: &mut FaultPlan) {
     spec.synchronous =
         if rng.percent(15) { SynchronousMode::Priority } else { SynchronousMode::Quorum };
     (spec.write_quorum_min, spec.max_lag_bytes) = (1, None);
-    (spec.early_takeover, spec.failsafe) = (rng.percent(40), rng.percent(20));
     spec.preferred_zone = ZoneName::new(*rng.pick(&["a", "b", "c", "", ""])).ok();
 }
 
