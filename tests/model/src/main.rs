@@ -2,12 +2,13 @@
 //! domain code.
 //!
 //! ```text
-//! quorate-model quick|full [--only NAME] [--trace]
+//! quorate-model quick|full [--group NAME] [--only NAME] [--serial] [--trace]
 //! ```
 //!
 //! Each exploration prints one line. The exit status is 1 if any has an unexpected result: the
 //! unmodified protocol must have no counterexample, and every mutant must have one. `--only` runs
 //! the explorations whose name starts with NAME, and `--trace` prints the counterexamples.
+//! `--group` runs one of `GROUPS`, and `--serial` uses one thread instead of two.
 
 #![forbid(unsafe_code)]
 
@@ -20,9 +21,23 @@ use std::process::ExitCode;
 
 use report::{Expected, ExplorationResult, Scale, Selection};
 
+type ExploreFn = fn(Scale) -> Vec<ExplorationResult>;
+
+const GROUPS: [(&str, ExploreFn); 7] = [
+    ("lease", lease::run),
+    ("data", data::run),
+    ("timing", lease::timing_change::run),
+    ("failsafe", lease::failsafe_quorum::run),
+    ("upgrade", upgrade::run),
+    ("lease-mutants", lease::mutations),
+    ("data-mutants", data::mutations),
+];
+
 fn main() -> ExitCode {
     let mut scale = None;
     let mut only = None;
+    let mut group = None;
+    let mut serial = false;
     let mut trace = false;
     let mut args = std::env::args().skip(1);
     while let Some(arg) = args.next() {
@@ -30,25 +45,27 @@ fn main() -> ExitCode {
             "quick" => scale = Some(Scale::Quick),
             "full" => scale = Some(Scale::Full),
             "--trace" => trace = true,
+            "--serial" => serial = true,
+            "--group" => group = args.next(),
             "--only" => only = args.next(),
             _ => scale = None,
         }
     }
     let Some(scale) = scale else {
-        eprintln!("usage: quorate-model quick|full [--only NAME] [--trace]");
+        eprintln!(
+            "usage: quorate-model quick|full [--group NAME] [--only NAME] [--serial] [--trace]"
+        );
         return ExitCode::from(2);
     };
-    report::select(Selection { only, trace });
-    let parts: [fn(Scale) -> Vec<ExplorationResult>; 7] = [
-        lease::run,
-        data::run,
-        lease::mutations,
-        lease::timing_change::run,
-        lease::failsafe_quorum::run,
-        data::mutations,
-        upgrade::run,
-    ];
-    let outcomes: Vec<ExplorationResult> = parts.iter().flat_map(|part| part(scale)).collect();
+    report::select(Selection { only, serial, trace });
+    let mut groups = GROUPS.to_vec();
+    groups.retain(|(name, _)| group.as_deref().is_none_or(|group| group == *name));
+    if groups.is_empty() {
+        let names = GROUPS.map(|(name, _)| name).join(", ");
+        eprintln!("no group has this name; the groups are {names}");
+        return ExitCode::from(2);
+    }
+    let outcomes: Vec<ExplorationResult> = groups.iter().flat_map(|(_, run)| run(scale)).collect();
     let unexpected: Vec<&ExplorationResult> =
         outcomes.iter().filter(|o| !o.as_expected()).collect();
     let states: usize = outcomes.iter().map(|o| o.states).sum();

@@ -90,6 +90,8 @@ impl ExplorationResult {
 pub struct Selection {
     /// Name prefix of the explorations to run.
     pub only: Option<String>,
+    /// Whether only one thread explores.
+    pub serial: bool,
     /// Whether counterexamples are printed.
     pub trace: bool,
 }
@@ -104,6 +106,11 @@ pub fn select(selection: Selection) {
 /// Returns the selection. The default is all explorations, without traces.
 pub fn selection() -> &'static Selection {
     SELECTION.get_or_init(Selection::default)
+}
+
+/// Returns the number of threads that may explore at a time.
+pub fn threads() -> usize {
+    if selection().serial { 1 } else { 2 }
 }
 
 /// Checks whether the exploration with this name is selected.

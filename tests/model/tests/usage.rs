@@ -1,5 +1,4 @@
-//! Tests the model checker's usage errors. `make test` also runs the explorations with the binary
-//! that cargo builds for these tests.
+//! Tests the model checker's usage errors.
 
 use std::process::Command;
 

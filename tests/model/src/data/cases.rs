@@ -335,8 +335,8 @@ fn mutants() -> Vec<Case> {
     ]
 }
 
-/// Checks the unmodified protocol, in which every property must hold. Runs two explorations at a
-/// time.
+/// Checks the unmodified protocol, in which every property must hold. Runs one exploration per
+/// thread.
 pub fn run(scale: Scale) -> Vec<ExplorationResult> {
     let cases = match scale {
         Scale::Quick => quick(),
@@ -345,7 +345,7 @@ pub fn run(scale: Scale) -> Vec<ExplorationResult> {
     let cases: Vec<Case> = cases.into_iter().filter(|c| report::is_selected(c.name)).collect();
     let (next, outcomes) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
-        for _ in 0..2 {
+        for _ in 0..report::threads() {
             scope.spawn(|| {
                 while let Some(case) = cases.get(next.fetch_add(1, Ordering::Relaxed)) {
                     let outcome = case.explore();

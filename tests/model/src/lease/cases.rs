@@ -71,7 +71,7 @@ where
     }
     let started = Instant::now();
     // With one thread the counterexample is the shortest.
-    let threads = if expected == Expected::Holds { 2 } else { 1 };
+    let threads = if expected == Expected::Holds { report::threads() } else { 1 };
     let checker = model()
         .checker()
         .threads(threads)
