@@ -394,7 +394,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
                 .old_data
                 .filter(|_| matches!(inner.epoch_memory.old_data_found, Some((true, _)))),
             about: NodeInfo {
-                hanode: env!("CARGO_PKG_VERSION").to_owned(),
+                hanode: quorate_types::version::get().to_owned(),
                 postgresql: self.database.version(),
                 wall: self.clock.wall(),
                 level: FeatureLevel::KNOWN,

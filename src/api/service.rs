@@ -110,10 +110,11 @@ impl Api {
         let cluster = request::cluster_or_all(&request.cluster)?;
         let call = self.queues.admit(cluster.as_ref())?;
         let state = self.operations.confirmed_state().await?;
+        let versions = doctor::controller_versions(&*self.operations.source, &state).await;
         let diagnosis = call.queue.run(move |node| {
             let view = node.view();
             let proxies = node.proxies().recent(view.now);
-            doctor::diagnose(view, &state, &proxies, cluster.as_ref())
+            doctor::diagnose(view, &state, &proxies, &versions, cluster.as_ref())
         });
         diagnosis.await
     }

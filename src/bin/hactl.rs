@@ -4,5 +4,6 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
+    quorate_types::version::set(quorate_build_id::version!());
     quorate_cli::main()
 }

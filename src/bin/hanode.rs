@@ -16,7 +16,7 @@ use quorate_node::{container, stop, telemetry};
 
 /// The Quorate node daemon: high availability, connection routing and backups for PostgreSQL.
 #[derive(Debug, Parser)]
-#[command(name = "hanode", version)]
+#[command(name = "hanode", version = quorate_types::version::get())]
 struct Arguments {
     #[command(subcommand)]
     command: NodeCommand,
@@ -133,6 +133,7 @@ fn parse_stop_timeout(text: &str) -> Result<std::time::Duration, String> {
 }
 
 fn main() -> ExitCode {
+    quorate_types::version::set(quorate_build_id::version!());
     // The guard is a subcommand of this program. It must start before any thread is spawned or file
     // is opened.
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();

@@ -261,7 +261,7 @@ fn build_snapshot(view: &NodeView, now: BootTime, wall: WallMillis) -> NodeSnaps
         wall,
         control_plane: view.control_plane.clone(),
         node: view.node.clone(),
-        version: env!("CARGO_PKG_VERSION"),
+        version: quorate_types::version::get(),
         members: view.agent.as_ref().map(|agent| agent.members.clone()).unwrap_or_default(),
         last_contact: view.agent.as_ref().and_then(|agent| agent.received_at),
         clusters: view

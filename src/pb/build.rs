@@ -10,6 +10,9 @@ use std::{env, fs};
 /// Package of the public API. `hactl` also prints its messages as JSON.
 const PUBLIC: &str = "quorate.v1";
 
+// Recompiles this crate for each checkout; see `quorate_types::version`.
+const _: Option<&str> = option_env!("QUORATE_CHECKOUT");
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=build.rs");
     let root = Path::new(&env::var("CARGO_MANIFEST_DIR")?).join("../../proto").canonicalize()?;

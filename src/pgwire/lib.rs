@@ -7,3 +7,6 @@ pub mod protocol;
 pub mod quote;
 pub mod sql;
 pub mod tls;
+
+// Recompiles this crate for each checkout; see `quorate_types::version`.
+const _: Option<&str> = option_env!("QUORATE_CHECKOUT");

@@ -10,6 +10,7 @@ pub mod lock;
 pub mod pg_status;
 pub mod plural;
 pub mod shell;
+pub mod version;
 
 use std::fmt;
 use std::str::FromStr;

@@ -12,7 +12,7 @@ mod scanner;
 
 /// The crates in `src/`, lowest layer first. A crate may depend only on crates in lower layers.
 const LAYERS: &[&[&str]] = &[
-    &["types", "pgwire", "pb"],
+    &["types", "pgwire", "pb", "build-id"],
     &["host", "domain"],
     &["net", "guard", "config", "http", "raft", "agent-rpc"],
     &["client", "api", "postgres", "store", "controller", "agent"],

@@ -15,12 +15,40 @@ use quorate_types::{ClusterName, MemberName};
 use crate::convert::diagnosis;
 use crate::error::Error;
 use crate::handlers::status::find_cluster;
+use crate::source::NodeSource;
+use crate::timer::with_timeout;
+
+/// Timeout for querying the versions of the controllers. Another check reports an unreachable one.
+const VERSIONS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Returns the versions of the controllers by name. Returns none if a cluster has a member on each
+/// controller, because `cluster.versions` then compares them.
+pub(crate) async fn controller_versions(
+    source: &dyn NodeSource,
+    state: &ControlState,
+) -> BTreeMap<String, String> {
+    let view = source.view();
+    let is_covered = state.clusters.iter().any(|(_, cluster)| {
+        let has_member = |node: &str| cluster.members.values().any(|m| m.node.as_str() == node);
+        view.controllers.iter().all(|controller| has_member(&controller.name))
+    });
+    if is_covered {
+        return BTreeMap::new();
+    }
+    let mut versions = with_timeout(VERSIONS_TIMEOUT, source.versions()).await.unwrap_or_default();
+    versions.insert(view.node_id, quorate_types::version::get().to_owned());
+    view.controllers
+        .iter()
+        .filter_map(|c| Some((c.name.clone(), versions.remove(&c.id)?)))
+        .collect()
+}
 
 /// Diagnoses the control plane and one or all clusters.
 pub(crate) fn diagnose(
     view: Arc<NodeView>,
     state: &ControlState,
     proxies: &[v1::Proxy],
+    versions: &BTreeMap<String, String>,
     only: Option<&ClusterName>,
 ) -> Result<v1::DiagnoseResponse, Error> {
     let clusters: Vec<(&ClusterName, &ClusterState)> = match only {
@@ -30,6 +58,7 @@ pub(crate) fn diagnose(
     let snapshot = DoctorSnapshot::new(view);
     let mut findings = snapshot.controller_findings();
     findings.extend(doctor::check_drained_nodes(state).iter().map(|d| diagnosis("", d)));
+    findings.extend(doctor::check_controller_versions(versions).map(|d| diagnosis("", &d)));
     let mut proxy_names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for proxy in proxies {
         for served in &proxy.clusters {
@@ -140,5 +169,57 @@ fn voter(view: &NodeView, controller: &ControllerInfo) -> Voter {
         zone: view.controller_zone(controller).cloned(),
         address: controller.address.clone(),
         advertised: advertised_address(view, &controller.name),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_domain::CommandReply;
+    use quorate_domain::state::command::Command;
+    use quorate_host::watch::{Receiver, Sender};
+    use quorate_types::{NodeId, WallMillis};
+
+    use super::*;
+    use crate::source::ProposeError;
+
+    /// The leader of two controllers without members. The other one has this version, or hangs.
+    struct Witnesses(Option<&'static str>);
+
+    #[tonic::async_trait]
+    impl NodeSource for Witnesses {
+        fn watch_view(&self) -> Receiver<Arc<NodeView>> {
+            let controller =
+                |id| ControllerInfo { id, name: format!("n{id}"), ..Default::default() };
+            let controllers = vec![controller(1), controller(2)];
+            Sender::new(Arc::new(NodeView { node_id: 1, controllers, ..Default::default() }))
+                .subscribe()
+        }
+        async fn propose(&self, _: Command) -> Result<CommandReply, ProposeError> {
+            Err(ProposeError::Unknown)
+        }
+        async fn read_barrier(&self) -> Result<(), ProposeError> {
+            Ok(())
+        }
+        fn wall(&self) -> WallMillis {
+            WallMillis(0)
+        }
+        async fn versions(&self) -> BTreeMap<NodeId, String> {
+            match self.0 {
+                Some(version) => BTreeMap::from([(2, version.to_owned())]),
+                None => std::future::pending().await,
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_witness_with_another_version_is_reported() {
+        let own = quorate_types::version::get();
+        for (other, expected) in [(Some("0.1.0"), true), (Some(own), false), (None, false)] {
+            let (source, state) = (Witnesses(other), ControlState::default());
+            let versions = controller_versions(&source, &state).await;
+            let report = diagnose(source.view(), &state, &[], &versions, None).unwrap();
+            let warns = report.findings.iter().any(|f| f.check == "control-plane.versions");
+            assert_eq!(warns, expected, "{other:?}");
+        }
     }
 }

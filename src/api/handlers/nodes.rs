@@ -21,8 +21,8 @@ use quorate_types::{NodeId, NodeName, WallMillis};
 use crate::convert::millis;
 use crate::error::Error;
 use crate::handlers::access::random_secret;
-use crate::handlers::operations::{Operations, PROPOSAL_TIMEOUT};
-use crate::timer::with_timeout;
+use crate::handlers::operations::{Operations, POLL_INTERVAL, PROPOSAL_TIMEOUT};
+use crate::timer::{poll_until, with_timeout};
 use crate::{auth, request};
 
 const EXPIRES_DEFAULT_MS: u64 = 86_400_000;
@@ -32,6 +32,8 @@ const ADDRESS_BYTES_MAX: usize = 260;
 const CLAIM_BYTES_MAX: usize = 64;
 /// Timeout for querying the versions of the other nodes.
 const VERSIONS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longest wait to learn whether a node is alive. It is shorter than the timeout of `hactl`.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Failure of a call that concerns a node, other than a rejection by the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -111,15 +113,17 @@ fn members_by_node(state: &ControlState) -> BTreeMap<String, Vec<String>> {
     out
 }
 
-/// Checks whether a member on `node` has reported recently.
-fn has_recent_report(state: &ControlState, view: &NodeView, node: &str) -> bool {
-    state.clusters.iter().any(|(cluster, c)| {
-        let own = c.members.iter().filter(|(_, m)| m.node.as_str() == node);
+/// Returns the time since the leader last heard from a voter or one of its members, or `None` if the
+/// node counts as dead.
+fn last_contact(view: &NodeView, node: &str) -> Option<Duration> {
+    let voter = view.controllers.iter().find(|c| c.name == node && view.reachable.contains(&c.id));
+    let report_ages = view.state.clusters.iter().flat_map(|(cluster, c)| {
+        let own = c.members.iter().filter(move |(_, m)| m.node.as_str() == node);
         let observed = view.clusters.get(cluster).map(|v| &v.observations.members);
-        let at =
-            |name| observed.and_then(|observed| observed.get(name)).map(|o| view.now.since(o.at));
-        own.filter_map(|(name, _)| at(name)).any(|age| age <= REPORT_TTL)
-    })
+        own.filter_map(move |(name, _)| Some(view.now.since(observed?.get(name)?.at)))
+    });
+    let recent = report_ages.filter(|age| *age <= REPORT_TTL);
+    recent.chain(voter.map(|c| c.last_contact.unwrap_or_default())).min()
 }
 
 /// Checks that the Raft group keeps a reachable majority without this voter.
@@ -247,7 +251,7 @@ impl Operations {
                 last_contact_ms: c.last_contact.map(millis),
                 lag_entries: c.lag_entries,
                 version: if c.id == view.node_id {
-                    env!("CARGO_PKG_VERSION").to_owned()
+                    quorate_types::version::get().to_owned()
                 } else {
                     String::new()
                 },
@@ -372,12 +376,29 @@ impl Operations {
         Ok(v1::JoinNodeResponse { secret, closed_revision })
     }
 
+    /// Waits until a node is heard from again or counts as dead. One that was powered off a moment
+    /// ago is neither.
+    async fn await_liveness(&self, node: &str) -> Result<(), Error> {
+        self.confirmed_state().await?;
+        let started = self.source.view().now;
+        let is_known = || {
+            let view = self.source.view();
+            last_contact(&view, node)
+                .is_none_or(|age| age + POLL_INTERVAL < view.now.since(started))
+        };
+        poll_until(POLL_INTERVAL, LIVENESS_TIMEOUT, || is_known().then_some(())).await;
+        Ok(())
+    }
+
     pub(crate) async fn remove_node(
         &self,
         request: v1::RemoveNodeRequest,
     ) -> Result<v1::RemoveNodeResponse, Error> {
         let name = parse_node_name(&request.name)?.to_string();
         let by = request::requested_by(&request.requested_by)?;
+        if request.force {
+            self.await_liveness(&name).await?;
+        }
         let state = self.confirmed_state().await?;
         if request.cancel {
             let id = match &state.nodes.change {
@@ -399,8 +420,7 @@ impl Operations {
         let votes = voters.iter().any(|c| c.id == id);
         if votes {
             let members = members_by_node(&state).remove(&name).unwrap_or_default();
-            let alive = reachable.contains(&id) || has_recent_report(&state, &view, &name);
-            if request.force && alive {
+            if request.force && last_contact(&view, &name).is_some() {
                 return Err(NodeError::Alive { name }.into());
             }
             if !members.is_empty() && !request.force {

@@ -31,7 +31,7 @@ use crate::state::ClusterState;
 use crate::state::live_status::LiveStatus;
 use crate::state::observation::{Observations, ReceivedReport};
 
-pub use controllers::{Voter, check_controllers};
+pub use controllers::{Voter, check_controller_versions, check_controllers};
 pub use drain::check_drained_nodes;
 pub use proxy::proxies;
 pub use remedy::remedy;
@@ -184,6 +184,7 @@ pub const CHECK_NAMES: &[&str] = &[
     "control-plane.zones",
     "control-plane.follows",
     "control-plane.drained",
+    "control-plane.versions",
     "cluster.invariants",
     "cluster.primary",
     "cluster.paused",

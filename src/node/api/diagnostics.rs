@@ -51,7 +51,7 @@ impl HostDiagnostics {
         let read = self.blocking_pool.run(DISK_TIMEOUT, move || fs::read_to_string(file)).await;
         let configuration = read.ok().and_then(Result::ok).unwrap_or_default();
         NodeDescription {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: quorate_types::version::get().to_owned(),
             started_ms: self.started_ms,
             configuration: match configuration.len() <= CONFIGURATION_BYTES_MAX {
                 true => configuration,

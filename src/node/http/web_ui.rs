@@ -385,7 +385,7 @@ impl WebUiBackend for NodeWebUi {
     }
 
     fn node_info(&self) -> (String, &'static str) {
-        (self.view.get().node.clone(), env!("CARGO_PKG_VERSION"))
+        (self.view.get().node.clone(), quorate_types::version::get())
     }
 
     fn cluster_details(&self, cluster: String) -> ActionFuture {

@@ -204,7 +204,7 @@ impl<RT: AsyncRuntime> RaftService<RT> {
                     .copied()
                     .filter(|id| nodes.is_fully_removed(*id))
                     .collect(),
-                version: env!("CARGO_PKG_VERSION").to_owned(),
+                version: quorate_types::version::get().to_owned(),
                 level: own.level,
                 zone: own.zone.clone(),
                 writes,

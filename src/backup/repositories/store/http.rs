@@ -89,7 +89,7 @@ impl ClientSettings {
                 .connect_timeout(CONNECT_TIMEOUT)
                 .pool_idle_timeout(IDLE_TIMEOUT)
                 .http1_only()
-                .user_agent(concat!("quorate/", env!("CARGO_PKG_VERSION")));
+                .user_agent(format!("quorate/{}", quorate_types::version::get()));
             // BUCKET.localhost is loopback (RFC 6761), but many resolvers would ask DNS.
             if let Some(url) = url.and_then(|url| reqwest::Url::parse(url).ok())
                 && let Some(host) = url.host_str().filter(|host| host.ends_with(".localhost"))

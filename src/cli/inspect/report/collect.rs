@@ -256,7 +256,7 @@ fn readme(status: &v1::Status, since_ms: u64, report: &ReportBuilder<'_>) -> Str
          at {}.\n\nMissing:\n",
         status.control_plane,
         time(status.at_unix_ms),
-        env!("CARGO_PKG_VERSION"),
+        quorate_types::version::get(),
         time(since_ms),
     );
     if report.missing.is_empty() {

@@ -1,12 +1,13 @@
 //! Doctor checks of the controllers: their number, their hosts and their Raft replication.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_types::ZoneName;
 use quorate_types::plural::counted;
 
 use super::Diagnosis;
+use crate::state::alarm::bounded;
 
 /// Time without a response to the leader after which a controller is reported as unreachable.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -55,6 +56,25 @@ pub fn check_controllers(voters: &[Voter]) -> Vec<Diagnosis> {
         replication(voter, &mut findings);
     }
     findings
+}
+
+/// Reports controllers that run different builds, given the version by node name. An empty version
+/// is unknown.
+pub fn check_controller_versions(versions: &BTreeMap<String, String>) -> Option<Diagnosis> {
+    let mut nodes: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for (node, version) in versions.iter().filter(|(_, version)| !version.is_empty()) {
+        nodes.entry(bounded(version)).or_default().push(node);
+    }
+    let groups: Vec<String> =
+        nodes.iter().map(|(version, nodes)| format!("{version} ({})", nodes.join(", "))).collect();
+    (groups.len() > 1).then(|| {
+        Diagnosis::warning(
+            "control-plane.versions",
+            format!("controllers run different versions of hanode: {}", groups.join(", ")),
+            "finish the upgrade: install the latest version on every node and run `systemctl \
+             restart quorate` there",
+        )
+    })
 }
 
 fn voter_count(voters: &[Voter], findings: &mut Vec<Diagnosis>) {

@@ -626,6 +626,27 @@ fn reports_even_or_colocated_controllers() {
 }
 
 #[test]
+fn builds_of_one_version_are_told_apart() {
+    let [old, new] =
+        ["0", "1"].map(|last| format!("0.4.0+20261229232615.gc8ca20c1.s1234567{last}"));
+    let mut case = Fixture::healthy();
+    for (member, version) in [("a", &old), ("b", &new), ("c", &old)] {
+        case.edit_report(member, |r| r.about.hanode = version.clone());
+    }
+    let expected = format!("{old} (a, c), {new} (b)");
+    assert!(case.finding("cluster.versions").message.ends_with(&expected));
+
+    let with = |second: &str| {
+        let versions = [("a", old.as_str()), ("b", second), ("c", old.as_str())];
+        let versions = versions.map(|(node, version)| (node.to_owned(), version.to_owned()));
+        super::check_controller_versions(&versions.into())
+    };
+    assert_eq!((with(&old), with("")), (None, None));
+    let finding = with(&new).unwrap();
+    assert!(CHECK_NAMES.contains(&finding.check) && finding.message.ends_with(&expected));
+}
+
+#[test]
 fn reports_unreachable_or_lagging_controllers() {
     let with = |since_last_response, lag_entries| {
         let mut voters = voters("x y z");
