@@ -2,13 +2,14 @@
 # Builds the Debian package from the files that packaging/install.sh installs:
 #   deb.sh PROFILE OUTPUT_DIRECTORY [VERSION]
 # The binaries of that profile must already be built. Requires dpkg-dev, which build-essential includes.
+# Earlier Debian packages in the directory are replaced.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 cd "$root"
 
 [ $# -ge 2 ] || die "usage: scripts/deb.sh PROFILE OUTPUT_DIRECTORY [VERSION]"
-profile=$1 output=$2 version=${3:-$(product_version)-1}
+profile=$1 output=$2
 programs=$(programs_dir "$profile")
 for tool in cargo dpkg-deb dpkg-shlibdeps; do
   command -v "$tool" >/dev/null 2>&1 || die "$tool not found" "run: scripts/setup.sh package"
@@ -16,6 +17,7 @@ done
 for program in hanode hactl; do
   [ -x "$programs/$program" ] || die "$programs/$program does not exist" "build it first, or run: make deb"
 done
+version=${3:-$(package_version "$programs/hanode")}
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -59,6 +61,9 @@ pack() {
   dpkg-deb --root-owner-group "${compression[@]}" --build "$1" "$output" >/dev/null
 }
 
+# The instructions and the Containerfile select the package with a wildcard.
+rm -f "$output"/quorate{_,-dbgsym_}*.deb
+
 # Development builds are packaged only for tests. Other profiles get a separate debug symbol package, because the
 # symbols are larger than everything else and few users need them.
 program=$tree/usr/bin/hanode
@@ -91,4 +96,5 @@ libraries=$(cd "$work" && dpkg-shlibdeps -O "$program")
 # dpkg-shlibdeps knows only the host's packages, and would ask for newer ones than a portable program needs.
 if scripts/check-portable.sh "$program" 2>/dev/null; then libraries='=libc6 (>= 2.28), libgcc-s1 | libgcc1'; fi
 pack "$tree" < <(sed "/^#/d; s/@LIBRARIES@/${libraries#*=}/" packaging/control)
+print_line "$version" >"$output/VERSION"
 print_line "$output/quorate_${version}_$(dpkg --print-architecture).deb"

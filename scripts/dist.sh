@@ -7,7 +7,7 @@ set -euo pipefail
 
 [ $# -eq 2 ] || die "usage: scripts/dist.sh PROFILE OUTPUT_DIRECTORY"
 command -v rpmbuild >/dev/null || die "rpmbuild not found" "run: scripts/setup.sh dist"
-profile=$1 output=$(realpath -m "$2") version=$(product_version)
+profile=$1 output=$(realpath -m "$2")
 cd "$root"
 umask 022
 SOURCE_DATE_EPOCH=$(source_date)
@@ -16,13 +16,15 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
 scripts/deb.sh "$profile" "$work/out" >/dev/null
+version=$(cat "$work/out/VERSION")
 
-name=quorate-$version-linux-$(uname -m)
+name=quorate-${version%-1}-linux-$(uname -m)
 tree=$work/$name
 install -D -s -m 0755 "$(programs_dir "$profile")/hanode" "$tree/bin/hanode"
 ln -s hanode "$tree/bin/hactl"
 cp -r LICENSE README.md cluster-configs docs packaging "$tree"
 rm -r "$tree"/packaging/{control,copyright,debian,rpm}
+sed -i "s/^version: .*/version: $version/; s/^appVersion: .*/appVersion: \"$version\"/" "$tree/packaging/helm/quorate/Chart.yaml"
 scripts/copyright.sh --full >"$tree/THIRD-PARTY-NOTICES"
 # Development builds are large, and packaged only for tests.
 level=9 payload=w6.xzdio
@@ -30,7 +32,8 @@ level=9 payload=w6.xzdio
 tar -C "$work" --sort=name --owner=0 --group=0 --numeric-owner --mode=go=rX --mtime="@$SOURCE_DATE_EPOCH" -c "$name" |
   gzip -n"$level" >"$work/out/$name.tar.gz"
 
-rpmbuild --quiet -bb packaging/rpm/quorate.spec --define "quorate_version $version" \
+rpmbuild --quiet -bb packaging/rpm/quorate.spec --define "tree $name" \
+  --define "quorate_version ${version%-*}" --define "quorate_release ${version##*-}" \
   --define "_topdir $work/rpm" --define "_dbpath $work/rpm/db" --define "_sourcedir $work/out" \
   --define "_buildhost localhost" --define "_binary_payload $payload" \
   --define "source_date $(LC_ALL=C date -u -d "@$SOURCE_DATE_EPOCH" '+%a %b %d %Y')"

@@ -3,11 +3,10 @@
 %global debug_package %{nil}
 %global __os_install_post %{nil}
 %global _build_id_links none
-%global tree quorate-%{version}-linux-%{_arch}
 
 Name: quorate
 Version: %{quorate_version}
-Release: 1
+Release: %{quorate_release}
 Summary: PostgreSQL high availability with failover, pooling and backups
 License: Apache-2.0
 Group: Applications/Databases
@@ -86,5 +85,5 @@ fi
 %dir /var/log/quorate
 
 %changelog
-* %{source_date} The Quorate developers <quorate@localhost> - %{version}-1
+* %{source_date} The Quorate developers <quorate@localhost> - %{version}-%{release}
 - Packaged from the binary tarball.

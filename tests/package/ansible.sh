@@ -16,7 +16,7 @@ cat >inventory.yml <<END
 quorate:
   vars:
     ansible_python_interpreter: /usr/bin/python3
-    quorate_package: $(realpath dist/quorate_*.deb)
+    quorate_package: $(realpath earlier/quorate_*.deb)
     quorate_backup_repository: {address: /mnt/backup}
     quorate_parameters: {work_mem: 8MB, jit: off, random_page_cost: 1.1, log_line_prefix: "%m 'ü' \"\$HOME\" "}
     quorate_wait_seconds: 120
@@ -37,19 +37,26 @@ step "a second run changes nothing"
 changes_nothing
 
 step "a new package and a new parameter reach every node without an outage"
-dpkg-deb --raw-extract dist/quorate_*.deb newer
-sed -i '/^Version:/s/$/+1/' newer/DEBIAN/control
-dpkg-deb -Znone --build newer newer.deb
-sed -i "s|quorate_package: .*|quorate_package: $PWD/newer.deb|; s/work_mem: 8MB/work_mem: 9MB/" inventory.yml
+version=$(release/bin/hanode --version)
+[ "$(on n1 hanode --version)" != "$version" ]
+sed -i "s|quorate_package: .*|quorate_package: $(realpath dist/quorate_*.deb)|; s/work_mem: 8MB/work_mem: 9MB/" inventory.yml
 epoch=$(cluster .epoch)
 start_writer held 10.77.0.1:6432
 start_writer fresh 10.77.0.2:6434
 play
 for host in n1 n2 n3; do
-  mentions +1 on "$host" dpkg-query --show quorate
+  prints "$version" on "$host" hanode --version
   prints /usr/bin/hanode on "$host" readlink "/proc/$(daemon_pid "$host")/exe"
 done
 prints 9MB sql 10.77.0.1:6432 'SHOW work_mem'
+prints "${version#* }" cluster '[.members[].node_version] | unique[]'
+
+step "a package that is not newer stops the play"
+refuses 'later version' play --limit n1 --extra-vars "quorate_package=$(realpath earlier/quorate_*.deb)"
+dpkg-deb --raw-extract earlier/quorate_*.deb same-version
+sed -i "s/^Version:.*/Version: $(cat dist/VERSION)/" same-version/DEBIAN/control
+dpkg-deb -Znone --build same-version same-version.deb
+refuses "$(cat dist/VERSION) was not installed" play --limit n1 --extra-vars "quorate_package=$PWD/same-version.deb"
 
 step "a standby and a witness join"
 add_host n4

@@ -170,8 +170,9 @@ step "upgrade: the daemon restarts, PostgreSQL keeps running, and no write is re
 server_processes >/tmp/test/tree
 chmod 0751 /etc/quorate /var/lib/quorate /var/log/quorate
 pid=$(cat /run/fake-systemd/quorate.service.pid)
-dpkg -i "$new" >/tmp/test/upgrade.log 2>&1 || fail "$(cat /tmp/test/upgrade.log)"
+dpkg --skip-same-version --refuse-downgrade -i "$new" >/tmp/test/upgrade.log 2>&1 || fail "$(cat /tmp/test/upgrade.log)"
 [ "$(cat /run/fake-systemd/quorate.service.pid)" != "$pid" ]
+[ "$(dpkg-deb -f "$old" Version)" != "$(dpkg-deb -f "$new" Version)" ]
 [ "$(dpkg-query -W -f '${Version}' quorate)" = "$(dpkg-deb -f "$new" Version)" ]
 until_true "rows are written after the upgrade" more_than $(($(written) + 20))
 until_true "the new daemon renews the lease in the same epoch" has_epoch "$epoch"

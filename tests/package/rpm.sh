@@ -12,7 +12,8 @@ boot n1
 install_postgresql n1
 on n1 sh -ec 'mv /usr/lib/postgresql/15/bin /srv/bin; printf "ID=rocky\nID_LIKE=\"rhel fedora\"\n" >/etc/os-release
   mkdir -p /etc/systemd/system-preset; echo "disable *" >/etc/systemd/system-preset/99-default-disable.preset'
-rpm --install --nodeps "$package"
+cp earlier/quorate-*.rpm n1/srv/earlier.rpm
+rpm --install --nodeps /srv/earlier.rpm
 rpm --verify --nodeps quorate
 mentions THIRD-PARTY-NOTICES rpm --query --licensefiles quorate
 refuses disabled on n1 systemctl is-enabled quorate
@@ -31,7 +32,8 @@ prints /usr/pgsql-15/bin/postgres on n1 readlink "/proc/$postmaster/exe"
 step "an upgrade restarts only the daemon, and keeps edited files"
 daemon=$(daemon_pid n1)
 start_writer held 10.77.0.1:6432
-rpm --reinstall --nodeps "$package"
+rpm --upgrade --nodeps "$package"
+prints "$(release/bin/hanode --version)" on n1 hanode --version
 [ "$(daemon_pid n1)" != "$daemon" ]
 eventually is_healthy 1
 stop_writers 10.77.0.1:6432

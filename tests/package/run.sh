@@ -23,7 +23,16 @@ clean_up() {
   fi
   [ ! -d "$work" ] || rmdir "$work"
 }
-trap clean_up EXIT
+earlier=$(mktemp -d)
+trap 'clean_up; rm -rf "$earlier"' EXIT
+
+# The upgrade tests start from the packages of an earlier build.
+if [[ " $* " =~ \ (ansible|rpm)\  ]]; then
+  dpkg-deb --extract "$dist"/quorate_*.deb "$earlier/build"
+  "$here/earlier-build.sh" "$earlier/build/usr/bin/hanode" "$earlier/build/debug"
+  CARGO_TARGET_DIR=$earlier/build "$root/scripts/dist.sh" dev "$earlier" >/dev/null
+  rm -r "$earlier/build"
+fi
 
 for name in "$@"; do
   print_line "==> $name"
@@ -50,7 +59,7 @@ for name in "$@"; do
       exec env -i BASE="$BASE" TOOLCHAIN="${TOOLCHAIN:-}" QUORATE_TEST_KEEP="${QUORATE_TEST_KEEP:-}" LC_ALL=C.UTF-8 \
         PATH="$tools:/usr/sbin:/usr/bin" \
         unshare --mount --net --ipc --uts --cgroup --pid --fork --kill-child --mount-proc \
-        "$here/sandbox.sh" "$root" "$dist" "$work" "$name"
+        "$here/sandbox.sh" "$root" "$dist" "$work" "$name" "$earlier"
     )
     clean_up
     ;;

@@ -1,13 +1,14 @@
 #!/usr/bin/env bash
-# Prepares the namespaces that run.sh has created, and runs a test in them: sandbox.sh CHECKOUT DIST WORK TEST
+# Prepares the namespaces that run.sh has created, and runs a test in them: sandbox.sh CHECKOUT DIST WORK TEST EARLIER_DIST
 set -euo pipefail
-checkout=$1 dist=$2 work=$3 name=$4
+checkout=$1 dist=$2 work=$3 name=$4 earlier=$5
 [ $$ -eq 1 ] || exit 2
 
 mount -t tmpfs -o mode=0755 tmpfs "$work"
 cd "$work"
 cp -r "$checkout/tests/package" tests
 cp -r "$dist" dist
+cp -r "$earlier" earlier
 mount -t tmpfs tmpfs "$checkout"
 for dir in /run /var/lib /var/log /dev/shm; do mount -t tmpfs -o mode=0755 tmpfs "$dir"; done
 mount -t sysfs -o ro sysfs /sys

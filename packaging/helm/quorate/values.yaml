@@ -4,7 +4,7 @@ instances: 3
 image:
   # Required. Build the image from packaging/container/Containerfile, and push it to your registry.
   repository: ""
-  # Default: the chart's appVersion.
+  # Default: the chart's appVersion, with "_" in place of "+".
   tag: ""
   pullPolicy: IfNotPresent
   pullSecrets: []

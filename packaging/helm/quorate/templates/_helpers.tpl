@@ -10,7 +10,7 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- define "quorate.labels" -}}
 {{ include "quorate.selector" . }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
-helm.sh/chart: quorate-{{ .Chart.Version }}
+helm.sh/chart: {{ print "quorate-" .Chart.Version | replace "+" "_" | trunc 63 | trimAll ".-_" }}
 {{- end }}
 
 {{/* Fields that the pods of the nodes and of the hooks have in common. */}}
@@ -33,7 +33,7 @@ securityContext:
 
 {{- define "quorate.container" -}}
 {{- $repository := required "image.repository is required: set it to your image of Quorate" .Values.image.repository -}}
-image: {{ printf "%s:%v" $repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+image: {{ printf "%s:%v" $repository (.Values.image.tag | default (replace "+" "_" .Chart.AppVersion)) | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 securityContext:
   allowPrivilegeEscalation: false

@@ -20,6 +20,31 @@
     disable_gpg_check: true
   when: ansible_facts.os_family == 'RedHat'
 
+# Both modules skip a package that has the installed version, and dnf also skips an older one.
+- name: Check that the package is installed
+  ansible.builtin.shell:
+    cmd: |
+      set -eu
+      package={{ quorate_cached_package }}
+      case $package in
+      *.deb)
+        wanted=$(dpkg-deb --field "$package" Version && dpkg-deb --info "$package" md5sums)
+        installed=$(dpkg-query --show --showformat '${Version}\n' quorate && dpkg-query --control-show quorate md5sums)
+        hint="dpkg --install $package"
+        ;;
+      *)
+        wanted=$(rpm --query --queryformat '%{EVR}[ %{FILEDIGESTS}]' --package "$package")
+        installed=$(rpm --query --queryformat '%{EVR}[ %{FILEDIGESTS}]' quorate)
+        hint="rpm --upgrade --force $package"
+        ;;
+      esac
+      [ "$wanted" != "$installed" ] || exit 0
+      echo "quorate ${wanted%%[[:space:]]*} was not installed: it is not newer than the installed build, ${installed%%[[:space:]]*}" >&2
+      echo "hint: to install it anyway, run: $hint" >&2
+      exit 1
+  changed_when: false
+  when: not ansible_check_mode
+
 - name: Find the controllers
   ansible.builtin.import_tasks: controllers.yml
 
