@@ -6,11 +6,11 @@ set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 cd "$root"
 
-releases=${RELEASED:-28092b2 b3ad1af}
+releases=${RELEASED:-28092b2 b3ad1af c8ca20c1}
 [ -z "${QUORATE_RELEASED_BIN:-}" ] || releases=given
 for release in $releases; do
   programs=$(RELEASED=$release scripts/released.sh)
   print_line "==> upgrade from $programs"
-  QUORATE_RELEASED_BIN=$programs cargo nextest run --locked --workspace --test it --run-ignored all \
+  QUORATE_RELEASED_BIN=$programs scripts/nextest.sh --test it --run-ignored all \
     -E 'test(/^cluster::upgrade::/) + test(/^released::programs::/)'
 done

@@ -430,11 +430,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_archive_state_of_release_b3ad1af() {
-        let file = include_str!("../../tests/released/b3ad1af/archive.json");
-        let record: ArchiveRecord = serde_json::from_str(file).unwrap();
-        assert!(record.system_id.is_some());
-        assert_eq!(record.known.map(|progress| progress.epoch), Some(record.segments_of));
+    fn reads_archive_state_of_released_versions() {
+        for release in ["b3ad1af", "c8ca20c1"] {
+            let path = format!("../../tests/released/{release}/archive.json");
+            let file = std::fs::read_to_string(path).unwrap();
+            let record: ArchiveRecord = serde_json::from_str(&file).unwrap();
+            assert!(record.system_id.is_some());
+            assert_eq!(record.known.map(|progress| progress.epoch), Some(record.segments_of));
+        }
     }
 
     #[test]

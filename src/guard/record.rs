@@ -101,10 +101,13 @@ mod tests {
     /// The format of `guard.json` must stay readable across versions: the fencing process that
     /// writes it outlives the daemon, so an upgraded daemon reads it.
     #[test]
-    fn the_record_of_release_b3ad1af_is_read() {
-        let file = include_str!("../../tests/released/b3ad1af/guard.json");
-        let record: GuardRecord = serde_json::from_str(file).unwrap();
-        assert_eq!(record.fencing, Some(FencingKind::PidNamespace));
-        assert!(record.init_pid.is_some() && record.init_starttime.is_some());
+    fn the_records_of_released_versions_are_read() {
+        for release in ["b3ad1af", "c8ca20c1"] {
+            let path = format!("../../tests/released/{release}/guard.json");
+            let file = std::fs::read_to_string(path).unwrap();
+            let record: GuardRecord = serde_json::from_str(&file).unwrap();
+            assert_eq!(record.fencing, Some(FencingKind::PidNamespace));
+            assert!(record.init_pid.is_some() && record.init_starttime.is_some());
+        }
     }
 }

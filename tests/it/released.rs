@@ -11,22 +11,22 @@ use openraft::raft::{
 use prost::Message;
 use prost_types::field_descriptor_proto::Label;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
-use quorate_agent::driver::RunState;
 use quorate_agent_rpc::wire as session;
-use quorate_config::{Config, JoinFile};
 use quorate_domain::ControlState;
 use quorate_domain::apply::RaftPosition;
 use quorate_domain::member::member_record::MemberRecord;
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_host::boot_runtime::BootRuntime;
+use quorate_http::metrics::METRICS;
 use quorate_raft::transport::wire as raft;
 use quorate_raft::types::{Entry, SnapshotMeta, TypeConfig, Vote};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-mod b3ad1af;
+mod configuration;
 mod export;
+mod files;
 mod programs;
 mod repository;
 mod rust_api;
@@ -34,17 +34,63 @@ mod store;
 
 type Types = TypeConfig<BootRuntime>;
 
-fn dir() -> PathBuf {
+pub fn dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released")
 }
 
-/// Checks whether a directory has the binaries of release 28092b2, the only one without a proxy.
-pub fn is_first_release(programs: &Path) -> bool {
-    let mut hanode = std::process::Command::new(programs.join("hanode"));
-    !hanode.args(["help", "proxy"]).output().expect("run the released hanode").status.success()
+/// A released version.
+pub struct Release {
+    /// Directory of its files, relative to [`dir`].
+    dir: &'static str,
+    pub level: FeatureLevel,
+    /// A `hactl` command that it added. It identifies the releases that all report version 0.1.0.
+    new_command: &'static str,
 }
 
-fn read(name: &str) -> String {
+/// All releases, oldest first.
+const RELEASES: &[Release] = &[
+    Release { dir: FIRST, level: FeatureLevel::FIRST, new_command: "status" },
+    Release { dir: "b3ad1af", level: FeatureLevel::SECOND, new_command: "backup" },
+    Release { dir: "c8ca20c1", level: FeatureLevel::THIRD, new_command: "upgrade" },
+];
+/// Directory of the first release, 28092b2.
+const FIRST: &str = ".";
+
+impl Release {
+    /// Identifies the programs in a directory.
+    pub fn of(programs: &Path) -> &'static Self {
+        let has_command = |release: &&Self| {
+            let mut hactl = std::process::Command::new(programs.join("hactl"));
+            hactl.args(["help", release.new_command]).output().expect("run hactl").status.success()
+        };
+        RELEASES.iter().rfind(has_command).expect("a released version")
+    }
+}
+
+/// Returns the relative path of a file for the release `first` and for each later one.
+pub fn since(first: &str, name: &str) -> Vec<String> {
+    let start = RELEASES.iter().position(|release| release.dir == first).expect("a release");
+    RELEASES[start..].iter().map(|release| format!("{}/{name}", release.dir)).collect()
+}
+
+/// Asserts that `now` has every line of the files.
+#[track_caller]
+fn assert_lines_are_kept(files: &[String], now: &BTreeSet<String>) {
+    for file in files {
+        let then = read(file);
+        let gone: Vec<&str> = then.lines().filter(|line| !now.contains(*line)).collect();
+        assert_eq!(gone, [""; 0], "{file}: these items were removed or changed");
+        assert!(!then.is_empty(), "{file} is empty");
+    }
+}
+
+fn unpack(archive: &str, into: &Path) {
+    let mut tar = std::process::Command::new("tar");
+    tar.arg("-xzf").arg(dir().join(archive)).arg("-C").arg(into);
+    assert!(tar.status().expect("tar").success(), "{archive}");
+}
+
+pub fn read(name: &str) -> String {
     let path = dir().join(name);
     std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
 }
@@ -156,27 +202,23 @@ fn messages_are_compatible_in_both_directions() {
     assert_eq!(kinds.len(), 20, "{kinds:?}");
 }
 
-/// Covers the member's state files and the join file. Older versions refuse a join file with an
-/// unknown key.
+/// An added label would split the series that dashboards and alerts select.
 #[test]
-fn released_files_round_trip() {
-    let differs = |old: &str, new: Value| first_difference(&json(old), &new, "");
-    for release in ["", "b3ad1af/"] {
-        let record = read(&format!("{release}member.json"));
-        assert_eq!(differs(&record, round_trip::<MemberRecord>(&record).1), None);
-        let run = read(&format!("{release}run.json"));
-        assert_eq!(differs(&run, round_trip::<RunState>(&run).1), None);
-        let text = read(&format!("{release}join.toml"));
-        let join: JoinFile = toml::from_str(&text).unwrap_or_else(|e| panic!("{e}"));
-        let then: toml::Table = text.parse().unwrap();
-        assert_eq!(toml::Table::try_from(&join).unwrap(), then);
-    }
+fn every_metric_keeps_its_type_and_labels() {
+    let now = METRICS
+        .iter()
+        .map(|m| format!("{} {} {}", m.name, m.kind.as_str(), m.labels).trim_end().to_owned());
+    assert_lines_are_kept(&since("b3ad1af", "metrics.txt"), &now.collect());
 }
 
 #[test]
-fn released_configuration_is_accepted() {
-    let config = Config::load(&dir().join("hanode.toml")).unwrap_or_else(|e| panic!("{e}"));
-    assert_eq!((config.clusters.len(), config.members.len()), (3, 1));
+fn make_targets_are_only_added() {
+    let makefile = read("../../Makefile");
+    let rules = makefile.lines().filter(|line| line.starts_with(|c: char| c.is_ascii_lowercase()));
+    let rules = rules.filter_map(|line| line.split('#').next()).filter(|rule| !rule.contains('='));
+    let targets = rules.filter_map(|rule| rule.split_once(':')).flat_map(|(all, _)| all.split(' '));
+    let now = targets.map(str::to_owned).collect();
+    assert_lines_are_kept(&since("c8ca20c1", "make-targets.txt"), &now);
 }
 
 /// Protobuf fields, numbers and methods are only ever added.
@@ -203,12 +245,7 @@ fn protobuf_api_is_backward_compatible() {
             }
         }
     }
-    for file in ["protobuf.txt", "b3ad1af/protobuf.txt"] {
-        let then = read(file);
-        let gone: Vec<&str> = then.lines().filter(|line| !now.contains(*line)).collect();
-        assert_eq!(gone, [""; 0], "{file}: these items were removed or changed");
-        assert!(then.lines().count() > 300);
-    }
+    assert_lines_are_kept(&since(FIRST, "protobuf.txt"), &now);
 }
 
 fn collect_fields(prefix: &str, m: &DescriptorProto, out: &mut BTreeSet<String>) {

@@ -230,3 +230,21 @@ fn write_inherited(member: &BackupMember, text: &str) -> io::Result<()> {
         std::fs::rename(&temporary, path)
     })?
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// All fields have defaults, so parsing alone would not notice a renamed one.
+    #[test]
+    fn released_files_round_trip() {
+        fn check<T: Serialize + serde::de::DeserializeOwned>(name: &str) {
+            let file = std::fs::read(format!("../../tests/released/c8ca20c1/{name}")).unwrap();
+            let then: serde_json::Value = serde_json::from_slice(&file).unwrap();
+            assert_eq!(serde_json::to_value(T::deserialize(&then).unwrap()).unwrap(), then);
+        }
+        check::<MemberState>(STATE_FILE);
+        check::<InheritedState>(PGDATA_FILE);
+        check::<KnownUpgrades>("upgrades.json");
+    }
+}

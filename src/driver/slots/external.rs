@@ -497,11 +497,14 @@ mod tests {
     }
 
     #[test]
-    fn reads_slots_of_release_b3ad1af() {
-        let file = include_str!("../../../tests/released/b3ad1af/slots.json");
-        let managed: ManagedSlots = serde_json::from_str(file).unwrap();
-        assert!(managed.system_id.is_some());
-        assert_eq!(managed.slots["outside"], SlotOrigin::Led);
+    fn reads_slots_of_released_versions() {
+        for release in ["b3ad1af", "c8ca20c1"] {
+            let path = format!("../../tests/released/{release}/slots.json");
+            let file = std::fs::read_to_string(path).unwrap();
+            let managed: ManagedSlots = serde_json::from_str(&file).unwrap();
+            assert!(managed.system_id.is_some());
+            assert_eq!(managed.slots["outside"], SlotOrigin::Led);
+        }
     }
 
     #[test]

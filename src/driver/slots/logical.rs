@@ -350,3 +350,15 @@ fn slot_alarm(name: &str, text: &str) -> Alarm {
     let text = format!("logical replication slot {name} {text}");
     Alarm::with_subject(AlarmCode::LogicalSlots, name, text)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_file_round_trips() {
+        let file = std::fs::read("../../tests/released/c8ca20c1/logical-slots.json").unwrap();
+        let then: serde_json::Value = serde_json::from_slice(&file).unwrap();
+        assert_eq!(serde_json::to_value(RecordFile::deserialize(&then).unwrap()).unwrap(), then);
+    }
+}

@@ -1,19 +1,25 @@
-//! A running cluster gives scripts the answers that release b3ad1af gave: exit codes and JSON
+//! A running cluster gives scripts the answers that the releases gave: exit codes and JSON
 //! output of `hactl`, and status codes, content types and JSON fields of the HTTP endpoints.
+//! Hooks get the same arguments and environment.
 //!
 //! `tests/released/README.md` explains how the expected answers are recorded.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt;
 use std::time::Instant;
 
-use quorate_harness::{Cluster, HEAL_TIMEOUT, Node, Options, STEP_TIMEOUT, restored, until};
+use quorate_harness::{
+    Cluster, HEAL_TIMEOUT, Node, Options, STEP_TIMEOUT, restored, until, write_file,
+};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-const EXPECTED: &str = include_str!("../../released/b3ad1af/interface.json");
-/// Environment variable that names a file to record the answers in, instead of comparing them.
+use crate::released::{read, since};
+
+/// Environment variable that names a file of requests. The test records their answers in it,
+/// instead of comparing them.
 const RECORD: &str = "QUORATE_RECORD_INTERFACE";
 
 /// The part of an answer that does not depend on time, addresses or the choice of primary.
@@ -119,12 +125,23 @@ async fn send(cluster: &Cluster, [primary, standby]: [&Node; 2], request: &str) 
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_and_endpoints_answer_as_released() {
     let repository = restored::repository_dir();
+    // Readable and writable for PostgreSQL's user.
+    let (hook, calls) = (repository.path().join("hook.sh"), repository.path().join("calls"));
+    for (file, text, mode) in [(&hook, read("hook.sh"), 0o755), (&calls, String::new(), 0o666)] {
+        write_file(file, &text, mode);
+        std::fs::set_permissions(file, PermissionsExt::from_mode(mode)).unwrap();
+    }
+    let hooks = ["on_role_change", "before_promotion", "after_bootstrap"];
+    let hooks = hooks.map(|name| format!("{name} = {hook:?}\n")).concat();
     let options = Options {
-        member: vec![restored::backup_section(repository.path(), 0)],
+        member: vec![
+            format!("[member.hooks]\n{hooks}before_promotion_timeout_ms = 10000"),
+            restored::backup_section(repository.path(), 0),
+        ],
         proxies: true,
         // A failover on a slow machine would change the answers.
         timing: vec!["ttl_ms = 60000".to_owned(), "suspect_ms = 50000".to_owned()],
-        ..Options::default()
+        ..Options::released()
     };
     let cluster = Cluster::start("released_interface", &options).await;
     let nodes = [cluster.primary().await, cluster.standbys().await[0]];
@@ -136,8 +153,9 @@ async fn commands_and_endpoints_answer_as_released() {
         until(request, HEAL_TIMEOUT, succeeds).await;
     }
 
-    let mut expected: BTreeMap<String, ResponseShape> = serde_json::from_str(EXPECTED).unwrap();
+    let parse = |text: &str| serde_json::from_str::<BTreeMap<String, ResponseShape>>(text).unwrap();
     if let Some(file) = std::env::var_os(RECORD) {
+        let mut expected = parse(&std::fs::read_to_string(&file).unwrap());
         // The second round records a cluster that has settled.
         for _ in 0..2 {
             for (request, shape) in &mut expected {
@@ -147,12 +165,27 @@ async fn commands_and_endpoints_answer_as_released() {
         std::fs::write(file, serde_json::to_string_pretty(&expected).unwrap() + "\n").unwrap();
         return;
     }
+    for file in since("c8ca20c1", "hooks.txt") {
+        for line in read(&file).lines() {
+            until(line, STEP_TIMEOUT, || async {
+                std::fs::read_to_string(&calls).ok()?.lines().any(|call| call == line).then_some(())
+            })
+            .await;
+        }
+    }
+    let mut expected: BTreeMap<String, Vec<ResponseShape>> = BTreeMap::new();
+    for file in since("b3ad1af", "interface.json") {
+        for (request, shape) in parse(&read(&file)) {
+            expected.entry(request).or_default().push(shape);
+        }
+    }
     // Some fields appear only after a member's next report.
     let started = Instant::now();
     while !expected.is_empty() {
         let mut broken = BTreeMap::new();
-        for (request, shape) in &expected {
-            let differences = shape.differences(&send(&cluster, nodes, request).await);
+        for (request, shapes) in &expected {
+            let now = send(&cluster, nodes, request).await;
+            let differences: Vec<_> = shapes.iter().flat_map(|s| s.differences(&now)).collect();
             if !differences.is_empty() {
                 broken.insert(request.clone(), differences);
             }

@@ -6,7 +6,7 @@ use std::time::Instant;
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Node, Options, poll_until, restored, until};
 
-use crate::released::is_first_release;
+use crate::released::Release;
 
 /// Environment variable that names the directory with the released binaries.
 /// `scripts/upgrade-test.sh` builds them.
@@ -18,16 +18,25 @@ async fn wait_for_log(nodes: &[&Node], sentence: &str) {
     poll_until(&format!("a daemon logs {sentence:?}"), HEAL_TIMEOUT, found).await;
 }
 
+/// Returns `Some` if the warning about mixed versions is present or absent as expected.
+async fn doctor_warns(cluster: &Cluster, expected: bool) -> Option<()> {
+    let answer = cluster.hactl(&["doctor", "-o", "json"]).await;
+    let report: serde_json::Value = serde_json::from_str(&answer.stdout).ok()?;
+    let mut findings = report["findings"].as_array()?.iter();
+    (findings.any(|finding| finding["check"] == "cluster.versions") == expected).then_some(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the programs of the released version: scripts/upgrade-test.sh"]
+#[ignore = "needs the programs of the released version: make test-upgrade"]
 async fn a_cluster_is_upgraded_node_by_node() {
     let dir =
         std::env::var_os(RELEASED_BIN_ENV).unwrap_or_else(|| panic!("set {RELEASED_BIN_ENV}"));
     let dir = PathBuf::from(dir);
-    let (released, is_first) = (dir.join("hanode"), is_first_release(&dir));
+    let (released, level) = (dir.join("hanode"), Release::of(&dir).level);
+    let is_first = level == FeatureLevel::FIRST;
     // Long enough that a daemon is back before its member's lease expires, even on a slow machine.
     let timing = vec!["ttl_ms = 60000".to_owned(), "suspect_ms = 50000".to_owned()];
-    let mut options = Options { timing, ..Options::default() };
+    let mut options = Options { timing, ..Options::released() };
     let repository = restored::repository_dir();
     let backup = restored::backup_section(repository.path(), 24);
     if !is_first {
@@ -62,6 +71,11 @@ async fn a_cluster_is_upgraded_node_by_node() {
         assert_eq!(after.epoch(), before.epoch(), "the epoch is unchanged");
         assert!(init.is_alive(), "PostgreSQL was not restarted");
         cluster.wait_for_rows(10).await;
+        let is_mixed = node.index + 1 < cluster.nodes.len();
+        until("doctor warns while versions differ", HEAL_TIMEOUT, || {
+            doctor_warns(&cluster, is_mixed)
+        })
+        .await;
         // Each version switches over to the other, and each is the Raft leader at some point.
         let primary = after.primary().expect("a primary");
         let next = cluster.nodes.iter().find(|n| n.member != primary).expect("a standby");
@@ -72,7 +86,7 @@ async fn a_cluster_is_upgraded_node_by_node() {
         cluster.wait_for_rows(10).await;
     }
 
-    eprintln!("-- all nodes are upgraded: new features are enabled, and a downgrade is refused");
+    eprintln!("-- all nodes are upgraded: new features are enabled");
     let all: Vec<&Node> = cluster.nodes.iter().collect();
     wait_for_log(&all, &format!("which all nodes now support to={}", FeatureLevel::KNOWN)).await;
     eprintln!("-- replication switches to TLS without a PostgreSQL restart");
@@ -94,16 +108,24 @@ async fn a_cluster_is_upgraded_node_by_node() {
         let answer = cluster.hactl(&["access", "encryption", "required"]).await;
         assert!(answer.stderr.contains("rule: access.nodes-encrypt"), "{answer:?}");
     }
+    eprintln!("-- a downgrade works only if the release knows the feature level");
     let standby = cluster.standbys().await[0];
     standby.terminate_daemon().await;
     standby.install(Some(released));
     standby.start();
-    let refusal = match is_first {
-        true => "has format 2, and this version reads 1".to_owned(),
-        false => format!("uses features of level {}", FeatureLevel::KNOWN),
-    };
-    wait_for_log(&[standby], &refusal).await;
-    standby.wait_for_exit(HEAL_TIMEOUT).await;
+    if level == FeatureLevel::KNOWN {
+        until("the downgraded node reports again", HEAL_TIMEOUT, || doctor_warns(&cluster, true))
+            .await;
+        cluster.wait_healthy().await;
+        standby.terminate_daemon().await;
+    } else {
+        let refusal = match is_first {
+            true => "has format 2, and this version reads 1".to_owned(),
+            false => format!("uses features of level {}", FeatureLevel::KNOWN),
+        };
+        wait_for_log(&[standby], &refusal).await;
+        standby.wait_for_exit(HEAL_TIMEOUT).await;
+    }
     standby.install(None);
     standby.start();
     let verdict = cluster.verify_rows(writers, since).await;

@@ -35,6 +35,7 @@ async fn export_restores_across_timelines_and_backups_expire_manually() {
         answer
     };
 
+    quorate_testkit::Capability::Root.require();
     shell(root, "install -d -o postgres -m 700 wal data");
     backup(&["export", &path("base.tar"), "--backup", FULL_BACKUP_ID], 0).await;
     assert!(backup(&["export", &path("base.tar")], 1).await.stderr.contains("exists"));

@@ -13,7 +13,7 @@ use std::process::{Command, Output, Stdio};
 
 use serde_json::Value;
 
-use super::{json, read};
+use super::{FIRST, Release, json, read, since};
 use crate::fake_node::{FakeNode, FakeServer};
 
 fn program(name: &str) -> Command {
@@ -132,11 +132,12 @@ fn options(name: &str) -> BTreeMap<String, BTreeSet<String>> {
 #[test]
 fn commands_and_options_are_only_added() {
     let now = BTreeMap::from(["hactl", "hanode"].map(|name| (name, options(name))));
-    let mut then = read("options.txt");
-    let released = std::env::var_os("QUORATE_RELEASED_BIN").map(PathBuf::from);
-    if !released.is_some_and(|programs| super::is_first_release(&programs)) {
-        then.push_str(&read("b3ad1af/options.txt"));
+    let mut files = since(FIRST, "options.txt");
+    if let Some(programs) = std::env::var_os("QUORATE_RELEASED_BIN") {
+        let later = since(Release::of(programs.as_ref()).dir, "options.txt").len() - 1;
+        files.truncate(files.len() - later);
     }
+    let then: String = files.iter().map(|file| read(file)).collect();
     assert!(then.lines().count() > 40);
     for line in then.lines() {
         let (command, all) = line.split_once(':').unwrap_or_else(|| panic!("{line}"));

@@ -12,12 +12,13 @@ use quorate_postgres::auth::credentials::{Login, Password};
 use quorate_postgres::auth::login_fallback::LoginFallback;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::sql::connection::LocalTarget;
+use quorate_testkit::majors;
 use quorate_types::Timeline;
 
-use super::{dir, read};
+use super::{read, since, unpack};
 
 const FIXTURE_MAJOR: u32 = 15;
-const SYSTEM_ID: &str = "7723576437890007075";
+const UPGRADED_MAJOR: u32 = 18;
 const SECRET: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 pub(super) const CHECKSUM: &str =
     "SELECT count(*), md5(string_agg(t::text, ',' ORDER BY id)) FROM accounts t";
@@ -68,10 +69,11 @@ fn member(root: &Path, data: &str) -> BackupMember {
 async fn change_and_archive(member: &BackupMember, repository: &OpenRepository, id: u32) -> String {
     let sql = format!(
         "BEGIN; INSERT INTO accounts VALUES ({id}, 'new'); COMMIT; {CHECKSUM}; SELECT pg_current_wal_flush_lsn(); \
-         SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)"
+         SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8); \
+         SELECT bytes_per_wal_segment FROM pg_control_init()"
     );
     let answer = restored::query(member.data.to_str().unwrap(), &sql);
-    let [checksum, end, timeline] = answer.lines().collect::<Vec<_>>()[..] else {
+    let [checksum, end, timeline, segment_bytes] = answer.lines().collect::<Vec<_>>()[..] else {
         panic!("{answer}")
     };
     let (end, timeline) =
@@ -79,7 +81,7 @@ async fn change_and_archive(member: &BackupMember, repository: &OpenRepository, 
     let source = WalSource {
         wal: member.data.join("pg_wal"),
         user: member.user.clone(),
-        segment_bytes: 16 << 20,
+        segment_bytes: segment_bytes.parse().unwrap(),
     };
     let uploader = WalUploader::start(
         repository.repositories.clone(),
@@ -96,33 +98,64 @@ async fn change_and_archive(member: &BackupMember, repository: &OpenRepository, 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn released_repository_supports_restore_archiving_and_key_rotation() {
+async fn format_1_supports_restore_archiving_and_key_rotation() {
+    restore_archive_and_rotate("repository").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn format_2_supports_restore_archiving_and_key_rotation() {
+    for fixture in since("c8ca20c1", "repository") {
+        restore_archive_and_rotate(&fixture).await;
+    }
+}
+
+/// The repository has no base backup of the new version, so the restore needs the package.
+#[test]
+fn upgrade_package_converts_a_restored_backup() {
+    let Some(new) = majors::bin_dir(FIXTURE_MAJOR).and(majors::bin_dir(UPGRADED_MAJOR)) else {
+        quorate_testkit::skip!("needs PostgreSQL {FIXTURE_MAJOR} and {UPGRADED_MAJOR}");
+    };
+    for fixture in since("c8ca20c1", "repository") {
+        let repository_dir = restored::repository_dir();
+        let root = repository_dir.path();
+        unpack(&format!("{fixture}/repository.tar.gz"), root);
+        unpack(&format!("{fixture}/upgrade.tar.gz"), root);
+        let (config, data) = (root.join("restore.toml"), root.join("data"));
+        let address = root.join("repository");
+        let text = format!("secret_file = 'secret'\n[[backup.repository]]\naddress = {address:?}");
+        write_file(&config, &text, 0o600);
+        write_file(&root.join("secret"), SECRET, 0o600);
+        let mut hactl = restored::isolated_command(quorate_harness::hactl_bin());
+        hactl.args(["restore", "--config"]).arg(&config).arg("--into").arg(&data);
+        hactl.arg("--bin-dir").arg(majors::bin_template(&[FIXTURE_MAJOR, UPGRADED_MAJOR]));
+        let output = hactl.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let found = restored::query_with(data.to_str().unwrap(), CHECKSUM, |p| new.join(p).into());
+        let checksums = read(&format!("{fixture}/checksums.txt"));
+        let expected = checksums.lines().find_map(|line| line.strip_prefix("upgraded|"));
+        assert_eq!(Some(found.as_str()), expected);
+    }
+}
+
+async fn restore_archive_and_rotate(fixture: &str) {
     if !has_fixture_major() {
         quorate_testkit::skip_version!("the released repository needs PostgreSQL {FIXTURE_MAJOR}");
     }
     let repository_dir = restored::repository_dir();
     let root = repository_dir.path();
-    let archive = dir().join("repository/repository.tar.gz");
-    assert!(
-        Command::new("tar")
-            .arg("-xzf")
-            .arg(archive)
-            .arg("-C")
-            .arg(root)
-            .status()
-            .unwrap()
-            .success()
-    );
-    let (key, checksums) = (read("repository/key.txt"), read("repository/checksums.txt"));
+    unpack(&format!("{fixture}/repository.tar.gz"), root);
+    let system = std::fs::read_dir(root.join("repository/main")).unwrap().next().unwrap();
+    let system_id = system.unwrap().file_name().into_string().unwrap();
+    let [key, checksums] = ["key", "checksums"].map(|name| read(&format!("{fixture}/{name}.txt")));
     let checksums: Vec<_> = checksums.lines().filter_map(|line| line.split_once('|')).collect();
-    let [(lsn, earlier), ("latest", latest)] = checksums[..] else { panic!("{checksums:?}") };
+    let [(lsn, earlier), ("latest", latest), ..] = checksums[..] else { panic!("{checksums:?}") };
 
     let data = restore(root, "latest", &key, &[]).await.unwrap();
     assert_eq!(restored::query(&data, CHECKSUM), latest);
 
     let (member, repositories) =
         (member(root, &data), Repositories::directory(&root.join("repository")).unwrap());
-    let watch = RepositoryWatch::open(&member, SYSTEM_ID, &repositories).await.unwrap();
+    let watch = RepositoryWatch::open(&member, &system_id, &repositories).await.unwrap();
     let repository = watch.repository();
     change_and_archive(&member, repository, 3001).await;
     let printed = repository.keys.export(&repository.repositories).await.unwrap();

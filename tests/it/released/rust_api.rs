@@ -6,7 +6,9 @@
 use std::time::Duration;
 
 use prost::Message;
-use quorate::client::{self, Client, Connection, Error, Holder, Refusal, Silence};
+use quorate::client::{
+    self, Client, Connection, Error, Holder, Refusal, RouteStream, RouteUpdate, RouteWatch, Silence,
+};
 use quorate::pb::text::{self, Text};
 use quorate::pb::v1::control_plane_client::ControlPlaneClient;
 use quorate::pb::{self, details, v1};
@@ -49,6 +51,22 @@ async fn call_every_method(client: &mut Client) -> Result<(), Error> {
         c.get_status(request).await
     };
     let _: v1::GetStatusResponse = client.ask(true, &v1::GetStatusRequest::default(), get).await?;
+    let _: v1::DrainNodeResponse = client.drain_node(v1::DrainNodeRequest::default()).await?;
+    let _: v1::UndrainNodeResponse = client.undrain_node(v1::UndrainNodeRequest::default()).await?;
+    let _: v1::GetUpgradeResponse = client.upgrade_status("main").await?;
+    let _: v1::StartUpgradeResponse =
+        client.start_upgrade(v1::StartUpgradeRequest::default()).await?;
+    let _: v1::RevertUpgradeResponse =
+        client.revert_upgrade(v1::RevertUpgradeRequest::default()).await?;
+    let _: v1::FinishUpgradeResponse =
+        client.finish_upgrade(v1::FinishUpgradeRequest::default()).await?;
+    client.remember_controllers(std::iter::empty::<String>());
+    let mut stream: RouteStream = client.watch_routes(&v1::WatchRoutesRequest::default()).await?;
+    let _: Result<Option<v1::WatchRoutesResponse>, tonic::Status> = stream.message().await;
+    let owned: Client = client.clone().with_limit(LIMIT).or_holding(|| None::<Holder>);
+    let mut watch = RouteWatch::new(owned, v1::WatchRoutesRequest::default());
+    let RouteUpdate { changes, new_leader } = watch.next(|_: &str| {}).await;
+    let _: (v1::WatchRoutesResponse, Option<Client>) = (changes, new_leader);
     Ok(())
 }
 
@@ -81,6 +99,8 @@ fn client_types_keep_their_traits() {
     fn comparable<T: Eq>() {}
     fn error<T: std::error::Error + Send + Sync + 'static>() {}
     shareable::<(Client, Holder, Refusal, Silence)>();
+    fn sendable<T: std::fmt::Debug + Send>() {}
+    sendable::<(RouteUpdate, RouteWatch)>();
     comparable::<Silence>();
     error::<Error>();
 }
@@ -132,8 +152,9 @@ fn enums_keep_their_text_functions() {
     assert_eq!(<v1::OperationState as Text>::PREFIX, "OPERATION_STATE_");
     assert_eq!(running.proto_name(), "OPERATION_STATE_RUNNING");
     assert_eq!(text::of::<v1::OperationState>(running.into()), "running");
+    assert_eq!(text::absent_as_false(&None, Serializer).unwrap(), false);
     type Serialize = fn(&i32, Serializer) -> serde_json::Result<serde_json::Value>;
-    let functions: [Serialize; 16] = [
+    let functions: [Serialize; 18] = [
         text::cluster_phase,
         text::tenure_stage,
         text::failsafe,
@@ -150,6 +171,8 @@ fn enums_keep_their_text_functions() {
         text::encryption,
         text::operation_kind,
         text::operation_state,
+        text::proxy_action,
+        text::proxy_outcome,
     ];
     for serialize in functions {
         assert_eq!(serialize(&999, Serializer).unwrap(), "unknown-999");

@@ -1,23 +1,25 @@
 //! Tests that the Raft store of a released version opens completely and that a controller can start
 //! from it.
 
-use std::process::Command;
+use std::ops::ControlFlow;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_config::read_peer_cache;
-use quorate_domain::CommandReply;
 use quorate_domain::state::generation::Generation;
+use quorate_domain::{CommandReply, ControlState};
 use quorate_host::clock::BootClock;
-use quorate_raft::storage::kv::KvEngine;
-use quorate_raft::storage::offline;
+use quorate_raft::storage::kv::{Keyspace, KvEngine};
+use quorate_raft::storage::{offline, record};
+use quorate_raft::types::Entry;
 use quorate_raft::{Method, Options, Peer, Transport, TransportError};
 use quorate_store::kv_rocks::KvRocks;
 use quorate_store::rescue::receipt::Receipt;
 use quorate_store::rescue::snapshot_file::SavedSnapshot;
 use tempfile::TempDir;
 
-use super::{dir, first_difference, json};
+use super::{FIRST, dir, first_difference, json, since, unpack};
 use crate::raft_group::{Rt, SHORT_TIMEOUT, add, run, until};
 
 /// Transport of a single-node group. Every call fails.
@@ -37,18 +39,60 @@ impl Transport for NoPeers {
 
 #[test]
 fn a_controller_starts_from_a_released_store() {
-    start_controller_from("controller.tar.gz");
+    for archive in since(FIRST, "controller.tar.gz") {
+        assert_eq!(start_controller_from(&archive), Generation::FIRST);
+    }
 }
 
 #[test]
-fn a_controller_starts_from_the_store_of_b3ad1af() {
-    start_controller_from("b3ad1af/controller.tar.gz");
+fn a_controller_starts_from_the_raft_snapshot_of_a_recovery() {
+    for name in ["controller-snapshot.tar.gz", "controller-compressed.tar.gz"] {
+        for archive in since("c8ca20c1", name) {
+            assert!(start_controller_from(&archive) > Generation::FIRST);
+        }
+    }
 }
 
-fn start_controller_from(archive: &str) {
+/// Covers state that exists only during an operation.
+#[test]
+fn saved_snapshots_round_trip() {
+    for archive in since("c8ca20c1", "states.tar.gz") {
+        let temp_dir = TempDir::new().unwrap();
+        unpack(&archive, temp_dir.path());
+        let files: Vec<_> = std::fs::read_dir(temp_dir.path()).unwrap().collect();
+        assert!(files.len() > 5, "{archive}");
+        for file in files.into_iter().map(|entry| entry.unwrap().path()) {
+            let saved = SavedSnapshot::load(&file).unwrap_or_else(|e| panic!("{e}"));
+            assert_serializes_as_saved(&saved.state, &file);
+        }
+    }
+}
+
+/// Comparing parsed states would miss a field that is dropped, or added without a feature level.
+fn assert_serializes_as_saved(state: &ControlState, snapshot: &Path) {
+    let text = std::fs::read_to_string(snapshot).unwrap();
+    let then = &json(text.split_once('\n').unwrap().1)["state"];
+    let now = serde_json::to_value(state).unwrap();
+    let differs = first_difference(then, &now, "").or_else(|| first_difference(&now, then, ""));
+    assert_eq!(differs, None, "{}", snapshot.display());
+}
+
+/// A leader of this version sends the entries to followers of the released one.
+fn assert_entries_round_trip(engine: &dyn KvEngine) {
+    let visited = engine.range(Keyspace::Log, &[], None, &mut |key, raw| {
+        let then: serde_json::Value = record::decode(Keyspace::Log, key, raw).unwrap();
+        let entry: Entry = record::decode(Keyspace::Log, key, raw).unwrap();
+        assert_eq!(serde_json::to_value(entry).unwrap(), then);
+        ControlFlow::Continue(())
+    });
+    visited.unwrap();
+}
+
+/// Returns the generation of the store.
+fn start_controller_from(archive: &str) -> Generation {
+    eprintln!("-- {archive}");
     let temp_dir = TempDir::new().unwrap();
-    let unpack = ["-xzf".into(), dir().join(archive), "-C".into(), temp_dir.path().into()];
-    assert!(Command::new("tar").args(unpack).status().expect("tar").success());
+    unpack(archive, temp_dir.path());
     let peers = read_peer_cache(temp_dir.path()).unwrap();
     assert_eq!((peers.len(), peers[0].id, peers[0].name.as_str()), (1, 1, "n1"));
 
@@ -59,12 +103,9 @@ fn start_controller_from(archive: &str) {
     let engine: Arc<dyn KvEngine> = Arc::new(engine);
     let found = offline::read(&engine).unwrap_or_else(|e| panic!("{e}"));
     assert_eq!(found.state, saved.state, "the Raft log and snapshot produce a different state");
-    // Comparing parsed states would miss a field that is dropped, or added without a feature level.
-    let text = std::fs::read_to_string(temp_dir.path().join("main.snapshot")).unwrap();
-    let then = &json(text.split_once('\n').unwrap().1)["state"];
-    let now = serde_json::to_value(&found.state).unwrap();
-    assert_eq!(first_difference(then, &now, "").or_else(|| first_difference(&now, then, "")), None);
-    assert_eq!((found.last, found.generation), ((saved.term, saved.index), Generation::FIRST));
+    assert_serializes_as_saved(&found.state, &temp_dir.path().join("main.snapshot"));
+    assert_entries_round_trip(&*engine);
+    assert_eq!((found.last, found.generation), ((saved.term, saved.index), saved.generation));
     assert_eq!((found.node_id, found.control_plane.as_str()), (1, saved.control_plane.as_str()));
     assert!(found.vote_term >= found.last.0);
 
@@ -80,6 +121,7 @@ fn start_controller_from(archive: &str) {
         assert!(matches!(reply, CommandReply::Applied { .. }), "{reply:?}");
         node.shutdown().await;
     });
+    found.generation
 }
 
 #[test]

@@ -49,6 +49,11 @@ fn reads_files_of_released_versions() {
     let record: SettingsRecord = serde_json::from_str(file).unwrap();
     assert_eq!(record.good.unwrap().settings.parameters["work_mem"], "8MB");
     assert_eq!(record.started.unwrap().revision, 6);
+
+    let file = std::fs::read_to_string("../../tests/released/c8ca20c1/settings.json").unwrap();
+    let record: SettingsRecord = serde_json::from_str(&file).unwrap();
+    assert_eq!(record.good.unwrap().settings.parameters["work_mem"], "8MB");
+    assert!(record.started.is_some());
 }
 
 #[test]
