@@ -24,12 +24,16 @@ macro_rules! groups {
 }
 
 mod quick {
-    groups!(lease, data, timing, failsafe, upgrade, lease_mutants, data_mutants);
+    groups!(lease, data, timing, failsafe, upgrade);
+}
+
+mod gate {
+    groups!(lease_mutants, data_mutants);
 }
 
 #[test]
 fn every_group_has_a_test() {
     let message = String::from_utf8(explore("nothing").stderr).unwrap();
-    let tested = quick::GROUPS.join(", ").replace('_', "-");
+    let tested = [quick::GROUPS, gate::GROUPS].concat().join(", ").replace('_', "-");
     assert_eq!(message, format!("no group has this name; the groups are {tested}\n"));
 }

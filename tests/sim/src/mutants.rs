@@ -821,7 +821,7 @@ pub const REDUNDANT_RULES: &[(Mutant, &str)] = &[
 ];
 
 /// Mutants that generated plans rarely or never expose, each with the test that detects it in every
-/// `make test`. The simulation searches for them only when they are requested by name.
+/// `make test-all`. The simulation searches for them only when they are requested by name.
 pub const DETECTED_ELSEWHERE: &[(Mutant, &str)] = &[
     (Mutant::AbstainsByNewTiming, MODEL),
     (Mutant::AnyTimingChangeFinishes, MODEL),

@@ -31,7 +31,7 @@ mod profile {
     }
 }
 
-/// The rules that the model checker does not cover, each with a seed that finds its absence. If a
+/// The rules that the model checker does not cover, each with the first seed of its search. If a
 /// test prints a later seed, record that one.
 mod mutant {
     macro_rules! mutants {
@@ -45,7 +45,7 @@ mod mutant {
 
     mutants! {
         asks_one_controller: 1,
-        clone_counts: 1,
+        clone_counts: 2,
         counting_member_leaves: 1,
         death_is_proof: 1,
         failed_promotion_keeps_rank: 1,
@@ -54,12 +54,12 @@ mod mutant {
         grant_is_lease: 1,
         guard_counts_monotonic: 1,
         guard_not_armed: 1,
-        late_reply_dropped: 1,
+        late_reply_dropped: 6,
         lateness_is_silence: 1,
         names_after_promotion: 1,
         no_admission: 1,
         no_catch_up: 1,
-        no_damping: 1,
+        no_damping: 3,
         no_forwarding: 1,
         old_data_counts: 1,
         opens_with_newest: 1,
@@ -69,14 +69,14 @@ mod mutant {
         record_not_synced: 1,
         regressed_counts: 1,
         reopens_after_crash: 1,
-        reverted_not_resent: 1,
-        reverted_votes: 1,
+        reverted_not_resent: 4,
+        reverted_votes: 5,
         same_zone_acknowledges: 1,
         timeline_not_epoch: 1,
         timing_shortened_at_once: 1,
-        unknown_zone_is_outside: 1,
-        unreachable_primary_kept: 1,
-        unreadable_wal_counts: 1,
+        unknown_zone_is_outside: 2,
+        unreachable_primary_kept: 2,
+        unreadable_wal_counts: 4,
         walsenders_not_refreshed: 1,
     }
 }
