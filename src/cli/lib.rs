@@ -46,7 +46,8 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(86_400);
 
 /// Manage the PostgreSQL clusters that Quorate runs.
 #[derive(Debug, Parser)]
-#[command(name = "hactl", version, after_help = failure::exit_codes(), max_term_width = 100)]
+#[command(name = "hactl", version = quorate_types::version::get())]
+#[command(after_help = failure::exit_codes(), max_term_width = 100)]
 #[command(help_template = help::template())]
 pub struct Cli {
     #[command(flatten)]
@@ -248,9 +249,14 @@ impl CommandContext {
         // Never send a change long after it was typed, however long the wait for its completion may
         // be.
         let request_timeout = timeout.min(READ_TIMEOUT);
+        let announce_wait: fn(Duration, &str) = |limit, reason| {
+            let _ = render::output::note(&format!("waiting up to {limit:?}: {reason}"));
+        };
+        let announce_wait = common.output.is_human_readable().then_some(announce_wait);
         Ok(Self {
             client: config::settings::client(&common.endpoints, &file, request_timeout)?
-                .patient(timeout),
+                .patient(timeout)
+                .retrying_transient_refusals(request_timeout, announce_wait),
             cluster: common.cluster.clone().or(file.cluster),
             format: common.output,
             timeout,
@@ -402,7 +408,9 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Retire(args) => recovery::rescue::retire(&args, common.output),
         Command::Completion(args) => manual::completion(Cli::command(), &args),
         Command::Manual(args) => Ok(manual::write(Cli::command(), &args)?),
-        Command::Version => render::output::line(concat!("hactl ", env!("CARGO_PKG_VERSION"))),
+        Command::Version => {
+            render::output::line(format!("hactl {}", quorate_types::version::get()))
+        }
     }
 }
 

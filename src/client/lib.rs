@@ -11,6 +11,7 @@
 mod node_credentials;
 mod route_stream;
 mod route_watch;
+mod transient;
 mod upgrade;
 
 use std::collections::BTreeMap;
@@ -28,6 +29,8 @@ use tonic::{Code, Response, Status};
 use crate::node_credentials::NodeCredentials;
 pub use crate::route_stream::RouteStream;
 pub use crate::route_watch::{RouteUpdate, RouteWatch};
+pub use crate::transient::TRANSIENT_RULES;
+use crate::transient::{Checked, RetryBudget};
 
 /// Timeout for establishing one connection.
 pub const CONNECT_MAX: Duration = Duration::from_secs(1);
@@ -117,6 +120,9 @@ fn with_flags(spec: &Option<v1::ClusterSpec>) -> Option<v1::ClusterSpec> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum CallKind {
     Read,
+    /// The call may be repeated like a read, but the leader can wait several seconds for reports
+    /// before it responds: a dry run, or the repetition of a request with an ID.
+    Check,
     Change,
     /// The call changes state and carries a request ID, so it may be retried once the control plane
     /// is known to deduplicate requests by ID.
@@ -175,6 +181,7 @@ pub struct Client {
     leader: Option<String>,
     /// An endpoint that is not called, even if another names it as the leader.
     excluded: Option<String>,
+    retry_budget: RetryBudget,
 }
 
 impl Client {
@@ -198,6 +205,7 @@ impl Client {
             channels,
             leader: None,
             excluded: None,
+            retry_budget: RetryBudget::default(),
         })
     }
 
@@ -239,6 +247,7 @@ impl Client {
             channels,
             leader: None,
             excluded: None,
+            retry_budget: RetryBudget::default(),
         }
     }
 
@@ -431,6 +440,24 @@ impl Client {
         self.once(&request.cluster, false, &request, call).await
     }
 
+    /// Adopts existing data as a cluster, or runs the dry run.
+    pub async fn adopt_cluster(
+        &mut self,
+        request: &v1::AdoptClusterRequest,
+    ) -> Result<v1::AdoptClusterResponse, Error> {
+        let call = |mut c: Connection, request| async move { c.adopt_cluster(request).await };
+        self.check_or_change(request.dry_run, request, call).await
+    }
+
+    /// Removes a cluster from the control plane, or runs the dry run.
+    pub async fn remove_cluster(
+        &mut self,
+        request: &v1::RemoveClusterRequest,
+    ) -> Result<v1::RemoveClusterResponse, Error> {
+        let call = |mut c: Connection, request| async move { c.remove_cluster(request).await };
+        self.check_or_change(request.dry_run, request, call).await
+    }
+
     /// Lists running and scheduled operations, and finished ones too if `ended` is set.
     pub async fn operations(
         &mut self,
@@ -510,7 +537,7 @@ impl Client {
         request: v1::UpdateSpecRequest,
     ) -> Result<v1::UpdateSpecResponse, Error> {
         let call = |mut c: Connection, request| async move { c.update_spec(request).await };
-        let result = self.ask(request.dry_run, &request, call).await;
+        let result = self.check_or_change(request.dry_run, &request, call).await;
         let Err(Error::UnknownOutcome { why: reason }) = result else { return result };
         let spec_request = v1::GetSpecRequest {
             cluster: request.cluster.clone(),
@@ -587,7 +614,7 @@ impl Client {
 
     /// Sends a change whose request has an ID. If the outcome is unknown and the leader
     /// deduplicates by request ID, retries it; the change is applied only once.
-    async fn once<R: Clone, T, F, Fut>(
+    async fn once<R: Clone, T: Checked, F, Fut>(
         &mut self,
         cluster: &str,
         dry_run: bool,
@@ -598,14 +625,13 @@ impl Client {
         F: FnMut(Connection, R) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let kind = if dry_run { CallKind::Read } else { CallKind::Once };
-        let deadline = Instant::now() + self.limit;
-        let first = self.call(kind, deadline, |c| call(c, request.clone())).await;
+        let kind = if dry_run { CallKind::Check } else { CallKind::Once };
+        let first = self.call_retrying(kind, T::problems, |c| call(c, request.clone())).await;
         let Err(Error::UnknownOutcome { why: reason }) = first else { return first };
         if !self.status(cluster).await.is_ok_and(|status| status.repeatable) {
             return Err(Error::UnknownOutcome { why: reason });
         }
-        match self.ask(true, request, call).await {
+        match self.call_retrying(CallKind::Check, T::problems, |c| call(c, request.clone())).await {
             // The first attempt may have been received.
             Err(Error::Unreachable(_) | Error::NoLeader(_)) => {
                 Err(Error::UnknownOutcome { why: reason })
@@ -630,7 +656,22 @@ impl Client {
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let kind = if read_only { CallKind::Read } else { CallKind::Change };
-        self.call(kind, Instant::now() + self.limit, |c| call(c, request.clone())).await
+        self.call_retrying(kind, |_| &[], |c| call(c, request.clone())).await
+    }
+
+    /// Runs a dry run, or sends a change that has no request ID.
+    async fn check_or_change<R: Clone, T: Checked, F, Fut>(
+        &mut self,
+        dry_run: bool,
+        request: &R,
+        mut call: F,
+    ) -> Result<T, Error>
+    where
+        F: FnMut(Connection, R) -> Fut,
+        Fut: Future<Output = Result<Response<T>, Status>>,
+    {
+        let kind = if dry_run { CallKind::Check } else { CallKind::Change };
+        self.call_retrying(kind, T::problems, |c| call(c, request.clone())).await
     }
 
     async fn call<T, F, Fut>(
@@ -647,6 +688,7 @@ impl Client {
             let mut unreachable = Vec::new();
             let mut refusal = None;
             let mut unimplemented = None;
+            let mut cut_short = Vec::new();
             let mut tried = Vec::from_iter(self.excluded.clone());
             let mut to_try = self.discovered.borrow().clone();
             to_try.extend(self.endpoints.iter().rev().cloned());
@@ -664,7 +706,9 @@ impl Client {
                 let is_leader = self.leader.as_ref() == Some(&endpoint);
                 let endpoint_deadline = match kind {
                     CallKind::Read => deadline.min(now + share),
-                    CallKind::Once if !is_leader => deadline.min(now + share),
+                    CallKind::Check | CallKind::Once if !is_leader => deadline.min(now + share),
+                    // If the leader hangs, the rest is for its successor.
+                    CallKind::Check => now + deadline.saturating_duration_since(now) / 4 * 3,
                     CallKind::Once | CallKind::Change => deadline,
                 };
                 let client = match self.connect(&endpoint, endpoint_deadline).await {
@@ -676,7 +720,7 @@ impl Client {
                 };
                 let until = match kind {
                     CallKind::Read => endpoint_deadline.min(Instant::now() + READ_TIMEOUT),
-                    CallKind::Once | CallKind::Change => endpoint_deadline,
+                    CallKind::Check | CallKind::Once | CallKind::Change => endpoint_deadline,
                 };
                 let status = match timeout_at(until, call(client)).await {
                     Ok(Ok(response)) => {
@@ -684,12 +728,22 @@ impl Client {
                         return Ok(response.into_inner());
                     }
                     Ok(Err(status)) => status,
-                    Err(_) => Status::deadline_exceeded(NO_ANSWER),
+                    Err(_) => {
+                        if kind == CallKind::Check && !is_leader {
+                            cut_short.push(endpoint.clone());
+                        }
+                        Status::deadline_exceeded(NO_ANSWER)
+                    }
                 };
                 match self.classify_error(kind, &endpoint, &status) {
                     NextStep::Follow(leader) => {
                         let leader = beyond(&endpoint, &leader);
                         refusal = Some(refusal_from_status(&endpoint, &status));
+                        // It had only its share of the time, before it was known as the leader.
+                        if let Some(at) = cut_short.iter().position(|slow| *slow == leader) {
+                            cut_short.swap_remove(at);
+                            tried.retain(|endpoint| *endpoint != leader);
+                        }
                         self.leader = Some(leader.clone());
                         to_try.push(leader);
                     }
@@ -804,7 +858,7 @@ impl Client {
             let reason = format!("{endpoint}: {}", quorate_net::root_cause(status));
             return match (kind, status.code()) {
                 (_, Code::Unimplemented) => NextStep::Older(refusal),
-                (CallKind::Read, _) => NextStep::Other,
+                (CallKind::Read | CallKind::Check, _) => NextStep::Other,
                 (CallKind::Once | CallKind::Change, _) => {
                     NextStep::Stop(Error::UnknownOutcome { why: reason })
                 }
@@ -818,7 +872,7 @@ impl Client {
             "leader.available" | "node.serving" => NextStep::Other,
             "api.busy" => NextStep::Busy(refusal),
             "outcome.known" => match kind {
-                CallKind::Read => NextStep::Other,
+                CallKind::Read | CallKind::Check => NextStep::Other,
                 CallKind::Once | CallKind::Change => {
                     NextStep::Stop(Error::UnknownOutcome { why: status.message().to_owned() })
                 }

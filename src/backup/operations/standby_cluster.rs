@@ -550,7 +550,7 @@ async fn adopt(
     };
     let started = Instant::now();
     loop {
-        let problems = send_adoption(client, &request).await?.problems;
+        let problems = client.adopt_cluster(&request).await?.problems;
         if problems.is_empty() {
             break;
         }
@@ -559,7 +559,7 @@ async fn adopt(
         }
         sleep(POLL_INTERVAL).await;
     }
-    send_adoption(client, &v1::AdoptClusterRequest { dry_run: false, ..request }).await?;
+    client.adopt_cluster(&v1::AdoptClusterRequest { dry_run: false, ..request }).await?;
     let started = Instant::now();
     while started.elapsed() < STEP_TIMEOUT {
         let status = client.status(cluster).await;
@@ -569,31 +569,6 @@ async fn adopt(
         sleep(POLL_INTERVAL).await;
     }
     Err(Refusal::PrimaryNotOpen.into())
-}
-
-/// Asks the control plane to adopt a cluster, that is, to start managing its existing data. Only a
-/// dry run is safe to repeat.
-///
-/// # Errors
-/// The control plane is unreachable or refuses the request.
-pub async fn send_adoption(
-    client: &mut Client,
-    request: &v1::AdoptClusterRequest,
-) -> Result<v1::AdoptClusterResponse, quorate_client::Error> {
-    let call = |mut c: Connection, request| async move { c.adopt_cluster(request).await };
-    client.ask(request.dry_run, request, call).await
-}
-
-/// Sends a request to remove a cluster. Only a dry run is safe to repeat.
-///
-/// # Errors
-/// The control plane is unreachable or refuses the request.
-pub async fn send_removal(
-    client: &mut Client,
-    request: &v1::RemoveClusterRequest,
-) -> Result<v1::RemoveClusterResponse, quorate_client::Error> {
-    let call = |mut c: Connection, request| async move { c.remove_cluster(request).await };
-    client.ask(request.dry_run, request, call).await
 }
 
 fn require_no_problems(problems: Vec<v1::Check>) -> Result<(), Error> {
@@ -639,7 +614,7 @@ impl<'a> Demotion<'a> {
             if !deposed {
                 require_local_primary(client, &local).await?;
             }
-            require_no_problems(send_removal(client, &request).await?.problems)?;
+            require_no_problems(client.remove_cluster(&request).await?.problems)?;
         }
         Ok(Self { local, deposed, exists, request })
     }
@@ -668,7 +643,7 @@ impl<'a> Demotion<'a> {
             store_configuration(client, &local).await?;
         }
         if exists {
-            send_removal(client, &v1::RemoveClusterRequest { dry_run: false, ..request }).await?;
+            client.remove_cluster(&v1::RemoveClusterRequest { dry_run: false, ..request }).await?;
         }
         local.wait_until_stopped(reporter).await?;
         let token =

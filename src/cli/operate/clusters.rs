@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use quorate_backup::operations::standby_cluster::{send_adoption, send_removal};
 use quorate_pb::v1;
 
 use crate::CommandContext;
@@ -165,7 +164,7 @@ async fn adopt(mut context: CommandContext, args: &AdoptArgs) -> Result<(), Fail
         dry_run: true,
         alone: false,
     };
-    let checked = send_adoption(&mut context.client, &request).await?;
+    let checked = context.client.adopt_cluster(&request).await?;
     if args.dry_run {
         output::value(context.format, &checked, || adoption_text(&checked))?;
         return match checked.problems.is_empty() {
@@ -186,7 +185,7 @@ async fn adopt(mut context: CommandContext, args: &AdoptArgs) -> Result<(), Fail
         dry_run: false,
         ..request
     };
-    let response = send_adoption(&mut context.client, &request).await?;
+    let response = context.client.adopt_cluster(&request).await?;
     output::value(context.format, &response, || {
         format!("{}\nadoption started: follow it with `hactl status`", adoption_text(&response))
     })
@@ -241,7 +240,7 @@ async fn remove(mut context: CommandContext, args: &RemoveArgs) -> Result<(), Fa
         requested_by: requested_by(),
         dry_run: true,
     };
-    let checked = send_removal(&mut context.client, &request).await?;
+    let checked = context.client.remove_cluster(&request).await?;
     if args.dry_run {
         return print_checks(context.format, &checked, &checked.problems);
     }
@@ -252,9 +251,10 @@ async fn remove(mut context: CommandContext, args: &RemoveArgs) -> Result<(), Fa
         args.name
     );
     args.consent.ask_for_name(&question, &args.name)?;
-    let response =
-        send_removal(&mut context.client, &v1::RemoveClusterRequest { dry_run: false, ..request })
-            .await?;
+    let response = context
+        .client
+        .remove_cluster(&v1::RemoveClusterRequest { dry_run: false, ..request })
+        .await?;
     output::value(context.format, &response, || {
         format!(
             "cluster {} removed. Its data directories are kept; its members cannot register \

@@ -83,11 +83,14 @@ pub(crate) async fn switchover(
         args.consent.require_promptable()?;
     }
     let cluster = context.cluster().await?;
-    let epoch = check_primary(&mut context, &cluster, args.primary.as_deref()).await?;
+    let expect_epoch = match check_primary(&mut context, &cluster, args.primary.as_deref()).await? {
+        Some(epoch) => epoch,
+        None => context.client.status(&cluster).await?.clusters.first().map_or(0, |c| c.epoch),
+    };
     let request = v1::SwitchoverRequest {
         cluster: cluster.clone(),
-        // The control plane refuses if the primary changes after the check.
-        expect_epoch: epoch.unwrap_or_default(),
+        // A primary that is promoted while this command waits must not be demoted by it.
+        expect_epoch,
         target: args.to.clone().unwrap_or_default(),
         requested_by: requested_by(),
         dry_run: true,

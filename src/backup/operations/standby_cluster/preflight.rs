@@ -17,9 +17,7 @@ use quorate_postgres::process::autostart::HostServices;
 use quorate_types::Lsn;
 use tokio::time::{Instant, sleep};
 
-use super::{
-    LocalClusterMember, POLL_INTERVAL, PromoteOptions, require_no_problems, send_adoption,
-};
+use super::{LocalClusterMember, POLL_INTERVAL, PromoteOptions, require_no_problems};
 use crate::operations::configuration::{self, CurrentSpec};
 use crate::operations::error::{Error, Refusal, failed};
 use crate::operations::promotion::PromotionRehearsal;
@@ -207,7 +205,7 @@ pub(super) async fn check_adoption(
     };
     let started = Instant::now();
     loop {
-        let mut problems = send_adoption(client, &request).await?.problems;
+        let mut problems = client.adopt_cluster(&request).await?.problems;
         problems.retain(|problem| problem.rule != STANDBY_RULE);
         if problems.is_empty() || started.elapsed() > REPORT_TIMEOUT {
             return require_no_problems(problems);
