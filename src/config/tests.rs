@@ -78,7 +78,8 @@ fn a_valid_file_gets_the_documented_defaults() {
             heartbeat_ms: 100,
             is_heartbeat_set: false,
             election_min_ms: 500,
-            election_max_ms: 1000
+            election_max_ms: 1000,
+            transfer_delay_ms: 5000
         }
     );
     assert_eq!(

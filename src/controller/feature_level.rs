@@ -20,8 +20,8 @@ use crate::{Consensus, LeaderMemory};
 /// Interval between attempts to enable newer features across the control plane (raise its feature
 /// level), while this node supports more than is in use.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// [`CHECK_INTERVAL`] while a cluster with failsafe is being created. Its first epoch keeps the
-/// failsafe rule of the level at which it is granted.
+/// [`CHECK_INTERVAL`] while a cluster is being created. Its first epoch keeps the failsafe rule of
+/// the level at which it is granted, and its standbys reconnect if the level rises later.
 const BOOTSTRAP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -54,8 +54,7 @@ impl LevelRaiser {
         if level >= raft.level() || checked_within(BOOTSTRAP_CHECK_INTERVAL) {
             return;
         }
-        let is_creating =
-            applied.state.clusters.values().any(|c| c.spec.failsafe && c.tenure.is_none());
+        let is_creating = applied.state.clusters.values().any(|c| c.tenure.is_none());
         if !is_creating && checked_within(CHECK_INTERVAL) {
             return;
         }

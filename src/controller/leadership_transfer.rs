@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use quorate_domain::ControlState;
-use quorate_domain::state::TenureStage;
 use quorate_domain::state::observation::{MemberCondition, REPORT_TTL};
+use quorate_domain::state::{ClusterPhase, TenureStage};
 use quorate_host::clock::Clock;
+use quorate_types::MemberName;
 use tracing::{info, warn};
 
 use crate::Consensus;
@@ -25,11 +26,13 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
     /// A drained node gives it up whether or not it hosts a primary, and never receives it.
     pub(super) async fn maybe_transfer_leadership(&mut self, state: &ControlState) {
         let now = self.clock.now();
+        let first_primary = self.first_primary_in_initdb(state);
         let primaries_at = |node: &str| {
             let clusters = state.clusters.values();
             clusters
                 .filter(|c| {
-                    let primary = c.active_primary().and_then(|m| c.members.get(m));
+                    let primary =
+                        c.active_primary().or(first_primary).and_then(|m| c.members.get(m));
                     primary.is_some_and(|m| m.node.as_str() == node)
                 })
                 .count()
@@ -41,13 +44,14 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
                 && c.open_tenure().is_some_and(|t| matches!(t.stage, TenureStage::Active { .. }))
         });
         let is_drained = state.is_node_drained(&self.options.node);
-        if !is_drained && (local_primaries == 0 || !stable) {
+        if !is_drained && (local_primaries == 0 || !stable && first_primary.is_none()) {
             self.stable_since = None;
             return;
         }
         let since = *self.stable_since.get_or_insert(now);
         let delay = match is_drained {
             true => self.memory.drained_transfer_delay(state, now),
+            false if first_primary.is_some() => Duration::ZERO,
             false => self.options.transfer_delay,
         };
         if now.since(since) < delay {
@@ -60,7 +64,8 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
             .map(|(id, peer)| (primaries_at(&peer.name), id, peer.name))
             .min_by_key(|(count, id, _)| (*count, *id));
         if let Some((count, id, node)) = best
-            && (is_drained || count < local_primaries && self.members_are_quiet())
+            && (is_drained || count < local_primaries)
+            && (is_drained || first_primary.is_some() || self.members_are_quiet())
             && self.raft.read_barrier(TRANSFER_PROBE_TIMEOUT).await.is_ok()
         {
             let from = if is_drained { "a drained node" } else { "the node of a primary" };
@@ -69,6 +74,20 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
                 warn!(to = %node, %error, "could not transfer Raft leadership");
             }
         }
+    }
+
+    /// Returns the member that is running `initdb` for the control plane's only cluster. An election
+    /// disturbs nothing now, whereas later it would coincide with the operator's first commands.
+    fn first_primary_in_initdb<'a>(&self, state: &'a ControlState) -> Option<&'a MemberName> {
+        // A new leader might not raise the feature level before the first grant.
+        if state.clusters.len() != 1 || state.level < self.raft.level() {
+            return None;
+        }
+        let (name, cluster) = state.clusters.iter().next()?;
+        let ClusterPhase::Bootstrapping { member } = &cluster.phase else { return None };
+        let memory = self.memory.lock();
+        let observed = memory.as_ref()?.observations.get(name)?.members.get(member)?;
+        matches!(observed.report.condition, MemberCondition::Initialising).then_some(member)
     }
 
     /// Checks that no member is being initialized or rewound.

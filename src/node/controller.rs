@@ -277,7 +277,8 @@ impl ControllerRunner {
                 .with_proxies(awaited, self.proxies.updates())
                 .with_advertised_address(own.map(|c| c.address.to_string()));
         slots.agents.set(Some(service));
-        let options = quorate_controller::Options::new(config.node.name.to_string());
+        let mut options = quorate_controller::Options::new(config.node.name.to_string());
+        options.transfer_delay = Duration::from_millis(config.raft.transfer_delay_ms);
         let changing =
             quorate_controller::change_nodes(raft.clone(), memory.clone(), clock.clone());
         tasks.push(tokio::spawn(changing));

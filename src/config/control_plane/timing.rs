@@ -35,6 +35,8 @@ pub struct RaftConfig {
     pub election_min_ms: u64,
     /// Maximum election timeout, in milliseconds.
     pub election_max_ms: u64,
+    /// How long all clusters are stable before leadership leaves a primary's node, in milliseconds.
+    pub transfer_delay_ms: u64,
 }
 
 /// Returns the worst-case time planned for replacing a lost leader: one split election, one
@@ -55,6 +57,7 @@ pub(crate) fn read_raft(mut s: Section, problems: &mut Vec<ConfigProblem>) -> Op
         is_heartbeat_set: heartbeat_ms.is_some(),
         election_min_ms: s.number_or("election_min_ms", 50..=60_000, 500),
         election_max_ms: s.number_or("election_max_ms", 50..=60_000, 1000),
+        transfer_delay_ms: s.number_or("transfer_delay_ms", 1000..=86_400_000, 5000),
     };
     let clean = s.is_clean();
     s.finish(problems);

@@ -179,6 +179,13 @@ pub(super) const RAFT: SectionInfo = SectionInfo {
              the round-trip time between controllers; see [Leases](../design/leases.md).",
         ),
         option("election_max_ms", Type::Duration, Value("1000"), "Maximum Raft election timeout."),
+        option(
+            "transfer_delay_ms",
+            Type::Duration,
+            Value("5000"),
+            "How long all clusters must be stable before this node hands Raft leadership to a node \
+             with fewer primaries.",
+        ),
     ],
 };
 
