@@ -64,7 +64,7 @@ impl ArchiveBench {
         let options = Options {
             member: vec![restored::backup_section(dir.path(), every_hours)],
             cluster: vec!["crash_failovers_max = 1000".into()],
-            ..Options::default()
+            ..Options::shipped_timing()
         };
         let cluster = Cluster::start("archive", &options).await;
         quorate_bench::prepare(&cluster).await;

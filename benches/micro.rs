@@ -71,7 +71,7 @@ fn raft(calls: usize, encrypted: bool) -> Value {
 
 /// Measures status requests through the leader-following client, with and without a read barrier.
 async fn api(calls: usize) -> Value {
-    let options = Options { prepared: false, ..Options::default() };
+    let options = Options { prepared: false, ..Options::shipped_timing() };
     let cluster = Cluster::start("api", &options).await;
     let endpoints: Vec<String> = cluster.nodes.iter().map(|n| n.api()).collect();
     let timeout = Duration::from_secs(10);

@@ -244,9 +244,8 @@ fn measure_cluster(case: Case, arguments: &Arguments) -> CaseResults {
 
 /// Raises the limit on crash failovers, because one crash per run exceeds the default.
 fn options(early: bool) -> Options {
-    let mut cluster = quorate_bench::init_settings(early);
-    cluster.push("crash_failovers_max = 1000".to_owned());
-    Options { cluster, prepared: false, ..Options::default() }
+    let cluster = vec!["crash_failovers_max = 1000".to_owned()];
+    Options { cluster, early_failover: early, prepared: false, ..Options::shipped_timing() }
 }
 
 /// Makes room for the inserts that hang on a partitioned primary. If it ran out of connections, it

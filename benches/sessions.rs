@@ -40,7 +40,7 @@ struct Arguments {
 const PORTS: [(&str, u16); 3] = [("rw_port", 16_432), ("pool_port", 16_434), ("auto_port", 16_435)];
 
 async fn start_cluster() -> Cluster {
-    let options = Options::default();
+    let options = Options::shipped_timing();
     let cluster = Cluster::prepare("sessions", &options);
     let ports: String = PORTS.iter().map(|(key, port)| format!("{key} = {port}\n")).collect();
     for node in &cluster.nodes {

@@ -157,7 +157,7 @@ async fn time_pg_upgrade(cluster: &Cluster, from: u32, to: u32) -> Duration {
 
 /// Runs one case, and returns its row of the result table.
 async fn measure(case: Case, clients: usize, from: u32, to: u32) -> String {
-    let options = Options { proxies: true, major: Some(from), ..Options::long_lease() };
+    let options = Options { proxies: true, major: Some(from), ..Options::default() };
     let cluster = Cluster::start("upgrade", &options).await;
     cluster.wait_for_feature_level().await;
     cluster.install_postgres(to);

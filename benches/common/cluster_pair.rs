@@ -30,7 +30,7 @@ impl ClusterPair {
     /// Creates both clusters and leaves them running.
     pub async fn start(name: &str, scale: u32) -> ClusterPair {
         let cluster = vec!["crash_failovers_max = 1000".to_owned()];
-        let options = Options { cluster, prepared: false, ..Options::default() };
+        let options = Options { cluster, prepared: false, ..Options::shipped_timing() };
         let cluster = Cluster::start(name, &options).await;
         crate::prepare(&cluster).await;
         let primary = cluster.primary().await;

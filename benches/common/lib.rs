@@ -47,11 +47,6 @@ pub const PREPARE_SQL: &str = "CREATE ROLE bench LOGIN PASSWORD 'a-client-of-ben
 pub const FAST_LOGIN_SQL: &str = "ALTER ROLE bench PASSWORD 'SCRAM-SHA-256$1:cXVvcmF0ZS1iZW5jaG1hcms=$\
     WKEpvxdLr8Udr1615pcW1GFl/tbQFGicnE8OqhV8FcA=:1iCJEyJ7IPh4ad2dskcsVg0tDsj3DuZax4weZHz8+gE='";
 
-/// Returns the lines of `[[cluster]]` in which `hactl init` departs from the harness's defaults.
-pub fn init_settings(early_failover: bool) -> Vec<String> {
-    vec![format!("early_failover = {early_failover}"), quorate_harness::DEFAULT_FAILSAFE.to_owned()]
-}
-
 /// Creates the benchmark role and the probe's table in a cluster.
 pub async fn prepare(cluster: &Cluster) {
     let primary = cluster.primary().await.index;

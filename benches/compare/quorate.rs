@@ -16,8 +16,7 @@ pub struct Quorate {
 impl Quorate {
     /// Starts Quorate on three hosts.
     pub async fn set_up(hosts: VirtualHosts, early_failover: bool) -> Quorate {
-        let cluster = quorate_bench::init_settings(early_failover);
-        let options = Options { cluster, ..Options::default() };
+        let options = Options { early_failover, ..Options::shipped_timing() };
         let addresses: Vec<String> = (0..SERVERS).map(VirtualHosts::address).collect();
         config::write(hosts.dir(), &addresses, &options);
         let node = |(i, host)| Node::new(i, hosts.dir(), host, None, options.data_dir);

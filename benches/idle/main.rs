@@ -22,7 +22,7 @@ use std::time::Duration;
 use clap::Parser;
 use quorate_bench::hosts::VirtualHosts;
 use quorate_bench::stats::{Table, write_json};
-use quorate_bench::{init_settings, log_progress, machine, pause_for, runtime};
+use quorate_bench::{log_progress, machine, pause_for, runtime};
 use quorate_harness::{Cluster, Node, Options, Proc, Status};
 use serde_json::{Value, json};
 
@@ -85,7 +85,7 @@ impl MeasuredNode {
 
 fn main() {
     let arguments = Arguments::parse();
-    let options = Options { cluster: init_settings(true), prepared: false, ..Options::default() };
+    let options = Options { prepared: false, ..Options::shipped_timing() };
     runtime().block_on(async {
         let reference = match arguments.no_patroni {
             true => Err("--no-patroni was given"),
@@ -128,7 +128,7 @@ async fn measure(cluster: &Cluster, reference: Option<&ReferenceCluster>, argume
     }
     let settings = [
         ("nodes", "3, each with controller and member, on one machine".to_owned()),
-        ("cluster", init_settings(true).join(", ")),
+        ("cluster", "as hactl init creates it".to_owned()),
         (
             "measured for",
             format!("{} s, after {} s of warm-up", arguments.seconds, arguments.settle),

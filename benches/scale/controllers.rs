@@ -31,7 +31,7 @@ fn controller_config(i: usize, nodes: &[Node]) -> String {
 impl Controllers {
     /// Starts the controllers and waits for a leader.
     pub async fn start() -> Controllers {
-        let options = Options { prepared: false, ..Options::default() };
+        let options = Options { prepared: false, ..Options::shipped_timing() };
         let cluster = Cluster::prepare("scale", &options);
         for (i, node) in cluster.nodes.iter().enumerate() {
             write_file(&node.config(), &controller_config(i, &cluster.nodes), 0o644);

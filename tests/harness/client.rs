@@ -12,10 +12,14 @@ use crate::STEP_TIMEOUT;
 use crate::address::SQL_PORT;
 use crate::config::SUPERUSER_PASSWORD;
 use crate::node::Node;
+use crate::programs::CLIENT_TIMEOUT;
 
 /// Name of the unprivileged application role.
 pub const APP_USER: &str = "app";
 pub const APP_PASSWORD: &str = "an-application-of-tests";
+/// [`APP_PASSWORD`] with one SCRAM iteration instead of 4,096, because writers log in constantly.
+pub(crate) const APP_VERIFIER: &str = "SCRAM-SHA-256$1:cXVvcmF0ZS10ZXN0LWFwcA==$\
+    837NGTShabfzRrj/OLX/vU8hE3SfRHH1KDXsMWdcoj8=:IbU4CUv2MhUwrPqLBQmsVSCyAdfrBPrsG7LyEs0ENW0=";
 
 /// Host and port of a server.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,7 +60,8 @@ pub struct Conn {
 
 impl Conn {
     pub async fn open(config: &Config) -> Result<Conn, tokio_postgres::Error> {
-        let (client, mut connection) = config.connect(NoTls).await?;
+        let connected = tokio::time::timeout(CLIENT_TIMEOUT, config.connect(NoTls)).await;
+        let (client, mut connection) = connected.expect("the login ends in time")?;
         let notices = Arc::new(Mutex::new(Vec::new()));
         let sink = notices.clone();
         // The task exits when the client is dropped.

@@ -1,22 +1,29 @@
 //! A complete test cluster: its nodes, its clients and the operator's view of it.
 
+mod observe;
+mod template;
+
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
-use crate::address::{ClusterPermit, Loopback};
-use crate::client::{self, APP_PASSWORD, APP_USER, Conn, Endpoint};
+use quorate_client::Client;
+use quorate_testkit::Capability;
+
+use crate::address::Loopback;
+use crate::client::{self, APP_USER, APP_VERIFIER, Conn, Endpoint};
 use crate::config::{self, CLUSTER, Options};
 use crate::journal::Journal;
 use crate::net::PrivateNetwork;
 use crate::node::Node;
 use crate::oracle::{self, Verdict};
+use crate::programs::{HactlOutput, run_program};
 use crate::reaper::Reaper;
-use crate::status::Status;
+use crate::tree::TreeExitWatch;
 use crate::writer::{Mode, TABLE, Writer};
-use crate::{HEAL_TIMEOUT, STEP_TIMEOUT, hactl_bin, process, until};
+use crate::{HEAL_TIMEOUT, STEP_TIMEOUT, hactl_bin, poll_until, process, until};
 
 /// The network that the nodes are attached to.
 enum Network {
@@ -37,27 +44,27 @@ pub struct Cluster {
     reaper: Option<Reaper>,
     members: usize,
     dedicated_controllers: bool,
-    _permit: ClusterPermit,
-}
-
-/// Exit code and output of a `hactl` run.
-#[derive(Debug, Clone)]
-pub struct HactlOutput {
-    pub code: i32,
-    pub stdout: String,
-    pub stderr: String,
-}
-
-impl HactlOutput {
-    /// Parses stdout as JSON.
-    pub fn json(&self) -> Option<serde_json::Value> {
-        serde_json::from_str(&self.stdout).ok()
-    }
+    moves_leadership: bool,
+    early_failover: bool,
+    api_client: Mutex<Option<Client>>,
+    /// ID of the last event of the start from a template.
+    inherited_events: u64,
 }
 
 impl Cluster {
     /// Starts a cluster with one loopback address per node and waits until it is healthy.
+    /// It may be a restarted copy of a template, in which any member can be the primary.
     pub async fn start(name: &str, options: &Options) -> Cluster {
+        let mut cluster = Cluster::prepare(name, options);
+        match cluster.template(options) {
+            Some(template) => cluster.start_from(&template, options).await,
+            None => cluster.bring_up(options).await,
+        }
+        cluster
+    }
+
+    /// Like [`Cluster::start`], but always runs `initdb`. The first member is the primary.
+    pub async fn bootstrap(name: &str, options: &Options) -> Cluster {
         let cluster = Cluster::prepare(name, options);
         cluster.bring_up(options).await;
         cluster
@@ -83,7 +90,7 @@ impl Cluster {
     }
 
     fn lay_out(name: &str, network: Network, options: &Options) -> Cluster {
-        let permit = ClusterPermit::acquire();
+        Capability::PidNamespaces.require();
         let dir = quorate_testkit::scratch::dir();
         let dir = dir.keep();
         std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o755)).expect("chmod");
@@ -115,12 +122,21 @@ impl Cluster {
             reaper,
             members,
             dedicated_controllers: apart,
-            _permit: permit,
+            moves_leadership: options.moves_leadership(),
+            early_failover: options.early_failover,
+            api_client: Mutex::default(),
+            inherited_events: 0,
         }
     }
 
     /// Starts every node and waits until the cluster is healthy.
     pub async fn bring_up(&self, options: &Options) {
+        assert!(
+            !options.timing.is_empty()
+                || std::env::var("NEXTEST_TEST_GROUP").ok().is_none_or(|group| group == "lease"),
+            "a test with the shipped lease needs spare CPU time: add it to the group `lease` in \
+             .config/nextest.toml"
+        );
         for node in &self.nodes {
             node.start();
         }
@@ -153,7 +169,7 @@ impl Cluster {
     pub async fn prepare_database(&self) {
         let conn = self.superuser(self.primary().await.index).await;
         let sql = format!(
-            "CREATE ROLE {APP_USER} LOGIN PASSWORD '{APP_PASSWORD}';
+            "CREATE ROLE {APP_USER} LOGIN PASSWORD '{APP_VERIFIER}';
              GRANT CREATE ON SCHEMA public TO {APP_USER};
              {TABLE};
              GRANT ALL ON q_rows TO {APP_USER}"
@@ -182,13 +198,17 @@ impl Cluster {
 
     // ---- operator commands ----
 
-    /// Builds a `hactl` command for all nodes without running it.
-    pub fn hactl_command(&self, arguments: &[&str]) -> Command {
+    fn api_endpoints(&self) -> Vec<String> {
         let endpoint = |node: &Node| match self.uses_sockets {
             true => format!("unix:{}", node.state_dir().join("run/api.sock").display()),
             false => node.api(),
         };
-        let endpoints: Vec<String> = self.nodes.iter().map(endpoint).collect();
+        self.nodes.iter().map(endpoint).collect()
+    }
+
+    /// Builds a `hactl` command for all nodes without running it.
+    pub fn hactl_command(&self, arguments: &[&str]) -> Command {
+        let endpoints = self.api_endpoints();
         let mut command = Command::new(hactl_bin());
         command.args(["-c", CLUSTER]).args(arguments);
         command.env("HACTL_ENDPOINTS", endpoints.join(",")).env("XDG_CONFIG_HOME", "/nonexistent");
@@ -205,111 +225,33 @@ impl Cluster {
     }
 
     /// Runs `hactl` with additional environment variables.
-    ///
-    /// A new Raft leader refuses configuration changes until a member has sent it the list of
-    /// parameters. Leadership moves in every test, so that refusal is retried.
     pub async fn hactl_with(
         &self,
         arguments: &[&str],
         environment: &[(&str, &str)],
     ) -> HactlOutput {
-        until("the Raft leader has the catalog of PostgreSQL parameters", HEAL_TIMEOUT, || async {
-            let answer = self.hactl_once(arguments, environment).await;
-            let is_early = answer.code != 0 && answer.stderr.contains("spec.catalogue");
-            (!is_early).then_some(answer)
-        })
-        .await
-    }
-
-    async fn hactl_once(&self, arguments: &[&str], environment: &[(&str, &str)]) -> HactlOutput {
         let mut command = self.hactl_command(arguments);
         command.envs(environment.iter().copied());
-        let run = tokio::task::spawn_blocking(move || command.output().expect("hactl"));
-        let output = run.await.expect("the hactl task does not panic");
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        HactlOutput {
-            code: output.status.code().unwrap_or(-1),
-            stdout: text(&output.stdout),
-            stderr: text(&output.stderr),
-        }
+        run_program(command).await
     }
 
-    /// Runs a switchover once its dry run passes. A newly elected leader may still lack reports,
-    /// and a standby that just rejoined may have to catch up.
+    /// Runs `hactl` once, as an operator's script would, and asserts that it succeeds.
+    pub async fn must(&self, arguments: &[&str]) -> HactlOutput {
+        let output = self.hactl(arguments).await;
+        assert_eq!(output.code, 0, "hactl {}: {output:?}", arguments.join(" "));
+        output
+    }
+
+    /// Runs `hactl switchover` to a member.
     pub async fn switchover(&self, to: &str) -> HactlOutput {
-        until(&format!("a switchover to {to} passes its dry run"), HEAL_TIMEOUT, || async {
-            let checked = self.hactl(&["switchover", "--to", to, "--dry-run"]).await;
-            (checked.code == 0).then_some(())
-        })
-        .await;
-        // These conditions can arise again after the dry run. A refusal changes nothing.
-        let transient =
-            ["target-streams", "target-reports", "target-lag", "target-proven", "read-quorum"];
-        until(&format!("a switchover to {to} is accepted"), HEAL_TIMEOUT, || async {
-            let answer = self.hactl(&["switchover", "--to", to, "--yes"]).await;
-            let refused_by = |rule| answer.stderr.contains(&format!("switchover.{rule}"));
-            let is_early = answer.code == 1 && transient.into_iter().any(refused_by);
-            (!is_early).then_some(answer)
-        })
-        .await
+        self.hactl(&["switchover", "--to", to, "--yes"]).await
     }
 
-    /// Adds an API token, retrying until all nodes are known to support tokens.
+    /// Adds an API token and returns it.
     pub async fn add_token(&self, name: &str, role: &str) -> String {
-        until("an API token is created", HEAL_TIMEOUT, || async {
-            let added = self.hactl(&["access", "add", name, "--role", role]).await;
-            let key = added.stdout.lines().find_map(|line| line.strip_prefix("key = "))?;
-            Some(key.trim_matches('"').to_owned())
-        })
-        .await
-    }
-
-    /// Returns the status, or `None` if no node responds.
-    pub async fn status(&self) -> Option<Status> {
-        self.hactl(&["--timeout", "3s", "status", "-o", "json"]).await.json().map(Status)
-    }
-
-    /// Returns the leader's status, once a newly elected leader has had time to receive the
-    /// members' reports.
-    pub async fn leader_status(&self) -> Status {
-        until("the Raft leader responds", STEP_TIMEOUT, || async {
-            let status = self.status().await.filter(Status::is_from_leader)?;
-            status.members().iter().all(|m| m.reachability != "awaited").then_some(status)
-        })
-        .await
-    }
-
-    /// Waits until there is one open primary and every other member streams from it and counts for
-    /// quorums. Only reports that arrived after the last signal or daemon start are trusted.
-    /// Returns that status.
-    pub async fn wait_healthy(&self) -> Status {
-        let started = Instant::now();
-        let mut reason = String::from("no node responds");
-        loop {
-            let undisturbed = crate::disturbance::elapsed();
-            if let Some(status) = self.status().await {
-                let stale = || status.report_older_than(undisturbed);
-                match status.unhealthy_reason(self.members).or_else(stale) {
-                    None => return status,
-                    Some(now) => reason = now,
-                }
-            }
-            assert!(
-                started.elapsed() < HEAL_TIMEOUT,
-                "{} did not become healthy within {HEAL_TIMEOUT:?}: {reason}",
-                self.name
-            );
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    }
-
-    /// Waits until an epoch newer than `epoch` is active.
-    pub async fn wait_for_new_epoch(&self, epoch: u64) -> Status {
-        until("a newer epoch is active", HEAL_TIMEOUT, || async {
-            let status = self.status().await.filter(Status::is_from_leader)?;
-            (status.epoch() > epoch && status.primary().is_some()).then_some(status)
-        })
-        .await
+        let added = self.must(&["access", "add", name, "--role", role]).await;
+        let key = added.stdout.lines().find_map(|line| line.strip_prefix("key = "));
+        key.expect("hactl prints the token").trim_matches('"').to_owned()
     }
 
     /// The nodes that have a member.
@@ -328,59 +270,6 @@ impl Cluster {
             .iter()
             .find(|n| n.member == member)
             .expect("the member belongs to this cluster")
-    }
-
-    /// Waits for an open primary and returns its node.
-    pub async fn primary(&self) -> &Node {
-        let check = || async { self.status().await.filter(Status::is_from_leader)?.primary() };
-        let member = until("the cluster has a primary", HEAL_TIMEOUT, check).await;
-        self.node_of(&member)
-    }
-
-    /// Returns the nodes of all members except the primary.
-    pub async fn standbys(&self) -> Vec<&Node> {
-        let primary = self.primary().await.index;
-        self.member_nodes().iter().filter(|n| n.index != primary).collect()
-    }
-
-    /// Returns the node of the Raft leader.
-    pub async fn raft_leader(&self) -> &Node {
-        let name =
-            self.leader_status().await.raft_leader().expect("the status names a Raft leader");
-        self.nodes
-            .iter()
-            .find(|n| n.name == name)
-            .expect("the Raft leader is a node of this cluster")
-    }
-
-    /// Returns the Raft leader's node once it is stable. The control plane moves leadership away
-    /// from the primary's node.
-    pub async fn stable_leader(&self) -> &Node {
-        until("the Raft leader is not on the primary's node", HEAL_TIMEOUT, || async {
-            let status = self.status().await.filter(Status::is_from_leader)?;
-            let (leader, primary) = (status.raft_leader()?, status.primary()?);
-            let leader = self.nodes.iter().find(|node| node.name == leader)?;
-            (leader.member != primary).then_some(leader)
-        })
-        .await
-    }
-
-    /// Returns the history events, oldest first.
-    pub async fn history(&self) -> Vec<serde_json::Value> {
-        // The request can fail during a Raft election.
-        let value = until("hactl lists the event history", STEP_TIMEOUT, || async {
-            let answer = self.hactl(&["history", "-n", "400", "-o", "json"]).await;
-            let value = answer.json();
-            if value.is_none() {
-                eprintln!("{answer:?}");
-            }
-            value
-        })
-        .await;
-        match &value {
-            serde_json::Value::Array(events) => events.clone(),
-            _ => value["events"].as_array().cloned().unwrap_or_default(),
-        }
     }
 
     // ---- clients ----
@@ -437,6 +326,19 @@ impl Cluster {
             (self.journal.acknowledged() >= before + more).then_some(())
         })
         .await;
+    }
+
+    /// Asserts that the watched primary of `epoch` had exited before a later one acknowledged a row.
+    pub async fn assert_fenced_first(&self, old: TreeExitWatch, epoch: u64) {
+        assert!(!self.early_failover, "with early failover, both orders are legal: turn it off");
+        let exited = old.exit_time().await;
+        let first_row = || self.journal.first_above(epoch);
+        let acknowledged =
+            poll_until("a new primary acknowledges a row", HEAL_TIMEOUT, first_row).await;
+        assert!(
+            exited < acknowledged,
+            "the old primary still ran when the new one acknowledged a row"
+        );
     }
 
     /// Waits for a healthy cluster, stops the writers, and verifies every row.

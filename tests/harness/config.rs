@@ -5,6 +5,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use quorate_config::NewClusterOptions;
 use quorate_testkit::majors;
 
 use crate::address::{API_PORT, SQL_PORT};
@@ -23,11 +24,12 @@ pub const POOL_PORT: u16 = 16_434;
 /// Proxy port with read/write splitting.
 pub const AUTO_PORT: u16 = 16_435;
 
-/// A line for [`Options::cluster`] that leaves failsafe at the product's default.
-pub const DEFAULT_FAILSAFE: &str = "# failsafe has its default";
+/// A line for `[raft]` that keeps leadership on the node of a primary for longer than any test.
+const NO_TRANSFER: &str = "transfer_delay_ms = 86400000";
 
-/// Options of a test cluster.
-#[derive(Debug, Clone)]
+/// Options of a test cluster. The defaults are those of `hactl init`, except for the timing: a stall
+/// of the machine causes no failover, and Raft leadership stays where it is.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
     /// Name of the control plane.
     pub control_plane: &'static str,
@@ -39,12 +41,17 @@ pub struct Options {
     pub dedicated_controllers: bool,
     /// Lines for `[cluster.parameters]`.
     pub parameters: Vec<String>,
-    /// Lines for `[[cluster]]`. Failsafe is off unless one of them mentions it.
+    /// Whether failsafe has the product's default, instead of being off.
+    pub failsafe: bool,
+    pub early_failover: bool,
+    /// Further lines for `[[cluster]]`.
     pub cluster: Vec<String>,
     /// Lines for `[[member]]`.
     pub member: Vec<String>,
     /// Lines for `[timing]`.
     pub timing: Vec<String>,
+    /// Lines for `[raft]`.
+    pub raft: Vec<String>,
     /// PGDATA within a node's directory.
     pub data_dir: &'static str,
     /// Whether each node has a proxy.
@@ -67,17 +74,21 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         let (parameters, cluster, member) = (Vec::new(), Vec::new(), Vec::new());
-        let (timing, data_dir) = (Vec::new(), "main");
+        let nodes = 3;
+        let NewClusterOptions { failsafe, early_failover } = NewClusterOptions::for_members(nodes);
         Self {
             control_plane: "test",
-            nodes: 3,
+            nodes,
             witnesses: 0,
             dedicated_controllers: false,
             parameters,
             cluster,
             member,
-            timing,
-            data_dir,
+            failsafe,
+            early_failover,
+            timing: lines(&["ttl_ms = 10000", "suspect_ms = 8000"]),
+            raft: lines(&["election_min_ms = 1000", "election_max_ms = 2000", NO_TRANSFER]),
+            data_dir: "main",
             proxies: false,
             prepared: true,
             member_names: "abcdefghijklmnopqrstuvwxyz",
@@ -89,10 +100,33 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Returns the default options with a long lease, for tests whose subject is not the lease.
-    /// With the default one, a stall of two seconds causes a failover.
-    pub fn long_lease() -> Self {
-        Self { timing: restart_timing(), ..Self::default() }
+    /// Returns exactly the options of `hactl init`, for benchmarks and for tests of the lease or of
+    /// Raft leadership. A stall of two seconds then causes a failover, so such a test belongs to the
+    /// group `lease` in `.config/nextest.toml`.
+    pub fn shipped_timing() -> Self {
+        Self { timing: Vec::new(), raft: Vec::new(), ..Self::default() }
+    }
+
+    /// Returns options that the programs of every release accept.
+    pub fn released() -> Self {
+        Self { early_failover: false, raft: Vec::new(), ..Self::default() }
+    }
+
+    /// Keeps PostgreSQL from freeing or reusing WAL, so that a [full disk](crate::SmallDisk) stays
+    /// full.
+    #[must_use]
+    pub fn for_full_disks(mut self) -> Self {
+        self.parameters.extend(lines(&["wal_keep_size = \"1GB\"", "wal_recycle = \"off\""]));
+        self
+    }
+
+    pub(crate) fn moves_leadership(&self) -> bool {
+        !self.raft.iter().any(|line| line == NO_TRANSFER)
+    }
+
+    /// Whether enough tests use these options to repay the stop and the copy for a template.
+    pub(crate) fn is_common_shape(&self) -> bool {
+        *self == Self { proxies: self.proxies, ..Self::default() }
     }
 
     /// Name of the member of node `i`, from 0.
@@ -101,9 +135,8 @@ impl Options {
     }
 }
 
-/// Returns `[timing]` lines with a lease that outlasts a daemon restart on a slow machine.
-pub fn restart_timing() -> Vec<String> {
-    vec!["ttl_ms = 10000".to_owned(), "suspect_ms = 8000".to_owned()]
+fn lines(lines: &[&str]) -> Vec<String> {
+    lines.iter().map(|line| (*line).to_owned()).collect()
 }
 
 /// Default name of the member of node `i`, from 0: `a`, `b`, ...
@@ -195,8 +228,10 @@ data_dir = "{node}"
 
 [raft]
 {id}
+{}
 {section}"#,
-        options.control_plane
+        options.control_plane,
+        options.raft.join("\n")
     );
     if let Some(zone) = options.zones.chars().nth(i) {
         out.insert_str(0, &format!("zone = \"{zone}\"\n"));
@@ -255,9 +290,10 @@ superuser_password_file = "superuser"
     out
 }
 
-/// Returns the lines of `[[cluster]]`. Many tests stop a primary by taking its controllers away, so
-/// failsafe is opt-in.
+/// Returns the lines of `[[cluster]]`. Like `hactl init`, it omits what the parser chooses anyway.
 fn cluster_lines(options: &Options) -> String {
-    let lines = options.cluster.join("\n");
-    if lines.contains("failsafe") { lines } else { format!("failsafe = false\n{lines}") }
+    let mut lines = options.cluster.clone();
+    lines.extend((!options.failsafe).then(|| "failsafe = false".to_owned()));
+    lines.extend(options.early_failover.then(|| "early_failover = true".to_owned()));
+    lines.join("\n")
 }

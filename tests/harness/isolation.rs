@@ -8,9 +8,12 @@ use std::path::Path;
 use std::process::Command;
 use std::ptr::null;
 
+use quorate_testkit::Capability;
+
 /// Makes `command` run in a mount namespace in which the directory of every test cluster is empty
 /// and read-only, except the one that contains `own`.
 pub fn isolate(command: &mut Command, own: Option<&Path>) {
+    Capability::Mounts.require();
     let entries =
         std::fs::read_dir(quorate_testkit::scratch::root()).expect("list the scratch directory");
     let entries = entries.flatten().map(|entry| entry.path());
@@ -41,6 +44,7 @@ pub fn isolate(command: &mut Command, own: Option<&Path>) {
 
 /// Makes `command` run in a mount namespace in which `source` is mounted on `target`.
 pub fn bind_privately(command: &mut Command, source: &Path, target: &Path) {
+    Capability::Mounts.require();
     let (source, target) = (c_path(source), c_path(target));
     // SAFETY: only system calls run between fork and exec, on strings that were allocated before.
     unsafe {

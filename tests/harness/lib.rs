@@ -3,8 +3,7 @@
 //!
 //! Started processes are killed by PID when a [`Cluster`] is dropped, also after a panic, or by a
 //! reaper process if the test itself is killed. The product is driven as an operator would: through
-//! configuration files, binaries, `hactl -o json` and PostgreSQL. Benchmarks include this module by
-//! path.
+//! configuration files, binaries, the API and PostgreSQL.
 
 // Tests of real processes wait in real time, on the real machine.
 #![allow(clippy::disallowed_methods)]
@@ -16,6 +15,7 @@ mod browser;
 mod client;
 mod cluster;
 pub mod config;
+mod cpu_quota;
 mod disk;
 mod disturbance;
 mod isolation;
@@ -29,6 +29,7 @@ mod node;
 pub mod operator;
 mod oracle;
 pub mod process;
+mod programs;
 mod proxy_clients;
 pub mod reaper;
 pub mod restored;
@@ -41,13 +42,12 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-pub use address::{API_PORT, ClusterPermit, Loopback};
+pub use address::{API_PORT, Loopback};
 pub use browser::Browser;
 pub use client::{APP_PASSWORD, APP_USER, Conn, Endpoint, application, superuser};
-pub use cluster::{Cluster, HactlOutput};
-pub use config::{
-    CLUSTER, DEFAULT_FAILSAFE, Options, SUPERUSER_PASSWORD, restart_timing, text, write_file,
-};
+pub use cluster::Cluster;
+pub use config::{CLUSTER, Options, SUPERUSER_PASSWORD, text, write_file};
+pub use cpu_quota::CpuQuota;
 pub use disk::{HangingDisk, SmallDisk};
 pub use journal::{Entry, Journal, Outcome};
 pub use latency::DelayedLink;
@@ -56,7 +56,9 @@ pub use net::PrivateNetwork;
 pub use node::Node;
 pub use oracle::Verdict;
 pub use process::Proc;
+pub use programs::{HactlOutput, SupervisedClient, run_program};
 pub use proxy_clients::{ClientReport, ProxyClients};
+pub use quorate_testkit::host::postgres_program;
 pub use quorate_testkit::port::free_port;
 pub use status::{MemberStatus, Status};
 pub use tree::Tree;
@@ -86,19 +88,6 @@ pub fn given_bin_dir() -> Option<PathBuf> {
     std::env::var_os("PGBIN").map(PathBuf::from)
 }
 
-/// Returns the path of a PostgreSQL program, from `PGBIN` or else from the newest version in
-/// `/usr/lib/postgresql`.
-pub fn postgres_program(name: &str) -> PathBuf {
-    let newest = || {
-        let versions = std::fs::read_dir("/usr/lib/postgresql")
-            .expect("PostgreSQL is installed, or PGBIN is set");
-        let majors = versions.filter_map(|e| e.ok()?.file_name().to_str()?.parse::<u32>().ok());
-        let newest = majors.max().expect("PostgreSQL is installed, or PGBIN is set");
-        PathBuf::from(format!("/usr/lib/postgresql/{newest}/bin"))
-    };
-    given_bin_dir().unwrap_or_else(newest).join(name)
-}
-
 fn program(variable: &str, name: &str) -> String {
     let built = |_| quorate_testkit::build_dir().join(name).display().to_string();
     std::env::var(variable).unwrap_or_else(built)
@@ -112,14 +101,15 @@ where
     let started = Instant::now();
     loop {
         let check_started = Instant::now();
-        if let Some(found) = check().await {
+        let checked = tokio::time::timeout(limit + HEAL_TIMEOUT, check()).await;
+        if let Some(found) = checked.unwrap_or_else(|_| panic!("the check that {what} hangs")) {
             return found;
         }
         assert!(started.elapsed() < limit, "timed out after {limit:?} waiting until {what}");
         // Pause longer after expensive checks, such as a run of `hactl`, so that polling leaves the
         // CPU to the servers.
-        let pause = (check_started.elapsed() * 4)
-            .clamp(Duration::from_millis(20), Duration::from_millis(200));
+        let pause = (check_started.elapsed() * 8)
+            .clamp(Duration::from_millis(20), Duration::from_millis(400));
         tokio::time::sleep(pause).await;
     }
 }

@@ -135,6 +135,7 @@ impl PrivateNetwork {
     /// Runs `iptables` with `arguments` on node `i`.
     pub fn filter(&self, i: usize, arguments: &str) -> Result<(), String> {
         self.run_in_namespace(i, "iptables", &format!("-w {arguments}"))
+            .inspect(|()| crate::disturbance::record())
     }
 
     fn run_in_namespace(&self, i: usize, program: &str, arguments: &str) -> Result<(), String> {
@@ -166,7 +167,7 @@ pub(super) fn rejoin(i: usize) {
 }
 
 pub(super) fn ip(arguments: &str) -> Result<(), String> {
-    run(&mut Command::new("ip"), arguments)
+    run(&mut Command::new("ip"), arguments).inspect(|()| crate::disturbance::record())
 }
 
 fn run(command: &mut Command, arguments: &str) -> Result<(), String> {

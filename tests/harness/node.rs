@@ -168,6 +168,7 @@ impl Node {
     /// Gives the node's processes a directory of their own at [`Node::private_disk_mount_point`],
     /// from the next start on. A tablespace has the same path on every member.
     pub fn add_private_disk(&self) {
+        quorate_testkit::Capability::Mounts.require();
         for dir in [self.private_disk(), self.private_disk_mount_point()] {
             std::fs::create_dir_all(dir).expect("create the directories of a private disk");
         }
@@ -316,11 +317,9 @@ impl Node {
     /// Shuts down PostgreSQL and the daemon cleanly with `hanode stop`.
     pub async fn stop(&self) {
         let config = self.config();
-        let mut command = self.hanode(&["stop", "--config", config.to_str().expect("UTF-8")]);
-        let output = tokio::task::spawn_blocking(move || command.output().expect("hanode stop"));
-        let output = output.await.expect("the hanode stop task does not panic");
-        let errors = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.success(), "hanode stop failed on {}: {errors}", self.name);
+        let command = self.hanode(&["stop", "--config", config.to_str().expect("UTF-8")]);
+        let output = crate::run_program(command).await;
+        assert_eq!(output.code, 0, "hanode stop failed on {}: {}", self.name, output.stderr);
         if self.child.lock_unpoisoned().is_some() {
             self.wait_for_exit(STEP_TIMEOUT).await;
         }

@@ -83,12 +83,7 @@ pub async fn must_join(cluster: &Cluster, node: &Node, file: &Path, more: &[&str
 /// Gives a controller that has lost its store a new identity. Its members keep their data. The node
 /// must be fully stopped.
 pub async fn replace_controller(cluster: &Cluster, node: &Node) {
-    let remove = ["node", "remove", &node.name, "--yes", "--force"];
-    until("the node counts as down and its forced removal is accepted", HEAL_TIMEOUT, || async {
-        let answer = cluster.hactl(&remove).await;
-        (answer.code == 0).then_some(())
-    })
-    .await;
+    cluster.must(&["node", "remove", &node.name, "--yes", "--force"]).await;
     let file = add(cluster, node, "controller,agent").await;
     let old = std::fs::read_to_string(node.config()).unwrap();
     let sections = cluster.dir().join("sections.toml");

@@ -6,9 +6,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::client::Conn;
-use crate::cluster::{Cluster, HactlOutput};
+use crate::cluster::Cluster;
 use crate::isolation::isolate;
 use crate::journal::Outcome;
+use crate::programs::{HactlOutput, run_program};
 use crate::{HEAL_TIMEOUT, config, hactl_bin, postgres_program, until};
 
 /// Row count and content hash of every user table, on one line. The agent's own table changes at
@@ -102,11 +103,7 @@ pub async fn isolated_hactl(arguments: &[&str]) -> HactlOutput {
     if let Some(dir) = crate::given_bin_dir().filter(|_| arguments.first() == Some(&"restore")) {
         command.arg("--bin-dir").arg(dir);
     }
-    let output = tokio::task::spawn_blocking(move || command.output().expect("hactl"));
-    let output = output.await.expect("the hactl task does not panic");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let code = output.status.code().unwrap_or(-1);
-    HactlOutput { code, stdout: text(&output.stdout), stderr: text(&output.stderr) }
+    run_program(command).await
 }
 
 /// Checksums of the user tables of a running server.

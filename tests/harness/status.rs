@@ -90,6 +90,13 @@ impl Status {
         self.members().into_iter().find(|m| m.name == name)
     }
 
+    /// Checks whether a member has the alarm `code`.
+    pub fn has_alarm(&self, member: &str, code: &str) -> bool {
+        let members = self.cluster()["members"].as_array().into_iter().flatten();
+        let alarms = members.filter(|m| m["name"] == member).filter_map(|m| m["alarms"].as_array());
+        alarms.flatten().any(|alarm| alarm["code"] == code)
+    }
+
     /// Returns the standbys of the newest synchronous configuration.
     pub fn synchronous(&self) -> Vec<String> {
         let syncs = self.cluster()["syncs"].as_array().cloned().unwrap_or_default();

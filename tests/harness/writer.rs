@@ -11,9 +11,10 @@ use crate::proxy_clients::HELD_STATEMENT_TIMEOUT;
 /// How a writer connects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// A new connection for every row, to the first host that accepts writes.
+    /// A new connection for every row, to the first host that accepts writes. It costs ten times as
+    /// much as [`Mode::Held`], so use it where new logins are the subject.
     Fresh,
-    /// One long-lived connection to the first host that accepts writes.
+    /// One long-lived connection to the first host that accepts writes, replaced after any error.
     Held,
     /// One long-lived connection with session state: every row needs a setting and a prepared
     /// statement.
@@ -25,9 +26,10 @@ pub enum Mode {
 
 /// Interval between rows on a long-lived connection.
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
-/// Interval for writers that connect for each row and for the per-server probes. It is longer
-/// because tests share few cores.
-const SLOW_WRITE_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval of the per-server probes.
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+/// Shortest interval between logins. Each starts a backend on every host that it tries.
+const LOGIN_INTERVAL: Duration = Duration::from_millis(150);
 /// Timeouts for connecting, across all hosts, and for writing one row.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,10 +50,9 @@ impl Writer {
     /// Starts writing to `endpoints`.
     pub fn start(mode: Mode, endpoints: Vec<Endpoint>, journal: Arc<Journal>) -> Writer {
         let is_single_host = endpoints.len() == 1 && mode != Mode::Probe;
-        let is_held = matches!(mode, Mode::Held | Mode::Stateful);
         Writer::spawn(Session {
             mode,
-            interval: if is_held { WRITE_INTERVAL } else { SLOW_WRITE_INTERVAL },
+            interval: if mode == Mode::Probe { PROBE_INTERVAL } else { WRITE_INTERVAL },
             reconnects_silently: true,
             timeouts: if is_single_host {
                 (SINGLE_HOST_TIMEOUT, SINGLE_HOST_TIMEOUT)
@@ -126,7 +127,10 @@ impl Session {
             if let Some(outcome) = self.write_row(started).await {
                 self.journal.record(outcome);
             }
-            tokio::time::sleep(self.interval.saturating_sub(started.elapsed())).await;
+            let searches = self.held.is_none() && self.config.get_hosts().len() > 1;
+            let logs_in = searches || self.mode == Mode::Fresh;
+            let interval = if logs_in { self.interval.max(LOGIN_INTERVAL) } else { self.interval };
+            tokio::time::sleep(interval.saturating_sub(started.elapsed())).await;
         }
     }
 

@@ -14,7 +14,7 @@ use crate::fake_node::{FakeNode, FakeServer, member};
 
 /// Builds a `hactl` command with a clean environment and no terminal on stdin.
 fn hactl(args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_hactl"));
+    let mut command = Command::new(quorate_harness::hactl_bin());
     command.args(args).stdin(Stdio::null()).env_clear().env("XDG_CONFIG_HOME", "/nonexistent");
     command
 }
@@ -32,7 +32,7 @@ fn closed_endpoint() -> String {
 
 #[test]
 fn version_and_help() {
-    let version = format!("hactl {}\n", env!("CARGO_PKG_VERSION"));
+    let version = format!("hactl {}\n", crate::version::of(env!("CARGO_BIN_EXE_hactl")));
     for args in [["version"], ["--version"]] {
         assert_eq!(run(&mut hactl(&args)), (Some(0), version.clone(), String::new()));
     }

@@ -23,9 +23,7 @@ fn cached_names_resolve_while_dns_is_unreachable() {
     if let Some(dir) = std::env::var_os(CHILD_DIR_ENV) {
         return run_child(Path::new(&dir));
     }
-    if !nix::unistd::geteuid().is_root() {
-        quorate_testkit::skip!("a mount namespace needs root");
-    }
+    quorate_testkit::Capability::Mounts.require();
     let temporary = tempfile::tempdir().unwrap();
     let at = |name: &str| temporary.path().join(name);
     // No name server listens on this address.

@@ -7,8 +7,6 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use quorate_harness::ClusterPermit;
-
 /// Runs a script. A failure names the last step and the failed check, because a CI summary may
 /// keep only the panic message.
 fn run(command: &mut Command) {
@@ -26,10 +24,7 @@ fn run(command: &mut Command) {
 #[test]
 #[ignore = "builds two Debian packages: make test-packages"]
 fn installed_upgraded_and_purged_without_an_outage() {
-    // SAFETY: `geteuid` takes no arguments and cannot fail.
-    if unsafe { libc::geteuid() } != 0 {
-        quorate_testkit::skip!("installing a package needs root");
-    }
+    quorate_testkit::Capability::Mounts.require();
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let programs = Path::new(env!("CARGO_BIN_EXE_hanode")).parent().expect("hanode's directory");
     let (profile, target) = match programs.file_name().and_then(|n| n.to_str()) {
@@ -38,26 +33,25 @@ fn installed_upgraded_and_purged_without_an_outage() {
         None => panic!("{}", programs.display()),
     };
     let dir = tempfile::tempdir().expect("create a directory");
-    let package = |version: &str| -> PathBuf {
-        let output = dir.path().join(version);
+    let package = |profile: &str, target: &Path, name: &str| -> PathBuf {
+        let output = dir.path().join(name);
         let mut build = Command::new(root.join("scripts/deb.sh"));
-        build.arg(profile).arg(&output).arg(version);
-        run(build.env("CARGO_TARGET_DIR", target.expect("the target directory")));
-        let mut entries = std::fs::read_dir(&output).expect("read the output directory");
-        entries.next().expect("one package").expect("read the directory entry").path()
+        run(build.arg(profile).arg(&output).env("CARGO_TARGET_DIR", target));
+        let entries = std::fs::read_dir(&output).expect("read the output directory");
+        let mut entries = entries.map(|entry| entry.expect("read the directory entry"));
+        let found = entries.find(|e| e.file_name().to_string_lossy().starts_with("quorate_"));
+        found.expect("a package").path()
     };
-    let (old, new) = (package("0.1.0-1"), package("0.1.0-2"));
-    let _turn = ClusterPermit::acquire();
+    let mut earlier = Command::new(root.join("tests/package/earlier-build.sh"));
+    run(earlier.arg(programs.join("hanode")).arg(dir.path().join("debug")));
+    let old = package("dev", dir.path(), "old");
+    let new = package(profile, target.expect("the target directory"), "new");
     run(Command::new(root.join("tests/package/root.sh")).arg(old).arg(new));
 }
 
 fn follow_the_manual(flags: &[&str]) {
-    // SAFETY: `geteuid` takes no arguments and cannot fail.
-    if unsafe { libc::geteuid() } != 0 {
-        quorate_testkit::skip!("virtual hosts need root");
-    }
+    quorate_testkit::Capability::Mounts.require();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/package/hosts.sh");
-    let _turn = ClusterPermit::acquire();
     run(Command::new(script).arg(env!("CARGO_BIN_EXE_hanode")).args(flags));
 }
 
@@ -70,4 +64,10 @@ fn local_tools_work_after_init_and_join() {
 #[ignore = "waits for two rotations of the secret: make test-packages"]
 fn peer_authentication_does_not_hide_the_operators_password() {
     follow_the_manual(&["--rotate-secret"]);
+}
+
+#[test]
+#[ignore = "needs rpm: make test-packages"]
+fn later_sources_are_an_upgrade_for_rpm() {
+    crate::version::assert_upgrades(r#"[ "$(rpm --eval "%[v\"$old\" < v\"$new\"]")" = 1 ]"#);
 }

@@ -10,7 +10,7 @@ mod logical_slots;
 mod partition;
 
 use std::fs;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use quorate_harness::config::{
@@ -18,23 +18,14 @@ use quorate_harness::config::{
 };
 use quorate_harness::{
     APP_PASSWORD, APP_USER, Cluster, Conn, Endpoint, HEAL_TIMEOUT, Mode, Node, Options, Outcome,
-    Proc, STEP_TIMEOUT, Writer, application, poll_until, postgres_program, process, restart_timing,
-    until, write_file,
+    Proc, STEP_TIMEOUT, Writer, application, poll_until, postgres_program, process, until,
+    write_file,
 };
+use quorate_testkit::ChildGuard;
 
-/// A child process that is killed on drop.
-struct ChildGuard(Child);
-
-impl Drop for ChildGuard {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-/// Starts a cluster with a proxy on each node, and a lease that outlasts a stalled machine.
+/// Starts a cluster with a proxy on each node.
 async fn start(name: &str) -> Cluster {
-    let options = Options { proxies: true, timing: restart_timing(), ..Options::default() };
+    let options = Options { proxies: true, ..Options::default() };
     Cluster::start(name, &options).await
 }
 
@@ -142,7 +133,7 @@ async fn clients_follow_the_primary() {
 /// The primary waits for a proxy on an application host even though no node runs one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_switchover_waits_for_a_slow_transaction() {
-    let options = Options { timing: restart_timing(), ..Options::default() };
+    let options = Options::default();
     let cluster = Cluster::start("a_switchover_waits", &options).await;
     let (first, second) = (cluster.primary().await, cluster.standbys().await[0]);
     let endpoints: Vec<String> = cluster.nodes.iter().map(|n| format!("\"{}\"", n.api())).collect();
@@ -151,7 +142,7 @@ async fn a_switchover_waits_for_a_slow_transaction() {
     let file = cluster.dir().join("proxy.toml");
     write_file(&file, &format!("endpoints = [{}]\n{section}", endpoints.join(", ")), 0o644);
     let mut standalone = first.hanode(&["proxy", "--config", file.to_str().expect("UTF-8")]);
-    let mut standalone = ChildGuard(standalone.spawn().expect("start the proxy"));
+    let mut standalone = ChildGuard::start(&mut standalone);
     let (_idle, slow) =
         (connect_client(port(first, RW)).await, connect_client(port(first, RW)).await);
     cluster
@@ -190,7 +181,7 @@ async fn a_switchover_waits_for_a_slow_transaction() {
     );
 
     eprintln!("-- a crashed proxy does not block a switchover indefinitely");
-    standalone.0.kill().expect("kill the proxy");
+    standalone.kill().expect("kill the proxy");
     let answer = cluster.switchover(&first.member).await;
     assert_eq!(answer.code, 0, "{answer:?}");
 }
@@ -228,14 +219,12 @@ async fn refused_logins_are_logged_and_a_trusted_proxy_is_reported() {
 /// running.
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_are_served_without_any_controller() {
-    let lines = vec!["failsafe = true".to_owned()];
     let options = Options {
         nodes: 4,
         witnesses: 1,
         dedicated_controllers: true,
-        cluster: lines,
         proxies: true,
-        ..Options::default()
+        ..Options::shipped_timing()
     };
     let cluster = Cluster::start("served_without_any_controller", &options).await;
     let armed =
@@ -268,7 +257,7 @@ async fn clients_are_served_without_any_controller() {
 /// The proxy and the daemon each survive the other's exit.
 #[tokio::test(flavor = "multi_thread")]
 async fn proxy_and_daemon_survive_each_other() {
-    let options = Options { proxies: true, timing: restart_timing(), ..Options::default() };
+    let options = Options { proxies: true, ..Options::default() };
     let cluster = Cluster::start("proxy_and_daemon", &options).await;
     let node = cluster.primary().await;
     let (old, daemon) = (proxy(node).await, node.daemon());
@@ -322,10 +311,8 @@ async fn proxy_and_daemon_survive_each_other() {
     assert!(checked.status.success(), "{checked:?}");
     let log = cluster.dir().join("proxy.log");
     let mut standalone = node.hanode(&["proxy", "--config", &file]);
-    let mut standalone = standalone
-        .stderr(fs::File::create(&log).expect("create the log file"))
-        .spawn()
-        .expect("start the proxy");
+    let mut standalone =
+        ChildGuard::start(standalone.stderr(fs::File::create(&log).expect("create the log file")));
     let client = connect_client(host.clone()).await;
     assert!(client.must(SERVER_NAME_SQL).await.ends_with(&node.member));
     let duplicate = node.hanode(&["proxy", "--config", &file]).output().expect("hanode proxy");

@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, restart_timing, until};
+use quorate_harness::{Cluster, Options};
 
 /// Runs an example against a node and returns its exit code, stdout and stderr.
 async fn example(endpoint: &str, args: &str) -> (Option<i32>, String, String) {
@@ -24,17 +24,10 @@ async fn example(endpoint: &str, args: &str) -> (Option<i32>, String, String) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn both_examples_show_watch_and_switch_over() {
-    let options = Options { timing: restart_timing(), ..Options::default() };
+    let options = Options::default();
     let cluster = Cluster::start("python", &options).await;
     let primary = cluster.primary().await.member.clone();
-    // Raft leadership moves away from a new primary. Wait for that, so that it does not happen
-    // during an example.
-    let leader = cluster.stable_leader().await.name.clone();
-    until("the leader has the reports of all members", HEAL_TIMEOUT, || async {
-        (cluster.hactl(&["switchover", "--dry-run"]).await.code == 0).then_some(())
-    })
-    .await;
-    cluster.wait_healthy().await;
+    let leader = cluster.raft_leader().await.name.clone();
     // Use a follower, which must redirect the client.
     let follower = cluster.nodes.iter().find(|n| n.name != leader).expect("a follower").api();
 

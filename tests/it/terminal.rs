@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use quorate_domain::state::{FinishedOperation, OperationOutcome};
 use quorate_harness::{STEP_TIMEOUT, poll_until};
+use quorate_testkit::ChildGuard;
 use quorate_types::WallMillis;
 
 use crate::fake_node::{FakeNode, FakeServer, member};
@@ -105,15 +106,6 @@ impl Terminal {
         (status, text)
     }
 }
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-struct KillOnDrop(Child);
 
 /// Strips ANSI escape sequences.
 fn strip_ansi(text: &str) -> String {
@@ -214,18 +206,18 @@ async fn closed_pipe_exits_quietly() {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
         command.stdin(Stdio::null()).stdout(writer).stderr(Stdio::piped());
-        let mut child = KillOnDrop(command.spawn().expect("hactl"));
+        let mut child = ChildGuard::start(&mut command);
         let fake = leader.fake.clone();
         let mut n = 0;
         let status = poll_until(&format!("hactl {args} exits"), STEP_TIMEOUT, || {
             // A watch writes only when something changes.
             n += 1;
             fake.update_cluster(|cluster| cluster.next_operation += u64::from(n % 20 == 0));
-            child.0.try_wait().expect("poll the child process")
+            child.try_wait().expect("poll the child process")
         })
         .await;
         let mut err = String::new();
-        child.0.stderr.take().expect("piped").read_to_string(&mut err).expect("read");
+        child.stderr.take().expect("piped").read_to_string(&mut err).expect("read");
         assert_eq!((status.code(), err.as_str()), (Some(0), ""), "{args}");
     }
 }

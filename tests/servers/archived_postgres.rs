@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use quorate_testkit::initdb::Template;
+pub use quorate_testkit::host::postgres_program as program;
 use quorate_testkit::port::free_port;
+use quorate_testkit::template::Template;
 
 /// A PostgreSQL server that is stopped when dropped.
 pub struct Postgres {
@@ -16,18 +17,6 @@ pub struct Postgres {
     pub data: PathBuf,
     /// Temporary directory shared by this server, its standbys and its restores.
     pub root: Arc<tempfile::TempDir>,
-}
-
-/// Returns the path of a PostgreSQL program: in `PGBIN`, or else of the newest installed version.
-pub fn program(name: &str) -> PathBuf {
-    let newest = || {
-        let versions = std::fs::read_dir("/usr/lib/postgresql")
-            .expect("PostgreSQL is installed or PGBIN is set");
-        let majors = versions.filter_map(|e| e.ok()?.file_name().to_str()?.parse::<u32>().ok());
-        let newest = majors.max().expect("PostgreSQL is installed or PGBIN is set");
-        PathBuf::from(format!("/usr/lib/postgresql/{newest}/bin"))
-    };
-    std::env::var_os("PGBIN").map_or_else(newest, PathBuf::from).join(name)
 }
 
 /// Returns the UID and GID of `postgres` if the test runs as root, because PostgreSQL refuses to

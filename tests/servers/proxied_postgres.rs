@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use quorate_proxy::{ServerEndpoint, VerifierSource};
-use quorate_testkit::initdb::Template;
+pub use quorate_testkit::host::postgres_program as pg_binary;
+use quorate_testkit::template::Template;
 
 pub use quorate_testkit::port::free_port;
 
@@ -22,18 +23,6 @@ pub struct Postgres {
     bin: PathBuf,
     dir: PathBuf,
     _root: tempfile::TempDir,
-}
-
-/// Returns the path of a PostgreSQL program.
-pub fn pg_binary(name: &str) -> PathBuf {
-    let newest = || {
-        let versions = std::fs::read_dir("/usr/lib/postgresql")
-            .expect("PostgreSQL is installed or PGBIN is set");
-        let majors = versions.filter_map(|e| e.ok()?.file_name().to_str()?.parse::<u32>().ok());
-        let newest = majors.max().expect("PostgreSQL is installed or PGBIN is set");
-        PathBuf::from(format!("/usr/lib/postgresql/{newest}/bin"))
-    };
-    std::env::var_os("PGBIN").map_or_else(newest, PathBuf::from).join(name)
 }
 
 /// Returns the UID of `postgres` if the tests run as root, because PostgreSQL refuses to run as

@@ -11,7 +11,7 @@ const UNAVAILABLE: i32 = 3;
 const DEFAULT_TARGET: u32 = 18;
 
 /// Returns the binary directory of a major version, which is downloaded if necessary. `None` if
-/// it is unavailable, which tests report with [`skip_version!`](crate::skip_version).
+/// it is unavailable, which tests report with [`skip!`](crate::skip!).
 pub fn bin_dir(major: u32) -> Option<PathBuf> {
     // Checkouts share a build directory, so this crate may have been compiled in another one.
     let package =
@@ -45,8 +45,9 @@ pub fn available_upgrade_pair() -> Option<(u32, u32)> {
 }
 
 fn installed() -> Option<u32> {
-    let entries = fs::read_dir("/usr/lib/postgresql").ok()?;
-    entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).max()
+    let server = crate::host::installed_bin_dir()?.join("postgres");
+    let version = String::from_utf8(Command::new(server).arg("-V").output().ok()?.stdout).ok()?;
+    version.split(|c: char| !c.is_ascii_digit()).find_map(|number| number.parse().ok())
 }
 
 /// Returns a value for the option `bin_dir` that contains `{major}` and finds exactly `majors`.
@@ -57,6 +58,7 @@ fn installed() -> Option<u32> {
 pub fn bin_template(majors: &[u32]) -> String {
     let mut hasher = DefaultHasher::new();
     majors.iter().for_each(|major| bin_dir(*major).hash(&mut hasher));
+    std::env::var_os("HOME").hash(&mut hasher);
     let root = std::env::temp_dir().join(format!("quorate-majors-{:016x}", hasher.finish()));
     majors.iter().for_each(|major| install(&root, *major));
     template_in(&root)

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use tempfile::TempDir;
 
 /// Environment variable that replaces `/tmp` as the parent of the directories.
-/// `scripts/isolate-test.sh` sets it to a tmpfs.
+/// `scripts/run-test.sh` sets it to a tmpfs.
 pub const ROOT_VARIABLE: &str = "QUORATE_TEST_DIR";
 
 /// Returns the parent of the directories. `TMPDIR` is ignored: it may be too long for the path of a

@@ -391,7 +391,7 @@ mod major_upgrade {
     }
 
     #[test]
-    #[ignore = "mounts an XFS image"]
+    #[ignore = "mounts an XFS image: make test-slow"]
     fn clones_leave_the_old_data_intact() {
         let root = tempfile::tempdir().unwrap();
         let (image, dir) = (root.path().join("image"), root.path().join("mount"));

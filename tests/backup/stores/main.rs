@@ -151,9 +151,11 @@ async fn azurite_supports_all_operations() {
 }
 
 #[tokio::test]
-#[ignore = "needs an object store: set BACKUP_SITE to its settings, as JSON"]
+#[ignore = "needs the settings of an object store in BACKUP_SITE: make test-slow"]
 async fn configured_store_supports_all_operations() {
-    let json = std::env::var("BACKUP_SITE").expect("BACKUP_SITE is set");
+    let Ok(json) = std::env::var("BACKUP_SITE") else {
+        quorate_testkit::skip!("BACKUP_SITE names no object store");
+    };
     if !exercise_store(Repositories::open(&[serde_json::from_str(&json).unwrap()], 1).unwrap())
         .await
     {

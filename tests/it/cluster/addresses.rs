@@ -33,9 +33,9 @@ async fn wait_for_recorded_move(cluster: &Cluster, node: &Node) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn moved_controllers_keep_their_votes() {
-    let mut cluster = Cluster::start("moved_controllers", &Options::long_lease()).await;
+    let mut cluster = Cluster::start("moved_controllers", &Options::default()).await;
     let since = Instant::now();
-    let writer = cluster.writer(Mode::Fresh);
+    let writer = cluster.writer(Mode::Held);
     cluster.wait_for_rows(5).await;
     writer.stop().await;
     let first = cluster.stable_leader().await.index;
@@ -75,7 +75,7 @@ async fn moved_controllers_keep_their_votes() {
     eprintln!("-- a controller that missed the move catches up");
     cluster.nodes[third].start();
     cluster.wait_healthy().await;
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(5).await;
     cluster.verify_rows(writers, since).await;
 }
@@ -88,7 +88,7 @@ async fn agents_and_proxies_find_the_only_controller_after_it_moves() {
         dedicated_controllers: true,
         proxies: true,
         prepared: false,
-        ..Options::long_lease()
+        ..Options::default()
     };
     let cluster = Cluster::start("only_controller_moves", &options).await;
     let port = API_PORT + 1;

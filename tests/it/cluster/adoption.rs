@@ -33,19 +33,9 @@ async fn wait_for_finding(cluster: &Cluster, rule: &str, member: &str, expected:
     .await;
 }
 
-/// Waits until `sql` returns `expected` on this node. A standby that streams may still have WAL to
-/// replay.
-async fn wait_for_result(cluster: &Cluster, node: &Node, sql: &str, expected: &str) {
-    until(&format!("{sql} returns {expected} on {}", node.name), HEAL_TIMEOUT, || async {
-        let rows = cluster.superuser(node.index).await.rows(sql).await.ok()?;
-        (rows.first()?.first()? == expected).then_some(())
-    })
-    .await;
-}
-
 /// Waits until the row count and the highest ID of `goods` are as `expected` on this node.
 async fn wait_for_goods(cluster: &Cluster, node: &Node, expected: &str) {
-    wait_for_result(cluster, node, "SELECT count(*) || ' ' || max(id) FROM goods", expected).await;
+    cluster.wait_for_result(node, "SELECT count(*) || ' ' || max(id) FROM goods", expected).await;
 }
 
 /// Adopts one Debian server with data and settings. The other members are cloned from it.
@@ -133,18 +123,14 @@ async fn adopts_a_single_debian_server() {
     assert_eq!(debian.start_mode(), "disabled");
     let refused = debian.ctl("start");
     assert!(refused.contains("Cluster is disabled"), "{refused}");
-    until("the history names the undo script", HEAL_TIMEOUT, || async {
-        let mut events = cluster.history().await.into_iter().map(|e| e.to_string());
-        events.any(|e| e.contains("start-turned-off") && e.contains("undo.sh")).then_some(())
-    })
-    .await;
+    cluster.wait_for_event(&["start-turned-off", "undo.sh"]).await;
     let undo = cluster.nodes[1].state_dir().join("member/main.b/adopted/undo.sh");
     let script = std::fs::read_to_string(&undo).expect("read undo.sh");
     assert!(script.contains(path(&debian.start_conf())), "{script}");
 
     eprintln!("-- the adopted cluster fails over like any other");
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(10).await;
     let before = cluster.wait_healthy().await;
     cluster.primary().await.kill_everything().await;
@@ -278,7 +264,7 @@ async fn adopts_a_primary_with_standbys() {
 
     cluster.prepare_database().await;
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(10).await;
     let output = cluster.switchover("a").await;
     assert_eq!(output.code, 0, "{output:?}");

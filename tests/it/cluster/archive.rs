@@ -34,7 +34,7 @@ async fn restore_has_every_row_after_failovers_and_switchovers() {
     let options = Options { parameters, member, ..Options::default() };
     let cluster = Cluster::start("archive_restore", &options).await;
     let cluster = &cluster;
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(10).await;
     store.take_base_backup(cluster).await;
 

@@ -41,7 +41,7 @@ async fn all_data_is_restored_after_all_nodes_are_lost() {
     );
     let options = Options { member: vec![backup.clone()], ..Options::default() };
     let cluster = Cluster::start("restore_after_total_loss", &options).await;
-    let writer = cluster.writer(Mode::Fresh);
+    let writer = cluster.writer(Mode::Held);
     cluster.wait_for_rows(10).await;
 
     eprintln!("-- the daemon has a raised CPU priority, and the backup process does not");
@@ -166,16 +166,15 @@ async fn on_primary(cluster: &Cluster, arguments: &[&str]) -> HactlOutput {
 }
 
 async fn take_backup(cluster: &Cluster) -> HactlOutput {
-    until("a backup succeeds", HEAL_TIMEOUT, || async {
-        Some(on_primary(cluster, &["backup", "now", "--fast"]).await)
-            .filter(|taken| taken.code == 0)
-    })
-    .await
+    let taken = on_primary(cluster, &["backup", "now", "--fast"]).await;
+    assert_eq!(taken.code, 0, "{taken:?}");
+    taken
 }
 
 /// Creates an empty tablespace directory owned by `postgres`.
 fn tablespace_dir(dir: &Path, name: &str) -> String {
     let path = dir.join(name).to_str().expect("UTF-8").to_owned();
+    quorate_testkit::Capability::Root.require();
     let made = std::process::Command::new("install").args(["-d", "-o", "postgres", &path]).status();
     assert!(made.expect("install").success());
     path

@@ -12,10 +12,8 @@ async fn on_node(cluster: &Cluster, arguments: &[&str]) -> HactlOutput {
 }
 
 async fn take_backup(cluster: &Cluster) {
-    until("a backup is taken", HEAL_TIMEOUT, || async {
-        (on_node(cluster, &["backup", "now", "--fast"]).await.code == 0).then_some(())
-    })
-    .await;
+    let taken = on_node(cluster, &["backup", "now", "--fast"]).await;
+    assert_eq!(taken.code, 0, "{taken:?}");
 }
 
 /// Waits until `hactl status` does or does not promise a restore.

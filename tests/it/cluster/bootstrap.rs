@@ -10,7 +10,7 @@ use quorate_harness::{Cluster, Mode, Options, STEP_TIMEOUT, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_cluster_has_expected_settings_slots_and_permissions() {
-    let cluster = Cluster::start("bootstrap", &Options::long_lease()).await;
+    let cluster = Cluster::bootstrap("bootstrap", &Options::default()).await;
     let since = Instant::now();
     let writer = cluster.writer(Mode::Fresh);
 

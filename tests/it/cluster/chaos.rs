@@ -176,25 +176,21 @@ fn cluster_recovers_from_random_faults() {
     let nodes = number("QUORATE_CHAOS_NODES").unwrap_or(3) as usize;
     let released =
         std::env::var_os("QUORATE_CHAOS_RELEASED").map(|dir| PathBuf::from(dir).join("hanode"));
-    // Enable early failover in every other long run. The released version does not support it.
-    let early = dir.is_some() && released.is_none() && seed % 2 == 1;
+    // Every other long run has no early failover. Not every release supports it.
+    let early = released.is_none() && (dir.is_none() || seed % 2 == 1);
     let is_requested = dir.is_some();
     let ran = PrivateNetwork::run(nodes, move |network| async move {
         // A long run also has backups and proxies, which the released version does not support.
         let repository = restored::repository_dir();
         let backup = restored::backup_section(repository.path(), 1);
         let is_long = dir.is_some() && released.is_none();
-        let mut keys = vec![
-            "crash_failovers_max = 1000".to_owned(),
-            quorate_harness::DEFAULT_FAILSAFE.to_owned(),
-        ];
-        keys.extend(early.then(|| "early_takeover = true".to_owned()));
         let options = Options {
-            cluster: keys,
+            cluster: vec!["crash_failovers_max = 1000".to_owned()],
+            early_failover: early,
             member: if is_long { vec![backup.clone()] } else { Vec::new() },
             proxies: is_long,
             nodes,
-            ..Options::default()
+            ..Options::shipped_timing()
         };
         let cluster = Cluster::prepare_on("chaos", network, &options);
         if dir.is_some() {

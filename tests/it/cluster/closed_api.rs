@@ -165,7 +165,7 @@ fn closed_from_the_first_start() {
         let options = Options {
             parameters: vec!["\"ai.api_key\" = \"hunter2\"".to_owned()],
             member: vec![restored::backup_section(repository.path(), 24)],
-            ..Options::long_lease()
+            ..Options::default()
         };
         let mut cluster = Cluster::prepare_on("closed_api", network, &options);
         cluster.uses_sockets = true;
@@ -186,11 +186,7 @@ fn closed_from_the_first_start() {
         monitoring_needs_no_token(&cluster).await;
         let settings = token_needs_tls(&cluster).await;
         let config = cluster.primary().await.config();
-        until("a backup is taken", HEAL_TIMEOUT, || async {
-            let now = ["backup", "now", "--fast", "--config", config.to_str().unwrap()];
-            (cluster.hactl(&now).await.code == 0).then_some(())
-        })
-        .await;
+        cluster.must(&["backup", "now", "--fast", "--config", config.to_str().unwrap()]).await;
 
         eprintln!("-- a standalone proxy with a token, and a node that joins without the option");
         let new = Node::new(3, cluster.dir(), OWN_HOST.to_owned(), None, "main");

@@ -4,17 +4,13 @@
 use std::time::Duration;
 
 use quorate_client::{Client, Connection};
-use quorate_harness::{CLUSTER, Cluster, HEAL_TIMEOUT, HactlOutput, Options, until};
+use quorate_harness::{CLUSTER, Cluster, HactlOutput, Options};
 use quorate_pb::v1;
 
-/// Retries `hactl config ... --yes` until it succeeds, because a new leader first needs a report
-/// from the member.
+/// Runs `hactl config ... --yes`.
 async fn change(cluster: &Cluster, arguments: &[&str]) -> HactlOutput {
     let arguments = [&["config"], arguments, &["--yes"]].concat();
-    until(&format!("{arguments:?} succeeds"), HEAL_TIMEOUT, || async {
-        Some(cluster.hactl(&arguments).await).filter(|done| done.code == 0)
-    })
-    .await
+    cluster.must(&arguments).await
 }
 
 async fn show(cluster: &Cluster) -> String {
@@ -42,7 +38,7 @@ async fn update(cluster: &Cluster, endpoint: &str, edit: impl Fn(&mut v1::Cluste
 
 #[tokio::test(flavor = "multi_thread")]
 async fn old_clients_and_incomplete_files_lose_no_settings() {
-    let options = Options { nodes: 1, prepared: false, ..Options::long_lease() };
+    let options = Options { nodes: 1, prepared: false, ..Options::default() };
     let cluster = &Cluster::start("old_clients_and_incomplete", &options).await;
     let node = &cluster.nodes[0];
     let socket = format!("unix:{}", node.state_dir().join("run/api.sock").display());

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use quorate_harness::{Cluster, HEAL_TIMEOUT, HactlOutput, Mode, Options, restart_timing, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, HactlOutput, Mode, Options, until};
 use serde_json::Value;
 
 /// Shortcuts for changing and reading the cluster configuration.
@@ -20,7 +20,6 @@ trait SpecCommands {
         what: &str,
         holds: impl Fn(&[Value]) -> bool,
     ) -> Vec<Value>;
-    async fn events_of_kind(&self, kind: &str) -> Vec<Value>;
 }
 
 impl SpecCommands for Cluster {
@@ -70,11 +69,6 @@ impl SpecCommands for Cluster {
         })
         .await
     }
-
-    async fn events_of_kind(&self, kind: &str) -> Vec<Value> {
-        let all = self.history().await;
-        all.into_iter().filter_map(|e| e["kind"].get(kind).cloned()).collect()
-    }
 }
 
 fn pending_restart_names(member: &Value) -> Vec<&str> {
@@ -86,7 +80,7 @@ fn pending_restart_names(member: &Value) -> Vec<&str> {
 /// change is refused with the key, the value and a hint.
 #[tokio::test(flavor = "multi_thread")]
 async fn configuration_is_changed_while_clients_write() {
-    let options = Options { timing: restart_timing(), ..Options::default() };
+    let options = Options::default();
     let cluster = Cluster::start("it_is_changed", &options).await;
     let cluster = &cluster;
     let since = Instant::now();
@@ -225,7 +219,7 @@ async fn max_connections_change_survives_any_restart_order() {
     let cluster = Cluster::start("more_connections", &Options::default()).await;
     let cluster = &cluster;
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(10).await;
     let before = cluster.wait_healthy().await;
     let dry =
@@ -291,7 +285,7 @@ async fn max_connections_change_survives_any_restart_order() {
 /// A value that PostgreSQL cannot start with is rolled back while the primary keeps running.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_value_that_postgresql_refuses_is_rolled_back() {
-    let options = Options { timing: restart_timing(), ..Options::default() };
+    let options = Options::default();
     let cluster = Cluster::start("a_value_is_refused", &options).await;
     let cluster = &cluster;
     let since = Instant::now();
@@ -475,7 +469,7 @@ extensions = ["hstore", "pg_stat_statements"]
 /// poll.
 #[tokio::test(flavor = "multi_thread")]
 async fn config_set_waits_until_applied_or_refused() {
-    let options = Options { timing: restart_timing(), ..Options::default() };
+    let options = Options::default();
     let cluster = Cluster::start("a_change_is_taken", &options).await;
     let cluster = &cluster;
     cluster.wait_healthy().await;

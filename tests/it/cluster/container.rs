@@ -1,12 +1,12 @@
 //! Tests of `hanode run --container`. `make test-packages` runs it in real containers.
 
 use quorate_harness::{
-    Cluster, HEAL_TIMEOUT, Options, STEP_TIMEOUT, hanode_bin, restart_timing, until, write_file,
+    Cluster, HEAL_TIMEOUT, Options, STEP_TIMEOUT, hanode_bin, until, write_file,
 };
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sighup_keeps_postgres_and_sigterm_switches_over() {
-    let options = Options { timing: restart_timing(), ..Options::default() };
+    let options = Options::default();
     let cluster = Cluster::start("container", &options).await;
     let node = &cluster.nodes[(cluster.primary().await.index + 1) % 3];
     let text = std::fs::read_to_string(node.config()).unwrap();

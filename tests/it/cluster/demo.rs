@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use quorate_harness::reaper::Reaper;
-use quorate_harness::{ClusterPermit, Loopback, STEP_TIMEOUT, hanode_bin, postgres_program};
+use quorate_harness::{Loopback, STEP_TIMEOUT, hanode_bin, postgres_program};
 
 struct Demo {
     dir: PathBuf,
@@ -114,7 +114,6 @@ fn without_namespaces_the_demo_uses_best_effort_fencing() {
 }
 
 fn run_demo_and_tour(without_namespaces: bool) {
-    let _permit = ClusterPermit::acquire();
     let loopback = Loopback::take();
     let scratch = quorate_testkit::scratch::dir();
     // Under root, the servers run as postgres, which has to traverse the directory.

@@ -21,12 +21,9 @@ const DATA_MIB: u32 = 400;
 /// Size of a Raft store's disk.
 const RAFT_MIB: u32 = 200;
 
-/// Options that put every data directory below `d` and keep the WAL small.
+/// Options that put every data directory below `d`.
 fn options() -> Options {
-    let parameters =
-        ["min_wal_size = \"32MB\"", "max_wal_size = \"48MB\"", "wal_keep_size = \"0\""];
-    let parameters = parameters.map(str::to_owned).to_vec();
-    Options { data_dir: "d/main", parameters, ..Options::default() }
+    Options { data_dir: "d/main", ..Options::default() }.for_full_disks()
 }
 
 /// Mounts a small data disk for each of these nodes.
@@ -44,43 +41,9 @@ fn member<'a>(status: &'a Status, name: &str) -> &'a serde_json::Value {
     members.iter().find(|m| m["name"] == name).expect("find the member in the status")
 }
 
-/// Checks whether the status shows this alarm for a member.
-fn has_alarm(status: &Status, name: &str, code: &str) -> bool {
-    let alarms = member(status, name)["alarms"].as_array().cloned().unwrap_or_default();
-    alarms.iter().any(|a| a["code"] == code)
-}
-
-async fn wait_for_alarm(cluster: &Cluster, name: &str, code: &str, raised: bool) {
-    let what = format!("alarm {code} of {name} is {}", if raised { "raised" } else { "cleared" });
-    until(&what, HEAL_TIMEOUT, || async {
-        let status = cluster.status().await.filter(Status::is_from_leader)?;
-        (has_alarm(&status, name, code) == raised).then_some(())
-    })
-    .await;
-}
-
-/// Fills a member's disk until the low-space alarm is raised. Refills it, because PostgreSQL
-/// removes WAL meanwhile.
-async fn fill_until_space_low(cluster: &Cluster, node: &Node, disk: &SmallDisk) {
-    until(&format!("alarm space-low of {} is raised", node.member), HEAL_TIMEOUT, || async {
-        disk.fill_to(50 << 20);
-        let status = cluster.status().await.filter(Status::is_from_leader)?;
-        has_alarm(&status, &node.member, "space-low").then_some(())
-    })
-    .await;
-}
-
-/// Waits until the history records this alarm for a member.
-async fn wait_for_alarm_event(cluster: &Cluster, name: &str, code: &str) {
-    until(&format!("the history records alarm {code} of {name}"), STEP_TIMEOUT, || async {
-        let events = cluster.history().await;
-        let found = events
-            .iter()
-            .map(ToString::to_string)
-            .any(|e| e.contains(&format!("\"{code}\"")) && e.contains(&format!("\"{name}\"")));
-        found.then_some(())
-    })
-    .await;
+/// Waits until the history records this alarm for a node's member.
+async fn wait_for_alarm_event(cluster: &Cluster, node: &Node, code: &str) {
+    cluster.wait_for_event(&[&format!("{code:?}"), &format!("{:?}", node.member)]).await;
 }
 
 /// Writes WAL on the primary until a write fails, for at most `rounds` rounds.
@@ -124,14 +87,12 @@ fn assert_recloned_only_for_truncated_record(node: &Node) {
 /// A standby's disk fills up, then the primary's.
 #[tokio::test(flavor = "multi_thread")]
 async fn standby_disk_fills_then_primary_disk() {
-    // A primary that recycles WAL can keep writing on a full disk, until the standby's is full too.
-    let mut options = options();
-    options.parameters.push("wal_recycle = \"off\"".to_owned());
+    let options = Options { early_failover: false, ..options() };
     let cluster = Cluster::prepare("standby_then_primary_disk_full", &options);
     let Some(disks) = data_disks(&cluster.nodes[..2]) else { return };
     cluster.bring_up(&options).await;
     let since = Instant::now();
-    let mut writers = vec![cluster.writer(Mode::Fresh)];
+    let mut writers = vec![cluster.writer(Mode::Held)];
     writers.extend(cluster.probes());
     cluster.wait_for_rows(15).await;
     let before = cluster.wait_healthy().await;
@@ -143,20 +104,18 @@ async fn standby_disk_fills_then_primary_disk() {
     );
 
     eprintln!("-- low disk space on a standby raises an alarm");
-    fill_until_space_low(&cluster, second, &disks[1]).await;
-    wait_for_alarm_event(&cluster, &second.member, "space-low").await;
-    // A new Raft leader needs a new report first.
-    until("the status shows the free disk space", STEP_TIMEOUT, || async {
-        let status = cluster.leader_status().await;
-        let space = &member(&status, &second.member)["data_space"];
-        (!space["free_bytes"].is_null()).then_some(())
-    })
-    .await;
+    disks[1].fill_to(50 << 20);
+    cluster.wait_for_alarm(&second.member, "space-low", true).await;
+    wait_for_alarm_event(&cluster, second, "space-low").await;
+    let has_free_bytes = |status: &Status| {
+        (!member(status, &second.member)["data_space"]["free_bytes"].is_null()).then_some(())
+    };
+    cluster.eventually("the status shows the free disk space", has_free_bytes).await;
 
     eprintln!("-- the standby's disk is full, and the primary keeps running");
     disks[1].fill_to(0);
-    wait_for_alarm(&cluster, &second.member, "space-critical", true).await;
-    wait_for_alarm_event(&cluster, &second.member, "space-critical").await;
+    cluster.wait_for_alarm(&second.member, "space-critical", true).await;
+    wait_for_alarm_event(&cluster, second, "space-critical").await;
     cluster.wait_for_rows(10).await;
     let sql = "SELECT pg_logical_emit_message(false, 'fill', repeat('x', 8000000))";
     let conn = cluster.superuser(first.index).await;
@@ -177,29 +136,21 @@ async fn standby_disk_fills_then_primary_disk() {
     let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "the primary must not fail over");
     assert_not_recloned(second);
-    wait_for_alarm(&cluster, &second.member, "space-critical", false).await;
+    cluster.wait_for_alarm(&second.member, "space-critical", false).await;
 
     eprintln!("-- the primary's disk is full, which causes a failover");
     let end = first.tree().watch_exit();
     // The server may crash as soon as the disk is full.
     let conn = cluster.superuser(first.index).await;
-    fill_until_space_low(&cluster, first, &disks[0]).await;
+    disks[0].fill_to(50 << 20);
+    cluster.wait_for_alarm(&first.member, "space-low", true).await;
     disks[0].fill_to(0);
-    wait_for_alarm(&cluster, &first.member, "space-critical", true).await;
-    until("a write fails on the primary", HEAL_TIMEOUT, || async {
-        // Checkpoints free space by removing WAL.
-        disks[0].fill_to(0);
-        let written = tokio::time::timeout(STEP_TIMEOUT, conn.rows(sql)).await;
-        (!matches!(written, Ok(Ok(_)))).then_some(())
-    })
-    .await;
+    cluster.wait_for_alarm(&first.member, "space-critical", true).await;
+    write_wal(&conn, 100).await;
     let taken = cluster.wait_for_new_epoch(before.epoch()).await;
     assert_ne!(taken.primary().as_ref(), Some(&first.member));
-    let gone_at = end.exit_time().await;
     cluster.wait_for_rows(20).await;
-    let taken_at =
-        cluster.journal.first_above(before.epoch()).expect("a row acknowledged by the new primary");
-    assert!(gone_at < taken_at, "the old primary still ran when the new one acknowledged a row");
+    cluster.assert_fenced_first(end, before.epoch()).await;
     let epoch = cluster.leader_status().await.epoch();
     assert!(epoch <= before.epoch() + 2, "too many failovers: epoch {epoch}");
     disks[0].remove_ballast();
@@ -212,15 +163,12 @@ async fn standby_disk_fills_then_primary_disk() {
 /// space.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_disks_are_full() {
-    // A restartpoint that removed old WAL would free enough space for a promotion.
-    let mut options = options();
-    options.parameters.retain(|line| !line.starts_with("wal_keep_size"));
-    options.parameters.push("wal_keep_size = \"256MB\"".to_owned());
+    let options = options();
     let cluster = Cluster::prepare("all_disks_are_full", &options);
     let Some(disks) = data_disks(&cluster.nodes) else { return };
     cluster.bring_up(&options).await;
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(15).await;
     let before = cluster.wait_healthy().await;
     let first = cluster.primary().await;
@@ -228,7 +176,7 @@ async fn all_disks_are_full() {
         disk.fill_to(0);
     }
     for node in &cluster.nodes {
-        wait_for_alarm(&cluster, &node.member, "space-critical", true).await;
+        cluster.wait_for_alarm(&node.member, "space-critical", true).await;
     }
     let waits_for_space = || async {
         let output = cluster.hactl(&["explain", "-o", "json"]).await;
@@ -323,8 +271,9 @@ fn is_controller_down(node: &Node) -> bool {
 /// leader's. Writes continue.
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_continue_while_a_raft_disk_is_full() {
-    // The primary's daemon is restarted within its lease.
-    let options = Options::long_lease();
+    // Raft leadership must leave the primary's node, so that two different disks fill up.
+    // Failsafe would keep a primary running that cannot renew its lease.
+    let options = Options { raft: Vec::new(), failsafe: false, ..Options::default() };
     let cluster = Cluster::prepare("raft_disk_full", &options);
     let mount = |n: &Node| SmallDisk::mount(&n.state_dir().join("raft"), RAFT_MIB);
     let Some(disks) = cluster.nodes.iter().map(mount).collect::<Option<Vec<_>>>() else {
@@ -332,7 +281,7 @@ async fn writes_continue_while_a_raft_disk_is_full() {
     };
     cluster.bring_up(&options).await;
     let since = Instant::now();
-    let mut writers = vec![cluster.writer(Mode::Fresh)];
+    let mut writers = vec![cluster.writer(Mode::Held)];
     writers.extend(cluster.probes());
     cluster.wait_for_rows(15).await;
     let before = cluster.wait_healthy().await;
@@ -345,7 +294,7 @@ async fn writes_continue_while_a_raft_disk_is_full() {
         eprintln!("-- the Raft disk of {} fills up", victim.name);
         let disk = &disks[victim.index];
         disk.fill_to(50 << 20);
-        wait_for_alarm(&cluster, &victim.member, "space-low", true).await;
+        cluster.wait_for_alarm(&victim.member, "space-low", true).await;
         poll_until("the Raft store releases its reserve file", HEAL_TIMEOUT, || {
             disk.fill_to(0);
             let reserve = victim.state_dir().join("raft/quorate.reserve");
@@ -353,13 +302,13 @@ async fn writes_continue_while_a_raft_disk_is_full() {
         })
         .await;
         disk.fill_to(0);
-        wait_for_alarm(&cluster, &victim.member, "space-critical", true).await;
+        cluster.wait_for_alarm(&victim.member, "space-critical", true).await;
         until("the controller with the full disk fails", HEAL_TIMEOUT, || async {
             let _ = bulk.write().await;
             is_controller_down(victim).then_some(())
         })
         .await;
-        wait_for_alarm_event(&cluster, &victim.member, "controller-down").await;
+        wait_for_alarm_event(&cluster, victim, "controller-down").await;
         cluster.wait_for_rows(40).await;
         assert!(victim.exit_status().is_none(), "the daemon must keep running");
 
@@ -368,15 +317,15 @@ async fn writes_continue_while_a_raft_disk_is_full() {
         // Take any space that the store has freed meanwhile.
         disk.fill_to(0);
         victim.start();
-        wait_for_alarm(&cluster, &victim.member, "controller-down", true).await;
+        cluster.wait_for_alarm(&victim.member, "controller-down", true).await;
         cluster.wait_for_rows(40).await;
         let now = cluster.leader_status().await;
         assert_eq!(now.epoch(), before.epoch(), "a healthy primary must not fail over");
 
         eprintln!("-- disk space is freed");
         disk.remove_ballast();
-        wait_for_alarm(&cluster, &victim.member, "controller-down", false).await;
-        wait_for_alarm(&cluster, &victim.member, "space-critical", false).await;
+        cluster.wait_for_alarm(&victim.member, "controller-down", false).await;
+        cluster.wait_for_alarm(&victim.member, "space-critical", false).await;
         let after = cluster.wait_healthy().await;
         assert_eq!(after.epoch(), before.epoch());
         // The controller catches up, so it can replace another in the quorum.

@@ -12,7 +12,7 @@ use quorate_harness::{
 /// old primary rejoins automatically once it has space.
 #[tokio::test(flavor = "multi_thread")]
 async fn full_primary_disk_causes_one_failover() {
-    let options = Options::default();
+    let options = Options { early_failover: false, ..Options::default() }.for_full_disks();
     let cluster = Cluster::prepare("the_primarys_disk_is_full", &options);
     // The first member runs initdb and becomes the first primary.
     let node = &cluster.nodes[0];
@@ -21,7 +21,7 @@ async fn full_primary_disk_causes_one_failover() {
     };
     cluster.bring_up(&options).await;
     let since = Instant::now();
-    let mut writers = vec![cluster.writer(Mode::Fresh)];
+    let mut writers = vec![cluster.writer(Mode::Held)];
     writers.extend(cluster.probes());
     cluster.wait_for_rows(15).await;
     let before = cluster.wait_healthy().await;
@@ -44,11 +44,8 @@ async fn full_primary_disk_causes_one_failover() {
     }
     let after = cluster.wait_for_new_epoch(before.epoch()).await;
     assert_ne!(after.primary(), before.primary());
-    let gone_at = end.exit_time().await;
     cluster.wait_for_rows(20).await;
-    let taken_at =
-        cluster.journal.first_above(before.epoch()).expect("a row acknowledged by the new primary");
-    assert!(gone_at < taken_at, "the old primary still ran when the new one acknowledged a row");
+    cluster.assert_fenced_first(end, before.epoch()).await;
     let epoch = cluster.leader_status().await.epoch();
     assert!(epoch <= before.epoch() + 2, "too many failovers: epoch {epoch}");
     disk.remove_ballast();
@@ -102,7 +99,7 @@ async fn member_waits_for_a_late_mounted_volume() {
         quorate_testkit::skip!("cannot bind-mount a directory");
     };
     cluster.bring_up(&options).await;
-    let writer = cluster.writer(Mode::Fresh);
+    let writer = cluster.writer(Mode::Held);
     cluster.wait_for_rows(10).await;
     let missing_volume_problem = || async {
         let member = cluster.status().await?.member(&node.member)?;
@@ -184,7 +181,7 @@ async fn reverting_all_members_requires_a_forced_failover() {
         node.start();
     }
     let epoch = cluster.wait_healthy().await.epoch();
-    let writer = cluster.writer(Mode::Fresh);
+    let writer = cluster.writer(Mode::Held);
     cluster.wait_for_rows(10).await;
     writer.stop().await;
     for node in &cluster.nodes {

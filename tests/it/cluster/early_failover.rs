@@ -8,10 +8,9 @@ use quorate_harness::{Cluster, Mode, Node, Options, PrivateNetwork};
 #[test]
 fn failover_completes_before_the_old_lease_expires() {
     PrivateNetwork::run(3, |network| async {
-        let cluster = vec!["early_takeover = true".to_owned()];
         // Long enough for the slowest machine to fail over before the lease expires.
         let timing = vec!["ttl_ms = 10000".to_owned()];
-        let options = Options { cluster, timing, ..Options::default() };
+        let options = Options { timing, ..Options::shipped_timing() };
         let cluster = Cluster::start_on("early_failover", network, &options).await;
         let since = Instant::now();
         let mut writers = vec![cluster.writer(Mode::Fresh)];

@@ -70,7 +70,7 @@ async fn failover_survives_candidate_crash() {
     ] {
         eprintln!("-- the candidate dies at {step}, with its daemon: {with_daemon}");
         let since = Instant::now();
-        let mut writers = vec![cluster.writer(Mode::Fresh)];
+        let mut writers = vec![cluster.writer(Mode::Held)];
         writers.extend(cluster.probes());
         cluster.wait_for_rows(15).await;
         let before = cluster.wait_healthy().await;
@@ -128,7 +128,7 @@ async fn failover_survives_raft_leader_crash() {
     {
         eprintln!("-- the Raft leader dies at {step}");
         let since = Instant::now();
-        let mut writers = vec![cluster.writer(Mode::Fresh)];
+        let mut writers = vec![cluster.writer(Mode::Held)];
         writers.extend(cluster.probes());
         cluster.wait_for_rows(15).await;
         let before = cluster.wait_healthy().await;
@@ -150,7 +150,7 @@ async fn failover_survives_raft_leader_crash() {
 async fn a_diverged_primary_is_rewound() {
     let cluster = Cluster::start("a_diverged_primary_is_rewound", &Options::default()).await;
     let since = Instant::now();
-    let writer = cluster.writer(Mode::Fresh);
+    let writer = cluster.writer(Mode::Held);
     cluster.wait_for_rows(20).await;
     let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;
@@ -203,7 +203,7 @@ async fn failover_succeeds_when_a_query_blocks_replay() {
     let options = Options { parameters, ..Options::default() };
     let cluster = Cluster::start("a_query_holds_up_replay", &options).await;
     let since = Instant::now();
-    let writer = cluster.writer(Mode::Fresh);
+    let writer = cluster.writer(Mode::Held);
     cluster.wait_for_rows(15).await;
     let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;
@@ -259,7 +259,7 @@ async fn failover_succeeds_at_a_wal_segment_boundary() {
     primary.tree().postmaster().signal(libc::SIGKILL);
     cluster.wait_for_new_epoch(before.epoch()).await;
     let since = Instant::now();
-    let writer = cluster.writer(Mode::Fresh);
+    let writer = cluster.writer(Mode::Held);
     cluster.wait_for_rows(15).await;
     cluster.verify_rows(vec![writer], since).await;
 }
@@ -271,7 +271,7 @@ async fn repeated_crashes_stop_triggering_failovers() {
     let options = Options { cluster: vec!["crash_failovers_max = 1".into()], ..Options::default() };
     let cluster = Cluster::start("crashes_do_not_walk", &options).await;
     let since = Instant::now();
-    let writer = cluster.writer(Mode::Fresh);
+    let writer = cluster.writer(Mode::Held);
     for round in 0..3 {
         cluster.wait_for_rows(10).await;
         let before = cluster.wait_healthy().await;
@@ -294,9 +294,13 @@ async fn repeated_crashes_stop_triggering_failovers() {
 /// `synchronous_commit`.
 #[tokio::test(flavor = "multi_thread")]
 async fn busy_backends_do_not_outlive_the_lease() {
-    let cluster = Cluster::start("busy_backends", &Options::default()).await;
+    let cluster = Cluster::start(
+        "busy_backends",
+        &Options { early_failover: false, ..Options::shipped_timing() },
+    )
+    .await;
     let since = Instant::now();
-    let mut writers = vec![cluster.writer(Mode::Fresh)];
+    let mut writers = vec![cluster.writer(Mode::Held)];
     writers.extend(cluster.probes());
     let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;
@@ -330,13 +334,7 @@ async fn busy_backends_do_not_outlive_the_lease() {
     primary.wait_for_exit(STEP_TIMEOUT).await;
     cluster.wait_for_new_epoch(before.epoch()).await;
     cluster.wait_for_rows(15).await;
-    let gone_at = end.exit_time().await;
-    let taken_at =
-        cluster.journal.first_above(before.epoch()).expect("a row acknowledged in the new epoch");
-    assert!(
-        gone_at < taken_at,
-        "the old primary was still running when the new one acknowledged a row"
-    );
+    cluster.assert_fenced_first(end, before.epoch()).await;
     assert!(all.iter().all(|p| !p.is_alive()), "{all:?}");
     stop.store(true, Ordering::SeqCst);
     for task in busy {

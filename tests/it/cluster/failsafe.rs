@@ -3,27 +3,24 @@
 use std::time::Instant;
 
 use quorate_harness::{
-    Cluster, DEFAULT_FAILSAFE, Entry, HEAL_TIMEOUT, Mode, Options, Outcome, PrivateNetwork,
-    STEP_TIMEOUT, Status, until,
+    Cluster, Entry, HEAL_TIMEOUT, Mode, Options, Outcome, PrivateNetwork, STEP_TIMEOUT, Status,
+    until,
 };
 
 /// Options for three database nodes and three separate controllers.
 fn separate_controllers(lines: &[&str]) -> Options {
     let cluster = lines.iter().map(|l| (*l).to_owned()).collect();
-    Options { nodes: 6, witnesses: 3, dedicated_controllers: true, cluster, ..Options::default() }
+    Options {
+        nodes: 6,
+        witnesses: 3,
+        dedicated_controllers: true,
+        cluster,
+        ..Options::shipped_timing()
+    }
 }
 
 fn failsafe(status: &Status) -> String {
     status.cluster()["failsafe"].as_str().unwrap_or_default().to_owned()
-}
-
-/// Waits until the history has a notice with this code.
-async fn wait_for_notice(cluster: &Cluster, code: &str) {
-    until(code, HEAL_TIMEOUT, || async {
-        let events = cluster.history().await;
-        events.iter().any(|e| e.to_string().contains(code)).then_some(())
-    })
-    .await;
 }
 
 async fn kill_controllers(cluster: &Cluster) {
@@ -42,7 +39,7 @@ fn start_controllers(cluster: &Cluster) {
 /// with them. It continues in the same epoch when they return, and stops without any standby.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_primary_outlives_all_controllers() {
-    let options = separate_controllers(&[DEFAULT_FAILSAFE]);
+    let options = separate_controllers(&[]);
     let cluster = Cluster::start("a_primary_outlives_all_controllers", &options).await;
     let before = cluster.wait_healthy().await;
     assert_eq!(failsafe(&before), "armed");
@@ -84,15 +81,15 @@ async fn a_primary_outlives_all_controllers() {
     assert_eq!(after.epoch(), before.epoch(), "the epoch must not change");
     assert_eq!(after.primary(), before.primary());
     assert_eq!(primary.tree().init, init);
-    wait_for_notice(&cluster, "failsafe-began").await;
-    wait_for_notice(&cluster, "failsafe-ended").await;
+    cluster.wait_for_event(&["failsafe-began"]).await;
+    cluster.wait_for_event(&["failsafe-ended"]).await;
     cluster.wait_for_rows(20).await;
     cluster.verify_rows(writers, since).await;
     assert_eq!(failsafe(&cluster.leader_status().await), "armed");
 
     eprintln!("-- all controllers are killed, and then both standbys");
     let since = Instant::now();
-    let mut writers = vec![cluster.writer(Mode::Fresh)];
+    let mut writers = vec![cluster.writer(Mode::Held)];
     writers.extend(cluster.probes());
     cluster.wait_for_rows(20).await;
     let before = cluster.wait_healthy().await;
@@ -138,7 +135,7 @@ async fn a_primary_outlives_all_controllers() {
 #[test]
 fn a_primary_that_only_its_peers_reach_is_replaced() {
     PrivateNetwork::run(6, |network| async {
-        let options = separate_controllers(&["failsafe = true"]);
+        let options = Options { early_failover: false, ..separate_controllers(&[]) };
         let cluster =
             Cluster::start_on("a_primary_that_only_its_peers_reach", network, &options).await;
         let since = Instant::now();
@@ -148,27 +145,13 @@ fn a_primary_that_only_its_peers_reach_is_replaced() {
         let before = cluster.wait_healthy().await;
         let primary = cluster.primary().await;
         let end = primary.tree().watch_exit();
-        let cut = Instant::now();
         for controller in cluster.controllers() {
             cluster.network().cut(primary.index, controller.index);
         }
         let after = cluster.wait_for_new_epoch(before.epoch()).await;
-        let gone_at = end.exit_time().await;
         assert_ne!(after.primary(), before.primary());
         cluster.wait_for_rows(20).await;
-        let taken_at = cluster
-            .journal
-            .first_above(before.epoch())
-            .expect("a row acknowledged by the new primary");
-        eprintln!(
-            "after the partition: old primary exited in {:?}, failover completed in {:?}",
-            gone_at - cut,
-            taken_at - cut
-        );
-        assert!(
-            gone_at < taken_at,
-            "the old primary still ran when the new one acknowledged a row"
-        );
+        cluster.assert_fenced_first(end, before.epoch()).await;
         cluster.network().heal(primary.index);
         cluster.verify_rows(writers, since).await;
     });
@@ -179,7 +162,7 @@ fn a_primary_that_only_its_peers_reach_is_replaced() {
 #[tokio::test(flavor = "multi_thread")]
 async fn last_member_is_promoted_once_the_primary_is_stated_down() {
     // With the default minimum, the last member would wait for a standby before it accepts writes.
-    let options = separate_controllers(&[DEFAULT_FAILSAFE, "write_quorum_min = 0"]);
+    let options = separate_controllers(&["write_quorum_min = 0"]);
     let cluster = Cluster::start("last_member_is_promoted", &options).await;
     let before = cluster.wait_healthy().await;
     let (primary, standbys) = (cluster.primary().await, cluster.standbys().await);
@@ -202,10 +185,13 @@ async fn last_member_is_promoted_once_the_primary_is_stated_down() {
 /// With failsafe off and without controllers, the primary stops when its lease expires.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_failsafe_the_primary_stops() {
-    let cluster =
-        Cluster::start("without_failsafe_the_primary_stops", &separate_controllers(&[])).await;
+    let cluster = Cluster::start(
+        "without_failsafe_the_primary_stops",
+        &Options { failsafe: false, ..separate_controllers(&[]) },
+    )
+    .await;
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(20).await;
     let before = cluster.wait_healthy().await;
     assert_eq!(failsafe(&before), "off");
@@ -233,7 +219,7 @@ async fn without_failsafe_the_primary_stops() {
 
     eprintln!("-- all controllers are killed again, and the primary keeps running");
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(10).await;
     let primary = cluster.primary().await;
     let init = primary.tree().init;

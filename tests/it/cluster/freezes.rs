@@ -21,7 +21,7 @@ enum FreezeTarget {
 async fn freeze_and_fail_over(cluster: &Cluster, target: FreezeTarget) -> Verdict {
     eprintln!("-- freeze on the primary's node: {target:?}");
     let since = Instant::now();
-    let mut writers = vec![cluster.writer(Mode::Fresh)];
+    let mut writers = vec![cluster.writer(Mode::Held)];
     writers.extend(cluster.probes());
     cluster.wait_for_rows(20).await;
     let before = cluster.wait_healthy().await;
@@ -39,23 +39,24 @@ async fn freeze_and_fail_over(cluster: &Cluster, target: FreezeTarget) -> Verdic
         FreezeTarget::Postmaster => tree.postmaster().freeze().await,
     }
     let after = cluster.wait_for_new_epoch(before.epoch()).await;
-    let gone_at = end.exit_time().await;
     assert_ne!(
         after.primary().as_deref(),
         Some(node.member.as_str()),
         "another member must be promoted"
     );
     cluster.wait_for_rows(15).await;
-    let taken_at =
-        cluster.journal.first_above(before.epoch()).expect("a row acknowledged by the new primary");
-    assert!(gone_at < taken_at, "the old primary still ran when the new one acknowledged a row");
+    cluster.assert_fenced_first(end, before.epoch()).await;
     daemon.thaw();
     cluster.verify_rows(writers, since).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn frozen_daemon_or_guard_causes_a_fenced_failover() {
-    let cluster = Cluster::start("frozen_daemon_or_guard", &Options::default()).await;
+    let cluster = Cluster::start(
+        "frozen_daemon_or_guard",
+        &Options { early_failover: false, ..Options::shipped_timing() },
+    )
+    .await;
     for target in [
         FreezeTarget::Daemon,
         FreezeTarget::Guard,
@@ -68,11 +69,15 @@ async fn frozen_daemon_or_guard_causes_a_fenced_failover() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn frozen_postmaster_fails_over_but_frozen_backend_or_standby_does_not() {
-    let cluster = Cluster::start("frozen_postgresql", &Options::default()).await;
+    let cluster = Cluster::start(
+        "frozen_postgresql",
+        &Options { early_failover: false, ..Options::shipped_timing() },
+    )
+    .await;
 
     eprintln!("-- one backend is frozen, which causes no failover");
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     let before = cluster.wait_healthy().await;
     let node = cluster.primary().await;
     let conn = cluster.superuser(node.index).await;
@@ -106,7 +111,7 @@ async fn frozen_postmaster_fails_over_but_frozen_backend_or_standby_does_not() {
 /// A canceled wait is a write with unknown outcome, not an acknowledged one.
 #[tokio::test(flavor = "multi_thread")]
 async fn commits_wait_while_all_standbys_are_frozen() {
-    let cluster = Cluster::start("all_standbys_frozen", &Options::default()).await;
+    let cluster = Cluster::start("all_standbys_frozen", &Options::shipped_timing()).await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Held), cluster.writer(Mode::Held)];
     cluster.wait_for_rows(20).await;
@@ -149,9 +154,9 @@ async fn commits_wait_while_all_standbys_are_frozen() {
 /// standby resumes.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_promotion_without_a_read_quorum() {
-    let cluster = Cluster::start("no_read_quorum", &Options::default()).await;
+    let cluster = Cluster::start("no_read_quorum", &Options::shipped_timing()).await;
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(20).await;
     let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;

@@ -5,36 +5,18 @@ use std::io::{IoSliceMut, Write as _};
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use quorate_harness::{
     API_PORT, Cluster, HEAL_TIMEOUT, Loopback, Node, Options, hanode_bin, until, write_file,
 };
+use quorate_testkit::ChildGuard;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 const PORT: u16 = 8008;
-
-/// A child process that is killed on drop.
-struct ChildProcess(Child);
-
-impl ChildProcess {
-    fn start(mut command: Command) -> ChildProcess {
-        let child = command.stdin(Stdio::null()).spawn();
-        ChildProcess(
-            child.unwrap_or_else(|e| panic!("{command:?}: {e}; run scripts/setup.sh test")),
-        )
-    }
-}
-
-impl Drop for ChildProcess {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -102,7 +84,7 @@ async fn python(arguments: &[&str]) -> (bool, String) {
 }
 
 /// Starts HAProxy with the configuration from the manual, listening on these addresses.
-fn haproxy(cluster: &Cluster, primary: &str, standbys: &str) -> ChildProcess {
+fn haproxy(cluster: &Cluster, primary: &str, standbys: &str) -> ChildGuard {
     let sql = cluster.nodes[0].sql().port;
     let mut text = example("haproxy");
     text = text.replace("*:5000", &format!("{primary}:{sql}"));
@@ -114,7 +96,7 @@ fn haproxy(cluster: &Cluster, primary: &str, standbys: &str) -> ChildProcess {
     std::fs::write(&file, text).expect("haproxy.cfg");
     let mut command = Command::new("haproxy");
     command.args(["-db", "-q", "-f"]).arg(file);
-    ChildProcess::start(command)
+    ChildGuard::start(command.stdin(Stdio::null()))
 }
 
 /// Returns a command for a Prometheus binary.
@@ -141,7 +123,7 @@ fn lint_metrics(metrics: &str) -> String {
 }
 
 /// Starts Prometheus with the configuration and rules from the manual, changed to fire immediately.
-fn prometheus(cluster: &Cluster, address: &str) -> ChildProcess {
+fn prometheus(cluster: &Cluster, address: &str) -> ChildGuard {
     let rules = read("packaging/prometheus/quorate.rules.yml");
     let at_once = |line: &str| match line.trim_start().starts_with("for: ") {
         true => format!("{}\n", line.replace(line.trim_start(), "for: 0s")),
@@ -163,7 +145,7 @@ fn prometheus(cluster: &Cluster, address: &str) -> ChildProcess {
     command.arg(format!("--config.file={}", dir.join("prometheus.yml").display()));
     command.arg(format!("--storage.tsdb.path={}", dir.join("data").display()));
     command.args([&format!("--web.listen-address={address}:9090"), "--log.level=error"]);
-    ChildProcess::start(command)
+    ChildGuard::start(command.stdin(Stdio::null()))
 }
 
 /// Checks whether the alert for a lost standby is firing.
@@ -178,15 +160,13 @@ async fn standby_lost_alert_fires(address: &str) -> Option<bool> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tools_made_for_patroni_follow_the_primary() {
-    let cluster = Cluster::start("http", &Options::long_lease()).await;
+    let cluster = Cluster::start("http", &Options::default()).await;
     let all: Vec<&Node> = cluster.nodes.iter().collect();
     // Unused addresses in the test's own network.
     let network = cluster.nodes[0].host.rsplit_once('.').expect("an IPv4 address").0;
     let [rw, ro] = [8, 9].map(|host| format!("{network}.{host}"));
     let _haproxy = haproxy(&cluster, &rw, &ro);
     let _prometheus = prometheus(&cluster, &rw);
-    // Health checks and metrics change for a moment while Raft leadership moves.
-    cluster.stable_leader().await;
     cluster.wait_healthy().await;
     let first = cluster.primary().await;
 
@@ -331,7 +311,7 @@ fn receive_stored_fd(manager: &UnixDatagram) -> (String, OwnedFd) {
 }
 
 /// Starts the daemon as a service manager would, passing the stored descriptor.
-fn start_managed(dir: &Path, stored: Option<&(String, OwnedFd)>) -> ChildProcess {
+fn start_managed(dir: &Path, stored: Option<&(String, OwnedFd)>) -> ChildGuard {
     use std::os::unix::process::CommandExt;
     // Use a shell, because the PID is known only after the process exists.
     let script = "LISTEN_PID=$$ exec \"$0\" run --config \"$1\"";
@@ -351,7 +331,7 @@ fn start_managed(dir: &Path, stored: Option<&(String, OwnedFd)>) -> ChildProcess
             })
         };
     }
-    ChildProcess::start(command)
+    ChildGuard::start(command.stdin(Stdio::null()))
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,40 +1,17 @@
 //! Tests of hang detection: a hung primary is failed over, a merely slow one is not.
 
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use quorate_harness::{
-    APP_USER, Cluster, Conn, HEAL_TIMEOUT, HangingDisk, Mode, Node, Options, STEP_TIMEOUT,
-    poll_until, until,
+    APP_USER, Cluster, Conn, CpuQuota, HEAL_TIMEOUT, HangingDisk, Mode, Node, Options,
+    STEP_TIMEOUT, SupervisedClient, poll_until,
 };
 
 /// Returns the history entries that contain `what`.
 async fn history_matching(cluster: &Cluster, what: &str) -> Vec<String> {
     let all: Vec<String> = cluster.history().await.iter().map(ToString::to_string).collect();
     all.into_iter().filter(|text| text.contains(what)).collect()
-}
-
-/// Checks whether the leader shows this alarm for the member.
-async fn is_raised(cluster: &Cluster, member: &str, code: &str) -> bool {
-    let Some(status) = cluster.status().await else { return false };
-    let members = status.0["clusters"][0]["members"].as_array().cloned().unwrap_or_default();
-    let member = members.iter().find(|m| m["name"] == member);
-    let alarms = member.and_then(|m| m["alarms"].as_array().cloned()).unwrap_or_default();
-    alarms.iter().any(|a| a["code"] == code)
-}
-
-async fn wait_for_alarm(cluster: &Cluster, member: &str, code: &str) {
-    until(code, HEAL_TIMEOUT, || async { is_raised(cluster, member, code).await.then_some(()) })
-        .await;
-}
-
-async fn wait_for_alarm_cleared(cluster: &Cluster, member: &str, code: &str) {
-    let what = format!("alarm {code} is cleared");
-    until(&what, HEAL_TIMEOUT, || async {
-        (!is_raised(cluster, member, code).await).then_some(())
-    })
-    .await;
 }
 
 /// Freezes the primary's disk, so that it answers queries but commits nothing. The failover
@@ -82,7 +59,7 @@ async fn freeze_disk(name: &str, data_only: bool) {
     eprintln!("{name}: from the freeze to the first row: {:?}", taken_at - frozen_at);
     // If that node was the Raft leader, these events could not be recorded earlier.
     for what in ["given-up", "local-write"] {
-        until(what, HEAL_TIMEOUT, || async { history_matching(&cluster, what).await.pop() }).await;
+        cluster.wait_for_event(&[what]).await;
     }
 
     disk.thaw();
@@ -128,7 +105,11 @@ async fn stalled_checkpointer_and_exhausted_connections_cause_no_failover() {
     eprintln!("-- clients take all connections");
     let mut held = take_all_connections(node).await;
     let started = Instant::now();
-    while !is_raised(&cluster, &node.member, "connections-exhausted").await {
+    while !cluster
+        .status()
+        .await
+        .is_some_and(|status| status.has_alarm(&node.member, "connections-exhausted"))
+    {
         assert!(started.elapsed() < HEAL_TIMEOUT, "no alarm with {} connections", held.len());
         tokio::time::sleep(Duration::from_millis(200)).await;
         // A connection of the agent may have occupied a slot that is free now.
@@ -136,10 +117,10 @@ async fn stalled_checkpointer_and_exhausted_connections_cause_no_failover() {
     }
     cluster.wait_for_rows(10).await;
     drop(held);
-    wait_for_alarm_cleared(&cluster, &node.member, "connections-exhausted").await;
+    cluster.wait_for_alarm(&node.member, "connections-exhausted", false).await;
 
     eprintln!("-- the stalled checkpointer is reported");
-    wait_for_alarm(&cluster, &node.member, "checkpointer").await;
+    cluster.wait_for_alarm(&node.member, "checkpointer", true).await;
     // A switchover needs a clean shutdown and therefore a checkpoint. Nothing is stopped without
     // one.
     let started = Instant::now();
@@ -149,8 +130,8 @@ async fn stalled_checkpointer_and_exhausted_connections_cause_no_failover() {
     assert_ne!(output.code, 0, "the switchover must fail without a checkpoint");
     cluster.wait_for_rows(15).await;
     checkpointer.thaw();
-    wait_for_alarm_cleared(&cluster, &node.member, "checkpointer").await;
-    assert_ne!(history_matching(&cluster, "checkpointer").await, Vec::<String>::new());
+    cluster.wait_for_alarm(&node.member, "checkpointer", false).await;
+    cluster.wait_for_event(&["checkpointer"]).await;
     let during = cluster.wait_healthy().await;
     assert_eq!(during.epoch(), before.epoch(), "a primary that still commits must not fail over");
 
@@ -171,55 +152,10 @@ async fn take_all_connections(node: &Node) -> Vec<Conn> {
     }
 }
 
-/// A CPU quota for a process tree.
-struct CpuQuota(PathBuf);
-
-impl CpuQuota {
-    /// Limits these processes and their children to a tenth of one CPU. Returns `None` if that is
-    /// not permitted.
-    fn apply(pids: &[i32]) -> Option<CpuQuota> {
-        let at =
-            Path::new("/sys/fs/cgroup/cpu").join(format!("quorate-test-{}", std::process::id()));
-        std::fs::create_dir(&at).ok()?;
-        let limit = CpuQuota(at);
-        std::fs::write(limit.0.join("cpu.cfs_quota_us"), "10000").ok()?;
-        for pid in pids {
-            // Ignore processes that have exited meanwhile.
-            let _ = std::fs::write(limit.0.join("cgroup.procs"), pid.to_string());
-        }
-        Some(limit)
-    }
-
-    fn lift(&self) {
-        let _ = std::fs::write(self.0.join("cpu.cfs_quota_us"), "-1");
-    }
-}
-
-impl Drop for CpuQuota {
-    fn drop(&mut self) {
-        let pids = std::fs::read_to_string(self.0.join("cgroup.procs")).unwrap_or_default();
-        let root = self.0.parent().expect("a parent cgroup").join("cgroup.procs");
-        for pid in pids.lines() {
-            let _ = std::fs::write(&root, pid);
-        }
-        let _ = std::fs::remove_dir(&self.0);
-    }
-}
-
-/// A child process that is killed on drop.
-struct ChildProcess(Child);
-
-impl Drop for ChildProcess {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// Many clients load a server that gets almost no CPU. It responds late, but is not failed over.
 #[tokio::test(flavor = "multi_thread")]
 async fn busy_server_is_not_failed_over() {
-    let cluster = Cluster::start("busy_server", &Options::default()).await;
+    let cluster = Cluster::start("busy_server", &Options::shipped_timing()).await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(10).await;
@@ -227,7 +163,7 @@ async fn busy_server_is_not_failed_over() {
     let node = cluster.primary().await;
     let pids: Vec<i32> = node.tree().processes().iter().map(|p| p.pid()).collect();
     let Some(limit) = CpuQuota::apply(&pids) else {
-        quorate_testkit::skip!("cannot set a CPU quota (cgroup v1)");
+        quorate_testkit::skip!("cannot set a CPU quota");
     };
     let script = cluster.dir().join("busy.sql");
     let sql = "SELECT sum(sqrt(i)) FROM generate_series(1, 200000) i;\n";
@@ -237,13 +173,15 @@ async fn busy_server_is_not_failed_over() {
     pgbench.arg(&script).args(["-p", &node.sql().port.to_string(), "postgres"]);
     pgbench.env("PGPASSWORD", quorate_harness::APP_PASSWORD);
     pgbench.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    let pgbench = ChildProcess(pgbench.spawn().expect("pgbench"));
+    let pgbench = SupervisedClient::start(pgbench);
     let started = Instant::now();
     let mut late = Vec::new();
     // Wait three times as long as a hung PostgreSQL is tolerated. There is no event to wait for.
     while started.elapsed() < Duration::from_secs(40) {
         for code in ["held-connection", "new-connection", "local-write"] {
-            if !late.contains(&code) && is_raised(&cluster, &node.member, code).await {
+            if !late.contains(&code)
+                && cluster.status().await.is_some_and(|status| status.has_alarm(&node.member, code))
+            {
                 late.push(code);
             }
         }
@@ -251,7 +189,7 @@ async fn busy_server_is_not_failed_over() {
     }
     eprintln!("health probes that raised an alarm: {late:?}");
     drop(pgbench);
-    limit.lift();
+    drop(limit);
     let after = cluster.wait_healthy().await;
     assert_eq!(
         history_matching(&cluster, "given-up").await,

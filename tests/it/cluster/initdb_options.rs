@@ -83,7 +83,7 @@ async fn a_cluster_without_defaults_fails_over_and_is_restored() {
         parameters: vec!["max_standby_streaming_delay = -1".to_owned()],
         member: vec!["tags = { dc = 'old' }".to_owned(), backup.clone()],
         proxies: true,
-        ..Options::long_lease()
+        ..Options::default()
     };
     let cluster = Cluster::prepare("initdb_options", &options);
     let (primary, lacking) = (cluster.node_of("a"), cluster.node_of("c"));
@@ -140,10 +140,7 @@ async fn a_cluster_without_defaults_fails_over_and_is_restored() {
     change_tags(&cluster, cluster.node_of("b")).await;
     let file = primary.config();
     let now = ["backup", "now", "--fast", "--config", file.to_str().expect("UTF-8")];
-    until("a base backup succeeds", HEAL_TIMEOUT, || async {
-        (cluster.hactl(&now).await.code == 0).then_some(())
-    })
-    .await;
+    cluster.must(&now).await;
     fail_over_with_blocked_replay(&cluster, primary).await;
 
     eprintln!("-- the backup and the WAL of both timelines are restored");
@@ -183,7 +180,7 @@ async fn fail_over_with_blocked_replay(cluster: &Cluster, primary: &Node) {
     let off = cluster.hactl(&["config", "set", "hot_standby_feedback=off", "--yes"]).await;
     assert_eq!(off.code, 0, "{off:?}");
     let since = Instant::now();
-    let writer = cluster.writer(Mode::Fresh);
+    let writer = cluster.writer(Mode::Held);
     cluster.wait_for_rows(25).await;
     let before = cluster.wait_healthy().await;
     let conn = cluster.superuser(primary.index).await;

@@ -2,16 +2,13 @@
 
 use std::time::Instant;
 
-use quorate_harness::{
-    Cluster, HEAL_TIMEOUT, Mode, Options, STEP_TIMEOUT, poll_until, restart_timing,
-};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Options, STEP_TIMEOUT, poll_until};
 
 /// A PostgreSQL crash ends the epoch, and the old primary rejoins automatically.
 #[tokio::test(flavor = "multi_thread")]
 async fn primary_rejoins_after_postgresql_is_killed() {
     let cluster = Cluster::start("postgresql_is_killed", &Options::default()).await;
 
-    let mut failovers = 0;
     for scenario in ["postmaster", "backend", "init"] {
         eprintln!("-- the {scenario} of the primary is killed");
         let since = Instant::now();
@@ -32,23 +29,19 @@ async fn primary_rejoins_after_postgresql_is_killed() {
             }
             _ => tree.init.signal(libc::SIGKILL),
         }
-        let after = cluster.wait_for_new_epoch(before.epoch()).await;
+        cluster.wait_for_new_epoch(before.epoch()).await;
         tree.wait_for_exit(STEP_TIMEOUT).await;
-        // The crashed member is a candidate too, and wins if it is back before the standbys have
-        // reported their LSNs.
-        failovers += usize::from(after.primary() != before.primary());
         cluster.wait_for_rows(20).await;
         cluster.verify_rows(writers, since).await;
         assert!(daemon.is_alive(), "the daemon outlives its PostgreSQL");
     }
-    assert!(failovers > 0, "the cluster always waited for the crashed member");
 }
 
 /// Kills only the daemon. A restart within the lease causes no outage; otherwise the kernel fences
 /// the primary.
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_daemon_causes_a_failover_only_after_the_lease() {
-    let options = Options { timing: restart_timing(), ..Options::default() };
+    let options = Options { early_failover: false, ..Options::default() };
     let cluster = Cluster::start("the_daemon_is_killed", &options).await;
 
     eprintln!("-- the daemon of the primary is killed and started again");
@@ -68,7 +61,7 @@ async fn killed_daemon_causes_a_failover_only_after_the_lease() {
 
     eprintln!("-- the daemon of the primary is killed and stays down");
     let since = Instant::now();
-    let mut writers = vec![cluster.writer(Mode::Fresh)];
+    let mut writers = vec![cluster.writer(Mode::Held)];
     writers.extend(cluster.probes());
     cluster.wait_for_rows(20).await;
     let before = cluster.wait_healthy().await;
@@ -78,13 +71,7 @@ async fn killed_daemon_causes_a_failover_only_after_the_lease() {
     node.kill_daemon().await;
     cluster.wait_for_new_epoch(before.epoch()).await;
     cluster.wait_for_rows(20).await;
-    let gone_at = end.exit_time().await;
-    let taken_at =
-        cluster.journal.first_above(before.epoch()).expect("a row acknowledged in the new epoch");
-    assert!(
-        gone_at < taken_at,
-        "the old primary was still running when the new one acknowledged a row"
-    );
+    cluster.assert_fenced_first(end, before.epoch()).await;
     node.start();
     cluster.verify_rows(writers, since).await;
 }
@@ -96,7 +83,7 @@ async fn killing_the_guard_stops_postgresql() {
     for with_daemon in [false, true] {
         eprintln!("-- the guard of the primary is killed, with the daemon: {with_daemon}");
         let since = Instant::now();
-        let mut writers = vec![cluster.writer(Mode::Fresh)];
+        let mut writers = vec![cluster.writer(Mode::Held)];
         writers.extend(cluster.probes());
         cluster.wait_for_rows(20).await;
         let before = cluster.wait_healthy().await;
@@ -137,11 +124,11 @@ async fn killing_the_guard_stops_postgresql() {
 /// Kills whole nodes: the primary's, the Raft leader's, and both.
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_survives_node_failures() {
-    let cluster = Cluster::start("a_node_is_lost", &Options::default()).await;
+    let cluster = Cluster::start("a_node_is_lost", &Options::shipped_timing()).await;
 
     eprintln!("-- the primary's node is killed");
     let since = Instant::now();
-    let mut writers = vec![cluster.writer(Mode::Fresh)];
+    let mut writers = vec![cluster.writer(Mode::Held)];
     writers.extend(cluster.probes());
     cluster.wait_for_rows(20).await;
     let before = cluster.wait_healthy().await;
@@ -168,7 +155,7 @@ async fn cluster_survives_node_failures() {
 
     eprintln!("-- both standby nodes are killed: the primary is fenced until a majority returns");
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(20).await;
     let before = cluster.wait_healthy().await;
     let tree = cluster.primary().await.tree();
@@ -186,7 +173,7 @@ async fn cluster_survives_node_failures() {
 
     eprintln!("-- the nodes of the Raft leader and the primary are killed in turn");
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(20).await;
     let before = cluster.wait_healthy().await;
     let (first, second) = (cluster.stable_leader().await, cluster.primary().await);

@@ -5,7 +5,7 @@ use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use quorate_harness::{Cluster, Options, STEP_TIMEOUT, poll_until, restart_timing, until};
+use quorate_harness::{Cluster, Options, STEP_TIMEOUT, poll_until, until};
 use serde_json::Value;
 
 fn texts(lines: &Value) -> Vec<&str> {
@@ -18,8 +18,7 @@ async fn logs_are_readable_through_any_node() {
     // Make PostgreSQL log possible secrets and user statements.
     let parameters = ["archive_command = \"test of-the-archive\"", "log_statement = \"all\""];
     let parameters = parameters.map(str::to_owned).to_vec();
-    let options =
-        Options { prepared: false, parameters, timing: restart_timing(), ..Options::default() };
+    let options = Options { prepared: false, parameters, ..Options::default() };
     let cluster = Cluster::start("logs_are_read_from_anywhere", &options).await;
     let cluster = &cluster;
     let primary = cluster.primary().await;
@@ -55,7 +54,7 @@ async fn logs_are_readable_through_any_node() {
 
     eprintln!("-- hactl logs -f continues across a daemon restart");
     let mut command = cluster.hactl_command(&["logs", &primary.member, "-f", "-n", "1"]);
-    let mut follower = command.stdout(Stdio::piped()).spawn().expect("hactl");
+    let mut follower = quorate_testkit::ChildGuard::start(command.stdout(Stdio::piped()));
     let (send, receive) = std::sync::mpsc::channel();
     let out = BufReader::new(follower.stdout.take().expect("piped"));
     std::thread::spawn(move || out.lines().map_while(Result::ok).try_for_each(|l| send.send(l)));
@@ -75,8 +74,7 @@ async fn logs_are_readable_through_any_node() {
         })
         .await;
     }
-    follower.kill().expect("kill hactl");
-    follower.wait().expect("wait for hactl");
+    drop(follower);
     let once = shown.iter().filter(|line| line.contains("LOG:  while it is followed")).count();
     assert_eq!(once, 1, "{shown:#?}");
 

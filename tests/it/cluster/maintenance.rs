@@ -6,19 +6,6 @@ use std::time::Instant;
 
 use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Options, STEP_TIMEOUT, until};
 
-/// Waits for a history notice that contains both `code` and `part`.
-async fn wait_for_notice(cluster: &Cluster, code: &str, part: &str) {
-    until(&format!("a notice of {code} with {part:?}"), HEAL_TIMEOUT, || async {
-        let events = cluster.history().await;
-        let found = events.iter().any(|e| {
-            let text = e.to_string();
-            text.contains(code) && text.contains(part)
-        });
-        found.then_some(())
-    })
-    .await;
-}
-
 /// Waits until the leader's status has an alarm `code` that contains `part`. If `part` is `None`,
 /// waits until it has no such alarm.
 async fn wait_for_alarm(cluster: &Cluster, code: &str, part: Option<&str>) {
@@ -39,7 +26,7 @@ async fn wait_for_alarm(cluster: &Cluster, code: &str, part: Option<&str>) {
 /// Manual changes that bypass the control plane are detected and cause no outage or data loss.
 #[tokio::test(flavor = "multi_thread")]
 async fn manual_changes_are_detected_and_reverted() {
-    let cluster = Cluster::start("hands_are_noticed", &Options::long_lease()).await;
+    let cluster = Cluster::start("hands_are_noticed", &Options::default()).await;
     let before = cluster.wait_healthy().await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
@@ -65,7 +52,7 @@ async fn manual_changes_are_detected_and_reverted() {
         (conn.must(&count_sql).await == "1").then_some(())
     })
     .await;
-    wait_for_notice(&cluster, "slot", &primary.member).await;
+    cluster.wait_for_event(&["slot", &primary.member]).await;
 
     eprintln!("-- synchronous_standby_names is overridden");
     // All nodes run the current version, so standbys soon get private names.
@@ -90,7 +77,7 @@ async fn manual_changes_are_detected_and_reverted() {
         })
         .await;
     }
-    wait_for_notice(&cluster, "settings", "synchronous_standby_names").await;
+    cluster.wait_for_event(&["settings", "synchronous_standby_names"]).await;
 
     eprintln!("-- pg_hba.conf is edited on the primary and on a standby");
     let files = [primary, standby].map(|node| {
@@ -107,7 +94,7 @@ async fn manual_changes_are_detected_and_reverted() {
         .await;
         assert!(node.data_dir().join("pg_hba.conf.edited").exists());
     }
-    wait_for_notice(&cluster, "settings", "pg_hba.conf").await;
+    cluster.wait_for_event(&["settings", "pg_hba.conf"]).await;
 
     eprintln!("-- a role sets synchronous_commit = off");
     on_primary.must("CREATE ROLE lax").await;
@@ -128,11 +115,11 @@ async fn slot_of_a_long_absent_member_expires() {
     let options = Options {
         cluster: vec!["slot_ttl_ms = 50000".to_owned()],
         parameters: vec!["wal_keep_size = 0".to_owned(), "max_wal_size = \"64MB\"".to_owned()],
-        ..Options::long_lease()
+        ..Options::default()
     };
     let cluster = Cluster::start("a_member_is_away", &options).await;
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(10).await;
     let before = cluster.wait_healthy().await;
     let (primary, absent) = (cluster.primary().await, cluster.standbys().await[0]);
@@ -155,12 +142,12 @@ async fn slot_of_a_long_absent_member_expires() {
     })
     .await;
     assert_eq!(conn.must(&slot("restart_lsn")).await, restart_lsn, "the slot still retains WAL");
-    wait_for_notice(&cluster, "slot-released", &absent.member).await;
+    cluster.wait_for_event(&["slot-released", &absent.member]).await;
     until("the stopped standby's slot is dropped", HEAL_TIMEOUT, || async {
         conn.must(&slot("slot_name")).await.is_empty().then_some(())
     })
     .await;
-    wait_for_notice(&cluster, "slot-dropped", &absent.member).await;
+    cluster.wait_for_event(&["slot-dropped", &absent.member]).await;
     // Recycle the WAL that the member needs.
     for _ in 0..3 {
         cluster.wait_for_rows(5).await;
@@ -170,8 +157,8 @@ async fn slot_of_a_long_absent_member_expires() {
     absent.start();
     let after = cluster.wait_healthy().await;
     assert_eq!(after.epoch(), before.epoch(), "no failover happened");
-    wait_for_notice(&cluster, "has already been removed on", &absent.member).await;
-    wait_for_notice(&cluster, "slot-made", &absent.member).await;
+    cluster.wait_for_event(&["has already been removed on", &absent.member]).await;
+    cluster.wait_for_event(&["slot-made", &absent.member]).await;
     until("the standby's slot is active again", HEAL_TIMEOUT, || async {
         (conn.must(&slot("active")).await == "true").then_some(())
     })

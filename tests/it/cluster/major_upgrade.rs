@@ -99,7 +99,7 @@ async fn upgrade_keeps_data_sessions_and_standbys() {
     let primary = cluster.primary().await;
     dataset::update_and_vacuum(cluster).await;
     let checksums = dataset::checksums(primary).await;
-    let writer = cluster.writer(Mode::Fresh);
+    let writer = cluster.writer(Mode::Held);
     let epoch = cluster.wait_healthy().await.epoch();
     crash_with_unreplicated_wal(cluster, primary).await;
     cluster.wait_for_new_epoch(epoch).await;

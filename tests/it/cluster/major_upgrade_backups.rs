@@ -129,7 +129,7 @@ fn text(value: &Value) -> &str {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn old_key_restores_times_before_and_after_an_upgrade() {
-    let options = Options { nodes: 2, ..Options::long_lease() };
+    let options = Options { nodes: 2, ..Options::default() };
     let Some(this) = BackedUpCluster::start("upgrade_backups", options).await else { return };
     let (cluster, from, to) = (this.cluster(), this.fixture.from, this.fixture.to);
 
@@ -195,9 +195,9 @@ mod major_upgrade {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    #[ignore = "run by make test-majors"]
+    #[ignore = "slow: make test-majors"]
     async fn backups_continue_on_the_old_version_after_a_reversal() {
-        let started = BackedUpCluster::start("upgrade_backups_back", Options::long_lease());
+        let started = BackedUpCluster::start("upgrade_backups_back", Options::default());
         let Some(this) = started.await else { return };
         let (cluster, from, to) = (this.cluster(), this.fixture.from, this.fixture.to);
         this.mark("before").await;
@@ -225,7 +225,7 @@ mod major_upgrade {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    #[ignore = "run by make test-majors"]
+    #[ignore = "slow: make test-majors"]
     async fn standby_cluster_follows_once_it_has_the_binaries() {
         let Some((from, to)) = majors::available_upgrade_pair() else { return };
         let dir = restored::repository_dir();
@@ -236,7 +236,7 @@ mod major_upgrade {
             member: vec![member],
             isolated: true,
             major: Some(from),
-            ..Options::long_lease()
+            ..Options::default()
         };
         let follows = backup.replace("[backup]", &format!("[backup]\nkey_file = {key:?}"));
         let one = options("one", backup);

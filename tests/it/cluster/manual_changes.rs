@@ -6,11 +6,11 @@ use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Options, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn manual_changes_are_detected_and_repaired() {
-    let cluster = Cluster::start("things_are_changed_by_hand", &Options::long_lease()).await;
+    let cluster = Cluster::start("things_are_changed_by_hand", &Options::default()).await;
 
     eprintln!("-- a standby's replication slots are dropped");
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(10).await;
     let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;
@@ -30,7 +30,7 @@ async fn manual_changes_are_detected_and_repaired() {
 
     eprintln!("-- a standby is promoted manually: none of its writes is acknowledged");
     let since = Instant::now();
-    let mut writers = vec![cluster.writer(Mode::Fresh)];
+    let mut writers = vec![cluster.writer(Mode::Held)];
     writers.extend(cluster.probes());
     cluster.wait_for_rows(10).await;
     let before = cluster.wait_healthy().await;
@@ -38,11 +38,7 @@ async fn manual_changes_are_detected_and_repaired() {
     let conn = cluster.superuser(standby.index).await;
     conn.must_or_disconnect("SELECT pg_promote(false)").await;
     drop(conn);
-    until("the history records the manual promotion", HEAL_TIMEOUT, || async {
-        let events = cluster.history().await;
-        events.iter().any(|event| event.to_string().contains("promoted-by-hand")).then_some(())
-    })
-    .await;
+    cluster.wait_for_event(&["promoted-by-hand"]).await;
     let after = cluster.wait_healthy().await;
     assert_eq!(after.primary(), before.primary(), "the primary is unchanged");
     cluster.verify_rows(writers, since).await;
@@ -50,7 +46,7 @@ async fn manual_changes_are_detected_and_repaired() {
     eprintln!("-- PostgreSQL is stopped manually on a standby and on the primary");
     for node in [cluster.standbys().await[0], primary] {
         let since = Instant::now();
-        let writers = vec![cluster.writer(Mode::Fresh)];
+        let writers = vec![cluster.writer(Mode::Held)];
         cluster.wait_for_rows(10).await;
         let before = cluster.wait_healthy().await;
         let was_primary = before.primary().as_ref() == Some(&node.member);

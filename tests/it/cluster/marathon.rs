@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use quorate_harness::{Cluster, Mode, Node, Options, STEP_TIMEOUT, until};
+use quorate_harness::{Cluster, Mode, Node, Options};
 
 /// Resource use of a node.
 #[derive(Debug, Clone, Copy)]
@@ -70,7 +70,7 @@ async fn cluster_usage(cluster: &Cluster) -> Vec<ResourceUsage> {
 async fn switchovers_leak_no_resources() {
     let count = std::env::var("QUORATE_SWITCHOVERS").ok().and_then(|n| n.parse().ok());
     let count: usize = count.unwrap_or(500);
-    let cluster = Cluster::start("marathon", &Options::default()).await;
+    let cluster = Cluster::start("marathon", &Options::shipped_timing()).await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
     let (mut before, mut durations) = (Vec::new(), Vec::new());
@@ -83,13 +83,7 @@ async fn switchovers_leak_no_resources() {
         let to = &cluster.standbys().await[number % 2].member;
         cluster.wait_healthy().await;
         let started = Instant::now();
-        // The last switchover has just restarted the walsenders, and the standby's report of that
-        // may be late.
-        let taken = || async {
-            Some(cluster.switchover(to).await)
-                .filter(|a| !a.stderr.contains("switchover.target-streams"))
-        };
-        let output = until("the standby streams", STEP_TIMEOUT, taken).await;
+        let output = cluster.switchover(to).await;
         assert_eq!(output.code, 0, "switchover {number}: {output:?}");
         durations.push(started.elapsed());
         cluster.wait_for_rows(5).await;

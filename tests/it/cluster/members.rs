@@ -48,7 +48,7 @@ async fn wait_for_stop_with_data(node: &Node) {
 #[tokio::test(flavor = "multi_thread")]
 async fn standby_is_removed_and_added_again() {
     // The control plane keeps its majority when the last member is lost.
-    let options = Options { nodes: 5, witnesses: 2, ..Options::long_lease() };
+    let options = Options { nodes: 5, witnesses: 2, ..Options::default() };
     let cluster = Cluster::start("a_standby_leaves_and_comes_back", &options).await;
     let cluster = &cluster;
     let since = Instant::now();
@@ -127,10 +127,10 @@ async fn standby_is_removed_and_added_again() {
 /// Creates and removes a second cluster on the same nodes and control plane.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_clusters_on_one_control_plane() {
-    let cluster = Cluster::start("two_clusters_on_one_control_plane", &Options::long_lease()).await;
+    let cluster = Cluster::start("two_clusters_on_one_control_plane", &Options::default()).await;
     let cluster = &cluster;
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(10).await;
     let before = cluster.wait_healthy().await;
 
@@ -230,7 +230,7 @@ async fn two_clusters_on_one_control_plane() {
 #[tokio::test(flavor = "multi_thread")]
 async fn member_stays_stopped_after_its_name_moves_to_another_host() {
     let name = "a_name_that_went_to_another_host_is_not_taken_back";
-    let cluster = Cluster::start(name, &Options::long_lease()).await;
+    let cluster = Cluster::start(name, &Options::default()).await;
     let cluster = &cluster;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
@@ -238,11 +238,7 @@ async fn member_stays_stopped_after_its_name_moves_to_another_host() {
     cluster.wait_healthy().await;
     let old = cluster.standbys().await[0];
     old.kill_everything().await;
-    until("the member is removed", HEAL_TIMEOUT, || async {
-        let output = cluster.hactl(&["member", "remove", "-y", &old.member]).await;
-        (output.code == 0).then_some(())
-    })
-    .await;
+    cluster.must(&["member", "remove", "-y", &old.member]).await;
     assert_eq!(cluster.hactl(&["member", "add", "main", &old.member]).await.code, 0);
     until("another host registers the name", HEAL_TIMEOUT, || register_elsewhere(cluster, old))
         .await;
@@ -258,11 +254,7 @@ async fn member_stays_stopped_after_its_name_moves_to_another_host() {
     assert!(old.data_dir().join("PG_VERSION").exists(), "the data directory is kept");
 
     eprintln!("-- the other host releases the name: the original member rejoins");
-    until("the other host's member is removed", HEAL_TIMEOUT, || async {
-        let output = cluster.hactl(&["member", "remove", "-y", &old.member]).await;
-        (output.code == 0).then_some(())
-    })
-    .await;
+    cluster.must(&["member", "remove", "-y", &old.member]).await;
     assert_eq!(cluster.hactl(&["member", "add", "main", &old.member]).await.code, 0);
     cluster.wait_healthy().await;
     cluster.verify_rows(writers, since).await;

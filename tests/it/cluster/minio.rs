@@ -1,7 +1,7 @@
 //! A cluster that backs up to a real S3 server, from the configuration file to a restore. `make
 //! test-s3` runs this.
 
-use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, config, free_port, restored, until};
+use quorate_harness::{Cluster, Options, config, free_port, restored};
 use quorate_servers::minio::{KMS_KEY, Minio, SECRET};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -30,12 +30,7 @@ async fn a_locked_bucket_restores_on_another_machine() {
     conn.must("CREATE TABLE t AS SELECT g, md5(g::text) FROM generate_series(1, 20000) g").await;
     let file = cluster.nodes[0].config();
     let take = ["backup", "now", "--fast", "--config", file.to_str().expect("UTF-8")];
-    until("a base backup succeeds", HEAL_TIMEOUT, || async {
-        let taken = cluster.hactl(&take).await;
-        eprint!("{}", taken.stderr);
-        (taken.code == 0).then_some(())
-    })
-    .await;
+    cluster.must(&take).await;
     conn.must("DELETE FROM t WHERE g % 7 = 0").await;
     let expected = restored::checksums(&conn).await;
     restored::wait_for_archive(&cluster).await;

@@ -79,9 +79,10 @@ async fn one_node_grows_to_three_and_back_to_one() {
     let file = add(cluster, n3, "controller").await;
     must_join(cluster, n3, &file, &[]).await;
     wait_for_voters(cluster, "n3 is a voter", &[(1, "n1"), (2, "n2"), (3, "n3")]).await;
+    let version = crate::version::of(quorate_harness::hanode_bin());
     until("the leader knows the version of every node", STEP_TIMEOUT, || async {
         let listed = nodes(cluster).await;
-        listed.iter().all(|n| n["version"] == env!("CARGO_PKG_VERSION")).then_some(())
+        listed.iter().all(|n| n["version"] == version.as_str()).then_some(())
     })
     .await;
     cluster.wait_for_rows(15).await;
@@ -172,11 +173,7 @@ async fn a_dead_node_is_replaced() {
     std::fs::remove_file(lost.config()).unwrap();
     std::fs::remove_dir_all(lost.state_dir()).unwrap();
     let remove = ["node", "remove", &lost.name, "--yes", "--force"];
-    until("the forced removal of the lost node succeeds", HEAL_TIMEOUT, || async {
-        let output = cluster.hactl(&remove).await;
-        (output.code == 0).then_some(())
-    })
-    .await;
+    cluster.must(&remove).await;
     cluster.wait_for_rows(15).await;
 
     let file = add(cluster, lost, "controller,agent").await;
@@ -225,7 +222,7 @@ async fn controller_rejoins_after_losing_its_store() {
     let cluster = Cluster::start(name, &Options::default()).await;
     let cluster = &cluster;
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(15).await;
     let node = cluster.standbys().await[0];
     let marker = node.data_dir().join("a-copy-would-not-have-this");

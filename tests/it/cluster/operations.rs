@@ -37,10 +37,10 @@ async fn expect_refusal(cluster: &Cluster, arguments: &[&str], rule: &str) -> Ha
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_are_restarted_reloaded_and_reinitialized() {
-    let cluster = Cluster::start("members_are_restarted", &Options::long_lease()).await;
+    let cluster = Cluster::start("members_are_restarted", &Options::default()).await;
     let cluster = &cluster;
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(10).await;
     let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await.member.clone();
@@ -149,7 +149,7 @@ async fn paused_cluster_does_not_fail_over() {
     let cluster = Cluster::start("a_paused_cluster", &options).await;
     let cluster = &cluster;
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(10).await;
     let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;

@@ -31,8 +31,12 @@ fn cut(cluster: &Cluster, node: &Node, partition: Partition) {
 #[test]
 fn partitioned_primary_is_fenced_and_replaced() {
     PrivateNetwork::run(3, |network| async {
-        let cluster =
-            Cluster::start_on("the_primary_is_cut_off", network, &Options::default()).await;
+        let cluster = Cluster::start_on(
+            "the_primary_is_cut_off",
+            network,
+            &Options { early_failover: false, ..Options::shipped_timing() },
+        )
+        .await;
         for partition in [Partition::FromPeers, Partition::Unplugged, Partition::OneWay] {
             eprintln!("-- the primary is partitioned: {partition:?}");
             let since = Instant::now();
@@ -45,16 +49,8 @@ fn partitioned_primary_is_fenced_and_replaced() {
             let end = tree.watch_exit();
             cut(&cluster, node, partition);
             cluster.wait_for_new_epoch(before.epoch()).await;
-            let gone_at = end.exit_time().await;
             cluster.wait_for_rows(20).await;
-            let taken_at = cluster
-                .journal
-                .first_above(before.epoch())
-                .expect("a row acknowledged in the new epoch");
-            assert!(
-                gone_at < taken_at,
-                "the old primary was still running when the new one acknowledged a row"
-            );
+            cluster.assert_fenced_first(end, before.epoch()).await;
             cluster.network().heal(node.index);
             cluster.verify_rows(writers, since).await;
         }
@@ -65,7 +61,9 @@ fn partitioned_primary_is_fenced_and_replaced() {
 #[test]
 fn partitions_of_other_nodes_cause_no_failover() {
     PrivateNetwork::run(3, |network| async {
-        let cluster = Cluster::start_on("others_are_cut_off", network, &Options::default()).await;
+        // Failsafe would keep a primary running that cannot renew its lease.
+        let options = Options { failsafe: false, ..Options::shipped_timing() };
+        let cluster = Cluster::start_on("others_are_cut_off", network, &options).await;
         let cluster = &cluster;
         for scenario in ["Raft leader", "other standby", "link between the standbys"] {
             eprintln!("-- partitioned: {scenario}");

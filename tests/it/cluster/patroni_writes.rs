@@ -63,9 +63,9 @@ impl Script {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn patroni_scripts_run_with_a_token() {
-    let cluster = &Cluster::start("patroni_writes", &Options::long_lease()).await;
+    let cluster = &Cluster::start("patroni_writes", &Options::default()).await;
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     let admin = Script::new(cluster, "admin").await;
     let operator = Script::new(cluster, "operator").await;
     let viewer = Script::new(cluster, "viewer").await;

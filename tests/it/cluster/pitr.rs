@@ -26,12 +26,7 @@ async fn restore(cluster: &Cluster, member: &str, target: &[&str]) -> HactlOutpu
 async fn wait_for_rows(cluster: &Cluster, rows: &str) {
     for node in &cluster.nodes {
         let query = "SELECT string_agg(word, ' ' ORDER BY word) FROM story";
-        until(&format!("{} has {rows}", node.name), HEAL_TIMEOUT, || async {
-            // A member that was copied from a backup may not have replayed the table's creation.
-            let found = cluster.superuser(node.index).await.rows(query).await.ok()?;
-            (found.first()?.first()? == rows).then_some(())
-        })
-        .await;
+        cluster.wait_for_result(node, query, rows).await;
     }
 }
 
@@ -47,11 +42,7 @@ async fn cluster_is_restored_in_place_to_a_point_in_time() {
     let file = primary.config();
     let file = file.to_str().expect("UTF-8");
     eprintln!("-- take the first base backup");
-    until("a base backup succeeds", HEAL_TIMEOUT, || async {
-        let taken = cluster.hactl(&["backup", "now", "--fast", "--config", file]).await;
-        (taken.code == 0).then_some(())
-    })
-    .await;
+    cluster.must(&["backup", "now", "--fast", "--config", file]).await;
 
     eprintln!("-- a member is cloned from the backup and then streams from the primary");
     let copied = cluster.hactl(&["reinit", &other, "--yes"]).await;

@@ -7,8 +7,8 @@ use std::path::Path;
 use std::process::Command;
 
 use quorate_harness::{
-    Cluster, Conn, HEAL_TIMEOUT, Node, Options, SUPERUSER_PASSWORD, postgres_program,
-    restart_timing, superuser, until,
+    Cluster, Conn, HEAL_TIMEOUT, Node, Options, SUPERUSER_PASSWORD, postgres_program, superuser,
+    until,
 };
 use quorate_postgres::process::os_user::OsUser;
 
@@ -69,7 +69,7 @@ fn dump_and_restore(cluster: &Cluster, node: &Node) -> Result<(), String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dumps_restore_and_failover_hazards_are_reported() {
-    let options = Options { timing: restart_timing(), ..Options::default() };
+    let options = Options::default();
     let cluster = Cluster::start("dumps_load", &options).await;
     cluster.wait_healthy().await;
     let primary = cluster.primary().await;
@@ -127,7 +127,7 @@ async fn dumps_restore_and_failover_hazards_are_reported() {
 #[tokio::test(flavor = "multi_thread")]
 async fn switchover_succeeds_at_the_xid_wraparound_limit() {
     let parameters = vec!["max_prepared_transactions = 2".to_owned()];
-    let options = Options { parameters, timing: restart_timing(), ..Options::default() };
+    let options = Options { parameters, ..Options::default() };
     let cluster = Cluster::start("wraparound", &options).await;
     cluster.wait_healthy().await;
     let (old, new) = (cluster.primary().await, cluster.standbys().await[0]);
@@ -171,7 +171,7 @@ async fn switchover_succeeds_at_the_xid_wraparound_limit() {
 async fn failing_clone_changes_source_and_keeps_the_old_data() {
     // Only the standby's slot keeps the WAL that its old data needs.
     let parameters = vec!["wal_keep_size = 0".to_owned()];
-    let options = Options { parameters, timing: restart_timing(), ..Options::default() };
+    let options = Options { parameters, ..Options::default() };
     let cluster = Cluster::start("a_failing_copy", &options).await;
     cluster.wait_healthy().await;
     let (primary, standbys) = (cluster.primary().await, cluster.standbys().await);

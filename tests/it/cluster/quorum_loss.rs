@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use quorate_harness::{Cluster, HEAL_TIMEOUT, HactlOutput, Mode, Node, Options, until};
-use serde_json::Value;
 
 /// Runs `hactl` and asserts that it succeeds.
 async fn hactl_ok(cluster: &Cluster, arguments: &[&str]) -> HactlOutput {
@@ -33,12 +32,6 @@ async fn wait_for_finding(cluster: &Cluster, rule: &str) -> String {
     .await
 }
 
-/// Returns the history events of the given kind.
-async fn events(cluster: &Cluster, kind: &str) -> Vec<Value> {
-    let all = cluster.history().await;
-    all.into_iter().filter_map(|e| e["kind"].get(kind).cloned()).collect()
-}
-
 fn has_logged(node: &Node, what: &str) -> bool {
     node.daemon_log().contains(what)
 }
@@ -58,7 +51,7 @@ async fn recovery_after_losing_two_of_three_nodes() {
     let cluster = Cluster::start("two_of_three_nodes_are_lost", &options).await;
     let cluster = &cluster;
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(20).await;
     let before = cluster.wait_healthy().await;
     let standbys = cluster.standbys().await;
@@ -101,7 +94,7 @@ async fn recovery_after_losing_two_of_three_nodes() {
     assert!(lost.iter().all(|n| reason.contains(&n.member)), "{reason}");
     let status = cluster.leader_status().await;
     assert_eq!(status.primary(), None);
-    let events = events(cluster, "control_plane_recovered").await;
+    let events = cluster.events_of_kind("control_plane_recovered").await;
     assert_eq!(events.len(), 1, "{events:?}");
     assert_eq!(events[0]["lost"].as_array().map(Vec::len), Some(2), "{events:?}");
     assert!(events[0]["by"].as_str().is_some_and(|by| by.contains('@')), "{events:?}");
@@ -147,7 +140,7 @@ async fn recovery_with_all_members_alive_needs_no_forced_failover() {
     let cluster = Cluster::start("all_members_live", &options).await;
     let cluster = &cluster;
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(20).await;
     let before = cluster.wait_healthy().await;
     let [n1, n2, rest @ ..] = &cluster.nodes[..] else { panic!("five nodes") };
@@ -182,9 +175,9 @@ async fn recovery_with_all_members_alive_needs_no_forced_failover() {
     cluster.wait_for_new_epoch(before.epoch()).await;
     cluster.wait_healthy().await;
     cluster.wait_for_rows(20).await;
-    let raised = events(cluster, "epoch_raised").await;
+    let raised = cluster.events_of_kind("epoch_raised").await;
     assert_eq!(raised.len(), 1, "{raised:?}");
-    let lost = events(cluster, "granted").await;
+    let lost = cluster.events_of_kind("granted").await;
     assert!(
         lost.iter().all(|g| g["data_loss_accepted"] != true),
         "no data loss was accepted: {lost:?}"

@@ -40,8 +40,13 @@ async fn wait_for_successor<'a>(cluster: &'a Cluster, old: &Node) -> &'a Node {
 fn only_a_dead_raft_leader_is_replaced_early() {
     PrivateNetwork::run(4, |network| async {
         let (witnesses, dedicated_controllers, prepared) = (3, true, false);
-        let options =
-            Options { witnesses, dedicated_controllers, prepared, ..Options::long_lease() };
+        let options = Options {
+            witnesses,
+            dedicated_controllers,
+            prepared,
+            raft: Vec::new(),
+            ..Options::default()
+        };
         let cluster = Cluster::start_on("raft_leader_loss", network, &options).await;
         let leader = cluster.raft_leader().await;
         let followers: Vec<_> =

@@ -6,9 +6,7 @@ use std::process::Command;
 
 use quorate_domain::member::readiness::{AUTOMATIC_RESTART, PROMOTION_FAILED};
 use quorate_harness::nemesis::{FailingPromotion, install_promotion_hook};
-use quorate_harness::{
-    Cluster, HEAL_TIMEOUT, Node, Options, postgres_program, restart_timing, until, write_file,
-};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Node, Options, postgres_program, until, write_file};
 
 /// Waits until the output of a command has all of these texts.
 async fn wait_for_output(cluster: &Cluster, command: &[&str], texts: &[&str]) {
@@ -112,7 +110,7 @@ fn replace(file: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn standbys_check_readiness_and_restart_after_an_update() {
-    let options = Options { prepared: false, timing: restart_timing(), ..Options::default() };
+    let options = Options { prepared: false, ..Options::default() };
     let cluster = Cluster::prepare("readiness", &options);
     let installations: Vec<_> =
         cluster.nodes.iter().map(|node| Installation::link(&cluster, node)).collect();

@@ -4,8 +4,7 @@
 use std::time::Instant;
 
 use quorate_harness::{
-    APP_USER, Cluster, Conn, HEAL_TIMEOUT, Mode, Node, Options, SUPERUSER_PASSWORD, restart_timing,
-    until,
+    APP_USER, Cluster, Conn, HEAL_TIMEOUT, Mode, Node, Options, SUPERUSER_PASSWORD, until,
 };
 
 /// Connects as the agent's superuser, bypassing `session_preload_libraries`.
@@ -18,7 +17,7 @@ async fn connect_as_agent(node: &Node) -> Conn {
 /// A primary that refuses all clients is replaced if another member would accept them.
 #[tokio::test(flavor = "multi_thread")]
 async fn primary_that_refuses_clients_is_replaced() {
-    let options = Options { timing: restart_timing(), ..Options::default() };
+    let options = Options::default();
     let cluster = Cluster::start("clients_that_are_refused", &options).await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];

@@ -5,9 +5,7 @@ use std::fs;
 use std::io::Write;
 use std::time::Instant;
 
-use quorate_harness::{
-    Cluster, HEAL_TIMEOUT, Mode, Node, Options, STEP_TIMEOUT, Status, restart_timing, until,
-};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Node, Options, STEP_TIMEOUT, Status, until};
 
 use super::failovers::{LogWatch, log_size};
 
@@ -95,7 +93,7 @@ async fn cascading_standby_follows_its_upstream() {
 
     eprintln!("-- the upstream standby is killed and restarted");
     let since = Instant::now();
-    let writer = cluster.writer(Mode::Fresh);
+    let writer = cluster.writer(Mode::Held);
     cluster.wait_for_rows(15).await;
     b.kill_everything().await;
     wait_for_upstream(&cluster, "c", "").await;
@@ -129,7 +127,7 @@ async fn cascading_standby_follows_its_upstream() {
 
     eprintln!("-- the upstream standby is promoted manually: its writes are discarded");
     let since = Instant::now();
-    let mut writers = vec![cluster.writer(Mode::Fresh)];
+    let mut writers = vec![cluster.writer(Mode::Held)];
     writers.extend(cluster.probes());
     let before = cluster.wait_healthy().await;
     cluster.superuser(b.index).await.must_or_disconnect("SELECT pg_promote(false)").await;
@@ -145,13 +143,13 @@ async fn cascading_standby_follows_its_upstream() {
 /// crashes during the clone.
 #[tokio::test(flavor = "multi_thread")]
 async fn member_is_cloned_from_a_standby() {
-    let options = Options { timing: restart_timing(), ..Options::default() };
+    let options = Options::default();
     let tags = [(1, "clonefrom = true")];
     let cluster = start_with_tags("a_copy_is_taken_from_a_standby", &options, &tags).await;
     make_primary(&cluster, "a").await;
     let [a, b, c] = cluster.nodes.as_slice() else { panic!("three nodes") };
     let since = Instant::now();
-    let writer = cluster.writer(Mode::Fresh);
+    let writer = cluster.writer(Mode::Held);
     cluster.wait_for_rows(15).await;
     let conn = cluster.superuser(a.index).await;
     conn.must("CREATE TABLE bulk AS SELECT generate_series(1, 1000000) AS n").await;
@@ -193,12 +191,12 @@ async fn member_is_cloned_from_a_standby() {
 /// switchover.
 #[tokio::test(flavor = "multi_thread")]
 async fn manually_promoted_standby_is_rewound() {
-    let options = Options { timing: restart_timing(), ..Options::default() };
+    let options = Options::default();
     let cluster = Cluster::start("a_standby_is_promoted_by_hand", &options).await;
     for daemon_running in [true, false] {
         eprintln!("-- the daemon is running: {daemon_running}");
         let since = Instant::now();
-        let mut writers = vec![cluster.writer(Mode::Fresh)];
+        let mut writers = vec![cluster.writer(Mode::Held)];
         writers.extend(cluster.probes());
         cluster.wait_for_rows(15).await;
         let before = cluster.wait_healthy().await;
@@ -232,7 +230,7 @@ async fn manually_promoted_standby_is_rewound() {
         assert!(log.contains("action=Rewind") && !log.contains("action=Clone"), "{log}");
 
         // The next epoch has the timeline ID that the manual promotion used.
-        let writer = cluster.writer(Mode::Fresh);
+        let writer = cluster.writer(Mode::Held);
         make_primary(&cluster, &standby.member).await;
         cluster.verify_rows(vec![writer], since).await;
         let conn = cluster.superuser(standby.index).await;
@@ -249,7 +247,7 @@ async fn interrupted_rewind_recovers() {
     for with_failover in [false, true] {
         eprintln!("-- with a failover: {with_failover}");
         let since = Instant::now();
-        let writer = cluster.writer(Mode::Fresh);
+        let writer = cluster.writer(Mode::Held);
         cluster.wait_for_rows(15).await;
         let before = cluster.wait_healthy().await;
         let primary = cluster.primary().await;
@@ -286,7 +284,7 @@ async fn delayed_standby_is_never_promoted() {
     };
     let cluster = start_with_tags("a_standby_is_late", &options, &[(2, "delay_ms = 1500")]).await;
     let since = Instant::now();
-    let writer = cluster.writer(Mode::Fresh);
+    let writer = cluster.writer(Mode::Held);
     let c = &cluster.nodes[2];
     for _ in 0..3 {
         cluster.wait_for_rows(15).await;

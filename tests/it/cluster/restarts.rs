@@ -4,8 +4,7 @@ use std::fs;
 use std::time::Instant;
 
 use quorate_harness::{
-    Cluster, HEAL_TIMEOUT, Mode, Options, STEP_TIMEOUT, poll_until, postgres_program,
-    restart_timing, until,
+    Cluster, HEAL_TIMEOUT, Mode, Options, STEP_TIMEOUT, poll_until, postgres_program, until,
 };
 
 use super::failovers::LogWatch;
@@ -45,7 +44,7 @@ async fn cluster_survives_full_shutdown_and_power_loss() {
     for clean in [true, false] {
         eprintln!("-- all nodes stop, cleanly: {clean}");
         let since = Instant::now();
-        let writer = cluster.writer(Mode::Fresh);
+        let writer = cluster.writer(Mode::Held);
         cluster.wait_for_rows(20).await;
         let before = cluster.wait_healthy().await;
         let trees: Vec<_> = cluster.nodes.iter().map(|n| n.tree()).collect();
@@ -84,9 +83,9 @@ async fn cluster_survives_full_shutdown_and_power_loss() {
 /// Missing or foreign data on a node is detected and never silently replaced.
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_or_foreign_data_is_detected() {
-    let options = Options { timing: restart_timing(), ..Options::default() };
+    let options = Options::default();
     let cluster = Cluster::start("data_is_lost_or_foreign", &options).await;
-    let writer = cluster.writer(Mode::Fresh);
+    let writer = cluster.writer(Mode::Held);
     cluster.wait_for_rows(15).await;
     let before = cluster.wait_healthy().await;
 
@@ -171,7 +170,7 @@ async fn wiped_control_plane_does_not_bootstrap_over_data() {
 async fn clone_survives_loss_of_its_source() {
     let cluster = Cluster::start("the_source_of_a_copy_is_lost", &Options::default()).await;
     let since = Instant::now();
-    let writer = cluster.writer(Mode::Fresh);
+    let writer = cluster.writer(Mode::Held);
     cluster.wait_for_rows(15).await;
     let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;

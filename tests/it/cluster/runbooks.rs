@@ -3,9 +3,7 @@
 use std::time::Instant;
 
 use quorate_harness::config::write_file;
-use quorate_harness::{
-    Cluster, HactlOutput, Mode, Node, Options, SUPERUSER_PASSWORD, restart_timing,
-};
+use quorate_harness::{Cluster, HactlOutput, Mode, Node, Options, SUPERUSER_PASSWORD};
 
 /// Runs a statement on the primary as a user with a shell on this node and no password.
 async fn psql(cluster: &Cluster, node: &Node, sql: &str) -> HactlOutput {
@@ -39,7 +37,7 @@ async fn stop_all(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_passwords_can_be_rotated() {
-    let options = Options { timing: restart_timing(), ..Options::default() };
+    let options = Options::default();
     let cluster = Cluster::start("every_password_is_changed", &options).await;
     let cluster = &cluster;
     let since = Instant::now();

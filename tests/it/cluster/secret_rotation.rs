@@ -7,7 +7,7 @@ use quorate_agent_rpc::Transport as _;
 use quorate_agent_rpc::wire::{Method, TransportError};
 use quorate_config::Secret;
 use quorate_harness::{
-    Cluster, HEAL_TIMEOUT, Mode, Node, Options, STEP_TIMEOUT, restart_timing, until, write_file,
+    Cluster, HEAL_TIMEOUT, Mode, Node, Options, STEP_TIMEOUT, until, write_file,
 };
 use quorate_net::{CaSeed, DialOptions, NodeCertificates, NodeIdentity};
 use quorate_node::rpc::agent_client::GrpcTransport;
@@ -43,7 +43,8 @@ async fn call_with_secret(node: &Node, secret: &str) -> Result<Vec<u8>, Transpor
 
 #[tokio::test(flavor = "multi_thread")]
 async fn secret_is_rotated_while_clients_write() {
-    let options = Options { timing: restart_timing(), ..Options::default() };
+    // Failsafe would keep a primary running that cannot renew its lease.
+    let options = Options { failsafe: false, ..Options::default() };
     let cluster = Cluster::prepare("the_secret_is_changed", &options);
     let former = std::fs::read_to_string(cluster.dir().join("secret")).unwrap();
     for node in &cluster.nodes {

@@ -198,7 +198,7 @@ async fn cluster_moves_to_another_data_center_and_back() {
     .await;
     // A member that restarts before it has received the change keeps the old limit.
     until("the primary restarts with the new limit", HEAL_TIMEOUT, || async {
-        (first.hactl(&["restart", "--rolling", "--yes"]).await.code == 0).then_some(())?;
+        first.must(&["restart", "--rolling", "--yes"]).await;
         first.wait_healthy().await;
         (on_primary(&first, "SHOW max_prepared_transactions").await == "10").then_some(())
     })

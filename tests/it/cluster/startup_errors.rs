@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use quorate_harness::{Cluster, Node, Options, poll_until, restart_timing};
+use quorate_harness::{Cluster, Node, Options, poll_until};
 
 /// Starts the daemon of a node, expects it to fail, and returns its log output.
 async fn start_expecting_failure(node: &Node) -> String {
@@ -21,7 +21,7 @@ async fn start_expecting_failure(node: &Node) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn daemon_refuses_to_start_with_invalid_setup() {
-    let options = Options { prepared: false, ..Options::default() };
+    let options = Options { prepared: false, ..Options::shipped_timing() };
     let cluster = Cluster::prepare("a_daemon_does_not_start", &options);
     let node = &cluster.nodes[0];
     let good = fs::read_to_string(node.config()).expect("read the configuration");
@@ -96,7 +96,7 @@ async fn daemon_refuses_to_start_with_invalid_setup() {
 /// A node that claims the member of another node is refused, and the real member keeps streaming.
 #[tokio::test(flavor = "multi_thread")]
 async fn member_cannot_be_claimed_by_two_nodes() {
-    let options = Options { timing: restart_timing(), ..Options::default() };
+    let options = Options::default();
     let cluster = Cluster::start("a_member_is_not_two", &options).await;
     let before = cluster.wait_healthy().await;
     let third = cluster.standbys().await[1];

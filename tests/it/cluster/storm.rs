@@ -16,12 +16,8 @@ async fn overload_causes_no_failover() {
         std::env::var("QUORATE_STORM_MINUTES").map_or(60, |n| n.parse().expect("minutes"));
     let repository = restored::repository_dir();
     let options = Options {
-        cluster: vec![
-            "early_takeover = true".to_owned(),
-            quorate_harness::DEFAULT_FAILSAFE.to_owned(),
-        ],
         member: vec![restored::backup_section(repository.path(), 0)],
-        ..Options::default()
+        ..Options::shipped_timing()
     };
     let cluster = Cluster::prepare("storm", &options);
     for node in &cluster.nodes {

@@ -1,76 +1,45 @@
 //! Tests of switchovers and of the conditions under which they are refused.
 
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use quorate_harness::{
-    Cluster, Conn, HEAL_TIMEOUT, HactlOutput, Mode, Options, restart_timing, superuser, until,
+    Cluster, Conn, HEAL_TIMEOUT, HactlOutput, Mode, Options, SupervisedClient, run_program,
+    superuser, until,
 };
 
 async fn switch_to(cluster: &Cluster, target: &str) -> HactlOutput {
     cluster.hactl(&["switchover", "--to", target, "--yes", "-o", "json"]).await
 }
 
-/// Checks for a refusal that a reconnecting standby or a new Raft leader can cause at any time.
-fn is_transient_refusal(answer: &HactlOutput) -> bool {
-    let refused_by = |rule| answer.stderr.contains(&format!("switchover.target-{rule}"));
-    answer.code == 1 && ["streams", "reports", "lag"].into_iter().any(refused_by)
-}
-
-/// Retries transient refusals. Unlike `Cluster::switchover`, it waits for no other precondition.
-async fn switch_with_retries(cluster: &Cluster, target: &str) -> HactlOutput {
-    until(&format!("a switchover to {target} is accepted"), HEAL_TIMEOUT, || async {
-        Some(switch_to(cluster, target).await).filter(|answer| !is_transient_refusal(answer))
-    })
-    .await
-}
-
-/// Runs pgbench repeatedly against the current primary until dropped.
-struct PgbenchLoad(tokio::task::JoinHandle<()>);
-
-impl PgbenchLoad {
-    async fn start(cluster: &Cluster) -> PgbenchLoad {
-        let hosts: Vec<String> = cluster.endpoints().iter().map(|e| e.host.clone()).collect();
-        let ports: Vec<String> = cluster.endpoints().iter().map(|e| e.port.to_string()).collect();
-        let dsn = format!(
-            "host={} port={} user=app dbname=postgres connect_timeout=2 \
+/// Runs pgbench against the current primary until dropped.
+async fn start_pgbench(cluster: &Cluster) -> SupervisedClient {
+    let hosts: Vec<String> = cluster.endpoints().iter().map(|e| e.host.clone()).collect();
+    let ports: Vec<String> = cluster.endpoints().iter().map(|e| e.port.to_string()).collect();
+    let dsn = format!(
+        "host={} port={} user=app dbname=postgres connect_timeout=2 \
              target_session_attrs=read-write",
-            hosts.join(","),
-            ports.join(",")
-        );
-        let pgbench = move |arguments: &[&str]| {
-            let mut command =
-                tokio::process::Command::new(quorate_harness::postgres_program("pgbench"));
-            command.args(arguments).arg(&dsn).env("PGPASSWORD", "an-application-of-tests");
-            command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-            command.kill_on_drop(true);
-            command
-        };
-        let status = pgbench(&["-i", "-q", "-s", "2"]).status().await.expect("pgbench");
-        assert!(status.success(), "pgbench -i: {status}");
-        PgbenchLoad(tokio::spawn(async move {
-            loop {
-                // pgbench exits when its server stops, so start another run.
-                let _ = pgbench(&["-n", "-c", "8", "-j", "2", "-T", "600"]).status().await;
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-        }))
-    }
-}
-
-impl Drop for PgbenchLoad {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
+        hosts.join(","),
+        ports.join(",")
+    );
+    let pgbench = |arguments: &[&str]| {
+        let mut command = Command::new(quorate_harness::postgres_program("pgbench"));
+        command.args(arguments).arg(&dsn).env("PGPASSWORD", quorate_harness::APP_PASSWORD);
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        command
+    };
+    let initialized = run_program(pgbench(&["-i", "-q", "-s", "2"])).await;
+    assert_eq!(initialized.code, 0, "{initialized:?}");
+    SupervisedClient::start(pgbench(&["-n", "-c", "8", "-j", "2", "-T", "600"]))
 }
 
 /// Switches over and back under load. The old primary rejoins without a rewind, no commit is lost,
 /// and every pgbench transaction stays atomic.
 #[tokio::test(flavor = "multi_thread")]
 async fn switchover_and_back_under_load() {
-    let options = Options { timing: restart_timing(), ..Options::default() };
+    let options = Options::default();
     let cluster = Cluster::start("there_and_back_under_load", &options).await;
-    let load = PgbenchLoad::start(&cluster).await;
+    let load = start_pgbench(&cluster).await;
     let since = Instant::now();
     let mut writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
     writers.extend(cluster.probes());
@@ -110,10 +79,10 @@ async fn switchover_and_back_under_load() {
 #[tokio::test(flavor = "multi_thread")]
 async fn client_slots_survive_quick_switchovers() {
     let parameters = vec!["wal_level = \"logical\"".to_owned()];
-    let options = Options { parameters, timing: restart_timing(), ..Options::default() };
+    let options = Options { parameters, ..Options::default() };
     let cluster = Cluster::start("slots_of_clients", &options).await;
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(10).await;
     let first = cluster.wait_healthy().await.primary().expect("a primary");
     let second = cluster.standbys().await[0].member.clone();
@@ -146,7 +115,7 @@ async fn client_slots_survive_quick_switchovers() {
         for target in [second, first] {
             eprintln!("-- switch over to {target}");
             cluster.wait_healthy().await;
-            let answer = switch_with_retries(&cluster, &target).await;
+            let answer = switch_to(&cluster, &target).await;
             assert_eq!(answer.code, 0, "{answer:?}");
             let conn = cluster.superuser(cluster.node_of(&target).index).await;
             let slots = "SELECT string_agg(slot_name, ' ') FROM pg_replication_slots";
@@ -164,10 +133,10 @@ async fn client_slots_survive_quick_switchovers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn switchover_is_refused_or_ends_with_one_primary() {
-    let options = Options { timing: restart_timing(), ..Options::default() };
+    let options = Options::default();
     let cluster = Cluster::start("switchover_refused", &options).await;
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(10).await;
     let before = cluster.wait_healthy().await;
     let primary = before.primary().expect("a primary");
@@ -185,30 +154,15 @@ async fn switchover_is_refused_or_ends_with_one_primary() {
         }
     }
     let standby = cluster.standbys().await[0].member.clone();
-    until("a dry run passes", HEAL_TIMEOUT, || async {
-        let dry = cluster.hactl(&["switchover", "--to", &standby, "--dry-run"]).await;
-        (dry.code == 0).then_some(())
-    })
-    .await;
+    cluster.must(&["switchover", "--to", &standby, "--dry-run"]).await;
     assert_eq!(cluster.wait_healthy().await.epoch(), before.epoch(), "a dry run changes nothing");
-    // A new leader cannot call the primary healthy before its first lease renewal.
-    cluster.stable_leader().await;
-    until("the lease is renewed", HEAL_TIMEOUT, || async {
-        cluster.leader_status().await.cluster()["lease_age_ms"].as_u64()
-    })
-    .await;
     let failover = cluster.hactl(&["failover", "--yes"]).await;
     assert_eq!(failover.code, 1, "{failover:?}");
     assert!(failover.stderr.contains("failover.primary-gone"), "{failover:?}");
 
     eprintln!("-- two concurrent switchovers");
     let targets: Vec<String> = cluster.standbys().await.iter().map(|n| n.member.clone()).collect();
-    let (a, b) = until("a target is ready", HEAL_TIMEOUT, || async {
-        let (a, b) =
-            tokio::join!(switch_to(&cluster, &targets[0]), switch_to(&cluster, &targets[1]));
-        (!is_transient_refusal(&a) || !is_transient_refusal(&b)).then_some((a, b))
-    })
-    .await;
+    let (a, b) = tokio::join!(switch_to(&cluster, &targets[0]), switch_to(&cluster, &targets[1]));
     let after = cluster.wait_healthy().await;
     let done = [&a, &b].iter().filter(|h| h.code == 0).count() as u64;
     assert!(done >= 1, "{a:?} {b:?}");
@@ -247,7 +201,7 @@ async fn switchover_with_a_frozen_standby() {
     for target_frozen in [false, true] {
         eprintln!("-- the target is frozen: {target_frozen}");
         let since = Instant::now();
-        let mut writers = vec![cluster.writer(Mode::Fresh)];
+        let mut writers = vec![cluster.writer(Mode::Held)];
         writers.extend(cluster.probes());
         cluster.wait_for_rows(20).await;
         let before = cluster.wait_healthy().await;
@@ -263,7 +217,7 @@ async fn switchover_with_a_frozen_standby() {
             assert_ne!(answer.code, 2, "{answer:?}");
             eprintln!("{}", answer.stderr.trim());
         } else {
-            let answer = switch_with_retries(&cluster, &target.member).await;
+            let answer = switch_to(&cluster, &target.member).await;
             assert_eq!(answer.code, 0, "{answer:?}");
             let status = cluster.wait_for_new_epoch(before.epoch()).await;
             assert_eq!(status.primary().as_ref(), Some(&target.member), "{status:?}");

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Options, Status, restart_timing, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Options, Status, until};
 use serde_json::Value;
 
 fn cluster_options(lines: &[&str]) -> Options {
@@ -35,24 +35,18 @@ async fn wait_for_sync_config(
     .await;
 }
 
-/// Returns the events of this kind in the history.
-async fn events(cluster: &Cluster, kind: &str) -> Vec<Value> {
-    let all = cluster.history().await;
-    all.into_iter().filter_map(|e| e["kind"].get(kind).cloned()).collect()
-}
-
 /// With two members and a witness, losing either member loses no acknowledged commit, and the other
 /// continues alone.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_members_and_a_witness() {
-    let options =
-        Options { nodes: 3, witnesses: 1, ..cluster_options(&["shrink_after_ms = 5000"]) };
+    let cluster = ["shrink_after_ms = 5000"].map(str::to_owned).to_vec();
+    let options = Options { nodes: 3, witnesses: 1, cluster, ..Options::shipped_timing() };
     let cluster = Cluster::start("two_members_and_a_witness", &options).await;
     let cluster = &cluster;
 
     eprintln!("-- the primary's node is lost: the standby is promoted and commits alone");
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(20).await;
     let before = cluster.wait_healthy().await;
     assert_eq!(sync_config(&before).0, 1, "commits wait for the standby: {before:?}");
@@ -71,7 +65,7 @@ async fn two_members_and_a_witness() {
 
     eprintln!("-- the standby's node is lost: the write quorum shrinks to 0 after a delay");
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(20).await;
     let before = cluster.wait_healthy().await;
     let primary = cluster.primary().await;
@@ -110,7 +104,7 @@ async fn two_members_and_a_witness() {
 async fn the_quorum_shrinks_and_grows() {
     // The control plane keeps its majority when both standbys are gone.
     let lines = cluster_options(&["write_quorum = 2", "shrink_after_ms = 3000"]);
-    let options = Options { nodes: 5, witnesses: 2, timing: restart_timing(), ..lines };
+    let options = Options { nodes: 5, witnesses: 2, ..lines };
     let cluster = Cluster::start("the_quorum_shrinks_and_grows", &options).await;
     let cluster = &cluster;
     let since = Instant::now();
@@ -142,7 +136,7 @@ async fn the_quorum_shrinks_and_grows() {
     })
     .await;
     let alarms = until("the commits-wait alarm is raised", HEAL_TIMEOUT, || async {
-        let raised = events(cluster, "alarm_raised").await;
+        let raised = cluster.events_of_kind("alarm_raised").await;
         raised.into_iter().find(|e| e["alarm"]["code"] == "commits-wait")
     })
     .await;
@@ -156,7 +150,7 @@ async fn the_quorum_shrinks_and_grows() {
     .await;
     until("the canceled commit raises an alarm", HEAL_TIMEOUT, || async {
         let _ = conn.rows(cancel).await;
-        let raised = events(cluster, "alarm_raised").await;
+        let raised = cluster.events_of_kind("alarm_raised").await;
         raised.into_iter().find(|e| e["alarm"]["subject"] == "canceled commits")
     })
     .await;
@@ -173,7 +167,11 @@ async fn the_quorum_shrinks_and_grows() {
     let verdict = cluster.verify_rows(writers, since).await;
     assert!(verdict.unknown > 0, "{verdict:?}");
     until("the alarm is cleared", HEAL_TIMEOUT, || async {
-        events(cluster, "alarm_cleared").await.into_iter().find(|e| e["code"] == "commits-wait")
+        cluster
+            .events_of_kind("alarm_cleared")
+            .await
+            .into_iter()
+            .find(|e| e["code"] == "commits-wait")
     })
     .await;
 }
@@ -211,7 +209,7 @@ async fn priority_mode_uses_the_first_available_standby() {
     let cluster = Cluster::start("the_first_of_a_list_confirms", &options).await;
     let cluster = &cluster;
     let since = Instant::now();
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(10).await;
     let primary = cluster.primary().await;
     let conn = cluster.superuser(primary.index).await;
@@ -254,7 +252,7 @@ async fn asynchronous_failover_bounds_data_loss() {
     let options = cluster_options(&["synchronous = \"async\"", "max_lag_bytes = 1048576"]);
     let cluster = Cluster::start("asynchronous_takeovers_are_bounded", &options).await;
     let cluster = &cluster;
-    let writers = vec![cluster.writer(Mode::Fresh)];
+    let writers = vec![cluster.writer(Mode::Held)];
     cluster.wait_for_rows(20).await;
     let before = cluster.wait_healthy().await;
     assert_eq!(sync_config(&before).0, 0);
@@ -262,7 +260,7 @@ async fn asynchronous_failover_bounds_data_loss() {
     primary.kill_everything().await;
     cluster.wait_for_new_epoch(before.epoch()).await;
     cluster.wait_for_rows(20).await;
-    let granted = events(cluster, "granted").await;
+    let granted = cluster.events_of_kind("granted").await;
     let last = granted.last().expect("a grant");
     assert_eq!(last["data_loss_accepted"], true, "{last}");
     assert_eq!(last["at_stake"]["by"], "max_lag_bytes", "{last}");
@@ -277,7 +275,8 @@ async fn asynchronous_failover_bounds_data_loss() {
 /// accept the loss, and the history records who did and what was at risk.
 #[tokio::test(flavor = "multi_thread")]
 async fn asynchronous_failover_without_a_limit_needs_an_operator() {
-    let options = cluster_options(&["synchronous = \"async\""]);
+    let cluster = vec!["synchronous = \"async\"".to_owned()];
+    let options = Options { cluster, ..Options::shipped_timing() };
     let cluster = Cluster::start("an_operator_accepts_a_loss", &options).await;
     let cluster = &cluster;
     let before = cluster.wait_healthy().await;
@@ -295,7 +294,7 @@ async fn asynchronous_failover_without_a_limit_needs_an_operator() {
     eprintln!("{refused:?}");
     let done = cluster.hactl(&["failover", "--accept-data-loss", "--yes"]).await;
     assert_eq!(done.code, 0, "{done:?}");
-    let granted = events(cluster, "granted").await;
+    let granted = cluster.events_of_kind("granted").await;
     let stake = &granted.last().expect("a grant")["at_stake"];
     assert!(stake["by"].as_str().is_some_and(|by| !by.is_empty()), "{stake}");
     assert_eq!(stake["uncovered"].as_array().map(Vec::len), Some(1), "{stake}");

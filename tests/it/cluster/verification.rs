@@ -39,10 +39,8 @@ async fn repository_damage_is_repaired_or_avoided_by_restore() {
     // Production limits that would stop pg_amcheck.
     conn.must("ALTER DATABASE template1 SET statement_timeout = 1").await;
     conn.must("ALTER DATABASE template1 SET default_transaction_read_only = on").await;
-    until("a base backup succeeds", HEAL_TIMEOUT, || async {
-        (on_node(&["backup", "now", "--fast"]).await.code == 0).then_some(())
-    })
-    .await;
+    let taken = on_node(&["backup", "now", "--fast"]).await;
+    assert_eq!(taken.code, 0, "{taken:?}");
     let refused = on_node(&["backup", "now", "--repository", "1"]).await;
     assert!(refused.code == 2 && refused.stderr.contains("writes to all"), "{refused:?}");
 

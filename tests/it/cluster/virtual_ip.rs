@@ -14,7 +14,7 @@ fn holders(cluster: &Cluster, last: usize) -> Vec<usize> {
 #[test]
 fn virtual_ip_follows_the_primary() {
     PrivateNetwork::run(3, |network| async {
-        let options = Options::default();
+        let options = Options { early_failover: false, ..Options::shipped_timing() };
         let cluster = Cluster::prepare_on("an_address_moves", network, &options);
         let cluster = &cluster;
         for node in &cluster.nodes {

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use quorate_harness::nemesis::witnesses::{copy_directory, damage_wal, postgres_on_copy};
-use quorate_harness::{Cluster, Conn, HEAL_TIMEOUT, Options, restart_timing, until};
+use quorate_harness::{Cluster, Conn, HEAL_TIMEOUT, Options, until};
 
 const MARKER: &str = "THE-FIRST-ROW";
 
@@ -88,7 +88,7 @@ async fn start_copy(data: &Path) -> Conn {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_of_a_standby_does_not_acknowledge_commits() {
-    let options = Options { timing: restart_timing(), ..Options::default() };
+    let options = Options::default();
     let cluster = Cluster::start("cloned_standby", &options).await;
     let original = cluster.standbys().await[0];
     let member = &original.member;

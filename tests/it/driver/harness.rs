@@ -13,7 +13,7 @@ use quorate_agent::driver::{
 };
 use quorate_config::{Config, Secret};
 use quorate_domain::member::desired::StandbyDuty;
-use quorate_domain::member::member_record::MemberRecord;
+use quorate_domain::member::member_record::{DataMark, MemberRecord};
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterSpec;
@@ -23,6 +23,7 @@ use quorate_host::clock::boot_now;
 use quorate_postgres::auth::login_fallback::LoginFallback;
 use quorate_postgres::sql::connection::LocalTarget;
 use quorate_postgres::sql::session::SqlSession;
+use quorate_testkit::template::Template;
 use quorate_types::{Epoch, GuardId, MemberName, SystemId};
 use tempfile::TempDir;
 
@@ -112,7 +113,8 @@ pub struct DriverEnv {
 
 impl DriverEnv {
     pub fn new() -> Self {
-        let root = tempfile::tempdir().unwrap();
+        quorate_testkit::Capability::PidNamespaces.require();
+        let root = quorate_testkit::scratch::dir();
         std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
         let secret = root.path().join("secret");
         std::fs::write(&secret, "0123456789abcdef0123456789abcdef").unwrap();
@@ -356,7 +358,19 @@ impl DriverMember {
 
 /// Creates a member with new data that is the asynchronous primary of epoch 2.
 pub async fn first_primary(env: &DriverEnv) -> (DriverMember, GuardId, Lineage) {
-    init_primary(env.member("a").await).await
+    let a = env.member("a").await;
+    let template = Template::new(&quorate_harness::postgres_program("postgres"), "driver");
+    let pgdata = &a.settings.layout.pgdata;
+    // With this mark, the driver takes the copy for its own finished `initdb`.
+    let record =
+        MemberRecord { data: DataMark::Initialising, system_id: None, ..a.record(SystemId(0)) };
+    a.db.save_record(&record).await.unwrap();
+    std::fs::create_dir_all(pgdata.parent().unwrap()).unwrap();
+    if !template.copy_to(pgdata) {
+        a.db.initialize(&spec()).await.unwrap_or_else(|e| panic!("{e}"));
+        template.save(pgdata);
+    }
+    init_primary(a).await
 }
 
 /// Initializes `a` and makes it the asynchronous primary of epoch 2.

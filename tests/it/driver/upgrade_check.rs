@@ -7,7 +7,7 @@ use quorate_domain::member::upgrade::{DataSwap, SwapDirection};
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::upgrade::MemberCheck;
 use quorate_postgres::sql::session::SqlSession;
-use quorate_testkit::{majors, skip_version};
+use quorate_testkit::{majors, skip, skip_version};
 use quorate_types::Epoch;
 
 use super::harness::*;
@@ -94,7 +94,10 @@ const READ_SLOT: &str = "SELECT count(*) FROM pg_logical_slot_get_changes('feed'
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn check_names_every_obstacle_and_passes_once_they_are_fixed() {
-    let Some((from @ ..=15, to @ 17..)) = majors::available_upgrade_pair() else {
+    let Some(pair) = majors::available_upgrade_pair() else {
+        skip!("needs PostgreSQL {:?}", majors::upgrade_pair());
+    };
+    let (from @ ..=15, to @ 17..) = pair else {
         skip_version!("the test needs features that were removed in versions 16 and 17");
     };
     let env = DriverEnv::new();
@@ -230,10 +233,10 @@ mod major_upgrade {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "run by make test-majors"]
+    #[ignore = "slow: make test-majors"]
     async fn slots_statistics_and_extensions_follow_an_upgrade() {
         let Some((from, to)) = majors::available_upgrade_pair() else {
-            skip_version!("the versions to upgrade between are unavailable");
+            skip!("the versions to upgrade between are unavailable");
         };
         let env = DriverEnv::new();
         let a = old_primary(&env, from, to).await;

@@ -123,7 +123,7 @@ async fn exited_tree_disarms_and_keeps_its_exit_status() {
 
 /// Measures the time from the guard's death to an empty PID namespace.
 #[tokio::test]
-#[ignore = "a measurement"]
+#[ignore = "a measurement: make test-slow"]
 async fn measure_time_to_empty() {
     let mut micros = Vec::new();
     let mut arm_micros = Vec::new();

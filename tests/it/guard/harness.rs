@@ -96,6 +96,7 @@ pub struct GuardEnv {
 
 impl GuardEnv {
     pub fn new() -> GuardEnv {
+        quorate_testkit::Capability::PidNamespaces.require();
         let dir = TempDir::new().expect("create a temporary directory");
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).expect("chmod");
         fs::create_dir(dir.path().join("run")).expect("mkdir");
@@ -112,6 +113,7 @@ impl GuardEnv {
 
     /// Makes `user` the owner of the run directory and its parent.
     pub fn chown_to(&self, user: &str) -> Credentials {
+        quorate_testkit::Capability::Root.require();
         let owner = Credentials::for_user(user).expect("the user exists");
         for path in [self.dir().to_owned(), self.run_dir()] {
             std::os::unix::fs::chown(path, Some(owner.uid), Some(owner.gid)).expect("chown");
@@ -137,6 +139,7 @@ impl GuardEnv {
     /// Writes a wrapper script that runs the command line `prefix`, with `HANODE` replaced by the
     /// path of the binary.
     pub fn wrapper(&self, prefix: &str) -> PathBuf {
+        quorate_testkit::Capability::UserNamespaces.require();
         let path = self.dir().join("wrapper");
         let hanode = quorate_harness::hanode_bin();
         fs::write(&path, format!("#!/bin/sh\n{} \"$@\"\n", prefix.replace("HANODE", hanode)))

@@ -7,7 +7,7 @@ use std::process::{Command, Output};
 use quorate_guard::{Credentials, ProcessExit, StartSpec, TreeState};
 use quorate_harness::postgres_program;
 use quorate_host::clock::boot_now;
-use quorate_testkit::initdb::Template;
+use quorate_testkit::template::Template;
 
 use super::harness::{
     GuardEnv, LEASE_TTL, RunningTree, is_alive, members, process_state, send_signal, stop, until,

@@ -27,7 +27,7 @@ use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::basebackup::{self, SourceServer};
 use quorate_postgres::tools::{controldata, initdb};
 use quorate_postgres::wal::{self, timeline_history};
-use quorate_testkit::initdb::Template;
+use quorate_testkit::template::Template;
 use quorate_types::pg_status::StandbyStatus;
 use quorate_types::{ClusterName, Epoch, Lsn, MemberName, SystemId, Timeline, WallMillis};
 

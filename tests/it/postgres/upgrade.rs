@@ -18,7 +18,7 @@ use quorate_postgres::upgrade::paths::UpgradePaths;
 use quorate_postgres::upgrade::skeleton::{self, Source};
 use quorate_postgres::upgrade::{link, package, stage, swap};
 use quorate_postgres::wal::{self, timeline_history};
-use quorate_testkit::{majors, skip_version};
+use quorate_testkit::{majors, skip};
 use quorate_types::{Epoch, Lsn, SystemId, Timeline, WallMillis};
 
 use super::server::{PgEnv, PgMember, SEGMENT_BYTES, TEST_TIMEOUT};
@@ -180,7 +180,7 @@ async fn rehearse(env: &PgEnv, new: &Binaries, a: &mut PgMember, b: &PgMember) {
 /// Upgrades a primary and a standby. With `large`, one table has a second segment.
 async fn upgrade(from: u32, to: u32, options: InitdbOptions, large: bool) {
     let (Some(old_dir), Some(new_dir)) = (majors::bin_dir(from), majors::bin_dir(to)) else {
-        skip_version!("PostgreSQL {from} or {to} is unavailable")
+        skip!("PostgreSQL {from} or {to} is unavailable")
     };
     let mut env = PgEnv::new().await;
     env.binaries = Binaries::check(&old_dir, Some(from), &env.user).await.unwrap();
@@ -307,7 +307,7 @@ mod major_upgrade {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    #[ignore = "run by make test-majors"]
+    #[ignore = "slow: make test-majors"]
     async fn from_13_without_checksums_with_large_segments_and_files() {
         let options = InitdbOptions {
             data_checksums: false,
@@ -320,7 +320,7 @@ mod major_upgrade {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    #[ignore = "run by make test-majors"]
+    #[ignore = "slow: make test-majors"]
     async fn from_17_with_the_builtin_locale_provider() {
         let options =
             InitdbOptions { locale_provider: LocaleProvider::Builtin, ..small_segments() };
@@ -328,13 +328,13 @@ mod major_upgrade {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    #[ignore = "run by make test-majors"]
+    #[ignore = "slow: make test-majors"]
     async fn from_14_to_15() {
         Box::pin(upgrade(14, 15, small_segments(), false)).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    #[ignore = "run by make test-majors"]
+    #[ignore = "slow: make test-majors"]
     async fn from_15_to_17_with_icu() {
         let (locale_provider, icu_locale) = (LocaleProvider::Icu, Some("de".into()));
         let options = InitdbOptions { locale_provider, icu_locale, ..small_segments() };

@@ -27,8 +27,6 @@ async fn await_proxies(cluster: &Cluster, count: usize) {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_operator_administers_proxies_on_nodes_and_hosts() {
     let cluster = start("an_operator_administers").await;
-    // Commands reach only the proxies that have reconnected to a new leader.
-    cluster.stable_leader().await;
     let node = cluster.primary().await;
 
     // The proxy of an application host has a viewer's token, which cannot send commands.
@@ -48,7 +46,7 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
     let file = cluster.dir().join("proxy.toml");
     write_file(&file, &text, 0o600);
     let mut command = node.hanode(&["proxy", "--config", file.to_str().expect("UTF-8")]);
-    let _on_host = ChildGuard(command.spawn().expect("start the proxy"));
+    let _on_host = ChildGuard::start(&mut command);
     await_proxies(&cluster, 4).await;
     fs::create_dir(cluster.dir().join("quorate")).expect("create a directory");
     write_file(&cluster.dir().join("quorate/hactl.toml"), &access, 0o600);

@@ -75,7 +75,7 @@ fn pgbouncer(dir: &Path, port: u16, to: &Endpoint) -> ChildGuard {
     if nix::unistd::geteuid().is_root() {
         command.args(["-u", "postgres"]);
     }
-    ChildGuard(command.arg(file).current_dir("/").stdin(Stdio::null()).spawn().expect("PgBouncer"))
+    ChildGuard::start(command.arg(file).current_dir("/").stdin(Stdio::null()))
 }
 
 #[test]

@@ -4,8 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_harness::{
-    Cluster, Conn, HEAL_TIMEOUT, Mode, Node, Options, STEP_TIMEOUT, Writer, restart_timing, until,
-    write_file,
+    Cluster, Conn, HEAL_TIMEOUT, Mode, Node, Options, STEP_TIMEOUT, Writer, until, write_file,
 };
 
 use super::{AUTO, POOL, RO, RW, SERVER_NAME_SQL, connect_client, port, wait_for_standby_route};
@@ -66,8 +65,7 @@ async fn while_reading(reader: &Conn, action: impl Future<Output = ()>) {
 async fn drain_and_shutdown_cause_no_client_errors() {
     let lines = ["write_quorum = 2", "write_quorum_min = 1", "shrink_after_ms = 600000"];
     let cluster = lines.map(str::to_owned).into();
-    let options =
-        Options { proxies: true, timing: restart_timing(), cluster, ..Options::default() };
+    let options = Options { proxies: true, cluster, ..Options::default() };
     let cluster = Cluster::prepare("drain_and_shutdown", &options);
     for node in &cluster.nodes {
         let text = std::fs::read_to_string(node.config()).expect("read the configuration");

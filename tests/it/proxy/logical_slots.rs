@@ -2,18 +2,16 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::process::Command;
+use std::time::Instant;
 
 use quorate_harness::{
     APP_PASSWORD, APP_USER, Cluster, Conn, Endpoint, HEAL_TIMEOUT, Mode, Node, Options,
-    PrivateNetwork, STEP_TIMEOUT, postgres_program, restart_timing, superuser, until,
+    PrivateNetwork, STEP_TIMEOUT, SupervisedClient, postgres_program, superuser, until,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::process::Command;
-use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::{RW, port};
 
@@ -21,10 +19,9 @@ const SLOTS: [&str; 3] = ["direct", "proxied", "idle"];
 /// The IDs of rows that only a lost primary had. The writers' IDs are positive.
 const LOST_ROWS: std::ops::RangeInclusive<i64> = -20_000..=-1;
 
-/// `pg_recvlogical`, which reconnects and resumes at the last LSN that it received. It exits if it
-/// loses a connection during its first query, so it is restarted as a service manager would.
+/// `pg_recvlogical`, which reconnects and resumes at the last LSN that it received.
 struct Consumer {
-    _supervisor: JoinSet<()>,
+    _process: SupervisedClient,
     output: PathBuf,
 }
 
@@ -41,16 +38,7 @@ impl Consumer {
         let output = cluster.dir().join(format!("{slot}.changes"));
         let mut command = Command::new(postgres_program("pg_recvlogical"));
         command.args(["--start", "-s", "1", "-F", "1", "-S", slot, "-d", &dsn, "-f"]).arg(&output);
-        command.stdin(Stdio::null()).kill_on_drop(true);
-        let mut supervisor = JoinSet::new();
-        supervisor.spawn(async move {
-            loop {
-                let status = command.status().await.expect("pg_recvlogical starts");
-                eprintln!("   restarting pg_recvlogical after {status}");
-                sleep(Duration::from_secs(1)).await;
-            }
-        });
-        Self { _supervisor: supervisor, output }
+        Self { _process: SupervisedClient::start(command), output }
     }
 
     fn ids(&self) -> BTreeSet<i64> {
@@ -107,8 +95,6 @@ fn logical_consumers_miss_no_row() {
     PrivateNetwork::run(3, |network| async {
         let options = Options {
             parameters: vec!["wal_level = \"logical\"".to_owned()],
-            cluster: vec!["early_failover = true".to_owned()],
-            timing: restart_timing(),
             proxies: true,
             ..Options::default()
         };

@@ -22,11 +22,10 @@ async fn primary_check(node: &Node) -> Option<String> {
 #[test]
 fn partitioned_primary_sends_no_replies_through_its_proxy() {
     PrivateNetwork::run(3, |network| async {
-        let cluster = vec!["early_takeover = true".to_owned()];
         // Long enough that the old primary outlives the failover and a slow daemon restart on any
         // machine.
         let timing = vec!["ttl_ms = 30000".to_owned(), "suspect_ms = 20000".to_owned()];
-        let options = Options { cluster, timing, proxies: true, ..Options::default() };
+        let options = Options { timing, proxies: true, ..Options::default() };
         let cluster = Cluster::start_on("a_cut_off_primary_answers", network, &options).await;
         let (before, old) = (cluster.wait_healthy().await, cluster.primary().await);
         let early = connect_client(port(old, RW)).await;
@@ -101,9 +100,8 @@ fn partitioned_primary_sends_no_replies_through_its_proxy() {
 #[test]
 fn cut_off_primary_is_read_only_until_its_lease_is_renewed() {
     PrivateNetwork::run(3, |network| async {
-        let cluster = vec!["early_takeover = true".to_owned()];
         let timing = vec!["ttl_ms = 30000".to_owned(), "suspect_ms = 20000".to_owned()];
-        let options = Options { cluster, timing, ..Options::default() };
+        let options = Options { timing, ..Options::default() };
         let cluster = Cluster::start_on("a_cut_off_primary_reads", network, &options).await;
         let (before, primary) = (cluster.wait_healthy().await, cluster.primary().await);
         until("the primary has reached both standbys", HEAL_TIMEOUT, || async {

@@ -144,7 +144,7 @@ impl Load {
 #[tokio::test(flavor = "multi_thread")]
 async fn sessions_continue_through_an_upgrade_and_end_with_its_reversal() {
     let Some((from, to)) = majors::available_upgrade_pair() else {
-        quorate_testkit::skip_version!("a second major version of PostgreSQL is needed");
+        quorate_testkit::skip!("a second major version of PostgreSQL is needed");
     };
     let only_old = "CREATE TABLE only_old (n int); CREATE TABLE retyped (n float8); \
                     CREATE TEXT SEARCH CONFIGURATION only_old (COPY = simple)";

@@ -10,16 +10,14 @@ use std::process::Command;
 use std::time::Instant;
 
 use quorate_harness::config::write_file;
-use quorate_harness::{
-    APP_PASSWORD, APP_USER, Cluster, HEAL_TIMEOUT, Mode, Node, Options, restart_timing, until,
-};
+use quorate_harness::{APP_PASSWORD, APP_USER, Cluster, HEAL_TIMEOUT, Mode, Node, Options, until};
 
 use super::unmanaged::{UnmanagedServer, path, postgres};
-use super::{adoption_options, dry_run, wait_for_goods, wait_for_result};
+use super::{adoption_options, dry_run, wait_for_goods};
 
 /// Returns options with a lease that outlasts a stall, because these tests need `a` as the primary.
 fn options() -> Options {
-    Options { timing: restart_timing(), ..adoption_options(3) }
+    adoption_options(3)
 }
 
 /// Writes a file owned by the `postgres` user.
@@ -102,7 +100,7 @@ async fn adopt(cluster: &Cluster, expected: &[&str]) {
     // The application can log in to a standby only once that has replayed the role's creation.
     let role = format!("SELECT count(*) FROM pg_roles WHERE rolname = '{APP_USER}'");
     for node in &cluster.nodes {
-        wait_for_result(cluster, node, &role, "1").await;
+        cluster.wait_for_result(node, &role, "1").await;
     }
 }
 

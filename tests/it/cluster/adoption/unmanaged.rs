@@ -38,6 +38,7 @@ pub struct UnmanagedServer<'a> {
 
 impl<'a> UnmanagedServer<'a> {
     pub fn prepare_dirs(cluster: &Cluster, node: &'a Node) -> Self {
+        quorate_testkit::Capability::Root.require();
         let socket = cluster.dir().join(format!("old-{}", node.name));
         for dir in [&node.state_dir(), &socket] {
             std::fs::create_dir_all(dir).expect("mkdir");

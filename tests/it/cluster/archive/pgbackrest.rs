@@ -1,8 +1,6 @@
 //! Tests of pgBackRest with a cluster: WAL archiving, base backups and reinitializing a member.
 
-use quorate_harness::{
-    Cluster, HEAL_TIMEOUT, Options, SUPERUSER_PASSWORD, restart_timing, until, write_file,
-};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, SUPERUSER_PASSWORD, until, write_file};
 
 use super::wal_archive::TestArchive;
 
@@ -28,7 +26,6 @@ async fn pgbackrest_backs_up_and_reinitializes_a_member() {
         member_names: "ad",
         parameters,
         member: vec![member],
-        timing: restart_timing(),
         ..Options::default()
     };
     let cluster = Cluster::prepare("pgbackrest", &options);

@@ -46,10 +46,7 @@ async fn a_restore_on_another_machine_is_a_standalone_server() {
         .await;
     let config = node.config();
     let now = ["backup", "now", "--fast", "--config", config.to_str().expect("UTF-8")];
-    until("a backup succeeds", HEAL_TIMEOUT, || async {
-        (cluster.hactl(&now).await.code == 0).then_some(())
-    })
-    .await;
+    cluster.must(&now).await;
 
     eprintln!("-- limits are raised after the base backup");
     let limits = ["max_prepared_transactions=10", "max_locks_per_transaction=100"];
@@ -155,6 +152,7 @@ async fn a_restore_on_another_machine_is_a_standalone_server() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn data_incompatible_with_default_parameters_is_adopted() {
+    quorate_testkit::Capability::Root.require();
     let member = vec!["adopt = true".to_owned()];
     let cluster =
         Cluster::prepare("large_segments", &Options { nodes: 1, member, ..Options::default() });

@@ -132,6 +132,7 @@ impl TestArchive {
             path(&self.run_dir())
         );
         std::fs::write(base.join("postgresql.conf"), settings).expect("write postgresql.conf");
+        quorate_testkit::Capability::Root.require();
         let chown = Command::new("chown").args(["-R", "postgres:postgres", path(&base)]).status();
         assert!(chown.expect("chown").success());
     }

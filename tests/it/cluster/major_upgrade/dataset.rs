@@ -75,6 +75,7 @@ async fn connect(node: &Node, database: &str) -> Conn {
 pub fn create_tablespace_dir(node: &Node) {
     node.add_private_disk();
     let dir = node.private_disk().join(TABLESPACE_DIR);
+    quorate_testkit::Capability::Root.require();
     let created = Command::new("install").args(["-d", "-o", "postgres"]).arg(dir).status();
     assert!(created.expect("install").success());
 }

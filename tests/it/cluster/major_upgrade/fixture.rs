@@ -13,7 +13,7 @@ use super::dataset::{self, Checksums};
 pub const UPGRADE_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub fn options() -> Options {
-    Options { proxies: true, ..Options::long_lease() }
+    Options { proxies: true, ..Options::default() }
 }
 
 pub struct Fixture {
@@ -39,7 +39,7 @@ impl Fixture {
     /// Writes the configuration files, without starting anything.
     pub fn prepare(name: &str, options: Options) -> Option<Fixture> {
         let Some((from, to)) = majors::available_upgrade_pair() else {
-            quorate_testkit::skip_version!("needs PostgreSQL {:?}", majors::upgrade_pair());
+            quorate_testkit::skip!("needs PostgreSQL {:?}", majors::upgrade_pair());
         };
         let options = Options { major: Some(from), ..options };
         let cluster = Cluster::prepare(name, &options);

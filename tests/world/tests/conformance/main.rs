@@ -4,7 +4,7 @@
 //! Each rule is a *scenario*: a function over [`Servers`], written once. [`conformance`] generates
 //! two tests for each, `real::name` and `model::name`. If they disagree, the model is wrong.
 //!
-//! The real servers come from `PGBIN`, or else from the newest version below `/usr/lib/postgresql`.
+//! The real servers come from `PGBIN`, or else from the newest installed version.
 //! PostgreSQL refuses to run as root, so under root they run as the user `postgres`.
 
 mod live;

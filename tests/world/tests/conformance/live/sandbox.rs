@@ -3,7 +3,7 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -40,7 +40,7 @@ impl Sandbox {
         let root =
             tempfile::Builder::new().prefix("quorate-conformance-").tempdir_in(parent).unwrap();
         fs::set_permissions(root.path(), fs::Permissions::from_mode(0o755)).unwrap();
-        let sandbox = Self { bin: find_programs(), user, root };
+        let sandbox = Self { bin: quorate_testkit::host::postgres_bin_dir(), user, root };
         sandbox.set_owner(sandbox.root.path());
         sandbox
     }
@@ -157,23 +157,4 @@ impl Sandbox {
             }
         }
     }
-}
-
-/// Returns the directory of the binaries: `PGBIN`, or else that of the newest installed version.
-fn find_programs() -> PathBuf {
-    if let Some(dir) = std::env::var_os("PGBIN") {
-        return dir.into();
-    }
-    let versions =
-        fs::read_dir("/usr/lib/postgresql").expect("PostgreSQL is installed or PGBIN is set");
-    versions
-        .filter_map(|v| {
-            let bin = v.ok()?.path().join("bin");
-            let major: u32 = bin.parent()?.file_name()?.to_str()?.parse().ok()?;
-            let runs = bin.join("postgres").metadata().is_ok_and(|m| m.mode() & 0o111 != 0);
-            runs.then_some((major, bin))
-        })
-        .max()
-        .expect("PostgreSQL is installed or PGBIN is set")
-        .1
 }

@@ -1,4 +1,4 @@
-//! A cache of new data directories, because `initdb` takes longer than most tests.
+//! A cache of new data directories and clusters, because `initdb` takes longer than most tests.
 //!
 //! All copies of a template have the same system identifier. A test that needs unrelated clusters,
 //! or that tests `initdb` itself, must not use the cache.
@@ -29,6 +29,12 @@ impl Template {
         Self { cache_dir: crate::build_dir().join("tmp"), prefix, name }
     }
 
+    /// Makes the template expire when `program` is rebuilt, too.
+    #[must_use]
+    pub fn made_by(self, program: &Path) -> Self {
+        Self { name: format!("{}-{:016x}", self.name, hash(modified(program))), ..self }
+    }
+
     /// Copies the template to `data`. If there is none yet, calls `initdb` to create `data` and
     /// saves the result.
     pub fn copy_or_create(&self, data: &Path, initdb: impl FnOnce()) {
@@ -38,8 +44,7 @@ impl Template {
         }
     }
 
-    /// Copies the template to `data`, which must be absent or empty. Returns false if there is no
-    /// template yet.
+    /// Copies the template into `data`. Returns false if there is no template yet.
     #[must_use]
     pub fn copy_to(&self, data: &Path) -> bool {
         let template = self.cache_dir.join(&self.name);
