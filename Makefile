@@ -4,39 +4,26 @@ SHELL := /bin/bash
 
 # Where cargo builds: outside the checkout, so that several checkouts share the native build.
 export CARGO_TARGET_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/quorate/target
-# Profile of the test runner; .ci/run sets it to ci.
-NEXTEST_PROFILE ?= default
-# One more test than there are cores: cluster tests run in pairs and spend much of their time waiting.
-export NEXTEST_TEST_THREADS ?= $(shell echo $$(($$(nproc) + 1)))
-# rustup's directory is not on the path of every shell.
-export PATH := $(PATH):$(HOME)/.cargo/bin
+# rustup's directory and the administration programs are not on the path of every shell.
+export PATH := $(PATH):$(HOME)/.cargo/bin:/usr/sbin:/sbin
 
 # Cargo compiles shared dependencies again for each selection of packages, so every test target selects all.
 ALL := --locked --workspace
 LINT_FEATURES := --features quorate-fuzz/engine,quorate/otel
 
-# Rules that the model checker does not cover, and whose absence the simulator finds within a few seeds.
-QUICK_MUTANTS := same-zone-acknowledges unknown-zone-is-outside old-data-counts \
-	names-after-promotion walsenders-not-refreshed grant-is-lease followed-epoch-counts timeline-not-epoch \
-	record-not-synced reopens-after-crash death-is-proof guard-not-armed guard-counts-monotonic follows-diverged \
-	opens-with-newest counting-member-leaves asks-one-controller peer-missing promise-forgotten promise-not-kept \
-	failed-promotion-keeps-rank no-catch-up unreadable-wal-counts regressed-counts clone-counts late-reply-dropped no-forwarding \
-	timing-shortened-at-once unreachable-primary-kept no-damping reverted-not-resent reverted-votes \
-	no-admission lateness-is-silence
-
-SCRIPTS := $(wildcard scripts/*.sh) $(wildcard packaging/*.sh packaging/helm/*/files/*.sh) $(wildcard packaging/debian/*) \
-	$(wildcard tests/*/*.sh) .ci/run
+# The third tier. Every ignored test names one of these, or test-s3.
+RELEASE_TARGETS := test-slow test-majors test-upgrade test-packages model sim mutants differential fuzz chaos marathon storm
 
 # `cargo test` succeeds if its filter matches nothing, so a target first checks that its test exists.
 require-test = cargo test $(ALL) $(1) --list | grep ': test$$' >/dev/null \
 	|| { echo "cargo test $(1) selects no test" >&2; exit 1; }
 
-.PHONY: help setup native build release demo demo-tour demo-stop clean-demo check lint test test-background test-simulated test-majors test-packages test-s3 test-upgrade verify fix bench compare chaos differential marathon storm model sim mutants teeth fuzz install deb dist lint-packaging
+.PHONY: help setup native build release demo demo-tour demo-stop clean-demo check lint test test-all test-rest test-release test-slow test-background test-simulated test-majors test-packages test-s3 test-upgrade verify fix bench compare chaos differential marathon storm model sim mutants teeth fuzz install deb dist lint-packaging lint-scripts
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
-setup: ## install missing prerequisites: Debian packages, cargo-nextest
+setup: ## install missing prerequisites of all tests and lints
 	scripts/setup.sh
 
 native: ## compile RocksDB: a few minutes, once per machine
@@ -68,64 +55,54 @@ demo-stop: ## stop the demo and keep its data
 clean-demo: ## stop the demo and delete its data
 	scripts/clean-demo.sh
 
-check: export PROPTEST_RNG_SEED ?= 1
 check: native lint ## quick checks: rustfmt, clippy, and every test that starts no PostgreSQL server
-	cargo nextest run $(ALL) --profile check
+	scripts/nextest.sh --profile check
 
-# Cluster tests take longest, so everything else that is slow runs beside them and uses the CPU time that they leave.
-test: export PROPTEST_RNG_SEED ?= 1
-test: ## install missing prerequisites, then run the lints and all tests
-	scripts/setup.sh build
-	scripts/with-background-make.sh native scripts/setup.sh
-	cargo fmt --all --check
+test: ## unit tests, simulator, single servers and a cluster test of each capability; ONLY=name, REPEAT=n
+	@scripts/setup.sh test
+	@scripts/native.sh
+ifdef ONLY
+	scripts/test-only.sh '$(ONLY)' $(if $(REPEAT),--stress-count $(REPEAT))
+else
+	scripts/nextest.sh --profile quick
+endif
+
+test-all: setup ## the gate: `make test`, then `make test-rest`
+	scripts/with-test-report.sh $(MAKE) -j1 ONLY= test test-rest
+
+# Tests of servers wait much of the time, so the lints run beside them at idle priority.
+test-rest: setup native ## all other cluster tests, drivers, browser, mutants, MinIO, two other majors, and lints
+	scripts/get-minio.sh >/dev/null
 	cargo nextest run $(ALL) --no-run
-	scripts/with-background-make.sh test-background cargo nextest run $(ALL) --profile $(NEXTEST_PROFILE)
+	scripts/with-background-make.sh test-background \
+		scripts/nextest.sh --profile quick --ignore-default-filter -E 'not default()'
+	$(MAKE) test-s3
+	scripts/test-majors.sh --short
 
-# The simulator comes first: clippy locks the build directory, which nextest needs while it starts.
-test-background:
-	$(MAKE) test-simulated
-	$(MAKE) verify
+test-background: verify
 	cargo test $(ALL) --doc
 
-# Uses the programs that the test build produced: `cargo run` would compile them again with other features.
-# Seeds and state counts bound every step, so it can run at idle priority.
-test-simulated: SIM = $(CARGO_TARGET_DIR)/debug/quorate-sim
-test-simulated: MODEL = $(CARGO_TARGET_DIR)/debug/quorate-model
-test-simulated: ## run only the model checker and the simulator of `make test`
-	cargo test $(ALL) --tests --no-run
-	$(MODEL) quick
-	$(SIM) regressions tests/sim/regressions
-	for profile in all data control crashes operator jobs members; do \
-		$(SIM) run --seeds 12 --verify --profile $$profile \
-			--out $(CARGO_TARGET_DIR)/sim-plans || exit 1; done
-	for profile in failsafe early; do \
-		$(SIM) run --seeds 8 --verify --profile $$profile \
-			--out $(CARGO_TARGET_DIR)/sim-plans || exit 1; done
-	$(SIM) run --seeds 6 --fast --profile timing --out $(CARGO_TARGET_DIR)/sim-plans
-	$(SIM) run --seeds 8 --fast --profile maintenance --out $(CARGO_TARGET_DIR)/sim-plans
-	$(SIM) run --seeds 8 --fast --profile upgrade --out $(CARGO_TARGET_DIR)/sim-plans
-	$(SIM) run --seeds 6 --profile zones --out $(CARGO_TARGET_DIR)/sim-plans
-	$(SIM) run --seeds 6 --verify --profile degraded --out $(CARGO_TARGET_DIR)/sim-plans
-	$(SIM) run --seeds 8 --profile overload --out $(CARGO_TARGET_DIR)/sim-plans
-	$(SIM) run --from 13 --seeds 3 --profile overload --out $(CARGO_TARGET_DIR)/sim-plans
-	for profile in settings data rude operator failsafe early witnesses; do \
-		$(SIM) run --seeds 8 --fast --profile $$profile \
-			--out $(CARGO_TARGET_DIR)/sim-plans || exit 1; done
-	$(SIM) mutants --seeds-max 100 --wall-s-max 1800 --jobs 2 $(addprefix --only ,$(QUICK_MUTANTS))
+test-release: setup native ## everything that is too slow for the gate: several hours
+	scripts/with-test-report.sh $(MAKE) -j1 --keep-going $(RELEASE_TARGETS)
+
+test-slow: setup native ## run the ignored tests that no other target runs
+	scripts/nextest.sh --run-ignored only \
+		-E 'not test(/(^|::)(minio|major_upgrade)::|^package::|^cluster::(marathon|storm|upgrade)::/)'
+
+test-simulated: native ## run only the model checker and the simulator of the gate
+	scripts/nextest.sh -E 'test(/^(quick|gate)::/)'
 
 test-majors: setup native ## run the tests that start servers against other major versions: MAJORS="14 18"
 	scripts/test-majors.sh $(MAJORS)
 
-# The same packages as `make test`, so that nothing is compiled again.
 test-s3: native ## test backups against a real S3 server: MinIO, which is downloaded if necessary
-	minio=$$(scripts/get-minio.sh) && MINIO_BIN=$$minio cargo nextest run $(ALL) --profile $(NEXTEST_PROFILE) \
-		--run-ignored only --no-tests fail -E 'test(/(^|::)minio::/)'
+	minio=$$(scripts/get-minio.sh) && MINIO_BIN=$$minio scripts/nextest.sh --run-ignored only -E 'test(/(^|::)minio::/)'
 
 test-packages: setup native dist ## install and run the packages, image, role and chart: ONLY="rpm tarball ansible image helm cargo"
 	scripts/setup.sh test-packages
 	tests/package/run.sh dist $(ONLY)
 ifndef ONLY
-	cargo nextest run $(ALL) --profile $(NEXTEST_PROFILE) --run-ignored only --no-tests fail -E 'test(/^package::/)'
+	scripts/nextest.sh --run-ignored only -E 'test(/^package::/)'
 endif
 
 test-upgrade: setup native ## build each release, and upgrade its cluster node by node under load
@@ -138,11 +115,12 @@ lint: ## check format and run clippy
 lint-packaging: ## lint the Ansible role and the Helm chart
 	scripts/lint-packaging.sh
 
-verify: lint lint-packaging ## also check the API documentation and the scripts; never writes to the checkout
+lint-scripts: ## lint the shell scripts, Python and JavaScript
+	scripts/lint-scripts.sh
+
+# The scripts come first: clippy locks the build directory, which the test runner needs while it starts.
+verify: lint-scripts lint-packaging lint ## all lints, and the API documentation; never writes to the checkout
 	RUSTDOCFLAGS="-D warnings" cargo doc $(ALL) $(LINT_FEATURES) --no-deps --lib
-	@if command -v shellcheck >/dev/null; then \
-		echo shellcheck $(SCRIPTS); shellcheck -x $(SCRIPTS); \
-	else echo "shellcheck is not installed: skipping the shell scripts"; fi
 
 fix: ## apply rustfmt and clippy's automatic fixes
 	cargo clippy $(ALL) --all-targets --fix --allow-dirty --allow-staged
@@ -182,12 +160,13 @@ model: ## model-check the protocol with the larger bounds: about half an hour, 2
 sim: ## run the deterministic simulation: SEEDS=n seeds starting at FROM=n, or replay one SEED=n; FAST=1
 	cargo build --locked --profile sim -p quorate-sim
 ifdef SEED
-	$(CARGO_TARGET_DIR)/sim/quorate-sim replay --seed $(SEED) --profile $(or $(PROFILE),all) $(if $(FAST),--fast)
+	$(CARGO_TARGET_DIR)/sim/quorate-sim replay --seed $(SEED) --profile $(or $(PROFILE),all) $(if $(FAST),--fast) \
+		$(if $(OPTIONS),--options $(OPTIONS))
 else
 	$(CARGO_TARGET_DIR)/sim/quorate-sim regressions tests/sim/regressions
 	$(CARGO_TARGET_DIR)/sim/quorate-sim run --seeds $(or $(SEEDS),100) --from $(or $(FROM),1) \
 		--jobs $(or $(JOBS),2) --profile $(or $(PROFILE),all) $(if $(FAST),--fast) $(if $(VERIFY),--verify) \
-		--out $(CARGO_TARGET_DIR)/sim-plans
+		$(if $(OPTIONS),--options $(OPTIONS)) --out $(CARGO_TARGET_DIR)/sim-plans
 endif
 
 mutants: ## disable one protocol rule at a time, and report how soon the simulator notices

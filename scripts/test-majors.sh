@@ -2,18 +2,16 @@
 # Runs the tests that start servers against PostgreSQL major versions other than the installed one:
 #   test-majors.sh [--short] [MAJOR|DIRECTORY]...
 # The default is every supported version. --short runs a few broad tests, about two minutes per version, and defaults
-# to the newest and oldest available versions. An unavailable version is reported but is not a failure; see
-# get-majors.sh.
+# to the newest and oldest available versions. An unavailable version is counted as a skip; see get-majors.sh.
 #
 # Major upgrades are tested between each pair of these versions and the installed one. The slow upgrade tests run once,
 # from the installed version. --short upgrades only the oldest version to the newest.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
-cd "$root"
 
-# Prints a constant from src/domain/spec.rs: version_bound MAJOR_MIN
-version_bound() { sed -n "s/^pub const $1: u32 = \([0-9]*\);/\1/p" src/domain/spec.rs; }
+[ -n "${QUORATE_TEST_RESULTS:-}" ] || exec "$root/scripts/with-test-report.sh" "$0" "$@"
+cd "$root"
 
 # All tests that start a server.
 tests='test(/^(cluster|driver|guard::postgres|postgres|python|pool_isolation|pool_disconnects|pool_logins)::/)'
@@ -46,15 +44,22 @@ if [ "${1:-}" = --short ]; then
 fi
 
 # All other test runs cover the installed version.
-installed=$(find /usr/lib/postgresql -mindepth 1 -maxdepth 1 -printf '%f\n' 2>/dev/null | sort -n | tail -n 1) || installed=
-mapfile -t all < <(seq "$(version_bound MAJOR_MIN)" "$(version_bound MAJOR_MAX)" | grep -vx "${installed:-none}")
-[ ${#all[@]} -gt 0 ] || die "could not read the supported versions from src/domain/spec.rs"
+installed=$(postgres_major "$(postgres_dir)") || installed=
+mapfile -t all < <(seq "$postgres_major_min" "$postgres_major_max" | grep -vx "${installed:-none}")
 
-missing=() found=()
-# Adds a version to `found` or `missing`: locate_version MAJOR
+# Adds a skip to the report, in the format of run-test.sh: record_skip REASON
+record_skip() { printf 'skipped\ttest-majors\t-\t0\t0\t%s\n' "$1" >>"$QUORATE_TEST_RESULTS/tests.tsv"; }
+
+found=()
+# Adds a version to `found`, or records a skip: locate_version MAJOR
 locate_version() {
   local dir
-  if dir=$(scripts/get-majors.sh "$1"); then found+=("$dir"); else missing+=("$1") && return 1; fi
+  dir=$(scripts/get-majors.sh "$1") || {
+    [ $? -eq 3 ] || die "scripts/get-majors.sh $1 failed"
+    record_skip "all tests on PostgreSQL $1, which is not available"
+    return 1
+  }
+  found+=("$dir")
 }
 if [ $# -gt 0 ]; then
   for wanted in "$@"; do
@@ -77,19 +82,16 @@ for dir in "${found[@]}"; do
   version=$("$dir/postgres" --version)
   print_line "==> $version in $dir"
   export PGBIN=$dir
-  # Select the same packages as `make test`, so that cargo compiles nothing again.
-  cargo nextest run --locked --profile "${NEXTEST_PROFILE:-default}" --workspace \
-    --test it --test real -E "$tests" ||
-    failed+=("$version")
-  [ -z "$conformance" ] || cargo nextest run --locked --profile "${NEXTEST_PROFILE:-default}" \
-    --workspace --test conformance -E 'test(/^real::/)' || failed+=("$version, as a twin of the simulated one")
+  scripts/nextest.sh --test it --test real -E "$tests" || failed+=("$version")
+  [ -z "$conformance" ] || scripts/nextest.sh --test conformance -E 'test(/^real::/)' ||
+    failed+=("$version, as a twin of the simulated one")
 done
 
 # Runs upgrade tests between two versions: test_upgrade FROM TO NEXTEST_ARGUMENT...
 test_upgrade() {
   print_line "==> upgrade from PostgreSQL $1 to $2"
-  QUORATE_UPGRADE_FROM=$1 QUORATE_UPGRADE_TO=$2 cargo nextest run --locked --profile "${NEXTEST_PROFILE:-default}" \
-    --workspace --test it --test real --no-tests fail "${@:3}" || failed+=("upgrade from $1 to $2")
+  QUORATE_UPGRADE_FROM=$1 QUORATE_UPGRADE_TO=$2 scripts/nextest.sh --test it --test real "${@:3}" ||
+    failed+=("upgrade from $1 to $2")
 }
 unset PGBIN
 majors=()
@@ -101,7 +103,7 @@ done
 mapfile -t majors < <(printf '%s\n' "${majors[@]}" "$installed" | grep . | sort -nu)
 main_test='test(=cluster::major_upgrade::upgrade_keeps_data_sessions_and_standbys)'
 if [ ${#majors[@]} -lt 2 ]; then
-  warn "NOT TESTED, because only one version is available: major upgrades"
+  record_skip "all major upgrades, because only one version is available"
 elif [ -n "${short:-}" ]; then
   test_upgrade "${majors[0]}" "${majors[-1]}" -E "$main_test"
 else
@@ -118,5 +120,4 @@ else
   done
 fi
 
-[ ${#missing[@]} -eq 0 ] || warn "NOT TESTED, because the binaries are not available: PostgreSQL ${missing[*]}"
 [ ${#failed[@]} -eq 0 ] || die "tests failed with: $(printf '%s; ' "${failed[@]}")"

@@ -1,0 +1,22 @@
+#!/usr/bin/env bash
+# Runs tests of the workspace, and reports their cost and the skipped ones: nextest.sh NEXTEST_ARGUMENT...
+# Cargo compiles shared dependencies again for each selection of packages, so this selects all. Narrow it with -E.
+set -euo pipefail
+# shellcheck source=scripts/lib.sh
+. "$(dirname "$0")/lib.sh"
+
+[ -n "${QUORATE_TEST_RESULTS:-}" ] || exec "$root/scripts/with-test-report.sh" "$0" "$@"
+cd "$root"
+
+# Tests of servers spend much of their time waiting. Each may use a gigabyte of memory, mostly for its tmpfs.
+slots=$((3 * $(nproc)))
+memory_gb=$(awk '$1 == "MemAvailable:" { print int($2 / 1048576) + 1 }' /proc/meminfo)
+export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$((slots < memory_gb ? slots : memory_gb))}
+export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
+
+status=0
+cargo nextest run --locked --workspace --no-tests fail "$@" || status=$?
+for report in target/nextest/*/junit.xml; do
+  [ ! -e "$report" ] || mv "$report" "$QUORATE_TEST_RESULTS/$$-$RANDOM.xml"
+done
+exit "$status"
