@@ -8,6 +8,6 @@ fn regressions() {
 }
 
 campaigns! {
-    all: "--profile all --seeds 2 --verify",
-    data_fast: "--profile data --seeds 2 --fast",
+    all: "--profile all --verify" [1, 2, 2],
+    data_fast: "--profile data --fast" [1, 2, 2],
 }
