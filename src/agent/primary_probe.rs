@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use quorate_agent_rpc::{RpcClient, Transport};
 use quorate_domain::member::reconcile::ProcessState;
-use quorate_domain::protocol::primary_probe::{PROBE_INTERVAL, PROBE_TIMEOUT, ProbeResult};
+use quorate_domain::protocol::primary_probe::{
+    PROBE_INTERVAL, PROBE_TIMEOUT, PrimaryProbe, ProbeResult,
+};
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_host::clock::Clock;
-use quorate_host::runtime::{self, Runtime};
+use quorate_host::runtime::{self, Boxed, Runtime};
 use quorate_types::Epoch;
 
 use crate::driver::Database;
@@ -25,6 +27,8 @@ const DISABLED_INTERVAL: Duration = Duration::from_secs(2);
 const CLUSTERS_MIN: u32 = 3;
 /// Minimum delay between two TCP probes of the primary's host.
 const MIN_PROBE_DELAY: Duration = Duration::from_millis(1);
+/// Time for which a probe stays open. It ends before the kernel repeats a lost SYN.
+const LATE_RESPONSE_TIMEOUT: Duration = Duration::from_millis(750);
 
 pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
     shared: Arc<MemberContext<D, C>>,
@@ -46,7 +50,15 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
             continue;
         };
         let started = shared.clock.now();
-        let result = client.probe(&address, PROBE_TIMEOUT).await;
+        let prober = client.clone();
+        let mut response: Boxed<'static, ProbeResult> =
+            Box::pin(async move { prober.probe(&address, LATE_RESPONSE_TIMEOUT).await });
+        let timely = RT::timeout(PROBE_TIMEOUT, &mut response).await.ok();
+        if timely.is_none() {
+            // Dropping the handle detaches the task.
+            drop(RT::spawn(await_late_response(shared.clone(), response)));
+        }
+        let result = timely.unwrap_or(ProbeResult::TimedOut);
         let changed = {
             let probe = &mut shared.lock().primary_probe;
             let before = probe.is_gone(epoch, false);
@@ -66,6 +78,18 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
             delay = delay.min(shared.clock.until_tick(PROBE_INTERVAL));
         }
         RT::sleep(delay.max(MIN_PROBE_DELAY)).await;
+    }
+}
+
+/// Discards the probe results if the host responds after all. On a link that is slower than the
+/// probe, a timeout is no evidence.
+async fn await_late_response<D: Database, C: Clock>(
+    shared: Arc<MemberContext<D, C>>,
+    response: Boxed<'static, ProbeResult>,
+) {
+    if response.await == ProbeResult::Accepted {
+        shared.lock().primary_probe = PrimaryProbe::default();
+        shared.wake_reporter.notify_one();
     }
 }
 

@@ -14,6 +14,8 @@ mod profile {
         early: "--profile early --verify" [1, 4, 8],
         zones: "--profile zones" [1, 3, 6],
         degraded: "--profile degraded --options shipped" [1, 6, 6],
+        slow_replies: "--profile degraded --options shipped" [18, 18, 18],
+        slow_replies_again: "--profile degraded --options shipped" [36, 36, 36],
         degraded_lease_only: "--profile degraded --options neither --verify" [1, 6, 6],
         overload: "--profile overload --options shipped" [4, 4, 7],
         overload_lease_only: "--profile overload --options neither" [1, 3, 3],
