@@ -12,7 +12,7 @@ ALL := --locked --workspace
 LINT_FEATURES := --features quorate-fuzz/engine,quorate/otel
 
 # The third tier. Every ignored test names one of these, or test-s3.
-RELEASE_TARGETS := test-slow test-majors test-upgrade test-packages model sim mutants differential fuzz chaos marathon storm
+RELEASE_TARGETS := test-slow test-simulated test-majors test-upgrade test-packages model sim mutants differential fuzz chaos marathon storm
 
 # `cargo test` succeeds if its filter matches nothing, so a target first checks that its test exists.
 require-test = cargo test $(ALL) $(1) --list | grep ': test$$' >/dev/null \
@@ -89,8 +89,8 @@ test-slow: setup native ## run the ignored tests that no other target runs
 	scripts/nextest.sh --run-ignored only \
 		-E 'not test(/(^|::)(minio|major_upgrade)::|^package::|^cluster::(marathon|storm|upgrade)::/)'
 
-test-simulated: native ## run only the model checker and the simulator of the gate
-	scripts/nextest.sh -E 'test(/^(quick|gate)::/)'
+test-simulated: native ## run the model checker and the simulations of the gate, with twice the seeds
+	QUORATE_SIM_FULL=1 scripts/nextest.sh -E 'test(/^(quick|gate)::/)'
 
 test-majors: setup native ## run the tests that start servers against other major versions: MAJORS="14 18"
 	scripts/test-majors.sh $(MAJORS)

@@ -8,8 +8,9 @@ set -euo pipefail
 [ -n "${QUORATE_TEST_RESULTS:-}" ] || exec "$root/scripts/with-test-report.sh" "$0" "$@"
 cd "$root"
 
-# Tests of servers spend much of their time waiting. Each may use a gigabyte of memory, mostly for its tmpfs.
-slots=$((3 * $(nproc)))
+# Tests of servers wait half of the time. More of them take longer in total, because a waiting cluster uses CPU time too.
+# Each may use a gigabyte of memory, mostly for its tmpfs.
+slots=$((2 * $(nproc)))
 memory_gb=$(awk '$1 == "MemAvailable:" { print int($2 / 1048576) + 1 }' /proc/meminfo)
 export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$((slots < memory_gb ? slots : memory_gb))}
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}

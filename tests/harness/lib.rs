@@ -108,7 +108,7 @@ where
         assert!(started.elapsed() < limit, "timed out after {limit:?} waiting until {what}");
         // Pause longer after expensive checks, such as a run of `hactl`, so that polling leaves the
         // CPU to the servers.
-        let pause = (check_started.elapsed() * 8)
+        let pause = (check_started.elapsed() * 16)
             .clamp(Duration::from_millis(20), Duration::from_millis(400));
         tokio::time::sleep(pause).await;
     }

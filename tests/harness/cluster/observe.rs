@@ -16,7 +16,7 @@ use crate::status::Status;
 use crate::{HEAL_TIMEOUT, STEP_TIMEOUT, disturbance, until};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of events that the control plane keeps for a cluster.
 const EVENTS_MAX: u32 = 400;
 

@@ -39,11 +39,10 @@ async fn freeze_and_fail_over(cluster: &Cluster, target: FreezeTarget) -> Verdic
         FreezeTarget::Postmaster => tree.postmaster().freeze().await,
     }
     let after = cluster.wait_for_new_epoch(before.epoch()).await;
-    assert_ne!(
-        after.primary().as_deref(),
-        Some(node.member.as_str()),
-        "another member must be promoted"
-    );
+    // A daemon that still runs restarts its server, which may then be promoted again.
+    if !matches!(target, FreezeTarget::Guard | FreezeTarget::Postmaster) {
+        assert_ne!(after.primary(), before.primary(), "another member must be promoted");
+    }
     cluster.wait_for_rows(15).await;
     cluster.assert_fenced_first(end, before.epoch()).await;
     daemon.thaw();

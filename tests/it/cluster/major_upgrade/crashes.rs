@@ -116,7 +116,9 @@ async fn kill_at(victim: Victim, stages: &[Stage]) {
     let mut old: Option<Fixture> = None;
     for stage in stages {
         if old.is_none() {
-            old = Fixture::start(&format!("{victim:?} killed"), options()).await;
+            // Raft leadership must leave the primary's node, so that the victims differ.
+            let options = quorate_harness::Options { raft: Vec::new(), ..options() };
+            old = Fixture::start(&format!("{victim:?} killed"), options).await;
         }
         let Some(fixture) = old.take() else { return };
         if interrupt_upgrade(&fixture, victim, *stage).await == fixture.from {
