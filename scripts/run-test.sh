@@ -57,7 +57,10 @@ read_cpu_time() {
     read -r _ usage <"$cgroup/cpu.stat"
     # This also ends whatever the test has left running.
     { echo 1 >"$cgroup/cgroup.kill"; } 2>/dev/null
-    for _ in {1..20}; do rmdir "$cgroup" 2>/dev/null && break || sleep 0.05; done
+    for _ in {1..20}; do
+      rmdir "$cgroup" 2>/dev/null && break
+      sleep 0.05
+    done
   fi
   # Fields 16 and 17 are the times of the children that were waited for, in ticks of 10 ms.
   read -ra stat </proc/$$/stat

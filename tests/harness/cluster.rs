@@ -53,7 +53,8 @@ pub struct Cluster {
 
 impl Cluster {
     /// Starts a cluster with one loopback address per node and waits until it is healthy.
-    /// It may be a restarted copy of a template, in which any member can be the primary.
+    /// It may be a restarted copy of a template, in which any member can be the primary. Its audit
+    /// log and its list of operations may then begin with a switchover.
     pub async fn start(name: &str, options: &Options) -> Cluster {
         let mut cluster = Cluster::prepare(name, options);
         match cluster.template(options) {

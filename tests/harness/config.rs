@@ -249,13 +249,13 @@ data_dir = "{node}"
     let _ = write!(
         out,
         r#"
+{timing}
 [[cluster]]
 name = "{CLUSTER}"
 bootstrap_members = [{}]
 hba = ["host all all 127.0.0.0/8 scram-sha-256", "host all all 10.0.0.0/8 scram-sha-256"]
 {}
 
-{}
 [cluster.parameters]
 shared_buffers = "16MB"
 max_connections = 60
@@ -264,8 +264,8 @@ log_line_prefix = "%m [%p] "
 "#,
         members.join(", "),
         cluster_lines(options),
-        timing(options),
         options.parameters.join("\n"),
+        timing = timing(options),
     );
     if i < count {
         let bin_dir = crate::given_bin_dir().filter(|_| options.major.is_none());
@@ -292,8 +292,10 @@ superuser_password_file = "superuser"
 
 /// Returns the lines of `[[cluster]]`. Like `hactl init`, it omits what the parser chooses anyway.
 fn cluster_lines(options: &Options) -> String {
-    let mut lines = options.cluster.clone();
+    let mut lines = Vec::new();
     lines.extend((!options.failsafe).then(|| "failsafe = false".to_owned()));
     lines.extend(options.early_failover.then(|| "early_failover = true".to_owned()));
+    // These come last, because they may open a subtable.
+    lines.extend_from_slice(&options.cluster);
     lines.join("\n")
 }

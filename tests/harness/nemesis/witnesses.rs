@@ -37,7 +37,17 @@ pub fn damage_wal(node: &Node, marker: &str) -> bool {
     let entries = std::fs::read_dir(node.data_dir().join("pg_wal")).expect("pg_wal");
     entries.flatten().map(|entry| entry.path()).any(|path| {
         let content = std::fs::read(&path).unwrap_or_default();
-        let found = content.windows(marker.len()).position(|w| w == marker.as_bytes());
+        // An unoptimized search in Rust takes seconds for each segment.
+        // SAFETY: both pointers are valid for the lengths that accompany them.
+        let start = unsafe {
+            libc::memmem(
+                content.as_ptr().cast(),
+                content.len(),
+                marker.as_ptr().cast(),
+                marker.len(),
+            )
+        };
+        let found = (!start.is_null()).then(|| start.addr() - content.as_ptr().addr());
         found.is_some_and(|at| {
             let file =
                 std::fs::OpenOptions::new().write(true).open(&path).expect("open the WAL segment");

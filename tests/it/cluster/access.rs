@@ -43,7 +43,7 @@ async fn add_token(cluster: &Cluster, name: &str, role: &str) -> PathBuf {
 #[tokio::test(flavor = "multi_thread")]
 async fn closed_control_plane_enforces_roles() {
     let options = Options { prepared: false, ..Options::default() };
-    let cluster = Cluster::start("api_roles", &options).await;
+    let cluster = Cluster::bootstrap("api_roles", &options).await;
     // A new control plane enables encryption automatically.
     until("encryption between nodes is required", HEAL_TIMEOUT, || async {
         let output =

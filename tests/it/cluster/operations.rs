@@ -37,7 +37,7 @@ async fn expect_refusal(cluster: &Cluster, arguments: &[&str], rule: &str) -> Ha
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_are_restarted_reloaded_and_reinitialized() {
-    let cluster = Cluster::start("members_are_restarted", &Options::default()).await;
+    let cluster = Cluster::bootstrap("members_are_restarted", &Options::default()).await;
     let cluster = &cluster;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Held)];

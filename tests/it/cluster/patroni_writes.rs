@@ -63,7 +63,7 @@ impl Script {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn patroni_scripts_run_with_a_token() {
-    let cluster = &Cluster::start("patroni_writes", &Options::default()).await;
+    let cluster = &Cluster::bootstrap("patroni_writes", &Options::default()).await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Held)];
     let admin = Script::new(cluster, "admin").await;

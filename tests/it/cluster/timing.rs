@@ -20,7 +20,7 @@ async fn change(cluster: &Cluster, arguments: &[&str]) -> Value {
 fn lease_is_lengthened_and_shortened_while_clients_write() {
     PrivateNetwork::run(3, |network| async {
         let timing = vec!["ttl_ms = 6000".to_owned(), "suspect_ms = 5000".to_owned()];
-        let options = Options { timing, ..Options::shipped_timing() };
+        let options = Options { timing, early_failover: false, ..Options::shipped_timing() };
         let cluster = Cluster::start_on("timing", network, &options).await;
         let since = Instant::now();
         // These sessions would notice a failover or a restart.

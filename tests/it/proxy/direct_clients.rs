@@ -36,6 +36,9 @@ async fn run(mut command: Command) -> Output {
 #[tokio::test(flavor = "multi_thread")]
 async fn jdbc_finds_the_primary_among_several_hosts() {
     let cluster = Cluster::start("jdbc_finds_the_primary", &Options::default()).await;
+    // The driver refuses the harness's verifier, which has fewer than 4,096 iterations.
+    let password = format!("ALTER ROLE {APP_USER} PASSWORD '{APP_PASSWORD}'");
+    cluster.superuser(cluster.primary().await.index).await.must(&password).await;
     let hosts = cluster.endpoints().into_iter().map(|at| format!("{}:{}", at.host, at.port));
     let hosts = hosts.collect::<Vec<_>>().join(",");
     let finds = || async {

@@ -114,6 +114,13 @@ fn cut_off_primary_is_read_only_until_its_lease_is_renewed() {
         // Without one of the standbys there is no read quorum, and so no failover.
         let standby = (primary.index + 1) % 3;
         cluster.network().cut_from_peers(standby);
+        // Its last report may say that the primary is down, because links are cut one at a time.
+        cluster
+            .eventually("the standby's last report has expired", |status| {
+                (status.member(&cluster.nodes[standby].member)?.reachability != "reporting")
+                    .then_some(())
+            })
+            .await;
         cluster.network().cut_from_peers(primary.index);
         until("new sessions are read-only", HEAL_TIMEOUT, || async {
             let conn = Conn::open(&any).await.ok()?;

@@ -117,7 +117,9 @@ fn start_controller_from(archive: &str) -> Generation {
         until("the node is the Raft leader", || node.role().get().established).await;
         assert!(node.metrics().term > found.vote_term, "the node must not reuse a term");
         assert_eq!(*node.applied().get().state, saved.state);
-        let reply = node.propose(add(), SHORT_TIMEOUT).await.unwrap();
+        let mut create = add();
+        create.cluster = quorate_types::ClusterName::new("unreleased").unwrap();
+        let reply = node.propose(create, SHORT_TIMEOUT).await.unwrap();
         assert!(matches!(reply, CommandReply::Applied { .. }), "{reply:?}");
         node.shutdown().await;
     });
