@@ -684,6 +684,7 @@ impl Client {
         F: FnMut(Connection) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
+        let mut earlier_refusal = None;
         loop {
             let mut unreachable = Vec::new();
             let mut refusal = None;
@@ -778,10 +779,13 @@ impl Client {
             }
             // The cached leader may be gone, so try all endpoints next time.
             self.leader = None;
+            // A round that the deadline cut short does not show that the endpoints are down.
+            let refusal = refusal.or(earlier_refusal.filter(|_| Instant::now() >= deadline));
             let Some(refusal) = refusal else { return Err(Error::Unreachable(unreachable)) };
             if Instant::now() + RETRY_BACKOFF >= deadline {
                 return Err(Error::NoLeader(refusal));
             }
+            earlier_refusal = Some(refusal);
             sleep(RETRY_BACKOFF).await;
         }
     }

@@ -755,6 +755,25 @@ async fn repeated_request_is_idempotent() {
 }
 
 #[tokio::test]
+async fn a_last_attempt_that_times_out_does_not_hide_the_missing_leader() {
+    let lone = FakeServer::new(FakeNode::follower_of(None)).await;
+    let mut client = Client::new(&[lone.address.to_string()], Duration::from_secs(4)).unwrap();
+    let mut attempts = 0;
+    let result = client.read(|mut connection| {
+        attempts += 1;
+        let stalls = attempts > 1;
+        async move {
+            if stalls {
+                std::thread::sleep(Duration::from_secs(4));
+                std::future::pending::<()>().await;
+            }
+            connection.list_nodes(v1::ListNodesRequest {}).await
+        }
+    });
+    assert!(matches!(result.await, Err(quorate_client::Error::NoLeader(_))));
+}
+
+#[tokio::test]
 async fn client_reports_no_leader_and_refusals() {
     let lone = FakeServer::new(FakeNode::follower_of(None)).await;
     let short = Duration::from_secs(2);
