@@ -71,13 +71,12 @@ test-all: setup ## the gate: `make test`, then `make test-rest`
 	scripts/with-test-report.sh $(MAKE) -j1 ONLY= test test-rest
 
 # Tests of servers wait much of the time, so the lints run beside them at idle priority.
-test-rest: setup native ## all other cluster tests, drivers, browser, mutants, MinIO, two other majors, and lints
+test-rest: setup native ## all other cluster tests, drivers, browser, mutants, MinIO and lints
 	scripts/get-minio.sh >/dev/null
 	cargo nextest run $(ALL) --no-run
-	scripts/with-background-make.sh test-background \
+	QUORATE_RESERVED_SLOTS=1 scripts/with-background-make.sh test-background \
 		scripts/nextest.sh --profile quick --ignore-default-filter -E 'not default()'
 	$(MAKE) test-s3
-	scripts/test-majors.sh --short
 
 test-background: verify
 	cargo test $(ALL) --doc
@@ -92,7 +91,7 @@ test-slow: setup native ## run the ignored tests that no other target runs
 test-simulated: native ## run the model checker and the simulations of the gate, with twice the seeds
 	QUORATE_SIM_FULL=1 scripts/nextest.sh -E 'test(/^(quick|gate)::/)'
 
-test-majors: setup native ## run the tests that start servers against other major versions: MAJORS="14 18"
+test-majors: setup native ## run the tests that start servers against other major versions: MAJORS="14 18" or --short
 	scripts/test-majors.sh $(MAJORS)
 
 test-s3: native ## test backups against a real S3 server: MinIO, which is downloaded if necessary

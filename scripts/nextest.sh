@@ -10,7 +10,7 @@ cd "$root"
 
 # Tests of servers wait half of the time. More of them take longer in total, because a waiting cluster uses CPU time too.
 # Each may use a gigabyte of memory, mostly for its tmpfs.
-slots=$((2 * $(nproc)))
+slots=$((2 * $(nproc) - ${QUORATE_RESERVED_SLOTS:-0}))
 memory_gb=$(awk '$1 == "MemAvailable:" { print int($2 / 1048576) + 1 }' /proc/meminfo)
 export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$((slots < memory_gb ? slots : memory_gb))}
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
