@@ -7,7 +7,7 @@
 use std::ffi::OsStr;
 use std::fmt;
 
-/// Environment variable that makes [`skip!`] fail. Unset, empty and `0` allow skipping.
+/// Environment variable that makes `skip!` fail. Unset, empty and `0` allow skipping.
 pub const NO_SKIP: &str = "QUORATE_NO_SKIP";
 
 /// Environment variable with the file for the reason of a skip. `scripts/run-test.sh` sets it.
@@ -43,7 +43,7 @@ macro_rules! skip_version {
     }};
 }
 
-/// Like [`skip!`], but does not return: for a test that omits only some of its checks.
+/// Like `skip!`, but does not return: for a test that omits only some of its checks.
 #[macro_export]
 macro_rules! skip_part {
     ($($message:tt)+) => {

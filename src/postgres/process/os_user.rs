@@ -671,6 +671,7 @@ mod tests {
 
     #[tokio::test]
     async fn isolated_command_has_no_network_and_low_priority() {
+        quorate_testkit::Capability::UserNamespaces.require();
         let user = OsUser::resolve(nix::unistd::geteuid().is_root().then_some("nobody")).unwrap();
         let script = "tail -n +3 /proc/net/dev | cut -d: -f1; nice";
         let shell = Command::new(Path::new("/bin/sh"), &user, LONG).args(["-c", script]);

@@ -100,7 +100,9 @@ async fn closed_control_plane_enforces_roles() {
         let found = log.as_array().unwrap().iter().find(|entry| entry["text"] == text);
         found.unwrap_or_else(|| panic!("{text} in {log}"))["caller"].as_str().unwrap().to_owned()
     };
-    assert!(by("closed the API to callers without an API token").starts_with("root on n2"));
+    let closer = by("closed the API to callers without an API token");
+    let is_root = quorate_testkit::Capability::Root.is_available();
+    assert!(closer.contains(" on n2") && closer.starts_with("root ") == is_root, "{closer}");
     let pauses: Vec<&str> = log
         .as_array()
         .unwrap()

@@ -296,6 +296,7 @@ fn finds_symlinked_unit() {
 
 #[tokio::test]
 async fn disables_all_debian_clusters_on_the_directory() {
+    quorate_testkit::Capability::Root.require();
     let host = TestHost::new();
     std::fs::create_dir(host.path("etc/15/twin")).unwrap();
     host.put("etc/15/twin/postgresql.conf", &host.get("etc/15/shop/postgresql.conf"));
@@ -357,6 +358,7 @@ fn missing_privileges_give_a_hint() {
 
 #[tokio::test]
 async fn disable_and_undo_are_idempotent() {
+    quorate_testkit::Capability::Root.require();
     let host = TestHost::new();
     host.put("vendor/postgresql@.service", "");
     let old = "# a comment\nauto\n";
@@ -394,6 +396,7 @@ async fn disable_and_undo_are_idempotent() {
 
 #[tokio::test]
 async fn failed_or_ineffective_mask_is_an_error() {
+    quorate_testkit::Capability::Root.require();
     let host = TestHost::new();
     host.put("vendor/postgresql@.service", "");
     let mode = std::fs::Permissions::from_mode(0o755);
