@@ -26,7 +26,6 @@ async fn two_members_and_a_witness() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: make test-majors"]
 async fn one_member() {
     let options = Options { nodes: 1, ..options() };
     let Some(fixture) = Fixture::start("one_member", options).await else { return };
