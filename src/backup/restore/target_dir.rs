@@ -216,17 +216,35 @@ fn postgres_processes() -> impl Iterator<Item = (u32, PathBuf)> {
     })
 }
 
+/// Reads a link of a process in `/proc`. Without `CAP_SYS_PTRACE`, as in a container, even root may
+/// do that only under the IDs of the process.
+fn read_as_owner<T: Send>(link: &Path, read: fn(&Path) -> io::Result<T>) -> Option<T> {
+    read(link).ok().or_else(|| {
+        let owner = fs::symlink_metadata(link).ok()?;
+        let switched = || {
+            // SAFETY: both calls take only integers, and affect only this short-lived thread.
+            unsafe {
+                libc::setfsgid(owner.gid());
+                libc::setfsuid(owner.uid());
+            }
+            read(link).ok()
+        };
+        std::thread::scope(|scope| scope.spawn(switched).join().ok()?)
+    })
+}
+
 /// The data directories of the servers that run on this machine.
 pub fn running_data_dirs() -> BTreeSet<PathBuf> {
-    postgres_processes().filter_map(|(_, cwd)| fs::read_link(cwd).ok()).collect()
+    postgres_processes().filter_map(|(_, cwd)| read_as_owner(&cwd, Path::read_link)).collect()
 }
 
 /// Returns the PID of a PostgreSQL process that uses this data directory.
 pub fn server_in(data: &Path) -> Option<u32> {
     let own = fs::metadata(data).ok()?;
     let is_own = |dir: fs::Metadata| (dir.dev(), dir.ino()) == (own.dev(), own.ino());
-    postgres_processes()
-        .find_map(|(process, cwd)| fs::metadata(cwd).is_ok_and(is_own).then_some(process))
+    postgres_processes().find_map(|(process, cwd)| {
+        read_as_owner(&cwd, Path::metadata).is_some_and(is_own).then_some(process)
+    })
 }
 
 /// The symbolic links of the data directory for tablespaces and WAL, with their targets.
