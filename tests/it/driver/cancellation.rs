@@ -99,13 +99,22 @@ async fn written_settings_are_reloaded() {
     let duty = maintenance_duty(&[]);
     let first = retry_until_ready("maintenance", || a.db.maintain(&duty)).await;
     assert_eq!(first.settings.revision, 1);
-    let mut wanted = MaintenanceInput { revision: 2, ..maintenance_duty(&[]) };
-    wanted.spec.parameters.insert("work_mem".into(), "5MB".into());
     let file = a.settings.layout.pgdata.join("quorate.spec.conf");
-    let written = || std::fs::read_to_string(&file).unwrap().contains("work_mem = '5MB'");
-    cancel_when(a.db.maintain(&wanted), written).await;
-    assert_ne!(a.session().setting("work_mem").await.unwrap().as_deref(), Some("5MB"));
-    let upkeep = retry_until_ready("maintenance", || a.db.maintain(&wanted)).await;
-    assert_eq!(upkeep.settings.revision, 2);
-    assert_eq!(a.session().setting("work_mem").await.unwrap().as_deref(), Some("5MB"));
+    // The write and the reload can happen within one poll, and the cancellation is then too late.
+    for revision in 2..30 {
+        let value = format!("{}MB", revision + 3);
+        let mut wanted = MaintenanceInput { revision, ..maintenance_duty(&[]) };
+        wanted.spec.parameters.insert("work_mem".into(), value.clone());
+        let line = format!("work_mem = '{value}'");
+        let written = || std::fs::read_to_string(&file).unwrap().contains(&line);
+        cancel_when(a.db.maintain(&wanted), written).await;
+        let when_canceled = a.session().setting("work_mem").await.unwrap();
+        let upkeep = retry_until_ready("maintenance", || a.db.maintain(&wanted)).await;
+        assert_eq!(upkeep.settings.revision, revision);
+        assert_eq!(a.session().setting("work_mem").await.unwrap().as_ref(), Some(&value));
+        if when_canceled != Some(value) {
+            return;
+        }
+    }
+    panic!("no cancellation came between the write and the reload");
 }
