@@ -27,9 +27,12 @@ impl FeatureLevel {
     pub const SECOND: Self = Self(1);
     /// Feature level that adds failover readiness, with its commands, events and alarms.
     pub const THIRD: Self = Self(2);
+    /// Feature level that adds node identities and replicated flush LSNs, with their commands,
+    /// events and alarms.
+    pub const FOURTH: Self = Self(3);
     /// Highest level that this version supports. A release adds at most one level, however many
     /// features it has.
-    pub const KNOWN: Self = Self::THIRD;
+    pub const KNOWN: Self = Self::FOURTH;
 
     /// Whether this is the lowest feature level for rolling upgrades. It is not serialized, because
     /// older versions have no such field.
