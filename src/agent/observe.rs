@@ -4,9 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_domain::member::reconcile::ProcessState;
+use quorate_domain::member::replay::{ReplayActivity, ReplayPoll, ReplayStatus};
 use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
+use quorate_domain::status::local_member::ServerDetails;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Runtime};
+use quorate_types::BootTime;
 
 use crate::driver::{Database, ServerStatus};
 use crate::shared::{MemberContext, MemberRuntime};
@@ -35,12 +38,14 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
                 };
                 let lacks = lacking.is_some();
                 let drifts = matches!(&status, ServerStatus::Primary { drift: Some(_), .. });
+                let (server, now) = (shared.database.server(), shared.clock.now());
                 let changed = {
                     let inner = &mut *shared.lock();
                     if inner.postmaster.guard != guard {
                         // The response is from a server that has since exited.
                         continue;
                     }
+                    inner.track_replay(&status, server, now);
                     inner.apply_status(status, was_standby)
                 };
                 let still_lacks_wal = shared.lock().findings.source_lacks_wal;
@@ -76,6 +81,31 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
 }
 
 impl MemberRuntime {
+    fn track_replay(&mut self, status: &ServerStatus, server: ServerDetails, at: BootTime) {
+        let ServerStatus::Standby { replay, flushed, streaming, .. } = status else { return };
+        // After a restart, PostgreSQL does not know where its local WAL ends until it gets there.
+        let replays_local_wal =
+            server.received.is_none() && matches!(server.replay, ReplayActivity::Replaying(_));
+        let earlier = self.findings.flushed.as_ref().filter(|_| replays_local_wal);
+        self.postmaster.replay.record(ReplayPoll {
+            at,
+            replayed: *replay,
+            flushed: earlier.map_or(*flushed, |durable| durable.lsn.max(*flushed)),
+            streaming: streaming.is_some(),
+            activity: server.replay,
+        });
+    }
+
+    /// Returns the replay backlog as of the last successful poll.
+    pub fn replay_status(&self) -> Option<ReplayStatus> {
+        match self.process {
+            ProcessState::Following { .. } | ProcessState::Sealed { position: None, .. } => {
+                self.postmaster.replay.status()
+            }
+            _ => None,
+        }
+    }
+
     /// Stores the observed server status. Returns whether it has changed significantly.
     fn apply_status(&mut self, status: ServerStatus, was_standby: bool) -> bool {
         self.postmaster.was_ready |= !matches!(status, ServerStatus::Starting);

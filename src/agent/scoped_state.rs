@@ -2,6 +2,7 @@
 //! Each group is reset as a whole.
 
 use quorate_domain::member::data_identity::DurableLsn;
+use quorate_domain::member::replay::ReplayTracker;
 use quorate_domain::protocol::lease::HolderLease;
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::spec::SettingsReport;
@@ -29,6 +30,7 @@ pub(super) struct PostmasterState {
     pub was_ready: bool,
     /// PostgreSQL's last observed role and replication status.
     pub status: Option<ServerStatus>,
+    pub replay: ReplayTracker,
     /// Whether and how the server accepts clients.
     pub service: ClientAvailability,
     /// Progress of this PostgreSQL server in applying the cluster's configured settings.

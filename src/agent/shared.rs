@@ -417,6 +417,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             archived: self.database.archived(),
             backups: self.database.backups(),
             replaying: inner.replaying(),
+            replay: inner.replay_status(),
             service: ClientAvailability {
                 readies: inner.postmaster.service.readies || self.database.is_stopping(),
                 shutdown_ms: inner.handover.as_ref().map(|h| h.age_ms(self.clock.now())),

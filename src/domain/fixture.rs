@@ -134,6 +134,7 @@ pub fn report(name: &str, condition: MemberCondition) -> MemberReport {
         about: NodeInfo { level: FeatureLevel::KNOWN, ..NodeInfo::default() },
         archived: None,
         replaying: None,
+        replay: None,
         settings: Default::default(),
     }
 }

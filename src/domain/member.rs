@@ -10,6 +10,7 @@ pub mod member_record;
 pub mod promotion;
 pub mod readiness;
 pub mod reconcile;
+pub mod replay;
 pub mod restore;
 pub mod standby_cluster;
 pub mod upgrade;

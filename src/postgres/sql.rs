@@ -6,6 +6,7 @@ pub mod ping;
 pub mod probe;
 pub mod readiness;
 pub mod remote;
+pub mod replay;
 pub mod session;
 pub mod slot_xmin;
 pub mod status;

@@ -234,6 +234,7 @@ fn report(condition: MemberCondition) -> MemberReport {
         about: Default::default(),
         archived: None,
         replaying: None,
+        replay: None,
         settings: Default::default(),
     }
 }

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::member::logical_slots::SLOT_RESTART;
 use crate::member::readiness::AUTOMATIC_RESTART;
+use crate::member::replay::ReplayStatus;
 use crate::member::upgrade::OldData;
 use crate::mutant::{self, Mutant};
 use crate::plan::FAILED_PROMOTION_TTL;
@@ -147,6 +148,9 @@ pub struct MemberReport {
     /// failover. Shows that the member is neither missing nor stuck.
     #[serde(default)]
     pub replaying: Option<Lsn>,
+    /// On a standby: its replay backlog. `None` if replay keeps up, and from older versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replay: Option<ReplayStatus>,
     #[serde(default)]
     pub service: ClientAvailability,
     /// Replication slots that clients use, or could use after a promotion; at most

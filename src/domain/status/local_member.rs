@@ -4,6 +4,7 @@
 use quorate_types::pg_status::ClientLoad;
 use quorate_types::{BootTime, ClusterName, Epoch, Lsn, MemberName, OpenTransaction, Tags};
 
+use crate::member::replay::ReplayActivity;
 use crate::protocol::lease::HolderLease;
 use crate::state::observation::MemberReport;
 
@@ -41,7 +42,7 @@ impl LocalMember {
     }
 }
 
-/// Status details read from PostgreSQL, for display only.
+/// Status details read from PostgreSQL, for display and estimates.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServerDetails {
     /// Postmaster start time, in microseconds since 1970; 0 if unknown.
@@ -50,6 +51,8 @@ pub struct ServerDetails {
     pub received: Option<Lsn>,
     /// Whether replay is paused.
     pub paused: bool,
+    /// On a standby: what its startup process is doing.
+    pub replay: ReplayActivity,
     /// Commit time of the last replayed transaction, in microseconds since 1970.
     pub replayed_us: Option<i64>,
     /// Replication connections that stream from this server.

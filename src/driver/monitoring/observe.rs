@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use quorate_agent::driver::ServerStatus;
 use quorate_agent::steps::following::{self, UPSTREAM_QUERY_TIMEOUT};
+use quorate_domain::member::replay::{ReplayActivity, ReplayCause};
 use quorate_domain::state::observation::StandbyProgress;
 use quorate_domain::status::local_member::{ReplicationConnection, ServerDetails};
 use quorate_postgres::config::standby_names::{self, StandbyNames};
@@ -53,12 +54,20 @@ impl PgDatabase {
             }
             Err(e) => return Err(error::sql(e)),
         };
+        let mut server = role_status.server();
+        if let RoleStatus::Standby(status) = &role_status
+            && let ReplayActivity::Replaying(ReplayCause::Query { session: blocker }) =
+                &mut server.replay
+        {
+            // The status is valid without the session's name.
+            *blocker = Box::pin(session.blocking_session(status)).await.ok().flatten();
+        }
         self.observer_session.put(session);
         let primary = matches!(role_status, RoleStatus::Primary(..));
         {
             let mut memory = self.state.lock_unpoisoned();
             memory.process.known_status = LastObservation { answered: true, primary };
-            memory.process.server = role_status.server();
+            memory.process.server = server;
         }
         match role_status {
             RoleStatus::Primary(status, _) => {
@@ -128,7 +137,7 @@ enum RoleStatus {
 }
 
 impl RoleStatus {
-    /// Extracts the PostgreSQL status details that are used only for display.
+    /// Extracts the PostgreSQL status details that are used for display and estimates.
     fn server(&self) -> ServerDetails {
         let (status, (load, oldest)) = match self {
             Self::Standby(status) => {
@@ -136,6 +145,11 @@ impl RoleStatus {
                     started_us: status.postmaster_start_us,
                     received: status.receive,
                     paused: status.replay_paused,
+                    replay: ReplayActivity::from_wait_event(
+                        status.startup_wait_type.as_deref(),
+                        status.startup_wait.as_deref(),
+                        status.replay_paused,
+                    ),
                     replayed_us: status.last_replayed_commit_us,
                     ..ServerDetails::default()
                 };

@@ -87,6 +87,7 @@ pub fn report(
         about: Default::default(),
         archived: None,
         replaying: None,
+        replay: None,
         aside: match input.rarely() {
             true => vec![SetAsideDir {
                 path: input.text(),
