@@ -32,6 +32,7 @@ mod settings;
 pub mod slots;
 pub mod source;
 pub mod stop;
+pub mod walsender_reload;
 mod walsenders;
 
 use std::future::Future;
@@ -88,14 +89,7 @@ pub trait Server: Send {
     /// Returns the timeline that a primary writes. Exact from the end of recovery on.
     fn current_timeline(&mut self) -> impl Future<Output = Result<Timeline>> + Send;
 
-    /// Returns when this session loaded its settings, in microseconds since 1970 on the server's
-    /// clock.
-    fn loaded_us(&mut self) -> impl Future<Output = Result<i64>> + Send;
-
     // ---- commands ----
-
-    /// Signals every PostgreSQL process to reload its settings, without waiting for them to do so.
-    fn reload(&mut self) -> impl Future<Output = Result<()>> + Send;
 
     /// Resumes paused WAL replay.
     fn resume_replay(&mut self) -> impl Future<Output = Result<()>> + Send;

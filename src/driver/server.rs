@@ -96,14 +96,6 @@ impl steps::Server for PgServer<'_> {
         self.session.current_timeline().await.map_err(error::sql)
     }
 
-    async fn loaded_us(&mut self) -> Result<i64> {
-        self.session.conf_load_time_us().await.map_err(error::sql)
-    }
-
-    async fn reload(&mut self) -> Result<()> {
-        self.session.reload().await.map_err(error::sql)
-    }
-
     async fn resume_replay(&mut self) -> Result<()> {
         self.session.resume_replay().await.map_err(error::sql)
     }

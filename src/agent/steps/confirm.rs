@@ -14,11 +14,12 @@ use tracing::info;
 
 use super::barrier::{self, BarrierStandby};
 use super::settings::apply_primary_settings;
-use super::walsenders::{NAMES_CHANGED, WalsenderConfig, WalsenderRestart};
+use super::walsender_reload::refresh_walsenders;
+use super::walsenders::{NAMES_CHANGED, WalsenderConfig, WalsenderRefresh};
 use super::{Driver, Result, Server, validate_sync_config};
 use crate::driver::Error;
 
-/// Timeout of each of the barrier's two steps: replacing outdated walsenders, and waiting for
+/// Timeout of each of the barrier's two steps: checking the walsenders, and waiting for
 /// standbys to acknowledge an LSN.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -51,6 +52,13 @@ pub async fn confirm<RT: Runtime, D: Driver>(
             driver.create_slot(server, member, !writes_open).await?;
         }
     }
+    let to_standby = |member: &MemberName| BarrierStandby {
+        member: member.clone(),
+        slot: member.slot_name(),
+        name: driver.standby_name(member, sync.private),
+    };
+    let standbys: Vec<_> = sync.members.iter().map(to_standby).collect();
+    let wanted = sync.w as usize;
     if !known || !names_in_effect {
         if !names_in_effect {
             // No walsender is known to use the setting any more. That must also hold if this call
@@ -59,26 +67,24 @@ pub async fn confirm<RT: Runtime, D: Driver>(
         }
         apply_primary_settings::<RT, D>(driver, server, epoch, sync, !writes_open).await?;
         let terminated = {
-            let mut refreshing = WalsenderRestart::resume(driver, &refreshed);
-            let (names, stale) = (&refreshed.names, &mut refreshing.old);
-            barrier::refresh_walsenders::<RT, _>(server, names, stale, BARRIER_TIMEOUT).await?
+            let mut refreshing = WalsenderRefresh::resume(driver, &refreshed);
+            refresh_walsenders::<RT, _>(
+                server,
+                wanted,
+                &standbys,
+                &mut refreshing.old,
+                BARRIER_TIMEOUT,
+            )
+            .await?
         };
         info!(
             %sync, ended = terminated.len(),
             "all walsenders use the new synchronous_standby_names"
         );
-        // Do this once per setting: a retry of the barrier must not disconnect the standbys again.
         driver.walsenders(|known| known.mark_applied(refreshed.clone()));
     }
     // Commits that are already waiting are reevaluated when the standbys report a later record.
     let lsn = server.emit_wal_record().await?;
-    let to_standby = |member: &MemberName| BarrierStandby {
-        member: member.clone(),
-        slot: member.slot_name(),
-        name: driver.standby_name(member, sync.private),
-    };
-    let standbys: Vec<_> = sync.members.iter().map(to_standby).collect();
-    let wanted = sync.w as usize;
     let acknowledged =
         barrier::await_flush::<RT, _>(server, lsn, wanted, &standbys, BARRIER_TIMEOUT).await;
     if let Err(e) = acknowledged {

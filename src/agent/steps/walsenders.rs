@@ -1,11 +1,11 @@
 //! Tracks which `synchronous_standby_names` value the walsenders run with.
 //!
 //! PostgreSQL does not expose how many acknowledgments a walsender requires. The value is therefore
-//! known only after all walsenders that predate the setting have been terminated.
+//! known only after all walsenders that predate the setting have reloaded or exited.
 
 use quorate_types::GuardId;
 
-use super::barrier::StaleWalsenders;
+use super::walsender_reload::StaleWalsenders;
 use super::{Driver, Result};
 use crate::driver::Error;
 
@@ -22,12 +22,12 @@ pub(super) struct WalsenderConfig {
 }
 
 /// What the agent knows about the `synchronous_standby_names` value that one server's walsenders
-/// use. Safety does not depend on it: if it is lost, the walsenders are restarted again.
+/// use. Safety does not depend on it: if it is lost, the walsenders are checked again.
 #[derive(Debug, Default)]
 pub struct WalsenderState {
-    /// The `synchronous_standby_names` value for which all walsenders were restarted.
+    /// The `synchronous_standby_names` value that all walsenders have loaded.
     applied: Option<WalsenderConfig>,
-    /// The `synchronous_standby_names` value for which walsenders are being restarted, and the
+    /// The `synchronous_standby_names` value for which walsenders are being checked, and the
     /// walsenders that predate it.
     pending: Option<(WalsenderConfig, StaleWalsenders)>,
     /// Reason why the synchronous replication configuration must be applied and verified again
@@ -37,7 +37,7 @@ pub struct WalsenderState {
 
 impl WalsenderState {
     /// Records that `synchronous_standby_names` was changed outside Quorate. Walsenders may have
-    /// loaded that value, so all are restarted, and the standbys must then acknowledge a new WAL
+    /// loaded that value, so all are checked, and the standbys must then acknowledge a new WAL
     /// record (a barrier).
     pub fn invalidate(&mut self, reason: &str) {
         *self = Self { invalid_reason: Some(reason.to_owned()), ..Self::default() };
@@ -88,16 +88,15 @@ pub(super) fn ensure_config_applied(driver: &impl Driver, wanted: &WalsenderConf
     }
 }
 
-/// A restart of the walsenders that is in progress, to make them use a new
-/// `synchronous_standby_names`. Its state is saved on drop, so that an interrupted restart does not
-/// terminate the new walsenders again.
-pub(super) struct WalsenderRestart<'a, D: Driver> {
+/// A running check that the walsenders use a new `synchronous_standby_names`. Its state is saved on
+/// drop, so that the next attempt continues it.
+pub(super) struct WalsenderRefresh<'a, D: Driver> {
     driver: &'a D,
     config: WalsenderConfig,
     pub old: StaleWalsenders,
 }
 
-impl<'a, D: Driver> WalsenderRestart<'a, D> {
+impl<'a, D: Driver> WalsenderRefresh<'a, D> {
     pub fn resume(driver: &'a D, config: &WalsenderConfig) -> Self {
         let pending = driver.walsenders(|state| state.pending.take());
         let pending = pending.filter(|(r, _)| r == config);
@@ -106,7 +105,7 @@ impl<'a, D: Driver> WalsenderRestart<'a, D> {
     }
 }
 
-impl<D: Driver> Drop for WalsenderRestart<'_, D> {
+impl<D: Driver> Drop for WalsenderRefresh<'_, D> {
     fn drop(&mut self) {
         let pending = (self.config.clone(), std::mem::take(&mut self.old));
         self.driver.walsenders(|state| state.pending = Some(pending));

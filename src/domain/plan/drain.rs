@@ -116,7 +116,7 @@ impl DrainStatus<'_> {
     /// are shutting down have stopped.
     fn remaining_standbys(&self, primary: &MemberName, node: &NodeName) -> usize {
         let remains = |name: &MemberName| {
-            // Every change of the synchronous standbys disconnects all of them for a moment.
+            // A standby may be reconnecting.
             let streamed = self.observed.last_streaming.get(name);
             streamed.is_some_and(|at| self.now.since(*at) <= REPORT_TTL)
                 && matches!(self.condition(name), Some(MemberCondition::Standby(v)) if v.counts)

@@ -422,7 +422,7 @@ pub(super) fn target_problems(
         problems.push(OperationProblem::NotReporting(primary.clone()));
         return problems;
     };
-    // Every change of the synchronous standbys disconnects them for a moment, so reports count too.
+    // A standby may be reconnecting, so reports count too.
     let is_up = |name: &MemberName| {
         name == primary
             || view.standbys.get(name).is_some_and(|progress| progress.streaming)

@@ -15,9 +15,8 @@ pub const RECONNECT_GRACE: Duration = Duration::from_secs(5);
 /// Whether a standby streamed a moment ago, is not known to stream now, and has not reported a
 /// failure.
 ///
-/// This is routine: the primary terminates every walsender when the synchronous standbys change,
-/// and an agent that restarts reports nothing for a moment. A request should wait instead of being
-/// refused.
+/// This is routine: a new `primary_conninfo` restarts the WAL receiver, and an agent that restarts
+/// reports nothing for a moment. A request should wait instead of being refused.
 pub fn standby_is_reconnecting(
     state: &ClusterState,
     observed: &Observations,

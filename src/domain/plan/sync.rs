@@ -108,7 +108,7 @@ impl PlanPass<'_> {
         if target.same_as(current) {
             return None;
         }
-        // A change briefly disconnects the standbys. While enough of them acknowledge, delay
+        // A change makes every backend reload. While enough standbys acknowledge, delay
         // additions until the new primary's clients have reconnected.
         let only_adds = target.w == current.w && target.members.is_superset(&current.members);
         if active && only_adds && early && acknowledging >= current.w as usize {

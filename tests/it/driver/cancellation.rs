@@ -18,10 +18,10 @@ async fn cancel_when<T>(work: impl Future<Output = T>, mut condition: impl FnMut
     assert!(canceled.await, "the future completed before it could be canceled");
 }
 
-/// A barrier that is canceled between the reload and the termination of the old walsenders does not
+/// A barrier that is canceled between the reload and the check of the walsenders does not
 /// count, and writes stay closed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn canceled_barrier_restarts_walsenders_on_retry() {
+async fn canceled_barrier_is_repeated() {
     let env = DriverEnv::new();
     let (a, _, lineage) = first_primary(&env).await;
     let duty = maintenance_duty(&["b"]);
@@ -33,7 +33,11 @@ async fn canceled_barrier_restarts_walsenders_on_retry() {
     retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
     let walsender = || async {
         let status = a.session().primary_status().await.unwrap();
-        status.walsenders.iter().find(|w| w.application_name == "b").map(|w| w.pid)
+        status
+            .walsenders
+            .iter()
+            .find(|w| w.application_name == "b")
+            .map(|w| (w.pid, w.sync_priority))
     };
     let names = "synchronous_standby_names";
     let in_force = async |wanted: &str| {
@@ -68,15 +72,10 @@ async fn canceled_barrier_restarts_walsenders_on_retry() {
     }
     session.query("ROLLBACK").await.unwrap();
     in_force(&config.standby_names_setting()).await;
-    assert_eq!(
-        walsender().await,
-        Some(before),
-        "the call was canceled before the walsender restart"
-    );
     let opened = a.db.open_writes(Epoch(2), &config, &spec).await;
     assert!(matches!(opened, Err(Error::Unconfirmed(_))), "{opened:?}");
     retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
-    assert_ne!(eventually("b streams again", walsender).await, before);
+    assert_eq!(walsender().await, Some(before));
     retry_until_ready("open", || a.db.open_writes(Epoch(2), &config, &spec)).await;
 
     // Writes cannot be opened after the setting was changed, either.
@@ -85,9 +84,8 @@ async fn canceled_barrier_restarts_walsenders_on_retry() {
     in_force("").await;
     let opened = a.db.open_writes(Epoch(2), &config, &spec).await;
     assert!(matches!(opened, Err(Error::Unconfirmed(_))), "{opened:?}");
-    let before = walsender().await;
     retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
-    assert_ne!(walsender().await, before);
+    assert_eq!(walsender().await, Some(before));
 }
 
 /// If maintenance is canceled between writing the settings and reloading them, the next run reloads

@@ -144,7 +144,7 @@ async fn frozen_standby_does_not_block_a_switchover() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn retried_barrier_terminates_walsenders_only_once() {
+async fn barrier_terminates_only_a_hung_walsender_that_commits_do_not_need() {
     let env = DriverEnv::new();
     let (a, _, lineage) = first_primary(&env).await;
     let b = env.member("b").await;
@@ -156,24 +156,26 @@ async fn retried_barrier_terminates_walsenders_only_once() {
     };
     let (config, spec) = (sync_config(2, &["b"]), spec());
     let before = walsender().await;
-    let frozen = FrozenProcess::new(find_pid(&b, "walreceiver"));
-    // The walsender of the frozen standby was terminated, and the standby cannot reconnect.
-    let late = a.db.confirm_sync(Epoch(2), &config, false, &spec).await.unwrap_err();
-    assert!(matches!(late, Error::TimedOut { .. }), "{late}");
-    drop(frozen);
-    let back = eventually("the standby reconnects", || async {
-        let pid = walsender().await;
-        (pid.is_some() && pid != before).then_some(pid)
-    })
-    .await;
-    retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &config, false, &spec)).await;
-    retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &config, false, &spec)).await;
-    assert_eq!(walsender().await, back);
-    // A different setting restarts the walsender.
-    let none = sync_config(2, &[]);
-    retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &none, false, &spec)).await;
+    let confirm = async |config| {
+        retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), config, false, &spec)).await
+    };
+    let confirm_while_hung = async |config| {
+        let _frozen = FrozenProcess::new(find_pid(&a, "walsender"));
+        for _ in 0..2 {
+            let late = a.db.confirm_sync(Epoch(2), config, false, &spec).await.unwrap_err();
+            assert!(matches!(late, Error::TimedOut { .. }), "{late}");
+        }
+    };
+    let (wider, none) = (sync_config(2, &["b", "c"]), sync_config(2, &[]));
+    confirm(&config).await;
+    confirm_while_hung(&wider).await;
+    confirm(&wider).await;
+    assert_eq!(walsender().await, before);
+
+    confirm_while_hung(&none).await;
+    confirm(&none).await;
     eventually("a new walsender starts", || async {
-        walsender().await.filter(|pid| Some(*pid) != back)
+        walsender().await.filter(|pid| Some(*pid) != before)
     })
     .await;
 }

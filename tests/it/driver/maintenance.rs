@@ -347,7 +347,7 @@ async fn manual_setting_changes_are_reverted() {
         assert!(!fs::read_to_string(&auto).unwrap().contains("synchronous_standby_names"));
         let status = a.session().primary_status().await.unwrap();
         assert_eq!(status.synchronous_standby_names, config.standby_names_setting());
-        assert_ne!(walsender().await, before, "every walsender was restarted");
+        assert_eq!(walsender().await, before, "the standby stays connected");
         assert_eq!(
             notice_codes(&run_maintenance(&a, &maintenance_duty(&["b"])).await),
             [NoticeCode::SettingsRepaired]

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_agent::steps::barrier::{self, BarrierStandby, await_flush, refresh_walsenders};
+use quorate_agent::steps::barrier::{self, BarrierStandby, await_flush};
+use quorate_agent::steps::walsender_reload::{StaleWalsenders, refresh_walsenders};
 use quorate_host::runtime::BootRuntime;
 use quorate_postgres::config::conf::ReplicationRole;
 use quorate_postgres::files;
@@ -175,25 +176,13 @@ async fn barrier_identifies_standbys_by_slot_not_by_name() {
     a.set_synchronous(2, &[&b, &c]);
     a.become_role(ReplicationRole::Primary { epoch: Epoch(2), read_only: false }).await;
     let before = a.session.primary_status().await.unwrap();
-    let names = a.settings.synchronous.render();
-    let mut old = barrier::StaleWalsenders::default();
-    let ended =
-        refresh_walsenders::<BootRuntime, _>(&mut a.server(), &names, &mut old, TEST_TIMEOUT)
-            .await
-            .unwrap();
-    assert_eq!(ended.len(), 2);
+    let mut stale = StaleWalsenders::default();
+    refresh_walsenders::<BootRuntime, _>(&mut a.server(), 2, &confirmers, &mut stale, TEST_TIMEOUT)
+        .await
+        .unwrap();
     let after = a.session.primary_status().await.unwrap();
-    assert!(after.walsenders.iter().all(|w| before.walsenders.iter().all(|o| o.pid != w.pid)));
-    // No walsender from before the change is left.
-    let again =
-        refresh_walsenders::<BootRuntime, _>(&mut a.server(), &names, &mut old, TEST_TIMEOUT)
-            .await
-            .unwrap();
-    assert!(again.is_empty(), "{again:?}");
-    let limit = Duration::from_millis(200);
-    let mut old = barrier::StaleWalsenders::default();
-    let wrong = refresh_walsenders::<BootRuntime, _>(&mut a.server(), "x", &mut old, limit).await;
-    assert!(matches!(wrong, Err(barrier::Error::NotInEffect { .. })), "{wrong:?}");
+    let kept = after.walsenders.iter().filter(|w| before.walsenders.iter().any(|o| o.pid == w.pid));
+    assert_eq!(kept.filter(|w| w.sync_priority > 0).count(), 2, "{after:?}");
 
     let lsn = commit(&mut a.session, TEST_TIMEOUT).await.unwrap();
     let confirmed =

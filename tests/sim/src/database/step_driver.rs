@@ -197,19 +197,6 @@ impl steps::Server for SimSession<'_> {
         }
     }
 
-    async fn loaded_us(&mut self) -> Result<i64> {
-        Ok(micros(self.0.status().await?.loaded_at))
-    }
-
-    async fn reload(&mut self) -> Result<()> {
-        let reloaded = self.0.sql(|server, now| {
-            server.status()?;
-            server.reload(now);
-            Ok(())
-        });
-        reloaded.await
-    }
-
     async fn resume_replay(&mut self) -> Result<()> {
         let resumed = self.0.sql(|server, now| {
             server.pause_replay(now, false);

@@ -203,7 +203,7 @@ impl RunningServer<'_> {
 
     /// Runs one step of a walsender. Returns whether it made progress.
     pub(super) fn step_sender(&mut self, pid: Pid) -> bool {
-        let now = self.now;
+        let (now, (_, flushed)) = (self.now, self.send_limit());
         let Some(sender) = self.run.senders.get_mut(&pid) else { return false };
         if sender.stuck {
             return false;
@@ -220,7 +220,8 @@ impl RunningServer<'_> {
             self.drop_sender(pid, true);
             return true;
         }
-        if checks_signals && sender.reload_at.is_some_and(|at| at <= now) {
+        // An idle process may be slow to wake up, but `WalSndLoop` reloads before it sends.
+        if checks_signals && sender.reload_at.is_some_and(|at| at <= now || sender.sent < flushed) {
             sender.reload_at = None;
             sender.conf = self.run.postmaster.conf.clone();
             let names = sender.conf.synchronous.as_ref().filter(|_| !sender.cascading);

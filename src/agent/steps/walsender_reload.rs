@@ -1,0 +1,187 @@
+//! Proves that walsenders have loaded a new `synchronous_standby_names`, without disconnecting them.
+//!
+//! The number of acknowledgments that a walsender requires is not visible anywhere. But its main
+//! loop handles a pending reload between any two sends. One whose sent LSN advances twice after it
+//! was signaled therefore has the new setting.
+//!
+//! Terminating it would prove the same, but a standby reconnects only after it has replayed all
+//! local WAL, and commits would wait for that.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_domain::mutant::{Mutant, without};
+use quorate_host::runtime::Runtime;
+use quorate_types::pg_status::Walsender;
+use quorate_types::{BootTime, Lsn};
+use tracing::warn;
+
+use super::Server;
+use super::barrier::{BarrierStandby, Error};
+use super::slots::SLOT_PREFIX;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Time after which a walsender without that proof is terminated, unless commits depend on it.
+const PROOF_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Counts the advances of an LSN that a process updates once per iteration of its main loop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct LoopProgress {
+    lsn: Option<Lsn>,
+    advances: u8,
+}
+
+impl LoopProgress {
+    pub(super) fn starting_at(lsn: Option<Lsn>) -> Self {
+        Self { lsn, advances: 0 }
+    }
+
+    pub(super) fn record(&mut self, lsn: Option<Lsn>) {
+        if lsn > self.lsn {
+            *self = Self { lsn, advances: self.advances.saturating_add(1) };
+        }
+    }
+
+    /// Checks whether the process has handled the signals that it received before the first sample.
+    /// The first advance may only end an iteration that had begun earlier.
+    pub(super) fn has_handled_signals(&self) -> bool {
+        self.advances >= 2
+    }
+}
+
+/// The walsenders that ran when a new `synchronous_standby_names` took effect.
+///
+/// One that was too young to be listed handles the reload before its first replication command.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct StaleWalsenders {
+    listed_at: Option<BootTime>,
+    /// By PID and start time, because PIDs are reused.
+    progress: BTreeMap<(i32, i64), LoopProgress>,
+}
+
+impl StaleWalsenders {
+    /// Takes a sample, and returns the time since the first one.
+    fn record(&mut self, walsenders: &[Walsender], now: BootTime) -> Duration {
+        for walsender in walsenders {
+            let key = (walsender.pid, walsender.backend_start_us);
+            if self.listed_at.is_none() {
+                self.progress.insert(key, LoopProgress::starting_at(walsender.sent));
+            } else if let Some(progress) = self.progress.get_mut(&key) {
+                progress.record(walsender.sent);
+            }
+        }
+        now.since(*self.listed_at.get_or_insert(now))
+    }
+
+    /// Checks whether the walsender may release a commit under an earlier setting.
+    fn contains(&self, walsender: &Walsender, standbys: &[BarrierStandby]) -> bool {
+        let Some(progress) = self.progress.get(&(walsender.pid, walsender.backend_start_us)) else {
+            return false;
+        };
+        let counts = walsender.sync_priority > 0;
+        // A member's walsender may be about to publish a priority from an earlier reload.
+        let serves_member = walsender.slot.as_ref().is_some_and(|s| s.starts_with(SLOT_PREFIX));
+        // A priority that contradicts the setting shows that the reload has failed.
+        let has_reloaded =
+            progress.has_handled_signals() && counts == is_listed(walsender, standbys);
+        (counts || serves_member && walsender.can_acknowledge()) && !has_reloaded
+    }
+}
+
+fn is_listed(walsender: &Walsender, standbys: &[BarrierStandby]) -> bool {
+    standbys.iter().any(|standby| standby.name == walsender.application_name)
+}
+
+/// Waits until every walsender that can release a commit requires `wanted` of `standbys`. A new
+/// session must have seen that setting, which shows that the postmaster has signaled all its
+/// children. Returns the PIDs of the walsenders that had to be terminated.
+///
+/// The caller keeps `stale` across attempts for the same setting and server run.
+pub async fn refresh_walsenders<RT: Runtime, S: Server>(
+    server: &mut S,
+    wanted: usize,
+    standbys: &[BarrierStandby],
+    stale: &mut StaleWalsenders,
+    deadline: Duration,
+) -> Result<Vec<i32>, Error> {
+    let work = async {
+        let (mut terminated, mut emitted) = (Vec::new(), None);
+        loop {
+            let status = server.primary_status().await?;
+            if status.in_recovery {
+                return Err(Error::Standby);
+            }
+            let waited = stale.record(&status.walsenders, server.now());
+            // A terminated walsender stays pending, because it can release a commit until it exits.
+            let (pending, current): (Vec<&Walsender>, Vec<_>) =
+                status.walsenders.iter().partition(|w| stale.contains(w, standbys));
+            if pending.is_empty() || without(Mutant::WalsendersNotRefreshed) {
+                return Ok(terminated);
+            }
+            let acknowledges = |w: &Walsender| {
+                w.sync_priority > 0 && is_listed(w, standbys) && w.state == "streaming"
+            };
+            let others = current.iter().filter(|w| acknowledges(w) && w.flush >= emitted).count();
+            for walsender in &pending {
+                let is_needed = acknowledges(walsender) && others < wanted;
+                if waited >= PROOF_TIMEOUT && !is_needed && !terminated.contains(&walsender.pid) {
+                    warn!(
+                        pid = walsender.pid,
+                        "walsender has not loaded synchronous_standby_names; terminating it"
+                    );
+                    server.terminate_walsender(walsender.pid).await?;
+                    terminated.push(walsender.pid);
+                }
+            }
+            if pending.iter().any(|walsender| walsender.sent >= emitted) {
+                emitted = Some(server.emit_wal_record().await?);
+            }
+            RT::sleep(POLL_INTERVAL).await;
+        }
+    };
+    RT::timeout(deadline, work).await.unwrap_or(Err(Error::Walsenders(deadline)))
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_types::MemberName;
+
+    use super::*;
+
+    fn walsender(name: &str, slot: &str, sync_priority: i32) -> Walsender {
+        let (application_name, slot) = (name.to_owned(), Some(slot.to_owned()));
+        Walsender { application_name, slot, sync_priority, ..Walsender::default() }
+    }
+
+    /// Returns whether the walsender is stale after each of these samples, with `b` listed.
+    fn staleness<const N: usize>(walsender: &Walsender, sent: [u64; N]) -> [bool; N] {
+        let member: MemberName = "b".parse().unwrap();
+        let standbys = [BarrierStandby { slot: member.slot_name(), name: "b".to_owned(), member }];
+        let mut stale = StaleWalsenders::default();
+        sent.map(|lsn| {
+            let sample = [Walsender { sent: Some(Lsn(lsn)), ..walsender.clone() }];
+            stale.record(&sample, BootTime::default());
+            stale.contains(&sample[0], &standbys)
+        })
+    }
+
+    #[test]
+    fn second_send_proves_the_reload() {
+        for member in [walsender("b", "quorate_b", 1), walsender("c", "quorate_c", 0)] {
+            assert_eq!(staleness(&member, [10, 10, 20, 20, 30]), [true, true, true, true, false]);
+        }
+    }
+
+    #[test]
+    fn priority_must_match_the_setting() {
+        for failed in [walsender("b", "quorate_b", 0), walsender("c", "quorate_c", 1)] {
+            assert_eq!(staleness(&failed, [10, 20, 30, 40]), [true; 4]);
+        }
+    }
+
+    #[test]
+    fn other_clients_need_proof_only_if_they_count() {
+        assert_eq!(staleness(&walsender("orders", "orders", 0), [10]), [false]);
+        assert_eq!(staleness(&walsender("b", "orders", 1), [10]), [true]);
+    }
+}
