@@ -107,6 +107,7 @@ impl Fixture {
         let seq = state.next_sync;
         let evidence = SealedState {
             no_room: false,
+            replaying: false,
             system_id: None,
             member: member("a"),
             guard: guard("a"),

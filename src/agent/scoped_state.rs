@@ -8,7 +8,7 @@ use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::spec::SettingsReport;
 use quorate_domain::state::alarm::NoticeCode;
 use quorate_domain::state::observation::{
-    AbandonedCopy, ClientAvailability, ClientSlot, Fencing, ReloadResult, RestoredData,
+    AbandonedCopy, ClientAvailability, ClientSlot, Fencing, ReloadResult, RestoredData, SealedState,
 };
 use quorate_domain::state::upgrade::UpgradeProgress;
 use quorate_types::{BootTime, Epoch, GuardId, Lsn};
@@ -31,6 +31,8 @@ pub(super) struct PostmasterState {
     /// PostgreSQL's last observed role and replication status.
     pub status: Option<ServerStatus>,
     pub replay: ReplayTracker,
+    /// The end of the flushed WAL, while a standby that is being sealed replays it.
+    pub early_seal: Option<SealedState>,
     /// Whether and how the server accepts clients.
     pub service: ClientAvailability,
     /// Progress of this PostgreSQL server in applying the cluster's configured settings.

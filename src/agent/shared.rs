@@ -20,7 +20,7 @@ use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::generation::Generation;
 use quorate_domain::state::observation::{
     ClientAvailability, DataDirState, MemberCondition, MemberReport, NodeInfo, PrimaryView,
-    PromotionProgress, ReportSequence, RestoredData, StandbyView,
+    PromotionProgress, ReportSequence, RestoredData, SealedState, StandbyView,
 };
 use quorate_domain::state::{ClusterPhase, ClusterState};
 use quorate_domain::status::local_member::LocalMember;
@@ -301,7 +301,8 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
     pub fn seal_withheld_for(&self) -> Option<Duration> {
         let (state, now) = (self.state()?, self.clock.now());
         let inner = self.lock();
-        let sealed = matches!(inner.process, ProcessState::Sealed { position: Some(_), .. });
+        let sealed = matches!(inner.process, ProcessState::Sealed { position: Some(_), .. })
+            || inner.early_seal().is_some();
         let left = inner.abstention.until(Some(&state)).since(now);
         (sealed && !left.is_zero()).then_some(left)
     }
@@ -416,7 +417,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             unlogged_tables: inner.postmaster.unlogged_tables.clone(),
             archived: self.database.archived(),
             backups: self.database.backups(),
-            replaying: inner.replaying(),
+            early_seal: inner.early_seal().filter(|_| participates).cloned(),
             replay: inner.replay_status(),
             service: ClientAvailability {
                 readies: inner.postmaster.service.readies || self.database.is_stopping(),
@@ -449,16 +450,13 @@ impl MemberRuntime {
         Some(known.filter(failed).cloned().unwrap_or(own))
     }
 
-    /// Returns the replay LSN of a standby that is being cut off from its WAL sources (sealed) and
-    /// has not finished replaying.
-    fn replaying(&self) -> Option<Lsn> {
-        match (&self.process, &self.postmaster.status) {
-            (
-                ProcessState::Sealed { position: None, .. },
-                Some(ServerStatus::Standby { replay, streaming: None, .. }),
-            ) => Some(*replay),
-            _ => None,
-        }
+    /// Returns the seal of a standby that is still replaying, if its data counts in quorums.
+    pub fn early_seal(&self) -> Option<&SealedState> {
+        self.postmaster.early_seal.as_ref().filter(|sealed| {
+            matches!(self.process, ProcessState::Sealed { position: None, .. })
+                && sealed.promised == self.record.promised
+                && self.record.data == DataMark::Intact
+        })
     }
 
     /// Returns the member's condition for its status report. A member that has promised the primary

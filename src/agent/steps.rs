@@ -8,6 +8,7 @@
 //!
 //! ```text
 //!   seal            a standby receives no more WAL, and its end LSN is final
+//!   early_seal      the same for a standby that needs long to replay its WAL
 //!   promote         apply standby names and the hold on writes, terminate old walsenders,
 //!                   switch to exactly the epoch's timeline
 //!   confirm         every walsender uses the names (walsenders), and enough standbys have
@@ -23,6 +24,7 @@
 
 pub mod barrier;
 pub mod confirm;
+pub mod early_seal;
 pub mod following;
 pub mod open;
 pub mod pre_checkpoint;
@@ -204,6 +206,19 @@ pub trait Driver: Sync {
     /// Checks whether a standby that is still replaying makes progress. `last` is its latest
     /// status.
     fn is_making_progress(&self, last: &StandbyStatus) -> impl Future<Output = bool> + Send;
+
+    /// Signals the WAL receiver to exit. Returns `true` if there is none, nor a new process that may
+    /// become one.
+    fn stop_receiver(&self) -> impl Future<Output = Result<bool>> + Send;
+
+    /// Returns the end of the last complete record that the standby has `received` on `timeline`, or
+    /// `received` itself if that cannot be determined.
+    fn last_record_end(
+        &self,
+        timeline: Timeline,
+        replayed: Lsn,
+        received: Lsn,
+    ) -> impl Future<Output = Result<Lsn>> + Send;
 
     /// Returns the timeline that wrote the last byte before `lsn`.
     fn timeline_at(&self, lsn: Lsn) -> impl Future<Output = Result<Timeline>> + Send;

@@ -199,6 +199,7 @@ struct RunningServer {
     announced_lineage: Option<Lineage>,
     /// The epoch that an upgrade has closed while this standby was running.
     paused_epoch: Option<Epoch>,
+    replay_wait: Option<pre_shutdown::ReplayWait>,
 }
 
 /// Inputs of a periodic maintenance run: whether the member is primary, the revision of the cluster
@@ -598,7 +599,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 if let Some(delay) = self.await_pre_checkpoint(state, snapshot).await {
                     return delay;
                 }
-                return self.stop_for_switchover(epoch, &target).await;
+                return self.stop_for_switchover(epoch, &target, state).await;
             }
             Action::Adopt { system_id, epoch } => return self.adopt(system_id, epoch, state).await,
             Action::Retire => return self.retire().await,

@@ -18,6 +18,7 @@ pub const TRANSIENT_RULES: &[&str] = &[
     "cluster.members-silent",
     "member.counts",
     "member.others-stream",
+    "operation.replay-lag",
     "operation.version",
     "reinitialise.write-quorum",
     "spec.catalogue",

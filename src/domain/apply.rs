@@ -623,6 +623,10 @@ fn apply_grant(
             better: chosen.member.clone(),
         }));
     }
+    if chosen.replaying {
+        let (member, why) = (chosen.member.clone(), "it has not replayed its WAL".to_owned());
+        return Err(Rejection::Candidate(CandidateRefusal::BadEvidence { member, why }));
+    }
     verify::expect_raised(state)?;
     let (wal_epoch, lsn) = (chosen.wal_epoch, chosen.lsn);
     let waived = grant.uncounted.contains(&chosen.member);

@@ -91,6 +91,7 @@ pub fn sealed(name: &str, promised: u64, wal_epoch: u64, lsn: u64) -> SealedStat
         held: Epoch(0),
         lineage: Lineage::root(Epoch(1)),
         no_room: false,
+        replaying: false,
         system_id: None,
     }
 }
@@ -133,7 +134,7 @@ pub fn report(name: &str, condition: MemberCondition) -> MemberReport {
         restored: None,
         about: NodeInfo { level: FeatureLevel::KNOWN, ..NodeInfo::default() },
         archived: None,
-        replaying: None,
+        early_seal: None,
         replay: None,
         settings: Default::default(),
     }

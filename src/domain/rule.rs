@@ -185,6 +185,8 @@ rules! {
     "switchover.target-lag" | "switchover.target-proven" | "switchover.target-streams" =>
         Refused "wait until `hactl status` shows that it is streaming and has caught up, or choose \
              another standby";
+    "operation.replay-lag" => Refused "wait until `hactl status` shows no replay lag, or cancel the query that \
+         blocks replay on that standby";
     "switchover.target-slots" => Refused "wait 30 s for the replication slot to be synchronized, drop the slot if it is unused, \
          or discard it with --accept-slot-loss";
     "switchover.target-room" => Refused "free disk space on its node, or choose another standby";

@@ -61,6 +61,7 @@ use quorate_domain::member::health::{
 use quorate_domain::member::logical_slots::WalGap;
 use quorate_domain::member::member_record::MemberRecord;
 use quorate_domain::member::readiness::{CheckResult, ReadinessCheck};
+use quorate_domain::plan::ReplayQuorum;
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::spec::initdb::InitdbOptions;
@@ -551,6 +552,10 @@ impl PrimaryRole for PgDatabase {
         self.state.lock_unpoisoned().process.impostors.impersonated = members;
     }
 
+    async fn await_replay(&self, quorum: &ReplayQuorum) -> Result<Vec<MemberName>> {
+        self.await_replay(quorum).await
+    }
+
     async fn prepare_shutdown(&self) -> Result<Option<PendingShutdown>> {
         self.prepare_shutdown().await
     }
@@ -565,6 +570,10 @@ impl PrimaryRole for PgDatabase {
 }
 
 impl StandbyRole for PgDatabase {
+    async fn seal_early(&self, promise: Epoch, spec: &ClusterSpec) -> Result<Option<SealedWalEnd>> {
+        self.seal_early(promise, spec).await
+    }
+
     async fn seal(&self, promise: Epoch, spec: &ClusterSpec) -> Result<SealedWalEnd> {
         self.seal(promise, spec).await
     }

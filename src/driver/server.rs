@@ -13,6 +13,7 @@ use quorate_host::clock::boot_now;
 use quorate_postgres::config::conf::SEALED_RETRY_MS;
 use quorate_postgres::data_dir::layout::Layout;
 use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::process::wal_receiver;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::sql::{connection, ping};
 use quorate_postgres::wal;
@@ -237,6 +238,25 @@ impl<'a> steps::Driver for StepDriver<'a> {
 
     async fn is_making_progress(&self, last: &StandbyStatus) -> bool {
         self.database.is_making_progress(last).await
+    }
+
+    async fn stop_receiver(&self) -> Result<bool> {
+        let Some(postmaster) = self.database.postmaster_pid().await else { return Ok(false) };
+        let stopped = blocking(move || wal_receiver::stop(postmaster)).await?;
+        stopped.map_err(|e| Error::Failed(format!("could not stop the WAL receiver: {e}")))
+    }
+
+    async fn last_record_end(
+        &self,
+        timeline: Timeline,
+        replayed: Lsn,
+        received: Lsn,
+    ) -> Result<Lsn> {
+        let segment_bytes = self.database.segment_bytes().await?;
+        let wal = self.database.settings.layout.wal_dir();
+        let find =
+            move || wal::tail::last_record_end(&wal, segment_bytes, timeline, replayed, received);
+        blocking(find).await?.map_err(error::file)
     }
 
     async fn timeline_at(&self, lsn: Lsn) -> Result<Timeline> {

@@ -13,3 +13,4 @@ pub mod shared_memory;
 pub mod sockets;
 pub mod start;
 mod supervisor;
+pub mod wal_receiver;

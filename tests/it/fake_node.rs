@@ -233,7 +233,7 @@ fn report(condition: MemberCondition) -> MemberReport {
         restored: None,
         about: Default::default(),
         archived: None,
-        replaying: None,
+        early_seal: None,
         replay: None,
         settings: Default::default(),
     }

@@ -293,6 +293,7 @@ impl SimulatedMember {
             held: self.held,
             lineage: self.lineage.clone(),
             no_room: false,
+            replaying: false,
             system_id: None,
         };
         MemberCondition::Standby(StandbyView {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::Arc;
 
+use quorate_domain::plan::ReplayQuorum;
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterSpec;
@@ -63,6 +64,14 @@ pub trait PrimaryRole: Send + Sync + 'static {
     /// Sets the members that another server is impersonating on a replication connection. A primary
     /// terminates the walsenders of those connections.
     fn set_impersonated(&self, _members: BTreeSet<MemberName>) {}
+
+    /// Writes a WAL record, and returns the standbys that keep `quorum` from replaying it promptly.
+    fn await_replay(
+        &self,
+        _quorum: &ReplayQuorum,
+    ) -> impl Future<Output = Result<Vec<MemberName>>> + Send {
+        async { Ok(Vec::new()) }
+    }
 
     /// Starts background work that shortens a clean shutdown of the primary. After a brief wait,
     /// returns what is still pending, or `None` once the server can be stopped. Call it repeatedly

@@ -62,6 +62,16 @@ pub trait StandbyRole: Send + Sync + 'static {
         spec: &ClusterSpec,
     ) -> impl Future<Output = Result<SealedWalEnd>> + Send;
 
+    /// Stops the WAL reception of a standby with a replay backlog, and returns the end of its flushed
+    /// WAL without waiting for replay. Returns `None` if only [`Self::seal`] can determine it.
+    fn seal_early(
+        &self,
+        _promise: Epoch,
+        _spec: &ClusterSpec,
+    ) -> impl Future<Output = Result<Option<SealedWalEnd>>> + Send {
+        async { Ok(None) }
+    }
+
     /// Makes a sealed standby (one cut off from all WAL sources) whose end LSN is known poll for
     /// WAL less often. It can still be switched to any role.
     fn idle_sealed(

@@ -9,6 +9,7 @@
 use std::future::Future;
 use std::time::Duration;
 
+use quorate_domain::member::replay::{ReplayActivity, ReplayCause};
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_host::runtime::Runtime;
@@ -143,12 +144,9 @@ pub async fn await_replay_end<RT: Runtime, S: Server>(
             return Ok(replay);
         }
         // The postmaster signals the startup process with the same reload as our own backend.
-        let reloaded = status.role.as_deref() == Some("sealed") && status.epoch == Some(promise.0);
-        if reloaded && status.replay_paused {
-            server.resume_replay().await?;
-        }
-        if reloaded && has_recovery_conflict(&status) {
-            server.terminate_transactions().await?;
+        let reloaded = has_sealed_settings(&status, promise);
+        if reloaded {
+            unblock_replay(server, &status).await?;
         }
         let waits = status.startup_wait.as_deref() == Some("RecoveryRetrieveRetryInterval");
         idle = match (status.replay, idle) {
@@ -189,13 +187,24 @@ pub async fn await_replay_end<RT: Runtime, S: Server>(
     }
 }
 
-/// Checks whether the startup process waits for a session: for a lock, a snapshot, a pinned buffer
-/// or a tablespace in use (PostgreSQL manual, section 27.4.2).
-fn has_recovery_conflict(status: &StandbyStatus) -> bool {
-    let event = status.startup_wait.as_deref().unwrap_or_default();
-    // `Buffer` is what 19 calls `BufferPin`.
-    matches!(status.startup_wait_type.as_deref(), Some("Lock" | "BufferPin" | "Buffer"))
-        || event.starts_with("RecoveryConflict")
+pub(super) fn has_sealed_settings(status: &StandbyStatus, promise: Epoch) -> bool {
+    status.role.as_deref() == Some("sealed") && status.epoch == Some(promise.0)
+}
+
+pub(super) fn replay_activity(status: &StandbyStatus) -> ReplayActivity {
+    let (kind, event) = (status.startup_wait_type.as_deref(), status.startup_wait.as_deref());
+    ReplayActivity::from_wait_event(kind, event, status.replay_paused)
+}
+
+/// Resumes paused replay, and ends the transactions that hold it up.
+pub(super) async fn unblock_replay(server: &mut impl Server, status: &StandbyStatus) -> Result<()> {
+    match replay_activity(status) {
+        ReplayActivity::Replaying(ReplayCause::Paused) => server.resume_replay().await,
+        ReplayActivity::Replaying(ReplayCause::Query { .. }) => {
+            server.terminate_transactions().await
+        }
+        _ => Ok(()),
+    }
 }
 
 fn describe(status: &StandbyStatus) -> String {

@@ -7,6 +7,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use quorate_domain::plan::ReplayQuorum;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::pg_status::PrimaryStatus;
@@ -16,6 +17,8 @@ use tracing::{info, warn};
 use super::{Postmaster, Result, Server, timed_out};
 use crate::driver::{Error, StillRequested};
 
+/// Time in which standbys must replay a fresh WAL record before the primary may stop.
+const REPLAY_TIMEOUT: Duration = Duration::from_millis(250);
 /// Timeout for the switchover target to acknowledge a fresh WAL record before the primary shuts
 /// down.
 const TARGET_ACK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,6 +37,33 @@ const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const STANDBY_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
+/// See [`crate::driver::PrimaryRole::await_replay`].
+pub async fn await_replay<RT: Runtime, P: Postmaster, S: Server>(
+    postmaster: &P,
+    server: &mut S,
+    quorum: &ReplayQuorum,
+) -> Result<Vec<MemberName>> {
+    // The lack of a connection may be the reason for the switchover.
+    if !server.accepts_sessions().await? {
+        return Ok(Vec::new());
+    }
+    let lsn = Some(server.emit_wal_record().await?);
+    let started = server.now();
+    loop {
+        let is_late = server.now().since(started) >= REPLAY_TIMEOUT;
+        let status = server.primary_status().await?;
+        let awaited = quorum.awaited(|member| {
+            let walsender = status.walsenders.iter().find(|w| postmaster.serves(w, member))?;
+            // The shutdown deals with a standby that does not even flush.
+            (!is_late || walsender.flush >= lsn).then_some(walsender.replay >= lsn)
+        });
+        if awaited.is_empty() || is_late {
+            return Ok(awaited);
+        }
+        RT::sleep(POLL_INTERVAL).await;
+    }
+}
+
 /// Stops the running primary once `target` has all its WAL. Returns when the postmaster has exited.
 ///
 /// # Errors
@@ -45,14 +75,19 @@ pub async fn stop_for_switchover<RT: Runtime, P: Postmaster, S: Server>(
     still_wanted: &StillRequested,
 ) -> Result<()> {
     // Without a connection, skip this wait. The shutdown itself also waits for the standbys.
-    if server.accepts_sessions().await? {
-        await_standbys::<RT, P, S>(postmaster, server, target).await?;
-    }
+    let unresponsive = match server.accepts_sessions().await? {
+        true => await_standbys::<RT, P, S>(postmaster, server, target).await?,
+        false => Vec::new(),
+    };
     if !still_wanted() {
         // The operation ended during the wait, so the primary keeps running.
         return Err(Error::NotReady(
             "the switchover was canceled; the primary keeps running".to_owned(),
         ));
+    }
+    for pid in unresponsive {
+        warn!(pid, "standby is not responding; terminating its walsender");
+        server.terminate_walsender(pid).await?;
     }
     // The shutdown would terminate the agent's sessions anyway.
     server.close_session();
@@ -69,13 +104,13 @@ pub async fn stop(postmaster: &impl Postmaster, limit: Duration) -> Result<()> {
     }
 }
 
-/// Waits until the switchover target has acknowledged a fresh WAL record. Disconnects unresponsive
-/// standbys, because the primary's shutdown would wait for them.
+/// Waits until the switchover target has acknowledged a fresh WAL record. Returns the walsenders of
+/// unresponsive standbys, for which the primary's shutdown would wait.
 async fn await_standbys<RT: Runtime, P: Postmaster, S: Server>(
     postmaster: &P,
     server: &mut S,
     target: &MemberName,
-) -> Result<()> {
+) -> Result<Vec<i32>> {
     let lsn = server.emit_wal_record().await?;
     let started = server.now();
     loop {
@@ -90,11 +125,7 @@ async fn await_standbys<RT: Runtime, P: Postmaster, S: Server>(
                 .any(|w| postmaster.serves(w, target) && w.flush.is_some_and(|f| f >= lsn));
         let waited = server.now().since(started);
         if reached && (behind.is_empty() || waited >= OTHERS_ACK_TIMEOUT) {
-            for pid in behind {
-                warn!(pid, "standby is not responding; terminating its walsender");
-                server.terminate_walsender(pid).await?;
-            }
-            return Ok(());
+            return Ok(behind);
         }
         if waited >= TARGET_ACK_TIMEOUT {
             // Nothing has been stopped.

@@ -1,5 +1,5 @@
-//! Prepares a primary for a clean shutdown while it keeps serving: checkpoints and draining of
-//! proxy clients.
+//! Prepares a primary for a clean shutdown while it keeps serving: the standbys' replay,
+//! checkpoints, and draining of proxy clients.
 
 use std::time::Duration;
 
@@ -7,10 +7,11 @@ use quorate_agent_rpc::wire::{DrainRequest, TransportError};
 use quorate_agent_rpc::{RpcFailure, Transport};
 use quorate_domain::member::desired::desired_on;
 use quorate_domain::member::reconcile::{Action, reconcile_before_handover};
-use quorate_domain::state::ClusterState;
+use quorate_domain::plan::ReplayQuorum;
+use quorate_domain::state::{ClusterState, OperationKind};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
-use quorate_types::{BootTime, Epoch};
+use quorate_types::{BootTime, Epoch, MemberName};
 
 use super::{NOT_READY_DELAY, SHORT_OP_TIMEOUT, StepDelay, Worker};
 use crate::driver::{Database, Error, PendingShutdown};
@@ -30,10 +31,22 @@ const DRAIN_NEW_LEADER_GRACE: Duration = Duration::from_secs(2);
 /// If draining proxy clients takes longer than this, the pre-shutdown checkpoint that ran before is
 /// of little use.
 const CHECKPOINT_TTL: Duration = Duration::from_secs(3);
+/// Time after which a primary checks the standbys' replay again before it stops.
+const REPLAY_CHECK_TTL: Duration = Duration::from_millis(250);
+/// Time for which a primary waits for the standbys' replay before the operation's deadline applies.
+const REPLAY_WAIT_MAX: Duration = Duration::from_secs(600);
+
+/// A primary's wait for the standbys' replay during one operation.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ReplayWait {
+    operation: u64,
+    started: BootTime,
+    passed_at: Option<BootTime>,
+}
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Waits briefly for the pre-shutdown checkpoints. Returns `None` once PostgreSQL can be
-    /// stopped quickly.
+    /// Waits briefly for the standbys' replay and the pre-shutdown checkpoints. Returns `None` once
+    /// PostgreSQL can be stopped quickly.
     pub(super) async fn await_pre_checkpoint(
         &mut self,
         state: &ClusterState,
@@ -45,14 +58,14 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             // This failure may be the reason for the switchover.
             tracing::debug!(%error, "could not enable writes; preparing for shutdown anyway");
         }
-        match self
-            .interruptible(
-                "preparing for shutdown",
-                SHORT_OP_TIMEOUT,
-                self.shared.database.prepare_shutdown(),
-            )
-            .await
-        {
+        let pending = match self.pending_replay(state).await {
+            Ok(None) => {
+                let work = self.shared.database.prepare_shutdown();
+                self.interruptible("preparing for shutdown", SHORT_OP_TIMEOUT, work).await
+            }
+            pending => pending,
+        };
+        match pending {
             Ok(None) => {
                 self.report_shutdown_wait(None);
                 return None;
@@ -78,6 +91,43 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             _ => _ = self.run_maintenance(state, snapshot).await,
         }
         Some(StepDelay::For(NOT_READY_DELAY))
+    }
+
+    /// Describes the replay that the next primary's first commit would have to wait for, if any.
+    pub(super) async fn pending_replay(
+        &mut self,
+        state: &ClusterState,
+    ) -> Result<Option<PendingShutdown>, Error> {
+        // A reversal discards the standbys' WAL.
+        let running = state
+            .operation
+            .as_ref()
+            .filter(|op| !matches!(op.kind, OperationKind::RevertUpgrade(_)));
+        let Some((op, target)) = running.zip(running.and_then(|op| op.kind.handover_target()))
+        else {
+            return Ok(None);
+        };
+        let now = self.shared.clock.now();
+        let wait = self.running.replay_wait.filter(|wait| wait.operation == op.id);
+        let wait = wait.unwrap_or(ReplayWait { operation: op.id, started: now, passed_at: None });
+        if wait.passed_at.is_some_and(|at| now.since(at) < REPLAY_CHECK_TTL) {
+            return Ok(None);
+        }
+        let returns = self.shared.lock().handover.is_none();
+        let quorum = ReplayQuorum::new(state, &self.shared.member.name, target, returns);
+        let work = self.shared.database.await_replay(&quorum);
+        let awaited = self.interruptible("waiting for replay", SHORT_OP_TIMEOUT, work).await?;
+        let passed_at = awaited.is_empty().then(|| self.shared.clock.now());
+        self.running.replay_wait = Some(ReplayWait { passed_at, ..wait });
+        Ok((!awaited.is_empty()).then(|| PendingShutdown {
+            // Proxies of older versions resume their clients on these first words.
+            description: format!(
+                "before PostgreSQL is stopped a checkpoint is written, once replay has caught up \
+                 on {}; clients are still being served",
+                MemberName::list(&awaited)
+            ),
+            is_progressing: now.since(wait.started) < REPLAY_WAIT_MAX,
+        }))
     }
 
     /// Waits until proxy clients have no open transactions on this server, or their drain time has

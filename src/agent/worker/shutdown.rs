@@ -8,6 +8,7 @@ use quorate_agent_rpc::Transport;
 use quorate_domain::member::desired::{DesiredState, desired_on};
 use quorate_domain::member::reconcile::{EndReason, ProcessState};
 use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::state::ClusterState;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::backoff;
@@ -108,6 +109,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         &mut self,
         epoch: Epoch,
         target: &MemberName,
+        state: &ClusterState,
     ) -> StepDelay {
         let (snapshots, shared, to) = (self.snapshots.clone(), self.shared.clone(), target.clone());
         let still_wanted: StillRequested = Arc::new(move || {
@@ -120,6 +122,15 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         });
         if let Err(error) = self.await_proxies(epoch).await {
             return self.handle_outcome(Err(error));
+        }
+        // A transaction that was drained may have been a bulk load.
+        match self.pending_replay(state).await {
+            Ok(None) => {}
+            Ok(pending) => {
+                self.report_shutdown_wait(pending);
+                return StepDelay::None;
+            }
+            Err(error) => return self.handle_outcome(Err(error)),
         }
         let work = self.with_timeout(
             "stopping PostgreSQL for the switchover",

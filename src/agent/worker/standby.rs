@@ -16,7 +16,7 @@ use super::{
     BACKOFF_MAX, FIRST_EPOCH, LONG_OP_TIMEOUT, SEAL_STALL_TIMEOUT, SEAL_TIMEOUT, SEALED_IDLE_DELAY,
     SHORT_OP_TIMEOUT, SealProgress, StepDelay, UPSTREAM_CHECK_TIMEOUT, Worker,
 };
-use crate::driver::{Database, Error, RunRole, ServerStatus, StartMode, StartedTree};
+use crate::driver::{Database, Error, RunRole, SealedWalEnd, ServerStatus, StartMode, StartedTree};
 use crate::hooks::Hook;
 use crate::scoped_state::PostmasterState;
 
@@ -186,6 +186,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             _ => now,
         };
         self.running.sealing = Some(SealProgress { promise, since, replay });
+        self.seal_early(promise, state).await;
         let work = self.shared.database.seal(promise, &state.spec);
         let position = match self
             .interruptible("stopping streaming for the failover", SEAL_TIMEOUT, work)
@@ -224,6 +225,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.running.idle_at = Some(self.shared.clock.now().plus(SEALED_IDLE_DELAY));
         {
             let inner = &mut *self.shared.lock();
+            inner.postmaster.early_seal = None;
             (inner.postmaster.was_ready, inner.findings.consistent) = (true, true);
             (inner.findings.start_failures, inner.findings.unstartable) = (0, false);
         }
@@ -238,27 +240,50 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 .await;
         }
         self.check_durable_lsn(&position).await?;
-        let Some(guard) = self.guard() else {
+        let Some(sealed) = self.sealed_state(position) else {
             return Err(Error::NotReady("PostgreSQL has exited".to_owned()));
         };
         self.shared.update(|inner| {
-            let sealed = SealedState {
-                member: self.shared.member.name.clone(),
-                guard,
-                promised: inner.record.promised,
-                wal_epoch: position.wal_epoch,
-                lsn: position.lsn,
-                held: inner.record.held,
-                lineage: position.lineage,
-                no_room: false,
-                system_id: match inner.data {
-                    DataDirState::Present { system_id } => Some(system_id),
-                    _ => inner.record.system_id,
-                },
-            };
-            inner.process = ProcessState::Sealed { promise, position: Some(sealed) };
+            inner.process = ProcessState::Sealed { promise, position: Some(sealed) }
         });
         Ok(())
+    }
+
+    /// Reports the end of the flushed WAL if a failover would otherwise wait for its replay.
+    async fn seal_early(&self, promise: Epoch, state: &ClusterState) {
+        if state.open_tenure().is_some() || self.shared.lock().early_seal().is_some() {
+            return;
+        }
+        let work = self.shared.database.seal_early(promise, &state.spec);
+        match self.interruptible("stopping streaming for the failover", SEAL_TIMEOUT, work).await {
+            Ok(Some(end)) if self.missed_flush(end.wal_epoch, end.lsn).is_none() => {
+                let sealed = self.sealed_state(end).map(|s| SealedState { replaying: true, ..s });
+                self.shared.update(|inner| inner.postmaster.early_seal = sealed);
+            }
+            Ok(_) => {}
+            Err(error) => tracing::debug!(%error, "could not determine the end of the flushed WAL"),
+        }
+    }
+
+    /// Builds the seal to report; `None` if PostgreSQL has exited.
+    fn sealed_state(&self, end: SealedWalEnd) -> Option<SealedState> {
+        let guard = self.guard()?;
+        let inner = self.shared.lock();
+        Some(SealedState {
+            member: self.shared.member.name.clone(),
+            guard,
+            promised: inner.record.promised,
+            wal_epoch: end.wal_epoch,
+            lsn: end.lsn,
+            held: inner.record.held,
+            lineage: end.lineage,
+            no_room: false,
+            replaying: false,
+            system_id: match inner.data {
+                DataDirState::Present { system_id } => Some(system_id),
+                _ => inner.record.system_id,
+            },
+        })
     }
 
     /// Reduces WAL polling of a sealed standby (one cut off from all WAL sources) that has been

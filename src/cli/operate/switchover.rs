@@ -18,7 +18,9 @@ use crate::{CommandContext, datetime};
 /// Maximum wait for the switchover target to have the replication slots that clients use.
 /// PostgreSQL synchronizes a logical slot within half a minute.
 const SLOT_SYNC_TIMEOUT: Duration = Duration::from_secs(60);
-const SLOT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum wait for the standbys to replay their WAL. The primary serves clients meanwhile.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Arguments of `hactl switchover`.
 #[derive(Debug, Args)]
@@ -108,7 +110,7 @@ pub(crate) async fn switchover(
         preview.push_str(&unlogged_warning(&checked.unlogged_tables));
         return print_dry_run(context.format, &checked, &preview, &checked.problems);
     }
-    let checked = await_slots(&mut context, &request).await?;
+    let checked = await_target(&mut context, &request).await?;
     if !args.consent.yes {
         refuse_on_problems(&checked.problems)?;
         let target_name = match checked.target.as_str() {
@@ -156,34 +158,33 @@ async fn check_primary(
     Err(Failure::refused(message, format!("check `hactl status {cluster}`")))
 }
 
-/// Repeats a switchover's dry run while replication slots missing on the target are the only
-/// problem, up to a timeout. Returns the last response.
-async fn await_slots(
+/// Repeats the dry run while the target only lacks replication slots or lags in replay.
+async fn await_target(
     context: &mut CommandContext,
     request: &v1::SwitchoverRequest,
 ) -> Result<v1::SwitchoverResponse, Failure> {
     let (started, mut progress) = (Instant::now(), Progress::new(context.format));
-    let mut is_waiting = false;
+    let mut timeout = Duration::ZERO;
     loop {
         let checked = context.client.switchover(request.clone()).await?;
-        let slots = match checked.problems.as_slice() {
-            [only] if only.rule == "switchover.target-slots" => &only.message,
-            // The target may be restarting to load its slots.
-            [first, ..] if is_waiting && checked.problems.iter().all(may_be_restarting) => {
-                &first.message
-            }
-            _ => return Ok(checked),
-        };
-        is_waiting = true;
-        if started.elapsed() >= SLOT_SYNC_TIMEOUT {
+        let Some(first) = checked.problems.first() else { return Ok(checked) };
+        let is_only = |rule: &str| checked.problems.iter().all(|problem| problem.rule == rule);
+        if is_only("switchover.target-slots") {
+            timeout = timeout.max(SLOT_SYNC_TIMEOUT);
+        } else if is_only("operation.replay-lag") {
+            timeout = REPLAY_TIMEOUT;
+        } else if !checked.problems.iter().all(may_be_restarting) {
             return Ok(checked);
         }
-        let seconds = SLOT_SYNC_TIMEOUT.as_secs();
-        progress.show(&format!("waiting up to {seconds} s: {slots}"));
-        sleep(SLOT_POLL_INTERVAL).await;
+        if started.elapsed() >= timeout {
+            return Ok(checked);
+        }
+        progress.show(&format!("waiting up to {} s: {}", timeout.as_secs(), first.message));
+        sleep(POLL_INTERVAL).await;
     }
 }
 
+/// The target restarts to load copies of logical slots.
 fn may_be_restarting(problem: &v1::Check) -> bool {
     problem.rule.starts_with("switchover.") || problem.rule == "operation.one-a-member"
 }

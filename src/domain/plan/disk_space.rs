@@ -37,6 +37,7 @@ impl PlanPass<'_> {
                 held: Epoch(0),
                 lineage: self.state.lineage.clone(),
                 no_room: !self.has_space(name),
+                replaying: false,
                 system_id: self.state.system_id,
             });
         }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use quorate_types::{BootTime, ClusterName, MemberName, NodeName, WallMillis};
 
 use super::operation::{OperationProblem, SlotPolicy, check_switchover_with};
+use super::replay::is_only_replay_lag;
 use super::{Finding, PlanPass, fresh_report, successors};
 use crate::state::command::Change;
 use crate::state::drain::DrainRefusal;
@@ -107,6 +108,12 @@ impl DrainStatus<'_> {
         })
     }
 
+    /// Checks whether a switchover can start once standbys have replayed their WAL.
+    fn awaits_replay(&self) -> bool {
+        check_switchover_with(self.state, self.observed, None, SlotPolicy::Required, self.now)
+            .is_err_and(|problems| is_only_replay_lag(&problems))
+    }
+
     /// Like [`Self::target`], but backs off after a failed switchover.
     fn next_target(&self, primary: &MemberName) -> Result<MemberName, String> {
         self.recent_failure(primary).map_or_else(|| self.target(primary), Err)
@@ -162,6 +169,9 @@ impl DrainStatus<'_> {
         }
         if let Ok(target) = self.target(member) {
             return Some(format!("the switchover to {target}"));
+        }
+        if self.awaits_replay() {
+            return Some("the standbys to replay their WAL".to_owned());
         }
         // A standby may be reconnecting, or may not have found a newly elected leader yet.
         let grace = REPORT_TTL + self.observed.recovery_period;
@@ -232,8 +242,11 @@ pub fn check_drain(
     };
     let mut state = status.state.clone();
     state.drained_nodes.insert(node.clone());
-    let target = DrainStatus { state: &state, ..status }.target(&tenure.member);
-    target.map(drop).map_err(|why| DrainRefusal::NoTarget {
+    let drained = DrainStatus { state: &state, ..status };
+    if drained.awaits_replay() {
+        return Ok(());
+    }
+    drained.target(&tenure.member).map(drop).map_err(|why| DrainRefusal::NoTarget {
         node: node.clone(),
         cluster: cluster.clone(),
         why,

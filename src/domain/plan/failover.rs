@@ -234,6 +234,9 @@ impl PlanPass<'_> {
         };
         let closed = self.observed.closed_seen.map_or(self.now, |(_, at)| at);
         let waited = self.now.since(closed);
+        if let Some((selection, within_lag_of)) = self.select_with_early_seals(&counted, waited) {
+            return next(selection, within_lag_of);
+        }
         if let Some(end) = self.primary_end()
             && (waited >= DATA_LOSS_DELAY || self.all_sealed(&counted))
         {
@@ -313,7 +316,7 @@ impl PlanPass<'_> {
 
     /// Checks whether every reporting, promotable member is sealed (has stopped streaming and
     /// reported its final LSN), so that no better failover candidate can be expected.
-    fn all_sealed(&self, evidence: &[SealedState]) -> bool {
+    pub(super) fn all_sealed(&self, evidence: &[SealedState]) -> bool {
         self.state.members.iter().filter(|(_, m)| m.is_promotable()).all(|(name, _)| {
             let expected = self.fresh_report(name).is_some() && !self.is_outdated(name);
             !expected || evidence.iter().any(|s| s.member == *name)
@@ -353,7 +356,9 @@ impl PlanPass<'_> {
             .chain([&tenure.member])
             .filter(|m| self.state.members.contains_key(*m))
             .filter(not_in_evidence)
-            .filter_map(|m| Some((m.clone(), self.current_seal(m)?.promised)))
+            .filter_map(|m| {
+                Some((m.clone(), self.current_seal(m).or_else(|| self.early_seal(m))?.promised))
+            })
             .collect()
     }
 

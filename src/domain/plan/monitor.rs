@@ -280,6 +280,7 @@ impl PlanPass<'_> {
                     },
                     lineage: self.state.lineage.clone(),
                     no_room: !self.has_space(name),
+                    replaying: false,
                     system_id: self.state.system_id,
                 })
             })

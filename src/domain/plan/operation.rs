@@ -4,16 +4,18 @@
 use std::time::Duration;
 
 use quorate_types::disk_space::SpaceLevel;
-use quorate_types::{BootTime, Lsn, MemberName, NodeName};
+use quorate_types::{BootTime, MemberName, NodeName};
 
 use super::drain::shutdown_age;
 use super::ranking::{is_unreachable, readiness_failures};
+use super::replay::handover_problems;
 use super::slots::{format_slot_names, slots_missing_on};
 use super::version::is_outdated;
 use super::{
     FAILOVER_DEADLINE, Finding, PlanPass, SWITCHOVER_DEADLINE, SWITCHOVER_LAG_BYTES_MAX,
     fresh_report,
 };
+use crate::member::replay::ReplayStatus;
 use crate::protocol::candidate::CandidateRefusal;
 use crate::protocol::failsafe::{FailsafeRule, is_lapsed};
 use crate::rule::Rule;
@@ -163,6 +165,8 @@ pub enum OperationProblem {
     OlderNodes,
     #[error("{member} lags by {lag_bytes} bytes, and the maximum is {max_bytes}")]
     Lagging { member: MemberName, lag_bytes: u64, max_bytes: u64 },
+    #[error("writes would pause until {member} has caught up: it has {replay}")]
+    ReplayLag { member: MemberName, replay: Box<ReplayStatus> },
     #[error(
         "replication slots in use on the primary are not synchronized to {member} yet: {slots}"
     )]
@@ -234,6 +238,7 @@ impl OperationProblem {
             OperationProblem::OlderNodes => rule!("operation.version"),
             OperationProblem::Outdated(_) => rule!("switchover.target-version"),
             OperationProblem::Lagging { .. } => rule!("switchover.target-lag"),
+            OperationProblem::ReplayLag { .. } => rule!("operation.replay-lag"),
             OperationProblem::SlotsMissing { .. } => rule!("switchover.target-slots"),
             OperationProblem::NoQuorum(_) => rule!("switchover.read-quorum"),
             OperationProblem::NoTarget => rule!("switchover.target"),
@@ -308,9 +313,13 @@ pub(super) fn best_target(
         SlotPolicy::Required => missing_slots(state, observed, target, now),
         SlotPolicy::AllowLoss => None,
     };
+    let lag = |target: &MemberName| handover_problems(state, observed, primary, target, now);
     if let Some(target) = target {
         let mut problems = target_problems(state, observed, primary, target, now);
         problems.extend(missing(target));
+        if problems.is_empty() {
+            problems = lag(target);
+        }
         return if problems.is_empty() { Ok(target.clone()) } else { Err(problems) };
     }
     let mut eligible: Vec<&MemberName> = state
@@ -318,21 +327,18 @@ pub(super) fn best_target(
         .keys()
         .filter(|m| target_problems(state, observed, primary, m, now).is_empty())
         .collect();
-    let flushed = |m: &MemberName| match current_primary_view(state, observed, now) {
-        Some(view) => view.standbys.get(m).map_or(Lsn(0), |s| s.flushed),
-        None => Lsn(0),
+    let progress = |m: &MemberName| {
+        let standby = current_primary_view(state, observed, now)?.standbys.get(m)?;
+        Some((standby.replayed, standby.flushed))
     };
     let priority = |m: &MemberName| state.members.get(m).map_or(0, |x| x.priority);
     eligible.sort_by(|a, b| {
-        (priority(b), flushed(b)).cmp(&(priority(a), flushed(a))).then_with(|| a.cmp(b))
+        (priority(b), progress(b)).cmp(&(priority(a), progress(a))).then_with(|| a.cmp(b))
     });
-    eligible.sort_by_key(|m| state.zone_fit(m));
-    match eligible.iter().find(|m| missing(m).is_none()).or(eligible.first()) {
-        Some(best) => {
-            missing(best).map_or_else(|| Ok((*best).clone()), |problem| Err(vec![problem]))
-        }
-        None => Err(vec![OperationProblem::NoTarget]),
-    }
+    eligible.sort_by_cached_key(|m| (missing(m).is_some(), !lag(m).is_empty(), state.zone_fit(m)));
+    let best = *eligible.first().ok_or_else(|| vec![OperationProblem::NoTarget])?;
+    let problems = missing(best).map_or_else(|| lag(best), |problem| vec![problem]);
+    if problems.is_empty() { Ok(best.clone()) } else { Err(problems) }
 }
 
 /// Returns a problem if the switchover `target` lacks replication slots that are synchronized from

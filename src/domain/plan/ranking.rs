@@ -149,7 +149,7 @@ impl PlanPass<'_> {
     /// controllers of all releases rank a member with it last among those with equal WAL.
     pub(super) fn ranked(&self, evidence: &[SealedState]) -> Vec<SealedState> {
         let end = evidence.iter().map(SealedState::wal_end).max();
-        let longest = evidence.iter().filter(|sealed| Some(sealed.wal_end()) == end);
+        let longest = evidence.iter().filter(|s| Some(s.wal_end()) == end && !s.replaying);
         let least = longest.map(|sealed| self.handicap(&sealed.member)).min();
         let mark = |sealed: &SealedState| SealedState {
             no_room: sealed.no_room || Some(self.handicap(&sealed.member)) > least,
@@ -247,7 +247,7 @@ impl PlanPass<'_> {
                     view.counts
                         && view.sealed.as_ref().is_none_or(|s| s.promised <= self.state.epoch)
                 }
-                MemberCondition::Starting => true,
+                MemberCondition::Starting => !super::replay::is_slow(&o.report),
                 _ => false,
             })
         };

@@ -6,6 +6,7 @@ use quorate_types::{BootTime, GuardId, MemberName};
 
 use super::jobs::running_guard;
 use super::operation::{SlotPolicy, best_target, ensure_idle, standby_problems};
+use super::replay::{handover_problems, is_only_replay_lag, standby_restart_problem};
 use super::{Finding, OperationProblem, PlanPass, SLOT_SYNC_TIMEOUT, fresh_report};
 use crate::member::readiness::has_replaced_binaries;
 use crate::state::alarm::AlarmCode;
@@ -49,6 +50,11 @@ impl PlanPass<'_> {
                 findings.push(rolling(format!("{member} is busy with operation {}", job.id)));
                 return None;
             }
+            if let Some(lag) = standby_restart_problem(self.state, self.observed, member, self.now)
+            {
+                findings.push(rolling(lag.to_string()));
+                return None;
+            }
             return match self.check_others_stream(member, tenure) {
                 Ok(()) => step(OperationStep::Restart(member.clone())),
                 Err(other) => {
@@ -77,6 +83,10 @@ impl PlanPass<'_> {
             Ok(target) => step(OperationStep::HandOver(target)),
             Err(_) if alone && !self.state.jobs.contains_key(&tenure.member) => {
                 step(OperationStep::HandOver(tenure.member.clone()))
+            }
+            Err(problems) if is_only_replay_lag(&problems) => {
+                findings.extend(problems.iter().map(|lag| rolling(lag.to_string())));
+                None
             }
             Err(problems) => {
                 let slots =
@@ -157,12 +167,15 @@ pub fn check_restart(
         if !in_place {
             return Err(vec![OperationProblem::IsPrimary(member.clone())]);
         }
+        let lag = handover_problems(state, observed, member, member, now);
         return match state.members.get(member) {
             Some(m) if !m.is_promotable() => Err(vec![OperationProblem::Tagged(member.clone())]),
+            _ if !lag.is_empty() => Err(lag),
             _ => Ok(Restart::Primary { member: member.clone() }),
         };
     }
     let mut problems = standby_problems(state, member);
+    problems.extend(standby_restart_problem(state, observed, member, now));
     let guard = running_guard(observed, member, now);
     match guard {
         Ok(guard) if problems.is_empty() => Ok(Restart::Member { member: member.clone(), guard }),

@@ -253,8 +253,13 @@ impl PlanPass<'_> {
     ) -> SyncConfig {
         let epoch = self.state.epoch.next();
         let others = |name: &&MemberName| *name != primary && self.may_acknowledge(primary, name);
-        let sealed_members: BTreeSet<MemberName> =
-            evidence.iter().map(|s| &s.member).filter(others).cloned().collect();
+        let sealed_members: BTreeSet<MemberName> = evidence
+            .iter()
+            .filter(|s| !s.replaying)
+            .map(|s| &s.member)
+            .filter(others)
+            .cloned()
+            .collect();
         let all: BTreeSet<MemberName> = self.state.members.keys().filter(others).cloned().collect();
         let recent: BTreeSet<MemberName> =
             all.iter().filter(|m| !self.is_long_unreachable(m)).cloned().collect();

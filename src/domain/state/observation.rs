@@ -58,6 +58,11 @@ pub struct SealedState {
     /// its promotion failed, or a readiness check fails.
     #[serde(default)]
     pub no_room: bool,
+    /// Whether the member is still replaying. `lsn` is then an upper bound on what it has
+    /// acknowledged. That WAL may turn out to be unreadable, so the member is not promoted. Needs
+    /// `FeatureLevel::FOURTH`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replaying: bool,
     /// System identifier of the member's data; `None` from older versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub system_id: Option<SystemId>,
@@ -144,10 +149,9 @@ pub struct MemberReport {
     /// archiving.
     #[serde(default)]
     pub archived: Option<ArchiveProgress>,
-    /// Replay LSN of a standby that is still replaying WAL before it can report its final LSN for a
-    /// failover. Shows that the member is neither missing nor stuck.
-    #[serde(default)]
-    pub replaying: Option<Lsn>,
+    /// The seal of a standby that receives no more WAL, but has not replayed all of it yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub early_seal: Option<SealedState>,
     /// On a standby: its replay backlog. `None` if replay keeps up, and from older versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replay: Option<ReplayStatus>,

@@ -652,6 +652,7 @@ impl ClusterModel {
                 held: Epoch(member.held),
                 lineage: self.lineage(who),
                 no_room: false,
+                replaying: false,
                 system_id: None,
             })
         };

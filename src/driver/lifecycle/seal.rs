@@ -50,6 +50,23 @@ impl PgDatabase {
         Ok(position)
     }
 
+    /// See [`quorate_agent::driver::StandbyRole::seal_early`].
+    pub(crate) async fn seal_early(
+        &self,
+        promise: Epoch,
+        spec: &ClusterSpec,
+    ) -> Result<Option<SealedWalEnd>> {
+        self.running()?;
+        self.state.lock_unpoisoned().process.conf_once_streaming = None;
+        let driver = StepDriver { database: self, spec };
+        let mut session = self.take_worker_session();
+        let mut server = PgServer::for_database(&mut session, self);
+        let sealed =
+            steps::early_seal::seal_early::<BootRuntime, _>(&driver, &mut server, promise).await;
+        self.worker_session.put(session);
+        sealed
+    }
+
     /// See [`steps::Driver::unreadable_wal`].
     pub(crate) async fn unreadable_wal(
         &self,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quorate_agent::driver::{PendingShutdown, StillRequested};
 use quorate_agent::steps::{CheckpointSample, Postmaster, PreCheckpoint, pre_checkpoint, stop};
+use quorate_domain::plan::ReplayQuorum;
 use quorate_host::clock::BootClock;
 use quorate_host::runtime::BootRuntime;
 use quorate_postgres::sql::session::SqlSession;
@@ -18,6 +19,16 @@ use crate::server::{CheckpointSession, PgServer};
 use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking};
 
 impl PgDatabase {
+    /// See [`quorate_agent::driver::PrimaryRole::await_replay`].
+    pub(crate) async fn await_replay(&self, quorum: &ReplayQuorum) -> Result<Vec<MemberName>> {
+        self.running()?;
+        let mut session = self.take_worker_session();
+        let mut server = PgServer::for_database(&mut session, self);
+        let awaited = stop::await_replay::<BootRuntime, _, _>(self, &mut server, quorum).await;
+        self.worker_session.put(session);
+        awaited
+    }
+
     /// See [`quorate_agent::driver::PrimaryRole::prepare_shutdown`].
     pub(crate) async fn prepare_shutdown(&self) -> Result<Option<PendingShutdown>> {
         self.running()?;

@@ -34,6 +34,8 @@ const UNWRITTEN_PAGES_MAX: u32 = 8;
 /// Number of consecutive unwritten segment files after which the search for intact WAL records
 /// stops.
 const UNWRITTEN_SEGMENTS_MAX: u32 = 4;
+/// Number of pages that are searched for the start of an incomplete record.
+const INCOMPLETE_PAGES_MAX: usize = 4096;
 
 /// Evidence that complete WAL records follow the end of replay.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -86,7 +88,7 @@ pub fn find_damage(
     segment_bytes: u64,
     tail: &WalTail,
 ) -> Result<Option<WalDamage>, files::Error> {
-    let reader = TailReader::new(wal_dir, segment_bytes, tail)?;
+    let reader = TailReader::new(wal_dir, segment_bytes, tail.timeline, tail.replayed)?;
     let start =
         tail.replayed.0.max(page_start(tail.replayed.0) + reader.header_len(tail.replayed.0));
     let page = reader.page(page_start(start))?.unwrap_or_default();
@@ -123,6 +125,50 @@ pub fn find_damage(
     Ok(is_damaged.then_some(WalDamage::Checksum(Lsn(start))))
 }
 
+/// Returns the LSN at which replay will end: `received`, or the start of the record that is
+/// incomplete there. In any doubt it is `received`, because too low an LSN could hide a commit.
+///
+/// # Errors
+/// `wal_dir` cannot be listed, or a segment cannot be read.
+pub fn last_record_end(
+    wal_dir: &Path,
+    segment_bytes: u64,
+    timeline: Timeline,
+    replayed: Lsn,
+    received: Lsn,
+) -> Result<Lsn, files::Error> {
+    if offset(received.0) != 0 {
+        return Ok(received);
+    }
+    let reader = TailReader::new(wal_dir, segment_bytes, timeline, replayed)?;
+    let pages = (replayed.0 / PAGE_BYTES..received.0 / PAGE_BYTES).rev();
+    for address in pages.take(INCOMPLETE_PAGES_MAX).map(|number| number * PAGE_BYTES) {
+        let Some(page) = reader.page(address)? else { break };
+        let first = reader.header_len(address);
+        let mut at = (first + continuation_len(&page)).next_multiple_of(8);
+        if at > PAGE_BYTES {
+            continue;
+        }
+        while let Some(length) = field(&page, at as usize).map(|l| u64::from(u32::from_ne_bytes(l)))
+        {
+            if length > reader.payload_before(received.0) - reader.payload_before(address + at) {
+                // A damaged length looks the same, but intact records follow it.
+                let start = address + at;
+                if reader.find_record(start, start + 8, |_| false)?.is_some() {
+                    break;
+                }
+                return Ok(Lsn(if at == first { address } else { start }).max(replayed));
+            }
+            if !page.get(at as usize..).is_some_and(is_intact_record) {
+                break;
+            }
+            at = (at + length).next_multiple_of(8);
+        }
+        break;
+    }
+    Ok(received)
+}
+
 /// Reads WAL segments from the end of replay on, to look for damage.
 struct TailReader {
     segment_bytes: u64,
@@ -131,12 +177,15 @@ struct TailReader {
 }
 
 impl TailReader {
-    fn new(wal_dir: &Path, segment_bytes: u64, tail: &WalTail) -> Result<Self, files::Error> {
+    fn new(
+        wal_dir: &Path,
+        segment_bytes: u64,
+        timeline: Timeline,
+        from: Lsn,
+    ) -> Result<Self, files::Error> {
         let mut segments: BTreeMap<u64, Vec<PathBuf>> = BTreeMap::new();
         for segment in wal::segments(wal_dir, segment_bytes)? {
-            if segment.timeline >= tail.timeline
-                && segment.number >= tail.replayed.0 / segment_bytes
-            {
+            if segment.timeline >= timeline && segment.number >= from.0 / segment_bytes {
                 let path = wal_dir.join(segment.file_name(segment_bytes));
                 segments.entry(segment.number).or_default().push(path);
             }

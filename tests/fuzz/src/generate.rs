@@ -137,6 +137,7 @@ pub fn sealed(input: &mut FuzzInput<'_>, state: &ClusterState, member: MemberNam
         held: Epoch(0),
         lineage: state.lineage.clone(),
         no_room: false,
+        replaying: false,
         system_id: upgrade::is_involved(state).then(|| upgrade::data_system_id(input, state)),
         member,
     };

@@ -135,6 +135,7 @@ fn running(members: usize, mode: SynchronousMode, open: bool) -> ControlState {
         held: Epoch(0),
         lineage: Lineage::root(Epoch(1)),
         no_room: false,
+        replaying: false,
         system_id: None,
     };
     let grant = Grant {

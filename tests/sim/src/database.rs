@@ -44,6 +44,7 @@ use quorate_domain::member::health::{
     HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot,
 };
 use quorate_domain::member::member_record::MemberRecord;
+use quorate_domain::plan::ReplayQuorum;
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterSpec;
@@ -298,6 +299,10 @@ impl PrimaryRole for SimDatabase {
         members.iter().for_each(|member| self.machine.terminate_walsender_of(member));
     }
 
+    async fn await_replay(&self, quorum: &ReplayQuorum) -> Result<Vec<MemberName>> {
+        self.await_replay(quorum).await
+    }
+
     async fn prepare_shutdown(&self) -> Result<Option<PendingShutdown>> {
         self.pre_checkpoint().await
     }
@@ -312,6 +317,10 @@ impl PrimaryRole for SimDatabase {
 }
 
 impl StandbyRole for SimDatabase {
+    async fn seal_early(&self, promise: Epoch, _: &ClusterSpec) -> Result<Option<SealedWalEnd>> {
+        self.seal_early(promise).await
+    }
+
     async fn seal(&self, promise: Epoch, _spec: &ClusterSpec) -> Result<SealedWalEnd> {
         self.seal(promise).await
     }

@@ -53,6 +53,7 @@ fn evidence(bench: &Bench, bits: u8, who: &MemberName, wal: u64) -> Vec<SealedSt
         lineage: Lineage::root(Epoch(1)),
         member,
         no_room: false,
+        replaying: false,
         system_id: None,
     };
     names.into_iter().map(one).collect()

@@ -86,7 +86,7 @@ pub fn report(
         restored: None,
         about: Default::default(),
         archived: None,
-        replaying: None,
+        early_seal: None,
         replay: None,
         aside: match input.rarely() {
             true => vec![SetAsideDir {

@@ -175,6 +175,7 @@ impl InternTables {
     ) -> SealedState {
         SealedState {
             no_room: false,
+            replaying: false,
             system_id: None,
             member: self.names[member].clone(),
             guard: guard_id(member, guard),

@@ -479,6 +479,7 @@ fn production_process(input: &ReconcileInput) -> ProcessState {
             promise: epoch_from_u8(promise),
             position: settled.then(|| SealedState {
                 no_room: false,
+                replaying: false,
                 system_id: None,
                 member: member_name(input.member),
                 guard: guard_id(input.member, input.guard),

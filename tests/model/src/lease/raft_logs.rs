@@ -125,6 +125,7 @@ pub fn guard_id(member: u8, guard: u8) -> GuardId {
 pub fn evidence(state: &ClusterState, member: u8, guard: u8, promised: u64) -> SealedState {
     SealedState {
         no_room: false,
+        replaying: false,
         system_id: None,
         member: member_name(member),
         guard: guard_id(member, guard),

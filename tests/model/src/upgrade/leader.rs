@@ -124,6 +124,7 @@ pub fn initial_state(bounds: &Bounds) -> ControlState {
         held: first,
         lineage: Lineage::root(first),
         no_room: false,
+        replaying: false,
         system_id: Some(OLD),
     };
     let granted = grant(cluster(&control), vec![sealed]).expect("the first member has the data");

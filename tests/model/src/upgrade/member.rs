@@ -307,6 +307,7 @@ impl Member {
             held: self.record.held,
             lineage: dir.lineage.clone(),
             no_room: false,
+            replaying: false,
             system_id: Some(dir.system_id),
         };
         self.reports.sealed = Some((sealed.clone(), dir.has_commit));

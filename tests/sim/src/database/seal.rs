@@ -32,6 +32,12 @@ pub(super) fn lineage_of(dir: &DataDir, timeline: Timeline) -> Lineage {
 }
 
 impl SimDatabase {
+    pub(super) async fn seal_early(&self, promise: Epoch) -> Result<Option<SealedWalEnd>, Error> {
+        self.running()?;
+        self.memory().connected_settings = None;
+        steps::early_seal::seal_early::<Rt, _>(&self, &mut SimSession(&self.machine), promise).await
+    }
+
     pub(super) async fn seal(&self, promise: Epoch) -> Result<SealedWalEnd, Error> {
         self.running()?;
         self.memory().connected_settings = None;

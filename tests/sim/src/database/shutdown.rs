@@ -8,6 +8,7 @@ use quorate_agent::driver::{PendingShutdown, StillRequested};
 use quorate_agent::steps::{
     CheckpointSample, Checkpoints, Postmaster, PreCheckpoint, pre_checkpoint, stop,
 };
+use quorate_domain::plan::ReplayQuorum;
 use quorate_types::MemberName;
 use quorate_types::pg_status::Walsender;
 use quorate_world::pg::{DbState, ShutdownMode};
@@ -25,6 +26,11 @@ use crate::{Rt, SimClock};
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl SimDatabase {
+    pub(super) async fn await_replay(&self, quorum: &ReplayQuorum) -> Result<Vec<MemberName>> {
+        self.running()?;
+        stop::await_replay::<Rt, _, _>(self, &mut SimSession(&self.machine), quorum).await
+    }
+
     pub(super) async fn pre_checkpoint(&self) -> Result<Option<PendingShutdown>> {
         self.running()?;
         pre_checkpoint::prepare_shutdown::<Rt, _>(self).await

@@ -332,6 +332,14 @@ impl<'a> steps::Driver for &'a SimDatabase {
         false
     }
 
+    async fn stop_receiver(&self) -> Result<bool> {
+        Ok(!steps::Server::standby_status(&mut SimSession(&self.machine)).await?.has_receiver)
+    }
+
+    async fn last_record_end(&self, _: Timeline, _: Lsn, received: Lsn) -> Result<Lsn> {
+        Ok(received)
+    }
+
     async fn timeline_at(&self, lsn: Lsn) -> Result<Timeline> {
         let inner = self.machine.lock();
         let found = inner.host.server.dir().and_then(|dir| dir.wal.newest_timeline_at(lsn));

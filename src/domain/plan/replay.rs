@@ -1,0 +1,131 @@
+//! Keeps a planned stop from becoming an outage because of replay lag.
+//!
+//! A standby must replay all its WAL before it is promoted, and before it streams from a new or
+//! restarted primary. The planner checks reports before an operation starts, and the primary's agent
+//! checks a fresh WAL record just before it stops.
+
+use std::collections::BTreeSet;
+
+use quorate_types::{BootTime, MemberName};
+
+use super::drain::shutdown_age;
+use super::operation::current_primary_view;
+use super::{OperationProblem, fresh_report};
+use crate::state::observation::{MemberReport, Observations};
+use crate::state::{ClusterSpec, ClusterState, SynchronousMode};
+
+/// Replay lag from which an operation does not start.
+const REPLAY_LAG_MS_MAX: u64 = 1000;
+
+/// Returns the number of standbys that a new primary waits for before it accepts writes.
+pub(super) fn standbys_needed(spec: &ClusterSpec) -> usize {
+    match spec.synchronous {
+        SynchronousMode::Async => 0,
+        _ => spec.write_quorum_min.max(1) as usize,
+    }
+}
+
+/// Checks whether the standby's backlog would take long to replay even if nothing held it up.
+pub(super) fn is_slow(report: &MemberReport) -> bool {
+    report.replay.as_ref().is_some_and(|replay| replay.expected_ms() >= REPLAY_LAG_MS_MAX)
+}
+
+/// The standbys whose replay would prolong the write pause of a switchover or a restart in place.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReplayQuorum {
+    /// The standby to promote; `None` for a restart in place.
+    target: Option<MemberName>,
+    /// The standbys that can acknowledge the next primary's commits, and how many must.
+    standbys: BTreeSet<MemberName>,
+    needed: usize,
+}
+
+impl ReplayQuorum {
+    /// `primary_returns` says that the stopped primary comes back as a standby, without a backlog.
+    pub fn new(
+        state: &ClusterState,
+        primary: &MemberName,
+        target: &MemberName,
+        primary_returns: bool,
+    ) -> Self {
+        let acknowledges =
+            |name: &&MemberName| *name != target && state.may_acknowledge(name, target);
+        let mut standbys: BTreeSet<_> =
+            state.members.keys().filter(acknowledges).cloned().collect();
+        let returning = usize::from(standbys.remove(primary) && primary_returns);
+        Self {
+            target: (target != primary).then(|| target.clone()),
+            standbys,
+            needed: standbys_needed(&state.spec).saturating_sub(returning),
+        }
+    }
+
+    /// Returns the standbys to wait for. `is_current` gives `None` for one that receives no WAL,
+    /// because waiting for its replay would not help.
+    pub fn awaited(&self, is_current: impl Fn(&MemberName) -> Option<bool>) -> Vec<MemberName> {
+        let current = self.standbys.iter().filter(|name| is_current(name) == Some(true)).count();
+        let standbys = self.standbys.iter().filter(|_| current < self.needed);
+        let relevant = self.target.iter().chain(standbys);
+        relevant.filter(|name| is_current(name) == Some(false)).cloned().collect()
+    }
+}
+
+fn lag_problem(
+    observed: &Observations,
+    member: &MemberName,
+    now: BootTime,
+) -> Option<OperationProblem> {
+    let report = &fresh_report(observed, member, now)?.report;
+    let replay = report.replay.as_ref()?;
+    (is_slow(report) || replay.waiting_ms >= REPLAY_LAG_MS_MAX).then(|| {
+        OperationProblem::ReplayLag { member: member.clone(), replay: Box::new(replay.clone()) }
+    })
+}
+
+fn is_streaming(
+    state: &ClusterState,
+    observed: &Observations,
+    name: &MemberName,
+    now: BootTime,
+) -> bool {
+    let view = current_primary_view(state, observed, now);
+    view.and_then(|view| view.standbys.get(name)).is_some_and(|progress| progress.streaming)
+}
+
+/// Returns the replay lag that keeps `primary` from handing over to `target`, which may be itself.
+pub(super) fn handover_problems(
+    state: &ClusterState,
+    observed: &Observations,
+    primary: &MemberName,
+    target: &MemberName,
+    now: BootTime,
+) -> Vec<OperationProblem> {
+    let returns = shutdown_age(observed, primary, now).is_none();
+    let is_current = |name: &MemberName| match lag_problem(observed, name, now) {
+        Some(_) => Some(false),
+        None => is_streaming(state, observed, name, now).then_some(true),
+    };
+    let awaited = ReplayQuorum::new(state, primary, target, returns).awaited(is_current);
+    awaited.iter().filter_map(|name| lag_problem(observed, name, now)).collect()
+}
+
+/// Returns a problem if commits would wait for the replay of `standby` after its restart. A restart
+/// ends a query or a pause that holds replay up, so only the backlog counts.
+pub(super) fn standby_restart_problem(
+    state: &ClusterState,
+    observed: &Observations,
+    standby: &MemberName,
+    now: BootTime,
+) -> Option<OperationProblem> {
+    let config = state.current_sync().filter(|config| config.members.contains(standby))?;
+    let streams = |name: &&MemberName| is_streaming(state, observed, name, now);
+    let is_needed =
+        streams(&standby) && config.members.iter().filter(streams).count() <= config.w as usize;
+    let report = &fresh_report(observed, standby, now)?.report;
+    lag_problem(observed, standby, now).filter(|_| is_needed && is_slow(report))
+}
+
+/// Checks whether an operation is refused for replay lag alone, which ends without an operator.
+pub(super) fn is_only_replay_lag(problems: &[OperationProblem]) -> bool {
+    problems.iter().all(|problem| matches!(problem, OperationProblem::ReplayLag { .. }))
+}

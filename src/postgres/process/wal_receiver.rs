@@ -1,0 +1,52 @@
+//! Stops a standby's WAL receiver, which `pg_terminate_backend` cannot signal.
+
+use std::{fs, io};
+
+use nix::errno::Errno;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use super::proc_stats;
+
+/// Sends SIGTERM to the WAL receiver of `postmaster`. Returns `true` if there is none, nor a child
+/// that is too young to tell. Reading a process title can block.
+///
+/// # Errors
+/// The postmaster's children cannot be listed or signaled.
+pub fn stop(postmaster: i32) -> io::Result<bool> {
+    let mut is_stopped = true;
+    for child in proc_stats::children(postmaster)? {
+        let title = fs::read(format!("/proc/{child}/cmdline")).unwrap_or_default();
+        let found = is_receiver(&String::from_utf8_lossy(&title));
+        is_stopped &= found == Some(false);
+        if found == Some(true) {
+            match kill(Pid::from_raw(child), Signal::SIGTERM) {
+                Ok(()) | Err(Errno::ESRCH) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+    Ok(is_stopped)
+}
+
+/// Returns `None` if the process has not set its title yet, or is exiting.
+fn is_receiver(title: &str) -> Option<bool> {
+    // `cluster_name` comes first.
+    let activity = title.strip_prefix("postgres: ")?.rsplit(": ").next()?;
+    Some(activity.split([' ', '\0']).next() == Some("walreceiver"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn titles_identify_the_receiver() {
+        assert_eq!(is_receiver("postgres: main: walreceiver streaming 0/3000148\0"), Some(true));
+        assert_eq!(is_receiver("postgres: walreceiver \0\0"), Some(true));
+        assert_eq!(is_receiver("postgres: walreceiver: startup recovering 01"), Some(false));
+        assert_eq!(is_receiver("postgres: main: app walreceiver [local] idle"), Some(false));
+        assert_eq!(is_receiver("/usr/bin/postgres\0-D\0/data\0"), None);
+        assert_eq!(is_receiver(""), None);
+    }
+}
