@@ -67,6 +67,13 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}/{{ $labels.member }} has a replay lag of {{ $value | humanize1024 }}B"
 
+      - alert: QuorateSlowFailoverExpected
+        expr: max by (cluster) (quorate_expected_failover_seconds) > 30
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A failover of cluster {{ $labels.cluster }} would take {{ $value | humanizeDuration }}; hactl doctor names the cause"
+
       - alert: QuorateTakeover
         expr: >-
           max by (cluster, reason) (increase(quorate_failovers_total{reason!="switchover"}[10m])) > 0

@@ -5,6 +5,7 @@
 
 mod access;
 mod connection;
+mod forecast;
 mod hba;
 mod history;
 mod initdb;
@@ -27,6 +28,7 @@ use quorate_types::Lsn;
 
 pub use access::access;
 pub use connection::hosts;
+pub(crate) use forecast::failover_forecast;
 pub use history::event;
 pub use initdb::initdb;
 pub use membership::{cluster_summary, removed_cluster};

@@ -4,6 +4,7 @@ pub mod api_access;
 pub mod cluster_views;
 pub mod doctor;
 pub mod explain;
+pub mod forecast;
 pub mod local_member;
 pub mod summary;
 pub mod upgrade;

@@ -135,6 +135,7 @@ pub(crate) fn snapshot_for(case: MemberCase) -> NodeSnapshot {
             domain::cluster(),
             LeaderClusterStatus {
                 streaming: 2,
+                expected_failover: Some(Duration::from_secs(1)),
                 lease_age: Some(Duration::from_millis(300)),
                 backups: Some(backups()),
             },

@@ -184,6 +184,15 @@ fn add_member_metrics(samples: &mut Samples, snapshot: &NodeSnapshot, local: &Lo
             samples.put("quorate_replication_lag_seconds", &labels, age);
         }
     }
+    let replay = local.report.replay.as_ref();
+    if replay.is_some() || matches!(local.report.condition, MemberCondition::Standby(_)) {
+        let (cause, ms) = replay.map_or(("none", 0), |r| (r.cause.name(), r.expected_ms()));
+        samples.put(
+            "quorate_replay_backlog_seconds",
+            &[labels[0], labels[1], cause],
+            ms as f64 / 1e3,
+        );
+    }
     let disks = local.report.disks;
     for (volume, space) in [("data", disks.data), ("wal", disks.wal)] {
         let Some(space) = space else { continue };
@@ -282,6 +291,9 @@ fn add_cluster_metrics(
     samples.put("quorate_upgrade_pause", &labels, u8::from(pausing_operation(state).is_some()));
     if let Some(age) = leader_status.lease_age {
         samples.put("quorate_lease_age_seconds", &labels, age.as_secs_f64());
+    }
+    if let Some(expected) = leader_status.expected_failover {
+        samples.put("quorate_expected_failover_seconds", &labels, expected.as_secs_f64());
     }
     let Some(failover) = FailoverTiming::last(state) else { return };
     for (phase, duration) in failover.phases {

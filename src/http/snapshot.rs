@@ -113,6 +113,8 @@ pub struct LeaderClusterStatus {
     pub streaming: usize,
     /// Time since the Raft leader last acknowledged a renewal of the primary's lease.
     pub lease_age: Option<Duration>,
+    /// How long writes would pause if the primary's host were lost now.
+    pub expected_failover: Option<Duration>,
     /// The range to which backups can restore the cluster, or `None` if it has no backups.
     pub backups: Option<BackupCoverage>,
 }

@@ -17,8 +17,10 @@ use quorate_config::Config;
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_domain::state::backup::BackupCoverage;
+use quorate_domain::state::live_status::LiveStatus;
 use quorate_domain::state::observation::MemberCondition;
-use quorate_domain::status::view::{AgentView, ClusterView, NodeView};
+use quorate_domain::status::forecast::failover_forecast;
+use quorate_domain::status::view::{AgentView, NodeView};
 use quorate_host::clock::{BootClock, Clock as _};
 use quorate_host::systemd::{ServiceManager, StoredFds};
 use quorate_http::patroni_write::WriteApi;
@@ -347,24 +349,28 @@ fn raft_snapshot(view: &NodeView) -> RaftSnapshot {
 }
 
 fn leader_statuses(view: &NodeView) -> BTreeMap<ClusterName, LeaderClusterStatus> {
-    let status =
-        |name: &ClusterName| Some((name.clone(), leader_cluster_status(view.clusters.get(name)?)));
+    let status = |name: &ClusterName| {
+        let (state, cluster_view) = (view.state.clusters.get(name)?, view.clusters.get(name)?);
+        let (observations, lease_age) = (&cluster_view.observations, cluster_view.lease_age);
+        let live = LiveStatus { state, observations, lease_age, now: view.now };
+        Some((name.clone(), leader_cluster_status(&live)))
+    };
     view.state.clusters.keys().filter_map(status).collect()
 }
 
-fn leader_cluster_status(cluster_view: &ClusterView) -> LeaderClusterStatus {
-    let epoch = cluster_view.observations.epoch_seen.map(|(epoch, _)| epoch);
-    let streaming =
-        cluster_view.observations.members.values().find_map(|o| match &o.report.condition {
-            MemberCondition::Primary(view) if Some(view.epoch) == epoch => {
-                Some(view.standbys.values().filter(|standby| standby.streaming).count())
-            }
-            _ => None,
-        });
+fn leader_cluster_status(live: &LiveStatus<'_>) -> LeaderClusterStatus {
+    let epoch = live.observations.epoch_seen.map(|(epoch, _)| epoch);
+    let streaming = live.observations.members.values().find_map(|o| match &o.report.condition {
+        MemberCondition::Primary(view) if Some(view.epoch) == epoch => {
+            Some(view.standbys.values().filter(|standby| standby.streaming).count())
+        }
+        _ => None,
+    });
     LeaderClusterStatus {
         streaming: streaming.unwrap_or(0),
-        lease_age: cluster_view.lease_age,
-        backups: BackupCoverage::from_observations(&cluster_view.observations),
+        lease_age: live.lease_age,
+        expected_failover: failover_forecast(live).map(|forecast| forecast.expected),
+        backups: BackupCoverage::from_observations(live.observations),
     }
 }
 

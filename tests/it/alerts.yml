@@ -18,6 +18,7 @@ tests:
       - { series: 'quorate_write_quorum{cluster="main", instance="n1"}', values: '1x60' }
       - { series: 'quorate_write_quorum_wanted{cluster="main", instance="n1"}', values: '1x60' }
       - { series: 'quorate_replication_lag_bytes{cluster="main", member="b"}', values: '5000x60' }
+      - { series: 'quorate_expected_failover_seconds{cluster="main", instance="n1"}', values: '1x30 90x2 1x28' }
       - { series: 'quorate_failovers_total{cluster="main", reason="switchover", instance="n1"}', values: '0x30 1x30' }
       - { series: 'quorate_failovers_total{cluster="main", reason="crashed", instance="n1"}', values: '0x60' }
       - { series: 'quorate_raft_has_leader{instance="n1"}', values: '1x60' }
@@ -52,6 +53,7 @@ tests:
       - { series: 'quorate_write_quorum{cluster="main", instance="n2"}', values: '0x60' }
       - { series: 'quorate_write_quorum_wanted{cluster="main", instance="n2"}', values: '1x60' }
       - { series: 'quorate_replication_lag_bytes{cluster="main", member="b"}', values: '200000000x60' }
+      - { series: 'quorate_expected_failover_seconds{cluster="main", instance="n1"}', values: '90x60' }
       - { series: 'quorate_failovers_total{cluster="main", reason="crashed", instance="n1"}', values: '0+1x60' }
       - { series: 'quorate_raft_has_leader{instance="n1"}', values: '0x60' }
       - { series: 'quorate_raft_term{instance="n1"}', values: '4+1x60' }
@@ -65,7 +67,7 @@ tests:
       - eval_time: 50m
         # Each rule fires once.
         expr: 'count(count by (alertname) (ALERTS{alertstate="firing"}))'
-        exp_samples: [{ value: 21 }]
+        exp_samples: [{ value: 22 }]
 
   - name: a pending restart is reported once, by its own rule
     interval: 1m

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use quorate_api::InProcessClient;
+use quorate_domain::member::replay::{BlockingSession, ReplayCause, ReplayStatus};
 use quorate_domain::state::access::{ApiTokenRecord, Role};
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_domain::state::observation::MemberReport;
@@ -172,7 +173,15 @@ fn every_state_is_shown_and_user_text_is_escaped() {
     let paused = ClusterPause { by: markup.to_owned(), at: WallMillis(1), until: None };
     fake.update_cluster(|cluster| cluster.paused = Some(paused));
     browser.wait_for_text(&format!("paused by {markup}"));
+    update_reports(&fake, |report| {
+        let session = BlockingSession { application: markup.to_owned(), ..Default::default() };
+        let cause = ReplayCause::Query { session: Some(session) };
+        report.replay = Some(ReplayStatus { backlog_bytes: 15 << 30, cause, ..Default::default() });
+    });
+    browser.wait_for_text("Expected failover time: 4 min");
+    browser.wait_for_text(&format!("application {markup:?}"));
     assert_eq!(browser.value("document.querySelectorAll('img, #banner b').length"), 0);
+    update_reports(&fake, |report| report.replay = None);
 
     // When its node stops, the web UI continues with the next node.
     drop(server);

@@ -101,6 +101,7 @@ pub fn cluster(
         recent_crashes: u32::try_from(state.crashes.len()).unwrap_or(u32::MAX),
         spec_revision: state.spec_revision,
         glance: None,
+        failover_forecast: live.as_ref().and_then(super::failover_forecast),
         backups: leader_view.and_then(backups),
         host_rules: match &standby {
             Some(standby) => standby_rules(standby),
@@ -365,6 +366,11 @@ fn member(
         replay_lsn: lsn(position.replayed),
         lag_bytes: behind(progress.map_or(position.flushed, |p| p.flushed)),
         replay_lag_bytes: behind(progress.map_or(position.replayed, |p| p.replayed)),
+        replay_backlog: report
+            .replay
+            .as_ref()
+            .filter(|_| reporting)
+            .map(super::forecast::replay_backlog),
         streaming: reporting && position.is_standby && live.is_streaming(name),
         counts: position.counts,
         shutting_down: reporting && report.service.shutdown_ms.is_some(),

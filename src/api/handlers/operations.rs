@@ -8,6 +8,7 @@ use quorate_domain::plan::{self, OperationProblem, SlotPolicy};
 use quorate_domain::state::access::Role;
 use quorate_domain::state::command::Change;
 use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::live_status::LiveStatus;
 use quorate_domain::state::observation::{MemberCondition, REPORT_TTL};
 use quorate_domain::state::operation::ScheduledAction;
 use quorate_domain::state::request_token::RequestToken;
@@ -170,6 +171,11 @@ impl Operations {
             let missing_slots = plan::slots_missing_on(committed, &observed, target, view.now);
             missing_slots.iter().map(|slot| slot.name.clone()).collect()
         };
+        let lease_age = view.clusters.get(&cluster).and_then(|c| c.lease_age);
+        let live =
+            LiveStatus { state: committed, observations: &observed, lease_age, now: view.now };
+        let failover_forecast =
+            crate::convert::failover_forecast(&live).filter(|_| request.dry_run);
         let target = match checked {
             Ok(target) => target,
             Err(problems) if request.dry_run => {
@@ -183,6 +189,7 @@ impl Operations {
                     problems,
                     lacked_slots,
                     clients: None,
+                    failover_forecast,
                     unlogged_tables: observed.unlogged_tables(committed),
                 });
             }
@@ -199,6 +206,7 @@ impl Operations {
             lacked_slots: missing_slots(&target),
             unlogged_tables: observed.unlogged_tables(committed),
             clients,
+            failover_forecast,
         };
         if !request.dry_run {
             let change =

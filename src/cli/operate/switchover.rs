@@ -108,7 +108,13 @@ pub(crate) async fn switchover(
             preview.push_str(&format!("\n{line}"));
         }
         preview.push_str(&unlogged_warning(&checked.unlogged_tables));
-        return print_dry_run(context.format, &checked, &preview, &checked.problems);
+        let verdict = print_dry_run(context.format, &checked, &preview, &checked.problems);
+        if let Some(forecast) = &checked.failover_forecast
+            && context.format.is_human_readable()
+        {
+            output::line(&forecast.summary)?;
+        }
+        return verdict;
     }
     let checked = await_target(&mut context, &request).await?;
     if !args.consent.yes {

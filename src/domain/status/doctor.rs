@@ -17,6 +17,7 @@ mod failsafe;
 mod member;
 mod proxy;
 mod remedy;
+mod replay;
 mod stalled;
 mod standby_hint;
 mod upgrade;
@@ -166,6 +167,7 @@ const CHECKS: &[Check] = &[
     stalled::primary_role,
     stalled::spec_revision,
     member::streaming,
+    replay::lag,
     upgrade::members,
     member::quorum_eligibility,
     member::fencing,
@@ -205,6 +207,7 @@ pub const CHECK_NAMES: &[&str] = &[
     "member.leads",
     "member.specification",
     "member.follows",
+    "member.replay",
     "member.upgrade",
     "member.counts",
     "member.fencing",
@@ -232,6 +235,7 @@ pub fn members(input: &DoctorInput<'_>) -> Vec<Diagnosis> {
     const MEMBER_CHECKS: &[Check] = &[
         member::reports,
         member::streaming,
+        replay::lag,
         upgrade::members,
         member::space,
         member::problems,

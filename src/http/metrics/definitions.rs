@@ -155,6 +155,12 @@ pub const METRICS: &[Metric] = &[
          caught up.",
     ),
     gauge(
+        "quorate_replay_backlog_seconds",
+        "cluster member cause",
+        "Time that the standby needs to replay the WAL that it has flushed. The cause is none, \
+         query, paused, delay, disk, cpu or unknown.",
+    ),
+    gauge(
         "quorate_disk_free_bytes",
         "cluster member volume",
         "Free disk space. The volume is data, or wal if WAL is on a separate file system.",
@@ -220,6 +226,12 @@ pub const METRICS: &[Metric] = &[
         "quorate_standbys_streaming",
         C,
         "Number of standbys streaming from the primary. Absent for a standby cluster.",
+    ),
+    gauge(
+        "quorate_expected_failover_seconds",
+        C,
+        "Expected write pause if the primary's host were lost now. Absent without a primary, or \
+         with too few standbys for writes to resume.",
     ),
     gauge(
         "quorate_write_quorum",

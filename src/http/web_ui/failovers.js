@@ -65,6 +65,13 @@ export function failovers({ now }, cluster) {
       h('ol', null, rows.map(bar))));
 }
 
+function forecast({ failover_forecast: expected, members }) {
+  if (!expected) return null;
+  const backlog = members.find((member) => member.name === expected.limited_by)?.replay_backlog;
+  return h('li', null, mark(backlog ? 'warn' : 'good'), h('div', null, 'Expected failover time: ', h('b', null, duration(expected.expected_ms)),
+    backlog ? h('small.hint', null, `${expected.limited_by} has ${backlog.summary}`) : null));
+}
+
 export function successors(cluster) {
   const all = cluster.glance?.successors ?? [];
   const item = ({ member, next, problems }) => h('li', null, mark(problems.length ? 'warn' : 'good'),
@@ -72,5 +79,5 @@ export function successors(cluster) {
       problems.map((why) => h('small.hint', null, withCode(why)))));
   const none = !cluster.primary ? 'Shown while there is a primary.' : cluster.members.length < 2 ? 'There is no standby.' : 'Unknown.';
   return card('successors', 'Next primary', cluster.paused ? h('span.warn', null, 'automatic failover is paused') : 'if the primary failed now',
-    all.length ? h('ul.list', null, all.map(item)) : h('p.quiet', null, none));
+    all.length ? h('ul.list', null, all.map(item), forecast(cluster)) : h('p.quiet', null, none));
 }

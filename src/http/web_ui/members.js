@@ -75,7 +75,7 @@ function lag(member) {
   if (member.following) return duration(member.following.lag_ms);
   const behind = member.replay_lag_bytes ?? member.lag_bytes;
   if (behind == null) return NONE;
-  return h(behind >= LAG_WARNING_BYTES && !member.tags?.delay_ms ? 'span.warn' : 'span', null, bytes(behind));
+  return h(behind >= LAG_WARNING_BYTES && !member.tags?.delay_ms ? 'span.warn' : 'span', { title: member.replay_backlog?.summary ?? '' }, bytes(behind));
 }
 
 /** Renders the usage of the data volume, or of the WAL volume if that is more critical or fuller. */

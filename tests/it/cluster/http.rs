@@ -224,6 +224,12 @@ async fn tools_made_for_patroni_follow_the_primary() {
         .await;
     }
 
+    until("the leader exports the expected failover time", HEAL_TIMEOUT, || async {
+        let (_, metrics) = get(&cluster.raft_leader().await.host, PORT, "/metrics").await?;
+        metrics.contains("\nquorate_expected_failover_seconds{").then_some(())
+    })
+    .await;
+
     eprintln!("-- check_patroni");
     for (nodes, arguments) in [
         (all.as_slice(), "cluster_has_leader"),

@@ -61,6 +61,36 @@ async fn a_standby_catches_up_from_one_that_cannot_be_promoted() {
     wait_for_output(&cluster, &["history", "-o", "json"], &["\"caught-up\""]).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_expected_failover_time_names_the_query_that_blocks_replay() {
+    let cluster = Cluster::start("forecast", &Options::default()).await;
+    let conn = cluster.superuser(cluster.primary().await.index).await;
+    conn.must("CREATE TABLE disputed (n int)").await;
+    let standby = cluster.standbys().await[0];
+    let (bystander, reader) =
+        (cluster.superuser(standby.index).await, cluster.superuser(standby.index).await);
+    until("the table exists on the standby", HEAL_TIMEOUT, || async {
+        (reader.must("SELECT to_regclass('disputed') IS NOT NULL").await == "t").then_some(())
+    })
+    .await;
+    bystander.must("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await;
+    let pid = format!("PID {} ", reader.must("SELECT pg_backend_pid()").await);
+    reader.must("SET application_name = monthly; BEGIN; SELECT count(*) FROM disputed").await;
+    conn.must("ALTER TABLE disputed ADD COLUMN m int").await;
+
+    let named = ["expected failover time", &pid, "monthly"];
+    wait_for_output(&cluster, &["switchover", "--dry-run"], &named).await;
+    wait_for_output(&cluster, &["status", "-o", "json"], &named).await;
+    wait_for_output(&cluster, &["doctor"], &named).await;
+
+    drop((reader, bystander));
+    until("the backlog is gone", HEAL_TIMEOUT, || async {
+        let preview = cluster.hactl(&["switchover", "--dry-run"]).await.stdout;
+        (preview.contains("expected failover time") && !preview.contains("replay")).then_some(())
+    })
+    .await;
+}
+
 /// A per-node PostgreSQL installation: symlinks to the machine's, except for the files that tests
 /// replace.
 struct Installation {

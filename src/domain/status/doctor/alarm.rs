@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_types::MemberName;
 
 use super::remedy::remedy;
-use super::{Diagnosis, DoctorInput, Severity};
+use super::{Diagnosis, DoctorInput, Severity, replay};
 use crate::state::alarm::{Alarm, AlarmCode, bounded};
 
 /// Reports each member's alarms: from its report if that is recent, otherwise from the replicated
@@ -57,6 +57,13 @@ fn alarm_hint(input: &DoctorInput<'_>, name: &MemberName, alarm: &Alarm) -> Stri
         if !first.is_empty() && first.len() == pending.len() {
             // A restart would change nothing.
             return first.join("; ");
+        }
+    }
+    if alarm.code == AlarmCode::CommitsWait {
+        let mut standbys = input.state.syncs.iter().flat_map(|config| &config.members);
+        let hint = |m: &MemberName| Some(replay::hint(m, replay::before_streaming(input, m)?));
+        if let Some(hint) = standbys.find_map(hint) {
+            return hint;
         }
     }
     let names_setting = alarm.code == AlarmCode::ParametersRefused && !alarm.subject.is_empty();

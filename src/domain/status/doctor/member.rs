@@ -5,6 +5,7 @@ use std::time::Duration;
 use quorate_types::disk_space::{DiskSpace, SpaceLevel};
 
 use super::remedy::remedy;
+use super::replay;
 use super::{CONFIGURATION_DIFFERS, Diagnosis, DoctorInput, POSTGRES_EXITED};
 use crate::duration::format_duration;
 use crate::member::standby_cluster::StandbyCluster;
@@ -153,7 +154,16 @@ pub(super) fn streaming(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) 
                 (format!("the state of {name} is unknown"), see_logs)
             }
         };
-        findings.push(Diagnosis::problem(check, message, hint).for_member(name, input.state));
+        let finding =
+            match replay::before_streaming(input, name).filter(|_| !keeps_exiting(observed)) {
+                Some(backlog) => Diagnosis::problem(
+                    check,
+                    format!("{message}: it has {backlog}"),
+                    replay::hint(name, backlog),
+                ),
+                None => Diagnosis::problem(check, message, hint),
+            };
+        findings.push(finding.for_member(name, input.state));
     }
 }
 

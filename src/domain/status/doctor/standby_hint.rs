@@ -3,7 +3,7 @@
 use quorate_types::MemberName;
 use quorate_types::disk_space::SpaceLevel;
 
-use super::DoctorInput;
+use super::{DoctorInput, replay};
 use crate::state::Member;
 use crate::state::observation::MemberCondition;
 
@@ -59,6 +59,9 @@ fn replication_hint(input: &DoctorInput<'_>, name: &MemberName, member: &Member)
     let Some(observed) = input.report_of(name) else {
         return Some(format!("start node {} (`systemctl start quorate`)", member.node));
     };
+    if let Some(backlog) = replay::before_streaming(input, name) {
+        return Some(replay::hint(name, backlog));
+    }
     let streaming = input.live_status().is_streaming_or_reconnecting(name);
     match &observed.report.condition {
         MemberCondition::Standby(view) if streaming && view.counts => None,

@@ -11,6 +11,7 @@ use super::{
     cluster as examine, proxies,
 };
 use crate::fixture::{Bench, WALL, any, at_ms, cluster, m, primary, report, standby};
+use crate::member::replay::{BlockingSession, ReplayCause, ReplayStatus};
 use crate::protocol::sync_config::SyncConfig;
 use crate::spec::PendingSetting;
 use crate::state::alarm::{Alarm, AlarmCode};
@@ -735,4 +736,39 @@ fn reports_unrestorable_backups() {
     let mut none = case(2, None);
     none.edit_report("a", |r| r.backups.as_mut().unwrap().from = None);
     assert!(none.finding("cluster.backups").message.contains("nothing can be restored"));
+}
+
+#[test]
+fn only_lasting_replay_lag_is_reported() {
+    let with = |backlog_bytes, rate, waiting_ms| {
+        let (bytes_per_second, cause) = (Some(rate), ReplayCause::Disk);
+        let replay =
+            ReplayStatus { backlog_bytes, bytes_per_second, waiting_ms, stalled_ms: 0, cause };
+        let mut case = Fixture::healthy();
+        case.edit_report("b", |r| r.replay = Some(replay));
+        case
+    };
+    assert_eq!(with(40 << 20, 1 << 20, 2000).findings(), [], "a burst");
+    assert_eq!(with(2 << 20, 1 << 20, 9000).findings(), [], "nearly done");
+    assert_eq!(with(9000, 100, 9000).findings(), [], "briefly starved");
+    assert!(!with(9000, 100, 40_000).passes("member.replay"));
+    let mut case = with(40 << 20, 1 << 20, 9000);
+    let message = case.finding("member.replay").message;
+    assert!(message.ends_with("limited by disk I/O; expected failover time: 40 s"), "{message}");
+    case.state.members.get_mut(&m("b")).unwrap().tags.delay_ms = 60_000;
+    assert!(case.passes("member.replay"));
+}
+
+#[test]
+fn hints_name_the_query_that_keeps_a_standby_from_streaming() {
+    let mut case = Fixture::healthy();
+    case.receive("a", primary("a", 2, "", None));
+    case.observations.last_streaming.clear();
+    case.observations.members.remove(&m("c"));
+    let session = Some(BlockingSession { pid: 77, ..BlockingSession::default() });
+    let cause = ReplayCause::Query { session };
+    case.edit_report("b", |r| r.replay = Some(ReplayStatus { cause, ..ReplayStatus::default() }));
+    for check in ["member.follows", "cluster.candidates", "member.alarm"] {
+        assert!(case.finding(check).hint.contains("pg_terminate_backend(77)"), "{check}");
+    }
 }
