@@ -37,6 +37,7 @@ mod initdb_support;
 mod lease_renewal;
 mod observe;
 mod primary_probe;
+mod problem_topic;
 mod readiness;
 mod report;
 mod report_batch;

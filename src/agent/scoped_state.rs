@@ -15,10 +15,11 @@ use quorate_types::{BootTime, Epoch, GuardId, Lsn};
 
 use crate::driver::ServerStatus;
 use crate::hooks::HookRole;
+use crate::problem_topic;
 
 /// Keys of the member's reported problems that are cleared when PostgreSQL exits.
 pub(super) const POSTMASTER_PROBLEM_KEYS: &[&str] =
-    &["handover", "lease", "maintenance", "settings"];
+    &[problem_topic::PRE_SHUTDOWN, problem_topic::PROXY_DRAIN, "lease", "maintenance", "settings"];
 
 /// State of the running PostgreSQL, kept until all its processes are proven to have exited. A
 /// primary serves one epoch, which ends with it.

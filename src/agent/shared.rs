@@ -16,6 +16,7 @@ use quorate_domain::spec::SettingsReport;
 use quorate_domain::spec::initdb::InitdbSupport;
 use quorate_domain::state::Tags;
 use quorate_domain::state::alarm::{Alarm, AlarmCode, NOTICES_MAX, Notice, NoticeCode};
+use quorate_domain::state::cause::CauseKind;
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::generation::Generation;
 use quorate_domain::state::observation::{
@@ -35,6 +36,7 @@ use tokio::sync::Notify;
 use crate::custom_tags::ReadTagsFn;
 use crate::driver::{Database, ProcessTree, ServerStatus};
 use crate::hooks::final_role;
+use crate::problem_topic;
 use crate::scoped_state::{DataFindings, EpochMemory, POSTMASTER_PROBLEM_KEYS, PostmasterState};
 use crate::state_poll::StateCache;
 use crate::{ManagedMember, Options};
@@ -381,7 +383,16 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             condition: inner.condition(participates),
             fencing: inner.postmaster.fencing,
             problems: inner.problems.values().cloned().collect(),
-            alarms: inner.alarms.values().map(|a| a.for_level(level)).collect(),
+            problem_causes: inner
+                .problems
+                .iter()
+                .map(|(topic, text)| problem_topic::cause(topic, text))
+                .collect(),
+            alarms: inner
+                .alarms
+                .values()
+                .map(|a| a.for_level(level).or_caused_by(CauseKind::Other))
+                .collect(),
             notices: inner.notices.iter().map(|n| n.for_level(level)).collect(),
             disks: inner.disks,
             aside: inner.aside.clone(),

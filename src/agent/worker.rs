@@ -55,6 +55,7 @@ use tracing::{debug, error, info, warn};
 
 use crate::ManagedMember;
 use crate::driver::{Database, Error, ProcessTree, RunRole, RunState, StartMode};
+use crate::problem_topic;
 use crate::shared::MemberContext;
 use crate::state_poll::{AgentSnapshot, StateCache};
 use preconditions::Precondition;
@@ -531,7 +532,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                     return delay;
                 }
                 if state.active_primary().is_some() {
-                    self.shared.set_problem("promotion", None);
+                    self.shared.set_problem(problem_topic::PROMOTION, None);
                 }
                 self.persist_progress(state).await;
                 return self.run_maintenance(state, snapshot).await;
@@ -578,8 +579,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                             member = %self.shared.member.name, %epoch, %error,
                             "promotion failed"
                         );
-                        self.shared
-                            .set_problem("promotion", Some(format!("{PROMOTION_FAILED}: {error}")));
+                        self.shared.set_problem(
+                            problem_topic::PROMOTION,
+                            Some(format!("{PROMOTION_FAILED}: {error}")),
+                        );
                         self.end_epoch(epoch, EndReason::PromotionFailed).await
                     }
                 };

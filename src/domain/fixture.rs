@@ -136,6 +136,7 @@ pub fn report(name: &str, condition: MemberCondition) -> MemberReport {
         archived: None,
         early_seal: None,
         replay: None,
+        problem_causes: Vec::new(),
         settings: Default::default(),
     }
 }

@@ -157,6 +157,9 @@ pub struct PendingSetting {
     /// is enough.
     #[serde(default)]
     pub first: String,
+    /// Whether the wanted value comes from `ALTER SYSTEM` on this member.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub from_alter_system: bool,
 }
 
 impl PendingSetting {

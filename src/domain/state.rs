@@ -10,6 +10,7 @@ pub mod alarm;
 pub mod archive;
 pub(crate) mod audit;
 pub mod backup;
+pub mod cause;
 pub mod cluster_map;
 pub mod clusters;
 pub mod command;

@@ -85,6 +85,7 @@ impl PgDatabase {
             name: SOCKET_SETTING.to_owned(),
             running,
             wanted: sockets::directory_list(&own.layout.socket_dir, extra),
+            from_alter_system: false,
             first: format!("{reason}; fix that, then run `hactl restart {}`", own.member),
         });
     }

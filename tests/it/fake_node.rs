@@ -235,6 +235,7 @@ fn report(condition: MemberCondition) -> MemberReport {
         archived: None,
         early_seal: None,
         replay: None,
+        problem_causes: Vec::new(),
         settings: Default::default(),
     }
 }

@@ -6,7 +6,6 @@ use std::time::Duration;
 use quorate_agent_rpc::Transport;
 use quorate_domain::member::reconcile::ProcessState;
 use quorate_domain::state::alarm::{NoticeCode, bounded};
-use quorate_domain::status::doctor::POSTGRES_EXITED;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::BootTime;
@@ -19,7 +18,7 @@ use crate::driver::Database;
 /// Uptime after which the crash count is reset.
 const CRASH_RESET_DELAY: Duration = Duration::from_secs(30);
 /// Key under which a PostgreSQL crash is listed among the member's reported problems.
-const PROBLEM_KEY: &str = "end";
+const PROBLEM_KEY: &str = crate::problem_topic::EXIT;
 
 /// Unexpected exits of the member's PostgreSQL.
 #[derive(Debug, Default)]
@@ -83,7 +82,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if self.crashes.should_report() {
             self.shared.notice(NoticeCode::Ended, text.clone());
         }
-        self.shared.set_problem(PROBLEM_KEY, Some(bounded(&format!("{POSTGRES_EXITED}: {text}"))));
+        self.shared
+            .set_problem(PROBLEM_KEY, Some(bounded(&format!("PostgreSQL has ended: {text}"))));
 
         let out_of_space_logged = self
             .with_timeout("reading the server log", SHORT_OP_TIMEOUT, database.logged_disk_full())

@@ -15,6 +15,7 @@ use quorate_types::{BootTime, Epoch, MemberName};
 
 use super::{NOT_READY_DELAY, SHORT_OP_TIMEOUT, StepDelay, Worker};
 use crate::driver::{Database, Error, PendingShutdown};
+use crate::problem_topic::{PRE_SHUTDOWN, PROXY_DRAIN};
 use crate::state_poll::AgentSnapshot;
 
 /// Maximum time for the checkpoints before a primary's shutdown.
@@ -179,10 +180,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                          to drain_ms of the proxy on {}",
                         reply.proxies.join(", ")
                     );
-                    self.report_shutdown_wait(Some(PendingShutdown {
-                        description: what,
-                        is_progressing: true,
-                    }));
+                    self.report_wait(
+                        PROXY_DRAIN,
+                        Some(PendingShutdown { description: what, is_progressing: true }),
+                    );
                     continue;
                 }
                 // Keep waiting even if a proxy was listed since: another may not have found the new
@@ -236,6 +237,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Reports to the leader what a primary's pending shutdown is waiting for, and whether that
     /// work is progressing. The shutdown's time limit starts after that wait.
     pub(super) fn report_shutdown_wait(&self, unready: Option<PendingShutdown>) {
+        self.report_wait(PRE_SHUTDOWN, unready);
+    }
+
+    fn report_wait(&self, topic: &str, unready: Option<PendingShutdown>) {
         let progressing = unready.as_ref().is_some_and(|unready| unready.is_progressing);
         let changed = {
             let service = &mut self.shared.lock().postmaster.service;
@@ -244,6 +249,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if changed {
             self.shared.wake_reporter.notify_one();
         }
-        self.shared.set_problem("handover", unready.map(|unready| unready.description));
+        for each in [PRE_SHUTDOWN, PROXY_DRAIN] {
+            let current = unready.as_ref().filter(|_| each == topic);
+            self.shared.set_problem(each, current.map(|unready| unready.description.clone()));
+        }
     }
 }

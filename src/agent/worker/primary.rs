@@ -17,6 +17,7 @@ use quorate_types::{BootTime, Epoch, MemberName};
 
 use super::{LONG_OP_TIMEOUT, SHORT_OP_TIMEOUT, Worker};
 use crate::driver::{Database, Error, RunRole};
+use crate::problem_topic;
 
 /// Maximum time for which the previous primary puts off its restart while its successor is
 /// promoted.
@@ -121,7 +122,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
             inner.postmaster.lineage = Some(lineage);
         });
-        self.shared.set_problem("promotion", None);
+        self.shared.set_problem(problem_topic::PROMOTION, None);
         self.persist_run_state(role).await
     }
 

@@ -6,13 +6,13 @@ use quorate_agent_rpc::wire::{RegisterRequest, RpcError};
 use quorate_agent_rpc::{RpcFailure, Transport};
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::observation::DataDirState;
-use quorate_domain::status::doctor::CONFIGURATION_DIFFERS;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use tracing::error;
 
 use super::{REGISTER_TIMEOUT, Worker};
 use crate::driver::Database;
+use crate::problem_topic;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     pub(super) async fn register(&mut self, state: Option<&ClusterState>) {
@@ -66,12 +66,12 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 self.shared.set_problem("registration", None);
                 let differences = (!reply.differences.is_empty()).then(|| {
                     format!(
-                        "{CONFIGURATION_DIFFERS} from the cluster configuration, which takes \
-                         precedence: {}",
+                        "this node's configuration differs from the cluster configuration, which \
+                         takes precedence: {}",
                         reply.differences.join(", ")
                     )
                 });
-                self.shared.set_problem("configuration", differences);
+                self.shared.set_problem(problem_topic::CONFIGURATION, differences);
             }
             Err(RpcFailure::Remote { error: RpcError::Rejected(rejection), .. }) => {
                 let text = format!("registration refused: {rejection}");

@@ -164,7 +164,7 @@ pub(super) fn outcome(outcome: &OperationOutcome) -> (v1::OperationState, String
 
 /// Returns the reason that an operation failed, worded as in the event history.
 pub(super) fn failure_text(why: &str) -> String {
-    match operation::parse_wrong_primary(why) {
+    match stored_text::parse_wrong_primary(why) {
         Some((primary, target)) => format!("{primary} became primary instead of {target}"),
         None => stored_text::operation_failure(why),
     }

@@ -9,7 +9,6 @@ use quorate_pb::v1;
 pub(crate) fn routes(cluster: v1::Cluster, lsn_age: Duration) -> v1::Cluster {
     // Rounded, so that a new cluster does not change the routes of all others.
     let lsn_age_ms = u64::try_from(lsn_age.as_millis().next_multiple_of(500)).ok();
-    // A primary's problems tell whether it is still writing the checkpoint before its shutdown.
     let has_operation = cluster.operation.is_some();
     let member = |member: v1::Member| v1::Member {
         name: member.name,
@@ -27,6 +26,8 @@ pub(crate) fn routes(cluster: v1::Cluster, lsn_age: Duration) -> v1::Cluster {
         report_age_ms: lsn_age_ms,
         replay_lag_bytes: member.replay_lag_bytes,
         following: member.following,
+        preparing_shutdown: member.preparing_shutdown.filter(|_| has_operation),
+        // Older proxies read this instead.
         problems: if has_operation { member.problems } else { Vec::new() },
         tags: member.tags.map(|tags| v1::Tags {
             noloadbalance: tags.noloadbalance,

@@ -6,6 +6,7 @@ use quorate_domain::member::desired::{DesiredState, desired};
 use quorate_domain::member::standby_cluster::{StandbyCluster, StandbyClusterMember};
 use quorate_domain::state::alarm::AlarmCode;
 use quorate_domain::state::backup::BackupCoverage;
+use quorate_domain::state::cause::CauseKind;
 use quorate_domain::state::live_status::{LiveStatus, Reachability};
 use quorate_domain::state::observation::{
     DataDirState, Fencing, MemberCondition, Observations, PrimaryView, PromotionProgress,
@@ -374,6 +375,7 @@ fn member(
         streaming: reporting && position.is_standby && live.is_streaming(name),
         counts: position.counts,
         shutting_down: reporting && report.service.shutdown_ms.is_some(),
+        preparing_shutdown: Some(report.problem(CauseKind::PreparingShutdown).is_some()),
         fencing: fencing(report.fencing).into(),
         clone: clone_progress(&report.condition),
         problems: report.problems.iter().filter(is_not_alarm).cloned().collect(),

@@ -10,6 +10,7 @@ use std::time::Duration;
 use quorate_types::{BootTime, MemberName};
 
 use crate::state::alarm::{Alarm, AlarmCode};
+use crate::state::cause::CauseKind;
 use crate::state::observation::MemberReport;
 
 /// Requester name recorded for the automatic restarts of members whose PostgreSQL binaries were
@@ -17,7 +18,7 @@ use crate::state::observation::MemberReport;
 pub const AUTOMATIC_RESTART: &str = "quorate (binaries replaced)";
 /// Prefix of the problem text that a member reports after a failed promotion.
 pub const PROMOTION_FAILED: &str = "promotion failed";
-/// Text that identifies the readiness alarm about a peer that does not answer the TCP handshake.
+/// Text of the alarm about a peer that does not answer. Leaders before feature level 3 look for it.
 pub const NO_ANSWER: &str = "no answer to the TCP handshake";
 /// Subject of the alarm about a PostgreSQL installation that a restart would not repair.
 pub const INSTALLATION_SUBJECT: &str = "installation";
@@ -87,9 +88,16 @@ const DATABASE_PREFIX: &str = "database ";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CheckResult {
     Passed,
-    Failed(String),
+    Failed(CauseKind, String),
     /// The readiness check timed out or was interrupted.
     Unknown,
+}
+
+impl CheckResult {
+    /// Creates a failure whose cause the leader need not tell from others.
+    pub fn failed(error: impl Into<String>) -> Self {
+        Self::Failed(CauseKind::Other, error.into())
+    }
 }
 
 /// The failover readiness checks of one member, with their results and due times.
@@ -101,7 +109,7 @@ struct ScheduleEntry {
     due: BootTime,
     failing_since: Option<BootTime>,
     /// The readiness check's error, once it has kept failing for its grace period.
-    error: Option<String>,
+    error: Option<(CauseKind, String)>,
     backoff: Duration,
 }
 
@@ -137,13 +145,13 @@ impl ReadinessSchedule {
                 *entry = ScheduleEntry::default();
                 check.interval().max(spread)
             }
-            CheckResult::Failed(error) => {
+            CheckResult::Failed(kind, error) => {
                 entry.backoff = Duration::ZERO;
                 let failing = now.since(*entry.failing_since.get_or_insert(now));
                 if failing < check.grace() {
                     check.grace() - failing
                 } else {
-                    entry.error = Some(error);
+                    entry.error = Some((kind, error));
                     RETRY_INTERVAL.min(check.interval()).max(spread)
                 }
             }
@@ -163,11 +171,11 @@ impl ReadinessSchedule {
     /// Returns the alarms of the failing readiness checks.
     pub fn alarms(&self) -> Vec<Alarm> {
         let alarm = |(check, entry): (&ReadinessCheck, &ScheduleEntry)| {
-            Some(Alarm::with_subject(
-                AlarmCode::ReadinessCheck,
-                check.subject(),
-                entry.error.clone()?,
-            ))
+            let (kind, text) = entry.error.clone()?;
+            Some(
+                Alarm::with_subject(AlarmCode::ReadinessCheck, check.subject(), text)
+                    .or_caused_by(kind),
+            )
         };
         self.0.iter().filter_map(alarm).take(FAILURES_MAX).collect()
     }
@@ -189,10 +197,16 @@ pub fn failures<'a>(
         (AlarmCode::BinariesReplaced | AlarmCode::LocaleMissing, _) => true,
         _ if lacks_wal_sender(alarm) => false,
         // A peer that does not answer counts against that peer alone.
-        (_, Some(peer)) => is_up(peer) && !alarm.text.contains(NO_ANSWER),
+        (_, Some(peer)) => is_up(peer) && alarm.cause().kind != CauseKind::PeerUnreachable,
         // A database that has the same defect on the primary gets no worse.
         (AlarmCode::ReadinessCheck, None) => {
-            let shared = primary.is_some_and(|primary| primary.alarms.contains(*alarm));
+            let shared = primary.is_some_and(|primary| {
+                // Different builds may word the same defect differently.
+                let is_comparable = primary.about.hanode == standby.about.hanode;
+                let is_same =
+                    |a: &Alarm| a.key() == alarm.key() && (!is_comparable || a.text == alarm.text);
+                primary.alarms.iter().any(is_same)
+            });
             !(shared && alarm.subject.starts_with(DATABASE_PREFIX))
         }
         _ => false,
@@ -208,7 +222,7 @@ pub fn cannot_reach(report: &MemberReport, peer: &MemberName) -> bool {
 /// Checks whether the alarm is about a peer without a free WAL sender. That must not block a
 /// switchover, because raising the limit requires one.
 fn lacks_wal_sender(alarm: &Alarm) -> bool {
-    unreachable_peer(alarm).is_some() && alarm.text.contains("max_wal_senders")
+    unreachable_peer(alarm).is_some() && alarm.cause().kind == CauseKind::NoWalSender
 }
 
 fn unreachable_peer(alarm: &Alarm) -> Option<&str> {

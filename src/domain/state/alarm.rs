@@ -5,6 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::state::cause::Cause;
 use crate::state::feature_level::FeatureLevel;
 
 /// Maximum number of alarms accepted per member.
@@ -197,12 +198,15 @@ pub struct Alarm {
     pub subject: String,
     /// Human-readable description of the alarm, with a hint.
     pub text: String,
+    /// Set only in reports. Read it with [`Alarm::cause()`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<Cause>,
 }
 
 impl Alarm {
     /// Creates an alarm about a member as a whole, rather than one of its paths, roles or slots.
     pub fn new(code: AlarmCode, text: impl Into<String>) -> Self {
-        Self { code, subject: String::new(), text: text.into() }
+        Self { code, subject: String::new(), text: text.into(), cause: None }
     }
 
     /// Creates an alarm about one object of a member, such as a path, role or slot.
@@ -211,7 +215,7 @@ impl Alarm {
         subject: impl Into<String>,
         text: impl Into<String>,
     ) -> Self {
-        Self { code, subject: subject.into(), text: text.into() }
+        Self { code, subject: subject.into(), text: text.into(), cause: None }
     }
 
     /// Converts the alarm to a form that nodes at this feature level (version of the feature set)
@@ -227,12 +231,13 @@ impl Alarm {
         }
         // Prefix the subject, to keep it distinct from real alarms with the older code.
         let subject = [self.code.name(), &self.subject].join(" ").trim_end().to_owned();
-        Self { code, subject, text: self.text.clone() }
+        Self { code, subject, ..self.clone() }
     }
 
-    /// Returns a copy of the alarm with its texts truncated to the maximum stored length.
+    /// Returns the alarm as it is stored: with truncated texts, and without the cause, which older
+    /// controllers would drop.
     pub fn bounded(&self) -> Self {
-        Self { code: self.code, subject: bounded(&self.subject), text: bounded(&self.text) }
+        Self::with_subject(self.code, bounded(&self.subject), bounded(&self.text))
     }
 
     /// Returns the code and subject, which identify the alarm.

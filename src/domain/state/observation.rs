@@ -29,6 +29,7 @@ use crate::state::adoption::AdoptableData;
 use crate::state::alarm::{Alarm, Notice};
 use crate::state::archive::ArchiveProgress;
 use crate::state::backup::BackupCoverage;
+use crate::state::cause::Cause;
 use crate::state::feature_level::FeatureLevel;
 use crate::state::upgrade::UpgradeProgress;
 use crate::state::{CloseReason, ClusterState, TenureStage};
@@ -106,6 +107,9 @@ pub struct MemberReport {
     /// Human-readable problem descriptions.
     #[serde(default)]
     pub problems: Vec<String>,
+    /// The cause of each problem, in the same order. Empty from older versions.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problem_causes: Vec<Cause>,
     /// Active alarms.
     #[serde(default)]
     pub alarms: Vec<Alarm>,

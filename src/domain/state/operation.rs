@@ -152,7 +152,8 @@ pub fn requested_primary(operation: &Operation) -> Option<MemberName> {
 /// the operation started in.
 ///
 /// The failure messages are replicated state: all controllers, including older versions, must
-/// produce the same ones. The message shown to users is derived through [`parse_wrong_primary`].
+/// produce the same ones. The message shown to users is derived through
+/// [`stored_text::parse_wrong_primary`].
 pub fn outcome(operation: &Operation, primary: &MemberName) -> OperationOutcome {
     match (&operation.kind, requested_primary(operation)) {
         (OperationKind::Upgrade(upgrade), _) if upgrade.stage != UpgradeStage::Committed => {
@@ -181,16 +182,9 @@ pub fn outcome(operation: &Operation, primary: &MemberName) -> OperationOutcome 
     }
 }
 
-/// Parses `(actual primary, requested target)` from an operation's failure message that says
-/// another member was promoted. The stored message always claims that this member had more WAL,
-/// which may not be the real reason.
-pub fn parse_wrong_primary(reason: &str) -> Option<(&str, &str)> {
-    reason.strip_suffix(" and became primary instead")?.split_once(" held more than ")
-}
-
 /// Explains why an operation failed, using the cluster history.
 pub fn explain_failure(state: &ClusterState, id: u64, reason: &str) -> String {
-    let Some((primary, target)) = parse_wrong_primary(reason) else {
+    let Some((primary, target)) = stored_text::parse_wrong_primary(reason) else {
         return stored_text::operation_failure(reason);
     };
     let mut granted = false;

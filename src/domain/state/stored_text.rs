@@ -67,6 +67,13 @@ pub fn operation_failure(stored: &str) -> String {
     reword(stored, OPERATION_FAILURES)
 }
 
+/// Parses `(actual primary, requested target)` from an operation's failure message that says
+/// another member was promoted. The stored message always claims that this member had more WAL,
+/// which may not be the real reason.
+pub fn parse_wrong_primary(reason: &str) -> Option<(&str, &str)> {
+    reason.strip_suffix(" and became primary instead")?.split_once(" held more than ")
+}
+
 /// Applies the first rewording that matches the whole text.
 fn reword(text: &str, rewordings: Rewordings) -> String {
     let reworded = rewordings.iter().find_map(|(stored, shown)| match stored.split_once("{}") {

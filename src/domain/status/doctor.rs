@@ -37,14 +37,6 @@ pub use drain::check_drained_nodes;
 pub use proxy::proxies;
 pub use remedy::remedy;
 
-/// Prefix of the problem that a member reports if its node's configuration differs from the
-/// cluster's.
-pub const CONFIGURATION_DIFFERS: &str = "this node's configuration differs";
-
-/// Prefix of the problem that a member reports if its PostgreSQL keeps exiting. The reason follows
-/// it.
-pub const POSTGRES_EXITED: &str = "PostgreSQL has ended";
-
 /// Replaces the placeholder in commands such as `hactl logs MEMBER`, so that they can be typed.
 pub(crate) fn fill_in_member(hint: &str, member: &MemberName) -> String {
     hint.replace(" MEMBER`", &format!(" {member}`"))

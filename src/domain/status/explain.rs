@@ -13,10 +13,11 @@ use crate::protocol::candidate::CandidateRefusal;
 use crate::rule::Rule;
 use crate::state::TenureStage;
 use crate::state::alarm::NoticeCode;
+use crate::state::cause::CauseKind;
 use crate::state::event::EventKind;
 use crate::state::live_status::{PrimaryStatus, Reachability};
 use crate::state::observation::{DataDirState, MemberCondition, MemberReport};
-use crate::status::doctor::{Diagnosis, DoctorInput, POSTGRES_EXITED, fill_in_member};
+use crate::status::doctor::{Diagnosis, DoctorInput, fill_in_member, remedy};
 
 /// Maximum age in milliseconds of a hook failure that is still shown as the reason for having no
 /// primary.
@@ -242,13 +243,10 @@ fn missing_members_hint(input: &DoctorInput<'_>, missing: BTreeSet<&MemberName>)
 /// Returns a persistent error that a member reports, with its hint if one is known. Being slow to
 /// seal (stop streaming and report its final LSN) is not such an error.
 fn blocking_error(report: &MemberReport) -> Option<(&str, Option<&'static str>)> {
-    let alarms = report.alarms.iter().map(|a| &a.text);
-    let messages: Vec<&str> = report.problems.iter().chain(alarms).map(String::as_str).collect();
-    let with_hint =
-        messages.iter().find_map(|text| Some((*text, Some(crate::status::doctor::remedy(text)?))));
-    let crash_loop =
-        || messages.iter().find(|text| text.starts_with(POSTGRES_EXITED)).map(|text| (*text, None));
-    with_hint.or_else(crash_loop)
+    let alarms = report.alarms.iter().map(|alarm| (alarm.text.as_str(), alarm.cause()));
+    let mut errors = report.problems_with_causes().chain(alarms);
+    let with_hint = errors.find_map(|(text, cause)| Some((text, Some(remedy(cause)?))));
+    with_hint.or_else(|| Some((report.problem(CauseKind::PostgresExited)?, None)))
 }
 
 /// Describes what a failover without the missing members would lose, as far as is known. Returns

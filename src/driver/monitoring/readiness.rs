@@ -11,6 +11,7 @@ use quorate_agent::driver::{Error, Installation};
 use quorate_agent::steps::following::UPSTREAM_QUERY_TIMEOUT;
 use quorate_domain::member::readiness::{CheckResult, NO_ANSWER, ReadinessCheck};
 use quorate_domain::state::ClusterState;
+use quorate_domain::state::cause::CauseKind;
 use quorate_postgres::config::dry_start;
 use quorate_postgres::files;
 use quorate_postgres::process::binaries::{self, Binaries};
@@ -124,8 +125,8 @@ impl PgDatabase {
     ) -> CheckResult {
         match check {
             ReadinessCheck::Replay if self.state.lock_unpoisoned().process.server.paused => {
-                CheckResult::Failed(
-                    "WAL replay is paused; resume it with SELECT pg_wal_replay_resume()".to_owned(),
+                CheckResult::failed(
+                    "WAL replay is paused; resume it with SELECT pg_wal_replay_resume()",
                 )
             }
             ReadinessCheck::Replay => CheckResult::Passed,
@@ -134,9 +135,10 @@ impl PgDatabase {
             }
             ReadinessCheck::Replication(peer) => match state.members.get(peer) {
                 Some(member) => match self.connect_to_peer(&member.address).await {
-                    CheckResult::Failed(error) => CheckResult::Failed(format!(
-                        "cannot open a replication connection to {peer}: {error}"
-                    )),
+                    CheckResult::Failed(kind, error) => CheckResult::Failed(
+                        kind,
+                        format!("cannot open a replication connection to {peer}: {error}"),
+                    ),
                     other => other,
                 },
                 None => CheckResult::Unknown,
@@ -166,9 +168,12 @@ impl PgDatabase {
         let Ok(peer) = self.source(address, &user).await else { return CheckResult::Unknown };
         let verdict = readiness::connect_for_replication(&self.binaries, &self.user, &peer).await;
         if verdict == CheckResult::Unknown && readiness::drops_connections(&peer).await {
-            return CheckResult::Failed(format!("{NO_ANSWER} from {address}; check the firewall"));
+            return CheckResult::Failed(
+                CauseKind::PeerUnreachable,
+                format!("{NO_ANSWER} from {address}; check the firewall"),
+            );
         }
-        if matches!(verdict, CheckResult::Failed(_))
+        if matches!(verdict, CheckResult::Failed(..))
             && let Ok(remote) = self.remote(address)
         {
             // While the secret is being changed, this switches to the password that the peer knows.
@@ -226,9 +231,9 @@ type Defect = std::result::Result<Option<String>, connection::Error>;
 fn verdict(subject: &str, found: Defect) -> CheckResult {
     match found {
         Ok(None) => CheckResult::Passed,
-        Ok(Some(defect)) => CheckResult::Failed(format!("{subject}: {defect}")),
+        Ok(Some(defect)) => CheckResult::failed(format!("{subject}: {defect}")),
         Err(error) => match persistent_error(&error) {
-            Some(message) => CheckResult::Failed(format!("{subject}: {message}")),
+            Some(message) => CheckResult::failed(format!("{subject}: {message}")),
             None => CheckResult::Unknown,
         },
     }

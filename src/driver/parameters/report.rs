@@ -110,6 +110,7 @@ impl PgDatabase {
                 name: name.to_owned(),
                 running: value.to_owned(),
                 wanted: wanted.clone(),
+                from_alter_system: false,
                 first: format!(
                     "a primary of this cluster has run with {value}, and no member can start \
                      with less, so a restart does not lower it; set it to {value}"
@@ -171,7 +172,7 @@ fn pending(found: pg_settings::PendingChange) -> PendingSetting {
         }
         false => String::new(),
     };
-    PendingSetting { name, running, wanted, first }
+    PendingSetting { name, running, wanted, first, from_alter_system: by_system }
 }
 
 /// Returns the parameters in the cluster configuration whose values are ignored, because Quorate
@@ -184,6 +185,7 @@ fn overridden_settings(wanted: &ServerSettings) -> impl Iterator<Item = PendingS
             name: name.clone(),
             running: running.to_owned(),
             wanted: value.clone(),
+            from_alter_system: false,
             first: format!(
                 "the configured value is now ignored ({}); remove it from the cluster \
                  configuration",
@@ -200,7 +202,7 @@ pub(crate) fn blocked_setting_alarms(
 ) -> impl Iterator<Item = Alarm> + use<'_> {
     // ALTER SYSTEM settings have their own alarm.
     let blocked = report.pending.iter().filter(|p| !p.first.is_empty());
-    blocked.filter(|p| !p.first.starts_with(ALTER_SYSTEM)).map(|p| {
+    blocked.filter(|p| !p.from_alter_system).map(|p| {
         let text = format!("{} remains {} instead of {}: {}", p.name, p.running, p.wanted, p.first);
         Alarm::with_subject(AlarmCode::ParametersRefused, p.name.clone(), text)
     })

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_domain::member::readiness::CheckResult;
+use quorate_domain::state::cause::CauseKind;
 use quorate_pgwire::quote;
 use tokio::net::TcpStream;
 
@@ -225,7 +226,11 @@ fn replication_verdict(stderr: &str) -> CheckResult {
     // Anything else is about psql itself, such as a missing library of its own.
     match first.strip_prefix("psql: error: ") {
         Some(error) if !TRANSIENT.iter().any(|text| stderr.contains(text)) => {
-            CheckResult::Failed(error.to_owned())
+            // libpq gives no SQLSTATE for a failed connection.
+            match error.contains("max_wal_senders") {
+                true => CheckResult::Failed(CauseKind::NoWalSender, error.to_owned()),
+                false => CheckResult::failed(error),
+            }
         }
         _ => CheckResult::Unknown,
     }
@@ -241,7 +246,13 @@ mod tests {
             |text| replication_verdict(&format!("psql: error: connection failed: {text}\n"));
         assert_eq!(verdict("timeout expired"), CheckResult::Unknown);
         assert_eq!(verdict("FATAL:  the database system is shutting down"), CheckResult::Unknown);
-        assert!(matches!(verdict("FATAL:  no pg_hba.conf entry"), CheckResult::Failed(_)));
+        assert!(matches!(
+            verdict("FATAL:  no pg_hba.conf entry"),
+            CheckResult::Failed(CauseKind::Other, _)
+        ));
+        let full =
+            verdict("FATAL:  number of requested standby connections exceeds max_wal_senders");
+        assert!(matches!(full, CheckResult::Failed(CauseKind::NoWalSender, _)));
         let server = |code: &str| Error::Server { code: code.into(), message: "m".into() };
         for code in ["57014", "40001", "3D000", "53300", "55P03"] {
             assert_eq!(persistent_error(&server(code)), None, "{code}");

@@ -9,8 +9,7 @@ use quorate_types::ZoneName;
 use super::upgrade_routes::WritePause;
 use crate::{ClusterRoutes, LagEstimator, Routes, ServerEndpoint, StandbyRoute, parse_lsn};
 
-/// Status text of a primary that runs a checkpoint ahead of its shutdown for a switchover. That can
-/// take long, and it keeps serving clients meanwhile.
+/// How leaders before feature level 3, which omit `preparing_shutdown`, show that state.
 const PRE_CHECKPOINT_MESSAGE: &str = "before PostgreSQL is stopped a checkpoint is written";
 
 /// Usual interval between a member's reports, which limits the precision of every lag estimate.
@@ -109,8 +108,10 @@ impl RouteBuilder {
         };
         let is_local = |m: &&v1::Member| self.zone.as_ref().is_some_and(|z| z.as_str() == m.zone);
         let stops = |operation| stops_primary(operation, tenure.epoch);
-        let is_checkpointing = holder
-            .is_some_and(|m| m.problems.iter().any(|p| p.starts_with(PRE_CHECKPOINT_MESSAGE)));
+        let is_checkpointing = holder.is_some_and(|m| {
+            m.preparing_shutdown
+                .unwrap_or_else(|| m.problems.iter().any(|p| p.starts_with(PRE_CHECKPOINT_MESSAGE)))
+        });
         let departing = cluster.members.iter().filter(|m| departs(m) || is_target(m));
         let target = cluster.members.iter().find(|m| is_target(m));
         ClusterRoutes {
@@ -279,7 +280,7 @@ mod tests {
         let source = include_str!("../../agent/steps/pre_checkpoint.rs");
         assert!(
             source.contains(PRE_CHECKPOINT_MESSAGE),
-            "the agent's pre-checkpoint message has changed"
+            "older proxies depend on the agent's pre-checkpoint message"
         );
         let writes = translated(|c| {
             c.operation = Some(v1::Operation {
@@ -291,6 +292,13 @@ mod tests {
             c.members[0].problems = vec![format!("{PRE_CHECKPOINT_MESSAGE}, for 7 s by now")];
         });
         assert!(!writes.switchover_pending);
+        for preparing in [true, false] {
+            let routes = translated(|c| {
+                c.operation = operation(OperationKind::Switchover);
+                c.members[0].preparing_shutdown = Some(preparing);
+            });
+            assert_eq!(routes.switchover_pending, !preparing);
+        }
     }
 
     fn operation(kind: OperationKind) -> Option<v1::Operation> {

@@ -26,7 +26,7 @@ async fn each_check_fails_with_the_error_of_postgresql() {
     };
     let fails = async |check: &ReadinessCheck, text: &str| {
         let failed = || async {
-            let CheckResult::Failed(error) = b.db.check_readiness(check, state).await else {
+            let CheckResult::Failed(_, error) = b.db.check_readiness(check, state).await else {
                 return None;
             };
             error.contains(text).then_some(())

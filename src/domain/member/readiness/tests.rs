@@ -16,6 +16,7 @@ use crate::protocol::catch_up;
 use crate::protocol::lineage::Lineage;
 use crate::state::CloseReason;
 use crate::state::alarm::{Alarm, AlarmCode};
+use crate::state::cause::CauseKind;
 use crate::state::command::Change;
 use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::{MemberCondition, MemberReport, SealedState};
@@ -137,15 +138,20 @@ fn the_next_standby_catches_up_if_the_first_does_not() {
 
 #[test]
 fn failed_replication_check_counts_against_the_unreachable_peer() {
-    let (bench, mut leader) = healthy_cluster("a b c", 1);
-    let mut report = standby("c", 2, 500);
     let subject = ReadinessCheck::Replication(m("b")).subject();
-    report.alarms.push(Alarm::with_subject(AlarmCode::ReadinessCheck, subject, NO_ANSWER));
-    leader.receive("c", report);
-    let check =
-        |name| check_switchover(bench.state(), &leader.observed, Some(&m(name)), leader.now);
-    assert!(check("b").is_err());
-    assert_eq!(check("c"), Ok(m("c")));
+    let alarm = |text| Alarm::with_subject(AlarmCode::ReadinessCheck, subject.clone(), text);
+    for (alarm, ready) in [
+        (alarm("any wording").or_caused_by(CauseKind::PeerUnreachable), [false, true]),
+        (alarm("any wording").or_caused_by(CauseKind::NoWalSender), [true, true]),
+        // From an older node.
+        (alarm(NO_ANSWER), [false, true]),
+    ] {
+        let (bench, mut leader) = healthy_cluster("a b c", 1);
+        leader.receive("c", MemberReport { alarms: vec![alarm], ..standby("c", 2, 500) });
+        let check =
+            |name| check_switchover(bench.state(), &leader.observed, Some(&m(name)), leader.now);
+        assert_eq!(["b", "c"].map(|name| check(name).is_ok()), ready);
+    }
 }
 
 #[test]
@@ -263,7 +269,7 @@ fn a_check_must_fail_twice_and_a_timeout_changes_nothing() {
         assert_eq!(schedule.next(at_ms(ms + 1_000)), None);
         schedule.alarms().len()
     };
-    let failed = || CheckResult::Failed("broken".to_owned());
+    let failed = || CheckResult::failed("broken");
     assert_eq!(run(0, CheckResult::Unknown), 0);
     assert_eq!(run(10_000, failed()), 0);
     assert_eq!(run(12_000, failed()), 1);

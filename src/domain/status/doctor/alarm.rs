@@ -68,7 +68,7 @@ fn alarm_hint(input: &DoctorInput<'_>, name: &MemberName, alarm: &Alarm) -> Stri
     }
     let names_setting = alarm.code == AlarmCode::ParametersRefused && !alarm.subject.is_empty();
     // The remedies by SQLSTATE are about logins and preloaded libraries.
-    match remedy(&alarm.text).filter(|_| alarm.code != AlarmCode::ReadinessCheck) {
+    match remedy(alarm.cause()).filter(|_| alarm.code != AlarmCode::ReadinessCheck) {
         Some(remedy) => remedy.to_owned(),
         None if names_setting => SEE_ALARM_TEXT.to_owned(),
         None => default_hint(alarm.code).to_owned(),

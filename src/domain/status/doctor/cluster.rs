@@ -7,10 +7,10 @@ use quorate_types::disk_space::SpaceLevel;
 use quorate_types::plural::counted;
 
 use super::{Diagnosis, DoctorInput, standby_hint};
-use crate::member::readiness::PROMOTION_FAILED;
 use crate::member::standby_cluster::StandbyCluster;
 use crate::protocol::candidate::crash_limit_exceeded;
 use crate::state::alarm::bounded;
+use crate::state::cause::CauseKind;
 use crate::state::live_status::{PrimaryStatus, Reachability};
 use crate::state::observation::MemberCondition;
 use crate::state::{ClusterPhase, Member, SynchronousMode, TenureStage, invariants};
@@ -100,8 +100,7 @@ pub(super) fn primary(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
         },
     };
     let failed = input.state.members.keys().find_map(|name| {
-        let problems = &input.report_of(name)?.report.problems;
-        let error = problems.iter().find(|text| text.starts_with(PROMOTION_FAILED))?;
+        let error = input.report_of(name)?.report.problem(CauseKind::PromotionFailed)?;
         Some(format!("fix the error on {name}: {}", bounded(error)))
     });
     let hint = failed.unwrap_or_else(|| {

@@ -6,11 +6,12 @@ use quorate_types::disk_space::{DiskSpace, SpaceLevel};
 
 use super::remedy::remedy;
 use super::replay;
-use super::{CONFIGURATION_DIFFERS, Diagnosis, DoctorInput, POSTGRES_EXITED};
+use super::{Diagnosis, DoctorInput};
 use crate::duration::format_duration;
 use crate::member::standby_cluster::StandbyCluster;
 use crate::state::ClusterPhase;
 use crate::state::alarm::bounded;
+use crate::state::cause::{Cause, CauseKind};
 use crate::state::live_status::Reachability;
 use crate::state::observation::{Fencing, MemberCondition, ReceivedReport};
 use crate::status::upgrade::pausing_operation;
@@ -88,8 +89,7 @@ pub(super) fn streaming(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) 
     let primary = input.primary().filter(|_| pausing_operation(input.state).is_none());
     let Some(primary) = primary else { return };
     let see_logs = "check `hactl logs MEMBER`";
-    let keeps_exiting =
-        |o: &ReceivedReport| o.report.problems.iter().any(|text| text.starts_with(POSTGRES_EXITED));
+    let keeps_exiting = |o: &ReceivedReport| o.report.problem(CauseKind::PostgresExited).is_some();
     for name in
         input.state.members.keys().filter(|n| *n != primary && !input.is_on_former_version(n))
     {
@@ -260,8 +260,7 @@ pub(super) fn space(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
 pub(super) fn configuration(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     for name in input.state.members.keys() {
         let Some(observed) = input.report_of(name) else { continue };
-        let differs = |text: &&String| text.starts_with(CONFIGURATION_DIFFERS);
-        for text in observed.report.problems.iter().filter(differs) {
+        if let Some(text) = observed.report.problem(CauseKind::ConfigurationDiffers) {
             let hint = "update hanode.toml on that node to match `hactl config show`, or change the \
                  cluster with `hactl config edit`; the file's values apply only when a cluster \
                  is created";
@@ -276,11 +275,11 @@ pub(super) fn problems(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
         let Some(observed) = input.report_of(name) else { continue };
         // Skip problems that an alarm already reports.
         let alarms = &observed.report.alarms;
-        let other = |text: &&String| {
-            !text.starts_with(CONFIGURATION_DIFFERS) && !alarms.iter().any(|a| a.text == **text)
+        let other = |(text, cause): &(&str, Cause)| {
+            cause.kind != CauseKind::ConfigurationDiffers && !alarms.iter().any(|a| a.text == *text)
         };
-        for text in observed.report.problems.iter().filter(other) {
-            let hint = remedy(text).unwrap_or(
+        for (text, cause) in observed.report.problems_with_causes().filter(other) {
+            let hint = remedy(cause).unwrap_or(
                 "hanode retries automatically; if the error persists, check `hactl logs \
                      MEMBER`",
             );

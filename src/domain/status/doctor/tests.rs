@@ -7,8 +7,8 @@ use quorate_types::disk_space::{DiskSpace, Disks};
 use quorate_types::{BootTime, Epoch, Lsn, WallMillis};
 
 use super::{
-    CHECK_NAMES, CONFIGURATION_DIFFERS, Diagnosis, DoctorInput, Severity, Voter, check_controllers,
-    cluster as examine, proxies,
+    CHECK_NAMES, Diagnosis, DoctorInput, Severity, Voter, check_controllers, cluster as examine,
+    proxies,
 };
 use crate::fixture::{Bench, WALL, any, at_ms, cluster, m, primary, report, standby};
 use crate::member::replay::{BlockingSession, ReplayCause, ReplayStatus};
@@ -263,6 +263,7 @@ fn a_restart_is_not_advised_where_it_does_not_help() {
         name: "max_connections".into(),
         running: "50".into(),
         wanted: "20".into(),
+        from_alter_system: false,
         first: "no restart lowers it; set it to 50".into(),
     };
     case.edit_report("b", |r| {
@@ -514,7 +515,9 @@ fn reports_low_disk_space() {
 #[test]
 fn reports_configuration_drift_and_member_problems() {
     let mut case = Fixture::healthy();
-    case.edit_report("b", |r| r.problems = vec![format!("{CONFIGURATION_DIFFERS} from x: y")]);
+    case.edit_report("b", |r| {
+        r.problems = vec!["this node's configuration differs from x: y".into()]
+    });
     assert_eq!(case.finding("member.configuration").severity, Severity::Warning);
     assert!(case.passes("member.problem"));
     case.edit_report("b", |r| r.problems = vec!["it does not start".into()]);

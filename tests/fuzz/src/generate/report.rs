@@ -88,6 +88,7 @@ pub fn report(
         archived: None,
         early_seal: None,
         replay: None,
+        problem_causes: Vec::new(),
         aside: match input.rarely() {
             true => vec![SetAsideDir {
                 path: input.text(),
