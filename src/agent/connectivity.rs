@@ -1,79 +1,120 @@
-//! Tests the network path to the primary while a standby does not stream.
+//! Tests the network path to the primary while a standby receives no WAL.
 //!
 //! The agent only reports the result. The control plane leader decides how to act on it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use quorate_agent_rpc::{RpcClient, Transport};
+use futures_util::future::{join, join_all};
 use quorate_domain::member::reconcile::ProcessState;
-use quorate_domain::protocol::connectivity::BlockedReplication;
-use quorate_domain::protocol::primary_probe::ProbeResult;
+use quorate_domain::protocol::connectivity::{BlockedReplication, TEST_DELAY, WalWait};
 use quorate_domain::state::ClusterState;
+use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
+use quorate_types::{BootTime, MemberName};
 
 use crate::driver::{Database, ServerStatus};
-use crate::shared::MemberContext;
+use crate::shared::{MemberContext, MemberRuntime};
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Timeout of a test connection to the primary, long enough for one retransmission of the first
-/// packet.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Consecutive failed connections before the primary is reported as unreachable.
-const FAILURES_MIN: u32 = 2;
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest interval between tests that pass. Each starts a process on the other servers.
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
+/// Timeout of a test, long enough for one retransmission of the first packet.
+const TEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
-    shared: Arc<MemberContext<D, C>>,
-    client: RpcClient<T>,
-) {
-    let mut failures = 0_u32;
+pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberContext<D, C>>) {
     loop {
-        // Consecutive failures must be a full interval apart.
-        let delay =
-            if failures == 0 { shared.clock.until_tick(CHECK_INTERVAL) } else { CHECK_INTERVAL };
-        RT::sleep(delay).await;
-        let mut blocked = None;
-        if let Some(state) = shared.state()
-            && let Some(primary) = awaited_primary(&shared, &state)
-            && client.probe(&primary, CONNECT_TIMEOUT).await != ProbeResult::Accepted
-        {
-            failures = failures.saturating_add(1);
-            if failures >= FAILURES_MIN {
-                let mut attempts = Vec::new();
-                for (name, member) in &state.members {
-                    if *name != shared.member.name && member.address != primary {
-                        let (client, name, address) =
-                            (&client, name.clone(), member.address.clone());
-                        attempts.push(async move {
-                            let probe = client.probe(&address, CONNECT_TIMEOUT).await;
-                            (probe == ProbeResult::Accepted).then_some(name)
-                        });
-                    }
-                }
-                let reachable = join_all(attempts).await.into_iter().flatten().collect();
-                blocked = Some(BlockedReplication { epoch: state.epoch, reachable });
-            }
-        } else {
-            failures = 0;
+        let (started, tick) = (shared.clock.now(), shared.clock.until_tick(CHECK_INTERVAL));
+        let wait = shared.lock().wal_wait.clone();
+        let Some(wait) = wait else {
+            RT::sleep(tick).await;
+            continue;
+        };
+        let waited = started.since(wait.since);
+        if waited < TEST_DELAY {
+            RT::sleep(tick.min(TEST_DELAY - waited)).await;
+            continue;
         }
-        shared.lock().blocked = blocked;
+        let interval = match test_paths(&shared, &wait).await {
+            Some(true) => (waited / 10).clamp(CHECK_INTERVAL, CHECK_INTERVAL_MAX),
+            _ => CHECK_INTERVAL,
+        };
+        RT::sleep(started.plus(interval).since(shared.clock.now())).await;
     }
 }
 
-/// Returns the primary's address if this member should be streaming from it but is not.
-fn awaited_primary<D: Database, C: Clock>(
+/// Runs and records one round of tests. Returns whether the primary responds, if it was tested.
+async fn test_paths<D: Database, C: Clock>(
+    shared: &MemberContext<D, C>,
+    wait: &WalWait,
+) -> Option<bool> {
+    let (state, started) = (shared.state()?, shared.clock.now());
+    let primary = followed_primary(shared, &state)?;
+    let peers = async {
+        match wait.suspects_primary() {
+            true => Some(reachable_peers(shared, &state, primary).await),
+            false => None,
+        }
+    };
+    let (responds, reachable) = join(shared.database.echo(primary, TEST_TIMEOUT), peers).await;
+    shared.update_if(|inner| {
+        let current = inner.wal_wait.as_mut().filter(|current| current.since == wait.since)?;
+        current.record_test((started, shared.clock.now()), responds, reachable);
+        current.blocked.is_some().then_some(())
+    });
+    Some(responds)
+}
+
+async fn reachable_peers<D: Database, C: Clock>(
     shared: &MemberContext<D, C>,
     state: &ClusterState,
-) -> Option<String> {
+    primary: &str,
+) -> BTreeSet<MemberName> {
+    let mut tests = Vec::new();
+    for (name, member) in &state.members {
+        if *name != shared.member.name && member.address != primary {
+            let (name, address) = (name.clone(), member.address.clone());
+            tests.push(async move {
+                shared.database.echo(&address, TEST_TIMEOUT).await.then_some(name)
+            });
+        }
+    }
+    join_all(tests).await.into_iter().flatten().collect()
+}
+
+/// Returns the primary's address if this member should be streaming from it, and could replace it.
+fn followed_primary<'a, D: Database, C: Clock>(
+    shared: &MemberContext<D, C>,
+    state: &'a ClusterState,
+) -> Option<&'a str> {
     let primary = &state.members.get(&state.open_tenure()?.member)?.address;
-    let inner = shared.lock();
     let follows = matches!(
-        &inner.process,
+        &shared.lock().process,
         ProcessState::Following { epoch, address } if *epoch == state.epoch && address == primary
     );
-    let streams =
-        matches!(inner.postmaster.status, Some(ServerStatus::Standby { streaming: Some(_), .. }));
-    (follows && !streams).then(|| primary.clone())
+    (follows && state.members.get(&shared.member.name)?.is_promotable()).then_some(primary.as_str())
+}
+
+impl MemberRuntime {
+    /// Restarts the wait for WAL if `status` shows that some has arrived.
+    pub(super) fn record_wal_arrival(&mut self, status: &ServerStatus, now: BootTime) {
+        let previous = self.wal_wait.take();
+        if let ProcessState::Following { epoch, .. } = self.process
+            && let ServerStatus::Standby { flushed, streaming, .. } = *status
+        {
+            let unchanged = previous.filter(|wait| (wait.epoch, wait.flushed) == (epoch, flushed));
+            let mut wait = unchanged.unwrap_or_else(|| WalWait::new(epoch, flushed, now));
+            wait.disconnected |= streaming.is_none();
+            self.wal_wait = Some(wait);
+        }
+    }
+
+    /// Returns the test result to report. An older leader takes any for a broken network path.
+    pub(super) fn blocked_replication(&self, level: FeatureLevel) -> Option<BlockedReplication> {
+        let follows = matches!(self.process, ProcessState::Following { .. });
+        let blocked = self.wal_wait.as_ref().filter(|_| follows)?.blocked.clone();
+        blocked.filter(|blocked| !blocked.primary_responds || level >= FeatureLevel::FOURTH)
+    }
 }

@@ -256,7 +256,7 @@ where
         )));
         tasks.push(Box::pin(failsafe::run::<RT, T, D, C>(shared.clone(), client.clone())));
         tasks.push(Box::pin(primary_probe::run::<RT, T, D, C>(shared.clone(), client.clone())));
-        tasks.push(Box::pin(connectivity::run::<RT, T, D, C>(shared.clone(), client.clone())));
+        tasks.push(Box::pin(connectivity::run::<RT, D, C>(shared.clone())));
         tasks.push(Box::pin(fence::run::<RT, D, C>(shared.clone())));
         tasks.push(Box::pin(observe::run::<RT, D, C>(shared.clone())));
         tasks.push(Box::pin(health::run::<RT, D, C>(shared.clone())));

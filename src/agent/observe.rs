@@ -46,6 +46,7 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
                         continue;
                     }
                     inner.track_replay(&status, server, now);
+                    inner.record_wal_arrival(&status, shared.clock.now());
                     inner.apply_status(status, was_standby)
                 };
                 let still_lacks_wal = shared.lock().findings.source_lacks_wal;

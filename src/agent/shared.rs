@@ -8,7 +8,7 @@ use quorate_domain::member::cascade;
 use quorate_domain::member::failsafe_episode::FailsafeEpisode;
 use quorate_domain::member::member_record::{DataMark, MemberRecord};
 use quorate_domain::member::reconcile::{LocalState, ProcessState};
-use quorate_domain::protocol::connectivity::{BlockedReplication, Connectivity};
+use quorate_domain::protocol::connectivity::{Connectivity, WalWait};
 use quorate_domain::protocol::failsafe::Abstention;
 use quorate_domain::protocol::lease::HolderLease;
 use quorate_domain::protocol::primary_probe::PrimaryProbe;
@@ -87,8 +87,8 @@ pub(super) struct MemberRuntime {
     pub upstream: cascade::UpstreamHealth,
     /// Results of probing the primary's host.
     pub primary_probe: PrimaryProbe,
-    /// Set while the member cannot connect to the primary.
-    pub blocked: Option<BlockedReplication>,
+    /// A following standby's wait for more WAL.
+    pub wal_wait: Option<WalWait>,
     /// Member condition that is reported to the leader during a long-running action.
     pub busy: Option<MemberCondition>,
     /// Descriptions of the member's current problems, by topic.
@@ -138,7 +138,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             abstention: Abstention::new(clock.now()),
             upstream: cascade::UpstreamHealth::default(),
             primary_probe: PrimaryProbe::default(),
-            blocked: None,
+            wal_wait: None,
             busy: None,
             problems: BTreeMap::new(),
             alarms: BTreeMap::new(),
@@ -422,7 +422,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             load: server.load,
             connectivity: Connectivity {
                 agent_refused: inner.primary_probe.is_refused(),
-                blocked: inner.blocked.clone(),
+                blocked: inner.blocked_replication(level),
             },
             abandoned_copy: inner.epoch_memory.abandoned_copy.clone(),
             unlogged_tables: inner.postmaster.unlogged_tables.clone(),

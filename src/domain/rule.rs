@@ -216,7 +216,7 @@ rules! {
         Refused "check that the primary's host is up and reachable, and run `systemctl status \
              quorate` there";
     "takeover.unreachable" =>
-        Refused "check firewalls and routes to the PostgreSQL port of the primary";
+        Refused "check firewalls, routes and the MTU on the way to the primary's PostgreSQL port";
     "takeover.crash-bound" => Refused "find the cause of the crashes with `hactl logs --only postgres`; if that member cannot \
          be restarted, run `hactl failover` to promote another";
     "promotion" | "takeover.expiry" | "takeover.grant" | "takeover.likely-quorum" |

@@ -675,6 +675,11 @@ impl Monitoring for PgDatabase {
         self.probe(probe, timeout).await
     }
 
+    async fn echo(&self, address: &str, timeout: Duration) -> bool {
+        let Ok(remote) = self.remote(address) else { return false };
+        quorate_postgres::sql::ping::echo(&remote, timeout).await
+    }
+
     async fn vitals(&self, since: Option<BootTime>) -> ProcessSnapshot {
         self.vitals(since).await
     }

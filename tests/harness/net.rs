@@ -113,6 +113,13 @@ impl PrivateNetwork {
         self.filter(i, &format!("-A OUTPUT -d {host} -j DROP")).expect("iptables");
     }
 
+    /// Drops large packets from node `i` to its peers, as a wrong MTU does. The rules are on the
+    /// peers, so that the sender sees no error.
+    pub fn drop_large_packets(&self, i: usize) -> Result<(), String> {
+        let rule = format!("-A INPUT -s {} -m length --length 1401:65535 -j DROP", Self::host(i));
+        (0..self.count()).filter(|peer| *peer != i).try_for_each(|peer| self.filter(peer, &rule))
+    }
+
     /// Takes the link of node `i` down, without notifying its peers.
     pub fn unplug(&self, i: usize) {
         self.switch(i)(false);

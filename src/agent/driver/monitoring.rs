@@ -72,6 +72,12 @@ pub trait Monitoring: Send + Sync + 'static {
         timeout: Duration,
     ) -> impl Future<Output = HealthProbeResult> + Send;
 
+    /// Checks whether the PostgreSQL server at this `host:port` exchanges full-size packets with
+    /// this host within the timeout.
+    fn echo(&self, _address: &str, _timeout: Duration) -> impl Future<Output = bool> + Send {
+        async { false }
+    }
+
     /// Samples the activity of the PostgreSQL processes that must answer the health probes. `since`
     /// is the start time of a pending connection attempt. Waits neither for those processes nor for
     /// a disk.

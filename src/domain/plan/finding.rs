@@ -63,7 +63,7 @@ pub enum Finding {
         member: MemberName,
         reason: super::Postponement,
     },
-    /// Commits wait because these standbys cannot connect to the primary. The rate limit delays the
+    /// Commits wait because these standbys get no WAL from the primary. The rate limit delays the
     /// failover by `wait`.
     PrimaryUnreachable {
         member: MemberName,
@@ -415,11 +415,7 @@ impl fmt::Display for Finding {
             }
             Finding::PrimaryUnreachable { member, standbys, wait } => {
                 let standbys: Vec<&str> = standbys.iter().map(MemberName::as_str).collect();
-                write!(
-                    f,
-                    "{} cannot connect to PostgreSQL on primary {member}",
-                    standbys.join(", ")
-                )?;
+                write!(f, "{} cannot receive WAL from primary {member}", standbys.join(", "))?;
                 wait.map_or(Ok(()), |wait| {
                     write!(
                         f,

@@ -4,19 +4,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_types::MemberName;
+use quorate_types::{Lsn, MemberName};
 
 use super::{Finding, PlanPass};
 use crate::mutant::{Mutant, without};
 use crate::protocol::candidate::{self, GrantProof};
+use crate::protocol::sync_config::SyncConfig;
 use crate::state::command::Change;
 use crate::state::event::EventKind;
 use crate::state::feature_level::FeatureLevel;
+use crate::state::live_status::STALL_TIMEOUT;
 use crate::state::observation::{PrimaryView, REPORT_TTL, SealedState};
 use crate::state::{CloseReason, Tenure};
 
-/// Minimum time for which commits wait before an unreachable primary is replaced.
-const BLOCKED_TIMEOUT_MIN: Duration = Duration::from_secs(10);
+/// Time without WAL on the standbys after which the primary is replaced. It is longer than
+/// `wal_receiver_timeout`, so that they have tried a new connection.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(7);
+/// Time without a report from the primary after which its standbys' reports suffice.
+const MISSING_REPORT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Minimum time between two failovers away from a primary that its standbys cannot connect to.
 const FAILOVER_INTERVAL: Duration = Duration::from_secs(300);
 /// How long a primary that was replaced because its standbys could not connect is excluded as a
@@ -27,7 +32,7 @@ const EXCLUSION_TTL: Duration = Duration::from_secs(10);
 const DAMPING_INTERVAL: Duration = Duration::from_secs(60);
 
 impl PlanPass<'_> {
-    /// Deposes a primary whose commits wait because its standbys cannot connect to it. This decides
+    /// Deposes a primary whose commits wait because its WAL does not reach its standbys. This decides
     /// availability only: as in any failover, a new primary is chosen only after standbys have
     /// stopped streaming and the old lease has ended.
     pub(super) fn close_if_replication_blocked(
@@ -36,37 +41,29 @@ impl PlanPass<'_> {
         view: Option<&PrimaryView>,
         findings: &mut Vec<Finding>,
     ) -> Option<Change> {
-        let (view, sync) = (view?, self.state.current_sync()?);
-        let connected = sync.members.iter().filter(|name| view.standbys.contains_key(*name));
-        if connected.count() >= sync.w as usize
+        let sync = self.state.current_sync()?;
+        if sync.w == 0
             || self.observed.level < FeatureLevel::THIRD
             || self.state.operation.is_some()
             || without(Mutant::UnreachablePrimaryKept)
         {
             return None;
         }
-        // Removing the standbys from the synchronous configuration comes first, where that is
-        // allowed.
-        let delay = (Duration::from_millis(self.state.spec.shrink_after_ms) + REPORT_TTL)
-            .max(BLOCKED_TIMEOUT_MIN);
-        let epoch_seen = self.observed.epoch_seen.map(|(_, at)| at);
-        let reachable_from = |name: &MemberName| {
-            let blocked = self.fresh_report(name)?.report.connectivity.blocked.as_ref()?;
-            let streamed = self
-                .clamp_to_election(self.observed.last_streaming.get(name).copied().or(epoch_seen));
-            let lasts = self.now.since(streamed) >= delay && !view.standbys.contains_key(name);
-            (blocked.epoch == tenure.epoch && lasts).then_some(&blocked.reachable)
-        };
+        let (delay, needed) = self.replacement_terms(tenure, sync, view)?;
+        let reachable_from = |name: &MemberName| self.peers_of_blocked_standby(name, delay);
+        if !sync.members.iter().any(|name| reachable_from(name).is_some()) {
+            return None;
+        }
         let seals = self.predicted_seals(true);
         let blocked = seals.iter().filter_map(|s| Some((&s.member, reachable_from(&s.member)?)));
         let standbys = mutually_reachable(blocked.collect());
         let quorum: Vec<SealedState> =
             seals.iter().filter(|s| standbys.contains(&s.member)).cloned().collect();
-        // One of them becomes the primary, and needs W others to acknowledge its commits.
+        // One of them becomes the primary, and needs others to acknowledge its commits.
         let meets_zone_rule =
             |next: &MemberName| self.state.zone_rule_is_met(next, |name| standbys.contains(name));
-        if quorum.len() <= sync.w as usize
-            || !standbys.iter().any(meets_zone_rule)
+        if quorum.len() <= needed as usize
+            || (needed > 0 && !standbys.iter().any(meets_zone_rule))
             || candidate::choose(self.state, &quorum, None, GrantProof::Quorum).is_err()
         {
             return None;
@@ -83,6 +80,61 @@ impl PlanPass<'_> {
             reason,
             stopped: false,
         })
+    }
+
+    /// Returns how long replication must be blocked before the primary is replaced, and how many
+    /// standbys its successor needs. Returns `None` if the primary's own report speaks against it.
+    fn replacement_terms(
+        &self,
+        tenure: &Tenure,
+        sync: &SyncConfig,
+        view: Option<&PrimaryView>,
+    ) -> Option<(Duration, u32)> {
+        let spec = &self.state.spec;
+        let Some(view) = view else {
+            // The fault that drops its WAL can also drop its reports. Without them its synchronous
+            // configuration cannot change.
+            let reported = self.observed.members.get(&tenure.member).map(|o| o.at);
+            let silence = self.now.since(reported.unwrap_or(self.ledger.elected()));
+            return (silence >= MISSING_REPORT_TIMEOUT + self.observed.recovery_period)
+                .then_some((BLOCKED_TIMEOUT, spec.write_quorum_min));
+        };
+        let acknowledges = |name: &&MemberName| {
+            self.observed.ack_progress.contains_key(*name)
+                && !self.observed.is_unacknowledged_for(name, STALL_TIMEOUT, self.now)
+        };
+        let acknowledging = sync.members.iter().filter(acknowledges).count();
+        // Without an LSN, PostgreSQL does not respond. The health checks tell hung from busy.
+        if acknowledging >= sync.w as usize || view.flushed == Lsn(0) {
+            return None;
+        }
+        if acknowledging < spec.write_quorum_min as usize {
+            return Some((BLOCKED_TIMEOUT, spec.write_quorum_min));
+        }
+        // Removing the standbys from the synchronous configuration comes first.
+        let shrunk = Duration::from_millis(spec.shrink_after_ms) + REPORT_TTL;
+        Some((shrunk.max(BLOCKED_TIMEOUT), sync.w))
+    }
+
+    /// Returns the members that a standby reaches, if it has had no WAL for `delay` because of the
+    /// primary or the path to it.
+    fn peers_of_blocked_standby(
+        &self,
+        name: &MemberName,
+        delay: Duration,
+    ) -> Option<&BTreeSet<MemberName>> {
+        let blocked = self.fresh_report(name)?.report.connectivity.blocked.as_ref()?;
+        let epoch_seen = self.observed.epoch_seen.map(|(_, at)| at);
+        let streamed = self.observed.last_streaming.get(name).copied().or(epoch_seen);
+        let disconnected = self.now.since(self.clamp_to_election(streamed));
+        let stalled = blocked.stalled_ms.map_or(disconnected, Duration::from_millis);
+        // A walsender that outlives its connection keeps the standby's slot. Other causes, such as
+        // replay or a rejected login, would be the same under another primary.
+        let live = self.live_status();
+        let is_walsender_hung = live.primary_view().is_some() && live.stalled_for(name).is_some();
+        let blames_primary = !blocked.primary_responds || is_walsender_hung;
+        (blocked.epoch == self.state.epoch && stalled >= delay && blames_primary)
+            .then_some(&blocked.reachable)
     }
 
     /// Whether `member` is the primary that was just deposed because its standbys could not

@@ -12,6 +12,7 @@ use crate::protocol::sync_config::SyncConfig;
 use crate::state::alarm::HEALTH_ALARMS;
 use crate::state::command::Change;
 use crate::state::feature_level::FeatureLevel;
+use crate::state::live_status::STALL_TIMEOUT;
 use crate::state::observation::{
     MemberCondition, PrimaryView, ReceivedReport, SealedState, StandbyProgress,
 };
@@ -62,6 +63,7 @@ impl PlanPass<'_> {
                 self.state.members.get(*name).is_some_and(|m| m.may_acknowledge(&tenure.member));
             tagged
                 && view.standbys.get(*name).is_some_and(|p| caught_up(name, p))
+                && !self.has_stopped_acknowledging(name)
                 && self.counts_in_quorum(name)
         };
         let count_acknowledging =
@@ -171,6 +173,14 @@ impl PlanPass<'_> {
         self.may_acknowledge(primary, name)
             && self.counts_in_quorum(name)
             && !self.is_impersonated(name)
+            && !self.has_stopped_acknowledging(name)
+    }
+
+    /// Checks whether a standby has acknowledged nothing for `shrink_after_ms`. PostgreSQL shows a
+    /// lost standby as streaming until `wal_sender_timeout` has passed.
+    fn has_stopped_acknowledging(&self, name: &MemberName) -> bool {
+        let timeout = Duration::from_millis(self.state.spec.shrink_after_ms).max(STALL_TIMEOUT);
+        self.observed.is_unacknowledged_for(name, timeout, self.now)
     }
 
     /// Checks whether the member's current report says that its data counts in quorums.
@@ -194,6 +204,7 @@ impl PlanPass<'_> {
         let timed_out = |name: &MemberName| {
             let last = self.observed.last_streaming.get(name).copied().unwrap_or(since);
             self.now.since(last.max(since)) >= self.shrink_delay(name)
+                || self.has_stopped_acknowledging(name)
         };
         let allowed = |name: &MemberName| {
             self.may_acknowledge(&tenure.member, name) && !self.is_impersonated(name)

@@ -3,8 +3,8 @@
 //!
 //! The replicated state says who may be primary, not who is: a host that lost power stays listed as
 //! primary until it is deposed. The status, explain and doctor commands all use this module, so
-//! they never disagree about one moment. The planner uses it only for alarms and findings, never
-//! for a decision.
+//! they never disagree about one moment. The planner uses it only for alarms, findings and the
+//! timing of a failover, never to choose a primary.
 
 use std::fmt;
 use std::time::Duration;
@@ -184,7 +184,17 @@ impl<'a> LiveStatus<'a> {
     pub fn describe_primary_problem(&self) -> Option<String> {
         let epoch = self.state.epoch;
         match self.primary() {
-            PrimaryStatus::None | PrimaryStatus::Open(_) => None,
+            PrimaryStatus::None => None,
+            PrimaryStatus::Open(member) => {
+                let problem = if self.commit_wait_alarm(member, STALL_TIMEOUT).is_some() {
+                    "commits are waiting for a synchronous standby".to_owned()
+                } else if let Reachability::Unreachable(age) = self.reachability(member) {
+                    format!("has not reported for {} s", age.as_secs())
+                } else {
+                    return None;
+                };
+                Some(format!("{member} is primary on timeline {epoch}, but {problem}"))
+            }
             PrimaryStatus::RenewalOverdue(member, silence) => Some(format!(
                 "{member} is primary on timeline {epoch}, but has not renewed its lease for {} \
                  ms",
@@ -216,6 +226,13 @@ impl<'a> LiveStatus<'a> {
         }
     }
 
+    /// Checks whether a standby reports that it receives no WAL and cannot reach the primary.
+    fn is_cut_off(&self, member: &MemberName) -> bool {
+        let blocked =
+            self.fresh_report(member).and_then(|o| o.report.connectivity.blocked.as_ref());
+        blocked.is_some_and(|b| b.epoch == self.state.epoch && !b.primary_responds)
+    }
+
     /// Checks whether a standby receives the WAL of the current epoch.
     ///
     /// Neither side's report is enough: PostgreSQL shows a connection as streaming for
@@ -223,6 +240,9 @@ impl<'a> LiveStatus<'a> {
     /// connection. An acknowledgment after that report proves streaming; no acknowledgment while
     /// the primary writes disproves it.
     pub fn is_streaming(&self, member: &MemberName) -> bool {
+        if self.is_cut_off(member) {
+            return false;
+        }
         let last = self.observations.members.get(member);
         let view = self.fresh_report(member).and_then(|o| match &o.report.condition {
             MemberCondition::Standby(view) => Some(view),
@@ -285,11 +305,12 @@ impl<'a> LiveStatus<'a> {
         let epoch_start = epoch_seen.map(|(_, at)| at);
         let last_connected = connected.or(last_streaming.get(member).copied()).max(epoch_start);
         let stalled_since = confirming.get(member).and_then(|c| c.stalled_since);
-        self.is_streaming_or_reconnecting(member)
-            || last_connected.is_some_and(is_recent) && stalled_since.is_none_or(is_recent)
+        let was_recent =
+            last_connected.is_some_and(is_recent) && stalled_since.is_none_or(is_recent);
+        !self.is_cut_off(member) && (self.is_streaming_or_reconnecting(member) || was_recent)
     }
 
-    /// Returns the commit status; `None` if there is no primary or it does not report. If commits
+    /// Returns the commit status; `None` if there is no primary or the status is unknown. If commits
     /// would block under any configuration that the primary may be running with, that one is
     /// returned.
     pub fn commit_status(&self) -> Option<CommitStatus<'a>> {
@@ -298,7 +319,11 @@ impl<'a> LiveStatus<'a> {
 
     fn commit_status_with_grace(&self, grace: Duration) -> Option<CommitStatus<'a>> {
         self.primary().writable_member()?;
-        self.primary_view()?;
+        if self.primary_view().is_none() {
+            let config = self.state.current_sync()?;
+            let streaming = config.members.iter().filter(|m| !self.is_cut_off(m)).count();
+            return Some(CommitStatus { config, streaming }).filter(CommitStatus::is_blocked);
+        }
         let status_for = |config: &'a SyncConfig| {
             let streaming = config.members.iter().filter(|m| self.acknowledges(m, grace)).count();
             CommitStatus { config, streaming }

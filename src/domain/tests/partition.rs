@@ -1,6 +1,8 @@
 //! Tests of failovers for blocked replication, and of early failover damping.
 
-use quorate_types::Epoch;
+use std::time::Duration;
+
+use quorate_types::{Epoch, Lsn};
 
 use crate::fixture::{
     Bench, TestLeader, activation, any, grant, holder, m, names, primary, promotion, rules, sealed,
@@ -12,7 +14,8 @@ use crate::protocol::connectivity::BlockedReplication;
 use crate::state::CloseReason;
 use crate::state::command::Change;
 use crate::state::feature_level::FeatureLevel;
-use crate::state::observation::MemberCondition;
+use crate::state::live_status::LiveStatus;
+use crate::state::observation::{MemberCondition, MemberReport};
 
 /// Runs the planner after `ms` milliseconds during which the primary renews its lease and no
 /// standby streams. `blocked` lists the standbys that cannot connect to the primary, each with the
@@ -28,8 +31,12 @@ fn plan_blocked(bench: &Bench, leader: &mut TestLeader, ms: u64, blocked: &[(&st
             view.streaming = None;
         }
         let own = blocked.iter().find(|(who, _)| *who == name);
-        report.connectivity.blocked =
-            own.map(|(_, peers)| BlockedReplication { epoch, reachable: names(peers) });
+        report.connectivity.blocked = own.map(|(_, peers)| BlockedReplication {
+            epoch,
+            reachable: names(peers),
+            stalled_ms: None,
+            primary_responds: false,
+        });
         if state.open_tenure().is_some_and(|tenure| tenure.member == m(name)) {
             let confirmed = state.active_primary().map(|_| state.syncs.as_slice());
             report = primary(name, epoch.0, "", confirmed);
@@ -66,12 +73,112 @@ fn an_unreachable_primary_is_replaced_only_if_a_successor_could_commit() {
         let (bench, mut leader) = cluster(members, 1);
         closes(&plan_blocked(&bench, &mut leader, ms, blocked))
     };
-    assert!(replaced("a b c", 12_000, BOTH));
-    assert!(!replaced("a b c", 11_999, BOTH));
+    assert!(replaced("a b c", 7_000, BOTH));
+    assert!(!replaced("a b c", 6_999, BOTH));
     assert!(!replaced("a b c", 12_000, &[]), "standbys that can connect have another problem");
     assert!(!replaced("a b c", 12_000, &[("b", "c")]), "no read quorum");
     assert!(!replaced("a b c", 12_000, &[("b", "c"), ("c", "")]), "c cannot follow b");
     assert!(!replaced("a b", 12_000, &[("b", "")]), "b would have no standby");
+}
+
+/// The report of primary `a` at `lsn`, whose connected standbys have acknowledged LSN 500.
+fn primary_at(lsn: u64, connected: &str) -> MemberReport {
+    let mut report = primary("a", 2, connected, None);
+    let MemberCondition::Primary(view) = &mut report.condition else { panic!() };
+    view.flushed = Lsn(lsn);
+    report
+}
+
+/// Runs the planner after seven seconds in which no standby has received WAL.
+fn plan_stalled(
+    bench: &Bench,
+    leader: &mut TestLeader,
+    primary_report: Option<(u64, &str)>,
+    primary_responds: bool,
+) -> Plan {
+    for _ in 0..7 {
+        leader.advance_ms(1000);
+        if let Some((lsn, connected)) = primary_report {
+            leader.receive("a", primary_at(lsn, connected));
+        }
+    }
+    leader.renewed(2);
+    for name in bench.state().members.keys().skip(1) {
+        let mut report = standby(name.as_str(), 2, 500);
+        report.connectivity.blocked = Some(BlockedReplication {
+            epoch: Epoch(2),
+            reachable: names("b c"),
+            stalled_ms: Some(7000),
+            primary_responds,
+        });
+        leader.receive(name.as_str(), report);
+    }
+    leader.plan(bench)
+}
+
+fn two_members() -> (Bench, TestLeader) {
+    let (mut bench, leader) = cluster("a b", 1);
+    let (expect_revision, mut spec) = (bench.state().spec_revision, bench.state().spec.clone());
+    spec.write_quorum_min = 0;
+    bench.ok(Change::UpdateSpec { expect_revision, spec, by: "operator".to_owned() });
+    (bench, leader)
+}
+
+#[test]
+fn a_stalled_primary_is_replaced_only_if_it_is_the_cause() {
+    // (the primary's LSN and walsenders, whether it passes the test, whether it is replaced)
+    let table = [
+        ("large packets are dropped", None, false, true),
+        ("only WAL is dropped", Some((900, "b c")), false, true),
+        ("its walsenders hang", Some((900, "b c")), true, true),
+        ("the standbys replay before they reconnect", Some((900, "")), true, false),
+        ("only its reports are missing", None, true, false),
+        ("it writes nothing", Some((500, "b c")), false, false),
+        ("PostgreSQL is hung or busy", Some((0, "")), false, false),
+    ];
+    for (case, report, responds, replaced) in table {
+        let (bench, mut leader) = cluster("a b c", 1);
+        let plan = plan_stalled(&bench, &mut leader, report, responds);
+        assert_eq!(rules(&plan).contains(&"takeover.unreachable"), replaced, "{case}: {plan:?}");
+        assert_eq!(closes(&plan), replaced, "{case}: {plan:?}");
+    }
+}
+
+#[test]
+fn the_only_standby_is_promoted_if_the_primary_cannot_continue_alone() {
+    for (report, replaced) in [(None, true), (Some((900, "")), false)] {
+        let (bench, mut leader) = two_members();
+        assert_eq!(closes(&plan_stalled(&bench, &mut leader, report, false)), replaced);
+    }
+}
+
+#[test]
+fn standbys_show_that_commits_wait_if_the_primary_does_not_report() {
+    let (bench, mut leader) = cluster("a b c", 1);
+    plan_stalled(&bench, &mut leader, None, false);
+    let (state, observations) = (bench.state(), &leader.observed);
+    let live = LiveStatus { state, observations, lease_age: Some(Duration::ZERO), now: leader.now };
+    assert!(live.commit_wait_alarm(&m("a"), Duration::ZERO).is_some());
+    assert!(live.describe_primary_problem().unwrap().contains("commits are waiting"));
+}
+
+#[test]
+fn shrinking_counts_from_the_last_acknowledgment() {
+    // A standby that has all WAL has nothing to acknowledge.
+    for (lsn, expected) in [(900, Some(10)), (500, None)] {
+        let (bench, mut leader) = two_members();
+        leader.receive("a", primary_at(500, "b"));
+        let shrunk_after = (1..=20).find(|second| {
+            leader.advance_ms(1000);
+            leader.renewed(2);
+            // Reconnecting does not restart the timeout.
+            leader.receive("a", primary_at(lsn, if *second == 5 { "" } else { "b" }));
+            leader.receive("b", standby("b", 2, 500));
+            let proposal = leader.plan(&bench).proposal;
+            matches!(proposal, Some(Change::BeginSyncChange { to, .. }) if to.w == 0)
+        });
+        assert_eq!(shrunk_after, expected);
+    }
 }
 
 #[test]

@@ -14,8 +14,7 @@ const DELAY: Duration = Duration::from_millis(225);
 /// Failsafe is off, because it would keep a primary running that cannot renew its lease.
 fn options() -> Options {
     let timing = vec!["ttl_ms = 6000".to_owned(), "suspect_ms = 5000".to_owned()];
-    let cluster = vec!["shrink_after_ms = 8000".to_owned()];
-    Options { timing, cluster, failsafe: false, early_failover: false, ..Options::shipped_timing() }
+    Options { timing, failsafe: false, early_failover: false, ..Options::shipped_timing() }
 }
 
 /// One lost packet can cost a connection, so a link is usable only if new ones succeed on it.
@@ -58,17 +57,14 @@ fn only_blocked_replication_causes_a_failover() {
         assert!(!during.is_closed(), "{during:?}");
         cluster.network().heal(primary);
 
-        eprintln!("-- no standby can connect to the primary");
+        eprintln!(
+            "-- the primary's large packets are dropped, so only handshakes and renewals pass"
+        );
         assert_eq!(cluster.wait_healthy().await.epoch(), epoch);
         let old = cluster.primary().await;
-        for standby in cluster.standbys().await {
-            // A reset ends the stream at once. Dropped packets only add the replication timeout.
-            let (host, port) = (&standby.host, old.sql().port);
-            let rule = format!(
-                "-A INPUT -s {host} -p tcp --dport {port} -j REJECT --reject-with tcp-reset"
-            );
-            cluster.network().filter(old.index, &rule).unwrap();
-        }
+        let conn = cluster.superuser(old.index).await;
+        cluster.network().drop_large_packets(old.index).unwrap();
+        conn.must("SELECT pg_logical_emit_message(false, 'test', repeat('x', 20000))").await;
         let after = cluster.wait_for_new_epoch(epoch).await;
         assert_ne!(after.primary(), Some(old.member.clone()));
         cluster.wait_for_rows(20).await;
@@ -80,7 +76,7 @@ fn only_blocked_replication_causes_a_failover() {
                 .then_some(())
         })
         .await;
-        cluster.network().heal(old.index);
+        (0..3).for_each(|node| cluster.network().heal(node));
         cluster.verify_rows(writers, since).await;
     });
 }

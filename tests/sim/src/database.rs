@@ -380,6 +380,10 @@ impl Monitoring for SimDatabase {
         self.run_probe(probe, timeout).await
     }
 
+    async fn echo(&self, address: &str, timeout: Duration) -> bool {
+        remote::Remote::new(&self.machine, address).echo(timeout).await
+    }
+
     async fn vitals(&self, _since: Option<BootTime>) -> ProcessSnapshot {
         self.vitals().await
     }

@@ -176,8 +176,7 @@ impl quorate_agent_rpc::Transport for SimTransport {
 
     async fn probe(&self, address: &str, deadline: Duration) -> ProbeResult {
         let Some(to) = self.addresses.resolve(address) else { return ProbeResult::Accepted };
-        let port = if address.ends_with(":5432") { REPLICATION_PORT } else { PROBE_PORT };
-        match net::connect(to, port, deadline).await {
+        match net::connect(to, PROBE_PORT, deadline).await {
             Ok(_) => ProbeResult::Accepted,
             Err(net::ConnectError::Refused) => ProbeResult::Refused,
             Err(net::ConnectError::TimedOut) => ProbeResult::TimedOut,

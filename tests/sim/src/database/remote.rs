@@ -22,9 +22,14 @@ use serde::{Deserialize, Serialize};
 use super::SimDatabase;
 use super::machine::{Machine, MachineState, QUERY_PORT, refusal_to_error, timed_out};
 
+/// Size of a full packet.
+pub(super) const PACKET_BYTES: usize = 1500;
+
 /// A request to a remote server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum RemoteRequest {
+    /// Returns its argument.
+    Echo(String),
     /// Gets the server's system identifier, timeline and flush LSN.
     Place,
     /// Gets the server's role, epoch and WAL receiver state.
@@ -50,6 +55,7 @@ pub(super) enum RemoteRequest {
 /// A response from a remote server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum RemoteResponse {
+    Echo(String),
     Place(WalPosition),
     Standing(UpstreamInfo),
     Slot(Option<RemoteSlot>),
@@ -125,6 +131,7 @@ fn build_response(
     let dir = server.dir().ok_or(ServerError::NotRunning)?;
     let system_id = dir.control.system_id;
     Ok(match request {
+        RemoteRequest::Echo(text) => RemoteResponse::Echo(text),
         RemoteRequest::Place => RemoteResponse::Place(WalPosition {
             system_id,
             writes: (!status.in_recovery)
@@ -227,6 +234,10 @@ impl<'a> Remote<'a> {
 
     fn unexpected_response<T>() -> Result<T, Error> {
         Err(Error::Failed("another question was answered".to_owned()))
+    }
+
+    pub async fn echo(&self, deadline: Duration) -> bool {
+        self.send_request(RemoteRequest::Echo("x".repeat(PACKET_BYTES)), deadline).await.is_ok()
     }
 
     pub async fn wal_position(&self, deadline: Duration) -> Result<WalPosition, Error> {
