@@ -44,12 +44,14 @@ use quorate_domain::member::health::{
     HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot,
 };
 use quorate_domain::member::member_record::MemberRecord;
+use quorate_domain::member::replay::ReplayActivity;
 use quorate_domain::plan::ReplayQuorum;
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::alarm::NoticeCode;
 use quorate_domain::state::observation::DataDirState;
+use quorate_domain::status::local_member::ServerDetails;
 use quorate_host::watch;
 use quorate_types::lock::MutexExt;
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId, ZoneName};
@@ -378,6 +380,14 @@ impl Monitoring for SimDatabase {
 
     async fn probe(&self, probe: HealthProbe, timeout: Duration) -> HealthProbeResult {
         self.run_probe(probe, timeout).await
+    }
+
+    fn server(&self) -> ServerDetails {
+        let standby = self.machine.peek_status().filter(|status| status.in_recovery);
+        let Some(status) = standby else { return ServerDetails::default() };
+        let (kind, event) = status.startup_wait_event().unzip();
+        let replay = ReplayActivity::from_wait_event(kind, event, status.paused);
+        ServerDetails { received: status.receive, replay, ..ServerDetails::default() }
     }
 
     async fn echo(&self, address: &str, timeout: Duration) -> bool {

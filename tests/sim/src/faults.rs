@@ -281,6 +281,7 @@ impl FaultInjector {
             FaultKind::Reorder { links, permille, by_ms } => {
                 rule_for(links, LinkEffect::Reorder(*permille, *by_ms))
             }
+            FaultKind::DropLargePackets { links, mtu } => rule_for(links, LinkEffect::Mtu(*mtu)),
             FaultKind::Cut { links } => rule_for(links, LinkEffect::Cut),
             FaultKind::Isolate { node: target, clients } => {
                 let isolated = resolved_node(*target)?;

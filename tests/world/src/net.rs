@@ -90,8 +90,8 @@ impl NetState {
     }
 
     /// Returns the delay of each delivered copy of a message: none if lost, two if duplicated.
-    fn delivery_delays(&mut self, route: Route) -> [Option<Nanos>; 2] {
-        let first = self.packet_delay(route);
+    fn delivery_delays(&mut self, route: Route, bytes: usize) -> [Option<Nanos>; 2] {
+        let first = self.packet_delay(route).filter(|_| bytes <= self.links.mtu(route));
         let twice = first.is_some() && self.links.is_duplicated(route);
         let second = if twice { self.links.packet_delay(route) } else { None };
         [first, second]
@@ -130,7 +130,7 @@ pub fn send(
     deliver: impl Fn(Vec<u8>) + 'static,
 ) {
     let route = Route { from, to, port };
-    let copies = net().borrow_mut().delivery_delays(route);
+    let copies = net().borrow_mut().delivery_delays(route, payload.len());
     let deliver = Rc::new(deliver);
     for (delay, payload) in with_payload(copies, payload) {
         let deliver = deliver.clone();

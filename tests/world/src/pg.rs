@@ -19,6 +19,7 @@ pub mod checkpoint;
 pub mod data_dir;
 pub mod guard;
 pub mod harness;
+pub mod replay_wait;
 pub mod replication_protocol;
 pub mod requests;
 pub mod server;

@@ -17,6 +17,7 @@ mod options;
 mod overload;
 mod plan;
 mod random_faults;
+mod replay;
 mod rng;
 mod scenarios;
 mod targeted_scenarios;

@@ -15,6 +15,8 @@ use super::files::MemberFiles;
 use super::machine::{Machine, MachineState};
 use super::settings::member_for_standby_name;
 
+const BULK_RECORD_BYTES: u64 = 32 << 10;
+
 /// Active faults, by their index in the schedule.
 #[derive(Debug, Default)]
 pub(super) struct ActiveFaults {
@@ -85,10 +87,18 @@ impl Machine {
     pub(super) fn begin_fault(&self, number: usize, kind: &FaultKind) {
         self.with(|inner, now| {
             let server = &mut inner.host.server;
+            let is_writable = server.status().is_ok_and(|s| !s.in_recovery && !s.read_only);
             match kind {
                 FaultKind::KillPostmaster { orphans_ms, .. } => {
                     server.env_mut().latencies.orphan = DurationRange::millis(0, *orphans_ms);
                     server.kill_postmaster(now);
+                }
+                FaultKind::LongQuery { .. } => server.set_long_query(now, true),
+                FaultKind::LockTable { .. } if is_writable => server.lock_table(now),
+                FaultKind::BulkLoad { mib, .. } if is_writable => {
+                    for _ in 0..(mib << 20) / BULK_RECORD_BYTES {
+                        server.write_bulk_record(now, BULK_RECORD_BYTES);
+                    }
                 }
                 FaultKind::CrashBackend { .. } => server.crash_backend(now),
                 FaultKind::KillGuard { .. } => inner.host.kill_guard(),
@@ -134,6 +144,9 @@ impl Machine {
     pub(super) fn end_fault(&self, number: usize) {
         self.with(|inner, now| {
             let ended = inner.faults.kinds.remove(&number);
+            if let Some(FaultKind::LongQuery { .. }) = ended {
+                inner.host.server.set_long_query(now, false);
+            }
             if let Some(FaultKind::StuckWalsender { to, .. }) = ended {
                 let member = target_member(to);
                 let is_target =
@@ -152,6 +165,11 @@ impl Machine {
             stopped.postmaster |= inner.faults.hung;
             let held = kinds.values().any(|k| matches!(k, FaultKind::StuckReplay { .. }));
             let server = &mut inner.host.server;
+            let rates = kinds.values().filter_map(|kind| match kind {
+                FaultKind::SlowReplay { kib_per_s, .. } => Some(kib_per_s << 10),
+                _ => None,
+            });
+            server.env_mut().replay_bytes_per_s = rates.min();
             if server.env().disk != disk {
                 server.set_disk(now, disk);
             }

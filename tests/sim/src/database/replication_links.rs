@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 
 use super::machine::{Machine, MachineState, REPLICATION_PORT};
 use super::registry::{Direction, Registry};
+use super::remote::PACKET_BYTES;
 
 /// Connection timeout. It is longer than the connecting process waits.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -34,7 +35,10 @@ impl ReplicationLinks {
     /// Sends a message on a connection, if it still exists.
     pub fn send(&mut self, registry: &Registry, conn: ConnId, wire: ReplicationMessage) {
         let Some(link) = self.0.get(&conn) else { return };
-        if link.connection.send(Vec::new()).is_ok() {
+        // The registry carries the content. The network only needs to know if it fills a packet.
+        let fills_packet = matches!(&wire, ReplicationMessage::Wal { records, upto, .. }
+            if records.first().is_some_and(|r| r.start.0 + PACKET_BYTES as u64 <= upto.0));
+        if link.connection.send(vec![0; if fills_packet { PACKET_BYTES } else { 0 }]).is_ok() {
             registry.enqueue(conn, link.direction, wire);
         }
     }

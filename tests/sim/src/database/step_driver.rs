@@ -79,8 +79,8 @@ fn to_standby_status(status: SimStatus, dir: &DataDir) -> StandbyStatus {
         has_receiver: status.has_receiver,
         receiver_status: word(status.streaming.is_some(), "streaming"),
         replay_paused: status.paused,
-        startup_wait: word(status.waits_for_wal, "RecoveryRetrieveRetryInterval"),
-        startup_wait_type: word(status.waits_for_wal, "Timeout"),
+        startup_wait: status.startup_wait_event().map(|(_, event)| event.to_owned()),
+        startup_wait_type: status.startup_wait_event().map(|(kind, _)| kind.to_owned()),
         startup_pid: None,
         primary_end: status.primary_end,
         postmaster_start_us: status.started_us,
@@ -206,8 +206,12 @@ impl steps::Server for SimSession<'_> {
     }
 
     async fn terminate_transactions(&mut self) -> Result<()> {
-        // No session in the model blocks replay.
-        Ok(())
+        let ended = self.0.sql(|server, now| {
+            server.status()?;
+            server.set_long_query(now, false);
+            Ok(())
+        });
+        ended.await
     }
 
     async fn terminate_clients(&mut self, before_us: Option<i64>) -> Result<u64> {
@@ -328,8 +332,8 @@ impl<'a> steps::Driver for &'a SimDatabase {
         SimDatabase::kill(self).await
     }
 
-    async fn is_making_progress(&self, _: &StandbyStatus) -> bool {
-        false
+    async fn is_making_progress(&self, last: &StandbyStatus) -> bool {
+        last.startup_wait_type.as_deref() == Some("IO")
     }
 
     async fn stop_receiver(&self) -> Result<bool> {

@@ -27,6 +27,8 @@ pub enum LinkEffect {
     Duplicate(u32),
     /// Holds back this many messages per thousand, for at most this many milliseconds.
     Reorder(u32, u64),
+    /// Drops messages of more than this many bytes.
+    Mtu(usize),
     /// Drops all messages.
     Cut,
 }
@@ -134,6 +136,7 @@ fn apply_effect(quality: &mut LinkQuality, cut: &mut bool, effect: LinkEffect) {
             quality.late_ppm = combined_ppm(quality.late_ppm, permille);
             quality.late_us = quality.late_us.max(by_ms * 1000);
         }
+        LinkEffect::Mtu(bytes) => quality.mtu = quality.mtu.min(bytes),
         LinkEffect::Cut => *cut = true,
     }
 }

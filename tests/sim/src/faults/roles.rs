@@ -79,6 +79,7 @@ fn selectors_mut(kind: &mut FaultKind) -> Vec<&mut NodeSelector> {
         | FaultKind::Delay { links, .. }
         | FaultKind::Duplicate { links, .. }
         | FaultKind::Reorder { links, .. }
+        | FaultKind::DropLargePackets { links, .. }
         | FaultKind::Cut { links } => links.from.iter_mut().chain(&mut links.to).collect(),
         FaultKind::Split { left, right } => left.iter_mut().chain(right).collect(),
         FaultKind::Ring | FaultKind::Overload { .. } => Vec::new(),
@@ -116,6 +117,10 @@ fn selectors_mut(kind: &mut FaultKind) -> Vec<&mut NodeSelector> {
         | FaultKind::FailingPromotion { node, .. }
         | FaultKind::FailingSettings { node }
         | FaultKind::FailingUpgrade { node }
+        | FaultKind::SlowReplay { node, .. }
+        | FaultKind::LongQuery { node }
+        | FaultKind::LockTable { node }
+        | FaultKind::BulkLoad { node, .. }
         | FaultKind::StuckReplay { node } => vec![node],
     }
 }
@@ -138,6 +143,7 @@ pub fn target_node(kind: &FaultKind) -> Option<NodeIndex> {
             | FaultKind::Delay { .. }
             | FaultKind::Duplicate { .. }
             | FaultKind::Reorder { .. }
+            | FaultKind::DropLargePackets { .. }
             | FaultKind::Cut { .. }
             | FaultKind::Split { .. }
     ) {

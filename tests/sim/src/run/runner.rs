@@ -132,6 +132,7 @@ pub fn run_plan_with<S: Servers>(
     let mut run = ActiveRun { sim, clients, history, upgrades, index: 0, healed_ms: None };
     if run.run_overload().is_continue() && run.run_until(plan.horizon_ms).is_continue() {
         run.check_failover_count();
+        run.check_write_pause();
         // The checker has already recorded any violation.
         let _ = run.run_recovery_phase();
     }
@@ -167,6 +168,16 @@ impl ActiveRun {
         if let Some(expected) = self.sim.plan().settings.failovers {
             let count = self.history.counts().failovers;
             self.sim.observer().observed().checker.check_failover_count(micros(), count, expected);
+        }
+    }
+
+    fn check_write_pause(&self) {
+        let plan = self.sim.plan();
+        let faults = plan.faults.iter().map(|fault| fault.at_ms);
+        let first = faults.chain(plan.operations.iter().map(|operation| operation.at_ms)).min();
+        if let Some((from_ms, max_ms)) = first.zip(plan.settings.pause_ms_max) {
+            let checker = &mut self.sim.observer().observed().checker;
+            checker.check_write_pause(from_ms * 1000, micros(), max_ms);
         }
     }
 

@@ -1,5 +1,10 @@
 //! The simulations that only the gate runs.
 
+#[test]
+fn write_pauses() {
+    crate::program::run_plans("pauses");
+}
+
 /// Each campaign has its first seed, its last seed in the gate, and its last seed in a full run.
 mod profile {
     crate::program::campaigns! {
@@ -30,6 +35,7 @@ mod profile {
         operator_fast: "--profile operator --fast" [1, 4, 8],
         failsafe_fast: "--profile failsafe --fast" [1, 4, 8],
         early_fast: "--profile early --fast" [1, 4, 8],
+        replay_fast: "--profile replay --fast" [1, 5, 10],
         witnesses_fast: "--profile witnesses --fast" [1, 4, 8],
     }
 }

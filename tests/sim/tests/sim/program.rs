@@ -14,8 +14,8 @@ fn run<'a>(arguments: impl IntoIterator<Item = &'a str>) {
     assert!(output.status.success(), "{command:?}: {}", output.status);
 }
 
-pub fn run_regressions() {
-    run(["regressions", "regressions"]);
+pub fn run_plans(directory: &str) {
+    run(["regressions", directory]);
 }
 
 /// Runs the seeds from `first` to `last` on one thread, and applies `--verify` only to the first. A

@@ -1,10 +1,10 @@
 //! The simulations of `make test`. Those of `gate` continue with the following seeds.
 
-use crate::program::{campaigns, run_regressions};
+use crate::program::{campaigns, run_plans};
 
 #[test]
 fn regressions() {
-    run_regressions();
+    run_plans("regressions");
 }
 
 campaigns! {

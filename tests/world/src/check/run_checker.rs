@@ -25,6 +25,7 @@ pub struct RunChecker {
     writers: SingleWriterChecker,
     agreement: AgreementChecker,
     write_starts: Vec<Micros>,
+    acknowledged_at: Vec<Micros>,
     /// True while the controller targeted by faults has never been the Raft leader.
     only_follower_faults: bool,
     violations: Vec<Violation>,
@@ -40,6 +41,7 @@ impl RunChecker {
             writers: SingleWriterChecker::default(),
             agreement: AgreementChecker::default(),
             write_starts: Vec::new(),
+            acknowledged_at: Vec::new(),
             only_follower_faults: true,
             violations: Vec::new(),
         }
@@ -67,6 +69,7 @@ impl RunChecker {
         if let WriteOutcome::Acknowledged { node, epoch } = outcome
             && let Some(started) = self.write_starts.get(value as usize)
         {
+            self.acknowledged_at.push(at);
             let write = AcknowledgedWrite { value, started: *started, ended: at, node, epoch };
             let violation = self.writers.check_acknowledged(&write);
             self.violations.extend(violation.filter(|_| self.guarantees.one_writer));
@@ -147,6 +150,19 @@ impl RunChecker {
         if !(expected.min..=expected.max).contains(&count) {
             let message = format!("{count} failovers happened, expected {expected:?}");
             self.violations.push(Violation::new(CheckRule::Failovers, at, &[], message));
+        }
+    }
+
+    /// Checks the longest time without an acknowledged write between `from` and `at`.
+    pub fn check_write_pause(&mut self, from: Micros, at: Micros, max_ms: u64) {
+        let writes = self.acknowledged_at.iter().copied().filter(|time| *time > from);
+        let starts = std::iter::once(from).chain(writes.clone());
+        let pauses = starts.zip(writes.chain([at])).map(|(start, end)| (end - start, start));
+        if let Some((pause, start)) = pauses.max().filter(|(pause, _)| *pause > max_ms * 1000) {
+            let (pause, start) = (pause / 1000, start / 1000);
+            let message =
+                format!("writes paused for {pause} ms at {start} ms, allowed {max_ms} ms");
+            self.violations.push(Violation::new(CheckRule::WritePause, at, &[], message));
         }
     }
 

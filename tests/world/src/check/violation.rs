@@ -46,6 +46,8 @@ pub enum CheckRule {
     Calm,
     /// The number of failovers is within the range that the plan states.
     Failovers,
+    /// Writes pause for no longer than the plan allows.
+    WritePause,
     /// A write is acknowledged only once it is outside the zone of its primary.
     OutsideZone,
     /// Epochs are granted only to data of the committed major version, and all members end on it.
@@ -79,6 +81,7 @@ impl CheckRule {
         CheckRule::SameInTheEnd,
         CheckRule::Calm,
         CheckRule::Failovers,
+        CheckRule::WritePause,
         CheckRule::OutsideZone,
         CheckRule::OneVersion,
         CheckRule::IntactData,
@@ -107,6 +110,7 @@ impl CheckRule {
             CheckRule::SameInTheEnd => "same-in-the-end",
             CheckRule::Calm => "calm",
             CheckRule::Failovers => "failovers",
+            CheckRule::WritePause => "write-pause",
             CheckRule::OutsideZone => "outside-zone",
             CheckRule::OneVersion => "one-version",
             CheckRule::IntactData => "intact-data",
@@ -152,6 +156,7 @@ impl CheckRule {
             }
             CheckRule::SameInTheEnd => "all members have the same rows at the end of the run",
             CheckRule::Failovers => "the faults cause the expected number of failovers",
+            CheckRule::WritePause => "writes pause for no longer than the plan allows",
             CheckRule::Calm => "faults of a single Raft follower never cause a failover",
             CheckRule::OutsideZone => "an acknowledged write exists outside its primary's zone",
             CheckRule::OneVersion => "the cluster runs only on data of its committed major version",

@@ -102,7 +102,7 @@ pub async fn call(
         state.calls.last += 1;
         let id = state.calls.last;
         state.calls.pending.insert(id, PendingCall::default());
-        (id, state.delivery_delays(route))
+        (id, state.delivery_delays(route, payload.len()))
     };
     let waiting = CallFuture { route, id, done: false };
     for (delay, payload) in with_payload(copies, payload) {
@@ -232,7 +232,7 @@ impl Drop for HandlerGuard {
 /// Sends a result back. The caller uses the first one that arrives.
 fn send_reply(route: Route, id: u64, outcome: CallResult) {
     let back = route.reversed();
-    let copies = net().borrow_mut().delivery_delays(back);
+    let copies = net().borrow_mut().delivery_delays(back, outcome.as_ref().map_or(0, Vec::len));
     if let Some(delay) = copies.into_iter().flatten().min() {
         exec::at(exec::now() + delay, move || {
             let waker = {

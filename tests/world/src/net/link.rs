@@ -25,6 +25,8 @@ pub struct LinkQuality {
     pub loss_ppm: u32,
     /// Messages per million that are duplicated.
     pub duplicate_ppm: u32,
+    /// Size in bytes above which messages are lost.
+    pub mtu: usize,
 }
 
 impl Default for LinkQuality {
@@ -37,6 +39,7 @@ impl Default for LinkQuality {
             late_us: 5_000,
             loss_ppm: 0,
             duplicate_ppm: 0,
+            mtu: usize::MAX,
         }
     }
 }
@@ -50,6 +53,7 @@ impl LinkQuality {
         late_us: 0,
         loss_ppm: 0,
         duplicate_ppm: 0,
+        mtu: usize::MAX,
     };
 
     fn delay(&self, rng: &mut RngStream) -> Nanos {
@@ -107,6 +111,10 @@ impl LinkTable {
         let lane_cut =
             || route.from != route.to && self.lane_state(route).is_some_and(|link| link.cuts > 0);
         self.is_fully_cut(route.from, route.to) || lane_cut()
+    }
+
+    pub(super) fn mtu(&self, route: Route) -> usize {
+        self.quality(route).mtu
     }
 
     fn quality(&self, route: Route) -> LinkQuality {

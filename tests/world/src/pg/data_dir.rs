@@ -105,7 +105,10 @@ impl Pages {
                 }
             }
             RecordKind::EndOfRecovery { .. } => self.uncommitted.clear(),
-            RecordKind::BackupEnd { .. } | RecordKind::Message | RecordKind::Bulk { .. } => {}
+            RecordKind::BackupEnd { .. }
+            | RecordKind::Message
+            | RecordKind::ExclusiveLock
+            | RecordKind::Bulk { .. } => {}
         }
     }
 

@@ -82,6 +82,8 @@ pub struct Settings {
     pub wal_retrieve_retry_interval: Duration,
     /// `recovery_min_apply_delay`.
     pub apply_delay: Duration,
+    /// `max_standby_streaming_delay`.
+    pub standby_delay: Duration,
     /// `wal_sender_timeout`.
     pub sender_timeout: Duration,
     /// `wal_receiver_timeout`.
@@ -109,6 +111,7 @@ impl Default for Settings {
             read_only: false,
             wal_retrieve_retry_interval: Duration::from_millis(100),
             apply_delay: Duration::ZERO,
+            standby_delay: Duration::from_secs(30),
             sender_timeout: Duration::from_secs(10),
             receiver_timeout: Duration::from_secs(5),
             status_interval: Duration::from_secs(1),

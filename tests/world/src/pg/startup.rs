@@ -9,10 +9,11 @@ use quorate_types::{BootTime, Lsn, Timeline};
 
 use super::checkpoint::CheckpointKind;
 use super::data_dir::DbState;
+use super::replay_wait::ReplayWait;
 use super::server::{RunningServer, ServerPhase};
 use super::timeline_history::TimelineHistory;
 use super::types::{ServerError, Ticket};
-use super::wal::{RecordKind, WalRecord};
+use super::wal::{RecordKind, SEGMENT_SIZE, WalRecord, segment_start};
 
 /// Where the startup process reads WAL from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,8 +59,16 @@ pub struct StartupProcess {
     /// Whether recovery has reached a consistent state, so that queries may run.
     pub consistent: bool,
     pub source: WalSource,
-    /// Whether replay is paused, by `pg_wal_replay_pause` or by a conflicting session.
+    /// Whether replay is paused by `pg_wal_replay_pause`.
     pub paused: bool,
+    /// What the current record waits for, and until when at most.
+    pub(super) wait: Option<(ReplayWait, BootTime)>,
+    /// Start of the last record that had to wait.
+    pub(super) awaited_record: Option<Lsn>,
+    /// Whether a query on this standby keeps the table locked.
+    pub(super) has_long_query: bool,
+    /// The replay LSN at which a changed upstream takes effect (`pendingWalRcvRestart`).
+    restart_receiver_at: Option<Lsn>,
     pub(super) standby: bool,
     /// Whether it is in archive recovery. A standby may start in crash recovery.
     pub(super) in_archive_recovery: bool,
@@ -76,6 +85,9 @@ impl StartupProcess {
     pub(super) fn next_due(&self) -> Option<BootTime> {
         if let Some(PromotionState::Ending { at, .. }) = self.promotion {
             return Some(at);
+        }
+        if let Some((_, until)) = self.wait {
+            return Some(until);
         }
         let sleep = match self.source {
             // While paused it could not replay anything, so it does not wake up.
@@ -152,6 +164,10 @@ impl RunningServer<'_> {
             consistent: false,
             source: WalSource::Local,
             paused: false,
+            wait: None,
+            awaited_record: None,
+            has_long_query: false,
+            restart_receiver_at: None,
             standby,
             in_archive_recovery: archive,
             expected_history: expected,
@@ -165,19 +181,23 @@ impl RunningServer<'_> {
         if !standby {
             return self.open_after_crash();
         }
-        self.set_wal_end_to_replay_lsn();
+        self.find_wal_end();
         Ok(())
     }
 
-    /// Sets the end of WAL to the replay LSN. Anything after it in `pg_wal` is invalid and will be
-    /// overwritten.
-    fn set_wal_end_to_replay_lsn(&mut self) {
+    /// Sets the end of WAL to where replay ends. Anything after it in `pg_wal` is invalid and will
+    /// be overwritten.
+    fn find_wal_end(&mut self) {
         let Some(startup) = &self.run.startup else { return };
+        let (mut timeline, mut end, mut last) =
+            (startup.replay_timeline, startup.replay, startup.last);
+        while let Some(record) = self.record_after(last, end) {
+            (timeline, end, last) = (record.timeline, record.end, Some(record));
+        }
         let wal = &mut self.run.wal;
-        wal.timeline = startup.replay_timeline;
+        wal.timeline = timeline;
         wal.end_found = true;
-        (wal.written, wal.flushed) = (startup.replay, startup.replay);
-        let (timeline, end) = (startup.replay_timeline, startup.replay);
+        (wal.written, wal.flushed) = (end, end);
         self.mark_persisted_wal_end(timeline, end);
     }
 
@@ -237,17 +257,22 @@ impl RunningServer<'_> {
         Ok(())
     }
 
-    /// Replays valid records that end at or before `upto`.
+    /// Reads the record at `at`, which is valid only if its `xl_prev` points to `last`.
+    fn record_after(&self, last: Option<WalRecord>, at: Lsn) -> Option<WalRecord> {
+        let oldest = last.map_or(Timeline(0), |r| r.timeline);
+        let read = self.dir.wal.read(&self.run.startup.as_ref()?.expected_history, oldest, at);
+        read.filter(|r| last.is_none_or(|last| last.start == r.prev)).copied()
+    }
+
+    /// Replays valid records that end at or before `upto`, until one has to wait.
     fn replay_to(&mut self, upto: Lsn) -> Result<(), String> {
         loop {
-            let Some(startup) = &mut self.run.startup else { return Ok(()) };
-            let oldest = startup.last.map_or(Timeline(0), |r| r.timeline);
-            let read = self.dir.wal.read(&startup.expected_history, oldest, startup.replay);
-            // A record is valid only if its `xl_prev` points to the record just replayed.
-            let follows = |r: &&WalRecord| startup.last.is_none_or(|last| last.start == r.prev);
-            let Some(record) = read.filter(follows).filter(|r| r.end <= upto).copied() else {
+            let next = self.run.startup.as_ref().and_then(|s| self.record_after(s.last, s.replay));
+            let Some(record) = next.filter(|r| r.end <= upto) else { return Ok(()) };
+            if self.is_replay_waiting() || self.begin_replay_wait(&record) {
                 return Ok(());
-            };
+            }
+            let Some(startup) = &mut self.run.startup else { return Ok(()) };
             let switches = matches!(
                 record.kind,
                 RecordKind::EndOfRecovery { .. } | RecordKind::Checkpoint { shutdown: true, .. }
@@ -345,6 +370,19 @@ impl RunningServer<'_> {
             self.open_after_promotion(timeline);
             return Ok(true);
         }
+        if let Some((wait, until)) = startup.wait {
+            if until > now {
+                return Ok(false);
+            }
+            // A conflict that lasts this long cancels the query.
+            startup.has_long_query &= wait != ReplayWait::Lock;
+            startup.wait = None;
+        }
+        let (replay, streams) = (startup.replay, startup.source == WalSource::Stream);
+        if startup.restart_receiver_at.take_if(|at| *at <= replay || !streams).is_some() {
+            self.restart_receiver();
+            return Ok(true);
+        }
         if startup.conf_reload_at.is_some_and(|at| at <= now) {
             startup.conf_reload_at = None;
             self.reload_upstream();
@@ -364,6 +402,9 @@ impl RunningServer<'_> {
             WalSource::Local => {
                 self.replay_local()?;
                 let Some(startup) = &mut self.run.startup else { return Ok(true) };
+                if startup.wait.is_some() {
+                    return Ok(true);
+                }
                 startup.replay_queue.clear();
                 if startup.promotion.is_some() {
                     if self.awaits_receiver() {
@@ -389,11 +430,17 @@ impl RunningServer<'_> {
 
     fn replay_stream(&mut self) -> Result<bool, String> {
         let now = self.now;
+        if self.run.receiver.is_none() {
+            // The next walreceiver starts only after all local WAL is replayed.
+            self.replay_local()?;
+            if self.is_replay_waiting() {
+                return Ok(true);
+            }
+        }
         let Some(startup) = &mut self.run.startup else { return Ok(false) };
         if startup.promotion.is_some() || self.run.receiver.is_none() {
             // WAL received so far is in `pg_wal` and is replayed from there.
             if startup.promotion.is_none() && !self.run.end_of_timeline {
-                self.replay_local()?;
                 self.wait_for_wal();
             } else {
                 startup.source = WalSource::Local;
@@ -413,8 +460,10 @@ impl RunningServer<'_> {
         startup.replay_queue.pop_front();
         self.replay_to(upto)?;
         self.check_consistency();
-        let Some(startup) = &self.run.startup else { return Ok(true) };
-        if startup.replay < upto && self.has_invalid_continuation(upto) {
+        let Some(startup) = &mut self.run.startup else { return Ok(true) };
+        if startup.wait.is_some() {
+            startup.replay_queue.push_front((at, upto));
+        } else if startup.replay < upto && self.has_invalid_continuation(upto) {
             // The received WAL does not continue the replayed WAL.
             self.env.log("invalid record: terminating walreceiver");
             self.terminate_receiver(true);
@@ -489,6 +538,20 @@ impl RunningServer<'_> {
             return;
         }
         self.run.upstream.clone_from(&conf.primary);
+        if let Some(startup) = &mut self.run.startup
+            && let Some(receiver) = &self.run.receiver
+            && startup.awaited_record == Some(startup.replay)
+        {
+            // With a backlog, this happens only when replay next asks for WAL: at the end of the
+            // segment, or of what it knows to be flushed.
+            let segment_end = Lsn(segment_start(startup.replay).0 + SEGMENT_SIZE);
+            startup.restart_receiver_at.get_or_insert(segment_end.min(receiver.flush));
+            return;
+        }
+        self.restart_receiver();
+    }
+
+    fn restart_receiver(&mut self) {
         if self.run.receiver.is_some() {
             if !self.awaits_receiver() {
                 self.terminate_receiver(true);

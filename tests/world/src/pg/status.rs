@@ -2,6 +2,7 @@
 
 use quorate_types::{BootTime, Lsn, Timeline};
 
+use super::replay_wait::ReplayWait;
 use super::server::{Server, ServerPhase, ServerProcesses};
 use super::startup::WalSource;
 use super::types::{Pid, ServerError};
@@ -53,6 +54,7 @@ pub struct SimStatus {
     pub waits_for_wal: bool,
     /// Whether replay is paused.
     pub paused: bool,
+    pub replay_wait: Option<ReplayWait>,
     /// `synchronous_standby_names` as loaded by the postmaster.
     pub synchronous: String,
     /// `default_transaction_read_only` as loaded by the postmaster.
@@ -68,6 +70,19 @@ pub struct SimStatus {
     /// LSNs of the commits that wait for standbys.
     pub waiting: Vec<Lsn>,
     pub walsenders: Vec<WalsenderRow>,
+}
+
+impl SimStatus {
+    /// Returns the startup process's `wait_event_type` and `wait_event`.
+    pub fn startup_wait_event(&self) -> Option<(&'static str, &'static str)> {
+        match self.replay_wait {
+            Some(ReplayWait::Disk) => Some(("IO", "DataFileRead")),
+            Some(ReplayWait::Lock) => Some(("Lock", "relation")),
+            None if self.waits_for_wal => Some(("Timeout", "RecoveryRetrieveRetryInterval")),
+            None => (self.has_receiver && !self.paused && self.replay == self.flushed)
+                .then_some(("Activity", "RecoveryWalStream")),
+        }
+    }
 }
 
 fn walsenders(run: &ServerProcesses) -> Vec<WalsenderRow> {
@@ -123,6 +138,7 @@ impl Server {
             waits_for_wal: startup
                 .is_some_and(|s| matches!(s.source, WalSource::Sleeping { .. }) && !s.paused),
             paused: startup.is_some_and(|s| s.paused),
+            replay_wait: startup.and_then(|s| s.wait).map(|(wait, _)| wait),
             synchronous: conf.synchronous.as_ref().map(|s| s.render()).unwrap_or_default(),
             read_only: conf.read_only,
             role: conf.role.clone(),

@@ -223,6 +223,8 @@ pub struct ServerEnv {
     pub latencies: Latencies,
     pub rng: ServerRng,
     pub disk: DiskFaults,
+    /// Limit of the replay rate.
+    pub replay_bytes_per_s: Option<u64>,
     /// Output events not yet collected.
     pub events: Vec<ServerEvent>,
     /// Number of connection IDs allocated so far.
@@ -237,6 +239,7 @@ impl ServerEnv {
             latencies: Latencies::default(),
             rng: ServerRng::new(seed),
             disk: DiskFaults::default(),
+            replay_bytes_per_s: None,
             events: Vec::new(),
             conns: 0,
             pids: 0,

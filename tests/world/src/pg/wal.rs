@@ -48,6 +48,8 @@ pub enum RecordKind {
     },
     /// `pg_logical_emit_message`, or the list of running transactions. Changes no rows.
     Message,
+    /// An `ACCESS EXCLUSIVE` lock on the table, which replay must take too.
+    ExclusiveLock,
     /// Filler WAL of the given size.
     Bulk {
         bytes: u64,
@@ -63,7 +65,7 @@ impl RecordKind {
                 40
             }
             RecordKind::Checkpoint { .. } => 120,
-            RecordKind::EndOfRecovery { .. } => 48,
+            RecordKind::EndOfRecovery { .. } | RecordKind::ExclusiveLock => 48,
             RecordKind::Message => 56,
             RecordKind::Bulk { bytes } => bytes.max(32).next_multiple_of(8),
         }
@@ -81,6 +83,7 @@ impl RecordKind {
             RecordKind::BackupEnd { start } => [7, start.0, 0],
             RecordKind::Message => [8, 0, 0],
             RecordKind::Bulk { bytes } => [9, bytes, 0],
+            RecordKind::ExclusiveLock => [10, 0, 0],
         }
     }
 }

@@ -182,7 +182,16 @@ impl fmt::Display for FaultKind {
                 )
             }
             FaultKind::FailingUpgrade { node } => write!(f, "upgrade steps of {node} fail"),
-            FaultKind::StuckReplay { node } => write!(f, "a session on {node} blocks WAL replay"),
+            FaultKind::StuckReplay { node } => write!(f, "WAL replay on {node} is paused"),
+            FaultKind::SlowReplay { node, kib_per_s } => {
+                write!(f, "{node} replays {kib_per_s} KiB/s")
+            }
+            FaultKind::LongQuery { node } => write!(f, "a long query runs on {node}"),
+            FaultKind::LockTable { node } => write!(f, "{node} locks the table"),
+            FaultKind::BulkLoad { node, mib } => write!(f, "{node} writes {mib} MiB of WAL"),
+            FaultKind::DropLargePackets { links, mtu } => {
+                write!(f, "{links}: messages above {mtu} bytes are lost")
+            }
         }
     }
 }

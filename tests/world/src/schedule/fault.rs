@@ -43,6 +43,8 @@ pub enum FaultKind {
         /// The affected links, in one direction only.
         links: Links,
     },
+    /// Messages of more than `mtu` bytes are lost. Lasting.
+    DropLargePackets { links: Links, mtu: usize },
     /// A node is partitioned from all other nodes. Lasting.
     Isolate {
         node: NodeSelector,
@@ -179,8 +181,16 @@ pub enum FaultKind {
     /// Converting catalogs and linking files fail on the node, as with broken binaries of the new
     /// version. Lasting.
     FailingUpgrade { node: NodeSelector },
-    /// A session on a standby blocks replay. Lasting.
+    /// A standby's replay is paused. Lasting.
     StuckReplay { node: NodeSelector },
+    /// A standby's replay rate is limited. Lasting.
+    SlowReplay { node: NodeSelector, kib_per_s: u64 },
+    /// A query on a standby keeps the table locked. Lasting, unless it is canceled.
+    LongQuery { node: NodeSelector },
+    /// A primary locks the table exclusively, which conflicts with long queries on its standbys.
+    LockTable { node: NodeSelector },
+    /// A primary writes this much WAL at once.
+    BulkLoad { node: NodeSelector, mib: u64 },
 }
 
 impl FaultKind {
@@ -205,6 +215,8 @@ impl FaultKind {
                 | FaultKind::FailingPromotion { permanent: true, .. }
                 | FaultKind::Snapshot { .. }
                 | FaultKind::SnapshotStore { .. }
+                | FaultKind::LockTable { .. }
+                | FaultKind::BulkLoad { .. }
                 | FaultKind::WallStep { .. }
                 | FaultKind::BootJump { .. }
         )

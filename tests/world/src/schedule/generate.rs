@@ -82,6 +82,8 @@ pub enum Profile {
     Upgrade,
     /// Three times the calls that the Raft leader can serve, with stalls or the loss of the primary.
     Overload,
+    /// Slow replay, recovery conflicts and dropped large packets, beside other faults.
+    Replay,
 }
 
 impl Profile {
@@ -115,6 +117,7 @@ impl Profile {
         ("zones", Profile::Zones),
         ("upgrade", Profile::Upgrade),
         ("overload", Profile::Overload),
+        ("replay", Profile::Replay),
     ];
 
     pub fn from_name(name: &str) -> Option<Profile> {
@@ -147,7 +150,7 @@ impl Profile {
                 Scenarios,
             ],
             Profile::Calm => &[Operator],
-            Profile::Degraded | Profile::Maintenance | Profile::Zones => &[],
+            Profile::Degraded | Profile::Replay | Profile::Maintenance | Profile::Zones => &[],
             Profile::Witnesses | Profile::Timing | Profile::Upgrade | Profile::Overload => &[],
             Profile::Network => &[Lossy, Delays, Cuts, Partitions],
             Profile::Crashes => &[Daemons, Machines, Postgres, Pauses, Scenarios],
@@ -210,6 +213,9 @@ pub fn generate_with(seed: u64, profile: Profile, options: OptionSet) -> FaultPl
 pub(super) fn base_plan(seed: u64, profile: Profile) -> FaultPlan {
     if profile == Profile::Maintenance {
         return super::maintenance::plan(seed);
+    }
+    if profile == Profile::Replay {
+        return super::replay::plan(seed);
     }
     if profile == Profile::Zones {
         return super::zones::plan(seed);
@@ -464,6 +470,7 @@ fn random_settings(rng: &mut Rng, topology: &Topology, beyond: bool, lying: bool
         fast: false,
         upgraded: false,
         failovers: None,
+        pause_ms_max: None,
         call_costs: None,
         paced_clusters: None,
         workload,

@@ -222,6 +222,10 @@ pub struct PlanSettings {
     /// The number of failovers that the faults require and allow, if the plan states it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failovers: Option<FailoverBounds>,
+    /// The longest allowed time without an acknowledged write, from the first fault or operation
+    /// to the horizon.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pause_ms_max: Option<u64>,
     /// The CPU time of calls. Without it, calls take no time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub call_costs: Option<CallCosts>,

@@ -120,6 +120,12 @@ conformance! {
         stopped_postmaster_reloads_settings_on_resume,
         stopped_checkpointer_blocks_shutdown,
     }
+    replay {
+        walreceiver_restarts_only_after_local_wal_is_replayed,
+        recovery_conflict_postpones_change_of_upstream,
+        recovery_conflict_postpones_promotion,
+        conflicting_query_is_canceled_after_standby_delay,
+    }
     standbys {
         standby_without_upstream_receives_no_wal,
         restarted_standby_keeps_flushed_wal,

@@ -2,6 +2,7 @@
 //! manual, or a source file and function.
 
 pub mod orphans;
+pub mod replay;
 pub mod rewinds;
 pub mod standbys;
 pub mod timelines;

@@ -170,6 +170,14 @@ pub trait Servers {
     /// Pauses replay before the next record.
     fn pause_replay(&mut self, name: Name);
     fn resume_replay(&mut self, name: Name);
+    /// Starts a transaction on a standby that has read the table, or terminates its session.
+    fn set_long_query(&mut self, name: Name, running: bool);
+    /// Locks the table exclusively for a moment on a primary.
+    fn lock_table(&mut self, name: Name);
+    /// Checks whether the startup process waits for a lock.
+    fn replay_awaits_lock(&mut self, name: Name) -> bool;
+    /// Sets `max_standby_streaming_delay` and reloads.
+    fn set_standby_delay(&mut self, name: Name, delay: Duration);
     /// Creates a slot for a standby on its upstream, and makes the standby use it.
     fn use_slot(&mut self, standby: Name, upstream: Name);
     /// Returns the slot of `standby` on the server `name`.

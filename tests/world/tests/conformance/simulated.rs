@@ -221,6 +221,22 @@ impl Servers for SimulatedServers {
         self.harness.pause_replay(name, false);
     }
 
+    fn set_long_query(&mut self, name: Name, running: bool) {
+        self.with_server(name, |server, now| server.set_long_query(now, running));
+    }
+
+    fn lock_table(&mut self, name: Name) {
+        self.with_server(name, Server::lock_table);
+    }
+
+    fn replay_awaits_lock(&mut self, name: Name) -> bool {
+        self.status(name).startup_wait_event() == Some(("Lock", "relation"))
+    }
+
+    fn set_standby_delay(&mut self, name: Name, delay: Duration) {
+        self.harness.configure(name, |conf| conf.standby_delay = delay);
+    }
+
     fn use_slot(&mut self, standby: Name, upstream: Name) {
         self.harness.create_slot(upstream, standby).unwrap();
         self.harness.follow(standby, upstream, Some(standby));

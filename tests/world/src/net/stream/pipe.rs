@@ -114,6 +114,7 @@ fn deliver_segment(id: u64, side: Side, sequence: u64) {
         if state.is_blocked(route) || exec::is_suspended(route.to) {
             return;
         }
+        let mtu = state.links.mtu(route);
         let ack_arrives = !state.is_off(route.from) && !state.links.is_cut(route.reversed());
         let Some(stream) = state.streams.all.get_mut(&id) else { return };
         let known = stream.is_known(1 - side);
@@ -121,6 +122,12 @@ fn deliver_segment(id: u64, side: Side, sequence: u64) {
         let (sender, receiver) = if side == 0 { (one, two) } else { (two, one) };
         let pipe = &mut sender.pipe;
         let at = pipe.unacknowledged.iter().position(|segment| segment.sequence == sequence);
+        if let Some(Payload::Message(message)) =
+            at.and_then(|at| pipe.unacknowledged[at].item.as_ref())
+            && message.len() > mtu
+        {
+            return;
+        }
         let finish =
             at.is_some_and(|at| matches!(pipe.unacknowledged[at].item, Some(Payload::Finish)));
         // Reset if the kernel has forgotten the connection, or if its process has closed the socket

@@ -1,6 +1,7 @@
 //! Generates `postgresql.conf` for the real servers.
 
 use std::fmt::Write as _;
+use std::time::Duration;
 
 use crate::servers::Name;
 
@@ -19,6 +20,8 @@ pub struct ScenarioSettings {
     pub restart_after_crash: bool,
     /// Whether `wal_keep_size` is 0, so that only slots retain WAL.
     pub keeps_no_wal: bool,
+    /// `max_standby_streaming_delay`.
+    pub standby_delay: Option<Duration>,
     /// Incremented on each change, so that a session can tell which settings it has loaded.
     pub generation: u64,
 }
@@ -33,6 +36,9 @@ impl ScenarioSettings {
         writeln!(text, "restart_after_crash = {}", self.restart_after_crash).unwrap();
         let keep = if self.keeps_no_wal { 0 } else { 64 };
         writeln!(text, "wal_keep_size = '{keep}MB'").unwrap();
+        if let Some(delay) = self.standby_delay {
+            writeln!(text, "max_standby_streaming_delay = {}", delay.as_millis()).unwrap();
+        }
         if self.slot {
             writeln!(text, "primary_slot_name = '{name}'").unwrap();
         }

@@ -188,6 +188,35 @@ impl Servers for RealServers {
         self.query_one(name, "SELECT pg_wal_replay_resume()");
     }
 
+    fn set_long_query(&mut self, name: Name, running: bool) {
+        if running {
+            let write = self.prepare(name, 0, CommitMode::Local);
+            let session = self.writes[write.0].1.session();
+            session.query(&self.runtime, "BEGIN; SELECT count(*) FROM t").unwrap();
+        } else {
+            let sql = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
+                       WHERE state = 'idle in transaction'";
+            self.query_one(name, sql);
+        }
+    }
+
+    fn lock_table(&mut self, name: Name) {
+        self.query(name, "BEGIN; LOCK TABLE t; COMMIT").unwrap();
+    }
+
+    fn replay_awaits_lock(&mut self, name: Name) -> bool {
+        let sql = "SELECT wait_event_type || '/' || wait_event FROM pg_stat_activity \
+                   WHERE backend_type = 'startup'";
+        self.query_one(name, sql) == "Lock/relation"
+    }
+
+    fn set_standby_delay(&mut self, name: Name, delay: Duration) {
+        let conf = &mut self.server(name).conf;
+        conf.generation += 1;
+        conf.standby_delay = Some(delay);
+        self.reload(name);
+    }
+
     fn use_slot(&mut self, standby: Name, upstream: Name) {
         let sql = format!("SELECT pg_create_physical_replication_slot('{standby}', true)");
         self.query_one(upstream, &sql);
