@@ -7,6 +7,7 @@ mod degraded;
 mod inject;
 mod plan;
 mod promotion;
+mod replay;
 pub mod witnesses;
 
 pub use inject::{ActiveFault, inject};
@@ -79,6 +80,7 @@ faults! {
     ReplicationCut: "the node's PostgreSQL cannot be reached by its peers",
     RepliesSlow: "every round trip to the node takes 0.45 s",
     ReplicationBlocked: "no standby reaches the primary for half a minute",
+    LargePacketsDropped: "the primary's large packets are dropped for half a minute",
     ConnectionsReset: "connections to the node's PostgreSQL are reset",
     // Machine faults.
     ProcessorsBusy: "other programs saturate the CPUs",
@@ -86,6 +88,7 @@ faults! {
     DiskFull: "the node's disk is full",
     DiskHangs: "the node's disk hangs",
     DiskSlow: "writes to the node's disk are slow",
+    ReplaySlow: "a standby replays slowly during a bulk load",
     DiskLies: "a standby loses power, and WAL that its disk reported as synced",
     WalDamaged: "acknowledged WAL of a standby is damaged, and the primary is lost",
     MemberReverted: "a standby is reverted to a snapshot, and the primary is lost",
@@ -98,6 +101,7 @@ faults! {
     ConnectionsTaken: "clients exhaust all connection slots",
     SessionsEnded: "all sessions are terminated with pg_terminate_backend",
     TableLocked: "a session locks the table and stays idle",
+    ReplayConflict: "a report on a standby holds up replay",
     SlotsDropped: "all inactive replication slots are dropped manually",
     PromotedByHand: "a standby is promoted manually",
     PromotionFails: "the primary crashes, and a standby cannot be promoted",
@@ -122,7 +126,10 @@ impl Fault {
     /// fully healthy cluster tolerates it.
     pub fn is_destructive(self) -> bool {
         self.removes_a_witness()
-            || matches!(self, Fault::ReplicationBlocked | Fault::ControllerReverted)
+            || matches!(
+                self,
+                Fault::ReplicationBlocked | Fault::LargePacketsDropped | Fault::ControllerReverted
+            )
             || matches!(
                 self,
                 Fault::DataLost | Fault::CopiedAnew | Fault::StoreDamaged | Fault::DiskLies

@@ -22,6 +22,18 @@ pub(super) async fn block_replication(cluster: &Cluster) {
     cluster.wait_healthy().await;
 }
 
+/// Drops the primary's large packets on the way to the other nodes.
+pub(super) async fn drop_large_packets(cluster: &Cluster) {
+    let primary = cluster.primary().await;
+    cluster.network().drop_large_packets(primary.index).expect("iptables");
+    // The clients' rows may all fit into small packets.
+    let large = "SELECT pg_logical_emit_message(false, 'test', repeat('x', 20000))";
+    super::inject::run_as_superuser(primary, large).await;
+    tokio::time::sleep(BLOCK_DURATION).await;
+    cluster.nodes.iter().for_each(|node| cluster.network().heal(node.index));
+    cluster.wait_healthy().await;
+}
+
 /// Reverts the Raft store of a follower to a copy taken before a configuration change.
 pub(super) async fn revert_controller(cluster: &Cluster, choice: u64) -> Option<()> {
     let leader = cluster.stable_leader().await.index;

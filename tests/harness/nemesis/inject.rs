@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use super::{FailingPromotion, Fault, degraded, witnesses};
+use super::{FailingPromotion, Fault, degraded, replay, witnesses};
 use crate::address::{API_PORT, SQL_PORT};
 use crate::client::{self, Conn};
 use crate::cluster::Cluster;
@@ -43,6 +43,7 @@ pub struct ActiveFault {
     flaps: Option<tokio::task::JoinHandle<()>>,
     is_paused: bool,
     promotion: Option<FailingPromotion>,
+    slow_replay: Option<replay::SlowReplay>,
 }
 
 impl ActiveFault {
@@ -62,6 +63,7 @@ impl ActiveFault {
             flaps: None,
             is_paused: false,
             promotion: None,
+            slow_replay: None,
         }
     }
 
@@ -72,7 +74,7 @@ impl ActiveFault {
 
     /// Checks whether anything has to be undone.
     pub fn needs_cleanup(&self) -> bool {
-        let disk = self.is_full || self.is_hung;
+        let disk = self.is_full || self.is_hung || self.slow_replay.is_some();
         let person = self.promotion.is_some() || self.is_paused || self.is_clock_set;
         let network = !self.cut.is_empty() || self.line.is_some();
         let others = self.is_down || network || disk || person;
@@ -83,6 +85,7 @@ impl ActiveFault {
     pub async fn end(self, cluster: &Cluster, disks: &[Option<HangingDisk>]) {
         drop(self.line);
         drop(self.promotion);
+        drop(self.slow_replay);
         if let Some(flaps) = self.flaps {
             flaps.abort();
         }
@@ -213,6 +216,9 @@ pub async fn inject(
             active.line = Some(DelayedLink::install(node.index, delay, Duration::ZERO).ok()?);
         }
         Fault::ReplicationBlocked => degraded::block_replication(cluster).await,
+        Fault::LargePacketsDropped => degraded::drop_large_packets(cluster).await,
+        Fault::ReplaySlow => active.slow_replay = Some(replay::slow_down(cluster, node).await?),
+        Fault::ReplayConflict => active.held.push(replay::hold_up(cluster, node).await?),
         Fault::ControllerReverted => degraded::revert_controller(cluster, choice).await?,
         Fault::ProcessorsBusy => {
             let busy = || shell("while :; do :; done", cluster);
@@ -318,7 +324,7 @@ pub async fn inject(
 }
 
 /// Returns the processes whose title contains one of `words`.
-fn processes_titled(tree: &Tree, words: &[&str]) -> Vec<Proc> {
+pub(super) fn processes_titled(tree: &Tree, words: &[&str]) -> Vec<Proc> {
     let named = |p: &Proc| {
         let title = p.title();
         words.iter().any(|word| title.contains(word))
@@ -459,7 +465,7 @@ async fn exhaust_connections(node: &Node) -> Vec<Conn> {
 }
 
 /// Runs `sql` as the superuser on the node and returns the session, still open.
-async fn run_as_superuser(node: &Node, sql: &str) -> Option<Conn> {
+pub(super) async fn run_as_superuser(node: &Node, sql: &str) -> Option<Conn> {
     let conn = tokio::time::timeout(ATTEMPT_TIMEOUT, Conn::open(&client::superuser(node)))
         .await
         .ok()?

@@ -213,7 +213,7 @@ fn cluster_recovers_from_random_faults() {
             // Controllers are not replaced during an upgrade.
             Fault::StoreDamaged => released.is_none(),
             // This fault would take up all of a short run.
-            Fault::DiskLies => is_long,
+            Fault::DiskLies | Fault::LargePacketsDropped => is_long,
             Fault::RepliesSlow | Fault::ReplicationBlocked | Fault::ControllerReverted => is_long,
             fault if fault.removes_a_witness() => is_long,
             // These faults would also affect tests running in parallel.
