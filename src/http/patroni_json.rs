@@ -341,7 +341,7 @@ pub(crate) fn spec_json(spec: &ClusterSpec, is_paused: bool) -> Value {
         "retry_timeout": spec.timing.suspect_ms.div_ceil(1000),
         "maximum_lag_on_failover": spec.max_lag_bytes.unwrap_or(READY_LAG_BYTES),
         "synchronous_mode": synchronous,
-        "synchronous_mode_strict": spec.write_quorum_min >= spec.write_quorum && spec.write_quorum > 0,
+        "synchronous_mode_strict": spec.write_quorum_min > 0,
         "synchronous_node_count": spec.write_quorum,
         "maximum_lag_on_syncnode": spec.sync_lag_bytes_max,
         "member_slots_ttl": spec.slot_ttl_ms.div_ceil(1000),

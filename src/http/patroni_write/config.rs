@@ -147,17 +147,13 @@ impl ConfigEditor<'_> {
             "synchronous_mode" => set_mode(spec, value)?,
             "synchronous_node_count" if is_as_shown => {}
             "synchronous_node_count" => set_node_count(spec, value)?,
-            "synchronous_mode_strict" => {
-                let is_strict = spec.write_quorum > 0 && spec.write_quorum_min >= spec.write_quorum;
-                match flag(value)? {
-                    true if is_async && !is_as_shown => {
-                        return Err("requires synchronous_mode".to_owned());
-                    }
-                    true => spec.write_quorum_min = spec.write_quorum,
-                    false if is_strict => spec.write_quorum_min = 0,
-                    false => {}
-                }
-            }
+            // Patroni's strict mode requires one synchronous standby, whatever the node count.
+            "synchronous_mode_strict" => match flag(value)? {
+                true if is_async && is_as_shown => {}
+                true if is_async => return Err("requires synchronous_mode".to_owned()),
+                true => spec.write_quorum_min = spec.write_quorum_min.max(1),
+                false => spec.write_quorum_min = 0,
+            },
             // Without a limit, GET shows Patroni's default. A copy of it must not allow data loss.
             "maximum_lag_on_failover" if is_as_shown && (self.is_complete || !is_async) => {}
             "maximum_lag_on_failover" if !is_async && !value.is_null() => {

@@ -130,6 +130,19 @@ fn patched_values_are_shown_again() {
 }
 
 #[test]
+fn strict_mode_requires_one_synchronous_standby() {
+    for (before, strict, after) in
+        [(0, true, 1), (1, true, 1), (2, true, 2), (1, false, 0), (2, false, 0)]
+    {
+        let spec = ClusterSpec { write_quorum: 2, write_quorum_min: before, ..spec() };
+        let new = configure("PATCH", &json!({ "synchronous_mode_strict": strict }), &spec);
+        let new = new.unwrap().spec;
+        assert_eq!(new.write_quorum_min, after, "{before} {strict}");
+        assert_eq!(spec_json(&new, false)["synchronous_mode_strict"], strict);
+    }
+}
+
+#[test]
 fn sending_the_shown_configuration_back_changes_nothing() {
     let asynchronous = ClusterSpec {
         synchronous: SynchronousMode::Async,
