@@ -406,6 +406,9 @@ impl ClusterSpec {
     /// Returns the feature level that every node must support before this spec is committed. An
     /// older version would ignore the new options and apply later commands differently.
     pub fn required_level(&self) -> FeatureLevel {
+        if self.sets_replication_timeout() {
+            return FeatureLevel::FOURTH;
+        }
         if !self.initdb.is_default() || self.sets_feedback() {
             return FeatureLevel::THIRD;
         }

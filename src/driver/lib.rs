@@ -149,6 +149,8 @@ struct DriverState {
     alter_system: parameters::alter_system::AlterSystemState,
     /// Listen addresses that this host did not have when the server started.
     absent_addresses: Vec<String>,
+    /// Whether a node may run an earlier release, as of the last maintenance.
+    has_outdated_nodes: bool,
     /// Whether the last PostgreSQL server started by this agent never responded.
     never_answered: bool,
     /// Settings that are raised at start to the minimum that the data directory's WAL requires of a
@@ -215,6 +217,8 @@ struct ProcessCache {
     /// Whether configuration files were written that the running PostgreSQL has not been told to
     /// reload yet.
     reload_due: bool,
+    /// Whether `primary_conninfo` is known to request the members' `wal_sender_timeout`.
+    has_sender_timeout: bool,
     /// The server's role when this agent reattached to it.
     role_at_reattach: Option<RunRole>,
     /// State of the replication slots that this server keeps for the other members.

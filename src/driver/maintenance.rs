@@ -64,6 +64,7 @@ ORDER BY s.slot_name";
 impl PgDatabase {
     pub(super) async fn maintain(&self, duty: &MaintenanceInput) -> Result<MaintenanceResult> {
         self.running()?;
+        self.state.lock_unpoisoned().has_outdated_nodes = duty.has_outdated_nodes;
         self.prepare_tls().await;
         let mut session = self.take_worker_session();
         let status = match session.primary_status().await {
@@ -85,6 +86,9 @@ impl PgDatabase {
         let replay = standby.as_ref().and_then(|s| s.replay);
         self.maintain_slots(&mut session, &status, replay, duty, &mut result).await;
 
+        if standby.as_ref().is_some_and(|s| s.receive.is_some() && s.receive <= s.replay) {
+            self.add_sender_timeout().await?;
+        }
         let standby_paused = standby.as_ref().is_some_and(|s| s.replay_paused);
         let streams = standby.is_some_and(|s| s.receiver_status.as_deref() == Some("streaming"));
         let steady_files = {

@@ -290,6 +290,7 @@ mod tests {
         });
         let mut duty = MaintenanceInput {
             slot_source: None,
+            has_outdated_nodes: false,
             obsolete_slots: Vec::new(),
             peers: vec![PeerStatus {
                 member: member("b"),

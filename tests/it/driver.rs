@@ -14,6 +14,7 @@ mod maintenance;
 mod pre_checkpoint;
 mod readiness;
 mod rejoin;
+mod replication_timeouts;
 mod settings;
 mod slots;
 mod start_failures;

@@ -46,6 +46,8 @@ pub struct MaintenanceInput {
     pub active: bool,
     /// Whether the file systems are nearly full. If so, no WAL is retained for unreachable members.
     pub out_of_space: bool,
+    /// Whether a node may run a release whose standbys request no `wal_sender_timeout`.
+    pub has_outdated_nodes: bool,
     /// Where a standby gets its copies of logical slots; `None` if it keeps none.
     pub slot_source: Option<SlotSource>,
 }

@@ -384,6 +384,7 @@ mod tests {
             let spec = ClusterSpec { slot_ttl_ms: 60_000, ..ClusterSpec::new(vec![]) };
             let duty = MaintenanceInput {
                 slot_source: None,
+                has_outdated_nodes: false,
                 obsolete_slots: Vec::new(),
                 peers: vec![],
                 sync: None,
@@ -419,6 +420,7 @@ mod tests {
         ] {
             let duty = MaintenanceInput {
                 slot_source: None,
+                has_outdated_nodes: false,
                 obsolete_slots: Vec::new(),
                 peers: vec![],
                 sync: None,

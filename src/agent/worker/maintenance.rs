@@ -10,6 +10,7 @@ use quorate_domain::member::member_record::DataMark;
 use quorate_domain::member::reconcile::ProcessState;
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::alarm::{AlarmCode, NoticeCode};
+use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::observation::ReloadResult;
 use quorate_host::clock::{Clock, next_tick};
 use quorate_host::runtime::Runtime;
@@ -117,6 +118,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let slotless = state.removed.keys().chain([&self.shared.member.name]);
         let obsolete_slots = slotless.map(MemberName::slot_name).collect();
         let maintenance_duty = MaintenanceInput {
+            has_outdated_nodes: snapshot.level < FeatureLevel::FOURTH,
             obsolete_slots,
             peers: others,
             sync: state.current_sync().filter(|_| primary).cloned(),

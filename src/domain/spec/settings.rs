@@ -99,11 +99,17 @@ pub const MANAGED_SETTINGS: &[ManagedSetting] = &[
         "",
     ),
     owned("wal_receiver_status_interval", PEERS_REASON, ""),
-    owned("wal_receiver_timeout", PEERS_REASON, ""),
     owned("wal_retrieve_retry_interval", "its default of 5 s can delay a failover by 5 s", ""),
-    owned("wal_sender_timeout", PEERS_REASON, ""),
     owned("zero_damaged_pages", DAMAGE_REASON, ""),
 ];
+
+impl ClusterSpec {
+    /// Whether a replication timeout is among the parameters, which earlier releases reject.
+    pub(crate) fn sets_replication_timeout(&self) -> bool {
+        let is_set = |name| self.parameters.keys().any(|key| key.eq_ignore_ascii_case(name));
+        is_set("wal_receiver_timeout") || is_set("wal_sender_timeout")
+    }
+}
 
 /// Settings that operators could set in earlier versions, each with the value that is written now.
 /// An existing file or spec that has them stays valid, but they are ignored and cannot be set

@@ -21,7 +21,7 @@ use crate::parameters::validation::ServerSettings;
 use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking};
 pub(crate) use quorate_postgres::config::conf::{ReplicationRole, SyncStandbyNames};
 use quorate_postgres::config::standby_names::StandbyNames;
-use quorate_postgres::config::{conf, hba, manual_edits, tls};
+use quorate_postgres::config::{conf, hba, manual_edits, replication_conf, tls};
 use quorate_postgres::files;
 use quorate_postgres::process::start::{self, ServerRunState};
 use quorate_postgres::sql::connection::{self, Connection};
@@ -235,6 +235,7 @@ impl PgDatabase {
         let ServerSettings { parameters: operator, hba, ident } = server_settings;
         let major = self.binaries.major();
         let encryption = self.state.lock_unpoisoned().encryption.files();
+        let has_outdated_nodes = self.state.lock_unpoisoned().has_outdated_nodes;
         let waits_for_logical = conf::syncs_slots(major, &operator)
             && self
                 .state
@@ -265,6 +266,7 @@ impl PgDatabase {
                 role,
                 logical_pending_restart: waits_for_logical,
                 startup_diagnostics: false,
+                has_outdated_nodes,
             },
             rules: hba::HbaConfig {
                 superuser_peers: self.superuser_peers(),
@@ -345,6 +347,25 @@ impl PgDatabase {
         };
         let turn = self.settings_writes.clone();
         async move { turn.write(write).await?.map_err(error::start) }
+    }
+
+    /// See [`replication_conf::add_sender_timeout`]. Leaves the reload to the caller.
+    pub(crate) async fn add_sender_timeout(&self) -> Result<()> {
+        if self.state.lock_unpoisoned().process.has_sender_timeout {
+            return Ok(());
+        }
+        let (layout, user) = (self.settings.layout.clone(), self.user.clone());
+        let memory = self.state.clone();
+        let write = move || {
+            let installed = memory.lock_unpoisoned().process.installed.clone();
+            let Some(files) = installed else { return Ok(()) };
+            let changed = replication_conf::add_sender_timeout(&layout, &user, &files.settings)?;
+            let process = &mut memory.lock_unpoisoned().process;
+            process.reload_due |= changed;
+            process.has_sender_timeout = true;
+            Ok(())
+        };
+        self.settings_writes.write(write).await?.map_err(error::start)
     }
 
     /// Returns the settings of a *new* session. The postmaster has them too, as will every process

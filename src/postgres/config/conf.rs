@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use crate::auth::internal_roles::CONNECTION_OPTIONS;
 use crate::config::tls;
 use crate::process::sockets;
 pub use quorate_config::former_value;
@@ -46,6 +47,13 @@ const SEALED_IDLE_RETRY_MS: u32 = 60_000;
 /// `wal_retrieve_retry_interval` of a streaming standby. PostgreSQL's default of 5 s can delay a
 /// promotion by 5 s.
 const STREAMING_RETRY_MS: u32 = 100;
+
+/// `wal_sender_timeout` of connections between members. A lost standby must release its slot soon,
+/// but a busy logical subscriber needs far longer, so members request it when they connect.
+const MEMBER_SENDER_TIMEOUT: &str = "10s";
+
+/// `wal_receiver_timeout` of a standby. On a primary, that setting applies to subscriptions only.
+const MEMBER_RECEIVER_TIMEOUT: &str = "5s";
 
 /// Errors from validating settings.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -290,6 +298,9 @@ pub struct ManagedSettings {
     /// after the previous postmaster died, and only during startup, because it replaces the
     /// operator's log format.
     pub startup_diagnostics: bool,
+    /// Whether a member may run an earlier release. It does not request its own
+    /// `wal_sender_timeout`, so the short one has to apply to every client.
+    pub has_outdated_nodes: bool,
 }
 
 /// Quotes a value for a configuration file (PostgreSQL manual, section 20.1.2). Line breaks and
@@ -462,9 +473,10 @@ pub fn render(settings: &ManagedSettings) -> Result<String, Error> {
         ("wal_level", if logical { "logical" } else { "replica" }.into()),
         ("wal_log_hints", on(true)),
         ("wal_receiver_status_interval", "1s".into()),
-        ("wal_receiver_timeout", "5s".into()),
-        ("wal_sender_timeout", "10s".into()),
     ]);
+    if settings.has_outdated_nodes {
+        all.insert("wal_sender_timeout", MEMBER_SENDER_TIMEOUT.into());
+    }
     all.extend(RECOVERY_TARGETS.map(|name| (name, String::new())));
     all.extend(
         FORMERLY_CONFIGURABLE.iter().map(|(setting, value)| (setting.name, (*value).to_owned())),
@@ -496,6 +508,7 @@ pub fn render(settings: &ManagedSettings) -> Result<String, Error> {
             all.insert("max_standby_archive_delay", "0".into());
         }
         ReplicationRole::Standby { fast_retry: eager, has_wal_space: roomy, delay_ms, .. } => {
+            all.insert("wal_receiver_timeout", MEMBER_RECEIVER_TIMEOUT.into());
             if *eager {
                 retry_ms = SEALED_RETRY_MS;
                 if *roomy {
@@ -531,11 +544,29 @@ pub fn render(settings: &ManagedSettings) -> Result<String, Error> {
 
 /// Renders [`REPLICATION_FILE`]: a standby's upstream server, `application_name` and slot.
 pub fn render_replication(settings: &ManagedSettings) -> Result<String, Error> {
+    render_replication_with(settings, Some(&member_options()))
+}
+
+/// Renders [`REPLICATION_FILE`] like the releases that did not request a `wal_sender_timeout`.
+pub(crate) fn render_former_replication(settings: &ManagedSettings) -> Result<String, Error> {
+    let options = syncs_slots(settings.major, &settings.operator).then_some(CONNECTION_OPTIONS);
+    render_replication_with(settings, options)
+}
+
+/// Returns the libpq `options` of a replication connection to another member.
+pub(crate) fn member_options() -> String {
+    format!("{CONNECTION_OPTIONS} -c wal_sender_timeout={MEMBER_SENDER_TIMEOUT}")
+}
+
+fn render_replication_with(
+    settings: &ManagedSettings,
+    options: Option<&str>,
+) -> Result<String, Error> {
     let slot = match &settings.role {
         ReplicationRole::Standby { slot, .. } => slot.clone(),
         _ => String::new(),
     };
-    lines([("primary_conninfo", primary_conninfo(settings)), ("primary_slot_name", slot)])
+    lines([("primary_conninfo", primary_conninfo(settings, options)), ("primary_slot_name", slot)])
 }
 
 /// Returns the settings with which standbys synchronize logical `failover` slots (PostgreSQL 17
@@ -570,7 +601,7 @@ pub fn connection(encrypted: bool) -> BTreeMap<String, String> {
 
 /// Returns the walreceiver's connection string. Timeouts are short, because an unreachable primary
 /// must be detected within the duration of its lease.
-fn primary_conninfo(settings: &ManagedSettings) -> String {
+fn primary_conninfo(settings: &ManagedSettings, options: Option<&str>) -> String {
     let ReplicationRole::Standby { host, addresses, port, name, .. } = &settings.role else {
         return String::new();
     };
@@ -589,11 +620,11 @@ fn primary_conninfo(settings: &ManagedSettings) -> String {
         ("keepalives_interval", "1"),
         ("tcp_user_timeout", "5000"),
     ]);
+    parameters.extend(options.map(|options| ("options", options)));
     parameters.extend(settings.connection.iter().map(|(k, v)| (k.as_str(), v.as_str())));
     if syncs_slots(settings.major, &settings.operator) {
         // For the slot sync worker. The walreceiver ignores it.
         parameters.insert("dbname", "postgres");
-        parameters.entry("options").or_insert(crate::auth::internal_roles::CONNECTION_OPTIONS);
     }
     parameters.extend([
         ("host", hosts.as_str()),

@@ -164,6 +164,7 @@ mod tests {
             role: conf::ReplicationRole::Primary { epoch: Epoch(2), read_only: false },
             logical_pending_restart: false,
             startup_diagnostics: false,
+            has_outdated_nodes: false,
         };
         let rules = hba::HbaConfig {
             agent_os_user: "root".into(),

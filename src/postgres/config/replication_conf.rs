@@ -62,12 +62,44 @@ fn render(
     if server == ServerRunState::Stopped
         || matches!(settings.role, conf::ReplicationRole::Standby { .. })
     {
-        let identity = conf::render_replication(settings)?;
-        let inside = if reads_data_directory_only(layout)? { identity.as_str() } else { HEADER };
-        rendered.push((layout.pgdata.join(FILE), inside.to_owned()));
-        rendered.push((layout.run_dir.join(FILE), identity));
+        let identity =
+            match server == ServerRunState::Running && lacks_sender_timeout(layout, settings)? {
+                true => conf::render_former_replication(settings)?,
+                false => conf::render_replication(settings)?,
+            };
+        rendered.extend(identity_files(layout, identity)?);
     }
     Ok(rendered)
+}
+
+fn identity_files(layout: &Layout, identity: String) -> Result<[(PathBuf, String); 2], Error> {
+    let inside = if reads_data_directory_only(layout)? { identity.as_str() } else { HEADER };
+    Ok([(layout.pgdata.join(FILE), inside.to_owned()), (layout.run_dir.join(FILE), identity)])
+}
+
+/// Whether the installed `primary_conninfo` is current, except that an earlier release wrote it.
+fn lacks_sender_timeout(layout: &Layout, settings: &conf::ManagedSettings) -> Result<bool, Error> {
+    let installed = files::read_if_exists(&layout.run_dir.join(FILE))?;
+    Ok(installed == Some(conf::render_former_replication(settings)?.into_bytes()))
+}
+
+/// Adds `wal_sender_timeout` to a `primary_conninfo` that an earlier release wrote. Returns whether
+/// it did.
+///
+/// Call this only when replay has caught up. The change stops the WAL receiver, and PostgreSQL
+/// starts another only after it has replayed all local WAL.
+pub fn add_sender_timeout(
+    layout: &Layout,
+    user: &OsUser,
+    settings: &conf::ManagedSettings,
+) -> Result<bool, Error> {
+    if !lacks_sender_timeout(layout, settings)? {
+        return Ok(false);
+    }
+    for (path, text) in identity_files(layout, conf::render_replication(settings)?)? {
+        files::write_if_changed(&path, text.as_bytes(), 0o600, user)?;
+    }
+    Ok(true)
 }
 
 fn is_linked(layout: &Layout) -> bool {

@@ -339,6 +339,10 @@ fn check_importable(name: &str, value: &str) -> Result<(), String> {
         "hot_standby_feedback" => {
             Err("it is on unless the cluster configuration turns it off".to_owned())
         }
+        // An adoption does not wait for the feature level that these need.
+        "wal_receiver_timeout" | "wal_sender_timeout" => {
+            Err("members use their own; for other clients, set it with hactl config set".to_owned())
+        }
         "synchronous_commit" => Err("the cluster's synchronous mode determines it".to_owned()),
         "log_destination" | "logging_collector" | "log_directory" => {
             Err("Quorate manages the server log's destination".to_owned())

@@ -14,7 +14,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::auth::internal_roles::CONNECTION_OPTIONS;
 use crate::config::conf::conninfo;
 use crate::config::local_files;
 use crate::data_dir::layout::{self, Layout};
@@ -69,13 +68,14 @@ impl SourceServer {
     pub fn conninfo(&self, dbname: Option<&str>, application_name: &str) -> String {
         let port = self.port.to_string();
         let passfile = self.passfile.to_string_lossy();
+        let options = crate::config::conf::member_options();
         let mut parameters: BTreeMap<&str, &str> = BTreeMap::from([
             ("connect_timeout", "5"),
             ("keepalives", "1"),
             ("keepalives_count", "3"),
             ("keepalives_idle", "5"),
             ("keepalives_interval", "2"),
-            ("options", CONNECTION_OPTIONS),
+            ("options", options.as_str()),
             ("tcp_user_timeout", "20000"),
         ]);
         parameters.extend(self.connection.iter().map(|(k, v)| (k.as_str(), v.as_str())));

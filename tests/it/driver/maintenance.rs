@@ -273,7 +273,7 @@ async fn manual_setting_changes_are_reverted() {
             fs::write(pgdata.join(name), read(name) + more).unwrap();
         }
         let mut session = member.session();
-        for setting in ["restart_after_crash = on", "\"wal_receiver_timeout\" = '1h'"] {
+        for setting in ["restart_after_crash = on", "\"wal_receiver_status_interval\" = '1h'"] {
             session.query(&format!("ALTER SYSTEM SET {setting}")).await.unwrap();
         }
         session.query("ALTER SYSTEM SET log_statement = 'ddl'").await.unwrap();
@@ -281,7 +281,9 @@ async fn manual_setting_changes_are_reverted() {
         let upkeep = run_maintenance(member, &maintenance_duty(&[other])).await;
         assert_eq!(notice_codes(&upkeep), [NoticeCode::SettingsRepaired; 5], "{upkeep:?}");
         let messages: Vec<_> = upkeep.notices.iter().map(|n| n.1.as_str()).collect();
-        for name in ["restart_after_crash", "wal_receiver_timeout"].iter().chain(&files[..3]) {
+        for name in
+            ["restart_after_crash", "wal_receiver_status_interval"].iter().chain(&files[..3])
+        {
             assert_eq!(
                 messages
                     .iter()
@@ -296,9 +298,9 @@ async fn manual_setting_changes_are_reverted() {
         let auto = read("postgresql.auto.conf");
         assert!(auto.contains("log_statement") && !auto.contains("restart_after"), "{auto}");
         for (name, value) in [
-            ("wal_sender_timeout", "10s"),
+            ("wal_sender_timeout", "1min"),
             ("restart_after_crash", "off"),
-            ("wal_receiver_timeout", "5s"),
+            ("wal_receiver_status_interval", "1s"),
         ] {
             eventually(name, || async {
                 let found = member.session().setting(name).await.unwrap();

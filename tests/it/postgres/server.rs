@@ -148,6 +148,7 @@ impl PgMember {
             role: ReplicationRole::Sealed { promised: Epoch(2) },
             logical_pending_restart: false,
             startup_diagnostics: false,
+            has_outdated_nodes: false,
         };
         let rules = HbaConfig {
             agent_os_user: "root".into(),

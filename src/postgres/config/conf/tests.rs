@@ -32,6 +32,7 @@ fn settings(role: ReplicationRole) -> ManagedSettings {
         role,
         logical_pending_restart: false,
         startup_diagnostics: false,
+        has_outdated_nodes: false,
     }
 }
 

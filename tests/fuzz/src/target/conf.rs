@@ -120,6 +120,7 @@ fn check_managed_settings(input: &mut FuzzInput<'_>) {
         synchronous,
         role,
         startup_diagnostics: input.flag(),
+        has_outdated_nodes: false,
         logical_pending_restart: input.flag(),
     };
     let Ok(text) = render(&settings) else { return };
