@@ -131,7 +131,7 @@ impl PgDatabase {
         self.check_system_id(primary.system_id).await?;
         let standby = duty.clone_sources.first();
         let address = standby.map_or(&duty.address, |s| &s.address);
-        let remote = self.remote(address)?;
+        let remote = self.remote_for_rejoin(address)?;
         // The old data, or the newest installed version, may be of another major version.
         let major = remote.major_version(QUERY_TIMEOUT).await.map_err(error::sql)?;
         let binaries = self.binaries_for(major).await?;

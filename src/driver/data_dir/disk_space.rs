@@ -105,7 +105,7 @@ impl PgDatabase {
         }
         // The copy needs this list too, so a failure must surface now, while the standby still
         // runs.
-        let remote = self.remote(&duty.address)?;
+        let remote = self.remote_for_rejoin(&duty.address)?;
         let tablespaces = remote.tablespaces(QUERY_TIMEOUT).await.map_err(error::sql)?;
         let (address, at) = (duty.address.clone(), Instant::now());
         Ok(match remote.data_bytes(MEASURE_TIMEOUT).await {

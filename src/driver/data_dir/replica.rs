@@ -167,7 +167,14 @@ impl PgDatabase {
     pub(crate) fn remote(&self, address: &str) -> Result<RemoteServer> {
         let (host, port) = host_and_port(address)?;
         let login = self.settings.keyring.logins.active().rewind.clone();
-        Ok(RemoteServer { host, port, login, encrypted: self.requires_tls() })
+        Ok(RemoteServer { host, port, login, superuser: None, encrypted: self.requires_tls() })
+    }
+
+    /// Like [`Self::remote`], for the queries without which this member cannot rejoin. They may take
+    /// a reserved connection, because the clients that hold all others may be waiting for it.
+    pub(crate) fn remote_for_rejoin(&self, address: &str) -> Result<RemoteServer> {
+        let superuser = Some(self.settings.keyring.logins.active().superuser.clone());
+        Ok(RemoteServer { superuser, ..self.remote(address)? })
     }
 
     /// See [`quorate_agent::driver::DataStorage::control_info`].
@@ -244,7 +251,7 @@ impl source::RemoteQuery for PgDatabase {
     }
 
     fn remote(&self, address: &str) -> Result<RemoteServer> {
-        self.remote(address)
+        self.remote_for_rejoin(address)
     }
 
     async fn query_wal_position(

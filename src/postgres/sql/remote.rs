@@ -32,6 +32,8 @@ pub struct RemoteServer {
     pub port: u16,
     /// Credentials of the database role that `pg_rewind` uses.
     pub login: Login,
+    /// Login to retry with if only the connection slots reserved for superusers are left.
+    pub superuser: Option<Login>,
     /// Whether TLS is required. Otherwise, it is used if both sides support it.
     pub encrypted: bool,
 }
@@ -67,9 +69,9 @@ FROM pg_control_system() s LEFT JOIN pg_stat_get_wal_receiver() r ON true";
 impl RemoteServer {
     /// Builds the connection settings with the host's cached addresses, so that a DNS outage does
     /// not make it unreachable.
-    async fn config(&self, timeout: Duration) -> Config {
+    async fn config(&self, login: &Login, timeout: Duration) -> Config {
         let found = tokio::time::timeout(timeout, resolver::resolve_host(&self.host)).await;
-        let mut config = config(&self.login);
+        let mut config = config(login);
         config.port(self.port);
         if self.encrypted {
             config.ssl_mode(SslMode::Require).channel_binding(ChannelBinding::Require);
@@ -87,7 +89,25 @@ impl RemoteServer {
 
     pub(super) async fn query(&self, sql: &str, timeout: Duration) -> Result<Vec<Row>, Error> {
         let started = Instant::now();
-        let config = self.config(timeout).await;
+        let result = self.query_as(&self.login, sql, timeout).await;
+        match (&result, &self.superuser) {
+            (Err(Error::TooManyConnections(_)), Some(superuser)) => {
+                let remaining = timeout.saturating_sub(started.elapsed());
+                // The operator may not admit the superuser. The limit is then still the cause.
+                self.query_as(superuser, sql, remaining).await.or(result)
+            }
+            _ => result,
+        }
+    }
+
+    async fn query_as(
+        &self,
+        login: &Login,
+        sql: &str,
+        timeout: Duration,
+    ) -> Result<Vec<Row>, Error> {
+        let started = Instant::now();
+        let config = self.config(login, timeout).await;
         let remaining = || timeout.saturating_sub(started.elapsed());
         match query(&config, tls::client(), sql, remaining()).await {
             // We may not support the server's certificate or TLS versions.

@@ -19,6 +19,7 @@ use std::time::Duration;
 use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 use tokio::sync::watch;
 
+use crate::auth::credentials::Login;
 use crate::config::local_files;
 use crate::data_dir::layout::{self, Layout};
 use crate::files;
@@ -57,6 +58,8 @@ pub enum Error {
 pub struct RewindJob {
     /// The primary to rewind from. The connection uses the database `postgres`.
     pub source: SourceServer,
+    /// Login to retry with if only the connection slots reserved for superusers are left.
+    pub superuser: Option<Login>,
     /// The cluster's system identifier.
     pub system_id: SystemId,
     /// LSN at which this member's WAL diverged from the primary's timeline history, if known. WAL
@@ -208,15 +211,11 @@ pub async fn execute(
         Err(e) if clean => return not_started(layout, &e),
         marked => marked?,
     }
-    let output = Command::new(&binaries.program("pg_rewind"), user, job.timeout)
-        .args(["--no-ensure-shutdown", "--target-pgdata"])
-        .arg(&layout.pgdata)
-        .arg("--source-server")
-        .arg(job.source.conninfo(Some("postgres"), "quorate_rewind"))
-        .env("PGPASSFILE", &job.source.passfile)
-        .run_until(canceled(&stop))
-        .await?;
+    let output = run_pg_rewind(binaries, user, layout, job, &stop).await?;
     let outcome = match parse_outcome(&output, saved) {
+        PgRewindOutcome::Failed { reason, modified: false } if clean && is_source_full(&output) => {
+            PgRewindOutcome::NotStarted { reason }
+        }
         // Crash recovery wrote its own checkpoint, so the directory has been modified.
         PgRewindOutcome::Failed { reason, modified } => {
             PgRewindOutcome::Failed { reason, modified: modified || (!clean && !job.foreign) }
@@ -233,6 +232,42 @@ pub async fn execute(
         layout.clear_incomplete()?;
     }
     Ok(outcome)
+}
+
+async fn run_pg_rewind(
+    binaries: &Binaries,
+    user: &OsUser,
+    layout: &Layout,
+    job: &RewindJob,
+    stop: &watch::Receiver<()>,
+) -> Result<Output, Error> {
+    let command = |source: &SourceServer| {
+        Command::new(&binaries.program("pg_rewind"), user, job.timeout)
+            .args(["--no-ensure-shutdown", "--target-pgdata"])
+            .arg(&layout.pgdata)
+            .arg("--source-server")
+            .arg(source.conninfo(Some("postgres"), "quorate_rewind"))
+            .env("PGPASSFILE", &source.passfile)
+    };
+    let output = command(&job.source).run_until(canceled(stop)).await?;
+    let Some(superuser) = job.superuser.as_ref().filter(|_| is_source_full(&output)) else {
+        return Ok(output);
+    };
+    let source = SourceServer { user: superuser.user().to_owned(), ..job.source.clone() };
+    let retried = command(&source)
+        .env("PGPASSWORD", superuser.password().reveal())
+        .run_until(canceled(stop))
+        .await?;
+    // The operator may not admit the superuser. The limit is then still the cause.
+    let has_connected = retried.success || parse_divergence(&retried.stderr).is_some();
+    Ok(if has_connected { retried } else { output })
+}
+
+/// Checks whether `pg_rewind` got no connection slot. libpq does not print the SQLSTATE, but a
+/// member's `lc_messages` is fixed.
+fn is_source_full(output: &Output) -> bool {
+    let messages = ["remaining connection slots are reserved", "too many clients already"];
+    !output.success && messages.iter().any(|message| output.stderr.contains(message))
 }
 
 /// Handles a rewind that cannot start because the data directory cannot be marked as incomplete on
@@ -489,6 +524,7 @@ mod tests {
         std::fs::write(wal.join("archive_status").join(segment(1) + ".done"), "").unwrap();
         std::fs::write(wal.join("archive_status").join(segment(2) + ".ready"), "").unwrap();
         let mut job = RewindJob {
+            superuser: None,
             source: SourceServer {
                 host: String::new(),
                 port: 0,

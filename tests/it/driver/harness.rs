@@ -256,6 +256,22 @@ impl DriverMember {
         SqlSession::new(target, Duration::from_secs(10))
     }
 
+    /// Takes every connection slot that is not reserved for superusers.
+    pub async fn fill_connection_slots(&self) -> Vec<SqlSession> {
+        let sql = "SELECT current_setting('max_connections')::int - count(*) \
+                   < current_setting('superuser_reserved_connections')::int AS is_full \
+                   FROM pg_stat_activity WHERE backend_type = 'client backend'";
+        let mut sessions = Vec::new();
+        loop {
+            let mut session = self.session();
+            let is_full = session.row(sql).await.unwrap().flag("is_full").unwrap();
+            sessions.push(session);
+            if is_full {
+                return sessions;
+            }
+        }
+    }
+
     pub async fn start(&self, mode: StartMode) -> GuardId {
         let guard = self.start_unchecked(mode).await;
         assert_eq!(*self.db.tree().borrow(), ProcessTree::Running);

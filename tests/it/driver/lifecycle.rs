@@ -117,7 +117,9 @@ async fn two_members_complete_the_lifecycle() {
     assert!(diverged.lsn > sealed.lsn, "{diverged:?}");
     b.db.stop().await.unwrap();
     b.prove_stopped().await;
+    let clients = a.fill_connection_slots().await;
     assert_eq!(b.db.rewind(&duty, &spec).await.unwrap(), RewindOutcome::Done);
+    drop(clients);
     b.start(quorate_agent::driver::StartMode::Following(duty)).await;
     b.wait_for_streaming(4).await;
     a.session().query("INSERT INTO public.t VALUES (4)").await.unwrap();

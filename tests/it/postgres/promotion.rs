@@ -110,6 +110,7 @@ async fn a_failover_skips_epochs_and_the_old_primary_returns() {
     let control = controldata::read(&env.binaries, &env.user, &a.layout.pgdata).await.unwrap();
     assert_eq!(control.state, DbState::InProduction);
     let mut job = rewind::RewindJob {
+        superuser: None,
         source: b.source("rewinder"),
         system_id: id,
         diverged_at: Some(promoted.start),
@@ -308,6 +309,7 @@ async fn measure_seal_and_promotion() {
         b.session.checkpoint(TEST_TIMEOUT).await.unwrap();
         // The old primary is ahead by its shutdown checkpoint and must be rewound.
         let job = rewind::RewindJob {
+            superuser: None,
             source: b.source("rewinder"),
             system_id: id,
             diverged_at: None,
