@@ -44,6 +44,8 @@ pub(super) struct PostmasterState {
     pub slots: Vec<ClientSlot>,
     /// Names of the first few unlogged tables that were found on a primary.
     pub unlogged_tables: Vec<String>,
+    /// Whether those tables keep their rows in a clean restart in place.
+    pub keeps_unlogged: bool,
     /// Why the standby must restart at once: it cannot stream with the binaries that it runs.
     pub restart_due: Option<String>,
     /// Whether the primary hangs and must be demoted.

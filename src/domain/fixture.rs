@@ -126,6 +126,7 @@ pub fn report(name: &str, condition: MemberCondition) -> MemberReport {
         upgrade: None,
         old_data: None,
         unlogged_tables: Vec::new(),
+        keeps_unlogged: false,
         load: None,
         backups: None,
         service: Default::default(),

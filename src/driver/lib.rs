@@ -241,6 +241,8 @@ struct ProcessCache {
     weakened: maintenance::WeakCommitCache,
     /// Unlogged tables, by database.
     unlogged: monitoring::unlogged::Scans,
+    /// Whether the removal of the unlogged tables saved before the start has begun.
+    unlogged_discarded: bool,
 }
 
 impl DriverState {

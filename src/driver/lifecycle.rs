@@ -7,3 +7,4 @@ pub(crate) mod seal;
 pub(crate) mod shutdown;
 pub(crate) mod stalled_start;
 pub(crate) mod start_failure;
+pub(crate) mod unlogged;

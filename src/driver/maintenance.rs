@@ -91,6 +91,9 @@ impl PgDatabase {
         }
         let standby_paused = standby.as_ref().is_some_and(|s| s.replay_paused);
         let streams = standby.is_some_and(|s| s.receiver_status.as_deref() == Some("streaming"));
+        if streams || !status.in_recovery {
+            self.discard_saved_unlogged_tables();
+        }
         let steady_files = {
             let memory = self.state.lock_unpoisoned();
             let past_eager_phase =
@@ -151,6 +154,7 @@ impl PgDatabase {
             if duty.active {
                 self.rotate_passwords(&mut session).await?;
                 result.unlogged_tables = self.unlogged_tables(&mut session).await?;
+                result.keeps_unlogged = self.keeps_unlogged_tables();
                 result.alarms.extend(self.maintain_logins(&mut session).await?);
             }
             result.alarms.extend(self.maintain_objects(duty, &result.settings));

@@ -10,5 +10,6 @@ pub mod restore_swap;
 pub mod set_aside;
 pub mod slot_image;
 pub mod standalone;
+pub mod unlogged;
 pub mod volume;
 pub mod xattr;

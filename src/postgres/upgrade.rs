@@ -13,7 +13,7 @@ pub mod link;
 pub mod member_files;
 pub mod package;
 pub mod paths;
-mod relation_file;
+pub(crate) mod relation_file;
 pub mod skeleton;
 pub mod stage;
 pub mod swap;

@@ -18,4 +18,5 @@ mod replication_timeouts;
 mod settings;
 mod slots;
 mod start_failures;
+mod unlogged;
 mod upgrade_check;

@@ -225,6 +225,7 @@ fn report(condition: MemberCondition) -> MemberReport {
         upgrade: None,
         old_data: None,
         unlogged_tables: Vec::new(),
+        keeps_unlogged: false,
         load: None,
         backups: None,
         service: Default::default(),

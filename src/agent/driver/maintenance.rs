@@ -67,6 +67,8 @@ pub struct MaintenanceResult {
     pub slots: Vec<ClientSlot>,
     /// Names of the first few unlogged tables that were found on a primary.
     pub unlogged_tables: Vec<String>,
+    /// Whether those tables keep their rows in a clean restart in place.
+    pub keeps_unlogged: bool,
     /// Reason that a standby must restart, if any.
     pub restart: Option<String>,
 }

@@ -157,6 +157,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 settings,
                 slots,
                 unlogged_tables,
+                keeps_unlogged,
                 restart,
             }) => {
                 let is_copying = maintenance_duty.slot_source.is_some()
@@ -173,6 +174,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 self.report_settings(settings);
                 self.shared.lock().postmaster.slots = slots;
                 self.shared.lock().postmaster.unlogged_tables = unlogged_tables;
+                self.shared.lock().postmaster.keeps_unlogged = keeps_unlogged;
                 if let Some(reason) = restart.filter(|_| !primary && now >= self.restart_at) {
                     return self.restart_standby(reason).await;
                 }

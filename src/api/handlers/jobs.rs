@@ -91,11 +91,15 @@ impl Operations {
             Restart::Rolling { guards } => guards.keys().map(ToString::to_string).collect(),
             _ => vec![about.clone()],
         };
-        if committed
-            .active_primary()
-            .is_some_and(|primary| response.members.contains(&primary.to_string()))
+        if let Some(primary) = committed.active_primary()
+            && response.members.contains(&primary.to_string())
         {
-            response.unlogged_tables = observed.unlogged_tables(committed);
+            let stays_primary = matches!(restart, Restart::Primary { .. })
+                || committed.members.iter().all(|(name, m)| name == primary || !m.is_promotable());
+            let keeps = observed.members.get(primary).is_some_and(|o| o.report.keeps_unlogged);
+            if !(stays_primary && keeps) {
+                response.unlogged_tables = observed.unlogged_tables(committed);
+            }
         }
         if !request.dry_run {
             let expect_epoch = committed.epoch;

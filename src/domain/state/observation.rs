@@ -182,6 +182,9 @@ pub struct MemberReport {
     /// On a primary: the first few unlogged tables, as `database.schema.table`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unlogged_tables: Vec<String>,
+    /// Whether those tables keep their rows in a clean restart in place.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_unlogged: bool,
     /// Backup coverage known to this member; `None` if the cluster has no backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backups: Option<BackupCoverage>,

@@ -253,6 +253,7 @@ impl PgDatabase {
             }
             self.state.lock_unpoisoned().raised = raised;
         }
+        let arguments = self.save_unlogged_tables(&control).await?;
 
         self.reset_process_cache();
         self.record_log_offsets().await?;
@@ -269,7 +270,7 @@ impl PgDatabase {
             GuardClient::spawn(&settings.guard_program, &settings.guard_dir, SPAWN_TIMEOUT)
                 .await
                 .map_err(error::guard)?;
-        let status = match client.start(&self.guard_spec()?).await {
+        let status = match client.start(&self.guard_spec(arguments)?).await {
             Ok(status) => status,
             Err(e) => {
                 // Store the guard anyway, so that the exit proof covers its leftovers.
@@ -295,7 +296,7 @@ impl PgDatabase {
         Ok(StartedTree { guard, fencing: fencing(kind) })
     }
 
-    fn guard_spec(&self) -> Result<StartSpec> {
+    fn guard_spec(&self, extra_arguments: Vec<String>) -> Result<StartSpec> {
         let spec = start::spec(&self.binaries, &self.user, &self.settings.layout);
         let text = |s: &std::ffi::OsStr| {
             s.to_str()
@@ -311,6 +312,7 @@ impl PgDatabase {
             // minimum values.
             argv.extend(["-c".to_owned(), format!("{name}={value}")]);
         }
+        argv.extend(extra_arguments);
         argv.extend(self.socket_arguments());
         let mut env = Vec::new();
         for (name, value) in &spec.env {

@@ -32,6 +32,7 @@ impl PgDatabase {
     ) -> Result<Lineage> {
         let driver = StepDriver { database: self, spec };
         let mut session = self.take_worker_session();
+        Box::pin(self.prepare_unlogged_tables(&mut session)).await?;
         let has_copies = spec.failover_slots || !self.managed_logical_slots().is_empty();
         if has_copies {
             Box::pin(self.prepare_copies_for_promotion(&mut session)).await;

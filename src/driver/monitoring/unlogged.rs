@@ -32,7 +32,9 @@ FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2
  AND (getdatabaseencoding() IN ('UTF8', 'SQL_ASCII') OR datname ~ '^[ -~]*$')";
 
 const TABLES: &str = "\
-SELECT format('%I.%s', current_database(), oid::regclass) AS name, count(*) OVER () AS total
+SELECT format('%I.%s', current_database(), oid::regclass) AS name, count(*) OVER () AS total,
+ EXISTS (SELECT FROM pg_class i JOIN pg_am a ON a.oid = i.relam
+  WHERE i.relpersistence = 'u' AND i.relkind = 'i' AND a.amname = 'gist') AS has_gist
 FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r' ORDER BY 1";
 
 /// The last scan for unlogged tables in each database.
@@ -52,6 +54,7 @@ pub(crate) struct Scan {
 struct Tables {
     names: Vec<String>,
     total: usize,
+    has_gist_index: bool,
 }
 
 impl Scan {
@@ -62,6 +65,13 @@ impl Scan {
 }
 
 impl PgDatabase {
+    /// Whether the scans found unlogged tables, and nothing that makes a restart empty them.
+    pub(crate) fn keeps_unlogged_tables(&self) -> bool {
+        let memory = self.state.lock_unpoisoned();
+        let found = || memory.process.unlogged.values().map(|scan| &scan.tables);
+        found().any(|tables| tables.total > 0) && !found().any(|tables| tables.has_gist_index)
+    }
+
     /// The first few unlogged tables, followed by "and N more" if there are others.
     pub(crate) async fn unlogged_tables(&self, session: &mut SqlSession) -> Result<Vec<String>> {
         let mut databases = BTreeMap::new();
@@ -99,6 +109,7 @@ async fn scan(mut session: SqlSession) -> std::result::Result<Tables, connection
         // Names are printed on the operator's terminal.
         tables.names.push(row.text("name")?.replace(char::is_control, "?"));
         tables.total = row.parse("total")?;
+        tables.has_gist_index = row.flag("has_gist")?;
     }
     Ok(tables)
 }

@@ -1,12 +1,12 @@
 //! Names of relation files (PostgreSQL manual, "Database File Layout").
 
 /// Suffix of the fork from which recovery resets an unlogged relation.
-pub(super) const INIT_FORK: &str = "_init";
+pub(crate) const INIT_FORK: &str = "_init";
 const FORKS: [&str; 4] = ["", "_fsm", "_vm", INIT_FORK];
 
 /// Splits a file name such as `16384_vm.1` into the file node and the suffix of the fork and
 /// segment. Returns `None` for other files.
-pub(super) fn split(name: &str) -> Option<(&str, &str)> {
+pub(crate) fn split(name: &str) -> Option<(&str, &str)> {
     let (node, suffix) = name.split_at(name.bytes().take_while(u8::is_ascii_digit).count());
     let (fork, segment) = suffix.split_once('.').unwrap_or((suffix, "0"));
     let is_segment = !segment.is_empty() && segment.bytes().all(|b| b.is_ascii_digit());

@@ -205,3 +205,24 @@ async fn failing_clone_changes_source_and_keeps_the_old_data() {
     assert!(!marker.exists());
     await_output(&cluster, &["history"], &[&format!("cloned from {}", other.member)]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restart_in_place_keeps_unlogged_tables() {
+    let cluster = Cluster::start("unlogged_restart", &Options::default()).await;
+    cluster.wait_healthy().await;
+    let primary = cluster.primary().await;
+    let conn = connect(primary, "postgres").await;
+    conn.must("CREATE UNLOGGED TABLE cart AS SELECT point(n, n) FROM generate_series(1, 1000) n")
+        .await;
+    cluster.must(&["restart", "--in-place", &primary.member, "--yes"]).await;
+    cluster.wait_healthy().await;
+    let conn = connect(primary, "postgres").await;
+    assert_eq!(conn.must("SELECT count(*) FROM cart").await, "1000");
+
+    await_output(&cluster, &["restart", "--rolling", "--dry-run"], &["public.cart"]).await;
+    let dry_run = ["restart", "--in-place", &primary.member, "--dry-run"];
+    assert!(!cluster.must(&dry_run).await.stdout.contains("public.cart"));
+    conn.must("CREATE INDEX ON cart USING gist (point)").await;
+    drop(conn);
+    await_output(&cluster, &dry_run, &["public.cart"]).await;
+}

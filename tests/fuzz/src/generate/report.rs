@@ -78,6 +78,7 @@ pub fn report(
         upgrade: upgrade::progress(input, state, member),
         old_data: upgrade::old_data(input, state),
         unlogged_tables: Vec::new(),
+        keeps_unlogged: false,
         load: None,
         backups: None,
         service: Default::default(),

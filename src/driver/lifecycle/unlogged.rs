@@ -1,0 +1,58 @@
+//! Keeps unlogged tables if a primary that shut down cleanly is also the next primary. See
+//! [`unlogged`]. A file error empties the tables, as a crash would, and does not stop the server.
+
+use quorate_postgres::data_dir::unlogged;
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::tools::controldata::ControlData;
+use quorate_types::lock::MutexExt;
+use tracing::warn;
+
+use crate::error::{self, Result};
+use crate::{PgDatabase, blocking};
+
+impl PgDatabase {
+    /// Saves the unlogged tables before a start. Returns the server arguments that restore them.
+    pub(crate) async fn save_unlogged_tables(&self, control: &ControlData) -> Result<Vec<String>> {
+        let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
+        let control = control.clone();
+        // A canceled call must not still be linking files when the next start removes them.
+        let save = move || unlogged::prepare_start(&pgdata, &control, &user);
+        let is_saved = self.settings_writes.write(save).await?.unwrap_or_else(|error| {
+            warn!(%error, "unlogged tables will be emptied");
+            false
+        });
+        let setting = format!("recovery_end_command={}", unlogged::recovery_end_command());
+        Ok(if is_saved { vec!["-c".to_owned(), setting] } else { Vec::new() })
+    }
+
+    /// Lets the promotion of the sealed standby restore its unlogged tables, if they are current.
+    pub(crate) async fn prepare_unlogged_tables(&self, session: &mut SqlSession) -> Result<()> {
+        let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
+        let dir = pgdata.clone();
+        if matches!(blocking(move || unlogged::is_saved(&dir)).await?, Ok(false)) {
+            return Ok(());
+        }
+        let status = session.standby_status().await.map_err(error::sql)?;
+        let Some(replayed) = status.replay.filter(|_| status.in_recovery) else { return Ok(()) };
+        let prepare =
+            move || unlogged::prepare_promotion(&pgdata, status.control_timeline, replayed, &user);
+        if let Err(error) = blocking(prepare).await? {
+            warn!(%error, "unlogged tables may be emptied");
+        }
+        Ok(())
+    }
+
+    /// Removes what is left of the saved tables, once in each run of the server. Large files take
+    /// long, so this runs in the background.
+    pub(crate) fn discard_saved_unlogged_tables(&self) {
+        if std::mem::replace(&mut self.state.lock_unpoisoned().process.unlogged_discarded, true) {
+            return;
+        }
+        let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = unlogged::discard(&pgdata, &user) {
+                warn!(%error, "could not remove the saved files of unlogged tables");
+            }
+        });
+    }
+}

@@ -1,0 +1,129 @@
+//! Tests of unlogged tables across restarts of a primary.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt, chown};
+use std::path::PathBuf;
+
+use quorate_agent::driver::{PrimaryRole, ProcessControl};
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_types::Epoch;
+
+use super::harness::*;
+
+const CREATE: &str = "CREATE UNLOGGED TABLE public.u (id serial PRIMARY KEY, at point)";
+const INSERT: &str = "INSERT INTO public.u (at) SELECT point(n, n) FROM generate_series(1, 1000) n";
+
+async fn run(member: &DriverMember, sql: &str) {
+    member.session().query(sql).await.unwrap_or_else(|e| panic!("{sql}: {e}"));
+}
+
+async fn value(member: &DriverMember, expression: &str) -> String {
+    let row = member.session().row(&format!("SELECT {expression} AS value")).await.unwrap();
+    row.text("value").unwrap().to_owned()
+}
+
+async fn stop(member: &DriverMember) {
+    member.db.stop().await.unwrap();
+    member.prove_stopped().await;
+}
+
+async fn start_as_primary(member: &DriverMember, epoch: u64) -> Lineage {
+    let guard = member.start_sealed(epoch).await;
+    member.seal(epoch).await;
+    member.promote_and_open(&guard, epoch, &sync_config(epoch, &[])).await
+}
+
+/// Checks the number of rows, both in the table and in its index.
+async fn assert_rows(member: &DriverMember, expected: u64) {
+    for disabled in ["enable_seqscan", "enable_indexscan"] {
+        let mut session = member.session();
+        session.query(&format!("SET {disabled} = off; SET enable_bitmapscan = off")).await.unwrap();
+        let row = session.row("SELECT count(at) AS n FROM public.u WHERE id > 0").await.unwrap();
+        assert_eq!(row.parse::<u64>("n").unwrap(), expected, "without {disabled}");
+    }
+}
+
+fn saved_dir(member: &DriverMember) -> PathBuf {
+    member.settings.layout.pgdata.join("base/pgsql_tmp.quorate-unlogged")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_clean_restart_keeps_unlogged_tables() {
+    let env = DriverEnv::new();
+    let (a, ..) = first_primary(&env).await;
+    let pgdata = &a.settings.layout.pgdata;
+    let space = pgdata.with_file_name("space");
+    fs::create_dir(&space).unwrap();
+    chown(&space, Some(fs::metadata(pgdata).unwrap().uid()), None).unwrap();
+    run(&a, &format!("CREATE TABLESPACE s LOCATION '{}'", space.display())).await;
+    run(&a, &format!("{CREATE} TABLESPACE s; {INSERT}")).await;
+    let table = pgdata.join(value(&a, "pg_relation_filepath('public.u')").await);
+    let inode = fs::metadata(&table).unwrap().ino();
+    let index =
+        value(&a, "substr(pg_relation_filepath('public.u_pkey'), length('base/') + 1)").await;
+
+    eprintln!("-- a clean restart, with a crash before the promotion");
+    stop(&a).await;
+    let prewarm = pgdata.join("autoprewarm.blocks");
+    let block = index.replace('/', ",1663,");
+    fs::write(&prewarm, format!("<<2>>\n{block},0,0\n0,1664,1262,0,0\n")).unwrap();
+    chown(&prewarm, Some(fs::metadata(pgdata).unwrap().uid()), None).unwrap();
+    a.start_sealed(3).await;
+    a.seal(3).await;
+    a.kill_and_prove().await;
+    start_as_primary(&a, 3).await;
+    run(&a, INSERT).await;
+    assert_rows(&a, 2000).await;
+    assert_eq!(fs::metadata(&table).unwrap().ino(), inode, "the table was copied");
+    assert_eq!(fs::read_to_string(prewarm).unwrap(), "<<0000000001>>\n0,1664,1262,0,0\n");
+
+    eprintln!("-- a crash of the primary");
+    a.kill_and_prove().await;
+    start_as_primary(&a, 4).await;
+    assert_rows(&a, 0).await;
+
+    eprintln!("-- only some files can be moved back");
+    run(&a, INSERT).await;
+    stop(&a).await;
+    let guard = a.start_sealed(5).await;
+    a.seal(5).await;
+    fs::remove_file(saved_dir(&a).join(index)).unwrap();
+    a.arm(&guard).await;
+    a.db.promote(Epoch(5), &sync_config(5, &[]), &spec()).await.unwrap_err();
+    a.kill_and_prove().await;
+    start_as_primary(&a, 6).await;
+    assert_rows(&a, 0).await;
+
+    eprintln!("-- a GiST index");
+    run(&a, &format!("CREATE INDEX ON public.u USING gist (at); {INSERT}")).await;
+    stop(&a).await;
+    start_as_primary(&a, 7).await;
+    run(&a, INSERT).await;
+    assert_rows(&a, 1000).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unlogged_rows_do_not_return_after_another_primary() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    run(&a, &format!("{CREATE}; {INSERT}")).await;
+    let b = env.member("b").await;
+    let guard_b = b.clone_and_start(&a.follow_duty(2, &lineage)).await;
+    b.wait_for_streaming(2).await;
+    a.stop_for_switchover(&b.name).await;
+    a.prove_stopped().await;
+    b.seal(3).await;
+    let lineage = b.promote_and_open(&guard_b, 3, &sync_config(3, &[])).await;
+    run(&b, "SELECT pg_create_physical_replication_slot('quorate_a', true)").await;
+    run(&b, "INSERT INTO public.t VALUES (2)").await;
+    let guard_a = a.start_sealed(3).await;
+    a.seal(3).await;
+    a.follow(&b.follow_duty(3, &lineage)).await;
+    eventually("the row is replayed", || async { a.row_count("t").await.filter(|n| *n == 2) })
+        .await;
+    b.kill_and_prove().await;
+    a.seal(4).await;
+    assert!(saved_dir(&a).exists());
+    a.promote_and_open(&guard_a, 4, &sync_config(4, &[])).await;
+    assert_rows(&a, 0).await;
+}
