@@ -12,6 +12,7 @@ pub(crate) mod loss;
 mod overload;
 pub(crate) mod partition;
 pub(crate) mod plan_modes;
+mod replay_lag;
 pub(crate) mod spec;
 pub(crate) mod sync_property;
 mod upgrade;

@@ -10,12 +10,17 @@ impl CpuQuota {
     /// Limits these processes and their children to a tenth of one CPU. Returns `None` if that is
     /// not permitted.
     pub fn apply(pids: &[i32]) -> Option<CpuQuota> {
+        Self::percent(10, pids)
+    }
+
+    /// Like [`Self::apply`], with another share of one CPU.
+    pub fn percent(percent: u32, pids: &[i32]) -> Option<CpuQuota> {
         let mounts = fs::read_to_string("/proc/self/mounts").ok()?;
         let quota =
             mounts.lines().find_map(|line| match line.split(' ').collect::<Vec<_>>()[..] {
-                [_, root, "cgroup2", ..] => Self::create(root, "cpu.max"),
+                [_, root, "cgroup2", ..] => Self::create(root, "cpu.max", percent),
                 [_, root, "cgroup", options, ..] if options.split(',').any(|o| o == "cpu") => {
-                    Self::create(root, "cpu.cfs_quota_us")
+                    Self::create(root, "cpu.cfs_quota_us", percent)
                 }
                 _ => None,
             })?;
@@ -24,7 +29,7 @@ impl CpuQuota {
         (moved > 0).then_some(quota)
     }
 
-    fn create(root: &str, quota_file: &str) -> Option<CpuQuota> {
+    fn create(root: &str, quota_file: &str, percent: u32) -> Option<CpuQuota> {
         let root = Path::new(root);
         // With cgroup v2, systemd enables the controller only once a unit needs it.
         let _ = fs::write(root.join("cgroup.subtree_control"), "+cpu");
@@ -32,7 +37,7 @@ impl CpuQuota {
         fs::create_dir(&dir).ok()?;
         let quota = CpuQuota(dir);
         // Microseconds in each period of 100 ms.
-        fs::write(quota.0.join(quota_file), "10000").ok()?;
+        fs::write(quota.0.join(quota_file), (percent * 1000).to_string()).ok()?;
         Some(quota)
     }
 }

@@ -53,6 +53,7 @@ mod readiness;
 mod refused_logins;
 mod rejoin;
 mod released_interface;
+mod replay_lag;
 mod restarts;
 mod runbooks;
 mod secret_rotation;

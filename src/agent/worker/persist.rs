@@ -141,7 +141,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
 
     /// Returns the LSN that this agent or the leader saw the member flush, if its WAL now ends
     /// before that.
-    fn missed_flush(&self, wal_epoch: Epoch, lsn: Lsn) -> Option<DurableLsn> {
+    pub(super) fn missed_flush(&self, wal_epoch: Epoch, lsn: Lsn) -> Option<DurableLsn> {
         let member = &self.shared.member;
         let snapshot = self.shared.state_cache.get();
         let presence = snapshot.presence.get(&member.cluster).and_then(|p| p.get(&member.name));

@@ -247,13 +247,6 @@ impl SqlSession {
         self.row(sql).await?.parse("us")
     }
 
-    /// Returns when this session last loaded the configuration, in Unix microseconds on the
-    /// server's clock.
-    pub async fn conf_load_time_us(&mut self) -> Result<i64, Error> {
-        let sql = "SELECT (extract(epoch FROM pg_conf_load_time()) * 1000000)::bigint AS us";
-        self.row(sql).await?.parse("us")
-    }
-
     /// Terminates a walsender. Returns whether it existed.
     pub async fn terminate_walsender(&mut self, pid: i32) -> Result<bool, Error> {
         let sql = format!(

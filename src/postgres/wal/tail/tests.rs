@@ -201,3 +201,44 @@ fn a_read_error_does_not_prove_damage() {
         find_damage(dir.path(), SEGMENT_BYTES, &tail(replayed, Some(2 * SEGMENT_BYTES))).is_err()
     );
 }
+
+fn end_before(dir: &tempfile::TempDir, replayed: u64, received: u64) -> u64 {
+    last_record_end(dir.path(), SEGMENT_BYTES, Timeline(1), Lsn(replayed), Lsn(received)).unwrap().0
+}
+
+#[test]
+fn last_record_end_is_exact_at_every_page() {
+    let (mut whole, replayed) = WalBuilder::replayed();
+    let mut ends = vec![replayed];
+    for length in [40, 3_001, 9_000, 64, 30_000, 8_168, 50].repeat(3) {
+        ends.push(whole.append(length));
+    }
+    // One record ends with its page, and the next leaves room for only a part of a header.
+    for spare in [0, 8] {
+        let used = offset(whole.append(40));
+        ends.push(whole.bytes.len() as u64);
+        ends.push(whole.append(PAGE_BYTES as usize - used - spare));
+        ends.push(whole.append(9_000));
+    }
+    for cut in (page_start(replayed)..whole.bytes.len() as u64).step_by(PAGE_BYTES as usize).skip(1)
+    {
+        let mut wal = whole.clone();
+        wal.bytes.truncate(cut as usize);
+        let expected = ends.iter().rfind(|end| **end <= cut).unwrap();
+        assert_eq!(end_before(&wal.write(), replayed, cut), *expected, "{cut}");
+    }
+}
+
+#[test]
+fn damage_does_not_lower_the_last_record_end() {
+    let (mut whole, replayed) = WalBuilder::replayed();
+    whole.append(64);
+    whole.append(40);
+    let cut = page_start(whole.append(9_000));
+    whole.bytes.truncate(cut as usize);
+    for byte in 0..64 {
+        let mut wal = whole.clone();
+        wal.bytes[replayed as usize + byte] ^= 0x40;
+        assert_eq!(end_before(&wal.write(), replayed, cut), cut, "{byte}");
+    }
+}

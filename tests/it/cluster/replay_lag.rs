@@ -1,0 +1,100 @@
+//! Tests of clusters in which a standby has flushed WAL that it has not replayed.
+
+use std::time::Instant;
+
+use quorate_harness::{Cluster, Conn, CpuQuota, HEAL_TIMEOUT, Mode, Node, Options, until};
+use quorate_testkit::skip;
+
+const HAS_BACKLOG: &str = "SELECT pg_last_wal_replay_lsn() < pg_last_wal_receive_lsn()";
+
+/// Opens a transaction on `standby` that replay has to wait for.
+async fn block_replay(cluster: &Cluster, primary: &Node, standby: &Node) -> Conn {
+    let admin = cluster.superuser(primary.index).await;
+    admin.must("CREATE TABLE report (i int)").await;
+    cluster.wait_for_result(standby, "SELECT to_regclass('report') IS NOT NULL", "t").await;
+    let report = cluster.superuser(standby.index).await;
+    report.must("BEGIN; SELECT count(*) FROM report").await;
+    admin.must("ALTER TABLE report ADD j int").await;
+    report
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn blocked_replay_delays_a_switchover_but_no_commit() {
+    let options = Options {
+        parameters: vec!["max_standby_streaming_delay = \"-1\"".to_owned()],
+        cluster: vec!["shrink_after_ms = 2000".to_owned()],
+        ..Options::default()
+    };
+    let cluster = Cluster::start("blocked_replay", &options).await;
+    let (primary, standbys) = (cluster.primary().await, cluster.standbys().await);
+    let (reader, other) = (standbys[0], standbys[1]);
+    let epoch = cluster.wait_healthy().await.epoch();
+    let (since, writers) = (Instant::now(), vec![cluster.writer(Mode::Held)]);
+    let report = block_replay(&cluster, primary, reader).await;
+
+    other.stop().await;
+    let is_alone = |names: Vec<String>| (names == [reader.member.as_str()]).then_some(());
+    cluster.eventually("one synchronous standby", |status| is_alone(status.synchronous())).await;
+    cluster.wait_for_rows(20).await;
+
+    let pid = report.must("SELECT pg_backend_pid()").await;
+    until("the dry run names the query", HEAL_TIMEOUT, || async {
+        let checked = cluster.hactl(&["switchover", "--dry-run", "-o", "json"]).await;
+        let is_named = checked.stdout.contains("operation.replay-lag")
+            && checked.stdout.contains(&format!("PID {pid}"));
+        if is_named { Ok(()) } else { Err(format!("{checked:?}")) }
+    })
+    .await;
+    let finish_report = async {
+        cluster.wait_for_rows(50).await;
+        assert_eq!(cluster.leader_status().await.epoch(), epoch);
+        report.must("COMMIT").await;
+    };
+    tokio::join!(cluster.must(&["switchover", "--yes"]), finish_report);
+    other.start();
+    assert_eq!(cluster.wait_healthy().await.primary().as_ref(), Some(&reader.member));
+    cluster.verify_rows(writers, since).await;
+}
+
+/// Only the slow standby has the last acknowledged commit.
+#[tokio::test(flavor = "multi_thread")]
+async fn failover_does_not_wait_for_slow_replay() {
+    let options = Options {
+        nodes: 4,
+        cluster: vec!["shrink_after_ms = 60000".to_owned()],
+        ..Options::default()
+    };
+    let cluster = Cluster::start("slow_replay", &options).await;
+    cluster.wait_for_feature_level().await;
+    let epoch = cluster.wait_healthy().await.epoch();
+    let (primary, standbys) = (cluster.primary().await, cluster.standbys().await);
+    let slow = standbys[0];
+    let startup = slow.tree().processes().into_iter().find(|p| p.title().contains("startup"));
+    let Some(quota) = CpuQuota::percent(1, &[startup.expect("a startup process").pid()]) else {
+        skip!("CPU quotas are not available");
+    };
+    let admin = cluster.superuser(primary.index).await;
+    admin.must("CREATE TABLE bulk AS SELECT generate_series(1, 1000000) i").await;
+    for current in &standbys[1..] {
+        cluster.wait_for_result(current, "SELECT to_regclass('bulk') IS NOT NULL", "t").await;
+    }
+    for current in &standbys[1..] {
+        let holder = "SELECT active_pid FROM pg_replication_slots WHERE slot_name";
+        let pid = admin.must(&format!("{holder} = 'quorate_{}'", current.member)).await;
+        let walsender = primary.tree().find_by_inner_pid(pid.parse().expect("a PID"));
+        walsender.expect("a walsender").freeze().await;
+    }
+    admin.must("CREATE TABLE last AS SELECT 42 i").await;
+
+    // The connections stay open, as after a power cut.
+    primary.freeze_everything().await;
+    let next = cluster.wait_for_new_epoch(epoch).await.primary().expect("a primary");
+    cluster.wait_for_result(cluster.node_of(&next), "SELECT i FROM last", "42").await;
+    let is_behind = cluster.superuser(slow.index).await.must(HAS_BACKLOG).await;
+    assert_eq!(is_behind, "t", "the failover waited for {}", slow.member);
+
+    drop(quota);
+    primary.kill_everything().await;
+    let streams = |status: &quorate_harness::Status| status.synchronous().contains(&slow.member);
+    cluster.eventually("the slow standby is synchronous", |s| streams(s).then_some(())).await;
+}
