@@ -255,6 +255,12 @@ impl ReplayTracker {
     /// Returns the status as of the last poll, or `None` if replay keeps up.
     pub fn status(&self) -> Option<ReplayStatus> {
         let last = self.last.as_ref()?;
+        // After a start, the end of the local WAL stays unknown for as long as the delay lasts.
+        if last.activity == ReplayActivity::Replaying(ReplayCause::Delay)
+            && self.backlog.arrivals.is_empty()
+        {
+            return Some(ReplayStatus { cause: ReplayCause::Delay, ..ReplayStatus::default() });
+        }
         let waiting_ms = millis(last.at.since(self.backlog.arrivals.front()?.1));
         let backlog_bytes = last.backlog_bytes();
         let cause = match (&last.activity, self.backlog.disk_score) {

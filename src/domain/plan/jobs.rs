@@ -117,7 +117,9 @@ impl PlanPass<'_> {
             }
             OperationKind::Reinitialise { .. } => match &report.condition {
                 MemberCondition::Standby(view)
-                    if report.copied_for >= job.id && view.counts && view.streaming.is_some() =>
+                    if report.copied_for >= job.id
+                        && (view.counts && view.streaming.is_some()
+                            || self.live_status().awaits_replay_delay(member)) =>
                 {
                     Some(OperationOutcome::Completed)
                 }
@@ -128,7 +130,7 @@ impl PlanPass<'_> {
     }
 
     /// Checks whether the member's PostgreSQL has restarted, so that it runs under a fencing
-    /// process other than `guard`, and is streaming or primary.
+    /// process other than `guard`, and is streaming, waiting out its replay delay, or primary.
     pub(super) fn has_restarted(&self, member: &MemberName, guard: &GuardId) -> bool {
         let report = self.fresh_report(member).map(|o| &o.report);
         report.is_some_and(|r| {
@@ -138,7 +140,7 @@ impl PlanPass<'_> {
                 MemberCondition::Primary(_) => true,
                 _ => false,
             };
-            restarted && serves
+            restarted && (serves || self.live_status().awaits_replay_delay(member))
         })
     }
 

@@ -277,6 +277,12 @@ impl<'a> LiveStatus<'a> {
         self.is_streaming(member) || recently_connected
     }
 
+    /// Checks whether a member with `delay_ms` is waiting out that delay.
+    pub fn awaits_replay_delay(&self, member: &MemberName) -> bool {
+        self.state.members.get(member).is_some_and(|m| m.tags.delay_ms > 0)
+            && self.fresh_report(member).is_some_and(|o| o.report.awaits_replay_delay())
+    }
+
     /// Returns how long a connected standby has left outstanding WAL unacknowledged, once that
     /// counts as a stall.
     pub fn stalled_for(&self, member: &MemberName) -> Option<Duration> {

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::member::logical_slots::SLOT_RESTART;
 use crate::member::readiness::AUTOMATIC_RESTART;
-use crate::member::replay::ReplayStatus;
+use crate::member::replay::{ReplayCause, ReplayStatus};
 use crate::member::upgrade::OldData;
 use crate::mutant::{self, Mutant};
 use crate::plan::FAILED_PROMOTION_TTL;
@@ -378,6 +378,15 @@ pub struct StandbyView {
     /// Epoch whose primary is down according to this standby's probe of the primary's host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gone: Option<Epoch>,
+}
+
+impl MemberReport {
+    /// Checks whether this is a standby that is waiting out its replay delay. It is healthy even if
+    /// it does not stream: PostgreSQL reconnects only after it has replayed all local WAL.
+    pub fn awaits_replay_delay(&self) -> bool {
+        matches!(self.condition, MemberCondition::Standby(_))
+            && self.replay.as_ref().is_some_and(|replay| replay.cause == ReplayCause::Delay)
+    }
 }
 
 /// Reported state of a primary.

@@ -299,3 +299,21 @@ async fn delayed_standby_is_never_promoted() {
     }
     cluster.verify_rows(vec![writer], since).await;
 }
+
+/// A delayed standby can be without a WAL receiver, and unverified, for as long as its delay.
+#[tokio::test(flavor = "multi_thread")]
+async fn delayed_standby_stalls_no_operation() {
+    let tags = [(2, "delay_ms = \"1h\"")];
+    let cluster = start_with_tags("delayed_operations", &Options::default(), &tags).await;
+    cluster.wait_healthy().await;
+    let _writer = cluster.writer(Mode::Held);
+    for [command, target] in [["reinit", "c"], ["restart", "c"], ["restart", "--rolling"]] {
+        cluster.wait_for_rows(15).await;
+        cluster.must(&[command, target, "--yes", "--timeout", "90s"]).await;
+    }
+    cluster.wait_for_rows(15).await;
+    until("doctor accepts the delayed standby", HEAL_TIMEOUT, || async {
+        (cluster.hactl(&["doctor"]).await.code == 0).then_some(())
+    })
+    .await;
+}

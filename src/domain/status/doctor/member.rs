@@ -100,6 +100,9 @@ pub(super) fn streaming(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) 
             {
                 continue;
             }
+            MemberCondition::Standby(_) if input.live_status().awaits_replay_delay(name) => {
+                continue;
+            }
             MemberCondition::Standby(_) if input.live_status().is_new_epoch() => continue,
             MemberCondition::Standby(_) => match input.live_status().stalled_for(name) {
                 Some(since) => (
@@ -172,6 +175,7 @@ pub(super) fn quorum_eligibility(input: &DoctorInput<'_>, findings: &mut Vec<Dia
         let Some(observed) = input.report_of(name) else { continue };
         if let MemberCondition::Standby(view) = &observed.report.condition
             && !view.counts
+            && !input.live_status().awaits_replay_delay(name)
             && !input.is_on_former_version(name)
         {
             let message = format!("{name} is not yet eligible for failover");

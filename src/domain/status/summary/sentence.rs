@@ -227,7 +227,10 @@ fn summarize_writable(input: &DoctorInput<'_>, member: &MemberName) -> ClusterSu
         .keys()
         .filter(|name| *name != member && !input.state.is_kept_back(name));
     let total = standbys.clone().count();
-    let streaming = standbys.filter(|name| present.is_streaming_or_reconnecting(name)).count();
+    let (streaming, others): (Vec<_>, Vec<_>) =
+        standbys.partition(|name| present.is_streaming_or_reconnecting(name));
+    let streaming = streaming.len();
+    let delayed = others.iter().filter(|name| present.awaits_replay_delay(name)).count();
 
     let mut details = vec![format!("{member} is primary")];
     if total == 0 {
@@ -237,13 +240,16 @@ fn summarize_writable(input: &DoctorInput<'_>, member: &MemberName) -> ClusterSu
         let mode = if is_synchronous { "" } else { " asynchronously" };
         details.push(format!("{streaming} of {} streaming{mode}", counted(total, "standby")));
     }
+    if delayed > 0 {
+        details.push(format!("{delayed} delayed"));
+    }
     let kept_back = input.state.upgrade.as_ref().and_then(|upgrade| upgrade.keep_back.as_ref());
     details.extend(kept_back.map(|name| format!("{name} kept back")));
     if losses > 0 {
         details.push(format!("tolerates {}", counted(losses, "node failure")));
     }
     // A missing standby explains the rating. Otherwise the headline has to give the reason.
-    if total > 0 && streaming == total {
+    if total > 0 && streaming + delayed == total {
         if losses == 0 {
             details.push("a node failure may stop writes".to_owned());
         }
