@@ -267,6 +267,10 @@ pub enum Mutant {
     /// Injected fault: a barrier (the WAL record that confirms new synchronous standbys) does not
     /// wait until every walsender has the new configuration.
     WalsendersNotRefreshed,
+    /// Injected fault: a standby that is still replaying is sealed at its replay LSN.
+    EarlySealAtReplayLsn,
+    /// Injected fault: a standby that is still replaying is sealed while its WAL receiver runs.
+    EarlySealKeepsReceiver,
     /// Injected fault: the epoch that a standby followed is used in place of the epoch of its last
     /// WAL record.
     FollowedEpochCounts,

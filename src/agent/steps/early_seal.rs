@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use quorate_domain::member::replay::ReplayActivity;
+use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_host::runtime::Runtime;
 use quorate_types::pg_status::StandbyStatus;
@@ -46,6 +47,7 @@ pub async fn seal_early<RT: Runtime, D: Driver>(
     let wal_epoch = timeline.epoch();
     let lineage = server.lineage(timeline).await?.unwrap_or_else(|| Lineage::root(wal_epoch));
     let lsn = driver.last_record_end(timeline, replayed, received).await?;
+    let lsn = if without(Mutant::EarlySealAtReplayLsn) { replayed } else { lsn };
     Ok(Some(SealedWalEnd { wal_epoch, lsn, lineage, unreadable: None, has_tail: received > lsn }))
 }
 
@@ -80,6 +82,9 @@ async fn stop_receiving<RT: Runtime, D: Driver>(
                 && server.now().since(started) >= REPLAY_GRACE
                 && driver.ping_postmaster().await
             {
+                if without(Mutant::EarlySealKeepsReceiver) {
+                    return Ok(backlog);
+                }
                 while !driver.stop_receiver().await? {
                     RT::sleep(POLL_INTERVAL).await;
                 }

@@ -657,6 +657,22 @@ pub const CASES: &[MutantCase] = &[
     )
     .with(Precondition::Directed),
     case(
+        Mutant::EarlySealAtReplayLsn,
+        ExpectedChecker::Kept,
+        RunKind::Fast,
+        "Only a standby with slow replay has the last acknowledged commits when the primary \
+         crashes. It appears to be behind, so another one is promoted without them.",
+    )
+    .with(Precondition::Directed),
+    case(
+        Mutant::EarlySealKeepsReceiver,
+        ExpectedChecker::Kept,
+        RunKind::Fast,
+        "The primary reaches only a standby with slow replay. That keeps acknowledging commits \
+         after an early failover has relied on its seal.",
+    )
+    .with(Precondition::Directed),
+    case(
         Mutant::FailedPromotionKeepsRank,
         ExpectedChecker::Heals,
         RunKind::Fast,

@@ -27,9 +27,6 @@ pub const RPC_PORT: Port = 2;
 /// port.
 pub const PROBE_PORT: Port = 3;
 
-/// The port on which simulated servers accept connections from each other.
-pub const REPLICATION_PORT: Port = 5433;
-
 const STATUS_OK: u8 = 1;
 const STATUS_UNAVAILABLE: u8 = 0;
 

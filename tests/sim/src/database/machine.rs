@@ -504,6 +504,6 @@ async fn run_due_work(machine: Machine) {
 }
 
 /// Port for replication connections. Applications use PostgreSQL's own port.
-pub(super) const REPLICATION_PORT: net::Port = crate::transport::REPLICATION_PORT;
+pub(super) const REPLICATION_PORT: net::Port = 5433;
 /// Port for queries from other members.
 pub(super) const QUERY_PORT: net::Port = 5434;

@@ -337,7 +337,7 @@ impl<'a> steps::Driver for &'a SimDatabase {
     }
 
     async fn stop_receiver(&self) -> Result<bool> {
-        Ok(!steps::Server::standby_status(&mut SimSession(&self.machine)).await?.has_receiver)
+        self.machine.sql(|server, now| server.status().map(|_| server.stop_receiver(now))).await
     }
 
     async fn last_record_end(&self, _: Timeline, _: Lsn, received: Lsn) -> Result<Lsn> {

@@ -57,6 +57,8 @@ mod mutant {
         clone_counts: 2,
         counting_member_leaves: 1,
         death_is_proof: 1,
+        early_seal_at_replay_lsn: 1,
+        early_seal_keeps_receiver: 1,
         failed_promotion_keeps_rank: 1,
         followed_epoch_counts: 1,
         follows_diverged: 1,

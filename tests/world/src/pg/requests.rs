@@ -256,6 +256,17 @@ impl Server {
         }
     }
 
+    /// Sends SIGTERM to the walreceiver, which first completes its flush. Returns whether it is gone.
+    pub fn stop_receiver(&mut self, now: BootTime) -> bool {
+        let gone = self.with_running(now, |live| {
+            if live.run.wal.flush.is_none() && !live.awaits_receiver() {
+                live.terminate_receiver(true);
+            }
+            live.run.receiver.is_none()
+        });
+        gone.unwrap_or(true)
+    }
+
     /// Pauses or resumes WAL replay.
     pub fn pause_replay(&mut self, now: BootTime, paused: bool) {
         self.with_running(now, |live| {

@@ -65,6 +65,9 @@ pub struct StartupProcess {
     pub(super) wait: Option<(ReplayWait, BootTime)>,
     /// Start of the last record that had to wait.
     pub(super) awaited_record: Option<Lsn>,
+    /// Whether to report the replay LSN once replay has caught up (`WalRcvForceReply`). PostgreSQL
+    /// always does. To save messages, the model does only after a wait or a record of the agent.
+    is_reply_due: bool,
     /// Whether a query on this standby keeps the table locked.
     pub(super) has_long_query: bool,
     /// The replay LSN at which a changed upstream takes effect (`pendingWalRcvRestart`).
@@ -164,6 +167,7 @@ impl RunningServer<'_> {
             consistent: false,
             source: WalSource::Local,
             paused: false,
+            is_reply_due: false,
             wait: None,
             awaited_record: None,
             has_long_query: false,
@@ -287,6 +291,7 @@ impl RunningServer<'_> {
             }
             startup.replay = record.end;
             startup.last = Some(record);
+            startup.is_reply_due |= record.kind == RecordKind::Message;
             self.run.pages.apply(record.kind);
             match record.kind {
                 RecordKind::Checkpoint { redo, .. } => {
@@ -377,6 +382,7 @@ impl RunningServer<'_> {
             // A conflict that lasts this long cancels the query.
             startup.has_long_query &= wait != ReplayWait::Lock;
             startup.wait = None;
+            startup.is_reply_due = true;
         }
         let (replay, streams) = (startup.replay, startup.source == WalSource::Stream);
         if startup.restart_receiver_at.take_if(|at| *at <= replay || !streams).is_some() {
@@ -463,7 +469,11 @@ impl RunningServer<'_> {
         let Some(startup) = &mut self.run.startup else { return Ok(true) };
         if startup.wait.is_some() {
             startup.replay_queue.push_front((at, upto));
-        } else if startup.replay < upto && self.has_invalid_continuation(upto) {
+        } else if startup.replay >= upto {
+            if startup.replay_queue.is_empty() && std::mem::take(&mut startup.is_reply_due) {
+                self.send_status_update(true, false);
+            }
+        } else if self.has_invalid_continuation(upto) {
             // The received WAL does not continue the replayed WAL.
             self.env.log("invalid record: terminating walreceiver");
             self.terminate_receiver(true);
