@@ -170,6 +170,7 @@ fn observations(syncs: &[SyncConfig], now: BootTime) -> Observations {
         standbys: MEMBERS[1..].iter().map(|s| (member(s), progress.clone())).collect(),
         confirmed: Some(ConfirmedSync { syncs: syncs.to_vec(), postmaster_start_us: 1 }),
         failsafe: false,
+        commits: Default::default(),
     };
     let standby = StandbyView {
         streaming: Some(Epoch(2)),

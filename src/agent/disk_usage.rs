@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_domain::member::commits::LOST_COMMITS;
 use quorate_domain::state::ClusterPhase;
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_host::clock::Clock;
@@ -30,6 +31,7 @@ const ALARMS: &[AlarmCode] = &[
     AlarmCode::StartsByItself,
     AlarmCode::StartStuck,
     AlarmCode::Credentials,
+    AlarmCode::LostCommits,
 ];
 
 const MIB: u64 = 1 << 20;
@@ -101,6 +103,14 @@ fn apply_scan<D: Database, C: Clock>(
             )
         }
     };
+    let lost_commits = aside.iter().rfind(|dir| dir.reason == LOST_COMMITS).map(|dir| {
+        let text = format!(
+            "a failover lost commits that this member may have acknowledged as primary; they are \
+             kept in {}",
+            dir.path
+        );
+        Alarm::with_subject(AlarmCode::LostCommits, &dir.path, text)
+    });
     let (out_of_space_logged, changed) = {
         let mut inner = shared.lock();
         let changed = inner.disks.level() != disks.level() || inner.aside != aside;
@@ -111,6 +121,7 @@ fn apply_scan<D: Database, C: Clock>(
     };
     let mut alarms: Vec<Alarm> =
         stuck_start.map(|text| Alarm::new(AlarmCode::StartStuck, text)).into_iter().collect();
+    alarms.extend(lost_commits);
     for (path, space, hint) in [(&data_path, disks.data, hint.as_str()), (&wal_path, disks.wal, "")]
     {
         let Some(space) = space else {

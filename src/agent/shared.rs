@@ -324,6 +324,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
         let mut report = inner.loaded.then(|| self.build_report(&inner, participates, level))?;
         if let MemberCondition::Primary(view) = &mut report.condition {
             view.failsafe &= inner.failsafe_episode.is_announced();
+            view.commits = self.database.commit_evidence();
         }
         Some((report, generation))
     }
@@ -534,6 +535,7 @@ impl MemberRuntime {
                     standbys,
                     confirmed: confirmed.clone(),
                     failsafe: self.postmaster.in_failsafe,
+                    commits: Default::default(),
                 })
             }
         }

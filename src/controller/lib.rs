@@ -13,6 +13,7 @@ pub mod decision_log;
 mod drain;
 mod elections;
 mod feature_level;
+mod flush_recorder;
 mod leadership_transfer;
 mod liveness;
 mod memory;

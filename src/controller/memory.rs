@@ -50,6 +50,8 @@ pub(super) struct Leadership {
     pub(super) schedule: Schedule,
     /// Clusters whose reports or findings have changed since [`LeaderMemory::take_changed`].
     pub(super) changed: BTreeSet<ClusterName>,
+    /// Clusters that may have flush LSNs to record in Raft.
+    pub(super) unrecorded: BTreeSet<ClusterName>,
     /// The number of changes to the members' presence, and that of each cluster's last change.
     presence_changes: u64,
     presence_changed: FxHashMap<ClusterName, u64>,
@@ -82,6 +84,7 @@ impl Leadership {
             sessions: Sessions::default(),
             schedule: Schedule::default(),
             changed: BTreeSet::new(),
+            unrecorded: BTreeSet::new(),
             presence_changes: 0,
             presence_changed: FxHashMap::default(),
             refused: BTreeMap::new(),

@@ -22,7 +22,7 @@ use crate::proposal_queue::{Position, ProposalQueue};
 use crate::proposals::{self, Priority};
 use crate::schedule::{self, Ticks};
 use crate::transitions::Transitions;
-use crate::{Consensus, LeaderMemory};
+use crate::{Consensus, LeaderMemory, flush_recorder};
 
 /// Maximum number of clusters that are planned before other tasks get their turn.
 const PLAN_BATCH_SIZE: usize = 32;
@@ -101,6 +101,10 @@ pub async fn run<R: Consensus, C: Clock>(
                 Box::pin(async { term_ends.await.is_ok() }),
                 Box::pin(async {
                     task.run().await;
+                    true
+                }),
+                Box::pin(async {
+                    flush_recorder::run(&raft, &memory, &*clock).await;
                     true
                 }),
             ]);
@@ -262,9 +266,15 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
         let observed = leadership.observations.entry(name.clone()).or_default();
         observed.level = state.level;
         observed.recovery_period = leadership.ledger.recovery_period;
+        observed.flushed.note_recorded(state.flushed_lsns(name));
         observed.observe_state(cluster, now);
         leadership.confirm(name);
         let observed = leadership.observations.get(name)?;
+        if !leadership.unrecorded.contains(name)
+            && observed.unrecorded_flushes(state, name, now).is_some()
+        {
+            leadership.unrecorded.insert(name.clone());
+        }
         let mut plan = plan::plan(name, cluster, observed, &leadership.ledger, now, wall);
         let is_unreachable = |f: &Finding| matches!(f, Finding::HolderUnreachable { .. });
         if now >= self.count_outage_at && plan.findings.iter().any(is_unreachable) {

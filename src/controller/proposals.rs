@@ -136,6 +136,7 @@ fn change_name(change: &Change) -> &'static str {
         Change::Requested { change, .. } => change_name(change),
         Change::CatchUp(_) => "order catch-up",
         Change::NotePosition { .. } => "record LSN",
+        Change::RecordFlushed { .. } => "record flush LSNs",
         Change::NoteHealth { .. } => "record health",
         Change::UpdateSpec { .. } => "change cluster configuration",
         Change::FinishTimingChange { .. } => "finish change of lease timing",

@@ -7,6 +7,7 @@
 mod adopt;
 mod clusters;
 mod failsafe;
+mod flushed;
 mod members;
 mod operation;
 mod recovery;
@@ -67,6 +68,12 @@ pub fn apply(state: &mut ControlState, position: RaftPosition, command: &Command
         return clusters::change(state, command.at, &command.cluster, change)
             .unwrap_or_else(CommandReply::Rejected);
     }
+    if let Change::RecordFlushed { clusters } = &command.change {
+        return flushed::record(state, clusters);
+    }
+    if let Err(rejection) = flushed::check_grant(state, command) {
+        return CommandReply::Rejected(rejection);
+    }
     let Some(cluster) = state.clusters.get_mut(&command.cluster) else {
         return CommandReply::Rejected(Rejection::UnknownCluster {
             cluster: command.cluster.clone(),
@@ -82,6 +89,7 @@ pub fn apply(state: &mut ControlState, position: RaftPosition, command: &Command
     {
         cluster.drained_nodes.insert(node.clone());
     }
+    flushed::drop_void(state, &command.cluster);
     reply.unwrap_or_else(CommandReply::Rejected)
 }
 
@@ -96,7 +104,9 @@ fn apply_to_cluster(
     change: &Change,
 ) -> Result<CommandReply, Rejection> {
     match change {
-        Change::CreateCluster { .. } | Change::Clusters(_) => Ok(CommandReply::Nothing),
+        Change::CreateCluster { .. } | Change::Clusters(_) | Change::RecordFlushed { .. } => {
+            Ok(CommandReply::Nothing)
+        }
         Change::RegisterMember { .. } => register_member(state, at, change),
         Change::SetZone { member, zone } => zones::set_zone(state, at, member, zone.as_ref()),
         Change::BeginBootstrap { member } => begin_bootstrap(state, at, member),
@@ -645,6 +655,9 @@ fn apply_grant(
     let primary_end = grant.within_lag_of;
     let at_stake = loss.then_some(DataLossRisk { by, uncovered, primary_end });
     let peers = failsafe::peers(state, &grant.member);
+    if level >= FeatureLevel::FOURTH && state.pending_restore().is_some() {
+        state.restored_after = Some(epoch);
+    }
     state.catch_up = None;
     state.epoch = next;
     state.tenure = Some(Tenure {

@@ -195,6 +195,7 @@ pub fn primary(
         confirmed: acknowledged
             .map(|syncs| ConfirmedSync { syncs: syncs.to_vec(), postmaster_start_us: 1 }),
         failsafe: false,
+        commits: Default::default(),
     };
     report(name, MemberCondition::Primary(view))
 }
@@ -329,6 +330,7 @@ pub fn standby_duty(epoch: u64) -> StandbyDuty {
         restart: None,
         reinitialize: None,
         expendable: false,
+        last_replaced_epoch: Epoch(0),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Decisions of an agent about one member: its desired state, and the next action toward it.
 
 pub mod cascade;
+pub mod commits;
 pub mod data_identity;
 pub mod desired;
 pub mod failsafe_episode;

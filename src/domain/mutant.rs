@@ -284,6 +284,8 @@ pub enum Mutant {
     /// Injected fault: a member counts in quorums although its WAL ends before an LSN that it was
     /// known to have flushed.
     RegressedCounts,
+    /// Injected fault: the members' flush LSNs are kept only in the Raft leader's memory.
+    FlushNotRecorded,
     /// Injected fault: a server that streams under a member's name and replication slot is always
     /// taken for that member.
     CloneCounts,

@@ -37,6 +37,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::failsafe::FailsafeRule;
+use crate::protocol::flushed::FlushedLsns;
 use crate::protocol::lease::LeaseTiming;
 use crate::protocol::lineage::Lineage;
 use crate::protocol::sync_config::SyncConfig;
@@ -89,11 +90,20 @@ pub struct ControlState {
     /// API access control and its audit log.
     #[serde(default, skip_serializing_if = "AccessState::is_default")]
     pub access: AccessState,
+    /// The LSN that each member is known to have flushed, by cluster. See
+    /// [`crate::protocol::flushed`].
+    #[serde(default, skip_serializing_if = "ClusterMap::is_empty")]
+    pub flushed: ClusterMap<FlushedLsns>,
 }
 
 impl ControlState {
     pub fn cluster(&self, name: &ClusterName) -> Option<&ClusterState> {
         self.clusters.get(name).map(|cluster| &**cluster)
+    }
+
+    /// Returns the recorded flush LSNs of a cluster's members.
+    pub fn flushed_lsns(&self, name: &ClusterName) -> Option<&FlushedLsns> {
+        self.flushed.get(name).map(|lsns| &**lsns)
     }
 
     /// Returns the clusters that were changed or added since `before`. Compares pointers, not
@@ -170,6 +180,9 @@ pub struct ClusterState {
     /// Start LSN of each epoch in the WAL of the last promoted member.
     #[serde(default)]
     pub lineage: Lineage,
+    /// The last epoch before the most recent in-place restore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_after: Option<Epoch>,
     /// The running cluster-wide operation.
     #[serde(default)]
     pub operation: Option<Operation>,
@@ -250,6 +263,7 @@ impl ClusterState {
             tenure: None,
             syncs: Vec::new(),
             lineage: Lineage::default(),
+            restored_after: None,
             operation: None,
             jobs: BTreeMap::new(),
             scheduled: BTreeMap::new(),

@@ -53,6 +53,7 @@ use quorate_agent::driver::{
 use quorate_agent::hooks::Hooks;
 use quorate_agent::steps::following::FollowProgress;
 use quorate_agent::steps::{MonotonicTime, PreCheckpoint, WalsenderState};
+use quorate_domain::member::commits::CommitEvidence;
 use quorate_domain::member::data_identity::{ExternalVolume, VolumeIdentity};
 use quorate_domain::member::desired::{StandbyDuty, Upstream};
 use quorate_domain::member::health::{
@@ -126,6 +127,7 @@ pub struct PgDatabase {
     archive_record_writes: Arc<WriteSequencer>,
     managed_slots_writes: Arc<WriteSequencer>,
     logical_slots_writes: Arc<WriteSequencer>,
+    acknowledged_writes: Arc<WriteSequencer>,
     worker_session: SessionSlot,
     observer_session: SessionSlot,
     probes: monitoring::health::HealthProbes,
@@ -233,6 +235,8 @@ struct ProcessCache {
     restart_check: parameters::restart_check::RestartCheck,
     /// Detection of replication clients that use a member's name.
     impostors: security::cloned_standby::ImpostorState,
+    /// The primary's client activity and acknowledged LSN.
+    commits: monitoring::commits::CommitState,
     /// Commits whose wait for synchronous standbys was interrupted.
     canceled_commits: monitoring::canceled_commits::CanceledCommitState,
     /// State of the periodic test logins as the internal roles that a failover needs.
@@ -357,6 +361,7 @@ impl PgDatabase {
             settings_writes: Arc::default(),
             archive_record_writes: Arc::default(),
             managed_slots_writes: Arc::default(),
+            acknowledged_writes: Arc::default(),
             logical_slots_writes: Arc::default(),
             worker_session: SessionSlot::default(),
             observer_session: SessionSlot::default(),
@@ -708,6 +713,14 @@ impl Monitoring for PgDatabase {
 
     fn version(&self) -> String {
         self.binaries.version().full
+    }
+
+    fn commit_evidence(&self) -> CommitEvidence {
+        let process = &self.state.lock_unpoisoned().process;
+        CommitEvidence {
+            client_lsn: process.commits.activity.lsn(),
+            impersonated: process.impostors.acknowledged.clone(),
+        }
     }
 
     fn server(&self) -> ServerDetails {

@@ -268,6 +268,7 @@ fn view() -> NodeView {
         standbys: BTreeMap::from([(member("b"), progress(b_at)), (member("c"), progress(c_at))]),
         confirmed: None,
         failsafe: false,
+        commits: Default::default(),
     }));
     let mut c = standby(c_at);
     c.problems.push("the disk is almost full".to_owned());

@@ -325,6 +325,7 @@ impl SimulatedMember {
             confirmed: promoted
                 .then(|| ConfirmedSync { syncs: duty.syncs.clone(), postmaster_start_us: 1 }),
             failsafe: self.episode.is_announced(),
+            commits: Default::default(),
         })
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::time::Duration;
 
+use quorate_domain::member::commits::CommitEvidence;
 use quorate_domain::member::health::{
     HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot,
 };
@@ -113,6 +114,11 @@ pub trait Monitoring: Send + Sync + 'static {
     /// "15.6". Empty if unknown.
     fn version(&self) -> String {
         String::new()
+    }
+
+    /// Returns what the observations of the running primary have shown about its commits.
+    fn commit_evidence(&self) -> CommitEvidence {
+        CommitEvidence::default()
     }
 
     /// Returns the details that the running PostgreSQL last reported about itself, for display.

@@ -111,8 +111,8 @@ pub fn may_discard_data(desired: &DesiredState, record: &MemberRecord, absent: b
     duty.active && requested && (absent || duty.expendable)
 }
 
-/// End of a WAL record that a member is known to have on disk.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+/// End of a WAL record that a member is known to have on disk. Ordered by epoch, then by LSN.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct DurableLsn {
     /// Epoch in which the WAL record was written.
     pub epoch: Epoch,

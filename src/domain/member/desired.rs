@@ -97,6 +97,8 @@ pub struct StandbyDuty {
     /// Whether the standby's data may be discarded for a requested re-clone, because nothing
     /// depends on it anymore.
     pub expendable: bool,
+    /// The last epoch whose commits the operator has deliberately replaced; 0 for none.
+    pub last_replaced_epoch: Epoch,
 }
 
 impl StandbyDuty {
@@ -218,6 +220,7 @@ pub fn desired(state: &ClusterState, member: &MemberName) -> DesiredState {
                     restart: state.guard_to_restart(member).cloned(),
                     reinitialize: state.reinit_operation_id(member),
                     expendable: expendable(state, member),
+                    last_replaced_epoch: super::commits::last_replaced_epoch(state),
                 }),
                 None => DesiredState::Wait { reason: "the primary is no longer a member" },
             }

@@ -97,6 +97,10 @@ pub struct CopyRecord {
     pub is_held: bool,
     /// When the feedback was last known to be in effect, by the upstream's clock, in microseconds.
     pub protected_us: i64,
+    /// On a new primary, until the slot's consumer has resumed: the LSN from which clients could
+    /// commit, with the primary's epoch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub opened_at: Option<(Epoch, Lsn)>,
 }
 
 impl CopyRecord {
@@ -327,6 +331,38 @@ fn gap_after(start: Lsn, known: Option<Lsn>) -> WalGap {
     let wanted = known.unwrap_or(start).max(start).0.saturating_add(GAP_MARGIN_BYTES);
     let limit = start.0.saturating_add(GAP_BYTES_MAX);
     WalGap { until: Lsn(wanted.min(limit)), is_truncated: wanted > limit }
+}
+
+/// How far a slot's consumer claims to be.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ConsumerLsns {
+    /// The LSN of its `START_REPLICATION` command, while it is connected.
+    pub requested: Option<Lsn>,
+    pub confirmed: Lsn,
+    /// The end of the primary's WAL.
+    pub wal_end: Lsn,
+}
+
+/// Where a consumer has resumed after a failover.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Resumption {
+    /// Nothing shows that it skips a commit.
+    Complete,
+    /// It has this LSN from the old primary, and skips the new primary's commits before it.
+    Ahead(Lsn),
+}
+
+/// Judges a consumer's first connection to a primary that opened for writes at `opened_at`, because
+/// the [`WalGap`] is only an estimate. Returns `None` while the consumer has not resumed.
+pub fn judge_resumption(opened_at: Lsn, consumer: ConsumerLsns) -> Option<Resumption> {
+    let ConsumerLsns { requested, confirmed, wal_end } = consumer;
+    match requested {
+        Some(lsn) if lsn > opened_at => Some(Resumption::Ahead(lsn)),
+        _ if confirmed > wal_end => Some(Resumption::Ahead(confirmed)),
+        Some(_) => Some(Resumption::Complete),
+        // It reads with SQL functions, or has come and gone. Its next request proves nothing.
+        None => (confirmed > opened_at).then_some(Resumption::Complete),
+    }
 }
 
 #[cfg(test)]

@@ -72,6 +72,7 @@ pub fn duty(state: &ClusterState, own: &SealedState) -> Option<StandbyDuty> {
         restart: None,
         reinitialize: None,
         expendable: false,
+        last_replaced_epoch: Epoch(0),
     })
 }
 

@@ -5,19 +5,23 @@
 //! assumption. The leader therefore remembers what the member and the primary have reported, and a
 //! member whose WAL ends earlier counts in no quorum.
 //!
+//! While clients write, the leader also records these LSNs in the Raft log, for its successors. They
+//! are stored beside the cluster's state, so that recording them wakes no agent or proxy.
+//!
 //! Positions are compared by (epoch, LSN). A rewind or a new copy needs no exception: it counts
 //! only after it has caught up with the primary, and is then past every earlier position.
 
 use std::collections::BTreeMap;
 
-use quorate_types::{Epoch, Lsn, MemberName};
+use quorate_types::{BootTime, ClusterName, Epoch, Lsn, MemberName};
+use serde::{Deserialize, Serialize};
 
 use crate::member::data_identity::DurableLsn;
 use crate::mutant::{self, Mutant};
 use crate::protocol::lineage::LineageEntry;
 use crate::state::feature_level::FeatureLevel;
-use crate::state::observation::{MemberCondition, SealedState};
-use crate::state::{ClusterPhase, ClusterState};
+use crate::state::observation::{MemberCondition, Observations, REPORT_TTL, SealedState};
+use crate::state::{ClusterPhase, ClusterState, ControlState};
 
 /// Size of a WAL page in bytes (PostgreSQL's `XLOG_BLCKSZ`).
 const PAGE_BYTES: u64 = 8192;
@@ -42,13 +46,66 @@ pub fn has_regressed(flushed: DurableLsn, wal_epoch: Epoch, lsn: Lsn) -> bool {
     (wal_epoch, lsn) < (flushed.epoch, flushed.lsn) && !mutant::without(Mutant::RegressedCounts)
 }
 
+/// The flush LSNs of one cluster's members.
+pub type FlushedLsns = BTreeMap<MemberName, DurableLsn>;
+
+/// Flush LSNs of one cluster that are to be replicated.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FlushRecord {
+    /// The record is ignored in any other epoch, because a grant may have voided its LSNs.
+    pub expect_epoch: Epoch,
+    pub members: FlushedLsns,
+}
+
+/// Whether `member` must still have the WAL up to `mark`.
+pub(crate) fn is_binding(state: &ClusterState, member: &MemberName, mark: DurableLsn) -> bool {
+    // The operator has accepted whatever this member lacks.
+    let waived = state.tenure.as_ref().filter(|t| t.waived && t.member == *member);
+    state.phase == ClusterPhase::Running
+        && mark.epoch <= state.epoch
+        && !state.upgrade.as_ref().is_some_and(|u| u.is_discarded(mark.epoch))
+        && state.members.contains_key(member)
+        && waived.is_none_or(|tenure| mark.epoch >= tenure.epoch)
+}
+
+impl Observations {
+    /// Returns the flush LSNs that must be added to those recorded in Raft, if any. WAL after the
+    /// last client transaction needs no record, so an idle cluster has none to add.
+    pub fn unrecorded_flushes(
+        &self,
+        control: &ControlState,
+        name: &ClusterName,
+        now: BootTime,
+    ) -> Option<FlushRecord> {
+        let (epoch, _) = self.epoch_seen.filter(|_| self.level >= FeatureLevel::FOURTH)?;
+        let (state, recorded) = (control.cluster(name)?, control.flushed_lsns(name));
+        let mut fresh = self.members.values().filter(|o| now.since(o.at) <= REPORT_TTL);
+        // A primary that does not report may still commit.
+        let client_end = fresh.find_map(|o| match &o.report.condition {
+            MemberCondition::Primary(view) if view.epoch == epoch => {
+                Some(DurableLsn { epoch, lsn: view.commits.client_lsn? })
+            }
+            _ => None,
+        });
+        let is_due = |(member, mark): &(&MemberName, &DurableLsn)| {
+            let needed = client_end.map_or(**mark, |end| end.min(**mark));
+            recorded.and_then(|lsns| lsns.get(*member)).is_none_or(|old| *old < needed)
+                && is_binding(state, member, **mark)
+        };
+        let due = self.flushed.marks.iter().filter(is_due);
+        let members: FlushedLsns = due.map(|(member, mark)| (member.clone(), *mark)).collect();
+        (!members.is_empty() && !mutant::without(Mutant::FlushNotRecorded))
+            .then_some(FlushRecord { expect_epoch: epoch, members })
+    }
+}
+
 /// The highest LSN that the Raft leader knows each member of one cluster to have flushed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FlushMarks {
     /// The newest epoch in which a member was promoted. Flush LSNs reported for other epochs are
     /// ignored.
     current: Option<LineageEntry>,
-    marks: BTreeMap<MemberName, DurableLsn>,
+    marks: FlushedLsns,
 }
 
 impl FlushMarks {
@@ -70,15 +127,14 @@ impl FlushMarks {
         // Below this level an operator could not fail over to a member that does not count.
         let applies = state.phase == ClusterPhase::Running && level >= FeatureLevel::SECOND;
         self.current = state.lineage.last().filter(|_| applies);
-        // The operator has accepted whatever this member lacks.
-        let waived = state.tenure.as_ref().filter(|t| t.waived).map(|t| (&t.member, t.epoch));
-        self.marks.retain(|member, mark| {
-            applies
-                && mark.epoch <= state.epoch
-                && !state.upgrade.as_ref().is_some_and(|u| u.is_discarded(mark.epoch))
-                && state.members.contains_key(member)
-                && !waived.is_some_and(|(holder, epoch)| holder == member && mark.epoch < epoch)
-        });
+        self.marks.retain(|member, mark| applies && is_binding(state, member, *mark));
+    }
+
+    /// Raises the members' highest known flush LSNs to those that are recorded in Raft.
+    pub fn note_recorded(&mut self, recorded: Option<&FlushedLsns>) {
+        for (member, mark) in recorded.into_iter().flatten() {
+            self.raise_to(member, *mark);
+        }
     }
 
     /// Raises the members' highest known flush LSNs from a status report of `member`.
@@ -91,6 +147,9 @@ impl FlushMarks {
             }
             MemberCondition::Primary(view) => {
                 self.raise(member, view.epoch, replayable(view.flushed, Lsn(0)));
+                for (standby, lsn) in &view.commits.impersonated {
+                    self.raise(standby, view.epoch, *lsn);
+                }
                 for (standby, progress) in &view.standbys {
                     self.raise(
                         standby,
@@ -105,11 +164,13 @@ impl FlushMarks {
 
     fn raise(&mut self, member: &MemberName, epoch: Epoch, lsn: Lsn) {
         let current = self.current.filter(|current| current.epoch == epoch);
-        let Some(new) = current.and_then(|current| DurableLsn::new(epoch, current.start, lsn))
-        else {
-            return;
-        };
-        if self.mark_for(member).is_none_or(|old| (old.epoch, old.lsn) < (epoch, lsn)) {
+        if let Some(new) = current.and_then(|current| DurableLsn::new(epoch, current.start, lsn)) {
+            self.raise_to(member, new);
+        }
+    }
+
+    fn raise_to(&mut self, member: &MemberName, new: DurableLsn) {
+        if self.mark_for(member) < Some(new) {
             self.marks.insert(member.clone(), new);
         }
     }

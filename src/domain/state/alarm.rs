@@ -106,6 +106,8 @@ pub enum AlarmCode {
     /// The cluster spans zones, but commits are acknowledged without leaving the primary's zone.
     /// Only the leader raises it, once zones are recorded, which needs [`FeatureLevel::THIRD`].
     SingleZoneCommits,
+    /// An old data or WAL directory may hold acknowledged commits that the cluster lacks.
+    LostCommits,
 }
 
 impl AlarmCode {
@@ -149,6 +151,7 @@ impl AlarmCode {
             AlarmCode::CopyFailing => "copy-failing",
             AlarmCode::LocaleMissing => "locale-missing",
             AlarmCode::SingleZoneCommits => "single-zone-commits",
+            AlarmCode::LostCommits => "lost-commits",
         }
     }
 }
@@ -170,6 +173,10 @@ const ALARMS_OF_THIRD: &[(AlarmCode, AlarmCode)] = &[
     (AlarmCode::CopyFailing, AlarmCode::SettingsChanged),
     (AlarmCode::LocaleMissing, AlarmCode::SettingsChanged),
 ];
+/// Alarm codes that came with [`FeatureLevel::FOURTH`], each with the older code that reports it
+/// below that level.
+const ALARMS_OF_FOURTH: &[(AlarmCode, AlarmCode)] =
+    &[(AlarmCode::LostCommits, AlarmCode::WeakenedCommits)];
 /// Notice codes that came with the second feature level (version of the feature set), each with the
 /// older code that reports it to nodes below that level.
 const NOTICES_OF_SECOND: &[(NoticeCode, NoticeCode)] = &[];
@@ -224,7 +231,10 @@ impl Alarm {
         let third = ALARMS_OF_THIRD
             .iter()
             .find(|(new, _)| *new == self.code && level < FeatureLevel::THIRD);
-        let code = third.map_or(self.code, |(_, old)| *old);
+        let fourth = ALARMS_OF_FOURTH
+            .iter()
+            .find(|(new, _)| *new == self.code && level < FeatureLevel::FOURTH);
+        let code = third.or(fourth).map_or(self.code, |(_, old)| *old);
         let code = fallback_code(code, level, ALARMS_OF_SECOND).unwrap_or(code);
         if code == self.code {
             return self.clone();

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::protocol::candidate::CandidateRefusal;
 use crate::protocol::catch_up::CatchUp;
+use crate::protocol::flushed::FlushRecord;
 use crate::protocol::lineage::Lineage;
 use crate::protocol::sync_config::SyncConfig;
 use crate::protocol::zones::ZoneRefusal;
@@ -250,6 +251,9 @@ pub enum Change {
         /// End of the primary's flushed WAL.
         lsn: Lsn,
     },
+    /// Raises the recorded flush LSNs of these clusters' members, whichever cluster the command
+    /// names. Needs `FeatureLevel::FOURTH`.
+    RecordFlushed { clusters: BTreeMap<ClusterName, FlushRecord> },
     /// Ends the change of the lease timing that `revision` made: no lease under an earlier timing
     /// can exist any more. Needs `FeatureLevel::THIRD`.
     FinishTimingChange { revision: u64 },

@@ -12,6 +12,7 @@ use quorate_types::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::member::commits::CommitEvidence;
 use crate::member::logical_slots::SLOT_RESTART;
 use crate::member::readiness::AUTOMATIC_RESTART;
 use crate::member::replay::{ReplayCause, ReplayStatus};
@@ -405,6 +406,8 @@ pub struct PrimaryView {
     /// controller acknowledges its renewals.
     #[serde(default)]
     pub failsafe: bool,
+    #[serde(default, skip_serializing_if = "CommitEvidence::is_empty")]
+    pub commits: CommitEvidence,
 }
 
 /// Progress of a member's promotion.

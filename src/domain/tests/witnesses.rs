@@ -4,12 +4,14 @@
 use quorate_types::{Epoch, Lsn};
 
 use crate::fixture::{
-    Bench, TestLeader, holder, m, names, primary, report, sealed, sealed_report, standby,
+    Bench, TestLeader, any, cluster, grant, holder, m, names, primary, report, sealed,
+    sealed_report, standby,
 };
+use crate::member::commits::CommitEvidence;
 use crate::plan::tests::{grantee, healthy_cluster};
 use crate::protocol::flushed::record_end;
 use crate::state::CloseReason;
-use crate::state::command::Change;
+use crate::state::command::{Change, CommandReply};
 use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::{MemberCondition, MemberReport};
 
@@ -160,4 +162,90 @@ fn ordinary_lsn_mismatches_are_not_impersonation() {
     ] {
         assert!(!leader.observed.impostors.impersonates(&m("b")), "{what}");
     }
+}
+
+/// Starts a leader that knows only the replicated state.
+fn next_leader(bench: &Bench) -> TestLeader {
+    let mut leader = TestLeader::new();
+    leader.observed.level = FeatureLevel::FOURTH;
+    leader.observed.flushed.note_recorded(bench.control.flushed_lsns(&cluster()));
+    leader.observed.observe_state(bench.state(), leader.now);
+    leader
+}
+
+fn due_record(bench: &Bench, leader: &TestLeader) -> Option<Change> {
+    let record = leader.observed.unrecorded_flushes(&bench.control, &cluster(), leader.now)?;
+    Some(Change::RecordFlushed { clusters: [(cluster(), record)].into() })
+}
+
+fn report_commits(bench: &Bench, leader: &mut TestLeader, lsn: u64, commits: CommitEvidence) {
+    let mut report = primary("a", 2, "b c", Some(&bench.state().syncs));
+    let MemberCondition::Primary(view) = &mut report.condition else {
+        panic!("expected a primary's report")
+    };
+    (view.flushed, view.commits) = (Lsn(lsn), commits);
+    send_report(leader, "a", report);
+}
+
+/// Loses the primary and the leader after an impostor has acknowledged LSN 900 in place of `b`.
+/// Also returns the command that recorded it.
+fn failed_with_leader() -> (Bench, TestLeader, Change) {
+    let mut bench = Bench::active("a b c", 1);
+    let mut leader = next_leader(&bench);
+    let commits = CommitEvidence { client_lsn: None, impersonated: [(m("b"), Lsn(900))].into() };
+    report_commits(&bench, &mut leader, 900, commits);
+    let record = due_record(&bench, &leader).unwrap();
+    bench.ok(record.clone());
+    bench.close(CloseReason::Crashed, true);
+    let mut leader = next_leader(&bench);
+    leader.advance_ms(10_000);
+    send_report(&mut leader, "b", sealed_report(&sealed("b", 3, 2, 600)));
+    send_report(&mut leader, "c", sealed_report(&sealed("c", 3, 2, 500)));
+    (bench, leader, record)
+}
+
+#[test]
+fn recorded_lsn_binds_the_next_leader() {
+    let (mut bench, mut leader, _) = failed_with_leader();
+    assert_eq!(leader.plan(&bench).proposal, None);
+    let evidence = vec![sealed("b", 3, 2, 600), sealed("c", 3, 2, 500)];
+    let reply = bench.run(grant(&bench, "b", evidence, any(3, 1, "c")));
+    assert!(matches!(reply, CommandReply::Rejected(r) if r.rule().name == "takeover.evidence"));
+    send_report(&mut leader, "a", sealed_report(&holder("a", 3, 2, 900, 2)));
+    assert_eq!(grantee(leader.plan(&bench).proposal), "a");
+}
+
+#[test]
+fn forced_failover_voids_the_recorded_lsn() {
+    let (mut bench, mut leader, record) = failed_with_leader();
+    bench.ok(Change::StartFailover {
+        expect_epoch: Epoch(2),
+        target: Some(m("b")),
+        accept_data_loss: true,
+        primary_is_down: false,
+        by: "test".into(),
+    });
+    bench.ok(leader.plan(&bench).proposal.unwrap());
+    assert_eq!(bench.run(record), CommandReply::Nothing, "a late record is ignored");
+    assert!(bench.control.flushed_lsns(&cluster()).unwrap().keys().eq(&names("a c")));
+}
+
+#[test]
+fn lsns_are_recorded_only_for_client_writes_and_change_no_cluster() {
+    let mut bench = Bench::active("a b c", 1);
+    let (mut leader, before) = (next_leader(&bench), bench.control.clone());
+    for (lsn, client_lsn, is_due) in [(500, 500, true), (600, 500, false), (700, 700, true)] {
+        let commits = CommitEvidence { client_lsn: Some(Lsn(client_lsn)), ..Default::default() };
+        report_commits(&bench, &mut leader, lsn, commits);
+        assert_eq!(due_record(&bench, &leader).map(|record| bench.ok(record)).is_some(), is_due);
+    }
+    send_report(&mut leader, "b", standby("b", 2, 800));
+    bench.ok(due_record(&bench, &leader).expect("a late standby has the commit now"));
+    send_report(&mut leader, "b", standby("b", 2, 900));
+    assert_eq!(due_record(&bench, &leader), None);
+    leader.advance_ms(10_000);
+    assert!(due_record(&bench, &leader).is_some(), "an unreachable primary may be busy");
+    leader.observed.level = FeatureLevel::THIRD;
+    assert_eq!(due_record(&bench, &leader), None);
+    assert!(bench.control.changed_since(&before).is_empty(), "agents would be woken");
 }

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{Error, ProgressCallback};
+use quorate_domain::member::commits::LOST_COMMITS;
 use quorate_domain::member::desired::StandbyDuty;
 use quorate_domain::state::alarm::NoticeCode;
 use quorate_host::clock::{BootClock, Clock};
@@ -129,6 +130,7 @@ impl PgDatabase {
         let settings = &self.settings;
         let primary = self.await_primary(duty, false).await?;
         self.check_system_id(primary.system_id).await?;
+        let has_lost_commits = self.has_lost_commits(duty, primary.system_id).await?;
         let standby = duty.clone_sources.first();
         let address = standby.map_or(&duty.address, |s| &s.address);
         let remote = self.remote_for_rejoin(address)?;
@@ -167,7 +169,7 @@ impl PgDatabase {
             keep_settings: !self.state.lock_unpoisoned().never_answered,
             timeout: COPY_TIMEOUT,
             at: BootClock.wall(),
-            reason: "replaced".to_owned(),
+            reason: if has_lost_commits { LOST_COMMITS } else { "replaced" }.to_owned(),
         };
         let progress_count = Arc::new(AtomicU64::new(0));
         let count = progress_count.clone();
@@ -212,6 +214,7 @@ impl PgDatabase {
         info!(%start, %end, old_data_dir = ?aside, from = address, "clone finished");
         self.state.lock_unpoisoned().segment_bytes = 0;
         self.prune_set_aside();
+        self.forget_acknowledged().await;
         Ok(copied.control.system_id)
     }
 

@@ -107,6 +107,7 @@ impl PgDatabase {
             diverged_at,
             lineage: duty.lineage.0.iter().map(|e| e.epoch.timeline()).collect(),
             foreign,
+            has_lost_commits: self.has_lost_commits(duty, primary.system_id).await?,
             timeout: REWIND_TIMEOUT,
             at: BootClock.wall(),
         };
@@ -182,6 +183,9 @@ impl PgDatabase {
         });
         let outcome =
             task.await.map_err(|e| Error::Failed(format!("the rewind was interrupted: {e}")))??;
+        if matches!(outcome, PgRewindOutcome::Rewound { .. }) {
+            self.forget_acknowledged().await;
+        }
         self.state.lock_unpoisoned().rewind_changed_data = false;
         Ok(match outcome {
             PgRewindOutcome::Rewound { diverged_at, timeline, saved } => {

@@ -117,7 +117,14 @@ impl PgDatabase {
                 Err(e) => return to_probe_result(e.into()),
             }
         }
+        self.state.lock_unpoisoned().process.commits.activity.begin_probe();
         let outcome = probe::write(&mut session, timeout).await;
+        self.state
+            .lock_unpoisoned()
+            .process
+            .commits
+            .activity
+            .end_probe(outcome == ProbeOutcome::Ok);
         if outcome != ProbeOutcome::Ok {
             if matches!(outcome, ProbeOutcome::Refused(_)) {
                 probes.writer.put(session);

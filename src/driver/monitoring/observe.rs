@@ -13,9 +13,9 @@ use quorate_domain::status::local_member::{ReplicationConnection, ServerDetails}
 use quorate_postgres::config::standby_names::{self, StandbyNames};
 use quorate_postgres::sql::connection;
 use quorate_postgres::sql::session::SqlSession;
-use quorate_postgres::sql::status::{ClientLoad, PrimaryStatus, StandbyStatus, Walsender};
+use quorate_postgres::sql::status::{Clients, PrimaryStatus, StandbyStatus, Walsender};
+use quorate_types::MemberName;
 use quorate_types::lock::MutexExt;
-use quorate_types::{MemberName, OpenTransaction};
 
 use crate::error::{self, Result};
 use crate::{PgDatabase, awake};
@@ -43,8 +43,10 @@ impl PgDatabase {
             // A terminated connection says nothing about the server.
             result = query_status(&mut session, last.primary).await;
         }
-        if let Ok(RoleStatus::Primary(status, _)) = &result {
+        if let Ok(RoleStatus::Primary(status, clients)) = &result {
             Box::pin(self.terminate_impostors(&mut session, status)).await;
+            self.track_commits(status, clients);
+            Box::pin(self.check_resumed_consumers(&mut session, status)).await;
         }
         let role_status = match result {
             Ok(role_status) => role_status,
@@ -132,14 +134,14 @@ fn is_starting(error: &connection::Error, last: LastObservation) -> bool {
 
 enum RoleStatus {
     /// Status of a primary, with its client load and its oldest client transaction.
-    Primary(PrimaryStatus, (ClientLoad, Option<OpenTransaction>)),
+    Primary(PrimaryStatus, Clients),
     Standby(StandbyStatus),
 }
 
 impl RoleStatus {
     /// Extracts the PostgreSQL status details that are used for display and estimates.
     fn server(&self) -> ServerDetails {
-        let (status, (load, oldest)) = match self {
+        let (status, Clients { load, oldest, .. }) = match self {
             Self::Standby(status) => {
                 return ServerDetails {
                     started_us: status.postmaster_start_us,

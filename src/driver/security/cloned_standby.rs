@@ -8,17 +8,20 @@
 //! and is left alone.
 //!
 //! A clone of a member has both its name and its slot. Only the leader can detect that: see
-//! `domain::impostor`.
+//! `quorate_domain::protocol::cloned_standby`.
+//!
+//! The member answers for what an impostor acknowledged: it counts in no failover without that WAL.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use quorate_domain::protocol::flushed::{record_end, replayable};
 use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
 use quorate_postgres::config::standby_names::{self, StandbyNames};
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::sql::status::PrimaryStatus;
-use quorate_types::MemberName;
 use quorate_types::lock::MutexExt;
+use quorate_types::{Lsn, MemberName};
 
 use crate::PgDatabase;
 
@@ -43,6 +46,47 @@ pub(crate) struct ImpostorState {
     /// Replication clients that were terminated for impersonating a standby, by the name that they
     /// used.
     terminated: BTreeMap<String, TerminatedImpostor>,
+    /// The end of the WAL that impostors may have acknowledged in place of each member.
+    pub acknowledged: BTreeMap<MemberName, Lsn>,
+    /// The members whose impostors may have acknowledged more since they were last seen.
+    exposed: BTreeSet<MemberName>,
+}
+
+impl ImpostorState {
+    /// Records what the impostors in `found`, and those of earlier rounds, may have acknowledged.
+    fn note_acknowledgments(
+        &mut self,
+        status: &PrimaryStatus,
+        found: &BTreeMap<i32, String>,
+        names: &StandbyNames,
+    ) {
+        let mut raise = |member: MemberName, lsn: Lsn| {
+            let known = self.acknowledged.entry(member).or_default();
+            *known = lsn.max(*known);
+        };
+        if let Some(end) = status.flush.and_then(record_end) {
+            std::mem::take(&mut self.exposed).into_iter().for_each(|member| raise(member, end));
+        }
+        let setting = &status.synchronous_standby_names;
+        // PostgreSQL counts a member and its impostor twice, so one may replace any other standby.
+        let replaces_any = standby_names::parse_write_quorum(setting) > 1;
+        for walsender in &status.walsenders {
+            let Some(member) = found.get(&walsender.pid).and_then(|name| names.member(name)) else {
+                continue;
+            };
+            let flushed = walsender.flush.min(status.flush).unwrap_or_default();
+            let listed = standby_names::parse_sync_names(setting).filter_map(|n| names.member(n));
+            for replaced in listed.filter(|listed| replaces_any || *listed == member) {
+                // The member's own walsender can be a suspect once, as it exits.
+                if self.suspects.contains(&walsender.pid) || self.impersonated.contains(&member) {
+                    self.exposed.insert(replaced.clone());
+                } else if replaced != member {
+                    continue;
+                }
+                raise(replaced, replayable(flushed, Lsn(0)));
+            }
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -97,6 +141,7 @@ impl PgDatabase {
         found.extend(clones.clone());
         let before = {
             let state = &mut self.state.lock_unpoisoned().process.impostors;
+            state.note_acknowledgments(status, &found, names);
             std::mem::replace(&mut state.suspects, found.keys().copied().collect())
         };
         let is_certain = |pid: &i32| before.contains(pid) || clones.contains_key(pid);

@@ -2,11 +2,12 @@
 //!
 //! `quorate_domain::member::logical_slots` has the rules. This module runs them in each maintenance
 //! round, `acquire` gets new copies, `jobs` decodes WAL in the background, and `promotion` keeps a
-//! new primary from offering an unusable copy.
+//! new primary from offering an unusable copy. `resumption` stops consumers that would miss rows.
 
 mod acquire;
 mod jobs;
 mod promotion;
+mod resumption;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -14,7 +15,8 @@ use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{MaintenanceInput, MaintenanceResult};
 use quorate_domain::member::logical_slots::{
-    CopyAction, CopyRecord, PrimarySlots, SlotSource, StandbyWal, copy_defect, review_copy,
+    CopyAction, CopyRecord, PrimarySlots, Resumption, SlotSource, StandbyWal, copy_defect,
+    review_copy,
 };
 use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
 use quorate_domain::state::observation::{CLIENT_SLOTS_MAX, ClientSlot};
@@ -22,8 +24,8 @@ use quorate_postgres::files;
 use quorate_postgres::sql::logical_slots::SlotListing;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::sql::status::PrimaryStatus;
-use quorate_types::SystemId;
 use quorate_types::lock::MutexExt;
+use quorate_types::{Lsn, SystemId};
 use serde::{Deserialize, Serialize};
 
 use crate::PgDatabase;
@@ -61,8 +63,32 @@ pub(crate) struct LogicalSlotState {
     /// The WAL receiver's PID at the last comparison.
     receiver: Option<i32>,
     acquisitions: BTreeMap<String, Acquisition>,
-    /// The slots that this member lacked when it was promoted, and when that was.
-    lost: BTreeMap<String, Instant>,
+    /// The slots that did not survive this member's promotion, with the time and the cause.
+    lost: BTreeMap<String, (Instant, SlotLoss)>,
+    /// Where the consumers have resumed since this member's promotion.
+    resumed: BTreeMap<String, Resumption>,
+}
+
+/// Why a new primary lacks a slot.
+#[derive(Debug, Clone, Copy)]
+enum SlotLoss {
+    NoCopy,
+    ConsumerAhead(Lsn),
+}
+
+impl SlotLoss {
+    fn alarm(self, name: &str) -> Alarm {
+        let cause = match self {
+            Self::NoCopy => {
+                "was lost, because this member had no usable copy when it was promoted".to_owned()
+            }
+            Self::ConsumerAhead(lsn) => format!(
+                "was dropped, because its consumer resumed at LSN {lsn} of the previous primary \
+                 and misses the commits before that LSN"
+            ),
+        };
+        slot_alarm(name, &format!("{cause}; recreate it and resynchronize its consumer"))
+    }
 }
 
 impl PgDatabase {
@@ -104,13 +130,23 @@ impl PgDatabase {
         // In case this failed before the promotion.
         self.discard_unusable_copies(session).await?;
         self.release_reserved_wal(session, status).await?;
+        // `status` predates the slots that are dropped below.
+        self.state.lock_unpoisoned().logical_slots.lost.retain(|name, (at, _)| {
+            at.elapsed() < LOST_ALARM_DURATION && !status.slots.contains_key(name)
+        });
+        self.stop_consumers_ahead(session).await?;
         let any = status.slots.values().any(|slot| !slot.physical);
         let own = match duty.spec.failover_slots && any {
             true => session.slot_listing().await.map_err(error::sql)?.logical,
             false => BTreeMap::new(),
         };
         let kept = own.values().filter(|slot| slot.is_kept());
-        let records: Records = kept.map(|s| (s.name.clone(), CopyRecord::original())).collect();
+        let awaited = self.awaited_consumers(status);
+        let record = |name: &String| CopyRecord {
+            opened_at: awaited.get(name).copied(),
+            ..CopyRecord::original()
+        };
+        let records: Records = kept.map(|s| (s.name.clone(), record(&s.name))).collect();
         self.save_records(&records).await?;
         if !records.is_empty() && self.binaries.major() >= STANDBY_DECODING_MAJOR {
             // A standby that is creating a slot waits for such a record.
@@ -123,13 +159,10 @@ impl PgDatabase {
             slot_alarm(&slot.name, "was invalidated; recreate it and resynchronize its consumer")
         });
         result.alarms.extend(invalidated.take(ALARMS_MAX));
-        let lost = &mut self.state.lock_unpoisoned().logical_slots.lost;
-        lost.retain(|name, at| {
-            at.elapsed() < LOST_ALARM_DURATION && !status.slots.contains_key(name)
-        });
-        let text = "was lost, because this member had no usable copy when it was promoted; \
-                    recreate it and resynchronize its consumer";
-        result.alarms.extend(lost.keys().take(ALARMS_MAX).map(|name| slot_alarm(name, text)));
+        let lost = &self.state.lock_unpoisoned().logical_slots.lost;
+        result
+            .alarms
+            .extend(lost.iter().take(ALARMS_MAX).map(|(name, (_, loss))| loss.alarm(name)));
         Ok(())
     }
 
@@ -171,6 +204,7 @@ impl PgDatabase {
                 state.wanted = primary.slots.keys().cloned().collect();
                 state.receiver = receiver;
                 state.lost.clear();
+                state.resumed.clear();
             }
             let mut round =
                 Round { source, duty, primary: &primary, wal, records, jobs: Vec::new() };

@@ -94,6 +94,12 @@ pub fn parse_sync_names(setting: &str) -> impl Iterator<Item = &str> {
     setting.split('"').skip(1).step_by(2)
 }
 
+/// Returns the number of acknowledgments that a `synchronous_standby_names` value requires.
+pub fn parse_write_quorum(setting: &str) -> usize {
+    let number = setting.split([' ', '(']).take(2).find_map(|word| word.parse().ok());
+    number.unwrap_or(usize::from(!setting.is_empty()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use quorate_domain::member::commits::LOST_COMMITS;
 use quorate_types::{WallMillis, calendar};
 
 use crate::data_dir::external_dirs;
@@ -191,12 +192,12 @@ impl Layout {
 }
 
 /// Checks whether a set-aside (replaced) directory is exempt from automatic removal, so that only
-/// the operator may remove it. That applies to WAL that the archive rejected, which must be
-/// compared with the archived files, and to symlinks that older versions set aside, whose targets
-/// may be in use again.
+/// the operator may remove it. That applies to commits that a failover lost, to WAL that the archive
+/// rejected, which must be compared with the archived files, and to symlinks that older versions set
+/// aside, whose targets may be in use again.
 fn needs_manual_removal(aside: &SetAsideDir) -> bool {
     let link = || std::fs::symlink_metadata(&aside.path).is_ok_and(|meta| meta.is_symlink());
-    aside.reason == REFUSED_BY_ARCHIVE || link()
+    [LOST_COMMITS, REFUSED_BY_ARCHIVE].contains(&aside.reason.as_str()) || link()
 }
 
 fn list_aside_siblings(pgdata: &Path, found: &mut Vec<SetAsideDir>) -> Result<(), Error> {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_domain::member::logical_slots::{LogicalSlot, StandbyWal};
+use quorate_domain::member::logical_slots::{ConsumerLsns, LogicalSlot, StandbyWal};
 use quorate_pgwire::quote;
 use quorate_types::Lsn;
 
@@ -34,6 +34,15 @@ SELECT pg_last_wal_replay_lsn() AS replay, r.pid,
  pg_size_bytes(current_setting('wal_segment_size')) AS segment_bytes,
  (SELECT string_agg(name, ' ') FROM pg_ls_dir('pg_wal') AS f(name)) AS files
 FROM (SELECT) AS one LEFT JOIN pg_stat_get_wal_receiver() r ON r.status = 'streaming'";
+
+/// Only the text of a walsender's command shows the LSN that its client asked for.
+const CONSUMERS_SQL: &str = "\
+SELECT s.slot_name, s.confirmed_flush_lsn, pg_current_wal_insert_lsn() AS wal_end,
+ substring(upper(a.query) FROM
+  '[[:space:]]LOGICAL[[:space:]]+([0-9A-F]{1,8}/[0-9A-F]{1,8})')::pg_lsn AS requested
+FROM pg_get_replication_slots() s
+LEFT JOIN pg_stat_get_activity(NULL) a ON a.pid = s.active_pid AND a.backend_type = 'walsender'
+WHERE s.confirmed_flush_lsn IS NOT NULL";
 
 /// The replication slots of one server.
 #[derive(Debug, Clone, Default)]
@@ -91,6 +100,19 @@ impl SqlSession {
     /// Lists the replication slots, with the details of the logical ones.
     pub async fn slot_listing(&mut self) -> Result<SlotListing, Error> {
         listing(&self.query(SLOTS_SQL).await?)
+    }
+
+    /// Returns the LSNs of the consumer of each logical slot of a primary.
+    pub async fn consumer_lsns(&mut self) -> Result<BTreeMap<String, ConsumerLsns>, Error> {
+        let entry = |row: &Row| {
+            let lsns = ConsumerLsns {
+                requested: row.parse_optional("requested")?,
+                confirmed: row.lsn("confirmed_flush_lsn")?,
+                wal_end: row.lsn("wal_end")?,
+            };
+            Ok((row.text("slot_name")?.to_owned(), lsns))
+        };
+        self.query(CONSUMERS_SQL).await?.iter().map(entry).collect()
     }
 
     /// Returns the state of a standby's WAL, and the PID of its WAL receiver if that is streaming.

@@ -122,6 +122,8 @@ WITH c AS (SELECT usesysid, application_name, client_addr, xact_start
  FROM pg_stat_get_activity(NULL)
  WHERE NOT pg_is_in_recovery() AND backend_type = 'client backend' AND application_name <> 'quorate')
 SELECT n.connections, pg_snapshot_xmax(pg_current_snapshot()) AS next_xid,
+ hashtext(concat(split_part(pg_current_snapshot()::text, ':', 3), ' ',
+  (SELECT count(*) FROM pg_prepared_xact()))) AS open_digest,
  pg_get_userbyid(o.usesysid)::text AS usename, o.application_name, host(o.client_addr) AS client,
  (extract(epoch FROM o.xact_start) * 1000)::bigint AS began_ms
 FROM (SELECT count(*) AS connections FROM c) n
@@ -134,9 +136,15 @@ const PRIMARY_WITH_CLIENTS_QUERY: PreparedQuery = {
     PreparedQuery(&[STATUS[0], STATUS[1], STATUS[2], CLIENTS_QUERY.0[0]])
 };
 
-/// A primary's client load, and its oldest client transaction that has been open for at least one
-/// second.
-pub type Clients = (ClientLoad, Option<OpenTransaction>);
+/// The activity of a primary's clients.
+#[derive(Debug, Clone)]
+pub struct Clients {
+    pub load: ClientLoad,
+    /// The oldest client transaction that has been open for at least one second.
+    pub oldest: Option<OpenTransaction>,
+    /// A digest of the open and prepared write transactions before `load.next_xid`.
+    pub open_digest: i32,
+}
 
 impl SqlSession {
     /// Queries a standby's status.
@@ -243,7 +251,7 @@ fn parse_clients(row: &Row) -> Result<Clients, Error> {
     let load =
         ClientLoad { connections: row.parse("connections")?, next_xid: row.parse("next_xid")? };
     let oldest = row.optional("began_ms")?.map(|_| parse_transaction(row)).transpose()?;
-    Ok((load, oldest))
+    Ok(Clients { load, oldest, open_digest: row.parse("open_digest")? })
 }
 
 fn parse_epoch(row: &Row) -> Result<Option<u64>, Error> {

@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate_domain::member::commits::LOST_COMMITS;
 use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 use tokio::sync::watch;
 
@@ -72,6 +73,8 @@ pub struct RewindJob {
     /// Whether the data directory is unusable without a rewind, so that running crash recovery on
     /// it loses nothing.
     pub foreign: bool,
+    /// Whether the diverged WAL may hold acknowledged commits, which exempts it from retention.
+    pub has_lost_commits: bool,
     /// Timeout for crash recovery and for the rewind, each.
     pub timeout: Duration,
     /// Timestamp for the name of the directory in which WAL is saved before the rewind.
@@ -399,7 +402,7 @@ fn save_wal(
     if wanted.is_empty() {
         return Ok(None);
     }
-    let to = layout.aside_path(job.at, "wal")?;
+    let to = layout.aside_path(job.at, if job.has_lost_commits { LOST_COMMITS } else { "wal" })?;
     files::ensure_dir(&to, 0o700, user)?;
     for (path, name) in wanted {
         if is_canceled(stop) {
@@ -536,6 +539,7 @@ mod tests {
             diverged_at: Some(Lsn(5 * MIB + 77)),
             lineage: BTreeSet::new(),
             foreign: false,
+            has_lost_commits: false,
             timeout: Duration::ZERO,
             at: WallMillis(0),
         };

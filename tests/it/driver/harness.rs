@@ -237,6 +237,7 @@ impl DriverMember {
             restart: None,
             reinitialize: None,
             expendable: false,
+            last_replaced_epoch: Epoch(0),
         }
     }
 

@@ -116,6 +116,7 @@ async fn a_failover_skips_epochs_and_the_old_primary_returns() {
         diverged_at: Some(promoted.start),
         lineage: Default::default(),
         foreign: false,
+        has_lost_commits: false,
         timeout: TEST_TIMEOUT,
         at: WallMillis(0),
     };
@@ -315,6 +316,7 @@ async fn measure_seal_and_promotion() {
             diverged_at: None,
             lineage: Default::default(),
             foreign: false,
+            has_lost_commits: false,
             timeout: TEST_TIMEOUT,
             at: WallMillis(0),
         };

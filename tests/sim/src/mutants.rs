@@ -724,6 +724,14 @@ pub const CASES: &[MutantCase] = &[
     )
     .with(Precondition::Witnesses),
     case(
+        Mutant::FlushNotRecorded,
+        ExpectedChecker::Kept,
+        RunKind::Fast,
+        "One standby acknowledges commits, and is reverted to a snapshot. The primary and the Raft \
+         leader crash, and the new leader knows of no LSN that the standby has lost.",
+    )
+    .with(Precondition::Witnesses),
+    case(
         Mutant::CloneCounts,
         ExpectedChecker::Kept,
         RunKind::Fast,

@@ -267,3 +267,17 @@ fn the_option_needs_feedback_and_upgraded_nodes() {
     spec.parameters.insert("hot_standby_feedback".to_owned(), "OFF".to_owned());
     assert!(is_refused(&spec));
 }
+
+#[test]
+fn consumer_that_resumes_past_the_skipped_wal_is_ahead() {
+    let judge = |requested: Option<u64>, confirmed| {
+        let (requested, confirmed) = (requested.map(Lsn), Lsn(confirmed));
+        judge_resumption(Lsn(500), ConsumerLsns { requested, confirmed, wal_end: Lsn(900) })
+    };
+    assert_eq!(judge(None, 500), None);
+    for (requested, confirmed) in [(Some(0), 100), (Some(500), 900), (None, 900)] {
+        assert_eq!(judge(requested, confirmed), Some(Resumption::Complete));
+    }
+    assert_eq!(judge(Some(501), 100), Some(Resumption::Ahead(Lsn(501))));
+    assert_eq!(judge(None, 901), Some(Resumption::Ahead(Lsn(901))));
+}

@@ -113,6 +113,10 @@ fn default_hint(code: AlarmCode) -> &'static str {
              max_connections"
         }
         AlarmCode::Wraparound => super::remedy::WRAPAROUND,
+        AlarmCode::LostCommits => {
+            "recover the rows that you need (see docs/storage.md), then move or delete the \
+             directory in the alarm"
+        }
         AlarmCode::Impostor => {
             "stop the client or server at the address in the alarm: it uses a member's name as \
              its application_name"

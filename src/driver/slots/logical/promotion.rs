@@ -9,7 +9,7 @@ use quorate_postgres::sql::session::SqlSession;
 use quorate_types::lock::MutexExt;
 use tracing::{info, warn};
 
-use super::Records;
+use super::{Records, SlotLoss};
 use crate::PgDatabase;
 use crate::error::{self, Result};
 
@@ -73,7 +73,7 @@ impl PgDatabase {
 
     fn note_lost_slots(&self, names: impl IntoIterator<Item = String>) {
         let lost = &mut self.state.lock_unpoisoned().logical_slots.lost;
-        lost.extend(names.into_iter().map(|name| (name, Instant::now())));
+        lost.extend(names.into_iter().map(|name| (name, (Instant::now(), SlotLoss::NoCopy))));
     }
 
     /// See [`quorate_agent::driver::Maintenance::skip_wal`].
@@ -81,8 +81,8 @@ impl PgDatabase {
         self.running()?;
         let mut session = self.take_worker_session();
         self.discard_unusable_copies(&mut session).await?;
-        let own = session.slot_listing().await.map_err(error::sql)?.logical;
-        if own.values().any(|slot| slot.is_kept()) {
+        let own = session.slot_listing().await.map_err(error::sql)?;
+        if own.logical.values().any(|slot| slot.is_kept()) {
             let shortfall = loop {
                 if self.is_wal_space_short().await? {
                     break Some("the disk is almost full".to_owned());
@@ -96,6 +96,7 @@ impl PgDatabase {
                     Err(error) => return Err(error::sql(error)),
                 }
             };
+            self.await_consumers(&mut session, &own).await?;
             info!(until = %gap.until, "skipped the WAL that logical consumers may have received");
             if let Some(reason) = shortfall {
                 let text = format!(

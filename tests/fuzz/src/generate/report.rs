@@ -196,5 +196,6 @@ fn primary(input: &mut FuzzInput<'_>, state: &ClusterState) -> PrimaryView {
             None
         },
         failsafe: input.flag(),
+        commits: Default::default(),
     }
 }

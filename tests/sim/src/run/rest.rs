@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_domain::ControlState;
 use quorate_domain::state::observation::REPORT_TTL;
 use quorate_host::clock::Clock as _;
 use quorate_world::exec::MachineClock;
@@ -21,9 +22,9 @@ pub(super) fn overload_end_ms(plan: &FaultPlan) -> Option<u64> {
     (end_ms + RECOVERY_MS + OBSERVATION_MS <= plan.horizon_ms).then_some(end_ms)
 }
 
-/// Returns why the control plane is not at rest, given the Raft log index at the start of the
+/// Returns why the control plane is not at rest, given its state at the start of the
 /// observation.
-pub(super) fn unrest(sim: &Sim, index: u64) -> Option<String> {
+pub(super) fn unrest(sim: &Sim, before: &ControlState) -> Option<String> {
     let members = sim.plan().topology.members();
     for node in sim.nodes() {
         // At rest, a call of each agent may happen to be in progress.
@@ -32,9 +33,10 @@ pub(super) fn unrest(sim: &Sim, index: u64) -> Option<String> {
             return Some(format!("{queued} calls are queued on n{}", node.location().node));
         }
     }
-    let entries = sim.observer().observed().newest.index - index;
-    if entries > 0 {
-        return Some(format!("the Raft leader still proposes changes: {entries} new entries"));
+    // Flush LSNs are recorded for as long as clients write.
+    let state = sim.observer().observed().newest.state.clone();
+    if *state != (ControlState { flushed: state.flushed.clone(), ..before.clone() }) {
+        return Some("the Raft leader still proposes changes".to_owned());
     }
     let leader = sim.leader().map(|node| &sim.nodes()[node]);
     let Some((leader, controller)) = leader.and_then(|n| Some((n, n.active_controller()?))) else {

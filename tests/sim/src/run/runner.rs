@@ -190,9 +190,9 @@ impl ActiveRun {
         self.run_until(end_ms)?;
         self.check_failover_count();
         self.run_until(end_ms + rest::RECOVERY_MS)?;
-        let index = self.sim.observer().observed().newest.index;
+        let before = self.sim.observer().observed().newest.state.clone();
         self.run_until(end_ms + rest::RECOVERY_MS + rest::OBSERVATION_MS)?;
-        if let Some(reason) = rest::unrest(&self.sim, index) {
+        if let Some(reason) = rest::unrest(&self.sim, &before) {
             self.sim.observer().observed().checker.not_at_rest(micros(), reason);
         }
         ControlFlow::Continue(())

@@ -60,6 +60,7 @@ mod mutant {
         early_seal_at_replay_lsn: 1,
         early_seal_keeps_receiver: 1,
         failed_promotion_keeps_rank: 1,
+        flush_not_recorded: 1,
         followed_epoch_counts: 1,
         follows_diverged: 1,
         grant_is_lease: 1,

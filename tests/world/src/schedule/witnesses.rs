@@ -1,9 +1,8 @@
 //! Plans in which a standby does not have the WAL that was acknowledged in its name.
 //!
 //! Each plan makes one standby the only witness of some commits, takes those commits from it, and
-//! crashes the primary. The failover has to wait for the primary. The faults stay within what the
-//! protocol detects: a revert or a recent clone is noticed only by a leader that outlives it, so
-//! the controllers have nodes of their own.
+//! crashes the primary. The failover has to wait for the primary. The Raft leader crashes too, so
+//! its successor knows only the flush LSNs that were recorded in Raft.
 
 use quorate_domain::state::SynchronousMode;
 use quorate_types::Tags;
@@ -70,9 +69,6 @@ pub(super) fn faults(seed: u64, rng: &mut Rng) -> Vec<Fault> {
             faults.push(Fault::at(begin, FaultKind::KillGuard { node: witness }));
         }
     }
-    if kind == 0 || is_detected {
-        // The next leader has received none of the LSN reports.
-        faults.push(down(NodeSelector::Leader, 3000));
-    }
+    faults.push(down(NodeSelector::Leader, 3000));
     faults
 }

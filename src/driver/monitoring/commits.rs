@@ -1,0 +1,128 @@
+//! Tracks how far a primary's commits are acknowledged, and keeps that LSN on disk.
+//!
+//! Diverged WAL is normal after a failover. Only this LSN shows whether clients relied on it.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use quorate_domain::member::commits::{ClientActivity, are_commits_lost};
+use quorate_domain::member::data_identity::DurableLsn;
+use quorate_domain::member::desired::StandbyDuty;
+use quorate_domain::member::member_record::MemberRecord;
+use quorate_domain::protocol::flushed::{record_end, replayable};
+use quorate_postgres::config::standby_names::{parse_sync_names, parse_write_quorum};
+use quorate_postgres::data_dir::disk_reserve;
+use quorate_postgres::files;
+use quorate_postgres::sql::status::{Clients, PrimaryStatus, Walsender};
+use quorate_types::lock::MutexExt;
+use quorate_types::{Lsn, SystemId};
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinHandle;
+use tracing::{debug, warn};
+
+use crate::error::{self, Result};
+use crate::{PgDatabase, blocking};
+
+/// Minimum interval between writes of the acknowledged LSN: just under two observations.
+const SAVE_INTERVAL: Duration = Duration::from_millis(900);
+
+/// What is known about the commits of one run of PostgreSQL.
+#[derive(Default)]
+pub(crate) struct CommitState {
+    pub activity: ClientActivity,
+    was_writable: bool,
+    acknowledged: Option<Lsn>,
+    saved: Option<DurableLsn>,
+    /// The last write, and when it began.
+    saving: Option<(JoinHandle<()>, Instant)>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct AcknowledgedFile {
+    system_id: Option<SystemId>,
+    acknowledged: DurableLsn,
+}
+
+/// Returns the end of a WAL record up to which the primary has released its commits.
+fn acknowledged_lsn(status: &PrimaryStatus) -> Option<Lsn> {
+    let setting = &status.synchronous_standby_names;
+    let Some(rank) = parse_write_quorum(setting).checked_sub(1) else {
+        return record_end(status.flush?);
+    };
+    let is_listed = |w: &&Walsender| {
+        parse_sync_names(setting).any(|name| name.eq_ignore_ascii_case(&w.application_name))
+    };
+    let end = |w: &Walsender| Some(replayable(w.flush?, w.replay.unwrap_or_default()));
+    let mut ends: Vec<Lsn> = status.walsenders.iter().filter(is_listed).filter_map(end).collect();
+    ends.sort_unstable();
+    ends.into_iter().nth_back(rank)
+}
+
+impl PgDatabase {
+    /// Takes in an observation of the primary. Never waits for the disk.
+    pub(crate) fn track_commits(&self, status: &PrimaryStatus, clients: &Clients) {
+        let Some((flushed, timeline)) = status.flush.zip(status.timeline) else { return };
+        let (epoch, state) = (timeline.epoch(), &mut self.state.lock_unpoisoned().process.commits);
+        state.activity.record(flushed, clients.load.next_xid, clients.open_digest);
+        // A failover may abandon an epoch that never opened for writes.
+        state.was_writable |= !status.read_only && status.epoch == Some(epoch.0);
+        if !state.was_writable {
+            return;
+        }
+        state.acknowledged = state.acknowledged.max(acknowledged_lsn(status));
+        let Some(lsn) = state.acknowledged.min(state.activity.lsn()) else { return };
+        let acknowledged = DurableLsn { epoch, lsn };
+        let is_due = (state.saving.as_ref())
+            .is_none_or(|(task, at)| task.is_finished() && at.elapsed() >= SAVE_INTERVAL);
+        if is_due && state.saved < Some(acknowledged) {
+            state.saving = Some((self.save_acknowledged(acknowledged), Instant::now()));
+        }
+    }
+
+    fn save_acknowledged(&self, acknowledged: DurableLsn) -> JoinHandle<()> {
+        let (path, record_path) = (self.acknowledged_file(), self.settings.record_file());
+        let (owner, writes) = (self.owner.clone(), self.acknowledged_writes.clone());
+        let write = move || {
+            let record = files::read_if_exists(&record_path)?.unwrap_or_default();
+            let record = serde_json::from_slice::<MemberRecord>(&record).ok();
+            let file =
+                AcknowledgedFile { system_id: record.and_then(|r| r.system_id), acknowledged };
+            let bytes = serde_json::to_vec(&file).unwrap_or_default();
+            disk_reserve::write_preallocated(&path, &bytes, true, &owner)
+        };
+        let state = self.state.clone();
+        tokio::spawn(async move {
+            match writes.write(write).await.and_then(|written| written.map_err(error::file)) {
+                Ok(()) => state.lock_unpoisoned().process.commits.saved = Some(acknowledged),
+                Err(error) => debug!(%error, "could not record the acknowledged LSN"),
+            }
+        })
+    }
+
+    /// Whether this member acknowledged WAL of the system `system_id` that its new primary lacks.
+    pub(crate) async fn has_lost_commits(
+        &self,
+        duty: &StandbyDuty,
+        system_id: SystemId,
+    ) -> Result<bool> {
+        let path = self.acknowledged_file();
+        let bytes = blocking(move || files::read_if_exists(&path)).await?.map_err(error::file)?;
+        let file = bytes.and_then(|bytes| serde_json::from_slice::<AcknowledgedFile>(&bytes).ok());
+        Ok(file.is_some_and(|file| {
+            file.system_id == Some(system_id) && are_commits_lost(file.acknowledged, duty)
+        }))
+    }
+
+    /// Forgets the acknowledged LSN of data that has been replaced.
+    pub(crate) async fn forget_acknowledged(&self) {
+        let path = self.acknowledged_file();
+        let removed = self.acknowledged_writes.write(move || files::remove_if_exists(&path)).await;
+        if let Err(error) = removed.and_then(|removed| removed.map_err(error::file)) {
+            warn!(%error, "could not remove the record of the acknowledged LSN");
+        }
+    }
+
+    fn acknowledged_file(&self) -> PathBuf {
+        self.settings.state_dir.join("acknowledged.json")
+    }
+}
