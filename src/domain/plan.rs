@@ -58,6 +58,7 @@ pub use ranking::CATCH_UP_START_TIMEOUT;
 pub use reconnect::{RECONNECT_GRACE, standby_is_reconnecting};
 pub use removal::{PossiblyRunning, check_member_removal, members_not_down};
 pub use replay::ReplayQuorum;
+pub(crate) use replay::standbys_needed;
 pub use restart::{check_restart, settings_are_known};
 pub use restore::check_restore;
 pub use slots::slots_missing_on;

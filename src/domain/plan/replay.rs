@@ -18,7 +18,7 @@ use crate::state::{ClusterSpec, ClusterState, SynchronousMode};
 const REPLAY_LAG_MS_MAX: u64 = 1000;
 
 /// Returns the number of standbys that a new primary waits for before it accepts writes.
-pub(super) fn standbys_needed(spec: &ClusterSpec) -> usize {
+pub(crate) fn standbys_needed(spec: &ClusterSpec) -> usize {
     match spec.synchronous {
         SynchronousMode::Async => 0,
         _ => spec.write_quorum_min.max(1) as usize,

@@ -7,8 +7,8 @@ use quorate_types::MemberName;
 
 use crate::duration::format_duration;
 use crate::member::replay::ReplayStatus;
+use crate::plan::standbys_needed;
 use crate::protocol::candidate::allows_early_failover;
-use crate::state::SynchronousMode;
 use crate::state::feature_level::FeatureLevel;
 use crate::state::live_status::LiveStatus;
 use crate::state::observation::MemberCondition;
@@ -55,15 +55,14 @@ pub fn failover_forecast(live: &LiveStatus<'_>) -> Option<FailoverForecast> {
     };
     let others = state.members.keys().filter(|name| *name != primary);
     let mut standbys: Vec<_> = others.filter_map(|name| standby(live, name, detection)).collect();
-    standbys.sort_by_key(|standby| standby.ready_after);
+    standbys.sort_by_key(|standby| (standby.ready_after, standby.replay.cause.is_hold()));
     let missing = sync.members.iter().filter(|m| standbys.iter().all(|s| s.name != *m)).count();
     if sync.w > 0 && missing >= sync.w as usize {
         return None;
     }
-    let (wanted, required) = match spec.synchronous {
-        SynchronousMode::Async => (0, 0),
-        _ => (spec.write_quorum as usize, spec.write_quorum_min as usize),
-    };
+    let wanted = standbys_needed(spec);
+    let required = wanted.min(spec.write_quorum_min as usize);
+    let shrinks_after = detection + Duration::from_millis(spec.shrink_after_ms);
     let is_candidate =
         |s: &&Standby<'_>| state.members.get(s.name).is_some_and(|m| m.is_promotable());
     let slowest_needed = standbys.iter().filter(is_candidate).filter_map(|candidate| {
@@ -72,12 +71,18 @@ pub fn failover_forecast(live: &LiveStatus<'_>) -> Option<FailoverForecast> {
             .filter(|s| s.name != candidate.name && state.may_acknowledge(s.name, candidate.name))
             .take(wanted);
         let is_enough = acknowledging.clone().count() >= required;
-        acknowledging.chain([candidate]).max_by_key(|s| s.ready_after).filter(|_| is_enough)
+        // The wait for a standby beyond the minimum is limited.
+        let waits = acknowledging.enumerate().map(|(i, s)| match i < required {
+            true => (s.ready_after, s),
+            false => (s.ready_after.min(shrinks_after), s),
+        });
+        let waits = waits.chain([(candidate.ready_after, candidate)]);
+        waits.max_by_key(|(wait, s)| (*wait, s.replay.cause.is_hold())).filter(|_| is_enough)
     });
-    let limit = slowest_needed.min_by_key(|standby| standby.ready_after)?;
+    let (wait, limit) = slowest_needed.min_by_key(|(wait, s)| (*wait, s.replay.cause.is_hold()))?;
     Some(FailoverForecast {
-        expected: limit.ready_after + PROMOTION_TIME,
-        limited_by: (limit.ready_after > detection || limit.replay.cause.is_hold())
+        expected: wait + PROMOTION_TIME,
+        limited_by: (wait > detection || limit.replay.cause.is_hold())
             .then(|| (limit.name.clone(), limit.replay.clone())),
     })
 }
@@ -105,8 +110,8 @@ mod tests {
     use super::*;
     use crate::fixture::{self, Bench, at_ms, m};
     use crate::member::replay::ReplayCause;
-    use crate::state::ClusterState;
     use crate::state::observation::Observations;
+    use crate::state::{ClusterState, SynchronousMode};
 
     /// Returns the expected seconds and the limiting member, given each standby's seconds of replay.
     fn forecast(
@@ -142,6 +147,9 @@ mod tests {
         assert!(with(&state, 60, 0, 0).is_some_and(|(seconds, _)| seconds < 3));
         state.members.get_mut(&m("d")).unwrap().tags.nofailover = true;
         assert_eq!(with(&state, 60, 0, 0), Some((60, Some(m("b")))));
+        (state.spec.early_takeover, state.spec.write_quorum_min) = (false, 0);
+        state.spec.shrink_after_ms = 10_000;
+        assert_eq!(with(&state, 60, 0, 0), Some((13, Some(m("b")))));
         state.spec.synchronous = SynchronousMode::Async;
         assert_eq!(with(&state, 60, 10, 0), Some((10, Some(m("c")))));
     }
