@@ -22,6 +22,7 @@ use quorate_bench::load::{self, BackgroundLoad};
 use quorate_bench::probe::{self, WriteProbe};
 use quorate_bench::stats::{Series, Table, seconds, write_json};
 use quorate_bench::{FAST_LOGIN_SQL, isolated, log_progress, machine, ms, pause_for, runtime};
+use quorate_harness::production::Scale;
 use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, PrivateNetwork, STEP_TIMEOUT, Status};
 use serde_json::json;
 
@@ -45,6 +46,9 @@ struct Arguments {
     /// Log in with one SCRAM iteration. That leaves more CPU time to the servers.
     #[arg(long)]
     fast_login: bool,
+    /// Measure the cases of a production-like cluster instead, at this percentage of its full size.
+    #[arg(long, value_name = "PERCENT", conflicts_with_all = ["list", "no_load"])]
+    production: Option<u32>,
     /// Only list the cases.
     #[arg(long)]
     list: bool,
@@ -167,6 +171,12 @@ struct CaseResults {
 
 fn main() {
     let arguments = Arguments::parse();
+    if let Some(scale) = arguments.production.map(Scale) {
+        let options =
+            Options { early_failover: !arguments.await_lease, ..Options::shipped_timing() };
+        machine::describe(&[]);
+        return quorate_bench::busy_outage::run(&arguments.cases, &options, scale, arguments.runs);
+    }
     let chosen = |c: &&Case| {
         let is_named = arguments.cases.iter().any(|a| c.name.starts_with(a.as_str()));
         (is_named || arguments.cases.is_empty()) && !(c.load && arguments.no_load)

@@ -8,6 +8,7 @@
 #![allow(clippy::disallowed_methods)]
 
 pub mod baseline;
+pub mod busy_outage;
 pub mod cluster_pair;
 pub mod domain;
 pub mod etcd;

@@ -41,6 +41,8 @@ pub struct Options {
     pub dedicated_controllers: bool,
     /// Lines for `[cluster.parameters]`.
     pub parameters: Vec<String>,
+    pub max_connections: u32,
+    pub shared_buffers_mb: u32,
     /// Whether failsafe has the product's default, instead of being off.
     pub failsafe: bool,
     pub early_failover: bool,
@@ -82,6 +84,8 @@ impl Default for Options {
             witnesses: 0,
             dedicated_controllers: false,
             parameters,
+            max_connections: 60,
+            shared_buffers_mb: 16,
             cluster,
             member,
             failsafe,
@@ -257,8 +261,8 @@ hba = ["host all all 127.0.0.0/8 scram-sha-256", "host all all 10.0.0.0/8 scram-
 {}
 
 [cluster.parameters]
-shared_buffers = "16MB"
-max_connections = 60
+shared_buffers = "{shared_buffers_mb}MB"
+max_connections = {max_connections}
 log_line_prefix = "%m [%p] "
 {}
 "#,
@@ -266,6 +270,8 @@ log_line_prefix = "%m [%p] "
         cluster_lines(options),
         options.parameters.join("\n"),
         timing = timing(options),
+        shared_buffers_mb = options.shared_buffers_mb,
+        max_connections = options.max_connections,
     );
     if i < count {
         let bin_dir = crate::given_bin_dir().filter(|_| options.major.is_none());

@@ -29,6 +29,7 @@ mod node;
 pub mod operator;
 mod oracle;
 pub mod process;
+pub mod production;
 mod programs;
 mod proxy_clients;
 pub mod reaper;

@@ -13,6 +13,7 @@ pub mod witnesses;
 pub use inject::{ActiveFault, inject};
 pub use plan::{Step, Target, Xorshift, plan};
 pub use promotion::{FailingPromotion, install_promotion_hook};
+pub use replay::SlowReplay;
 
 macro_rules! faults {
     ($($name:ident: $text:literal,)*) => {

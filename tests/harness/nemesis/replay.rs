@@ -15,8 +15,24 @@ const RUNNING: Duration = Duration::from_millis(1);
 const CREATE_TABLE: &str = "CREATE TABLE IF NOT EXISTS q_report (n int)";
 
 /// Slows a startup process down until it is dropped.
-pub(super) struct SlowReplay {
+pub struct SlowReplay {
     _stop: mpsc::Sender<()>,
+}
+
+impl SlowReplay {
+    /// Stops the startup process for `pause` after each moment that it has run.
+    pub fn start(standby: &Node, pause: Duration) -> Option<Self> {
+        let startup = *processes_titled(&standby.find_tree()?, &[": startup "]).first()?;
+        let (stop, stopped) = mpsc::channel();
+        std::thread::spawn(move || {
+            while stopped.recv_timeout(RUNNING) == Err(RecvTimeoutError::Timeout) {
+                startup.signal(libc::SIGSTOP);
+                let _ = stopped.recv_timeout(pause);
+                startup.thaw();
+            }
+        });
+        Some(Self { _stop: stop })
+    }
 }
 
 /// Returns the primary, and `node` or else another standby.
@@ -32,18 +48,10 @@ async fn primary_and_standby<'a>(
 /// Slows a standby's replay down, and gives it a backlog.
 pub(super) async fn slow_down(cluster: &Cluster, node: &Node) -> Option<SlowReplay> {
     let (primary, standby) = primary_and_standby(cluster, node).await?;
-    let startup = *processes_titled(&standby.find_tree()?, &[": startup "]).first()?;
-    let (stop, stopped) = mpsc::channel();
-    std::thread::spawn(move || {
-        while stopped.recv_timeout(RUNNING) == Err(RecvTimeoutError::Timeout) {
-            startup.signal(libc::SIGSTOP);
-            let _ = stopped.recv_timeout(STOPPED);
-            startup.thaw();
-        }
-    });
+    let slow = SlowReplay::start(standby, STOPPED)?;
     let load = "INSERT INTO q_report SELECT generate_series(1, 100000)";
     run_as_superuser(primary, &format!("{CREATE_TABLE}; TRUNCATE q_report; {load}")).await?;
-    Some(SlowReplay { _stop: stop })
+    Some(slow)
 }
 
 /// Returns a session on a standby that holds a lock for which replay waits.

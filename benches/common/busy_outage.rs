@@ -1,0 +1,191 @@
+//! Write outages of a production-like cluster whose standbys lag in replay.
+
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use quorate_harness::nemesis::SlowReplay;
+use quorate_harness::production::{DATA_TIMEOUT, ProductionCluster, Scale};
+use quorate_harness::{Conn, Node, Options, PrivateNetwork, poll_until, until};
+
+use crate::probe::{WriteProbe, count_lost_rows};
+use crate::stats::{Series, Table, seconds};
+use crate::{FAST_LOGIN_SQL, isolated, log_progress, ms, pause_for};
+
+/// A slow standby's backlog, and how long it stops after each millisecond of replay.
+const BACKLOG_ROWS: u32 = 1_000_000;
+const REPLAY_PAUSE: Duration = Duration::from_millis(50);
+/// Time for the agents to measure a replay rate.
+const MEASURING_TIME: Duration = Duration::from_secs(4);
+/// Time after a fault in which the synchronous standbys change: more than `shrink_after_ms`.
+const OBSERVATION_TIME: Duration = Duration::from_secs(15);
+
+/// State of replay before the fault.
+#[derive(Debug, Clone, Copy)]
+enum Lag {
+    None,
+    /// A query blocks the first standby.
+    Query,
+    /// A bulk load has just committed.
+    BulkLoad,
+    /// So many standbys slowly replay a backlog.
+    Slow(usize),
+}
+
+/// The faults of a standby affect the last one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    StopStandby,
+    DrainStandby,
+    KillStandby,
+    Switchover,
+    KillPrimary,
+    DropLargePackets,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Case {
+    name: &'static str,
+    members: usize,
+    lag: Lag,
+    fault: Fault,
+}
+
+const CASES: [Case; 10] = [
+    Case { name: "standby-stopped", members: 3, lag: Lag::Query, fault: Fault::StopStandby },
+    Case { name: "standby-drained", members: 3, lag: Lag::Query, fault: Fault::DrainStandby },
+    Case { name: "standby-lost", members: 3, lag: Lag::Query, fault: Fault::KillStandby },
+    Case { name: "switchover-steady", members: 3, lag: Lag::None, fault: Fault::Switchover },
+    Case { name: "switchover-bulk", members: 3, lag: Lag::BulkLoad, fault: Fault::Switchover },
+    Case { name: "host-steady", members: 3, lag: Lag::None, fault: Fault::KillPrimary },
+    Case { name: "host-one-slow", members: 4, lag: Lag::Slow(1), fault: Fault::KillPrimary },
+    Case { name: "host-all-slow", members: 3, lag: Lag::Slow(2), fault: Fault::KillPrimary },
+    Case { name: "only-standby-lost", members: 2, lag: Lag::None, fault: Fault::KillStandby },
+    Case { name: "mtu", members: 3, lag: Lag::None, fault: Fault::DropLargePackets },
+];
+
+struct Measurement {
+    outage_ms: f64,
+    /// The expected failover time just before the primary's host was lost.
+    forecast_ms: Option<f64>,
+}
+
+/// Measures the cases that begin with one of `names`, or all, each run on a new cluster, and prints
+/// a table.
+///
+/// # Panics
+/// A run failed, or an acknowledged row is missing on the primary or the subscriber.
+pub fn run(names: &[String], options: &Options, scale: Scale, runs: usize) {
+    let is_selected =
+        |case: &Case| names.is_empty() || names.iter().any(|name| case.name.starts_with(name));
+    assert!(CASES.iter().any(is_selected), "the cases are {:?}", CASES.map(|case| case.name));
+    let title = format!("Outages with {} tables and {} clients", scale.tables(), scale.clients());
+    let mut table = Table::new(&title, &["case", "median", "maximum", "median forecast"]);
+    let mut failures = Vec::new();
+    for case in CASES.into_iter().filter(is_selected) {
+        let (mut outages, mut forecasts) = (Series(Vec::new()), Series(Vec::new()));
+        for _ in 0..runs {
+            match run_once(case, options, scale) {
+                Ok(measured) => {
+                    outages.0.push(measured.outage_ms);
+                    forecasts.0.extend(measured.forecast_ms);
+                }
+                Err(reason) => failures.push(format!("{}: {reason}", case.name)),
+            }
+        }
+        let [median, maximum, forecast] =
+            [outages.median(), outages.max(), forecasts.median()].map(seconds);
+        table.row(vec![case.name.to_owned(), median, maximum, forecast]);
+    }
+    table.print();
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+fn run_once(case: Case, options: &Options, scale: Scale) -> Result<Measurement, String> {
+    let nodes = case.members.max(3);
+    let options = Options { witnesses: nodes - case.members, ..options.clone() };
+    let (sender, result) = mpsc::channel();
+    isolated(move || {
+        PrivateNetwork::run(nodes, move |network| async move {
+            let fixture = ProductionCluster::start(network, options, scale).await;
+            let _ = sender.send(Box::pin(measure(case, fixture, scale)).await);
+        })
+    })?;
+    result.try_recv().map_err(|error| error.to_string())
+}
+
+async fn measure(case: Case, mut fixture: ProductionCluster, scale: Scale) -> Measurement {
+    let cluster = &fixture.cluster;
+    crate::prepare(cluster).await;
+    let (primary, standbys) = (cluster.primary().await, cluster.standbys().await);
+    cluster.superuser(primary.index).await.must(FAST_LOGIN_SQL).await;
+    let probe = WriteProbe::start(cluster.endpoints(), 1);
+    await_writes(&probe).await;
+    let lag = create_lag(case.lag, &fixture, primary, &standbys, scale).await;
+    let status = until("the leader responds", DATA_TIMEOUT, || cluster.status()).await;
+    let forecast = &status.cluster()["failover_forecast"];
+
+    let (started, standby) = (Instant::now(), standbys[standbys.len() - 1]);
+    match case.fault {
+        Fault::StopStandby => standby.stop().await,
+        Fault::DrainStandby => {
+            cluster.must(&["node", "drain", &standby.name]).await;
+        }
+        Fault::KillStandby => standby.kill_everything().await,
+        Fault::Switchover => {
+            cluster.must(&["switchover", "--yes"]).await;
+        }
+        Fault::KillPrimary => primary.kill_everything().await,
+        Fault::DropLargePackets => {
+            cluster.network().drop_large_packets(primary.index).expect("iptables")
+        }
+    }
+    pause_for(OBSERVATION_TIME).await;
+    await_writes(&probe).await;
+    let outage_ms = ms(probe.longest_gap(started).expect("rows were acknowledged").length());
+    log_progress(&format!("{}: {} ({})", case.name, seconds(outage_ms), forecast["summary"]));
+
+    drop(lag);
+    cluster.nodes.iter().for_each(|node| cluster.network().heal(node.index));
+    let rows = probe.stop().await;
+    let conn = cluster.superuser(cluster.primary().await.index).await;
+    assert_eq!(count_lost_rows(&rows, &conn).await, 0, "acknowledged rows were lost");
+    fixture.verify_subscriber(&conn).await;
+    let forecast_ms = forecast["expected_ms"].as_f64().filter(|_| case.fault == Fault::KillPrimary);
+    Measurement { outage_ms, forecast_ms }
+}
+
+async fn await_writes(probe: &WriteProbe) {
+    let wanted = probe.acknowledged() + 20;
+    poll_until("rows are acknowledged", DATA_TIMEOUT, || {
+        (probe.acknowledged() >= wanted).then_some(())
+    })
+    .await;
+}
+
+/// Makes standbys lag until the result is dropped.
+async fn create_lag(
+    lag: Lag,
+    fixture: &ProductionCluster,
+    primary: &Node,
+    standbys: &[&Node],
+    scale: Scale,
+) -> (Option<Conn>, Vec<SlowReplay>) {
+    let (mut reader, mut slow) = (None, Vec::new());
+    match lag {
+        Lag::None => {}
+        Lag::BulkLoad => fixture.bulk_load(primary, scale.bulk_rows()).await,
+        Lag::Query => {
+            let conn = reader.insert(fixture.cluster.superuser(standbys[0].index).await);
+            conn.must("BEGIN; SELECT FROM staging LIMIT 1").await;
+            fixture.bulk_load(primary, 1).await;
+        }
+        Lag::Slow(count) => {
+            let slow_down =
+                |node: &&Node| SlowReplay::start(node, REPLAY_PAUSE).expect("the standby runs");
+            slow.extend(standbys[..count].iter().map(slow_down));
+            fixture.bulk_load(primary, BACKLOG_ROWS).await;
+            pause_for(MEASURING_TIME).await;
+        }
+    }
+    (reader, slow)
+}

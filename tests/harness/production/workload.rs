@@ -1,0 +1,61 @@
+//! The clients of a production-like cluster. All of them reconnect after an error.
+
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_postgres::Config;
+
+use super::{DATA_TIMEOUT, ROWS_PER_TABLE, Scale};
+use crate::config::POOL_PORT;
+use crate::{Cluster, Conn, Endpoint, Node, STEP_TIMEOUT, application};
+
+const ORDER_INTERVAL: Duration = Duration::from_secs(1);
+const BULK_INTERVAL: Duration = Duration::from_secs(60);
+const REPORT_SQL: &str =
+    "BEGIN ISOLATION LEVEL REPEATABLE READ; TABLE total_0; SELECT pg_sleep(120); COMMIT";
+
+pub(super) fn bulk_sql(rows: u32) -> String {
+    format!("TRUNCATE staging; INSERT INTO staging SELECT generate_series(1, {rows})")
+}
+
+pub(super) fn start(cluster: &Cluster, reporting: &Node, scale: Scale) -> JoinSet<()> {
+    let mut tasks = JoinSet::new();
+    let pool = |node: &Node| Endpoint { host: node.host.clone(), port: POOL_PORT };
+    let mut pools: Vec<Endpoint> = cluster.nodes.iter().map(pool).collect();
+    for client in 0..scale.clients() {
+        pools.rotate_left(1);
+        let order = move |round: u32| {
+            let table = (client + round) % scale.tables();
+            format!("SELECT place_order_{table}(ceil(random() * {ROWS_PER_TABLE})::int)")
+        };
+        let orders = repeat(application(&pools, false), ORDER_INTERVAL, STEP_TIMEOUT, order);
+        tasks.spawn(async move {
+            sleep(ORDER_INTERVAL * client / scale.clients()).await;
+            orders.await;
+        });
+    }
+    let bulk = move |_| bulk_sql(scale.bulk_rows());
+    tasks.spawn(repeat(application(&pools, false), BULK_INTERVAL, DATA_TIMEOUT, bulk));
+    let mut reader = application(&[reporting.sql()], false);
+    reader.application_name("report");
+    tasks.spawn(repeat(reader, ORDER_INTERVAL, DATA_TIMEOUT, |_| REPORT_SQL.to_owned()));
+    tasks
+}
+
+async fn repeat(config: Config, interval: Duration, limit: Duration, sql: impl Fn(u32) -> String) {
+    let mut open: Option<Conn> = None;
+    for round in 0.. {
+        sleep(interval).await;
+        let (kept, statement) = (open.take(), sql(round));
+        let attempt = async {
+            let conn = match kept {
+                Some(conn) => conn,
+                None => Conn::open(&config).await.ok()?,
+            };
+            conn.rows(&statement).await.ok()?;
+            Some(conn)
+        };
+        open = timeout(limit, attempt).await.ok().flatten();
+    }
+}
