@@ -65,7 +65,7 @@ async fn start(dirs: &[tempfile::TempDir], encrypted: bool) -> Vec<RaftHandle<Rt
         let clock = Arc::new(BootClock);
         let node = quorate_raft::open::<Rt, _>(options, engine, transport, clock).await;
         let node = node.expect("open the Raft node");
-        let services = Routes::new(raft::server(node.service()));
+        let services = Routes::new(raft::server(None, node.service()));
         drop(Rt::spawn(quorate_net::serve(listener, services, identity.clone(), pending())));
         starting.push(Rt::spawn(node.start()));
     }

@@ -28,6 +28,7 @@ const ALARMS: &[AlarmCode] = &[
     AlarmCode::SpaceCritical,
     AlarmCode::ControllerDown,
     AlarmCode::PortTaken,
+    AlarmCode::NodeCopy,
     AlarmCode::StartsByItself,
     AlarmCode::StartStuck,
     AlarmCode::Credentials,

@@ -9,6 +9,7 @@ pub(crate) mod drain;
 pub(crate) mod jobs;
 pub(crate) mod logs;
 pub(crate) mod membership;
+pub(crate) mod move_node;
 pub(crate) mod nodes;
 pub(crate) mod operations;
 pub(crate) mod spec;

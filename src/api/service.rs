@@ -376,6 +376,13 @@ impl ControlPlane for Api {
         Ok(Response::new(self.operations.remove_node(request.into_inner()).await?))
     }
 
+    async fn move_node(
+        &self,
+        request: Request<v1::MoveNodeRequest>,
+    ) -> Result<Response<v1::MoveNodeResponse>, Status> {
+        Ok(Response::new(self.operations.move_node(request.into_inner()).await?))
+    }
+
     async fn drain_node(
         &self,
         request: Request<v1::DrainNodeRequest>,

@@ -110,6 +110,10 @@ pub trait NodeSource: Send + Sync + 'static {
     fn read_logs(&self, _of: LogFilter) -> Result<Box<dyn LogReader>, String> {
         Err("this node does not serve logs".to_owned())
     }
+    /// Authorizes the move of this node's controller to its configured address, without a leader.
+    fn force_move(&self) -> Result<(), ProposeError> {
+        Err(ProposeError::Unavailable { why: "this node has no controller".to_owned() })
+    }
     /// Proposes a node membership command and waits until it is applied.
     async fn propose_nodes(&self, _command: NodesCommand) -> Result<CommandReply, ProposeError> {
         Err(ProposeError::Unavailable { why: "this node cannot add or remove nodes".to_owned() })

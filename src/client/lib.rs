@@ -503,6 +503,14 @@ impl Client {
         self.ask(false, &request, |mut c, request| async move { c.add_node(request).await }).await
     }
 
+    /// Gives a node's identity to the machine at another address.
+    pub async fn move_node(
+        &mut self,
+        request: v1::MoveNodeRequest,
+    ) -> Result<v1::MoveNodeResponse, Error> {
+        self.ask(true, &request, |mut c, request| async move { c.move_node(request).await }).await
+    }
+
     /// Drains a node. Its primaries move after the response; see [`Self::list_nodes`].
     pub async fn drain_node(
         &mut self,

@@ -8,6 +8,7 @@ pub mod failsafe;
 pub mod flushed;
 pub mod lease;
 pub mod lineage;
+pub mod machine;
 pub mod overload;
 pub mod primary_probe;
 pub mod sync_config;

@@ -253,6 +253,7 @@ rules! {
     "node.no-members" =>
         Refused "remove its members first with `hactl member remove NAME`, or use --force if the \
              node is permanently lost";
+    "node.move-stopped" => Refused "run `systemctl stop quorate-members quorate` on the machine at the old address";
     "node.force-dead-only" => Refused "remove its members and omit --force, or shut the node down permanently first";
     "node.majority" =>
         Refused "start the unreachable controllers, or remove those that are permanently lost with \

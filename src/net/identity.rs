@@ -24,6 +24,9 @@ use crate::{AUTHORIZATION_HEADER, Error, FORWARD_TO_HEADER, PeerInfo, PeerTransp
 const CONTROL_PLANE_HEADER: &str = "quorate-control-plane";
 /// gRPC metadata key for the secret token with which nodes authenticate to each other.
 const TOKEN_HEADER: &str = "quorate-token";
+/// gRPC metadata key for the JSON with which a daemon identifies its machine. Other programs send
+/// `null`, and earlier releases nothing.
+pub const MACHINE_HEADER: &str = "quorate-machine";
 /// Error message for a node that uses plaintext when TLS is required.
 const PLAINTEXT_REJECTED: &str = "this control plane requires encryption between nodes: the caller runs an older version, or \
      something in the network interferes with TLS";
@@ -43,6 +46,7 @@ const RETIRED_SECRET_GRACE: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 pub struct NodeIdentity {
     control_plane: MetadataValue<Ascii>,
+    machine: MetadataValue<Ascii>,
     credentials: Arc<RwLock<NodeCredentials>>,
     tls_policy: Arc<TlsPolicy>,
     peer_secrets: Arc<PeerSecrets>,
@@ -110,6 +114,7 @@ impl NodeIdentity {
         let credentials = Arc::new(RwLock::new(credentials));
         Ok(Self {
             control_plane,
+            machine: MetadataValue::from_static("null"),
             credentials,
             tls_policy: Arc::default(),
             peer_secrets: Arc::default(),
@@ -122,6 +127,20 @@ impl NodeIdentity {
     pub fn with_certificates(self, keys: NodeCertificates) -> Self {
         self.credentials.write_unpoisoned().certificates = Some(keys);
         self
+    }
+
+    /// Sets the value of [`MACHINE_HEADER`].
+    ///
+    /// # Errors
+    /// Fails if it is not valid gRPC metadata.
+    pub fn with_machine(self, machine: &str) -> Result<Self, Error> {
+        let machine = machine.parse().map_err(|_| Error::Identity { what: "node's address" })?;
+        Ok(Self { machine, ..self })
+    }
+
+    /// Returns the value of [`MACHINE_HEADER`].
+    pub fn machine(&self) -> MetadataValue<Ascii> {
+        self.machine.clone()
     }
 
     /// Replaces the presented and accepted credentials with those of `other`. Connections are
@@ -339,6 +358,7 @@ impl Interceptor for CallerCredentials {
         match self {
             CallerCredentials::Node(identity) => {
                 metadata.insert(CONTROL_PLANE_HEADER, identity.control_plane.clone());
+                metadata.insert(MACHINE_HEADER, identity.machine());
                 // Send the oldest token, because a node of an older version knows only the previous
                 // secret.
                 let token = identity

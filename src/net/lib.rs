@@ -30,7 +30,7 @@ mod tls_policy;
 pub use channel_pool::{ChannelId, ChannelPool};
 pub use custom_certificate::CustomCertificate;
 pub use dial::{Channel, DialOptions, SOCKET, connect, dial, root_cause, validate_address};
-pub use identity::{CallerCredentials, Holder, NodeIdentity};
+pub use identity::{CallerCredentials, Holder, MACHINE_HEADER, NodeIdentity};
 pub use node_certificates::{CaSeed, NodeCertificates};
 pub use open_call::OpenCall;
 pub use peer::{AUTHORIZATION_HEADER, FORWARD_TO_HEADER, PeerInfo, PeerTransport};

@@ -16,6 +16,7 @@ use tokio::task::JoinHandle;
 
 use crate::controller::cache::{ControllerCache, load_cached_controllers};
 use crate::rpc::agent_client::GrpcTransport;
+use crate::rpc::gate::OwnRefusal;
 use crate::rpc::package::{self, LocalDatabases};
 use crate::security::secret;
 use crate::view::AgentAccessors;
@@ -52,13 +53,14 @@ pub(super) async fn start(
     clock: Arc<BootClock>,
     (stopping, node_alarms): (Receiver<bool>, Receiver<Vec<Alarm>>),
     controller_cache: ControllerCache,
+    refusal: OwnRefusal,
 ) -> Result<AgentHandles, Error> {
     if !config.has_role(Role::Agent) || config.members.is_empty() {
         return Ok(AgentHandles::default());
     }
     let (members, keyrings) = open_members(config, secrets, identity).await?;
     let databases = members.iter().map(|(_, database)| Arc::downgrade(database)).collect();
-    let transport = GrpcTransport::new(identity.clone(), dial_options());
+    let transport = GrpcTransport::new(identity.clone(), dial_options()).reporting_to(refusal);
     let addresses = controllers_nearest_first(config, &load_cached_controllers(config));
     let client = quorate_agent_rpc::RpcClient::new(Arc::new(transport), addresses);
     tokio::spawn(controller_cache.sync_from_agent(client.reported_controllers()));

@@ -35,6 +35,7 @@ use tracing::{error, info, warn};
 use crate::alarms::NodeAlarms;
 use crate::controller::cache::{ControllerCache, load_cached_controllers};
 use crate::lifecycle::shutdown::wait_for_shutdown;
+use crate::rpc::gate::MachineGate;
 use crate::rpc::server::ControllerSlots;
 use crate::view::RunningController;
 use crate::{Error, Raft, dial_options};
@@ -57,6 +58,9 @@ const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const LOW_SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A disk space check that takes longer than this indicates a hung disk.
 const DISK_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a controller listens for an existing Raft group before it founds one alone. Leaders and
+/// candidates retry a member about twice a second.
+const FOUNDING_DELAY: Duration = Duration::from_millis(1500);
 
 const MIB: u64 = 1 << 20;
 
@@ -78,6 +82,7 @@ pub(super) struct ControllerRunner {
     pub(super) controller_cache: ControllerCache,
     /// The status reports that proxies have sent to this node.
     pub(super) proxies: Arc<ProxyRegistry>,
+    pub(super) gate: Arc<MachineGate>,
 }
 
 /// Why the controller stopped participating in the Raft group: shutdown or failure.
@@ -167,7 +172,10 @@ impl ControllerRunner {
         let opened = tokio::select! {
             biased;
             () = self.shutdown_requested() => return RunOutcome::Shutdown,
-            opened = open_store(dir) => opened,
+            opened = async {
+                self.listen_before_founding(dir).await?;
+                open_store(dir).await
+            } => opened,
         };
         let engine = match opened {
             Ok(engine) => engine,
@@ -192,6 +200,7 @@ impl ControllerRunner {
                 let error = tokio::select! {
                     biased;
                     reason = raft.wait_for_fatal() => Some(Error::Core(reason)),
+                    error = second_group(&self.gate.other_group) => Some(error),
                     () = raft.wait_for_removal() => Some(Error::Removed {
                         name: self.config.node.name.to_string(),
                         id: self.node_id,
@@ -228,6 +237,20 @@ impl ControllerRunner {
         }
     }
 
+    /// Keeps a controller that has lost its data directory, and whose file lists no other
+    /// controller, from founding a second Raft group. It has no one to ask, but the group calls it.
+    async fn listen_before_founding(&self, dir: &Path) -> Result<(), Error> {
+        let store = dir.to_owned();
+        let is_founding = self.config.controllers.len() == 1
+            && !self.config.raft.join
+            && spawn_blocking(move || KvRocks::is_absent(&store)).await.unwrap_or(false);
+        if !is_founding {
+            return Ok(());
+        }
+        let called = tokio::time::timeout(FOUNDING_DELAY, second_group(&self.gate.early_caller));
+        called.await.map_or(Ok(()), Err)
+    }
+
     async fn start(
         &self,
         engine: &Arc<KvRocks>,
@@ -254,7 +277,8 @@ impl ControllerRunner {
         options.is_heartbeat_fixed = config.raft.is_heartbeat_set;
         options.election_min = Duration::from_millis(config.raft.election_min_ms);
         options.election_max = Duration::from_millis(config.raft.election_max_ms);
-        let peers = crate::rpc::raft::GrpcTransport::new(self.identity.clone(), dial_options());
+        let peers = crate::rpc::raft::GrpcTransport::new(self.identity.clone(), dial_options())
+            .with_gate(self.gate.clone());
         let clock = self.clock.clone();
         let starting =
             quorate_raft::open::<BootRuntime, _>(options, engine.clone(), peers, clock.clone())
@@ -263,7 +287,11 @@ impl ControllerRunner {
         slots.peers.set(Some(starting.service()));
         let raft = starting.start().await?;
         let memory = Arc::new(LeaderMemory::default());
-        slots.set_controller(Ok(RunningController { raft: raft.clone(), memory: memory.clone() }));
+        slots.set_controller(Ok(RunningController {
+            raft: raft.clone(),
+            memory: memory.clone(),
+            refused: self.gate.refusals.lasting.subscribe(),
+        }));
         let own = config.controllers.iter().find(|c| c.id == self.node_id);
         let (proxies, now) = (self.proxies.clone(), clock.clone());
         let awaited: quorate_controller::AwaitedProxies =
@@ -370,6 +398,12 @@ fn space_alarm(dir: &Path, store: &StoreSpace, shared: bool) -> Option<Alarm> {
         dir.display()
     );
     Some(Alarm::with_subject(code, dir.display().to_string(), text))
+}
+
+/// Waits until `caller` names a controller of an existing Raft group.
+async fn second_group(caller: &quorate_host::watch::Sender<Option<u64>>) -> Error {
+    let peer = caller.subscribe().wait_for(Option::is_some).await;
+    Error::SecondGroup { peer: peer.ok().flatten().unwrap_or_default() }
 }
 
 /// Opens the Raft store on a blocking thread, so that a slow disk delays nothing else.

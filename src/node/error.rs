@@ -45,6 +45,17 @@ pub enum Error {
     /// The Raft consensus task stopped with a fatal error, so the daemon must be restarted.
     #[error("{0}; hanode is exiting and must be restarted")]
     Core(quorate_raft::FatalReason),
+    #[error("could not generate a random number: {0}")]
+    Random(getrandom::Error),
+    /// Another machine has taken over this node's identity.
+    #[error("stopped this machine's members: {0}")]
+    Replaced(String),
+    #[error(
+        "controller {peer} counts this node as a member of an existing Raft group, which \
+         node.data_dir does not know: its disk was wiped or reverted. Remove this node with `hactl \
+         node remove` on another node, and add the host again with `hactl node add`"
+    )]
+    SecondGroup { peer: u64 },
     /// A task of the agent exited.
     #[error("the agent exited; hanode must be restarted")]
     Agent,
@@ -73,12 +84,13 @@ impl Error {
 
     /// Checks whether this error means that the Raft store can never participate in the group
     /// again: the operator retired it, or recovered the control plane from a lost majority as a new
-    /// Raft group (a newer generation).
+    /// Raft group (a newer generation), or the store does not know the group.
     pub(super) fn is_permanent(&self) -> bool {
         use quorate_raft::{FatalReason, IdentityError, StartError};
         matches!(
             self,
             Error::Core(FatalReason::Superseded { .. })
+                | Error::SecondGroup { .. }
                 | Error::Raft(StartError::Identity(
                     IdentityError::Retired | IdentityError::Superseded { .. }
                 ))

@@ -48,6 +48,7 @@ pub use crate::lifecycle::locale_check::check_locales;
 use crate::lifecycle::startup::NodeContext;
 pub use crate::lifecycle::{container, join, stop};
 use crate::lifecycle::{preflight, shutdown, startup};
+use crate::rpc::gate::{self, MachineGate, OwnRefusal};
 use crate::rpc::server::ControllerSlots;
 use crate::security::secret;
 use crate::telemetry::{Journal, JournalFile};
@@ -65,6 +66,8 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     // Take the inherited descriptors before a child process could inherit them too.
     let inherited_fds = StoredFds::from_env();
     let (secrets, identity) = preflight::prepare(&config)?;
+    let (claim, identity) = gate::identify(&config, identity)?;
+    let refusal = OwnRefusal::default();
     // Install the handler before locking, because `hanode stop` signals the lock's holder. Without
     // a handler, SIGINT would kill the daemon and leave PostgreSQL to be killed instead of shut
     // down.
@@ -96,7 +99,8 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     let controller_cache = ControllerCache::new(&config);
     let (channels, cache) = ((stopping, node_alarms), controller_cache.clone());
     let AgentHandles { task: agent, handover, promises, accessors, keyrings, client, databases } =
-        agent::start(&config, &secrets, &identity, clock.clone(), channels, cache).await?;
+        agent::start(&config, &secrets, &identity, clock.clone(), channels, cache, refusal.clone())
+            .await?;
     let reason = match node_id {
         Some(_) => controller::WAITING_MESSAGE,
         None => "this node has no controller",
@@ -105,6 +109,8 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     service_slots.agent_client.set(client);
     let primaries = isolation::start(&config, accessors.clone());
     let view = startup::start_view(&config, clock.clone(), &service_slots, accessors);
+    let replaced = refusal.clone().until_replaced(view.clone());
+    let gate = MachineGate::new(&config, (claim, refusal), &identity, &service_slots);
 
     let node = NodeContext {
         config: &config,
@@ -125,7 +131,7 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     node.start_http(&source, inherited_fds, primaries);
     node.start_certificate_reload();
     node.start_secret_manager(keyrings, secrets);
-    node.start_grpc(source, promises, listener, socket)?;
+    node.start_grpc(source, gate.clone(), promises, listener, socket)?;
     let mut controller = node_id.map(|node_id| {
         tokio::spawn(controller::announce::announce_to_agents(view.clone(), identity.clone()));
         let runner = ControllerRunner {
@@ -138,6 +144,7 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
             shutting_down,
             controller_cache,
             proxies,
+            gate,
         };
         startup::start_controller(runner, view)
     });
@@ -148,7 +155,8 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     let watchdog = startup::notify_ready(&config, manager.clone());
 
     let outcome =
-        shutdown::supervise(&mut controller, agent, handover, stop, &manager, signals).await;
+        shutdown::supervise(&mut controller, agent, handover, stop, &manager, signals, replaced)
+            .await;
     shutdown.send_replace(true);
     shutdown::wait_for_controller(controller).await;
     if stop_all.get() {

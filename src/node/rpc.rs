@@ -3,6 +3,7 @@
 
 pub mod agent_client;
 pub mod agent_server;
+pub mod gate;
 pub(crate) mod package;
 pub mod raft;
 mod renewal_client;

@@ -11,6 +11,7 @@ use std::time::Duration;
 use quorate_config::Config;
 use quorate_controller::LeaderMemory;
 use quorate_domain::ControlState;
+use quorate_domain::protocol::machine::RefusedMachine;
 use quorate_domain::state::cow::CowArc;
 use quorate_domain::status::cluster_views::{ClusterViews, ObservationVersions};
 use quorate_domain::status::view::{
@@ -36,6 +37,7 @@ const VIEW_AGE_MAX: Duration = Duration::from_millis(100);
 pub(super) struct RunningController {
     pub(super) raft: Raft,
     pub(super) memory: Arc<LeaderMemory>,
+    pub(super) refused: watch::Receiver<Vec<RefusedMachine>>,
 }
 
 /// The running controller, or the reason why there is none.
@@ -269,6 +271,7 @@ impl<C: Clock> ViewBuilder<C> {
             learners: metrics.map(|n| controller_infos(n, &n.learners, leader)).unwrap_or_default(),
             controller_zones: self.zones.get(),
             reachable: raft.map(|raft| raft.reachable()).unwrap_or_default(),
+            refused_machines: controller.as_ref().map(|c| c.refused.get()).unwrap_or_default(),
             append_latency: metrics.map(|n| n.append_latency).unwrap_or_default(),
             commit_latency: metrics.map(|n| n.commit_latency).unwrap_or_default(),
             group: raft.and_then(|raft| raft.group()).map(|(group, _)| group),

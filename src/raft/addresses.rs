@@ -1,7 +1,7 @@
 //! Decides at which address this controller contacts each peer.
 //!
 //! The first of these applies:
-//! 1. an address that the peer has announced and this controller has verified,
+//! 1. an address that the peer has announced with an operator's consent, once it is verified,
 //! 2. a move recorded in the replicated state,
 //! 3. the configuration file,
 //! 4. the Raft membership.
@@ -12,15 +12,17 @@
 mod moves;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
+use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_host::watch;
 use quorate_types::lock::MutexExt as _;
 
 pub(crate) use moves::{Announcer, announcer};
 
 use crate::storage::state_machine::AppliedState;
-use crate::transport::wire::StoreId;
+use crate::transport::wire::{MoveConsent, StoreId};
 use crate::types::Peer;
 
 /// The addresses of the controllers. Clones share them.
@@ -33,6 +35,8 @@ struct Inner {
     applied: OnceLock<watch::Receiver<Arc<AppliedState>>>,
     claims: Mutex<BTreeMap<u64, AddressClaim>>,
     verified: Mutex<BTreeMap<u64, VerifiedAddress>>,
+    /// Whether an operator has forced this controller's move, and it is not recorded yet.
+    is_forced: AtomicBool,
     /// Signals each claim and each verified address.
     changes: watch::Sender<()>,
 }
@@ -42,6 +46,8 @@ struct Inner {
 struct AddressClaim {
     address: String,
     store: StoreId,
+    /// Whether the peer has applied a move that this controller has not.
+    is_committed: bool,
     /// Whether it was announced again since it was last checked.
     is_pending: bool,
     /// Why it failed its last check.
@@ -58,7 +64,8 @@ impl AddressBook {
     pub(crate) fn new(own_id: u64, configured: BTreeMap<u64, Peer>) -> Self {
         let (claims, verified) = (Mutex::default(), Mutex::default());
         let (applied, changes) = (OnceLock::new(), watch::Sender::new(()));
-        Self(Arc::new(Inner { own_id, configured, applied, claims, verified, changes }))
+        let is_forced = AtomicBool::new(false);
+        Self(Arc::new(Inner { own_id, is_forced, configured, applied, claims, verified, changes }))
     }
 
     /// Starts using the moves in the applied state.
@@ -98,12 +105,63 @@ impl AddressBook {
         self.0.applied.get()?.get().state.nodes.moved.get(&id).cloned()
     }
 
-    /// Notes an announced address for verification. Returns the reason if it was refused before.
-    pub(crate) fn claim(&self, id: u64, store: &StoreId, address: String) -> Option<String> {
+    fn is_forced(&self) -> bool {
+        self.0.is_forced.load(Ordering::Acquire)
+    }
+
+    fn set_forced(&self, is_forced: bool) {
+        if self.0.is_forced.swap(is_forced, Ordering::AcqRel) != is_forced {
+            self.0.changes.send_replace(());
+        }
+    }
+
+    /// Like [`Self::accepted`], but includes this controller's own forced move.
+    pub(crate) fn authorized(&self, id: u64) -> Option<String> {
+        match id == self.0.own_id && self.is_forced() {
+            true => Some(self.own_address()),
+            false => self.accepted(id),
+        }
+    }
+
+    fn own_consent(&self) -> Option<MoveConsent> {
+        if self.is_forced() {
+            return Some(MoveConsent::Forced);
+        }
+        let applied = self.0.applied.get()?.get();
+        let nodes = &applied.state.nodes;
+        (*nodes.moved.get(&self.0.own_id)? == self.own_address())
+            .then_some(MoveConsent::Recorded { next_event: nodes.next_event })
+    }
+
+    /// Notes an announced address for verification, if an operator has authorized it. Returns the
+    /// reason if it was refused before.
+    pub(crate) fn claim(
+        &self,
+        id: u64,
+        store: &StoreId,
+        address: String,
+        consent: Option<MoveConsent>,
+    ) -> Option<String> {
+        let state = self.0.applied.get()?.get().state.clone();
+        let is_committed = matches!(
+            consent,
+            Some(MoveConsent::Recorded { next_event }) if next_event > state.nodes.next_event
+        );
+        let is_unchanged = self.accepted(id).is_none()
+            && state.nodes.members.get(&id).is_some_and(|member| member.address == address);
+        // Before moves can be recorded, an operator moves a controller by editing every file.
+        let is_listed = state.level < FeatureLevel::THIRD
+            && self.0.configured.get(&id).is_some_and(|peer| peer.address == address);
+        if !(is_committed || is_unchanged || is_listed || consent == Some(MoveConsent::Forced)) {
+            return None;
+        }
         let mut claims = self.0.claims.lock_unpoisoned();
         let refusal = claims.remove(&id).filter(|c| c.address == address).and_then(|c| c.refusal);
         let (store, is_pending) = (store.clone(), true);
-        claims.insert(id, AddressClaim { address, store, is_pending, refusal: refusal.clone() });
+        claims.insert(
+            id,
+            AddressClaim { address, store, is_committed, is_pending, refusal: refusal.clone() },
+        );
         self.0.changes.send_replace(());
         refusal
     }

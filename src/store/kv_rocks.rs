@@ -44,6 +44,11 @@ pub struct KvRocks {
 }
 
 impl KvRocks {
+    /// Whether `dir` is known to contain no database.
+    pub fn is_absent(dir: &Path) -> bool {
+        dir.join("CURRENT").try_exists().is_ok_and(|exists| !exists)
+    }
+
     /// Opens or creates the database in `dir`. Blocks on the disk, so call it before starting other
     /// work.
     ///

@@ -56,6 +56,7 @@ async fn start_node(identity: &NodeIdentity) -> String {
         quorate_controller::ControllerService<quorate_raft::RaftHandle<BootRuntime>, BootClock>,
     >::default();
     let services = Routes::new(quorate_node::rpc::agent_server::server(
+        None,
         agents,
         None,
         quorate_net::ServiceSlot::default(),

@@ -829,7 +829,7 @@ fn group_works_over_grpc_on_rocksdb_and_refuses_untrusted_peers() {
             let clock = Arc::new(BootClock);
             let node =
                 quorate_raft::open::<Rt, _>(options, engine, transport, clock).await.unwrap();
-            let services = Routes::new(raft::server(node.service()));
+            let services = Routes::new(raft::server(None, node.service()));
             drop(Rt::spawn(quorate_net::serve(listener, services, identity.clone(), pending())));
             starting.push(Rt::spawn(node.start()));
         }

@@ -30,10 +30,12 @@ fn serve(listener: Listener, identity: &NodeIdentity) {
     let agents = ServiceSlot::<
         quorate_controller::ControllerService<quorate_raft::RaftHandle<BootRuntime>, BootClock>,
     >::default();
-    let services = Routes::new(quorate_node::rpc::raft::server(ServiceSlot::<
-        quorate_raft::RaftService<Rt>,
-    >::default()))
+    let services = Routes::new(quorate_node::rpc::raft::server(
+        None,
+        ServiceSlot::<quorate_raft::RaftService<Rt>>::default(),
+    ))
     .add_service(quorate_node::rpc::agent_server::server(
+        None,
         agents,
         None,
         quorate_net::ServiceSlot::default(),

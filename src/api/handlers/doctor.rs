@@ -138,7 +138,8 @@ impl DoctorSnapshot {
 
     /// Returns the `hactl doctor` findings about the controllers.
     pub(crate) fn controller_findings(&self) -> Vec<v1::Diagnosis> {
-        doctor::check_controllers(&self.voters).iter().map(|d| diagnosis("", d)).collect()
+        let refused = self.view.refused_machines.iter().map(doctor::check_refused_machine);
+        refused.chain(doctor::check_controllers(&self.voters)).map(|d| diagnosis("", &d)).collect()
     }
 
     /// Returns the problems that the leader's planning loop found for a cluster in its last pass.

@@ -62,6 +62,8 @@ pub enum NodeError {
     /// A forced removal was requested for a live node.
     #[error("node {name} is still reachable: only a dead node can be removed by force")]
     Alive { name: String },
+    #[error("cannot move node {name}: it is still running at its old address")]
+    NotStopped { name: String },
     /// After the node's removal, the reachable Raft voters would no longer be a majority.
     #[error(
         "removing node {name} would leave the control plane without a majority: {reachable} of \
@@ -95,6 +97,7 @@ impl NodeError {
             Self::NotLeaving { .. } => rule!("node.leaving"),
             Self::HasMembers { .. } => rule!("node.no-members"),
             Self::Alive { .. } => rule!("node.force-dead-only"),
+            Self::NotStopped { .. } => rule!("node.move-stopped"),
             Self::Majority { .. } => rule!("node.majority"),
             Self::SecretRotating => rule!("node.one-secret"),
             Self::Unreachable { .. } => rule!("node.all-answer"),
@@ -115,7 +118,7 @@ fn members_by_node(state: &ControlState) -> BTreeMap<String, Vec<String>> {
 
 /// Returns the time since the leader last heard from a voter or one of its members, or `None` if the
 /// node counts as dead.
-fn last_contact(view: &NodeView, node: &str) -> Option<Duration> {
+pub(super) fn last_contact(view: &NodeView, node: &str) -> Option<Duration> {
     let voter = view.controllers.iter().find(|c| c.name == node && view.reachable.contains(&c.id));
     let report_ages = view.state.clusters.iter().flat_map(|(cluster, c)| {
         let own = c.members.iter().filter(move |(_, m)| m.node.as_str() == node);
@@ -146,7 +149,7 @@ pub(super) fn parse_node_name(name: &str) -> Result<NodeName, Error> {
     NodeName::new(name).map_err(|e| request::field_error("name", e))
 }
 
-fn parse_address(text: &str) -> Result<String, Error> {
+pub(super) fn parse_address(text: &str) -> Result<String, Error> {
     let plain =
         |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '[' | ']');
     let fits = text.len() <= ADDRESS_BYTES_MAX && text.chars().all(plain);
@@ -258,6 +261,7 @@ impl Operations {
                 members,
                 change: change.to_owned(),
                 drain: None,
+                moved_to: Some(nodes.moved.get(&c.id).cloned().unwrap_or_default()),
             });
         }
         if let Some(NodeChange::Add { id, name, address, .. }) = &nodes.change
@@ -299,7 +303,11 @@ impl Operations {
             return Err(Rejection::Nodes(taken).into());
         }
         let (id, expires_at) = match state.nodes.change.as_ref().and_then(same) {
-            _ if request.agent_only => (0, expires_at),
+            _ if request.agent_only => {
+                // The new host may replace a lost one, whose members are still registered.
+                self.record_move(&name, &address, by).await?;
+                (0, expires_at)
+            }
             Some(known) => known,
             None => {
                 let view = self.source.view();
@@ -378,7 +386,7 @@ impl Operations {
 
     /// Waits until a node is heard from again or counts as dead. One that was powered off a moment
     /// ago is neither.
-    async fn await_liveness(&self, node: &str) -> Result<(), Error> {
+    pub(super) async fn await_liveness(&self, node: &str) -> Result<(), Error> {
         self.confirmed_state().await?;
         let started = self.source.view().now;
         let is_known = || {

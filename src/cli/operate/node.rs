@@ -1,6 +1,7 @@
 //! `hactl node`: lists, adds, drains and removes the nodes of the control plane.
 
 mod hba;
+mod move_node;
 mod settings;
 mod sync_config;
 
@@ -44,6 +45,8 @@ enum NodeCommand {
     Add(Box<AddArgs>),
     /// Remove a controller permanently. Its node ID is never reused
     Remove(RemoveArgs),
+    /// Give a node a new address. The machine at its old address is refused from then on
+    Move(move_node::MoveArgs),
     /// Write the current controllers into hanode.toml and hactl.toml on this host
     SyncConfig(sync_config::SyncConfigArgs),
     /// Move all primaries and Raft leadership off a node and keep them off, for maintenance
@@ -150,6 +153,7 @@ pub(crate) async fn run(context: CommandContext, args: &NodeArgs) -> Result<(), 
         NodeCommand::List => list(context).await,
         NodeCommand::Add(args) => add(context, args).await,
         NodeCommand::Remove(args) => remove(context, args).await,
+        NodeCommand::Move(args) => move_node::run(context, args).await,
         NodeCommand::SyncConfig(args) => sync_config::run(context, args).await,
         NodeCommand::Drain(args) => drain::drain(context, args).await,
         NodeCommand::Undrain(args) => drain::undrain(context, args).await,

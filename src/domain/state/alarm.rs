@@ -106,6 +106,8 @@ pub enum AlarmCode {
     /// The cluster spans zones, but commits are acknowledged without leaving the primary's zone.
     /// Only the leader raises it, once zones are recorded, which needs [`FeatureLevel::THIRD`].
     SingleZoneCommits,
+    /// The controller on the member's node refuses a machine that claims a node's identity.
+    NodeCopy,
     /// An old data or WAL directory may hold acknowledged commits that the cluster lacks.
     LostCommits,
 }
@@ -151,6 +153,7 @@ impl AlarmCode {
             AlarmCode::CopyFailing => "copy-failing",
             AlarmCode::LocaleMissing => "locale-missing",
             AlarmCode::SingleZoneCommits => "single-zone-commits",
+            AlarmCode::NodeCopy => "node-copy",
             AlarmCode::LostCommits => "lost-commits",
         }
     }
@@ -175,8 +178,10 @@ const ALARMS_OF_THIRD: &[(AlarmCode, AlarmCode)] = &[
 ];
 /// Alarm codes that came with [`FeatureLevel::FOURTH`], each with the older code that reports it
 /// below that level.
-const ALARMS_OF_FOURTH: &[(AlarmCode, AlarmCode)] =
-    &[(AlarmCode::LostCommits, AlarmCode::WeakenedCommits)];
+const ALARMS_OF_FOURTH: &[(AlarmCode, AlarmCode)] = &[
+    (AlarmCode::NodeCopy, AlarmCode::SettingsChanged),
+    (AlarmCode::LostCommits, AlarmCode::WeakenedCommits),
+];
 /// Notice codes that came with the second feature level (version of the feature set), each with the
 /// older code that reports it to nodes below that level.
 const NOTICES_OF_SECOND: &[(NoticeCode, NoticeCode)] = &[];

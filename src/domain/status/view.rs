@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ControlState;
 use crate::plan::Finding;
+use crate::protocol::machine::RefusedMachine;
 use crate::spec::settings_catalog::SettingsCatalog;
 use crate::state::ClusterState;
 use crate::state::access::AccessState;
@@ -62,6 +63,8 @@ pub struct NodeView {
     pub controller_zones: BTreeMap<NodeId, ZoneName>,
     /// Members of the Raft group that respond to this node, including itself. Set on the leader.
     pub reachable: BTreeSet<NodeId>,
+    /// The machines that this node's controller refuses, such as copies of a node.
+    pub refused_machines: Vec<RefusedMachine>,
     /// Duration of the last append to the local Raft log, including the flush to disk.
     pub append_latency: Duration,
     /// Time that this node's last proposal took to commit. Zero before the first proposal.

@@ -181,6 +181,10 @@ impl NodeSource for DaemonSource {
         }
     }
 
+    fn force_move(&self) -> Result<(), ProposeError> {
+        self.raft().map(|raft| raft.force_move())
+    }
+
     async fn propose_nodes(&self, command: NodesCommand) -> Result<CommandReply, ProposeError> {
         self.propose_for_caller(Proposal::Nodes(command)).await
     }

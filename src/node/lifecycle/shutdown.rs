@@ -27,7 +27,8 @@ enum ShutdownMode {
     StopAll,
 }
 
-/// Waits for a shutdown signal, or for the controller or the agent to exit.
+/// Waits for a shutdown signal, for the controller or the agent to exit, or until another machine
+/// has `replaced` this one.
 pub(crate) async fn supervise(
     controller: &mut Option<JoinHandle<Result<(), Error>>>,
     mut agent: Option<JoinHandle<()>>,
@@ -35,6 +36,7 @@ pub(crate) async fn supervise(
     stop: quorate_host::watch::Sender<bool>,
     manager: &ServiceManager,
     mut signals: std::io::Result<(Signal, Signal)>,
+    replaced: impl Future<Output = String>,
 ) -> Result<(), Error> {
     let agent_exit = async {
         match &mut agent {
@@ -51,9 +53,10 @@ pub(crate) async fn supervise(
             None => std::future::pending().await,
         }
     };
-    let mode = tokio::select! {
+    let (mode, outcome) = tokio::select! {
         biased;
-        mode = wait_for_signal(&mut signals) => mode,
+        mode = wait_for_signal(&mut signals) => (mode, Ok(())),
+        reason = replaced => (ShutdownMode::StopAll, Err(Error::Replaced(reason))),
         result = controller_exit => return result,
         () = agent_exit => return Err(Error::Agent),
     };
@@ -64,7 +67,7 @@ pub(crate) async fn supervise(
     });
     if mode == ShutdownMode::StopAll {
         manager.extend_timeout(STOP_ALL_TIMEOUT);
-        if let (Some(handover), Ok((interrupt, _))) = (handover, &mut signals) {
+        if let (Some(handover), Ok((interrupt, _)), Ok(())) = (handover, &mut signals, &outcome) {
             tokio::select! {
                 biased;
                 _ = interrupt.recv() => info!("interrupted again; stopping without a handover"),
@@ -79,7 +82,7 @@ pub(crate) async fn supervise(
             return Err(Error::Agent);
         }
     }
-    Ok(())
+    outcome
 }
 
 async fn wait_for_signal(signals: &mut std::io::Result<(Signal, Signal)>) -> ShutdownMode {

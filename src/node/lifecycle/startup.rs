@@ -24,6 +24,7 @@ use crate::api::source::DaemonSource;
 use crate::controller::ControllerRunner;
 use crate::http::web_ui::NodeWebUi;
 use crate::isolation::Primaries;
+use crate::rpc::gate::MachineGate;
 use crate::rpc::server::{self, ControllerSlots};
 use crate::security::{api_access, certificate, encryption, secret};
 use crate::telemetry::Journal;
@@ -173,6 +174,7 @@ impl NodeContext<'_> {
     pub(crate) fn start_grpc(
         &self,
         source: Arc<dyn NodeSource>,
+        gate: Arc<MachineGate>,
         promises: Option<PromiseHandler>,
         listener: Option<Listener>,
         socket: Option<tokio::net::UnixListener>,
@@ -181,10 +183,13 @@ impl NodeContext<'_> {
         let services = service_slots.services(
             config,
             source,
+            gate.clone(),
             promises,
             identity.clone(),
             shutting_down.clone(),
         )?;
+        let gate_alarms = alarms.clone();
+        tokio::spawn(async move { gate.refusals.publish(gate_alarms).await });
         if let Some(socket) = socket {
             tokio::spawn(server::serve_local(
                 services.clone(),

@@ -14,6 +14,7 @@ use quorate_pb::internal::v1 as pb;
 use quorate_types::lock::MutexExt as _;
 use tonic::{Code, Response};
 
+use crate::rpc::gate::OwnRefusal;
 use crate::rpc::renewal_client::RenewalStreams;
 
 /// How long TCP data sent by the agent may stay unacknowledged before the connection is closed:
@@ -48,6 +49,7 @@ pub struct GrpcTransport {
     /// Number of lease renewals so far, which schedules the advance connections to other
     /// controllers.
     renewals: Arc<AtomicU32>,
+    refusal: OwnRefusal,
 }
 
 impl GrpcTransport {
@@ -63,7 +65,13 @@ impl GrpcTransport {
             busy: Arc::default(),
             streams: Arc::default(),
             renewals: Arc::default(),
+            refusal: OwnRefusal::default(),
         }
+    }
+
+    /// Reports to `refusal` when a controller refuses this machine.
+    pub(crate) fn reporting_to(self, refusal: OwnRefusal) -> Self {
+        Self { refusal, ..self }
     }
 
     fn reserve<'a>(&'a self, address: &'a str) -> Option<Reservation<'a>> {
@@ -135,7 +143,8 @@ impl Transport for GrpcTransport {
             let client = AgentClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
             client.max_encoding_message_size(MESSAGE_BYTES_MAX).call(request).await
         });
-        reply.await.map(|reply| reply.body).map_err(|status| match status.code() {
+        let reply = reply.await.inspect_err(|status| self.refusal.note(status));
+        reply.map(|reply| reply.body).map_err(|status| match status.code() {
             Code::DeadlineExceeded | Code::Cancelled => TransportError::TimedOut,
             Code::PermissionDenied | Code::Unauthenticated | Code::InvalidArgument => {
                 TransportError::Refused(status.message().to_owned())

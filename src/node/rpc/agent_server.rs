@@ -1,5 +1,7 @@
 //! The gRPC service for agents. It dispatches to this node's controller or to its own agent.
 
+use std::sync::Arc;
+
 use pb::agent_server::{Agent, AgentServer};
 use quorate_agent_rpc::RpcClient;
 use quorate_agent_rpc::wire::{MESSAGE_BYTES_MAX, Method, PromiseHandler, decode, encode};
@@ -11,10 +13,12 @@ use quorate_pb::internal::v1 as pb;
 use tonic::{Request, Response, Status};
 
 use crate::rpc::agent_client::GrpcTransport;
+use crate::rpc::gate::{MachineGate, Sender};
 use crate::rpc::package::{self, LocalDatabases};
 
 /// The gRPC service that handles requests from agents.
 pub struct GrpcService<R: Consensus, C> {
+    gate: Option<Arc<MachineGate>>,
     controller: ServiceSlot<ControllerService<R, C>>,
     promises: Option<PromiseHandler>,
     /// The client with which this node's agent calls the controllers.
@@ -25,12 +29,13 @@ pub struct GrpcService<R: Consensus, C> {
 /// Creates the gRPC service for agents, with its message size limits. `promises` is set if the node
 /// runs an agent, and answers other agents' requests not to take part in a failover.
 pub fn server<R: Consensus, C: Clock>(
+    gate: Option<Arc<MachineGate>>,
     controller: ServiceSlot<ControllerService<R, C>>,
     promises: Option<PromiseHandler>,
     agent_client: ServiceSlot<RpcClient<GrpcTransport>>,
     databases: LocalDatabases,
 ) -> AgentServer<GrpcService<R, C>> {
-    AgentServer::new(GrpcService { controller, promises, agent_client, databases })
+    AgentServer::new(GrpcService { gate, controller, promises, agent_client, databases })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
@@ -54,7 +59,7 @@ impl<R: Consensus, C: Clock> Agent for GrpcService<R, C> {
         &self,
         request: Request<pb::AgentRequest>,
     ) -> Result<Response<pb::AgentReply>, Status> {
-        let request = request.into_inner();
+        let (sender, request) = (Sender::of(&request), request.into_inner());
         let method = match request.method() {
             pb::AgentMethod::Register => Method::Register,
             pb::AgentMethod::Report => Method::Report,
@@ -76,11 +81,20 @@ impl<R: Consensus, C: Clock> Agent for GrpcService<R, C> {
                 let body = package::serve(&self.databases, &request.body).await?;
                 return Ok(Response::new(pb::AgentReply { body }));
             }
+            pb::AgentMethod::Identify => {
+                let claim = self.gate.as_ref().map(|gate| &gate.own);
+                let body = encode(&claim).map_err(|error| Status::internal(error.to_string()))?;
+                return Ok(Response::new(pb::AgentReply { body }));
+            }
             pb::AgentMethod::Unspecified => {
                 return Err(Status::invalid_argument("method: not set"));
             }
         };
-        let reply = self.controller.get()?.handle(method, &request.body).await;
+        let controller = self.controller.get()?;
+        if let Some(gate) = &self.gate {
+            gate.admit_agent(&sender).await?;
+        }
+        let reply = controller.handle(method, &request.body).await;
         let body = reply.map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(pb::AgentReply { body }))
     }

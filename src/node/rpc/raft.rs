@@ -2,6 +2,7 @@
 //! service `quorate.internal.v1.Raft`. Payloads are opaque here.
 
 use std::io::ErrorKind;
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::AsyncRuntime;
@@ -15,6 +16,8 @@ use quorate_raft::transport::wire::{MESSAGE_BYTES_MAX, Method, Transport, Transp
 use quorate_raft::types::Peer;
 use tonic::{Code, Request, Response, Status};
 
+use crate::rpc::gate::{MachineGate, Sender};
+
 /// A connection is re-established after this long without a response: well before an election, but
 /// after several heartbeats, so that a busy peer is not redialed repeatedly.
 const REDIAL_TIMEOUT: Duration = Duration::from_millis(500);
@@ -23,14 +26,22 @@ const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(20);
 
 /// Sends Raft messages to other controllers over gRPC. Each peer has one cached connection, and a
 /// second one for snapshots, which would delay heartbeats.
-pub struct GrpcTransport(ChannelPool<bool>);
+pub struct GrpcTransport {
+    channels: ChannelPool<bool>,
+    gate: Option<Arc<MachineGate>>,
+}
 
 impl GrpcTransport {
     /// Creates a transport that presents `identity` to every peer.
     pub fn new(identity: NodeIdentity, options: DialOptions) -> Self {
         let keepalive_interval = options.keepalive_interval.max(KEEPALIVE_INTERVAL_MIN);
         let options = DialOptions { keepalive_interval, ..options };
-        Self(ChannelPool::new(identity, options, REDIAL_TIMEOUT))
+        Self { channels: ChannelPool::new(identity, options, REDIAL_TIMEOUT), gate: None }
+    }
+
+    /// Accepts votes and acknowledgments only from machines that `gate` admits.
+    pub(crate) fn with_gate(self, gate: Arc<MachineGate>) -> Self {
+        Self { gate: Some(gate), ..self }
     }
 }
 
@@ -44,18 +55,26 @@ impl Transport for GrpcTransport {
     ) -> Result<Vec<u8>, TransportError> {
         let to = (target.address.as_str(), method == Method::Snapshot);
         let payload = pb::Payload { data: payload };
-        let reply = self.0.call(to, deadline, payload, |channel, request| async move {
+        let reply = self.channels.call(to, deadline, payload, |channel, request| async move {
             let mut client = RaftClient::new(channel)
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX);
-            match method {
+            let reply = match method {
                 Method::Hello => client.hello(request).await,
                 Method::Append => client.append(request).await,
                 Method::Vote => client.vote(request).await,
                 Method::PreVote => client.pre_vote(request).await,
                 Method::Snapshot => client.snapshot(request).await,
                 Method::TransferLeader => client.transfer_leader(request).await,
+            };
+            match (&self.gate, &reply) {
+                (Some(gate), Ok(reply)) if method != Method::Hello => {
+                    gate.admit_reply(reply.metadata(), &reply.get_ref().data).await?;
+                }
+                (Some(gate), Err(status)) => gate.own_refusal.note(status),
+                _ => {}
             }
+            reply
         });
         reply.await.map(|payload| payload.data).map_err(|status| match status.code() {
             Code::DeadlineExceeded | Code::Cancelled => TransportError::Timeout,
@@ -77,13 +96,17 @@ impl Transport for GrpcTransport {
 }
 
 /// The gRPC service that handles Raft messages from other controllers.
-pub struct GrpcService<RT: AsyncRuntime>(ServiceSlot<RaftService<RT>>);
+pub struct GrpcService<RT: AsyncRuntime> {
+    gate: Option<Arc<MachineGate>>,
+    service: ServiceSlot<RaftService<RT>>,
+}
 
 /// Wraps the Raft service in a gRPC server with message size limits.
 pub fn server<RT: AsyncRuntime>(
+    gate: Option<Arc<MachineGate>>,
     service: impl Into<ServiceSlot<RaftService<RT>>>,
 ) -> RaftServer<GrpcService<RT>> {
-    RaftServer::new(GrpcService(service.into()))
+    RaftServer::new(GrpcService { gate, service: service.into() })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
@@ -92,8 +115,16 @@ type RpcResult = Result<Response<pb::Payload>, Status>;
 
 impl<RT: AsyncRuntime> GrpcService<RT> {
     async fn dispatch(&self, method: Method, request: Request<pb::Payload>) -> RpcResult {
-        let data = self.0.get()?.handle(method, &request.into_inner().data).await;
-        Ok(Response::new(pb::Payload { data }))
+        let (sender, message) = (Sender::of(&request), request.into_inner().data);
+        if let Some(gate) = &self.gate {
+            gate.admit_peer(sender, method, &message).await?;
+        }
+        let data = self.service.get()?.handle(method, &message).await;
+        let mut reply = Response::new(pb::Payload { data });
+        if let Some(gate) = &self.gate {
+            gate.sign(&mut reply);
+        }
+        Ok(reply)
     }
 }
 

@@ -1,5 +1,6 @@
 //! The gRPC service that answers an agent's lease renewals on one stream.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream, StreamExt as _};
@@ -13,12 +14,14 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::lifecycle::shutdown::wait_for_shutdown;
+use crate::rpc::gate::{MachineGate, Sender};
 
 /// Time after which a stream without requests is closed. Its agent has moved to another controller.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The gRPC service for streams of lease renewals.
 pub struct RenewalService<R: Consensus, C> {
+    gate: Arc<MachineGate>,
     controller: ServiceSlot<ControllerService<R, C>>,
     identity: NodeIdentity,
     shutdown: watch::Receiver<bool>,
@@ -26,19 +29,22 @@ pub struct RenewalService<R: Consensus, C> {
 
 /// Creates the service. Its streams end when `shutdown` becomes true.
 pub fn server<R: Consensus, C: Clock>(
+    gate: Arc<MachineGate>,
     controller: ServiceSlot<ControllerService<R, C>>,
     identity: NodeIdentity,
     shutdown: watch::Receiver<bool>,
 ) -> RenewalsServer<RenewalService<R, C>> {
-    RenewalsServer::new(RenewalService { controller, identity, shutdown })
+    RenewalsServer::new(RenewalService { gate, controller, identity, shutdown })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
 /// The controller's end of one stream.
 struct Session<R: Consensus, C> {
+    gate: Arc<MachineGate>,
     controller: ServiceSlot<ControllerService<R, C>>,
     call: OpenCall,
+    sender: Sender,
     requests: Streaming<pb::RenewalRequest>,
 }
 
@@ -51,7 +57,9 @@ impl<R: Consensus, C: Clock> Session<R, C> {
         };
         let Some(request) = request? else { return Ok(None) };
         self.call.authorize()?;
-        let reply = self.controller.get()?.handle(Method::Renew, &request.body).await;
+        let controller = self.controller.get()?;
+        self.gate.admit_agent(&self.sender).await?;
+        let reply = controller.handle(Method::Renew, &request.body).await;
         let body = reply.map_err(|error| Status::internal(error.to_string()))?;
         Ok(Some(pb::AgentReply { body }))
     }
@@ -67,7 +75,8 @@ impl<R: Consensus, C: Clock> Renewals for RenewalService<R, C> {
     ) -> Result<Response<Self::ExchangeStream>, Status> {
         let call = OpenCall::internal(self.identity.clone(), &request);
         let controller = self.controller.clone();
-        let session = Session { controller, call, requests: request.into_inner() };
+        let (gate, sender) = (self.gate.clone(), Sender::of(&request));
+        let session = Session { gate, controller, call, sender, requests: request.into_inner() };
         let replies = stream::try_unfold(session, |mut session| async move {
             Ok(session.next_reply().await?.map(|reply| (reply, session)))
         });

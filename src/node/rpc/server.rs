@@ -18,6 +18,7 @@ use crate::Error;
 use crate::alarms::NodeAlarms;
 use crate::lifecycle::shutdown::wait_for_shutdown;
 use crate::rpc::agent_client::GrpcTransport;
+use crate::rpc::gate::MachineGate;
 use crate::rpc::package::LocalDatabases;
 use crate::rpc::renewal_server;
 use crate::view::ControllerAvailability;
@@ -66,12 +67,14 @@ impl ControllerSlots {
         &self,
         config: &Config,
         source: Arc<dyn quorate_api::NodeSource>,
+        gate: Arc<MachineGate>,
         promises: Option<quorate_agent_rpc::PromiseHandler>,
         identity: NodeIdentity,
         shutdown_rx: watch::Receiver<bool>,
     ) -> Result<Routes, Error> {
         let services = quorate_api::routes(source, shutdown_rx.clone())?.add_service(
             crate::rpc::agent_server::server(
+                Some(gate.clone()),
                 self.agents.clone(),
                 promises,
                 self.agent_client.clone(),
@@ -80,8 +83,13 @@ impl ControllerSlots {
         );
         Ok(match config.has_role(Role::Controller) {
             true => services
-                .add_service(crate::rpc::raft::server(self.peers.clone()))
-                .add_service(renewal_server::server(self.agents.clone(), identity, shutdown_rx)),
+                .add_service(crate::rpc::raft::server(Some(gate.clone()), self.peers.clone()))
+                .add_service(renewal_server::server(
+                    gate,
+                    self.agents.clone(),
+                    identity,
+                    shutdown_rx,
+                )),
             false => services,
         })
     }

@@ -1,8 +1,8 @@
-//! Follows controllers that restart with another address.
+//! Tells controllers of a move that they cannot learn from the Raft log.
 //!
-//! A moved controller announces its address to its peers. Each peer calls back before it uses the
-//! address, and the Raft leader then records it in the replicated state. The first two steps need
-//! no leader, because the moved controller may be needed to elect one.
+//! That is a move that an operator has forced because there is no leader to record it, or one that
+//! a peer missed while it was down. The moved controller announces its address. Each peer calls back
+//! before it uses the address, and the Raft leader then records a forced move.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -41,7 +41,8 @@ pub(crate) fn announcer<RT: AsyncRuntime, T: Transport>(
     Arc::new(move |id, peer| {
         let caller = caller.clone();
         let address = Some(caller.addresses.own_address());
-        let hello = Announcement { members: members_digest, address };
+        let consent = caller.addresses.own_consent();
+        let hello = Announcement { members: members_digest, address, consent };
         Box::pin(async move {
             caller.call::<RT, _, _>((id, &peer), Method::Hello, (&hello, &[]), HELLO_TIMEOUT).await
         })
@@ -49,6 +50,11 @@ pub(crate) fn announcer<RT: AsyncRuntime, T: Transport>(
 }
 
 impl<RT: AsyncRuntime> RaftHandle<RT> {
+    /// Authorizes this controller's move to its configured address, until the process exits.
+    pub fn force_move(&self) {
+        self.0.addresses.set_forced(true);
+    }
+
     /// Announces this controller's address, verifies those that peers announce, and records them
     /// while this node is the leader. Runs until the future is dropped.
     pub async fn follow_moves(self, clock: Arc<dyn Clock>) {
@@ -57,7 +63,8 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
             let mut changes = self.0.addresses.0.changes.subscribe();
             loop {
                 self.0.addresses.drop_overridden();
-                let is_confirmed = self.announce(&mut logged).await;
+                self.update_consent();
+                let is_confirmed = self.announce(&mut logged).await && self.0.addresses.is_forced();
                 self.record_moves(is_confirmed, &*clock).await;
                 if self.is_address_settled() && !self.0.addresses.has_unrecorded() {
                     let _ = RT::timeout(IDLE_INTERVAL, changes.changed_or_pending()).await;
@@ -89,11 +96,33 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
         membership.membership().nodes().map(stored).collect()
     }
 
-    /// Whether the replicated state has this controller's address, and a leader is in contact.
-    fn is_address_settled(&self) -> bool {
+    fn is_address_stored(&self) -> bool {
         let stored = self.stored_members().remove(&self.0.node_id);
         stored.is_some_and(|stored| stored.address == self.0.addresses.own_address())
-            && (self.0.role.get().is_leader || self.known_leader().is_some())
+    }
+
+    fn update_consent(&self) {
+        if self.is_address_stored() {
+            self.0.addresses.set_forced(false);
+        } else if self.0.role.get().is_leader
+            && self.0.applied.get().state.level < FeatureLevel::THIRD
+        {
+            // It was moved under a release that recorded no moves.
+            self.force_move();
+        }
+    }
+
+    /// Whether the replicated state has this controller's address, and every peer can learn it from
+    /// a leader. A peer that missed the move refuses this controller as its leader.
+    fn is_address_settled(&self) -> bool {
+        let is_known = match self.0.role.get().is_leader {
+            true => {
+                self.0.addresses.recorded(self.0.node_id).is_none()
+                    || self.reachable().len() >= self.stored_members().len()
+            }
+            false => self.known_leader().is_some(),
+        };
+        is_known && self.is_address_stored()
     }
 
     /// Announces this controller's address if a peer may lack it. Returns whether a majority of the
@@ -232,7 +261,7 @@ fn check_replies(
             Err("another copy of the controller responds there".to_owned())
         }
         // One process can respond at both, as when a host name replaces its IP address.
-        (_, Ok(old)) if !is_claimant(old) => {
+        (_, Ok(old)) if !is_claimant(old) && !claim.is_committed => {
             Err(format!("another copy of the controller still runs at {previous}"))
         }
         _ => Ok(()),
@@ -248,7 +277,13 @@ mod tests {
     fn only_the_sole_copy_of_a_controller_may_move() {
         let store = |byte| StoreId::from_bytes([byte; 16]);
         let address = "new:1".to_owned();
-        let claim = AddressClaim { address, store: store(1), is_pending: true, refusal: None };
+        let claim = AddressClaim {
+            address,
+            store: store(1),
+            is_committed: false,
+            is_pending: true,
+            refusal: None,
+        };
         let reply = |byte, address: Option<&str>| -> HelloResult {
             let address = address.map(str::to_owned);
             Ok((store(byte), HelloReply { address, ..HelloReply::default() }))

@@ -99,6 +99,22 @@ impl<RT: AsyncRuntime> RaftService<RT> {
         }))
     }
 
+    /// Returns the applied state, once the Raft core runs.
+    pub fn applied(&self) -> Option<Arc<AppliedState>> {
+        self.0.applied.get().map(|applied| applied.get())
+    }
+
+    /// Returns the generation of this controller's Raft group.
+    pub fn generation(&self) -> Generation {
+        self.0.identity.standing.own()
+    }
+
+    /// Returns the address to which an operator has moved a controller, even if the applied state
+    /// does not show it yet.
+    pub fn authorized_address(&self, id: u64) -> Option<String> {
+        self.0.addresses.authorized(id)
+    }
+
     /// Checks whether a message from a leader arrived within `time`.
     pub(crate) fn leader_contact_within(&self, time: Duration) -> bool {
         let last_contact = *self.0.last_leader_contact.lock_unpoisoned();
@@ -127,13 +143,14 @@ impl<RT: AsyncRuntime> RaftService<RT> {
 
     /// Notes the address in a peer's hello. Returns the reason if it is refused.
     fn note_announcement(&self, message: &Message<'_>) -> Option<String> {
-        let address = message.body::<Announcement>().ok()?.address?;
+        let Announcement { address, consent, .. } = message.body().ok()?;
+        let address = address?;
         let (node, store) = (message.header.from, &message.header.store);
         match self.0.peers.get(node).filter(|known| known != store) {
             Some(known) => {
                 Some(PeerRefusal::OtherStore { node, known, got: store.clone() }.to_string())
             }
-            None => self.0.addresses.claim(node, store, address),
+            None => self.0.addresses.claim(node, store, address, consent),
         }
     }
 

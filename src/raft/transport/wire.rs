@@ -182,6 +182,18 @@ pub(crate) struct Announcement {
     /// The address in the caller's configuration file; `None` in a plain hello.
     #[serde(default)]
     pub(crate) address: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) consent: Option<MoveConsent>,
+}
+
+/// A controller's evidence that an operator has authorized its address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum MoveConsent {
+    /// The operator forced the move on the controller itself.
+    Forced,
+    /// The controller's applied state has the address, and its node history ends before this ID.
+    Recorded { next_event: u64 },
 }
 
 /// The reply to a hello. Its header identifies the responding node and store.

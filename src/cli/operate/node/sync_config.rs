@@ -89,23 +89,26 @@ fn uneditable(file: &Path) -> Failure {
     Failure::refused(message, "edit the file; `hactl node list` shows the controllers")
 }
 
-/// Returns the voters. An address in the file overrides the one with which a controller joined, so
-/// it is kept unless the controller has moved since.
+/// Returns the voters.
 fn current_controllers(config: &Config, list: &v1::ListNodesResponse) -> Vec<KnownController> {
     let voters = list.nodes.iter().filter(|node| node.roles.iter().any(|role| role == "voter"));
     let known = |node: &v1::Node| {
         let listed = config.controllers.iter().find(|listed| listed.id == node.id);
-        let address = listed.map_or_else(|| node.address.clone(), |c| c.address.to_string());
-        let address = last_move(&list.events, node.id).map_or(address, str::to_owned);
+        let address = current_address(node, listed.map(|c| c.address.to_string()));
         KnownController { id: node.id, name: node.name.clone(), address }
     };
     voters.map(known).collect()
 }
 
-/// Returns the address to which a controller last moved, according to the history of nodes.
-fn last_move(events: &[v1::NodeEvent], id: u64) -> Option<&str> {
-    let moves = events.iter().filter(|e| e.node == id && e.text.starts_with("moved from "));
-    Some(moves.max_by_key(|event| event.id)?.text.rsplit_once(" to ")?.1)
+/// The address `listed` in the file overrides the one with which a controller joined, so it is kept
+/// unless the controller has moved since.
+fn current_address(node: &v1::Node, listed: Option<String>) -> String {
+    match (node.moved_to.as_deref(), listed) {
+        (Some(""), Some(listed)) => listed,
+        // An earlier release does not say whether it has moved, but lists its current address.
+        (Some("") | None, _) => node.address.clone(),
+        (Some(moved), _) => moved.to_owned(),
+    }
 }
 
 /// Replaces the `former` controllers among `endpoints`, and keeps the operator's other entries.
@@ -125,13 +128,11 @@ mod tests {
 
     #[test]
     fn the_last_move_gives_the_address() {
-        use quorate_domain::state::nodes::NodeEventKind;
-        let event = |id, node, to: &str| {
-            let text = NodeEventKind::Moved { from: "a:1".into(), to: to.into() }.to_string();
-            v1::NodeEvent { id, node, text, ..Default::default() }
-        };
-        let events = [event(1, 3, "b:1"), event(2, 3, "c:1"), event(3, 2, "d:1")];
-        assert_eq!((last_move(&events, 3), last_move(&events, 1)), (Some("c:1"), None));
+        for (moved_to, expected) in [(Some("c:1"), "c:1"), (Some(""), "file:1"), (None, "a:1")] {
+            let moved_to = moved_to.map(str::to_owned);
+            let node = v1::Node { address: "a:1".into(), moved_to, ..Default::default() };
+            assert_eq!(current_address(&node, Some("file:1".into())), expected);
+        }
     }
 
     #[test]

@@ -163,6 +163,7 @@ fn default_hint(code: AlarmCode) -> &'static str {
              config set cross_zone_commit=off`"
         }
         AlarmCode::UpstreamLost => "fix the upstream member, or change the replicatefrom tag",
+        AlarmCode::NodeCopy => SEE_ALARM_TEXT,
         AlarmCode::PortTaken => {
             "stop the program that uses the port (`ss -ltnp` shows it), or configure another \
              address in hanode.toml"

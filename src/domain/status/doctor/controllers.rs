@@ -7,6 +7,7 @@ use quorate_types::ZoneName;
 use quorate_types::plural::counted;
 
 use super::Diagnosis;
+use crate::protocol::machine::RefusedMachine;
 use crate::state::alarm::bounded;
 
 /// Time without a response to the leader after which a controller is reported as unreachable.
@@ -77,6 +78,14 @@ pub fn check_controller_versions(versions: &BTreeMap<String, String>) -> Option<
     })
 }
 
+/// Reports a machine that claims a node's identity.
+pub fn check_refused_machine(machine: &RefusedMachine) -> Diagnosis {
+    Diagnosis {
+        node: Some(machine.claim.node.to_string()),
+        ..Diagnosis::problem("control-plane.identity", machine.to_string(), machine.hint())
+    }
+}
+
 fn voter_count(voters: &[Voter], findings: &mut Vec<Diagnosis>) {
     let check = "control-plane.voters";
     match voters.len() {
@@ -145,7 +154,7 @@ fn replication(voter: &Voter, findings: &mut Vec<Diagnosis>) {
         None => format!(
             "run `systemctl status quorate` on {name} and check that the Raft leader can reach \
              it at {address}; if that address has changed, set the new one in the configuration \
-             file of {name}"
+             file of {name} and run `hactl node move`"
         ),
     };
     let message = match (voter.since_last_response, voter.lag_entries) {
