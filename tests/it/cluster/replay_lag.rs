@@ -42,7 +42,7 @@ async fn blocked_replay_delays_a_switchover_but_no_commit() {
         let checked = cluster.hactl(&["switchover", "--dry-run", "-o", "json"]).await;
         let is_named = checked.stdout.contains("operation.replay-lag")
             && checked.stdout.contains(&format!("PID {pid}"));
-        if is_named { Ok(()) } else { Err(format!("{checked:?}")) }
+        is_named.then_some(())
     })
     .await;
     let finish_report = async {
