@@ -43,8 +43,9 @@ const KILL_TIMEOUT: Duration = Duration::from_millis(200);
 const EXIT_PROOF_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that a guard may take to notice a process exit that the kernel has already reported.
 const GUARD_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Clean shutdown timeouts of a standby that keeps making progress, and of a primary.
-const STANDBY_STOP_TIMEOUT: Duration = Duration::from_secs(50);
+/// Clean shutdown timeouts of a server that keeps making progress, and of a primary that loses
+/// nothing if it is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(50);
 const PRIMARY_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time allowed for remaining PostgreSQL processes to exit when their exit cannot be proven, only
 /// that the guard's lock file was released. See [`PgDatabase::prove_without_guard`].
@@ -493,7 +494,12 @@ impl PgDatabase {
         // Nothing waits for a standby. A primary's clients are disconnected from here on, and a
         // failover starts only after it has exited.
         let is_primary = self.state.lock_unpoisoned().process.known_status.primary;
-        let limit = if is_primary { PRIMARY_STOP_TIMEOUT } else { STANDBY_STOP_TIMEOUT };
+        // No earlier checkpoint writes the pages of unlogged tables, and a kill would empty them.
+        let limit = if is_primary && !self.keeps_unlogged_tables() {
+            PRIMARY_STOP_TIMEOUT
+        } else {
+            STOP_TIMEOUT
+        };
         stop::stop(self, limit).await
     }
 
