@@ -522,6 +522,11 @@ fn state_cell(cluster: &v1::Cluster, member: &v1::Member) -> CellText {
         }
         MemberRole::Standby if member.streaming => CellText::toned("streaming", Tone::Good),
         MemberRole::Standby if cluster.primary.is_empty() => "waiting for a primary".into(),
+        MemberRole::Standby
+            if member.replay_backlog.as_ref().is_some_and(|b| b.cause == "delay") =>
+        {
+            CellText::toned("delayed", Tone::Good)
+        }
         MemberRole::Standby => CellText::toned("not streaming", Tone::Bad),
         MemberRole::Sealed => sealed_state_cell(cluster, member),
         _ => "-".into(),

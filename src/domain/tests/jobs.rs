@@ -8,6 +8,7 @@ use crate::fixture::{
     rules, sealed, sealed_report, standby,
 };
 use crate::member::desired::{DesiredState, desired};
+use crate::member::replay::{ReplayCause, ReplayStatus};
 use crate::plan::tests::{ended_report, grantee, healthy_cluster, report_healthy};
 use crate::plan::{OperationProblem, PRIMARY_RESTART_TIMEOUT, check_reinitialize, check_restart};
 use crate::state::command::{Change, CommandReply, Rejection};
@@ -88,6 +89,31 @@ fn a_standby_is_restarted_once() {
     assert_eq!(apply_proposals(&mut bench, &mut leader), 1);
     assert_eq!(*last_outcome(&bench), OperationOutcome::Completed);
     assert_eq!(restart_guard(&bench, "b"), None);
+}
+
+#[test]
+fn jobs_do_not_wait_for_a_replay_delay() {
+    for job in [standby_restart("d"), reinitialize("d")] {
+        let (mut bench, mut leader) = healthy_cluster("a b c", 1);
+        let mut registration = register("d", "node-d", None);
+        if let Change::RegisterMember { tags, .. } = &mut registration {
+            tags.delay_ms = 3_600_000;
+        }
+        bench.ok(registration);
+        bench.ok(job);
+        let mut delayed =
+            MemberReport { copied_for: bench.state().jobs[&m("d")].id, ..restarted("d", 2) };
+        if let MemberCondition::Standby(view) = &mut delayed.condition {
+            (view.streaming, view.counts) = (None, false);
+        }
+        for cause in [ReplayCause::Disk, ReplayCause::Delay] {
+            assert!(!bench.state().jobs.is_empty());
+            delayed.replay = Some(ReplayStatus { cause, ..ReplayStatus::default() });
+            leader.receive("d", delayed.clone());
+            apply_proposals(&mut bench, &mut leader);
+        }
+        assert_eq!(*last_outcome(&bench), OperationOutcome::Completed);
+    }
 }
 
 #[test]

@@ -52,6 +52,7 @@ function memberState(cluster, member) {
   }
   if (isChangingVersion(cluster) && !member.streaming) return ['warn', 'Changing version'];
   if (member.role === 'standby') {
+    if (!member.streaming && member.replay_backlog?.cause === 'delay') return ['good', 'Delayed'];
     return member.streaming ? ['good', member.upstream ? `Streaming from ${member.upstream}` : 'Streaming'] : ['warn', 'Not streaming'];
   }
   return STATES[member.role] ?? ['bad', 'Not responding'];

@@ -303,9 +303,14 @@ async fn delayed_standby_is_never_promoted() {
 /// A delayed standby can be without a WAL receiver, and unverified, for as long as its delay.
 #[tokio::test(flavor = "multi_thread")]
 async fn delayed_standby_stalls_no_operation() {
-    let tags = [(2, "delay_ms = \"1h\"")];
-    let cluster = start_with_tags("delayed_operations", &Options::default(), &tags).await;
-    cluster.wait_healthy().await;
+    let cluster = Cluster::start("delayed_operations", &Options::default()).await;
+    make_primary(&cluster, "a").await;
+    let delayed = &cluster.nodes[2];
+    let mut file = fs::File::options().append(true).open(delayed.config()).unwrap();
+    writeln!(file, "delay_ms = \"1h\"").unwrap();
+    delayed.stop().await;
+    delayed.start();
+    cluster.wait_for_result(delayed, "SHOW recovery_min_apply_delay", "1h").await;
     let _writer = cluster.writer(Mode::Held);
     for [command, target] in [["reinit", "c"], ["restart", "c"], ["restart", "--rolling"]] {
         cluster.wait_for_rows(15).await;
