@@ -38,8 +38,7 @@ fn plan_blocked(bench: &Bench, leader: &mut TestLeader, ms: u64, blocked: &[(&st
             primary_responds: false,
         });
         if state.open_tenure().is_some_and(|tenure| tenure.member == m(name)) {
-            let confirmed = state.active_primary().map(|_| state.syncs.as_slice());
-            report = primary(name, epoch.0, "", confirmed);
+            report = primary(name, epoch.0, "", None);
         }
         leader.receive(name, report);
     }
