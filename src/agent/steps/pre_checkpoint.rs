@@ -136,14 +136,19 @@ pub async fn prepare_shutdown<RT: Runtime, P: Postmaster>(
 }
 
 async fn run_checkpoints(mut session: impl Checkpoints, clock: &impl Clock) -> Result<()> {
+    let mut previous = Duration::MAX;
     for _ in 0..CHECKPOINTS_MAX {
         let started = clock.now();
         // If no session can be opened, the server is stopped without these checkpoints.
-        if !session.checkpoint(CHECKPOINT_TIMEOUT).await?
-            || clock.now().since(started) <= SLOW_CHECKPOINT_THRESHOLD
-        {
+        if !session.checkpoint(CHECKPOINT_TIMEOUT).await? {
             break;
         }
+        // If the time goes into slow syncs rather than dirty pages, a repetition gains nothing.
+        let took = clock.now().since(started);
+        if took <= SLOW_CHECKPOINT_THRESHOLD || took > previous - previous / 4 {
+            break;
+        }
+        previous = took;
     }
     Ok(())
 }

@@ -47,7 +47,7 @@ pub async fn await_replay<RT: Runtime, P: Postmaster, S: Server>(
     if !server.accepts_sessions().await? {
         return Ok(Vec::new());
     }
-    let lsn = Some(server.emit_wal_record().await?);
+    let lsn = Some(fresh_lsn(server).await?);
     let started = server.now();
     loop {
         let is_late = server.now().since(started) >= REPLAY_TIMEOUT;
@@ -111,7 +111,7 @@ async fn await_standbys<RT: Runtime, P: Postmaster, S: Server>(
     server: &mut S,
     target: &MemberName,
 ) -> Result<Vec<i32>> {
-    let lsn = server.emit_wal_record().await?;
+    let lsn = fresh_lsn(server).await?;
     let started = server.now();
     loop {
         let status = server.primary_status().await?;
@@ -135,6 +135,17 @@ async fn await_standbys<RT: Runtime, P: Postmaster, S: Server>(
             )));
         }
         RT::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the LSN of a new WAL record, or the flush LSN if the disk is too slow for one. That disk
+/// may be the reason for the switchover.
+async fn fresh_lsn(server: &mut impl Server) -> Result<Lsn> {
+    match server.emit_wal_record().await {
+        Err(timeout @ Error::TimedOut { .. }) => {
+            server.primary_status().await?.flush.ok_or(timeout)
+        }
+        result => result,
     }
 }
 

@@ -384,6 +384,13 @@ impl HealthMonitor {
         for (probe, _) in &late {
             self.raise_alarm(Alarm::new(probe.alarm(), late_text(*probe)), now);
         }
+        // On a slow disk, only the writes that queue behind another sync are late.
+        let write_age = self.pending.get(&HealthProbe::Write).map(|write| now.since(write.since));
+        if write_age >= Some(self.limits.late_threshold / 3)
+            && let Some((seen, _)) = self.raised.get_mut(&AlarmCode::LocalWrite)
+        {
+            *seen = now;
+        }
         if self.exhausted.is_some_and(|since| now.since(since) >= self.limits.late_threshold) {
             let text = "max_connections is reached and non-superuser connections are refused; check \
                  pg_stat_activity for the sessions that use them";

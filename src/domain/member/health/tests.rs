@@ -589,3 +589,17 @@ proptest! {
         prop_assert!(after.is_some_and(|ms| ms <= STALL_TIMEOUT_MS + SLACK_MS), "{:?} {:?}", after, server);
     }
 }
+
+#[test]
+fn write_alarm_lasts_while_syncs_are_slow() {
+    let at = |seconds: u64| crate::fixture::at_ms(seconds * 1000);
+    let mut health = HealthMonitor::new(HealthLimits::with_stall_timeout(Duration::from_secs(10)));
+    let writes = [(0, 2), (4, 8), (10, 12), (14, 16), (18, 20), (22, 22), (26, 26)];
+    let raised = writes.map(|(start, end)| {
+        health.record_start(HealthProbe::Write, at(start));
+        let (_, alarms) = health.evaluate(at(end));
+        health.record_result(HealthProbe::Write, &HealthProbeResult::Ok { flushed: None }, at(end));
+        !alarms.is_empty()
+    });
+    assert_eq!(raised, [false, true, true, true, true, true, false]);
+}
