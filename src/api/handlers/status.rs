@@ -127,6 +127,9 @@ pub(crate) fn without_time_fields(status: &v1::Status) -> v1::Status {
         }
         for member in &mut cluster.members {
             member.report_age_ms = member.report_age_ms.map(|_| 0);
+            if let Some(backlog) = &mut member.replay_backlog {
+                backlog.waiting_ms = 0;
+            }
             // Keep whole seconds, because proxies route by this value.
             if let Some(following) = &mut member.following {
                 following.lag_ms /= 1000;

@@ -5,6 +5,7 @@ use quorate_types::MemberName;
 use super::{Diagnosis, DoctorInput};
 use crate::duration::format_duration;
 use crate::member::replay::{ReplayCause, ReplayStatus};
+use crate::state::observation::MemberCondition;
 use crate::status::forecast::failover_forecast;
 
 /// Age of unreplayed WAL, and remaining replay time, from which lag is more than a busy moment.
@@ -45,9 +46,12 @@ pub(super) fn before_streaming<'a>(
     input: &DoctorInput<'a>,
     name: &MemberName,
 ) -> Option<&'a ReplayStatus> {
-    let live = input.live_status();
+    let has_no_receiver = match &input.report_of(name)?.report.condition {
+        MemberCondition::Standby(view) => view.streaming.is_none(),
+        other => *other == MemberCondition::Starting,
+    };
     status(input, name)
-        .filter(|_| !live.is_streaming_or_reconnecting(name) && live.stalled_for(name).is_none())
+        .filter(|_| has_no_receiver && !input.live_status().is_streaming_or_reconnecting(name))
 }
 
 pub(super) fn hint(name: &MemberName, replay: &ReplayStatus) -> String {

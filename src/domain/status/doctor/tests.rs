@@ -771,6 +771,11 @@ fn hints_name_the_query_that_keeps_a_standby_from_streaming() {
     let session = Some(BlockingSession { pid: 77, ..BlockingSession::default() });
     let cause = ReplayCause::Query { session };
     case.edit_report("b", |r| r.replay = Some(ReplayStatus { cause, ..ReplayStatus::default() }));
+    assert!(case.finding("member.follows").hint.contains("hactl logs"), "its receiver runs");
+    case.edit_report("b", |r| {
+        let MemberCondition::Standby(view) = &mut r.condition else { panic!("b is a standby") };
+        view.streaming = None;
+    });
     for check in ["member.follows", "cluster.candidates", "member.alarm"] {
         assert!(case.finding(check).hint.contains("pg_terminate_backend(77)"), "{check}");
     }
