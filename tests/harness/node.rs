@@ -94,6 +94,20 @@ impl Node {
         self.state_dir().join(self.data_dir)
     }
 
+    /// Returns the node's Prometheus metrics, or `None` if it does not respond.
+    pub async fn metrics(&self) -> Option<String> {
+        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+        let mut stream = tokio::net::TcpStream::connect((self.host.as_str(), 8008)).await.ok()?;
+        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.ok()?;
+        let mut text = String::new();
+        tokio::time::timeout(crate::STEP_TIMEOUT, stream.read_to_string(&mut text))
+            .await
+            .ok()?
+            .ok()?;
+        Some(text)
+    }
+
     /// Returns the identity that the node presents to other nodes.
     pub fn identity(&self) -> NodeIdentity {
         let config = Config::load(&self.config()).expect("load the node configuration");

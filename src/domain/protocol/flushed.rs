@@ -94,7 +94,9 @@ impl Observations {
         };
         let due = self.flushed.marks.iter().filter(is_due);
         let members: FlushedLsns = due.map(|(member, mark)| (member.clone(), *mark)).collect();
-        (!members.is_empty() && !mutant::without(Mutant::FlushNotRecorded))
+        // The records would hide the absence of the rules that cover the time between two of them.
+        let mutants = [Mutant::FlushNotRecorded, Mutant::CloneCounts, Mutant::UnreadableWalCounts];
+        (!members.is_empty() && !mutants.into_iter().any(mutant::without))
             .then_some(FlushRecord { expect_epoch: epoch, members })
     }
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use quorate_harness::nemesis::witnesses::{copy_directory, damage_wal, postgres_on_copy};
-use quorate_harness::{Cluster, Conn, HEAL_TIMEOUT, Options, until};
+use quorate_harness::{Cluster, Conn, HEAL_TIMEOUT, Node, Options, until};
 
 const MARKER: &str = "THE-FIRST-ROW";
 
@@ -128,45 +128,74 @@ async fn a_copy_of_a_standby_does_not_acknowledge_commits() {
     cluster.wait_healthy().await;
 }
 
+async fn raft_index(node: &Node) -> Option<u64> {
+    let metrics = node.metrics().await?;
+    let line = metrics.lines().find(|line| line.starts_with("quorate_raft_applied_index"))?;
+    line.rsplit(' ').next()?.parse().ok()
+}
+
+/// Waits until the Raft log of `node` is past `after`, and stays as it is during three write probes
+/// of the primary. Returns its index.
+async fn await_idle_raft_log(node: &Node, primary: &Conn, after: u64) -> u64 {
+    let unchanged_since = std::sync::Mutex::new((0, 0));
+    until("the idle cluster writes nothing to Raft", HEAL_TIMEOUT, || async {
+        let xid = primary.must("SELECT pg_snapshot_xmax(pg_current_snapshot())").await;
+        let (xid, index): (u64, _) = (xid.parse().ok()?, raft_index(node).await?);
+        let mut since = unchanged_since.lock().unwrap();
+        if since.0 != index {
+            *since = (index, xid);
+        }
+        (index > after && xid >= since.1 + 3).then_some(index)
+    })
+    .await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failover_waits_when_a_member_was_reverted() {
-    // The controllers are separate, so that the leader outlives both members.
-    let options =
-        Options { nodes: 3, witnesses: 1, dedicated_controllers: true, ..Options::default() };
-    let cluster = Cluster::start("reverted_member", &options).await;
-    let (primary, reverted) = (cluster.primary().await, cluster.standbys().await[0]);
+    let cluster = Cluster::start("reverted_member", &Options::default()).await;
+    cluster.wait_for_feature_level().await;
+    let primary = cluster.primary().await;
+    let [reverted, behind] = cluster.standbys().await[..] else { panic!("two standbys") };
+    reverted.stop().await;
+    let snapshot = cluster.dir().join("snapshot");
+    assert!(copy_directory(&reverted.state_dir(), &snapshot));
+    reverted.start();
+    cluster.wait_healthy().await;
     let conn = cluster.superuser(primary.index).await;
+    let index = await_idle_raft_log(behind, &conn, 0).await;
     conn.must("CREATE TABLE t (v text)").await;
-    reverted.stop().await;
-    let directories = [reverted.data_dir(), reverted.member_dir()];
-    let snapshot = |i: usize| cluster.dir().join(format!("snapshot{i}"));
-    for (i, directory) in directories.iter().enumerate() {
-        assert!(copy_directory(directory, &snapshot(i)));
-    }
-    reverted.start();
-    cluster.wait_healthy().await;
-    conn.must("INSERT INTO t SELECT 'x' FROM generate_series(1, 50)").await;
-    // A clean stop and start makes the member report its LSN before the revert.
-    reverted.stop().await;
-    reverted.start();
-    cluster.wait_healthy().await;
+    await_idle_raft_log(behind, &conn, index).await;
 
-    reverted.kill_everything().await;
-    primary.kill_everything().await;
-    for (i, directory) in directories.iter().enumerate() {
-        std::fs::remove_dir_all(directory).expect("remove the current directory");
-        std::fs::rename(snapshot(i), directory).expect("restore the snapshot");
-    }
-    reverted.start();
-    // The Raft leader reports the revert until the member's agent has noticed it.
-    until("explain reports the reverted data", HEAL_TIMEOUT, || async {
-        let output = cluster.hactl(&["explain"]).await.stdout;
-        let texts = ["its data has been reverted", "the data is older than it was"];
-        texts.iter().any(|text| output.contains(text)).then_some(())
+    eprintln!("-- all nodes fail, and one is reverted together with its Raft store");
+    behind.kill_everything().await;
+    let sql = "INSERT INTO t VALUES ('x') RETURNING pg_current_wal_insert_lsn() - '0/0'";
+    let inserted: u64 = conn.must(sql).await.parse().expect("an LSN");
+    until("the primary has saved the acknowledged LSN", HEAL_TIMEOUT, || async {
+        let file = std::fs::read(primary.member_dir().join("acknowledged.json")).ok()?;
+        let file: serde_json::Value = serde_json::from_slice(&file).ok()?;
+        let lsn: quorate_types::Lsn =
+            serde_json::from_value(file["acknowledged"]["lsn"].clone()).ok()?;
+        (lsn.0 > inserted).then_some(())
     })
     .await;
+    reverted.kill_everything().await;
+    primary.kill_everything().await;
+    std::fs::remove_dir_all(reverted.state_dir()).expect("remove the current directory");
+    std::fs::rename(snapshot, reverted.state_dir()).expect("restore the snapshot");
+    reverted.start();
+    behind.start();
+    await_explanation(&cluster, "the data is older than it was").await;
+    await_explanation(&cluster, "acknowledged commits could be lost").await;
 
+    eprintln!("-- after a forced failover, the old primary keeps the lost commit");
+    cluster.must(&["failover", "--accept-data-loss", "--yes"]).await;
     primary.start();
     cluster.wait_healthy().await;
-    assert_eq!(count_rows(&cluster).await, "50");
+    assert_eq!(count_rows(&cluster).await, "0");
+    cluster.wait_for_alarm(&primary.member, "lost-commits", true).await;
+    let siblings = std::fs::read_dir(primary.data_dir().parent().unwrap()).unwrap().flatten();
+    for kept in siblings.filter(|dir| dir.file_name().to_string_lossy().ends_with("lost_commits")) {
+        std::fs::remove_dir_all(kept.path()).expect("remove the kept WAL");
+    }
+    cluster.wait_for_alarm(&primary.member, "lost-commits", false).await;
 }

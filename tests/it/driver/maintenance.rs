@@ -494,6 +494,9 @@ async fn impostor_standby_is_terminated() {
 
     let dir = tempfile::tempdir().unwrap();
     let receive = |name: &str| ExternalReceiver::new(&a, dir.path(), name);
+    // After the base backup, the WAL must not end at a segment boundary.
+    a.session().query("SELECT pg_logical_emit_message(true, 'test', '')").await.unwrap();
+    let flushed = a.session().primary_status().await.unwrap().flush;
     for count in [1, 2] {
         let mut receiver = receive("B");
         eventually("the impostor is disconnected", || {
@@ -513,6 +516,12 @@ async fn impostor_standby_is_terminated() {
         assert!(alarm.subject == "b" && alarm.text.contains(&times), "{alarm:?}");
         assert!(alarm.text.contains("127.0.0.1"), "{alarm:?}");
     }
+    // The member answers for all WAL that the impostor could have acknowledged.
+    eventually("the impostor's acknowledgments are reported", || async {
+        a.db.observe().await.unwrap();
+        a.db.commit_evidence().impersonated.remove(&b.name).filter(|lsn| Some(*lsn) >= flushed)
+    })
+    .await;
     // A receiver with its own name is left alone, and so is the member.
     let mut receiver = receive("archive");
     eventually("the external receiver is streaming", || async {

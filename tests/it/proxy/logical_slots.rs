@@ -9,13 +9,10 @@ use quorate_harness::{
     APP_PASSWORD, APP_USER, Cluster, Conn, Endpoint, HEAL_TIMEOUT, Mode, Node, Options,
     PrivateNetwork, STEP_TIMEOUT, SupervisedClient, postgres_program, superuser, until,
 };
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
-use tokio::time::timeout;
 
 use super::{RW, port};
 
-const SLOTS: [&str; 3] = ["direct", "proxied", "idle"];
+const SLOTS: [&str; 4] = ["direct", "proxied", "idle", "late"];
 /// The IDs of rows that only a lost primary had. The writers' IDs are positive.
 const LOST_ROWS: std::ops::RangeInclusive<i64> = -20_000..=-1;
 
@@ -26,7 +23,7 @@ struct Consumer {
 }
 
 impl Consumer {
-    fn start(cluster: &Cluster, slot: &str, endpoints: &[Endpoint]) -> Self {
+    fn start(cluster: &Cluster, slot: &str, from: &str, endpoints: &[Endpoint]) -> Self {
         let hosts: Vec<&str> = endpoints.iter().map(|e| e.host.as_str()).collect();
         let ports: Vec<String> = endpoints.iter().map(|e| e.port.to_string()).collect();
         let dsn = format!(
@@ -38,6 +35,7 @@ impl Consumer {
         let output = cluster.dir().join(format!("{slot}.changes"));
         let mut command = Command::new(postgres_program("pg_recvlogical"));
         command.args(["--start", "-s", "1", "-F", "1", "-S", slot, "-d", &dsn, "-f"]).arg(&output);
+        command.args(["--startpos", from]);
         Self { _process: SupervisedClient::start(command), output }
     }
 
@@ -54,21 +52,13 @@ fn inserted_ids<'a>(changes: impl Iterator<Item = &'a str>) -> BTreeSet<i64> {
     changes.filter_map(id).collect()
 }
 
-async fn metrics(node: &Node) -> Option<String> {
-    let mut stream = TcpStream::connect((node.host.as_str(), 8008)).await.ok()?;
-    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.ok()?;
-    let mut text = String::new();
-    timeout(STEP_TIMEOUT, stream.read_to_string(&mut text)).await.ok()?.ok()?;
-    Some(text)
-}
-
 /// Waits until both standbys report usable copies of exactly these slots.
 async fn wait_for_copies(cluster: &Cluster, slots: &[&str]) {
     let started = Instant::now();
     until("both standbys have usable copies", HEAL_TIMEOUT, || async {
         cluster.wait_healthy().await;
         for node in cluster.standbys().await {
-            let text = metrics(node).await?;
+            let text = node.metrics().await?;
             let copies: Vec<&str> =
                 text.lines().filter(|line| line.starts_with("quorate_slot_copy_usable{")).collect();
             let is_usable = |slot: &&str| {
@@ -114,8 +104,8 @@ fn logical_consumers_miss_no_row() {
         let mut proxies: Vec<&Node> = cluster.nodes.iter().collect();
         proxies.sort_by_key(|node| node.index != second.index);
         let proxies: Vec<Endpoint> = proxies.into_iter().map(|node| port(node, RW)).collect();
-        let direct = Consumer::start(cluster, "direct", &cluster.endpoints());
-        let proxied = Consumer::start(cluster, "proxied", &proxies);
+        let direct = Consumer::start(cluster, "direct", "0/0", &cluster.endpoints());
+        let proxied = Consumer::start(cluster, "proxied", "0/0", &proxies);
         let slots = "FROM pg_replication_slots WHERE slot_type = 'logical'";
         wait_for(first, "the consumers connect", &format!("count(*) = 2 {slots} AND active")).await;
         let enabled = cluster.hactl(&["config", "set", "failover_slots=true", "--yes"]).await;
@@ -127,11 +117,12 @@ fn logical_consumers_miss_no_row() {
             assert!(!cluster.nodes.iter().any(is_restarted), "standbys can create these slots");
         }
         conn.must(&create("idle", two_phase)).await;
+        conn.must(&create("late", "")).await;
         conn.must(&create("gone", "")).await;
         let since = Instant::now();
         let writers = vec![cluster.writer(Mode::Fresh)];
         cluster.wait_for_rows(10).await;
-        wait_for_copies(cluster, &["direct", "proxied", "idle", "gone"]).await;
+        wait_for_copies(cluster, &["direct", "proxied", "idle", "late", "gone"]).await;
 
         eprintln!("-- a slot is dropped, and catalog rows that the idle slot needs become dead");
         conn.must("SELECT pg_drop_replication_slot('gone')").await;
@@ -204,5 +195,16 @@ fn logical_consumers_miss_no_row() {
         }
         assert!(direct.ids().contains(LOST_ROWS.end()) && !rows.contains(LOST_ROWS.end()));
         assert_eq!(proxied.ids(), expected, "the proxy passed rows that the failover lost");
+        let old_data = cluster.hactl(&["old-data", "-o", "json"]).await.stdout;
+        let is_ordinary = old_data.contains("-wal") && !old_data.contains("lost_commits");
+        assert!(is_ordinary, "no standby had acknowledged the rewound WAL: {old_data}");
+
+        eprintln!("-- a consumer that first resumes past commits of the new primary is stopped");
+        let ahead = conn.must("SELECT pg_current_wal_flush_lsn()").await;
+        let _late = Consumer::start(cluster, "late", &ahead, &cluster.endpoints());
+        let is_dropped = format!("count(*) = 0 {slots} AND slot_name = 'late'");
+        wait_for(second, "its slot is dropped", &is_dropped).await;
+        cluster.wait_for_alarm(&second.member, "logical-slots", true).await;
+        assert_eq!(conn.must(&format!("SELECT count(*) {slots}")).await, "3");
     });
 }
