@@ -1,5 +1,5 @@
 //! Agent reports and the state that the leader derives from them. Observations live in the leader's
-//! memory and are never replicated; only decisions are.
+//! memory. Of them, only the flush LSNs are replicated.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
