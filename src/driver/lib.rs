@@ -79,6 +79,7 @@ use quorate_host::watch;
 use quorate_postgres::auth::login_fallback::{DEFAULT_DATABASE, LoginFallback};
 use quorate_postgres::process::binaries::{self, Binaries};
 use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::sql::commit_wait;
 use quorate_postgres::sql::connection::LocalTarget;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::initdb;
@@ -561,6 +562,11 @@ impl PrimaryRole for PgDatabase {
 
     fn set_impersonated(&self, members: std::collections::BTreeSet<MemberName>) {
         self.state.lock_unpoisoned().process.impostors.impersonated = members;
+    }
+
+    async fn commits_wait(&self) -> Result<bool> {
+        self.running()?;
+        commit_wait::is_seen(&self.target(), STATEMENT_TIMEOUT).await.map_err(error::sql)
     }
 
     async fn await_replay(&self, quorum: &ReplayQuorum) -> Result<Vec<MemberName>> {

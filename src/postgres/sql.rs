@@ -1,5 +1,6 @@
 //! SQL connections to a server, and the queries that Quorate runs on them.
 
+pub mod commit_wait;
 pub mod connection;
 pub mod logical_slots;
 pub mod ping;

@@ -46,6 +46,11 @@ pub trait PrimaryRole: Send + Sync + 'static {
         spec: &ClusterSpec,
     ) -> impl Future<Output = Result<i64>> + Send;
 
+    /// Checks whether commits can be seen to wait for standbys.
+    fn commits_wait(&self) -> impl Future<Output = Result<bool>> + Send {
+        async { Ok(false) }
+    }
+
     /// Opens the primary for writes. If it does not run with the synchronous configuration `sync`,
     /// fails with [`Error::Unconfirmed`](super::Error::Unconfirmed) and changes nothing.
     fn open_writes(

@@ -22,6 +22,7 @@ use crate::problem_topic;
 /// Maximum time for which the previous primary puts off its restart while its successor is
 /// promoted.
 const RESTART_DELAY_MAX: Duration = Duration::from_millis(300);
+const COMMIT_WAIT_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Returns how much longer the previous primary waits for its successor before it restarts.
@@ -136,7 +137,21 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             _ => return Ok(()),
         };
         let Some(newest) = syncs.last().cloned() else { return Ok(()) };
-        let work = self.shared.database.confirm_sync(epoch, &newest, writes_open, &state.spec);
+        let database = &self.shared.database;
+        let was_asynchronous = syncs.iter().any(|sync| sync.epoch == epoch && sync.w == 0);
+        let work = async {
+            let barrier = || database.confirm_sync(epoch, &newest, writes_open, &state.spec);
+            // Commits begin to wait only when the checkpointer reloads. The last barrier must cover
+            // all that were acknowledged until then.
+            if was_asynchronous && newest.w > 0 {
+                barrier().await?;
+                if !database.commits_wait().await? {
+                    RT::sleep(COMMIT_WAIT_RETRY_DELAY).await;
+                    return Err(Error::NotReady("commits do not wait for standbys yet".to_owned()));
+                }
+            }
+            barrier().await
+        };
         let postmaster_start_us =
             self.interruptible("waiting for synchronous standbys", SHORT_OP_TIMEOUT, work).await?;
         self.shared.update(|inner| {

@@ -301,3 +301,32 @@ async fn asynchronous_failover_without_a_limit_needs_an_operator() {
     primary.start();
     cluster.wait_healthy().await;
 }
+
+/// Until the checkpointer has reloaded, PostgreSQL acknowledges commits that no standby has.
+#[tokio::test(flavor = "multi_thread")]
+async fn replication_counts_as_asynchronous_until_commits_wait() {
+    let cluster_options = ["write_quorum_min = 0", "shrink_after_ms = 2000"].map(str::to_owned);
+    let options =
+        Options { cluster: cluster_options.to_vec(), nodes: 3, witnesses: 1, ..Options::default() };
+    let cluster = Cluster::start("commits_wait", &options).await;
+    let (primary, standby) = (cluster.primary().await, cluster.standbys().await[0]);
+    let (since, writers) = (Instant::now(), vec![cluster.writer(Mode::Held)]);
+    standby.stop().await;
+    cluster.wait_for_result(primary, "SHOW synchronous_standby_names", "").await;
+    cluster.wait_for_rows(20).await;
+
+    let mut processes = primary.tree().processes().into_iter();
+    let checkpointer =
+        processes.find(|p| p.title().contains("checkpointer")).expect("a checkpointer");
+    checkpointer.freeze().await;
+    standby.start();
+    let listed = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'";
+    cluster.wait_for_result(primary, listed, "1").await;
+    cluster.wait_for_rows(100).await;
+    let status = cluster.leader_status().await;
+    let in_force = status.cluster()["syncs"].as_array().expect("the configurations in force");
+    assert!(in_force.len() > 1, "the asynchronous configuration has ended: {in_force:?}");
+
+    checkpointer.thaw();
+    cluster.verify_rows(writers, since).await;
+}

@@ -301,6 +301,10 @@ impl PrimaryRole for SimDatabase {
         members.iter().for_each(|member| self.machine.terminate_walsender_of(member));
     }
 
+    async fn commits_wait(&self) -> Result<bool> {
+        Ok(self.machine.sql(|server, _| server.status()).await?.commits_wait)
+    }
+
     async fn await_replay(&self, quorum: &ReplayQuorum) -> Result<Vec<MemberName>> {
         self.await_replay(quorum).await
     }

@@ -57,6 +57,8 @@ pub struct SimStatus {
     pub replay_wait: Option<ReplayWait>,
     /// `synchronous_standby_names` as loaded by the postmaster.
     pub synchronous: String,
+    /// Whether a commit would show the wait event `SyncRep`.
+    pub commits_wait: bool,
     /// `default_transaction_read_only` as loaded by the postmaster.
     pub read_only: bool,
     /// `quorate.role`.
@@ -139,6 +141,7 @@ impl Server {
                 .is_some_and(|s| matches!(s.source, WalSource::Sleeping { .. }) && !s.paused),
             paused: startup.is_some_and(|s| s.paused),
             replay_wait: startup.and_then(|s| s.wait).map(|(wait, _)| wait),
+            commits_wait: run.sync.defined,
             synchronous: conf.synchronous.as_ref().map(|s| s.render()).unwrap_or_default(),
             read_only: conf.read_only,
             role: conf.role.clone(),
