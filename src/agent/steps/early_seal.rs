@@ -64,7 +64,8 @@ async fn stop_receiving<RT: Runtime, D: Driver>(
     promise: Epoch,
 ) -> Result<Option<(Lsn, Lsn)>> {
     let started = server.now();
-    let (mut is_signaled, mut is_stopped, mut startup) = (false, false, None);
+    let (mut is_signaled, mut is_last_receiver, mut is_stopped) = (false, false, false);
+    let mut startup = None;
     loop {
         let status = server.standby_status().await?;
         let backlog = backlog(&status);
@@ -76,19 +77,18 @@ async fn stop_receiving<RT: Runtime, D: Driver>(
             let startup = startup.get_or_insert(LoopProgress::starting_at(status.replay));
             startup.record(status.replay);
             // With the sealed settings the startup process requests no receiver, but it stops the
-            // running one only at the end of a segment. The ping shows that the postmaster has
-            // started any that was requested earlier.
-            if startup.has_handled_signals()
-                && server.now().since(started) >= REPLAY_GRACE
-                && driver.ping_postmaster().await
-            {
+            // running one only at the end of a segment. Two pings span an iteration of the
+            // postmaster's loop, in which it starts any receiver that was requested earlier.
+            is_last_receiver = is_last_receiver
+                || startup.has_handled_signals()
+                    && server.now().since(started) >= REPLAY_GRACE
+                    && driver.ping_postmaster().await
+                    && driver.ping_postmaster().await;
+            if is_last_receiver {
                 if without(Mutant::EarlySealKeepsReceiver) {
                     return Ok(backlog);
                 }
-                while !driver.stop_receiver().await? {
-                    RT::sleep(POLL_INTERVAL).await;
-                }
-                is_stopped = true;
+                is_stopped = driver.stop_receiver().await?;
             }
         } else {
             is_signaled = has_sealed_settings(&status, promise) && driver.ping_postmaster().await;

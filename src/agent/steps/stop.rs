@@ -4,6 +4,7 @@
 //! WAL record. A stuck standby delays the shutdown by about one second at most. The potentially
 //! slow checkpoints run earlier, as a separate step.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -17,8 +18,6 @@ use tracing::{info, warn};
 use super::{Postmaster, Result, Server, timed_out};
 use crate::driver::{Error, StillRequested};
 
-/// Time in which standbys must replay a fresh WAL record before the primary may stop.
-const REPLAY_TIMEOUT: Duration = Duration::from_millis(250);
 /// Timeout for the switchover target to acknowledge a fresh WAL record before the primary shuts
 /// down.
 const TARGET_ACK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -49,15 +48,27 @@ pub async fn await_replay<RT: Runtime, P: Postmaster, S: Server>(
     }
     let lsn = Some(fresh_lsn(server).await?);
     let started = server.now();
+    let (mut flushed_at, mut first_seen) = (started, BTreeMap::new());
     loop {
-        let is_late = server.now().since(started) >= REPLAY_TIMEOUT;
+        let now = server.now();
         let status = server.primary_status().await?;
+        for walsender in &status.walsenders {
+            first_seen.entry(walsender.pid).or_insert(walsender.flush);
+        }
+        let find =
+            |member: &MemberName| status.walsenders.iter().find(|w| postmaster.serves(w, member));
+        let is_overdue = now.since(started) >= TARGET_ACK_TIMEOUT;
         let awaited = quorum.awaited(|member| {
-            let walsender = status.walsenders.iter().find(|w| postmaster.serves(w, member))?;
-            // The shutdown deals with a standby that does not even flush.
-            (!is_late || walsender.flush >= lsn).then_some(walsender.replay >= lsn)
+            let walsender = find(member)?;
+            // The shutdown deals with a standby that acknowledges nothing.
+            let is_silent = walsender.flush < lsn && walsender.flush == first_seen[&walsender.pid];
+            (!(is_overdue && is_silent)).then_some(walsender.replay >= lsn)
         });
-        if awaited.is_empty() || is_late {
+        // The round trip to a distant standby is no replay lag.
+        if awaited.iter().filter_map(find).any(|walsender| walsender.flush < lsn) {
+            flushed_at = now;
+        }
+        if awaited.is_empty() || is_overdue || now.since(flushed_at) >= quorum.lag_max {
             return Ok(awaited);
         }
         RT::sleep(POLL_INTERVAL).await;

@@ -118,12 +118,12 @@ pub async fn refresh_walsenders<RT: Runtime, S: Server>(
             if pending.is_empty() || without(Mutant::WalsendersNotRefreshed) {
                 return Ok(terminated);
             }
-            let acknowledges = |w: &Walsender| {
-                w.sync_priority > 0 && is_listed(w, standbys) && w.state == "streaming"
-            };
-            let others = current.iter().filter(|w| acknowledges(w) && w.flush >= emitted).count();
+            let counts = |w: &Walsender| w.sync_priority > 0 && is_listed(w, standbys);
+            let is_alive =
+                |w: &Walsender| w.state == "streaming" && emitted.is_some() && w.flush >= emitted;
+            let others = current.iter().filter(|w| counts(w) && is_alive(w)).count();
             for walsender in &pending {
-                let is_needed = acknowledges(walsender) && others < wanted;
+                let is_needed = counts(walsender) && others < wanted;
                 if waited >= PROOF_TIMEOUT && !is_needed && !terminated.contains(&walsender.pid) {
                     warn!(
                         pid = walsender.pid,

@@ -114,8 +114,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if wait.passed_at.is_some_and(|at| now.since(at) < REPLAY_CHECK_TTL) {
             return Ok(None);
         }
-        let returns = self.shared.lock().handover.is_none();
-        let quorum = ReplayQuorum::new(state, &self.shared.member.name, target, returns);
+        let shutdown_ms = self.shared.lock().handover.as_ref().map(|handover| handover.age_ms(now));
+        let shutdown = shutdown_ms.map(Duration::from_millis);
+        let quorum = ReplayQuorum::new(state, &self.shared.member.name, target, shutdown)
+            .after_waiting(now.since(wait.started));
         let work = self.shared.database.await_replay(&quorum);
         let awaited = self.interruptible("waiting for replay", SHORT_OP_TIMEOUT, work).await?;
         let passed_at = awaited.is_empty().then(|| self.shared.clock.now());

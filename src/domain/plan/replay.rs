@@ -5,6 +5,7 @@
 //! checks a fresh WAL record just before it stops.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use quorate_types::{BootTime, MemberName};
 
@@ -16,6 +17,12 @@ use crate::state::{ClusterSpec, ClusterState, SynchronousMode};
 
 /// Replay lag from which an operation does not start.
 const REPLAY_LAG_MS_MAX: u64 = 1000;
+/// The smaller lag that a primary prefers to stop at, and how long it waits for that.
+const PREFERRED_LAG: Duration = Duration::from_millis(250);
+const PREFERRED_LAG_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time after which a node that is shutting down switches over despite the lag. The failover after
+/// its shutdown would take longer.
+const SHUTDOWN_REPLAY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the number of standbys that a new primary waits for before it accepts writes.
 pub(crate) fn standbys_needed(spec: &ClusterSpec) -> usize {
@@ -38,26 +45,41 @@ pub struct ReplayQuorum {
     /// The standbys that can acknowledge the next primary's commits, and how many must.
     standbys: BTreeSet<MemberName>,
     needed: usize,
+    /// Time from the flush of a fresh record in which they must replay it.
+    pub lag_max: Duration,
 }
 
 impl ReplayQuorum {
-    /// `primary_returns` says that the stopped primary comes back as a standby, without a backlog.
+    /// `shutdown_age` is set if the primary's node is shutting down. Otherwise the primary comes back
+    /// as a standby without a backlog.
     pub fn new(
         state: &ClusterState,
         primary: &MemberName,
         target: &MemberName,
-        primary_returns: bool,
+        shutdown_age: Option<Duration>,
     ) -> Self {
         let acknowledges =
             |name: &&MemberName| *name != target && state.may_acknowledge(name, target);
         let mut standbys: BTreeSet<_> =
             state.members.keys().filter(acknowledges).cloned().collect();
-        let returning = usize::from(standbys.remove(primary) && primary_returns);
+        let returning = usize::from(standbys.remove(primary) && shutdown_age.is_none());
+        let waits = shutdown_age.is_none_or(|age| age < SHUTDOWN_REPLAY_TIMEOUT);
+        standbys.retain(|_| waits);
         Self {
-            target: (target != primary).then(|| target.clone()),
+            target: (waits && target != primary).then(|| target.clone()),
             standbys,
             needed: standbys_needed(&state.spec).saturating_sub(returning),
+            lag_max: PREFERRED_LAG,
         }
+    }
+
+    /// Accepts the lag with which the operation could start, if the primary has waited long enough.
+    #[must_use]
+    pub fn after_waiting(mut self, waited: Duration) -> Self {
+        if waited >= PREFERRED_LAG_TIMEOUT {
+            self.lag_max = Duration::from_millis(REPLAY_LAG_MS_MAX);
+        }
+        self
     }
 
     /// Returns the standbys to wait for. `is_current` gives `None` for one that receives no WAL,
@@ -100,12 +122,12 @@ pub(super) fn handover_problems(
     target: &MemberName,
     now: BootTime,
 ) -> Vec<OperationProblem> {
-    let returns = shutdown_age(observed, primary, now).is_none();
+    let shutdown = shutdown_age(observed, primary, now);
     let is_current = |name: &MemberName| match lag_problem(observed, name, now) {
         Some(_) => Some(false),
         None => is_streaming(state, observed, name, now).then_some(true),
     };
-    let awaited = ReplayQuorum::new(state, primary, target, returns).awaited(is_current);
+    let awaited = ReplayQuorum::new(state, primary, target, shutdown).awaited(is_current);
     awaited.iter().filter_map(|name| lag_problem(observed, name, now)).collect()
 }
 

@@ -131,7 +131,7 @@ impl PlanPass<'_> {
     /// Checks whether the standbys can switch to other replication names. They and the primary must
     /// switch together: a streaming standby whose agent is unreachable would keep its old name and
     /// stop counting, and a primary that fails to apply the change would wait for names that no
-    /// longer exist.
+    /// longer exist. A standby that lags in replay would reconnect late.
     fn may_rename(&self, tenure: &Tenure, target: &SyncConfig, view: &PrimaryView) -> bool {
         let streams = |m: &MemberName| view.standbys.get(m).is_some_and(|p| p.streaming);
         let confirmed =
@@ -140,7 +140,9 @@ impl PlanPass<'_> {
             |o: &ReceivedReport| o.report.alarms.iter().any(|a| HEALTH_ALARMS.contains(&a.code));
         confirmed
             && self.fresh_report(&tenure.member).is_some_and(|o| !is_unhealthy(o))
-            && target.members.iter().all(|m| !streams(m) || self.fresh_report(m).is_some())
+            && target.members.iter().all(|m| {
+                !streams(m) || self.fresh_report(m).is_some_and(|o| o.report.replay.is_none())
+            })
     }
 
     /// Returns a new configuration for `epoch` with no synchronous standbys, so that replication is

@@ -1,5 +1,7 @@
 //! Tests of failovers and planned stops while standbys lag in replay.
 
+use std::time::Duration;
+
 use crate::fixture::{
     Bench, TestLeader, any, grant, guard, m, names, report, sealed, sealed_report, standby,
 };
@@ -162,9 +164,9 @@ fn restart_is_refused_if_commits_would_wait_for_replay() {
 #[test]
 fn primary_that_shuts_down_is_no_future_standby() {
     let bench = Bench::active("a b c", 1);
-    let awaited = |returns| {
-        ReplayQuorum::new(bench.state(), &m("a"), &m("b"), returns)
+    let awaited = |shutdown_s: Option<u64>| {
+        ReplayQuorum::new(bench.state(), &m("a"), &m("b"), shutdown_s.map(Duration::from_secs))
             .awaited(|name| Some(*name == m("b")))
     };
-    assert_eq!((awaited(true), awaited(false)), (vec![], vec![m("c")]));
+    assert_eq!([None, Some(1), Some(20)].map(awaited), [vec![], vec![m("c")], vec![]]);
 }

@@ -16,9 +16,11 @@ use super::proc_stats;
 pub fn stop(postmaster: i32) -> io::Result<bool> {
     let mut is_stopped = true;
     for child in proc_stats::children(postmaster)? {
+        // A backend sleeps without a title until its client speaks. A receiver sets its title first.
+        let was_asleep = proc_stats::sample_process(child)?.is_some_and(|p| p.state == 'S');
         let title = fs::read(format!("/proc/{child}/cmdline")).unwrap_or_default();
         let found = is_receiver(&String::from_utf8_lossy(&title));
-        is_stopped &= found == Some(false);
+        is_stopped &= !found.unwrap_or(!was_asleep);
         if found == Some(true) {
             match kill(Pid::from_raw(child), Signal::SIGTERM) {
                 Ok(()) | Err(Errno::ESRCH) => {}
