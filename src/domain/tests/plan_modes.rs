@@ -346,6 +346,7 @@ fn lagging_standby_is_dropped_until_it_catches_up() {
     scenario.busy_steps(2, &[("b", 0), ("c", 1 << 17)]);
     assert_eq!(scenario.setting(), "ANY 1 (\"b\", \"c\")");
     // No standby is dropped if all lag or are down.
+    scenario.busy_steps(1, &[("b", 0), ("c", 0)]);
     scenario.busy_steps(30, &[("b", 5 << 20)]);
     assert_eq!(scenario.setting(), "ANY 1 (\"b\", \"c\")");
     // With a minimum of zero, a lagging standby is still better than none.
