@@ -3,12 +3,13 @@
 #![allow(clippy::disallowed_methods)] // tests run on tokio, over real sockets
 
 use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use quorate_domain::state::event::{Event, EventKind};
 use quorate_domain::state::observation::Fencing;
+use quorate_testkit::child::ChildGuard;
 use quorate_types::{Epoch, WallMillis};
 use serde_json::Value;
 
@@ -41,7 +42,7 @@ fn push_event(fake: &FakeNode, id: u64) {
 
 /// A running `hactl events --follow`, read line by line.
 struct EventFollower {
-    child: Child,
+    _child: ChildGuard,
     lines: Receiver<String>,
     stderr_lines: Receiver<String>,
 }
@@ -49,7 +50,7 @@ struct EventFollower {
 impl EventFollower {
     fn start(endpoints: &str) -> EventFollower {
         let mut command = hactl("events main --follow --since 4 -o json", endpoints);
-        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut child = ChildGuard::start(command.stdout(Stdio::piped()).stderr(Stdio::piped()));
         let lines = |pipe: Box<dyn std::io::Read + Send>| {
             let (sender, receiver) = channel();
             std::thread::spawn(move || {
@@ -62,7 +63,11 @@ impl EventFollower {
             receiver
         };
         let (out, err) = (child.stdout.take().unwrap(), child.stderr.take().unwrap());
-        EventFollower { child, lines: lines(Box::new(out)), stderr_lines: lines(Box::new(err)) }
+        EventFollower {
+            _child: child,
+            lines: lines(Box::new(out)),
+            stderr_lines: lines(Box::new(err)),
+        }
     }
 
     fn next_id(&self) -> u64 {
@@ -75,13 +80,6 @@ impl EventFollower {
     /// Waits for a line on stderr that contains `part`.
     fn wait_for_stderr(&self, part: &str) {
         while !self.stderr_lines.recv_timeout(LINE_TIMEOUT).expect(part).contains(part) {}
-    }
-}
-
-impl Drop for EventFollower {
-    fn drop(&mut self) {
-        drop(self.child.kill());
-        drop(self.child.wait());
     }
 }
 

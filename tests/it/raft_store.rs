@@ -2,7 +2,7 @@
 
 use std::io::{BufRead, BufReader, Write as _};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use openraft::storage::{IOFlushed, RaftLogStorage, RaftLogStorageExt};
@@ -15,6 +15,7 @@ use quorate_raft::storage::log_store::LogStore;
 use quorate_raft::storage::state_machine::StateMachine;
 use quorate_raft::types::{Entry, TypeConfig, Vote, log_id};
 use quorate_store::kv_rocks::KvRocks;
+use quorate_testkit::child::ChildGuard;
 use tempfile::TempDir;
 
 type Config = TypeConfig<BootRuntime>;
@@ -169,14 +170,6 @@ fn appending_child_process() {
     });
 }
 
-struct KillOnDrop(Child);
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// Returns the full name of the child's test function, including this file's module path.
 fn child_test_name() -> String {
     let module = module_path!().split_once("::").map_or("", |(_, rest)| rest);
@@ -192,15 +185,14 @@ fn killed_process_keeps_acknowledged_entries() {
     let dir = TempDir::new().unwrap();
     let mut acked = None;
     for round in 0..3_u64 {
-        let child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", &child_test_name(), "--nocapture", "--test-threads=1"])
-            .env(CHILD_DIR_ENV, dir.path())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
-        let mut child = KillOnDrop(child);
-        let mut lines = BufReader::new(child.0.stdout.take().unwrap()).lines();
+        let mut child = ChildGuard::start(
+            Command::new(std::env::current_exe().unwrap())
+                .args(["--exact", &child_test_name(), "--nocapture", "--test-threads=1"])
+                .env(CHILD_DIR_ENV, dir.path())
+                .stdout(Stdio::piped())
+                .stderr(Stdio::null()),
+        );
+        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let wanted = acked.map_or(0, |a: u64| a + 1) + 40 + 13 * round;
         while acked < Some(wanted) {
             let line = lines.next().expect("the child is still running").unwrap();

@@ -2,7 +2,7 @@
 
 use crate::state::ClusterSpec;
 
-/// What `hactl init` chooses for a new cluster.
+/// The options that `hactl init` sets for a new cluster.
 ///
 /// [`ClusterSpec::new`] cannot have these values, because it also stands for the defaults of
 /// earlier releases.

@@ -3,12 +3,13 @@
 use std::fs::{File, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use quorate_harness::{
     CLUSTER, Cluster, HEAL_TIMEOUT, Node, Options, Proc, hactl_bin, poll_until, until,
 };
+use quorate_testkit::child::ChildGuard;
 use serde_json::Value;
 
 /// One hook script for all members, which logs its invocations.
@@ -115,7 +116,7 @@ esac
 
 /// A running `hactl events --follow`, killed on drop.
 struct EventFollower {
-    child: Child,
+    _child: ChildGuard,
     out: PathBuf,
 }
 
@@ -123,16 +124,16 @@ impl EventFollower {
     fn start(cluster: &Cluster, dir: &Path) -> EventFollower {
         let endpoints: Vec<String> = cluster.nodes.iter().map(Node::api).collect();
         let (out, err) = (dir.join("events"), dir.join("events.err"));
-        let child = Command::new(hactl_bin())
-            .args(["events", "--follow", "-o", "json"])
-            .env("HACTL_ENDPOINTS", endpoints.join(","))
-            .env("XDG_CONFIG_HOME", "/nonexistent")
-            .stdin(Stdio::null())
-            .stdout(File::create(&out).expect("create an output file"))
-            .stderr(File::create(&err).expect("create an output file"))
-            .spawn()
-            .expect("hactl");
-        EventFollower { child, out }
+        let child = ChildGuard::start(
+            Command::new(hactl_bin())
+                .args(["events", "--follow", "-o", "json"])
+                .env("HACTL_ENDPOINTS", endpoints.join(","))
+                .env("XDG_CONFIG_HOME", "/nonexistent")
+                .stdin(Stdio::null())
+                .stdout(File::create(&out).expect("create an output file"))
+                .stderr(File::create(&err).expect("create an output file")),
+        );
+        EventFollower { _child: child, out }
     }
 
     /// Returns the events printed so far, one JSON object per line.
@@ -140,13 +141,6 @@ impl EventFollower {
         let text = std::fs::read_to_string(&self.out).expect("read the output of hactl");
         let whole = text.lines().filter(|_| !text.is_empty());
         whole.filter_map(|line| serde_json::from_str(line).ok()).collect()
-    }
-}
-
-impl Drop for EventFollower {
-    fn drop(&mut self) {
-        drop(self.child.kill());
-        drop(self.child.wait());
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use quorate_agent::driver::{
@@ -16,6 +16,7 @@ use quorate_domain::state::alarm::{AlarmCode, NoticeCode};
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::sql::slot_xmin;
 use quorate_postgres::sql::status::{ReplicationSlot, Walsender};
+use quorate_testkit::child::ChildGuard;
 use quorate_types::Epoch;
 
 use super::harness::*;
@@ -447,7 +448,7 @@ async fn weakened_guarantees_raise_alarms() {
 }
 
 /// A `pg_receivewal` process that is killed on drop.
-struct ExternalReceiver(Child);
+struct ExternalReceiver(ChildGuard);
 
 impl ExternalReceiver {
     /// Starts a synchronous `pg_receivewal` with `name` as its `application_name`.
@@ -455,22 +456,15 @@ impl ExternalReceiver {
         let login = &primary.settings.keyring.logins.active().replication.clone();
         let (port, user) = (primary.settings.port, login.user());
         let conninfo = format!("host=127.0.0.1 port={port} user={user} application_name={name}");
-        let child = Command::new(quorate_harness::postgres_program("pg_receivewal"))
-            .args(["--synchronous", "--no-loop", "-d", &conninfo, "-D"])
-            .arg(dir)
-            .env("PGPASSWORD", login.password().reveal())
-            .stdin(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
+        let child = ChildGuard::start(
+            Command::new(quorate_harness::postgres_program("pg_receivewal"))
+                .args(["--synchronous", "--no-loop", "-d", &conninfo, "-D"])
+                .arg(dir)
+                .env("PGPASSWORD", login.password().reveal())
+                .stdin(Stdio::null())
+                .stderr(Stdio::null()),
+        );
         Self(child)
-    }
-}
-
-impl Drop for ExternalReceiver {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }
 

@@ -2,21 +2,12 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
+use quorate_testkit::child::ChildGuard;
 use tokio_postgres::SimpleQueryMessage;
 
 use super::*;
-
-/// A PgBouncer process, killed on drop.
-struct PgBouncer(Child);
-
-impl Drop for PgBouncer {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 /// Returns the manual's code block that contains this text.
 fn manual_block(with: &str) -> String {
@@ -32,7 +23,7 @@ fn write_script(path: &Path, text: &str) {
 }
 
 /// Starts PgBouncer with the manual's configuration, except for the ports and a local user list.
-fn start_pgbouncer(dir: &Path, port: SocketAddr, to: SocketAddr) -> PgBouncer {
+fn start_pgbouncer(dir: &Path, port: SocketAddr, to: SocketAddr) -> ChildGuard {
     let users = dir.join("users");
     std::fs::write(&users, format!("\"{USER}\" \"{PASSWORD}\"\n")).expect("write the file");
     let text = manual_block("[pgbouncer]")
@@ -59,7 +50,7 @@ fn start_pgbouncer(dir: &Path, port: SocketAddr, to: SocketAddr) -> PgBouncer {
         None => Command::new(path),
     };
     command.arg(&file).current_dir("/").stdout(Stdio::null()).stderr(Stdio::null());
-    PgBouncer(command.spawn().expect("start PgBouncer"))
+    ChildGuard::start(&mut command)
 }
 
 /// The manual's script pauses new transactions, so that no client notices the switchover. A client
