@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use quorate_host::disk::space;
 use quorate_postgres::data_dir::external_dirs;
+use quorate_postgres::process::proc_stats::read_as_owner;
 
 use super::{Error, RestoreJob};
 use crate::base::Progress;
@@ -212,24 +213,8 @@ fn postgres_processes() -> impl Iterator<Item = (u32, PathBuf)> {
     processes.filter_map(|entry| {
         let process = entry.file_name().to_str()?.parse().ok()?;
         let program = fs::read_to_string(entry.path().join("comm")).ok()?;
-        program.starts_with("postgres").then(|| (process, entry.path().join("cwd")))
-    })
-}
-
-/// Reads a link of a process in `/proc`. Without `CAP_SYS_PTRACE`, as in a container, even root may
-/// do that only under the IDs of the process.
-fn read_as_owner<T: Send>(link: &Path, read: fn(&Path) -> io::Result<T>) -> Option<T> {
-    read(link).ok().or_else(|| {
-        let owner = fs::symlink_metadata(link).ok()?;
-        let switched = || {
-            // SAFETY: both calls take only integers, and affect only this short-lived thread.
-            unsafe {
-                libc::setfsgid(owner.gid());
-                libc::setfsuid(owner.uid());
-            }
-            read(link).ok()
-        };
-        std::thread::scope(|scope| scope.spawn(switched).join().ok()?)
+        (program.starts_with("postgres") || program.trim() == "postmaster")
+            .then(|| (process, entry.path().join("cwd")))
     })
 }
 

@@ -82,6 +82,23 @@ pub fn children(pid: i32) -> io::Result<Vec<i32>> {
     Ok(text.split_ascii_whitespace().filter_map(|pid| pid.parse().ok()).collect())
 }
 
+/// Reads a link of a process in `/proc`. Without `CAP_SYS_PTRACE`, as in a container, even root may
+/// do that only under the IDs of the process.
+pub fn read_as_owner<T: Send>(link: &Path, read: fn(&Path) -> io::Result<T>) -> Option<T> {
+    read(link).ok().or_else(|| {
+        let owner = fs::symlink_metadata(link).ok()?;
+        let switched = || {
+            // SAFETY: both calls take only integers, and affect only this short-lived thread.
+            unsafe {
+                libc::setfsgid(owner.gid());
+                libc::setfsuid(owner.uid());
+            }
+            read(link).ok()
+        };
+        std::thread::scope(|scope| scope.spawn(switched).join().ok()?)
+    })
+}
+
 /// Converts an instant to clock ticks since boot, rounded down like [`ProcessSample::started`].
 pub fn ticks(at: BootTime) -> u64 {
     static PER_SECOND: OnceLock<u64> = OnceLock::new();

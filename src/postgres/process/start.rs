@@ -403,9 +403,10 @@ pub fn unmanaged_postmaster_pid(layout: &Layout) -> Result<Option<i32>, files::E
     let Some(pid) = pid.filter(|pid| *pid > 0) else { return Ok(None) };
     let proc = Path::new("/proc").join(pid.to_string());
     let name = std::fs::read_to_string(proc.join("comm")).unwrap_or_default();
-    let (Ok(cwd), Ok(pgdata)) =
-        (std::fs::read_link(proc.join("cwd")), std::fs::canonicalize(&layout.pgdata))
-    else {
+    let (Some(cwd), Ok(pgdata)) = (
+        super::proc_stats::read_as_owner(&proc.join("cwd"), Path::read_link),
+        std::fs::canonicalize(&layout.pgdata),
+    ) else {
         return Ok(None);
     };
     // Older packages start the server as `postmaster`.
