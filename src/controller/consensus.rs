@@ -61,6 +61,7 @@ pub trait Consensus: Clone + Send + Sync + 'static {
         extra_peer: Option<(u64, Peer)>,
     ) -> impl Future<Output = BTreeMap<u64, FeatureLevel>> + Send;
     fn successors(&self, lag_max: u64) -> Vec<(u64, Peer)>;
+    fn is_slow_to_elect(&self, to: u64) -> bool;
     fn transfer_leadership(
         &self,
         to: u64,
@@ -172,6 +173,10 @@ impl<RT: Runtime> Consensus for RaftHandle<RT> {
 
     fn successors(&self, lag_max: u64) -> Vec<(u64, Peer)> {
         RaftHandle::successors(self, lag_max)
+    }
+
+    fn is_slow_to_elect(&self, to: u64) -> bool {
+        RaftHandle::is_slow_to_elect(self, to)
     }
 
     fn transfer_leadership(

@@ -61,6 +61,7 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
         let candidates = self.raft.successors(LAG_ENTRIES_MAX).into_iter();
         let best = candidates
             .filter(|(_, peer)| !self.memory.is_departing(state, &peer.name, now))
+            .filter(|(id, _)| is_drained || !self.raft.is_slow_to_elect(*id))
             .map(|(id, peer)| (primaries_at(&peer.name), id, peer.name))
             .min_by_key(|(count, id, _)| (*count, *id));
         if let Some((count, id, node)) = best

@@ -272,6 +272,7 @@ impl<C: Clock> ViewBuilder<C> {
             controller_zones: self.zones.get(),
             reachable: raft.map(|raft| raft.reachable()).unwrap_or_default(),
             refused_machines: controller.as_ref().map(|c| c.refused.get()).unwrap_or_default(),
+            slow_disks: raft.map(|raft| raft.slow_disks()).unwrap_or_default(),
             append_latency: metrics.map(|n| n.append_latency).unwrap_or_default(),
             commit_latency: metrics.map(|n| n.commit_latency).unwrap_or_default(),
             group: raft.and_then(|raft| raft.group()).map(|(group, _)| group),

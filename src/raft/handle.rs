@@ -25,6 +25,7 @@ use crate::error::{BarrierError, FatalReason, LeaderInfo, ProposeError};
 use crate::generation::GenerationTracker;
 use crate::health::append_monitor::AppendMonitor;
 use crate::health::fitness::{self, LeaderFitness};
+use crate::health::slow_disks::SyncLatencies;
 use crate::health::slow_peers::Acknowledgements;
 use crate::health::stalls::StallTracker;
 use crate::removal::HelloBroadcaster;
@@ -56,6 +57,10 @@ pub(super) struct HandleState<RT: AsyncRuntime> {
     pub(super) fitness: fitness::SharedFitness,
     pub(super) generation: GenerationTracker,
     pub(super) hello_all: HelloBroadcaster,
+    /// Makes the other controllers measure their disks.
+    pub(super) probe_disks: HelloBroadcaster,
+    pub(super) syncs: SyncLatencies,
+    pub(super) vote_timeout: Duration,
     pub(super) level: FeatureLevel,
     pub(super) removed: watch::Receiver<bool>,
     /// A member that has not responded for this long counts as unreachable.
@@ -214,8 +219,8 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
     ///
     /// A majority confirms this node's leadership through a heartbeat sent after this call, an
     /// entry of this term is committed, and the state is applied up to the read index. No clock is
-    /// involved. The disk is involved while entries are in flight: a follower answers a heartbeat
-    /// only after flushing all that it has accepted. Proposals that can wait should therefore not
+    /// involved. The disk is involved while entries are in flight: a follower whose disk is hung
+    /// stops answering heartbeats. Proposals that can wait should therefore not
     /// be made while the disk is stalled: see [`Self::probe_disk`].
     pub async fn read_barrier(
         &self,
@@ -249,6 +254,12 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
     /// Checks whether the local disk completes a write within the given time.
     pub async fn probe_disk(&self, within: Duration) -> bool {
         self.0.log.probe_disk(within).await
+    }
+
+    /// Returns the sync latency of each reachable controller that is too slow for a normal election.
+    pub fn slow_disks(&self) -> BTreeMap<u64, Duration> {
+        let latencies = self.reachable().into_iter().map(|id| (id, self.0.syncs.of(id)));
+        latencies.filter(|(_, latency)| *latency > self.0.vote_timeout).collect()
     }
 
     /// Subscribes to the applied state.

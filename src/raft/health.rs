@@ -7,6 +7,7 @@ pub(crate) mod leader_contact;
 pub(crate) mod leader_probe;
 pub(crate) mod liveness;
 pub(crate) mod quorum_loss;
+pub(crate) mod slow_disks;
 pub(crate) mod slow_peers;
 pub(crate) mod stalls;
 pub(crate) mod watchdog;

@@ -123,8 +123,8 @@ impl Options {
     /// An openraft follower waits for the leader's lease, which equals the maximum timeout, and
     /// then for a random timeout. With half of `election_max` as the maximum, the sum never exceeds
     /// `election_max`; only a node that was rejected for a shorter log waits twice as long once
-    /// more. The minimum only has to leave enough randomness to avoid split votes. The longer it
-    /// is, the slower a voter's disk may be.
+    /// more. The minimum only has to leave enough randomness to avoid split votes. A voter whose
+    /// disk is slower writes its vote in advance: see `health::slow_disks`.
     pub(super) fn vote_timeout(&self) -> Duration {
         (self.election_max / 2 * 7 / 10).max(self.election_min / 2)
     }

@@ -19,6 +19,7 @@ use crate::formation::{self, FormationDecision};
 use crate::generation::{self, GenerationTracker};
 use crate::handle::{HandleState, RaftHandle};
 use crate::health::leader_probe::LeaderProbe;
+use crate::health::slow_disks::SyncLatencies;
 use crate::health::stalls::StallTracker;
 use crate::health::watchdog::{self, WatchdogTiming};
 use crate::health::{disk_probe, liveness, quorum_loss};
@@ -89,6 +90,7 @@ pub async fn open<RT: AsyncRuntime, T: Transport>(
         standing: own_standing,
         level,
         zone,
+        syncs: SyncLatencies::new(node_id, log.monitor()),
     };
     let digest = options.members_digest();
     let caller = Arc::new(PeerCaller::new(transport, identity.clone(), peers.clone(), members));
@@ -204,6 +206,7 @@ impl<RT: AsyncRuntime, T: Transport> StartingNode<RT, T> {
             core.clone(),
             role.clone(),
             monitor.clone(),
+            caller.syncs().clone(),
             fitness.clone(),
             times,
         );
@@ -215,7 +218,7 @@ impl<RT: AsyncRuntime, T: Transport> StartingNode<RT, T> {
             core.clone(),
             role.clone(),
             monitor.clone(),
-            probe_disks,
+            probe_disks.clone(),
             (heartbeat, election_max),
         )));
         let (removed_tx, removed) = watch::channel(false);
@@ -231,6 +234,9 @@ impl<RT: AsyncRuntime, T: Transport> StartingNode<RT, T> {
         drop(RT::spawn(removal_task));
         Ok(RaftHandle(Arc::new(HandleState {
             hello_all: greet,
+            probe_disks,
+            syncs: caller.syncs().clone(),
+            vote_timeout: options.vote_timeout(),
             removed,
             service,
             contact_timeout: 2 * election_max,

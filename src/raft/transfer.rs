@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join;
 use openraft::{AsyncRuntime, Instant};
 
 use crate::error::{FatalReason, TransferError};
@@ -26,6 +27,23 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
         near.sort_unstable();
         let peer = |(_, id)| Some((id, metrics.voters.get(&id)?.clone()));
         near.into_iter().filter_map(peer).collect()
+    }
+
+    /// Whether slow disks would make the election of `to` take seconds. If so, they are measured
+    /// again for the next call.
+    pub fn is_slow_to_elect(&self, to: u64) -> bool {
+        let (slow, reachable, voters) =
+            (self.slow_disks(), self.reachable(), self.metrics().voters);
+        let fast = voters.keys().filter(|id| reachable.contains(id) && !slow.contains_key(id));
+        let is_slow =
+            slow.contains_key(&to) || !slow.is_empty() && 2 * fast.count() <= voters.len();
+        if is_slow {
+            let raft = self.clone();
+            drop(RT::spawn(async move {
+                join((raft.0.probe_disks)(None), raft.probe_disk(Duration::ZERO)).await;
+            }));
+        }
+        is_slow
     }
 
     fn is_responsive(&self, metrics: &RaftNodeMetrics, id: u64) -> bool {

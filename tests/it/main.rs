@@ -25,6 +25,7 @@ mod raft_feature_level;
 mod raft_group;
 mod raft_rescue;
 mod raft_reverted;
+mod raft_slow_disks;
 mod raft_store;
 mod reconnect;
 mod released;

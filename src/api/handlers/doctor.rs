@@ -138,14 +138,22 @@ impl DoctorSnapshot {
 
     /// Returns the `hactl doctor` findings about the controllers.
     pub(crate) fn controller_findings(&self) -> Vec<v1::Diagnosis> {
-        let refused = self.view.refused_machines.iter().map(doctor::check_refused_machine);
-        refused.chain(doctor::check_controllers(&self.voters)).map(|d| diagnosis("", &d)).collect()
+        let voters = doctor::check_controllers(&self.voters);
+        machine_findings(&self.view).chain(voters).map(|d| diagnosis("", &d)).collect()
     }
 
     /// Returns the problems that the leader's planning loop found for a cluster in its last pass.
     pub(crate) fn findings(&self, name: &ClusterName) -> &[Finding] {
         self.view.clusters.get(name).map(|c| c.findings.as_slice()).unwrap_or_default()
     }
+}
+
+/// Returns the refused machines and the slow Raft stores, which can hold up any cluster.
+pub(crate) fn machine_findings(view: &NodeView) -> impl Iterator<Item = doctor::Diagnosis> {
+    let slow =
+        |c: &ControllerInfo| Some(doctor::check_slow_disk(&c.name, *view.slow_disks.get(&c.id)?));
+    let refused = view.refused_machines.iter().map(doctor::check_refused_machine);
+    refused.chain(view.controllers.iter().filter_map(slow))
 }
 
 /// Returns the address that the agent on `node` registered, if one of its members is reporting.

@@ -84,6 +84,7 @@ fn base_status(view: &NodeView, only: Option<&ClusterName>) -> Result<v1::Status
         leader: c.is_leader,
         last_contact_ms: c.last_contact.map(millis),
         lag_entries: c.lag_entries,
+        slow_sync_ms: view.slow_disks.get(&c.id).copied().map(millis),
         drained: view.state.is_node_drained(&c.name),
         zone: convert::zone(view.controller_zone(c)),
     });

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_client::{Client, NO_ANSWER, beyond, node_of};
+use quorate_domain::status::doctor;
 use quorate_pb::v1;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -53,6 +54,9 @@ struct ControllerProbe {
     silent: Option<String>,
     /// The leader according to this controller. Empty if it knows none that responds.
     leader: String,
+    /// Time that a write to its Raft store takes, if that delays elections.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    slow_sync_ms: Option<u64>,
 }
 
 /// Waits for the leader's response as long as a leader exists or may soon be elected.
@@ -119,6 +123,15 @@ async fn probe_controllers(client: &Client) -> ControllerStates {
         let one = ControllerProbe {
             controller: controller.name.clone(),
             address: controller.address.clone(),
+            slow_sync_ms: own_status.and_then(|status| {
+                status
+                    .raft
+                    .as_ref()?
+                    .controllers
+                    .iter()
+                    .find(|c| c.id == controller.id)?
+                    .slow_sync_ms
+            }),
             silent: own_status.is_none().then(|| error.unwrap_or_else(|| NO_ANSWER.to_owned())),
             leader: own_status
                 .and_then(|s| s.raft.as_ref())
@@ -256,6 +269,11 @@ fn text(control_plane: &str, probes: &[ControllerProbe]) -> String {
         out.push_str(&format!("- controller {} ({}) {state}\n", one.controller, one.address));
     }
     if reachable >= majority {
+        for one in probes {
+            let Some(latency) = one.slow_sync_ms.map(Duration::from_millis) else { continue };
+            let finding = doctor::check_slow_disk(&one.controller, latency);
+            out.push_str(&format!("- {}\n  hint: {}\n", finding.message, finding.hint));
+        }
         out.push_str(
             "- a majority is reachable from here: an election may be in progress, or the \
              controllers cannot reach each other\n  hint: try again, and check `journalctl -u \
@@ -285,6 +303,7 @@ mod tests {
             address: format!("{name}:1"),
             silent: unreachable.map(str::to_owned),
             leader: String::new(),
+            slow_sync_ms: (name == "n2").then_some(2000),
         }
     }
 
@@ -307,6 +326,7 @@ mod tests {
         let electing = vec![one("n1", None), one("n2", None), one("n3", Some("refused"))];
         let explanation = text("cp", &electing);
         assert!(explanation.contains("an election may be in progress"), "{explanation}");
+        assert!(explanation.contains("the disk of controller n2 is slow"), "{explanation}");
         assert!(
             ControllerStates { controllers: electing, ..ControllerStates::default() }.may_elect()
         );

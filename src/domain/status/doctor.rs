@@ -32,7 +32,9 @@ use crate::state::ClusterState;
 use crate::state::live_status::LiveStatus;
 use crate::state::observation::{Observations, ReceivedReport};
 
-pub use controllers::{Voter, check_controller_versions, check_controllers, check_refused_machine};
+pub use controllers::{
+    Voter, check_controller_versions, check_controllers, check_refused_machine, check_slow_disk,
+};
 pub use drain::check_drained_nodes;
 pub use proxy::proxies;
 pub use remedy::remedy;
@@ -177,6 +179,7 @@ pub const CHECK_NAMES: &[&str] = &[
     "control-plane.hosts",
     "control-plane.zones",
     "control-plane.follows",
+    "control-plane.disk",
     "control-plane.identity",
     "control-plane.drained",
     "control-plane.versions",

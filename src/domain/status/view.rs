@@ -65,6 +65,8 @@ pub struct NodeView {
     pub reachable: BTreeSet<NodeId>,
     /// The machines that this node's controller refuses, such as copies of a node.
     pub refused_machines: Vec<RefusedMachine>,
+    /// Sync latency of those in `reachable` whose Raft store is too slow for a normal election.
+    pub slow_disks: BTreeMap<NodeId, Duration>,
     /// Duration of the last append to the local Raft log, including the flush to disk.
     pub append_latency: Duration,
     /// Time that this node's last proposal took to commit. Zero before the first proposal.

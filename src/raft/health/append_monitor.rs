@@ -13,10 +13,19 @@ use openraft::{AsyncRuntime, Instant};
 use quorate_host::watch;
 use quorate_types::lock::MutexExt;
 
+use crate::health::slow_disks::LocalDisk;
+use crate::types::Vote;
+
+/// Time after which a sync says nothing about the disk any more. An idle group writes nothing.
+const MEASUREMENT_TTL: Duration = Duration::from_secs(60);
+
 struct MonitorState<I> {
     in_flight: VecDeque<(u64, I)>,
     last_latency: Duration,
     probe_started: Option<I>,
+    /// The duration and the end of the last append, probe or vote write.
+    last_sync: Option<(Duration, I)>,
+    last_vote: Option<(Vote, I)>,
 }
 
 /// Append latency measurements, shared between the log store and its observers.
@@ -28,6 +37,8 @@ impl<RT: AsyncRuntime> Default for AppendMonitor<RT> {
             in_flight: VecDeque::new(),
             last_latency: Duration::ZERO,
             probe_started: None,
+            last_sync: None,
+            last_vote: None,
         };
         Self(Mutex::new(state), watch::Sender::new(()))
     }
@@ -54,6 +65,7 @@ impl<RT: AsyncRuntime> AppendMonitor<RT> {
         {
             state.in_flight.pop_front();
             state.last_latency = now.saturating_duration_since(since);
+            state.last_sync = Some((state.last_latency, now));
         }
     }
 
@@ -71,7 +83,20 @@ impl<RT: AsyncRuntime> AppendMonitor<RT> {
 
     /// Records that the pending disk probe (a test write) has completed.
     pub(crate) fn end_probe(&self) {
-        self.0.lock_unpoisoned().probe_started = None;
+        let started = self.0.lock_unpoisoned().probe_started.take();
+        if let Some(started) = started {
+            self.end_sync(started);
+        }
+    }
+
+    /// Records that a synced write other than an append has completed.
+    pub(crate) fn end_sync(&self, started: RT::Instant) {
+        let now = RT::Instant::now();
+        self.0.lock_unpoisoned().last_sync = Some((now.saturating_duration_since(started), now));
+    }
+
+    pub(crate) fn note_vote(&self, vote: Vote) {
+        self.0.lock_unpoisoned().last_vote = Some((vote, RT::Instant::now()));
     }
 
     /// Returns the start time of the pending disk probe (a test write), if any.
@@ -87,5 +112,20 @@ impl<RT: AsyncRuntime> AppendMonitor<RT> {
     /// Returns the start time of the oldest unfinished append, if any.
     pub fn append_in_flight_since(&self) -> Option<RT::Instant> {
         self.0.lock_unpoisoned().in_flight.front().map(|(_, since)| *since)
+    }
+}
+
+impl<RT: AsyncRuntime> LocalDisk for AppendMonitor<RT> {
+    fn sync_latency(&self) -> Duration {
+        let (state, now) = (self.0.lock_unpoisoned(), RT::Instant::now());
+        let age = |since: RT::Instant| now.saturating_duration_since(since);
+        let last = state.last_sync.filter(|(_, at)| age(*at) < MEASUREMENT_TTL);
+        let append = state.in_flight.front().map(|(_, since)| age(*since));
+        last.map(|(took, _)| took).max(append).max(state.probe_started.map(age)).unwrap_or_default()
+    }
+
+    fn last_vote(&self) -> Option<(Vote, Duration)> {
+        let (vote, at) = self.0.lock_unpoisoned().last_vote?;
+        Some((vote, RT::Instant::now().saturating_duration_since(at)))
     }
 }

@@ -4,6 +4,7 @@
 //! although it can neither vote nor restart safely. Once an append takes longer than an election
 //! timeout, barriers and proposals are rejected and the leadership is transferred to the most
 //! up-to-date follower. openraft then stops heartbeats, so an election follows in any case.
+//! If the other disks are slow too, that waits until the disk counts as hung.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -16,7 +17,9 @@ use openraft::{AsyncRuntime, Instant, RaftMetrics};
 use quorate_host::watch;
 
 use crate::health::append_monitor::AppendMonitor;
+use crate::health::disk_probe::can_elect;
 use crate::health::fitness;
+use crate::health::slow_disks::{HUNG_SYNC, SyncLatencies};
 use crate::role::{Role, leader_term};
 use crate::transport::service::RaftCore;
 use crate::types::TypeConfig;
@@ -36,6 +39,7 @@ pub(crate) async fn monitor_appends<RT: AsyncRuntime>(
     core: RaftCore<RT>,
     mut role: watch::Receiver<Role>,
     monitor: Arc<AppendMonitor<RT>>,
+    syncs: SyncLatencies,
     fitness: fitness::SharedFitness,
     timing: WatchdogTiming,
 ) {
@@ -53,15 +57,18 @@ pub(crate) async fn monitor_appends<RT: AsyncRuntime>(
             tracing::warn!(
                 took_ms = latency.as_millis(),
                 vote_max_ms = timing.vote_timeout.as_millis(),
-                "the Raft store's disk is slow; elections fail if a vote cannot be written in \
-                 time. Hint: put node.data_dir on a dedicated disk, or raise \
-                 raft.election_max_ms"
+                "the Raft store's disk is slow, which delays elections and failovers. Hint: put \
+                 node.data_dir on a dedicated disk"
             );
         }
         slow = latency > timing.vote_timeout / 2;
-        let stalled = monitor
-            .append_in_flight_since()
-            .is_some_and(|since| now.saturating_duration_since(since) > timing.append_timeout);
+        let waited = monitor.append_in_flight_since().map(|at| now.saturating_duration_since(at));
+        let stalled = waited.is_some_and(|waited| {
+            waited > timing.append_timeout
+                && (waited > HUNG_SYNC
+                    || fitness.get().disk_stalled
+                    || !is_needed_as_leader(&core.metrics().borrow_watched(), &syncs, &timing))
+        });
         fitness.update(|f| f.disk_stalled = stalled);
         let candidates = {
             let metrics = core.metrics();
@@ -94,6 +101,32 @@ pub(crate) async fn monitor_appends<RT: AsyncRuntime>(
     }
 }
 
+/// Whether this node leads, and the controllers with fast disks could not elect a successor.
+fn is_needed_as_leader<RT: AsyncRuntime>(
+    m: &RaftMetrics<TypeConfig<RT>>,
+    syncs: &SyncLatencies,
+    timing: &WatchdogTiming,
+) -> bool {
+    let is_fast = |id: &u64| {
+        *id != m.id
+            && syncs.of(*id) <= timing.vote_timeout
+            && is_responsive(m, *id, RT::Instant::now(), timing.append_timeout)
+    };
+    let fast = m.membership_config.voter_ids().filter(is_fast).collect();
+    leader_term(m).is_some()
+        && !can_elect(m.membership_config.membership().get_joint_config(), &fast)
+}
+
+fn is_responsive<RT: AsyncRuntime>(
+    m: &RaftMetrics<TypeConfig<RT>>,
+    id: u64,
+    now: RT::Instant,
+    timeout: Duration,
+) -> bool {
+    let at = m.heartbeat.as_ref().and_then(|all| all.get(&id)?.as_deref().copied());
+    at.is_some_and(|at| now.saturating_duration_since(at) <= timeout)
+}
+
 /// Returns the leader's other voters, best successor first. Voters that have not responded within
 /// `contact_timeout` come last, regardless of their log.
 pub(crate) fn successors<RT: AsyncRuntime>(
@@ -104,11 +137,7 @@ pub(crate) fn successors<RT: AsyncRuntime>(
     let voters: BTreeSet<u64> = m.membership_config.voter_ids().collect();
     let mut others: Vec<_> = m.replication.iter().flatten().collect();
     others.retain(|(id, _)| **id != m.id && voters.contains(id));
-    let responsive = |id: &u64| {
-        let at =
-            m.heartbeat.as_ref().and_then(|responsive| responsive.get(id)?.as_deref().copied());
-        at.is_some_and(|at| now.saturating_duration_since(at) <= contact_timeout)
-    };
+    let responsive = |id: &u64| is_responsive(m, *id, now, contact_timeout);
     others.sort_by_key(|(id, matched)| std::cmp::Reverse((responsive(id), **matched)));
     others.iter().map(|(id, _)| **id).collect()
 }

@@ -3,8 +3,8 @@
 //! Crash tests check each of these rules:
 //! - Writes reach the engine in the order openraft issues them, and the engine keeps that order, so
 //!   a crash leaves a prefix.
-//! - A vote is durable before `save_vote` returns. Entries are durable before their callback is
-//!   called.
+//! - A vote's term and candidate are durable before `save_vote` returns. Entries are durable before
+//!   their callback is called.
 //! - Truncations, purges and the commit index are written unsynced, ahead of the next synced write.
 //!   Losing them repeats work, but never exposes an entry that a later synced write replaced.
 //! - The Raft core task never waits for the disk, except for the vote, which openraft awaits there.
@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::{Oneshot, OneshotSender};
 use openraft::storage::{IOFlushed, RaftLogStorage};
-use openraft::{AsyncRuntime, LogState, OptionalSend, RaftLogReader};
+use openraft::{AsyncRuntime, Instant, LogState, OptionalSend, RaftLogReader};
 use quorate_domain::mutant::{Mutant, without};
 use quorate_types::lock::MutexExt;
 
@@ -175,6 +175,11 @@ impl<RT: AsyncRuntime> LogStore<RT> {
         }
     }
 
+    /// Returns the last vote that was saved.
+    pub(crate) fn vote(&self) -> Option<Vote> {
+        self.tail().vote
+    }
+
     /// Returns the last entry that was purged because a snapshot covers it.
     pub fn purged(&self) -> Option<LogId> {
         self.tail().purged()
@@ -323,16 +328,21 @@ impl<RT: AsyncRuntime> RaftLogStorage<TypeConfig<RT>> for LogStore<RT> {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let mut batch = Batch::new();
         record::put(&mut batch, Keyspace::Meta, VOTE_KEY, vote)?;
-        if without(Mutant::VoteNotSynced) {
+        // That the candidate has won is no promise: a restarted leader needs a new election anyway.
+        let is_same_choice = self.vote().is_some_and(|saved| saved.leader_id == vote.leader_id);
+        if is_same_choice || without(Mutant::VoteNotSynced) {
             self.submit_unsynced(batch);
         } else {
+            let started = RT::Instant::now();
             let written = write_synced::<RT>(&*self.0.engine, batch);
             let late = || {
                 Error::Io(format!("timed out after {VOTE_WRITE_TIMEOUT:?} writing a vote to disk"))
             };
             RT::timeout(VOTE_WRITE_TIMEOUT, written).await.unwrap_or_else(|_| Err(late()))?;
+            self.0.monitor.end_sync(started);
         }
         self.tail().vote = Some(*vote);
+        self.0.monitor.note_vote(*vote);
         Ok(())
     }
 

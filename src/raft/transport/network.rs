@@ -31,6 +31,7 @@ use crate::addresses::AddressBook;
 use crate::commit_floor::CommitFloor;
 use crate::generation::GenerationTracker;
 use crate::health::fitness;
+use crate::health::slow_disks::SyncLatencies;
 use crate::health::slow_peers::{Acknowledgements, Heartbeats};
 use crate::storage::identity::PeerStores;
 use crate::transport::wire::{
@@ -51,13 +52,21 @@ pub struct NodeIdentity {
     /// Highest feature level that this node supports.
     pub level: FeatureLevel,
     pub zone: Option<ZoneName>,
+    pub(crate) syncs: SyncLatencies,
 }
 
 impl NodeIdentity {
     /// Returns the header for a message to node `to`.
     pub fn header(&self, to: u64) -> Header {
         let Self { control_plane, node_id, store, standing, .. } = self.clone();
-        Header { control_plane, from: node_id, store, to, generation: standing.own() }
+        Header {
+            control_plane,
+            from: node_id,
+            store,
+            to,
+            generation: standing.own(),
+            sync_ms: self.syncs.report(),
+        }
     }
 }
 
@@ -110,6 +119,10 @@ impl<T: Transport> PeerCaller<T> {
     /// lost quorum, nothing is sent that a follower could take for a heartbeat.
     pub(crate) fn fitness(&self) -> fitness::SharedFitness {
         self.fitness.clone()
+    }
+
+    pub(crate) fn syncs(&self) -> &SyncLatencies {
+        &self.identity.syncs
     }
 
     /// Sends a request to `target`. Returns the peer's store ID and the reply.
@@ -172,6 +185,7 @@ impl<T: Transport> PeerCaller<T> {
             // The peer's vote or acknowledgment is about to be counted.
             self.peers.admit::<RT>(from, &store).await?;
         }
+        self.identity.syncs.note(from, message.header.sync_ms);
         Ok((store, body))
     }
 
@@ -341,6 +355,7 @@ impl<RT: AsyncRuntime, T: Transport> RaftNetworkV2<TypeConfig<RT>>
         let (caller, target, peer) = (self.caller.clone(), self.target, self.current_peer());
         let timeout =
             if without(Mutant::LateReplyDropped) { option.soft_ttl() } else { self.append_timeout };
+        let timeout = if is_heartbeat { timeout } else { timeout + 2 * caller.syncs().of(target) };
         let request = async move {
             let (term, number) = (rpc.vote.leader_id.term, caller.acknowledgements.next_number());
             let to = (target, &peer);
@@ -382,7 +397,19 @@ impl<RT: AsyncRuntime, T: Transport> RaftNetworkV2<TypeConfig<RT>>
         if without(Mutant::PreVoteGranted) {
             return Ok(VoteResponse::new(rpc.vote, None, true));
         }
-        self.request_vote(Method::PreVote, &rpc, &option).await
+        let (syncs, timeout) = (self.caller.syncs(), option.hard_ttl());
+        if syncs.is_election_pending(timeout) {
+            let reason = "an election is waiting for a slow disk";
+            return Err(RPCError::Unreachable(Unreachable::from_string(reason)));
+        }
+        let reply = self.request_vote(Method::PreVote, &rpc, &option).await?;
+        if reply.vote_granted && reply.vote != rpc.vote && syncs.is_slow_voter(self.target, timeout)
+        {
+            // If this times out, a later Pre-Vote finds the vote written. It counts only when the
+            // election requests it again, which also compares the logs again.
+            return self.request_vote(Method::Vote, &rpc, &option).await;
+        }
+        Ok(reply)
     }
 
     async fn full_snapshot(

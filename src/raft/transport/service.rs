@@ -4,12 +4,16 @@
 //! before the Raft core runs, because controllers exchange hellos before they form a group.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
-use openraft::raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    VoteRequest,
+};
 use openraft::{AsyncRuntime, Instant, Raft};
 use quorate_domain::state::generation::Generation;
 use quorate_domain::state::nodes::{Nodes, RaftMember};
@@ -21,6 +25,7 @@ use crate::addresses::AddressBook;
 use crate::commit_floor::CommitFloor;
 use crate::early_election;
 use crate::health::leader_contact::SharedContact;
+use crate::health::slow_disks::{AcknowledgedEntry, HUNG_SYNC, SLOW_SYNC};
 use crate::storage::identity::PeerStores;
 use crate::storage::log_store::LogStore;
 use crate::storage::state_machine::{AppliedState, StateMachine};
@@ -40,6 +45,8 @@ type SnapshotReply<RT> = ChunkReply<SnapshotResponse<TypeConfig<RT>>>;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a disk probe that a peer requests; about the same as for a vote.
 const DISK_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
+/// Minimum time that the core gets to answer a heartbeat during a slow sync.
+const CORE_REPLY_WAIT: Duration = Duration::from_millis(10);
 
 struct IncomingSnapshot {
     first_chunk: SnapshotChunk<(Vote, SnapshotMeta)>,
@@ -60,6 +67,7 @@ struct Inner<RT: AsyncRuntime> {
     last_leader_contact: Mutex<Option<RT::Instant>>,
     /// Like `last_leader_contact`, but without messages from deposed leaders.
     contact: SharedContact<RT::Instant>,
+    acknowledged: AcknowledgedEntry,
     /// Partially received snapshots, at most one per peer.
     incoming: Mutex<BTreeMap<u64, IncomingSnapshot>>,
 }
@@ -95,6 +103,7 @@ impl<RT: AsyncRuntime> RaftService<RT> {
             applied,
             last_leader_contact: last_contact,
             contact: SharedContact::new(),
+            acknowledged: AcknowledgedEntry::default(),
             incoming,
         }))
     }
@@ -239,6 +248,7 @@ impl<RT: AsyncRuntime> RaftService<RT> {
             return Err(PeerRefusal::Removed { node: header.from });
         }
         self.0.peers.admit::<RT>(header.from, &header.store).await?;
+        own.syncs.note(header.from, header.sync_ms);
         if matches!(method, Method::Append | Method::Snapshot) {
             self.record_leader_contact();
         }
@@ -251,13 +261,7 @@ impl<RT: AsyncRuntime> RaftService<RT> {
                 self.admit_leader(core, &request.vote)?;
                 self.0.floor.raise(request.leader_commit);
                 self.0.contact.record(request.vote, RT::Instant::now());
-                self.encode(
-                    to,
-                    &Ok(core
-                        .append_entries(request)
-                        .await
-                        .map_err(|e| refusal_from_raft_error(&e))?),
-                )
+                self.encode(to, &Ok(self.append(core, request).await?))
             }
             Method::Vote => {
                 let request: VoteRequest<TypeConfig<RT>> = message.body()?;
@@ -292,6 +296,37 @@ impl<RT: AsyncRuntime> RaftService<RT> {
                 self.encode(to, &Ok(self.receive_chunk(core, to, chunk, message.raw).await?))
             }
         }
+    }
+
+    /// Passes an append to the core. The core answers even a heartbeat only once all entries are
+    /// synced, which on a slow disk would delay every read barrier, and so every lease renewal.
+    async fn append(
+        &self,
+        core: &RaftCore<RT>,
+        request: AppendEntriesRequest<TypeConfig<RT>>,
+    ) -> Result<AppendEntriesResponse<TypeConfig<RT>>, PeerRefusal> {
+        let (leader, previous) = (request.vote, request.prev_log_id);
+        let last = request.entries.last().map(|entry| entry.log_id);
+        let syncing = self.0.log.monitor().append_in_flight_since();
+        let syncing = syncing.map(|since| RT::Instant::now().saturating_duration_since(since));
+        let mut pending = pin!(core.append_entries(request));
+        let reply = match syncing.filter(|age| last.is_none() && *age < HUNG_SYNC) {
+            None => pending.await,
+            Some(age) => {
+                let wait = SLOW_SYNC.saturating_sub(age).max(CORE_REPLY_WAIT);
+                match RT::timeout(wait, &mut pending).await.ok() {
+                    Some(reply) => reply,
+                    None if self.0.acknowledged.covers(leader, previous, self.0.log.vote()) => {
+                        return Ok(AppendEntriesResponse::Success);
+                    }
+                    None => pending.await,
+                }
+            }
+        };
+        if let Ok(AppendEntriesResponse::Success) = reply {
+            self.0.acknowledged.record(leader, last.or(previous));
+        }
+        reply.map_err(|e| refusal_from_raft_error(&e))
     }
 
     /// Refuses a Raft leader if a later term is known to have committed entries. The Raft core

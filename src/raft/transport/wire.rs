@@ -117,6 +117,9 @@ pub struct Header {
     /// quorum loss.
     #[serde(default)]
     pub generation: Generation,
+    /// The time that a sync of the sender's Raft store takes, in milliseconds, if it is slow.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sync_ms: Option<u64>,
 }
 
 /// Why a peer rejected a request.
@@ -325,6 +328,7 @@ mod tests {
             store: StoreId::from_bytes([7; 16]),
             to: 2,
             generation: Generation(3),
+            sync_ms: Some(400),
         };
         let bytes = encode(&header, &Hello { members: 9, asks_disk: true }, b"raw").unwrap();
         let message = decode(&bytes).unwrap();

@@ -164,6 +164,7 @@ fn raft(all: &mut Vec<Seed>) {
         from: 2,
         store: StoreId::from_bytes([2; 16]),
         to: 1,
+        sync_ms: None,
         generation: Default::default(),
     };
     let mut put = |kind: u8, what: &str, message: Vec<u8>| {

@@ -188,6 +188,10 @@ impl<RT: AsyncRuntime> Consensus for RaftHandle<RT> {
         }
     }
 
+    fn is_slow_to_elect(&self, to: u64) -> bool {
+        matches!(self, Self::Real(raft) if raft.is_slow_to_elect(to))
+    }
+
     fn successors(&self, lag_max: u64) -> Vec<(u64, Peer)> {
         match self {
             Self::Raft(raft) => raft.successors(lag_max),

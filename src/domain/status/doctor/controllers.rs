@@ -86,6 +86,20 @@ pub fn check_refused_machine(machine: &RefusedMachine) -> Diagnosis {
     }
 }
 
+/// Reports a controller whose Raft store takes `latency` for a sync.
+pub fn check_slow_disk(name: &str, latency: Duration) -> Diagnosis {
+    let message = format!(
+        "the disk of controller {name} is slow: a write to its Raft store takes at least {} ms, \
+         which delays elections and failovers",
+        latency.as_millis()
+    );
+    let hint = format!("check `iostat -x 1` on {name}, and put node.data_dir on a dedicated disk");
+    Diagnosis {
+        node: Some(name.to_owned()),
+        ..Diagnosis::warning("control-plane.disk", message, hint)
+    }
+}
+
 fn voter_count(voters: &[Voter], findings: &mut Vec<Diagnosis>) {
     let check = "control-plane.voters";
     match voters.len() {
