@@ -402,6 +402,10 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             reloaded: inner.epoch_memory.reloaded.clone(),
             restored: inner.restored(),
             upgrade: inner.epoch_memory.upgrade.clone(),
+            known_members: match inner.record.generation > Generation::FIRST {
+                true => inner.record.known_members.clone(),
+                false => Vec::new(),
+            },
             old_data: inner
                 .record
                 .old_data

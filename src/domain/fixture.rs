@@ -124,6 +124,7 @@ pub fn report(name: &str, condition: MemberCondition) -> MemberReport {
         connectivity: Default::default(),
         abandoned_copy: None,
         upgrade: None,
+        known_members: Vec::new(),
         old_data: None,
         unlogged_tables: Vec::new(),
         keeps_unlogged: false,

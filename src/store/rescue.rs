@@ -23,9 +23,13 @@ pub use lock::{LockError, lock};
 use quorate_domain::state::generation::Generation;
 use quorate_types::WallMillis;
 
-/// Returns the generation number for a recovered control plane: the Unix time in seconds, but at
-/// least `last + 1`. If the control plane is accidentally recovered twice, the two get different
-/// numbers, and the later one replaces the earlier.
-pub fn generation_after(last: Generation, at: WallMillis) -> Generation {
-    Generation(at.0 / 1000).max(last.next())
+/// Generation numbers per millisecond. The node ID selects one of them.
+const GENERATIONS_PER_MS: u64 = 1000;
+
+/// Returns the generation number for a control plane that is recovered on `node`: the Unix time in
+/// milliseconds followed by the last three digits of the node ID, and above `last`. If two halves of
+/// a control plane are recovered, they get different numbers, and the later replaces the earlier.
+pub fn generation_after(last: Generation, at: WallMillis, node: u64) -> Generation {
+    let time = at.0.max(last.0 / GENERATIONS_PER_MS + 1);
+    Generation(time.saturating_mul(GENERATIONS_PER_MS).saturating_add(node % GENERATIONS_PER_MS))
 }

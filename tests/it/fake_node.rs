@@ -223,6 +223,7 @@ fn report(condition: MemberCondition) -> MemberReport {
         connectivity: Default::default(),
         abandoned_copy: None,
         upgrade: None,
+        known_members: Vec::new(),
         old_data: None,
         unlogged_tables: Vec::new(),
         keeps_unlogged: false,

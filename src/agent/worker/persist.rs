@@ -32,6 +32,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Persists the identity of the volume on which the data directory was found and, periodically,
     /// the LSN known to be on disk. Any other action takes priority.
     pub(super) async fn persist_progress(&mut self, state: &ClusterState) {
+        self.persist_members(state).await;
         let (needs_volume, intact) = {
             let inner = self.shared.lock();
             let needs_volume = !self.running.volume_persisted || inner.record.place.is_none();
@@ -91,6 +92,19 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.persist_lsn_at = now.plus(PERSIST_INTERVAL);
         if let Err(error) = self.update_record(|r| r.reached = Some(durable)).await {
             debug!(%error, "could not record the durable LSN");
+        }
+    }
+
+    /// Persists the names of the cluster's members, which a recovery of the control plane compares
+    /// with its state. The write never delays a failover.
+    async fn persist_members(&self, state: &ClusterState) {
+        let is_known = state.members.keys().eq(&self.shared.lock().record.known_members);
+        if is_known || state.verify.is_some() || state.active_primary().is_none() {
+            return;
+        }
+        let members = state.members.keys().cloned().collect();
+        if let Err(error) = self.update_record(|r| r.known_members = members).await {
+            debug!(%error, "could not record the cluster's members");
         }
     }
 

@@ -83,6 +83,10 @@ pub struct MemberRecord {
     /// The member's data from before an upgrade, while the upgrade can be reverted to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub old_data: Option<OldData>,
+    /// The cluster's members in the last state that was known to be current. A recovered control
+    /// plane may have forgotten some.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub known_members: Vec<MemberName>,
 }
 
 /// Maximum number of past guards (fencing processes) that a member's durable record lists as proven
@@ -142,6 +146,7 @@ impl MemberRecord {
             displaced: None,
             swap: None,
             old_data: None,
+            known_members: Vec::new(),
         }
     }
 

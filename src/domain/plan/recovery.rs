@@ -1,6 +1,6 @@
 //! Verifies a recovered, possibly stale, cluster state against the epochs that members know.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use quorate_types::{Epoch, MemberName};
@@ -71,8 +71,8 @@ impl PlanPass<'_> {
         }
         // Give members that this state does not know time to register.
         let earliest = self.ledger.elected().plus(self.state.timing_bound().failover_wait());
-        let missing: Vec<MemberName> =
-            self.state.members_to_verify().filter(|m| !known.contains_key(*m)).cloned().collect();
+        let missing = self.state.members_to_verify().filter(|m| !known.contains_key(*m));
+        let missing: Vec<MemberName> = missing.chain(self.forgotten_members()).cloned().collect();
         let accepted = self.data_loss_operation();
         let needs_acceptance = !missing.is_empty() || !verify.complete;
         if (needs_acceptance && accepted.is_none()) || self.now < earliest {
@@ -83,6 +83,16 @@ impl PlanPass<'_> {
         let accept_missing = accepted.filter(|_| needs_acceptance);
         let expect_epoch = self.state.epoch;
         ControlFlow::Break(Some(Change::RaiseEpoch { expect_epoch, known, accept_missing }))
+    }
+
+    /// Returns the members that joined after the recovered state was saved, as far as the others
+    /// remember them. They are waited for even if the operator has declared the list complete.
+    fn forgotten_members(&self) -> BTreeSet<&MemberName> {
+        let remembered = self.observed.members.values().flat_map(|o| &o.report.known_members);
+        let is_listed = |m: &MemberName| {
+            self.state.members.contains_key(m) || self.state.removed.contains_key(m)
+        };
+        remembered.filter(|m| !is_listed(m)).collect()
     }
 
     /// After a control plane recovery, handles members that reported when the cluster's epoch was

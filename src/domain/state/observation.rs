@@ -149,6 +149,9 @@ pub struct MemberReport {
     /// The member's data from before the last upgrade, if it still has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub old_data: Option<OldData>,
+    /// The members that this one remembers. Sent only to a control plane that was recovered.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub known_members: Vec<MemberName>,
     /// Software versions, clock and zone of the node.
     #[serde(default)]
     pub about: NodeInfo,

@@ -78,7 +78,7 @@ pub enum RecoveryRefusal {
     Twice(String),
     #[error(
         "generation {above} cannot have existed: apart from clock skew, a generation never \
-         exceeds the Unix time of its recovery, and the current time is {now}"
+         exceeds the Unix time of its recovery in microseconds, and the current time is {now}"
     )]
     Above { above: Generation, now: u64 },
     #[error(
@@ -195,7 +195,7 @@ pub fn plan(
     let terms = retired.values().map(|r| r.vote_term.max(r.last.0));
     let term = terms.fold(contents.vote_term.max(contents.last.0), u64::max) + 1;
     let recovery = Recovery {
-        generation: generation_after(contents.generation, statement.at),
+        generation: generation_after(contents.generation, statement.at, contents.node_id),
         source: RecoverySource::Survivor,
         node: own_name,
         by: statement.by.clone(),

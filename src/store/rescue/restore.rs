@@ -13,13 +13,13 @@ use quorate_raft::Peer;
 use quorate_raft::storage::offline::NewGeneration;
 use quorate_raft::transport::wire::StoreId;
 
-use super::generation_after;
 use super::recover::{OperatorStatement, RecoveryPlan, RecoveryRefusal};
 use super::snapshot_file::{ControllerInfo, SavedSnapshot};
+use super::{GENERATIONS_PER_MS, generation_after};
 
-/// How far, in seconds, a generation number given for a restore may exceed the current Unix time.
+/// How far a generation number given for a restore may exceed the current Unix time.
 /// Generation numbers are timestamps, and a typo would use up those that later recoveries need.
-const CLOCK_SKEW_MAX_SECS: u64 = 24 * 60 * 60;
+const CLOCK_SKEW_MAX: u64 = 24 * 60 * 60 * 1000 * GENERATIONS_PER_MS;
 
 /// Validates and plans a restore of the control plane snapshot `saved` on the controller `node`.
 /// `store` is a new store ID. The operator need not declare the old Raft store of `node` retired or
@@ -31,9 +31,9 @@ pub fn plan(
     statement: &OperatorStatement,
     above: Generation,
 ) -> Result<RecoveryPlan, RecoveryRefusal> {
-    let now = statement.at.0 / 1000;
+    let now = statement.at.0.saturating_mul(GENERATIONS_PER_MS);
     // A typo would use up the generation numbers that later recoveries need.
-    if above.0 > now.saturating_add(CLOCK_SKEW_MAX_SECS) {
+    if above.0 > now.saturating_add(CLOCK_SKEW_MAX) {
         return Err(RecoveryRefusal::Above { above, now });
     }
     let voter = saved.controllers.iter().find(|c| c.id == node.id && c.name != node.name);
@@ -87,7 +87,7 @@ pub fn plan(
     let term = terms.fold(saved.term, u64::max) + 1;
     let index = receipts.iter().map(|r| r.last.1).fold(saved.index, u64::max) + 1;
     let recovery = Recovery {
-        generation: generation_after(newest.max(above), statement.at),
+        generation: generation_after(newest.max(above), statement.at, node.id),
         source: RecoverySource::Snapshot,
         node: node.name.clone(),
         by: statement.by.clone(),

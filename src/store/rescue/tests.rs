@@ -81,7 +81,7 @@ fn every_other_controller_is_accounted_for() {
         stated.new_generation.state.nodes.next_id, 1004,
         "node IDs that may have been assigned elsewhere are skipped"
     );
-    assert_eq!(stated.recovery.generation, Generation(AT.0 / 1000));
+    assert_eq!(stated.recovery.generation, Generation(AT.0 * 1000 + 1));
     let proven = plan(&own, &statement(vec![receipt(2, (3, 10))], &["n3"])).unwrap();
     assert!(proven.recovery.proven, "two of three stores are a majority");
     assert_eq!(proven.new_generation.state.nodes.next_id, 4);
@@ -177,10 +177,14 @@ fn removed_node_cannot_recover() {
 
 #[test]
 fn generations_only_grow_and_two_recoveries_differ() {
-    assert_eq!(generation_after(Generation(1), AT), Generation(1_700_000_000));
-    assert_eq!(generation_after(Generation(u64::MAX - 1), AT), Generation(u64::MAX));
+    assert_eq!(generation_after(Generation(1), AT, 3), Generation(AT.0 * 1000 + 3));
+    assert_eq!(generation_after(Generation(u64::MAX - 1), AT, 3), Generation(u64::MAX));
     let wrong_clock = WallMillis(0);
-    assert_eq!(generation_after(Generation(1_700_000_000), wrong_clock), Generation(1_700_000_001));
+    let last = Generation(AT.0 * 1000 + 3);
+    for at in [AT, wrong_clock] {
+        let [one, two] = [1, 2].map(|node| generation_after(last, at, node));
+        assert!(last < one && one < two);
+    }
 }
 
 #[test]
@@ -246,12 +250,13 @@ fn a_restored_state_is_in_doubt_and_has_the_highest_generation() {
         |s: &OperatorStatement, above| restore::plan(&saved, &node, store.clone(), s, above);
     let refused = restore(&statement(vec![], &["n2"]), Generation(0)).unwrap_err();
     assert_eq!(refused, RecoveryRefusal::Unaccounted(vec!["n3".to_owned()]));
-    let plan = restore(&statement(vec![], &["n2", "n3"]), Generation(1_700_086_400)).unwrap();
+    let plan =
+        restore(&statement(vec![], &["n2", "n3"]), Generation(1_700_086_400_000_000)).unwrap();
     assert!(!plan.recovery.proven);
-    assert_eq!(plan.recovery.generation, Generation(1_700_086_401));
+    assert_eq!(plan.recovery.generation, Generation(1_700_086_400_001_001));
     assert_eq!((plan.new_generation.at, plan.new_generation.node_id), ((8, 100), 1));
     let refused =
-        restore(&statement(vec![], &["n2", "n3"]), Generation(1_700_086_401)).unwrap_err();
+        restore(&statement(vec![], &["n2", "n3"]), Generation(1_700_086_401_000_000)).unwrap_err();
     assert_eq!(refused.rule().name, "recovery.above");
 
     // No ID that the snapshot knows of is reused.

@@ -80,6 +80,20 @@ fn unproven_state_closes_the_epoch_and_grants_nothing() {
 }
 
 #[test]
+fn a_member_that_only_the_others_remember_is_waited_for() {
+    let (bench, mut leader) = recovered(&[]);
+    leader.advance_ms(QUIET_MS);
+    leader.receive("a", report_promising("a", 2)).receive("b", report_promising("b", 2));
+    for (remembered, is_raised) in [("d", false), ("a", true)] {
+        let known_members = vec![m(remembered)];
+        leader.receive("c", MemberReport { known_members, ..report_promising("c", 2) });
+        let plan = leader.plan(&bench);
+        assert_eq!(plan.proposal.is_some(), is_raised, "{plan:?}");
+        assert_eq!(rules(&plan).contains(&"recovery.all-members"), !is_raised, "{plan:?}");
+    }
+}
+
+#[test]
 fn epoch_is_raised_above_all_known_epochs() {
     let (mut bench, mut leader) = recovered(&[]);
     leader.advance_ms(QUIET_MS);

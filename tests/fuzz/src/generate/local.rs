@@ -53,6 +53,7 @@ pub fn local(
         offered: false,
         displaced: None,
         swap: upgrade::swap(input, state),
+        known_members: Vec::new(),
         old_data: upgrade::old_data(input, state),
     };
     let process_epoch = epoch(input, state.epoch);

@@ -76,6 +76,7 @@ pub fn report(
         connectivity: Default::default(),
         abandoned_copy: None,
         upgrade: upgrade::progress(input, state, member),
+        known_members: Vec::new(),
         old_data: upgrade::old_data(input, state),
         unlogged_tables: Vec::new(),
         keeps_unlogged: false,
