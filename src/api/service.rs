@@ -94,12 +94,20 @@ impl Api {
             member: reason.member.map(|m| m.to_string()).unwrap_or_default(),
             epoch: cluster.epoch.0,
         });
+        let view = self.source.view();
+        let machines = doctor::machine_findings(&view).map(|finding| v1::Finding {
+            rule: finding.check.to_owned(),
+            text: finding.message,
+            todo: finding.hint,
+            member: String::new(),
+            epoch: cluster.epoch.0,
+        });
         Ok(v1::ExplainResponse {
             cluster: name.to_string(),
             epoch: cluster.epoch.0,
             summary: convert::status_text(cluster, Some(input.live_status())),
-            findings: findings.collect(),
-            leader: self.source.view().node.clone(),
+            findings: findings.chain(machines).collect(),
+            leader: view.node.clone(),
         })
     }
 

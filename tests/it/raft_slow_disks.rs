@@ -11,6 +11,7 @@ use quorate_raft::{AsyncRuntime, Options};
 use crate::raft_group::{Group, Rt, WAIT_TIMEOUT, add, run, stable_leader, until};
 
 /// Returns a store, and a flag that makes it complete its writes only once per `sync`.
+#[allow(clippy::disallowed_methods, reason = "the disk has its own threads")]
 fn slow_store(sync: Duration) -> (KvMem, Arc<AtomicBool>) {
     let (is_slow, own) = (Arc::new(AtomicBool::new(false)), Arc::new(OnceLock::<KvMem>::new()));
     let (flag, store, disk) = (is_slow.clone(), own.clone(), Arc::new(Mutex::new(())));

@@ -1,9 +1,12 @@
-//! Tests of controllers that restart with another address. Only the moved node's file is edited.
+//! Tests of nodes that get another address, and of copies. Only the moved node's file is edited.
 
 use std::time::Instant;
 
+use quorate_harness::nemesis::witnesses::copy_directory;
 use quorate_harness::operator::nodes;
-use quorate_harness::{API_PORT, Cluster, HEAL_TIMEOUT, Mode, Node, Options, until};
+use quorate_harness::{
+    API_PORT, Cluster, HEAL_TIMEOUT, Mode, Node, Options, PrivateNetwork, poll_until, until,
+};
 
 fn edit_config(node: &Node, from: &str, to: &str) {
     let text = std::fs::read_to_string(node.config()).unwrap();
@@ -18,6 +21,84 @@ fn start_at_new_address(node: &mut Node) {
     edit_config(node, &format!("\"{}:", node.host), &format!("\"{host}:"));
     node.host = host;
     node.start();
+}
+
+async fn move_node(cluster: &Cluster, node: &Node, more: &[&str]) {
+    let address = node.api();
+    let command = ["--timeout", "1m", "node", "move", &node.name, "--address", &address, "--yes"];
+    cluster.must(&[&command[..], more].concat()).await;
+}
+
+async fn wait_for_refusal(cluster: &Cluster, machine: &str, node: &Node, reason: &str) {
+    let text =
+        format!("at {machine} is refused as node {}, which {reason} at {}", node.name, node.api());
+    until(&format!("doctor reports {text:?}"), HEAL_TIMEOUT, || async {
+        cluster.hactl(&["doctor", "-o", "json"]).await.stdout.contains(&text).then_some(())
+    })
+    .await;
+}
+
+async fn wait_for_log(node: &Node, text: &str) {
+    poll_until(text, HEAL_TIMEOUT, || node.daemon_log().contains(text).then_some(())).await;
+}
+
+/// Copies a stopped node's disk to the network's spare host.
+fn copy_machine(cluster: &Cluster, original: &Node) -> Node {
+    let (root, spare) = (cluster.dir().join("copy"), cluster.nodes.len());
+    std::fs::create_dir(&root).unwrap();
+    let files = ["secret", "superuser"].map(|name| cluster.dir().join(name));
+    for path in files.into_iter().chain([original.config(), original.state_dir()]) {
+        assert!(copy_directory(&path, &root));
+    }
+    let namespace = Some(cluster.network().namespace(spare));
+    let copy = Node::new(original.index, &root, PrivateNetwork::host(spare), namespace, "main");
+    std::fs::remove_dir_all(copy.state_dir().join("run")).unwrap();
+    copy
+}
+
+#[test]
+fn a_copy_is_refused_until_the_node_is_moved_to_it() {
+    PrivateNetwork::run(4, |network| async {
+        let cluster = &Cluster::start_on("copied_node", network, &Options::default()).await;
+        let leader = cluster.raft_leader().await;
+        let original =
+            cluster.standbys().await.into_iter().find(|n| n.index != leader.index).unwrap();
+        original.stop().await;
+        let copy = &copy_machine(cluster, original);
+
+        eprintln!("-- the copy claims the original's address");
+        let listen = format!("listen = \"0.0.0.0:{API_PORT}\"\nadvertise = ");
+        edit_config(copy, "\nlisten = ", &format!("\n{listen}"));
+        copy.start();
+        wait_for_refusal(cluster, &copy.host, original, "does not respond").await;
+        original.start();
+        wait_for_refusal(cluster, &copy.host, original, "runs").await;
+        cluster.wait_for_alarm(&leader.member, "node-copy", true).await;
+        cluster.wait_healthy().await;
+        let arguments = ["node", "move", &copy.name, "--address", &copy.api(), "--yes"];
+        let refused = cluster.hactl(&arguments).await;
+        assert!(refused.stderr.contains("node.move-stopped"), "{refused:?}");
+
+        eprintln!("-- the copy has its own address, and the original does not respond");
+        copy.terminate_daemon().await;
+        cluster.network().unplug(original.index);
+        edit_config(copy, &format!("\"{}:", original.host), &format!("\"{}:", copy.host));
+        copy.start();
+        wait_for_refusal(cluster, &copy.api(), original, "is").await;
+        assert!(nodes(cluster).await.iter().all(|node| node["address"] != copy.api()));
+        assert!(copy.find_tree().is_none(), "a copy must not start PostgreSQL");
+
+        eprintln!("-- after the move, the original stops its PostgreSQL and is refused");
+        move_node(cluster, copy, &[]).await;
+        let tree = original.tree();
+        cluster.network().heal(original.index);
+        tree.wait_for_exit(HEAL_TIMEOUT).await;
+        assert!(!original.wait_for_exit(HEAL_TIMEOUT).await.success());
+        original.start();
+        wait_for_refusal(cluster, &original.api(), copy, "is").await;
+        cluster.wait_healthy().await;
+        copy.kill_everything().await;
+    });
 }
 
 async fn wait_for_recorded_move(cluster: &Cluster, node: &Node) {
@@ -44,32 +125,18 @@ async fn moved_controllers_keep_their_votes() {
     eprintln!("-- the Raft leader moves, with its member");
     cluster.nodes[first].stop().await;
     start_at_new_address(&mut cluster.nodes[first]);
+    move_node(&cluster, &cluster.nodes[first], &[]).await;
     wait_for_recorded_move(&cluster, &cluster.nodes[first]).await;
     cluster.wait_healthy().await;
 
-    eprintln!("-- an address at which nothing responds is refused");
-    let node = &cluster.nodes[second];
-    let (entry, wrong) = (format!("address = \"{}\"", node.api()), format!("{}:1", node.host));
-    let (wrong_entry, section) = (format!("address = \"{wrong}\""), "[node]\n");
-    let advertising = format!("{section}advertise = \"{wrong}\"\n");
-    node.terminate_daemon().await;
-    edit_config(node, &entry, &wrong_entry);
-    edit_config(node, section, &advertising);
-    node.start();
-    until("the node logs the refusal", HEAL_TIMEOUT, || async {
-        node.daemon_log().contains("a peer refuses this controller's new address").then_some(())
-    })
-    .await;
-    assert!(nodes(&cluster).await.iter().all(|entry| entry["address"] != wrong));
-    node.stop().await;
-    edit_config(node, &wrong_entry, &entry);
-    edit_config(node, &advertising, section);
-
     eprintln!("-- two moved controllers form the majority, each with a stale file");
+    cluster.nodes[second].stop().await;
     cluster.nodes[third].terminate_daemon().await;
     cluster.nodes[first].terminate_daemon().await;
     cluster.nodes[first].start();
     start_at_new_address(&mut cluster.nodes[second]);
+    wait_for_log(&cluster.nodes[second], "a controller refuses this machine").await;
+    move_node(&cluster, &cluster.nodes[second], &["--force"]).await;
     wait_for_recorded_move(&cluster, &cluster.nodes[second]).await;
 
     eprintln!("-- a controller that missed the move catches up");
@@ -90,15 +157,32 @@ async fn agents_and_proxies_find_the_only_controller_after_it_moves() {
         prepared: false,
         ..Options::default()
     };
-    let cluster = Cluster::start("only_controller_moves", &options).await;
+    let mut cluster = Cluster::start("only_controller_moves", &options).await;
+
+    eprintln!("-- a node without a controller moves");
+    cluster.nodes[0].stop().await;
+    start_at_new_address(&mut cluster.nodes[0]);
+    wait_for_log(&cluster.nodes[0], "a controller refuses this machine").await;
+    move_node(&cluster, &cluster.nodes[0], &[]).await;
+    cluster.wait_healthy().await;
+
+    eprintln!("-- the only controller moves");
     let port = API_PORT + 1;
     let old = cluster.nodes[1].api();
     let new = format!("{}:{port}", cluster.nodes[1].host);
     cluster.nodes[1].terminate_daemon().await;
     edit_config(&cluster.nodes[1], &old, &new);
     cluster.nodes[1].start();
-    // The proxy on the agent's node reaches the controller through this socket too.
+    let command = ["--timeout", "1m", "node", "move", "n2", "--address", &new, "--yes"];
+    until("the controller responds", HEAL_TIMEOUT, || async {
+        let listed = cluster.hactl_with(&["node", "list"], &[("HACTL_ENDPOINTS", &new)]).await;
+        (listed.code == 0).then_some(())
+    })
+    .await;
+    let moved = cluster.hactl_with(&command, &[("HACTL_ENDPOINTS", &new)]).await;
+    assert_eq!(moved.code, 0, "{moved:?}");
 
+    // The proxy on the agent's node reaches the controller through this socket too.
     let socket = cluster.nodes[0].state_dir().join("run").join(quorate_net::API_SOCKET);
     let socket = format!("{}{}", quorate_net::SOCKET, socket.display());
     for restarts in [false, true] {

@@ -3,7 +3,9 @@
 use std::time::Instant;
 
 use quorate_harness::operator::{add, join, must_join, nodes, replace_controller};
-use quorate_harness::{Cluster, HEAL_TIMEOUT, HactlOutput, Mode, Options, STEP_TIMEOUT, until};
+use quorate_harness::{
+    Cluster, HEAL_TIMEOUT, HactlOutput, Mode, Node, Options, STEP_TIMEOUT, poll_until, until,
+};
 use serde_json::Value;
 
 fn voters(nodes: &[Value]) -> Vec<(u64, String)> {
@@ -268,4 +270,32 @@ async fn removed_controller_keeps_running_its_members() {
     cluster.wait_healthy().await;
     cluster.wait_for_rows(15).await;
     cluster.verify_rows(writers, since).await;
+}
+
+/// A controller whose file lists only itself loses its disk.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wiped_founder_does_not_keep_a_second_group() {
+    let options = Options { nodes: 3, witnesses: 2, prepared: false, ..Options::default() };
+    let cluster = Cluster::start("wiped_founder", &options).await;
+    let [founder, others @ ..] = &cluster.nodes[..] else { panic!("three nodes") };
+    let alone = Options { nodes: 1, witnesses: 0, ..options };
+    let text = quorate_harness::text(0, std::slice::from_ref(&founder.host), &alone);
+    quorate_harness::write_file(&founder.config(), &text, 0o644);
+    for is_cut_off in [false, true] {
+        founder.kill_everything().await;
+        std::fs::remove_dir_all(founder.state_dir()).unwrap();
+        let before = founder.daemon_log().len();
+        let wait_for_log = |text: &'static str| {
+            poll_until(text, HEAL_TIMEOUT, move || founder.daemon_log()[before..].find(text))
+        };
+        if is_cut_off {
+            tokio::join!(others[0].kill_daemon(), others[1].kill_daemon());
+        }
+        founder.start();
+        if is_cut_off {
+            wait_for_log("list of controllers updated").await;
+            others.iter().for_each(Node::start);
+        }
+        wait_for_log("counts this node as a member of an existing Raft group").await;
+    }
 }

@@ -189,7 +189,7 @@ impl<RT: AsyncRuntime> Consensus for RaftHandle<RT> {
     }
 
     fn is_slow_to_elect(&self, to: u64) -> bool {
-        matches!(self, Self::Real(raft) if raft.is_slow_to_elect(to))
+        matches!(self, Self::Raft(raft) if raft.is_slow_to_elect(to))
     }
 
     fn successors(&self, lag_max: u64) -> Vec<(u64, Peer)> {
