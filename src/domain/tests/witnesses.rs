@@ -16,7 +16,7 @@ use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::{MemberCondition, MemberReport};
 
 fn send_report(leader: &mut TestLeader, name: &str, mut report: MemberReport) {
-    report.about.level = FeatureLevel::SECOND;
+    report.about.level = FeatureLevel::KNOWN;
     leader.receive(name, report);
 }
 

@@ -125,7 +125,7 @@ pub(super) async fn revert_member(cluster: &Cluster) -> Option<()> {
     let receivers = freeze_other_receivers(cluster, node).await;
     cluster.wait_for_rows(20).await;
     tokio::time::sleep(REPORT_DELAY).await;
-    // Only the leader can detect a revert, so the primary's controller has to continue voting. Its
+    // A failover must be attempted, so the primary's controller has to continue voting. Its
     // PostgreSQL cannot restart without the control file.
     let primary = cluster.primary().await;
     let control = primary.data_dir().join("global/pg_control");
