@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_domain::member::ack_timer::{AckTimer, ack_timeout};
 use quorate_domain::member::reconcile::ProcessState;
 use quorate_domain::member::replay::{ReplayActivity, ReplayPoll, ReplayStatus};
 use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
@@ -46,7 +47,8 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
                         continue;
                     }
                     inner.track_replay(&status, server, now);
-                    inner.record_wal_arrival(&status, shared.clock.now());
+                    inner.record_wal_arrival(&status, now);
+                    track_acks(&shared, inner, &status);
                     inner.apply_status(status, was_standby)
                 };
                 let still_lacks_wal = shared.lock().findings.source_lacks_wal;
@@ -145,6 +147,26 @@ impl MemberRuntime {
         let changed = self.postmaster.status.as_ref().map(change_key) != Some(change_key(&status));
         self.postmaster.status = Some(status);
         changed
+    }
+}
+
+/// Times a primary's standbys, and reports at once when commits need no longer wait for one.
+fn track_acks<D: Database, C: Clock>(
+    shared: &MemberContext<D, C>,
+    inner: &mut MemberRuntime,
+    status: &ServerStatus,
+) {
+    let ServerStatus::Primary { flushed, standbys, .. } = status else { return };
+    let Some(state) = shared.state() else { return };
+    let timed_out = |timer: &AckTimer| {
+        let waits = timer.stalled(&state).into_values().map(Duration::from_millis);
+        waits.filter(|waited| *waited >= ack_timeout(&state.spec)).count()
+    };
+    let timer = &mut inner.postmaster.ack_timer;
+    let before = timed_out(timer);
+    timer.record(*flushed, standbys, shared.clock.now(), shared.options.report_interval);
+    if timed_out(timer) != before {
+        shared.wake_reporter.notify_one();
     }
 }
 

@@ -1,6 +1,7 @@
 //! In-memory member state, grouped by lifetime: per server run, per data directory and per cluster.
 //! Each group is reset as a whole.
 
+use quorate_domain::member::ack_timer::AckTimer;
 use quorate_domain::member::data_identity::DurableLsn;
 use quorate_domain::member::replay::ReplayTracker;
 use quorate_domain::protocol::lease::HolderLease;
@@ -25,6 +26,7 @@ pub(super) const POSTMASTER_PROBLEM_KEYS: &[&str] =
 /// primary serves one epoch, which ends with it.
 #[derive(Default)]
 pub(super) struct PostmasterState {
+    pub ack_timer: AckTimer,
     pub guard: Option<GuardId>,
     pub fencing: Fencing,
     /// Whether PostgreSQL has responded at least once since it started.

@@ -428,6 +428,10 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             connectivity: Connectivity {
                 agent_refused: inner.primary_probe.is_refused(),
                 blocked: inner.blocked_replication(level),
+                unacknowledged_ms: self
+                    .state()
+                    .map(|state| inner.postmaster.ack_timer.stalled(&state))
+                    .unwrap_or_default(),
             },
             abandoned_copy: inner.epoch_memory.abandoned_copy.clone(),
             unlogged_tables: inner.postmaster.unlogged_tables.clone(),

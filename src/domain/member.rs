@@ -1,5 +1,6 @@
 //! Decisions of an agent about one member: its desired state, and the next action toward it.
 
+pub mod ack_timer;
 pub mod cascade;
 pub mod commits;
 pub mod data_identity;

@@ -13,13 +13,14 @@ use crate::protocol::sync_config::SyncConfig;
 use crate::state::command::Change;
 use crate::state::event::EventKind;
 use crate::state::feature_level::FeatureLevel;
-use crate::state::live_status::STALL_TIMEOUT;
 use crate::state::observation::{PrimaryView, REPORT_TTL, SealedState};
 use crate::state::{CloseReason, Tenure};
 
-/// Time without WAL on the standbys after which the primary is replaced. It is longer than
+/// Minimum time without WAL on the standbys before the primary is replaced. It is longer than
 /// `wal_receiver_timeout`, so that they have tried a new connection.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(7);
+/// Time allowed for that failover, so that commits resume after about `shrink_after_ms`.
+const FAILOVER_ALLOWANCE: Duration = Duration::from_secs(3);
 /// Time without a report from the primary after which its standbys' reports suffice.
 const MISSING_REPORT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Minimum time between two failovers away from a primary that its standbys cannot connect to.
@@ -91,17 +92,22 @@ impl PlanPass<'_> {
         view: Option<&PrimaryView>,
     ) -> Option<(Duration, u32)> {
         let spec = &self.state.spec;
+        let shrink_after = Duration::from_millis(spec.shrink_after_ms);
+        let timeout = shrink_after.saturating_sub(FAILOVER_ALLOWANCE).max(BLOCKED_TIMEOUT);
         let Some(view) = view else {
             // The fault that drops its WAL can also drop its reports. Without them its synchronous
             // configuration cannot change.
             let reported = self.observed.members.get(&tenure.member).map(|o| o.at);
-            let silence = self.now.since(reported.unwrap_or(self.ledger.elected()));
-            return (silence >= MISSING_REPORT_TIMEOUT + self.observed.recovery_period)
-                .then_some((BLOCKED_TIMEOUT, spec.write_quorum_min));
+            // If its renewals are missing too, `suspect_ms` applies instead.
+            let renewed = self.ledger.last_acknowledged(self.cluster, tenure.epoch)?;
+            let renews = self.now.since(renewed) < self.state.timing_bound().overdue_timeout();
+            let silence = renewed.since(reported.unwrap_or(self.ledger.elected()));
+            return (renews && silence >= MISSING_REPORT_TIMEOUT + self.observed.recovery_period)
+                .then_some((timeout, spec.write_quorum_min));
         };
         let acknowledges = |name: &&MemberName| {
             self.observed.ack_progress.contains_key(*name)
-                && !self.observed.is_unacknowledged_for(name, STALL_TIMEOUT, self.now)
+                && self.unacknowledged_for(name).is_none()
         };
         let acknowledging = sync.members.iter().filter(acknowledges).count();
         // Without an LSN, PostgreSQL does not respond. The health checks tell hung from busy.
@@ -109,11 +115,10 @@ impl PlanPass<'_> {
             return None;
         }
         if acknowledging < spec.write_quorum_min as usize {
-            return Some((BLOCKED_TIMEOUT, spec.write_quorum_min));
+            return Some((timeout, spec.write_quorum_min));
         }
         // Removing the standbys from the synchronous configuration comes first.
-        let shrunk = Duration::from_millis(spec.shrink_after_ms) + REPORT_TTL;
-        Some((shrunk.max(BLOCKED_TIMEOUT), sync.w))
+        Some(((shrink_after + REPORT_TTL).max(timeout), sync.w))
     }
 
     /// Returns the members that a standby reaches, if it has had no WAL for `delay` because of the

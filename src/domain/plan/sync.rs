@@ -7,12 +7,12 @@ use std::time::Duration;
 use quorate_types::{Epoch, MemberName};
 
 use super::{FIRST_SYNC_TIMEOUT, Finding, PlanPass, SYNC_WIDEN_DELAY};
+use crate::member::ack_timer::ack_timeout;
 use crate::mutant::{self, Mutant};
 use crate::protocol::sync_config::SyncConfig;
 use crate::state::alarm::HEALTH_ALARMS;
 use crate::state::command::Change;
 use crate::state::feature_level::FeatureLevel;
-use crate::state::live_status::STALL_TIMEOUT;
 use crate::state::observation::{
     MemberCondition, PrimaryView, ReceivedReport, SealedState, StandbyProgress,
 };
@@ -178,11 +178,14 @@ impl PlanPass<'_> {
             && !self.has_stopped_acknowledging(name)
     }
 
-    /// Checks whether a standby has acknowledged nothing for `shrink_after_ms`. PostgreSQL shows a
-    /// lost standby as streaming until `wal_sender_timeout` has passed.
+    /// Returns how long the primary has had no acknowledgment from a stalled standby.
+    pub(super) fn unacknowledged_for(&self, name: &MemberName) -> Option<Duration> {
+        let report = &self.fresh_report(&self.state.open_tenure()?.member)?.report;
+        report.connectivity.unacknowledged_ms.get(name).copied().map(Duration::from_millis)
+    }
+
     fn has_stopped_acknowledging(&self, name: &MemberName) -> bool {
-        let timeout = Duration::from_millis(self.state.spec.shrink_after_ms).max(STALL_TIMEOUT);
-        self.observed.is_unacknowledged_for(name, timeout, self.now)
+        self.unacknowledged_for(name) >= Some(ack_timeout(&self.state.spec))
     }
 
     /// Checks whether the member's current report says that its data counts in quorums.

@@ -3,7 +3,7 @@
 //! A lease only shows that the primary's small renewals reach the controllers. If its WAL does not
 //! reach the standbys, commits wait although the lease is renewed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_types::{BootTime, Epoch, Lsn, MemberName};
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// probe writes WAL every two seconds.
 pub const TEST_DELAY: Duration = Duration::from_secs(3);
 
-/// Results of a standby's connection tests to the primary and the other members.
+/// Results of a standby's connection tests, or a primary's stalled standbys.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Connectivity {
     /// The primary's host refuses connections to `hanode`. The network works, so this is no short
@@ -23,10 +23,13 @@ pub struct Connectivity {
     /// Set while the standby receives no WAL, and the primary may be the cause.
     #[serde(default)]
     pub blocked: Option<BlockedReplication>,
+    /// On a primary: see [`crate::member::ack_timer::AckTimer::stalled`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub unacknowledged_ms: BTreeMap<MemberName, u64>,
 }
 
 impl Connectivity {
-    /// Whether the standby has no connectivity problem to report.
+    /// Whether the member has no connectivity problem to report.
     pub fn is_default(&self) -> bool {
         *self == Self::default()
     }
@@ -56,19 +59,19 @@ pub struct WalWait {
     /// Whether the standby was seen not streaming. A WAL receiver that is frozen or waits for its
     /// own disk never times out.
     pub disconnected: bool,
-    /// Start of the first of the consecutive failed tests.
-    failing_since: Option<BootTime>,
+    /// Whether the primary passed the last test, and since when tests have had that result.
+    result: Option<(bool, BootTime)>,
     pub blocked: Option<BlockedReplication>,
 }
 
 impl WalWait {
     pub fn new(epoch: Epoch, flushed: Lsn, since: BootTime) -> Self {
-        Self { epoch, flushed, since, disconnected: false, failing_since: None, blocked: None }
+        Self { epoch, flushed, since, disconnected: false, result: None, blocked: None }
     }
 
     /// Whether the next test can lead to a report, and so must include the other members.
     pub fn suspects_primary(&self) -> bool {
-        self.disconnected || self.failing_since.is_some()
+        self.disconnected || matches!(self.result, Some((false, _)))
     }
 
     /// Records a test of the primary. `reachable` is `None` if the other members were not tested.
@@ -78,10 +81,11 @@ impl WalWait {
         primary_responds: bool,
         reachable: Option<BTreeSet<MemberName>>,
     ) {
-        self.failing_since = (!primary_responds).then(|| self.failing_since.unwrap_or(started));
-        // While tests passed, the lack of WAL had another cause, such as a primary that wrote none.
-        let failing_for = self.failing_since.map_or(Duration::MAX, |at| now.since(at) + TEST_DELAY);
-        let stalled = now.since(self.since).min(failing_for);
+        // Before the result changed, the lack of WAL had another cause: an idle primary, or an
+        // outage that has ended.
+        self.result.take_if(|(passed, _)| *passed != primary_responds);
+        let (_, unchanged_since) = *self.result.get_or_insert((primary_responds, started));
+        let stalled = now.since(self.since).min(now.since(unchanged_since) + TEST_DELAY);
         self.blocked =
             reachable.filter(|_| self.suspects_primary()).map(|reachable| BlockedReplication {
                 epoch: self.epoch,

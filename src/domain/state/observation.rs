@@ -37,8 +37,6 @@ use crate::state::{CloseReason, ClusterState, TenureStage};
 
 /// Maximum age at which a member's status report still counts as current.
 pub const REPORT_TTL: Duration = Duration::from_secs(2);
-/// Typical time from a standby's acknowledgment to the primary's report of it.
-const ACK_REPORT_DELAY_NANOS: u64 = 500_000_000;
 
 /// State of a member that is sealed for a failover: it has durably promised to accept no more WAL
 /// from older epochs, so its end LSN is final.
@@ -177,7 +175,7 @@ pub struct MemberReport {
     /// On a primary: its connections and transactions. Informational only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub load: Option<ClientLoad>,
-    /// Network paths that the member has tested, if it is a standby.
+    /// Problems of the member's replication connections.
     #[serde(default, skip_serializing_if = "Connectivity::is_default")]
     pub connectivity: Connectivity,
     /// The last reinitialization that failed and left the member with its old data.
@@ -517,9 +515,6 @@ pub struct Observations {
     pub recovery_period: Duration,
     /// Acknowledgment progress of each standby, as seen by the primary of the current epoch.
     pub ack_progress: BTreeMap<MemberName, AckProgress>,
-    /// The highest LSN that each standby has acknowledged in the current epoch, and when it last
-    /// raised it or had all WAL. A new connection alone does not count.
-    pub last_ack: BTreeMap<MemberName, (Lsn, BootTime)>,
     /// The highest LSN that each member is known to have flushed.
     pub flushed: FlushMarks,
     /// Members that are impersonated: another server acknowledges WAL to the primary under their
@@ -637,26 +632,6 @@ impl Observations {
         };
         let connected = view.standbys.iter().filter(|(_, progress)| progress.streaming);
         self.ack_progress = connected.map(to_entry).collect();
-        let earlier = BootTime::from_nanos(now.as_nanos().saturating_sub(ACK_REPORT_DELAY_NANOS));
-        for (name, progress) in &view.standbys {
-            let last = self.last_ack.entry(name.clone()).or_insert((progress.flushed, now));
-            if progress.flushed >= view.flushed {
-                *last = (view.flushed, now);
-            } else if progress.flushed > last.0 {
-                *last = (progress.flushed, earlier.max(last.1));
-            }
-        }
-    }
-
-    /// Checks whether a standby that was connected in this epoch has acknowledged nothing for
-    /// `period`, and was not seen to have all WAL either.
-    pub fn is_unacknowledged_for(
-        &self,
-        name: &MemberName,
-        period: Duration,
-        now: BootTime,
-    ) -> bool {
-        self.last_ack.get(name).is_some_and(|(_, at)| now.since(*at) >= period)
     }
 
     fn record_primary_end(&mut self, end: (Epoch, Lsn)) {
@@ -675,7 +650,6 @@ impl Observations {
             self.epoch_seen = Some((state.epoch, now));
             self.last_streaming.clear();
             self.ack_progress.clear();
-            self.last_ack.clear();
             self.impostors = Impostors::default();
         }
         let closed = state.tenure.as_ref().filter(|t| t.closed.is_some());

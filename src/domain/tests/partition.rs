@@ -85,6 +85,8 @@ fn primary_at(lsn: u64, connected: &str) -> MemberReport {
     let mut report = primary("a", 2, connected, None);
     let MemberCondition::Primary(view) = &mut report.condition else { panic!() };
     view.flushed = Lsn(lsn);
+    let stalled = names(connected).into_iter().filter(|_| lsn > 500);
+    report.connectivity.unacknowledged_ms = stalled.map(|name| (name, 7000)).collect();
     report
 }
 
@@ -162,22 +164,25 @@ fn standbys_show_that_commits_wait_if_the_primary_does_not_report() {
 }
 
 #[test]
-fn shrinking_counts_from_the_last_acknowledgment() {
-    // A standby that has all WAL has nothing to acknowledge.
-    for (lsn, expected) in [(900, Some(10)), (500, None)] {
+fn shrinking_counts_from_the_last_acknowledgment_under_a_new_leader() {
+    for (ms, shrinks) in [(9_999, false), (10_000, true)] {
         let (bench, mut leader) = two_members();
-        leader.receive("a", primary_at(500, "b"));
-        let shrunk_after = (1..=20).find(|second| {
-            leader.advance_ms(1000);
-            leader.renewed(2);
-            // Reconnecting does not restart the timeout.
-            leader.receive("a", primary_at(lsn, if *second == 5 { "" } else { "b" }));
-            leader.receive("b", standby("b", 2, 500));
-            let proposal = leader.plan(&bench).proposal;
-            matches!(proposal, Some(Change::BeginSyncChange { to, .. }) if to.w == 0)
-        });
-        assert_eq!(shrunk_after, expected);
+        let mut report = primary_at(900, "b");
+        report.connectivity.unacknowledged_ms.insert(m("b"), ms);
+        let proposal = leader.receive("a", report).plan(&bench).proposal;
+        assert_eq!(
+            matches!(proposal, Some(Change::BeginSyncChange { to, .. }) if to.w == 0),
+            shrinks
+        );
     }
+}
+
+#[test]
+fn a_primary_that_does_not_renew_gets_its_full_suspect_time() {
+    let (bench, mut leader) = cluster("a b c", 1);
+    assert!(closes(&plan_stalled(&bench, &mut leader, None, false)));
+    leader.advance_ms(1500);
+    assert!(!closes(&leader.plan(&bench)));
 }
 
 #[test]

@@ -108,14 +108,6 @@ impl Scenario {
         }
     }
 
-    /// Like [`Self::steps`], while the primary writes, so that lagging standbys make progress.
-    fn busy_steps(&mut self, seconds: u64, streaming: &[(&str, u64)]) {
-        for _ in 0..seconds {
-            self.primary_lsn += 8 << 20;
-            self.steps(1, streaming);
-        }
-    }
-
     /// Simulates the loss of the primary. The given members report their final WAL positions for
     /// the failover, each with its lag in bytes.
     pub(crate) fn lose_primary(&mut self, sealed_at: &[(&str, u64)]) {
@@ -335,27 +327,26 @@ fn priority_mode_orders_standbys_by_priority() {
 fn lagging_standby_is_dropped_until_it_catches_up() {
     let mut scenario = Scenario::new("a b c", |s| s.sync_lag_bytes_max = 1 << 20);
     scenario.primary_lsn = 1 << 30;
-    scenario.busy_steps(3, &[("b", 0), ("c", 0)]);
+    scenario.steps(3, &[("b", 0), ("c", 0)]);
     assert_eq!(scenario.setting(), "ANY 1 (\"b\", \"c\")");
-    scenario.busy_steps(8, &[("b", 0), ("c", 2 << 20)]);
+    scenario.steps(8, &[("b", 0), ("c", 2 << 20)]);
     assert_eq!(scenario.setting(), "ANY 1 (\"b\", \"c\")");
-    scenario.busy_steps(4, &[("b", 0), ("c", 2 << 20)]);
+    scenario.steps(4, &[("b", 0), ("c", 2 << 20)]);
     assert_eq!(scenario.setting(), "ANY 1 (\"b\")");
-    scenario.busy_steps(4, &[("b", 0), ("c", 1 << 19)]);
+    scenario.steps(4, &[("b", 0), ("c", 1 << 19)]);
     assert_eq!(scenario.setting(), "ANY 1 (\"b\")", "c still lags too much to be added back");
-    scenario.busy_steps(2, &[("b", 0), ("c", 1 << 17)]);
+    scenario.steps(2, &[("b", 0), ("c", 1 << 17)]);
     assert_eq!(scenario.setting(), "ANY 1 (\"b\", \"c\")");
     // No standby is dropped if all lag or are down.
-    scenario.busy_steps(1, &[("b", 0), ("c", 0)]);
-    scenario.busy_steps(30, &[("b", 5 << 20)]);
+    scenario.steps(30, &[("b", 5 << 20)]);
     assert_eq!(scenario.setting(), "ANY 1 (\"b\", \"c\")");
     // With a minimum of zero, a lagging standby is still better than none.
     let mut scenario = Scenario::new("a b", |s| s.sync_lag_bytes_max = 1 << 20);
     scenario.primary_lsn = 1 << 30;
-    scenario.busy_steps(3, &[("b", 0)]);
-    scenario.busy_steps(30, &[("b", 5 << 20)]);
+    scenario.steps(3, &[("b", 0)]);
+    scenario.steps(30, &[("b", 5 << 20)]);
     assert_eq!(scenario.setting(), "ANY 1 (\"b\")");
-    scenario.busy_steps(12, &[]);
+    scenario.steps(12, &[]);
     assert_eq!(scenario.setting(), "");
 }
 

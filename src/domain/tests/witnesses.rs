@@ -127,8 +127,6 @@ fn compare(
 fn an_impersonated_member_leaves_the_synchronous_standbys_until_it_streams() {
     for own in [disconnected(500), report("b", MemberCondition::Down)] {
         let (bench, mut leader) = compare(|_| own.clone(), |second| 600 + second);
-        // Commits can only move to a standby that acknowledges them.
-        leader.observed.last_ack.insert(m("c"), (Lsn(614), leader.now));
         let proposal = leader.plan(&bench).proposal;
         let Some(Change::BeginSyncChange { to, .. }) = proposal else { panic!("{proposal:?}") };
         assert_eq!(to.members, names("c"));

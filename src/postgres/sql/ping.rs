@@ -1,7 +1,6 @@
 //! Round trips to a postmaster without a login, which would load the catalog caches.
 
 use std::io;
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use quorate_host::resolver;
@@ -43,16 +42,29 @@ pub async fn echo(server: &RemoteServer, timeout: Duration) -> bool {
     let exchange = async {
         let mut request = Default::default();
         postgres_protocol::message::frontend::startup_message(parameters, &mut request)?;
-        let hosts = resolver::resolve_host(&server.host).await?;
-        let addresses: Vec<_> = hosts.iter().map(|ip| SocketAddr::new(*ip, server.port)).collect();
-        let mut socket = TcpStream::connect(addresses.as_slice()).await?;
+        let mut socket = connect(server, timeout).await?;
         socket.set_nodelay(true)?;
         socket.write_all(&request).await?;
         // The server then exits at its request for a password, which it does not log.
         socket.shutdown().await?;
         let mut reply = Vec::new();
         socket.take(2 * ECHO_BYTES as u64).read_to_end(&mut reply).await?;
-        io::Result::Ok(reply.len() >= ECHO_BYTES)
+        // A relay that insists on TLS sends only an error, which is no sign of a broken path.
+        io::Result::Ok(!reply.is_empty())
     };
     matches!(tokio::time::timeout(timeout, exchange).await, Ok(Ok(true)))
+}
+
+/// Tries each address of the server for its share of `timeout`.
+async fn connect(server: &RemoteServer, timeout: Duration) -> io::Result<TcpStream> {
+    let addresses = resolver::resolve_host(&server.host).await?;
+    for address in &addresses {
+        let attempt = TcpStream::connect((*address, server.port));
+        if let Ok(Ok(socket)) =
+            tokio::time::timeout(timeout / addresses.len() as u32, attempt).await
+        {
+            return Ok(socket);
+        }
+    }
+    Err(io::ErrorKind::NotConnected.into())
 }
