@@ -215,7 +215,7 @@ pub async fn execute(
         marked => marked?,
     }
     let output = run_pg_rewind(binaries, user, layout, job, &stop).await?;
-    let outcome = match parse_outcome(&output, saved) {
+    let outcome = match parse_outcome(&output, saved.clone()) {
         PgRewindOutcome::Failed { reason, modified: false } if clean && is_source_full(&output) => {
             PgRewindOutcome::NotStarted { reason }
         }
@@ -233,6 +233,10 @@ pub async fn execute(
         start::set_signal_file(layout, user, SignalFile::None)?;
         local_files::remove_saved(layout)?;
         layout.clear_incomplete()?;
+    }
+    if let (PgRewindOutcome::NotStarted { .. }, Some(dir)) = (&outcome, &saved) {
+        // The WAL is still in place, and every attempt saves it again.
+        std::fs::remove_dir_all(dir).map_err(|e| files::Error::new("remove", dir, e))?;
     }
     Ok(outcome)
 }
@@ -262,8 +266,9 @@ async fn run_pg_rewind(
         .run_until(canceled(stop))
         .await?;
     // The operator may not admit the superuser. The limit is then still the cause.
-    let has_connected = retried.success || parse_divergence(&retried.stderr).is_some();
-    Ok(if has_connected { retried } else { output })
+    let was_refused = retried.stderr.contains("connection to server at")
+        && parse_divergence(&retried.stderr).is_none();
+    Ok(if was_refused { output } else { retried })
 }
 
 /// Checks whether `pg_rewind` got no connection slot. libpq does not print the SQLSTATE, but a
