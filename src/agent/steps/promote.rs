@@ -133,7 +133,7 @@ async fn terminate_walsenders<RT: Runtime, S: Server>(server: &mut S) -> Result<
 }
 
 /// Promotes the sealed standby (one that receives no more WAL) to exactly the timeline of `epoch`.
-/// A repeated call after success only returns the timeline history. Terminates all sessions older
+/// The call can be repeated. Returns the timeline history. Terminates all sessions older
 /// than the promotion except the agent's. The caller must apply a timeout.
 pub async fn promote_to_timeline<RT: Runtime, S: Server>(
     server: &mut S,
@@ -161,12 +161,12 @@ pub async fn promote_to_timeline<RT: Runtime, S: Server>(
             false => Error::AlreadyPrimary { found },
         });
     }
-    if status.in_recovery {
-        // Terminate the sessions that connected between the first pass and the end of recovery.
-        let now = server.clock_us().await?;
-        while server.terminate_clients(Some(now)).await? > 0 {
-            RT::sleep(PROMOTE_POLL_INTERVAL).await;
-        }
+    // Terminate the sessions that connected between the first pass and the end of recovery. One may
+    // have opened the file of an unlogged table that has since been replaced. An earlier call may
+    // have been interrupted just before this step.
+    let now = server.clock_us().await?;
+    while server.terminate_clients(Some(now)).await? > 0 {
+        RT::sleep(PROMOTE_POLL_INTERVAL).await;
     }
     server.lineage(wanted).await?.ok_or(Error::NoHistory(wanted))
 }

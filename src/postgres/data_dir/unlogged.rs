@@ -6,7 +6,8 @@
 //! 1. [`prepare_start`] saves hard links to the files of a cleanly stopped primary.
 //! 2. [`prepare_promotion`] enables a script that moves them back, unless WAL has followed.
 //! 3. PostgreSQL runs that script as its `recovery_end_command`: after it has recreated the
-//!    relations, and before a query can read them.
+//!    relations, and before recovery ends. `COPY` can open the empty files meanwhile, so the
+//!    promotion must terminate all sessions that began during recovery.
 //!
 //! The init forks are never touched. A crash at any later point therefore empties the relations as
 //! usual, and every copy of the data directory is complete.
