@@ -12,25 +12,24 @@ use quorate_domain::state::command::{Change, Command};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime as _;
 use quorate_types::{BootTime, ClusterName};
-use tracing::{debug, warn};
+use tracing::debug;
 
 use crate::{Consensus, LeaderMemory};
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 const CLUSTERS_PER_ENTRY: usize = 100;
-/// Minimum time between two entries, and its minimum ratio to the time that a commit takes. Lease
-/// renewals wait while a controller syncs an entry.
+/// Minimum time between two entries, and its minimum ratio to the time that the first took. A
+/// decision waits while an entry is synced.
 const ENTRY_INTERVAL: Duration = Duration::from_millis(100);
 const PAUSE_FACTOR: u32 = 4;
 /// Latency of the leader's disk above which nothing is recorded.
 const DISK_TIMEOUT: Duration = Duration::from_millis(500);
-/// A slower commit endangers the leases, so the recorder backs off.
-const COMMIT_TIMEOUT: Duration = Duration::from_millis(1500);
-const BACKOFF_MAX: Duration = Duration::from_secs(300);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time without a response after which a controller is not asked whether it is up.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs until the future is dropped.
 pub(super) async fn run<R: Consensus>(raft: &R, memory: &LeaderMemory, clock: &impl Clock) {
-    let (mut backoff, mut is_failing) = (ROUND_INTERVAL, false);
     loop {
         R::Runtime::sleep(clock.until_tick(ROUND_INTERVAL)).await;
         let names: Vec<ClusterName> =
@@ -38,35 +37,42 @@ pub(super) async fn run<R: Consensus>(raft: &R, memory: &LeaderMemory, clock: &i
         for names in names.chunks(CLUSTERS_PER_ENTRY) {
             let clusters = collect_records(memory, &raft.applied().get().state, names, clock.now());
             let Some(cluster) = clusters.keys().next().cloned() else { continue };
-            if !raft.probe_disk(DISK_TIMEOUT).await {
-                if !std::mem::replace(&mut is_failing, true) {
-                    warn!("could not record the flush LSNs, because the Raft log's disk is slow");
+            let mut pause = ENTRY_INTERVAL;
+            if can_record(raft).await {
+                let (started, change) = (clock.now(), Change::RecordFlushed { clusters });
+                let command = Command { cluster, at: clock.wall(), change };
+                if let Err(error) = raft.propose(command, COMMIT_TIMEOUT).await {
+                    debug!(%error, "could not record the flush LSNs");
                 }
-                R::Runtime::sleep(ROUND_INTERVAL).await;
-                continue;
+                pause = pause.max(PAUSE_FACTOR * clock.now().since(started).min(COMMIT_TIMEOUT));
             }
-            let (started, change) = (clock.now(), Change::RecordFlushed { clusters });
-            let command = Command { cluster, at: clock.wall(), change };
-            let pause = match raft.propose(command, COMMIT_TIMEOUT).await {
-                Ok(_) => {
-                    (backoff, is_failing) = (ROUND_INTERVAL, false);
-                    let took = clock.now().since(started).min(COMMIT_TIMEOUT);
-                    ENTRY_INTERVAL.max(PAUSE_FACTOR * took)
-                }
-                Err(error) => {
-                    // A single failure is normal at the end of a term.
-                    if backoff == ROUND_INTERVAL {
-                        debug!(%error, "could not record the flush LSNs");
-                    } else {
-                        warn!(%error, "could not record the flush LSNs");
-                    }
-                    backoff = BACKOFF_MAX.min(2 * backoff);
-                    backoff
-                }
-            };
             R::Runtime::sleep(pause).await;
         }
     }
+}
+
+/// Whether an entry would reach so many voters that every majority has it even after one of them
+/// is reverted. With fewer, the revert that the entry is meant to reveal could erase it from a
+/// majority, and the controllers that have applied it would disagree with that majority.
+async fn can_record<R: Consensus>(raft: &R) -> bool {
+    let metrics = raft.metrics();
+    let voters = metrics.voters.len();
+    let followers_needed = voters.div_ceil(2).min(voters.saturating_sub(1));
+    let is_current = |id: &&u64| {
+        **id != raft.node_id()
+            && metrics.lag_entries.get(id) == Some(&Some(0))
+            && metrics.contacts.get(id).is_some_and(|age| *age <= CONTACT_TIMEOUT)
+    };
+    let current: Vec<u64> = metrics.voters.keys().filter(is_current).copied().collect();
+    if current.len() < followers_needed || !raft.probe_disk(DISK_TIMEOUT).await {
+        return false;
+    }
+    if current.len() > followers_needed || followers_needed == 0 {
+        return true;
+    }
+    // One of them may have failed since its last heartbeat.
+    let responding = raft.peer_levels(None).await;
+    current.iter().all(|id| responding.contains_key(id))
 }
 
 /// Returns what these clusters have to record. A cluster stays listed until that is nothing, so a

@@ -130,7 +130,7 @@ impl PgDatabase {
         let settings = &self.settings;
         let primary = self.await_primary(duty, false).await?;
         self.check_system_id(primary.system_id).await?;
-        let has_lost_commits = self.has_lost_commits(duty, primary.system_id).await?;
+        let has_lost_commits = self.has_lost_commits(duty, primary.system_id, None).await?;
         let standby = duty.clone_sources.first();
         let address = standby.map_or(&duty.address, |s| &s.address);
         let remote = self.remote_for_rejoin(address)?;
@@ -214,6 +214,11 @@ impl PgDatabase {
         info!(%start, %end, old_data_dir = ?aside, from = address, "clone finished");
         self.state.lock_unpoisoned().segment_bytes = 0;
         self.prune_set_aside();
+        if has_lost_commits && aside.is_none() {
+            let text = "a failover lost commits that this member had acknowledged as primary, and \
+                        its old data directory is gone";
+            self.queue_notice(NoticeCode::Copied, text.to_owned());
+        }
         self.forget_acknowledged().await;
         Ok(copied.control.system_id)
     }

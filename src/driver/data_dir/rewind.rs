@@ -107,7 +107,7 @@ impl PgDatabase {
             diverged_at,
             lineage: duty.lineage.0.iter().map(|e| e.epoch.timeline()).collect(),
             foreign,
-            has_lost_commits: self.has_lost_commits(duty, primary.system_id).await?,
+            has_lost_commits: self.has_lost_commits(duty, primary.system_id, Some(own)).await?,
             timeout: REWIND_TIMEOUT,
             at: BootClock.wall(),
         };

@@ -15,7 +15,7 @@ use quorate_postgres::data_dir::disk_reserve;
 use quorate_postgres::files;
 use quorate_postgres::sql::status::{Clients, PrimaryStatus, Walsender};
 use quorate_types::lock::MutexExt;
-use quorate_types::{Lsn, SystemId};
+use quorate_types::{Epoch, Lsn, SystemId};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 use tracing::{debug, warn};
@@ -32,7 +32,8 @@ pub(crate) struct CommitState {
     pub activity: ClientActivity,
     was_writable: bool,
     acknowledged: Option<Lsn>,
-    saved: Option<DurableLsn>,
+    /// The LSN on disk, and whether the primary was asynchronous then.
+    saved: Option<(DurableLsn, bool)>,
     /// The last write, and when it began.
     saving: Option<(JoinHandle<()>, Instant)>,
 }
@@ -41,6 +42,8 @@ pub(crate) struct CommitState {
 struct AcknowledgedFile {
     system_id: Option<SystemId>,
     acknowledged: DurableLsn,
+    /// Whether the primary waited for no standby, and so also acknowledged its later WAL.
+    is_asynchronous: bool,
 }
 
 /// Returns the end of a WAL record up to which the primary has released its commits.
@@ -71,44 +74,53 @@ impl PgDatabase {
         }
         state.acknowledged = state.acknowledged.max(acknowledged_lsn(status));
         let Some(lsn) = state.acknowledged.min(state.activity.lsn()) else { return };
-        let acknowledged = DurableLsn { epoch, lsn };
+        let latest = (DurableLsn { epoch, lsn }, status.synchronous_standby_names.is_empty());
         let is_due = (state.saving.as_ref())
             .is_none_or(|(task, at)| task.is_finished() && at.elapsed() >= SAVE_INTERVAL);
-        if is_due && state.saved < Some(acknowledged) {
-            state.saving = Some((self.save_acknowledged(acknowledged), Instant::now()));
+        if is_due && state.saved != Some(latest) {
+            state.saving = Some((self.save_acknowledged(latest), Instant::now()));
         }
     }
 
-    fn save_acknowledged(&self, acknowledged: DurableLsn) -> JoinHandle<()> {
+    fn save_acknowledged(&self, latest: (DurableLsn, bool)) -> JoinHandle<()> {
+        let (acknowledged, is_asynchronous) = latest;
         let (path, record_path) = (self.acknowledged_file(), self.settings.record_file());
         let (owner, writes) = (self.owner.clone(), self.acknowledged_writes.clone());
         let write = move || {
             let record = files::read_if_exists(&record_path)?.unwrap_or_default();
             let record = serde_json::from_slice::<MemberRecord>(&record).ok();
-            let file =
-                AcknowledgedFile { system_id: record.and_then(|r| r.system_id), acknowledged };
+            let file = AcknowledgedFile {
+                system_id: record.and_then(|r| r.system_id),
+                acknowledged,
+                is_asynchronous,
+            };
             let bytes = serde_json::to_vec(&file).unwrap_or_default();
             disk_reserve::write_preallocated(&path, &bytes, true, &owner)
         };
         let state = self.state.clone();
         tokio::spawn(async move {
             match writes.write(write).await.and_then(|written| written.map_err(error::file)) {
-                Ok(()) => state.lock_unpoisoned().process.commits.saved = Some(acknowledged),
+                Ok(()) => state.lock_unpoisoned().process.commits.saved = Some(latest),
                 Err(error) => debug!(%error, "could not record the acknowledged LSN"),
             }
         })
     }
 
     /// Whether this member acknowledged WAL of the system `system_id` that its new primary lacks.
+    /// `diverged_in` is the epoch in which its WAL is known to go on past the fork, if any.
     pub(crate) async fn has_lost_commits(
         &self,
         duty: &StandbyDuty,
         system_id: SystemId,
+        diverged_in: Option<Epoch>,
     ) -> Result<bool> {
         let path = self.acknowledged_file();
         let bytes = blocking(move || files::read_if_exists(&path)).await?.map_err(error::file)?;
         let file = bytes.and_then(|bytes| serde_json::from_slice::<AcknowledgedFile>(&bytes).ok());
-        Ok(file.is_some_and(|file| {
+        Ok(file.is_some_and(|mut file| {
+            if file.is_asynchronous && diverged_in == Some(file.acknowledged.epoch) {
+                file.acknowledged.lsn = Lsn(u64::MAX);
+            }
             file.system_id == Some(system_id) && are_commits_lost(file.acknowledged, duty)
         }))
     }

@@ -35,10 +35,11 @@ SELECT pg_last_wal_replay_lsn() AS replay, r.pid,
  (SELECT string_agg(name, ' ') FROM pg_ls_dir('pg_wal') AS f(name)) AS files
 FROM (SELECT) AS one LEFT JOIN pg_stat_get_wal_receiver() r ON r.status = 'streaming'";
 
-/// Only the text of a walsender's command shows the LSN that its client asked for.
+/// Only the text of a walsender's command shows the LSN that its client asked for. That text is in
+/// the encoding of another database, so only the C collation can process it.
 const CONSUMERS_SQL: &str = "\
 SELECT s.slot_name, s.confirmed_flush_lsn, pg_current_wal_insert_lsn() AS wal_end,
- substring(upper(a.query) FROM
+ substring(upper(a.query COLLATE \"C\") FROM
   '[[:space:]]LOGICAL[[:space:]]+([0-9A-F]{1,8}/[0-9A-F]{1,8})')::pg_lsn AS requested
 FROM pg_get_replication_slots() s
 LEFT JOIN pg_stat_get_activity(NULL) a ON a.pid = s.active_pid AND a.backend_type = 'walsender'
@@ -100,6 +101,11 @@ impl SqlSession {
     /// Lists the replication slots, with the details of the logical ones.
     pub async fn slot_listing(&mut self) -> Result<SlotListing, Error> {
         listing(&self.query(SLOTS_SQL).await?)
+    }
+
+    /// Returns the LSN at which a primary inserts its next WAL record.
+    pub async fn next_record_lsn(&mut self) -> Result<Lsn, Error> {
+        self.row("SELECT pg_current_wal_insert_lsn() AS lsn").await?.lsn("lsn")
     }
 
     /// Returns the LSNs of the consumer of each logical slot of a primary.

@@ -31,6 +31,8 @@ use crate::tools::basebackup::SourceServer;
 use crate::tools::controldata::{self, ControlData};
 use crate::wal::{Segment, timeline_history};
 
+/// The reason in the name of a directory with saved WAL.
+const SAVED_WAL: &str = "wal";
 /// Reason reported for a canceled rewind.
 const CANCELED: &str = "the rewind was canceled";
 
@@ -214,6 +216,13 @@ pub async fn execute(
         Err(e) if clean => return not_started(layout, &e),
         marked => marked?,
     }
+    // Only the copy of an attempt that changes the data is exempt from retention.
+    let mut renamed = None;
+    if let Some(dir) = saved.as_mut().filter(|_| job.has_lost_commits) {
+        let kept = layout.aside_path(job.at, LOST_COMMITS)?;
+        files::rename(dir, &kept)?;
+        renamed = Some((std::mem::replace(dir, kept.clone()), kept));
+    }
     let output = run_pg_rewind(binaries, user, layout, job, &stop).await?;
     let outcome = match parse_outcome(&output, saved.clone()) {
         PgRewindOutcome::Failed { reason, modified: false } if clean && is_source_full(&output) => {
@@ -225,6 +234,11 @@ pub async fn execute(
         }
         other => other,
     };
+    if let (PgRewindOutcome::Failed { modified: false, .. }, Some((dir, kept))) =
+        (&outcome, renamed)
+    {
+        files::rename(&kept, &dir)?;
+    }
     if matches!(outcome, PgRewindOutcome::Rewound { .. }) {
         remove_foreign_timelines(layout, &job.lineage, segment_bytes)?;
         local_files::restore(&local_files_dir, &layout.pgdata, true, user)?;
@@ -397,8 +411,12 @@ fn save_wal(
         let entry = entry.map_err(|e| files::Error::new("list", &wal, e))?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let ready = files::exists(&wal.join("archive_status").join(format!("{name}.ready")))?;
-        let newer = Segment::parse(&name, segment_bytes)
-            .is_some_and(|s| from.is_some_and(|from| s.number >= from));
+        // A timeline that the primary lacks altogether can start before `diverged_at`.
+        let is_abandoned = |timeline| !job.lineage.is_empty() && !job.lineage.contains(&timeline);
+        let newer = match Segment::parse(&name, segment_bytes) {
+            Some(s) => from.is_some_and(|from| s.number >= from) || is_abandoned(s.timeline),
+            None => timeline_history::parse_file_name(&name).is_some_and(is_abandoned),
+        };
         let file = entry.file_type().is_ok_and(|t| t.is_file());
         if file && (ready || newer) {
             wanted.push((entry.path(), name));
@@ -407,7 +425,7 @@ fn save_wal(
     if wanted.is_empty() {
         return Ok(None);
     }
-    let to = layout.aside_path(job.at, if job.has_lost_commits { LOST_COMMITS } else { "wal" })?;
+    let to = layout.aside_path(job.at, SAVED_WAL)?;
     files::ensure_dir(&to, 0o700, user)?;
     for (path, name) in wanted {
         if is_canceled(stop) {
@@ -557,6 +575,9 @@ mod tests {
         job.diverged_at = None;
         let saved = save_wal(&layout, &user, &job, MIB, &stop).unwrap().unwrap();
         assert_eq!(names(&saved), [segment(2)]);
+        job.lineage = [Timeline(1), Timeline(3)].into();
+        let saved = save_wal(&layout, &user, &job, MIB, &stop).unwrap().unwrap();
+        assert_eq!(names(&saved), [1, 2, 5, 6].map(segment), "the primary lacks this timeline");
     }
 
     #[test]

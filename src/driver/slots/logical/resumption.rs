@@ -25,12 +25,11 @@ impl PgDatabase {
         session: &mut SqlSession,
         own: &SlotListing,
     ) -> Result<()> {
-        let consumers = session.consumer_lsns().await.map_err(error::sql)?;
+        let wal_end = session.next_record_lsn().await.map_err(error::sql)?;
+        let opened_at = own.primary_epoch.map(|epoch| (Epoch(epoch), wal_end));
         let state = &mut self.state.lock_unpoisoned().logical_slots;
         let Some(file) = &mut state.file else { return Ok(()) };
         for slot in own.logical.values().filter(|slot| slot.is_kept()) {
-            let wal_end = consumers.get(&slot.name).map(|lsns| lsns.wal_end);
-            let opened_at = own.primary_epoch.map(Epoch).zip(wal_end);
             file.slots
                 .insert(slot.name.clone(), CopyRecord { opened_at, ..CopyRecord::original() });
         }
