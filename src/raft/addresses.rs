@@ -1,7 +1,7 @@
 //! Decides at which address this controller contacts each peer.
 //!
 //! The first of these applies:
-//! 1. an address that the peer has announced with an operator's consent, once it is verified,
+//! 1. an address that the peer has announced and this controller has verified,
 //! 2. a move recorded in the replicated state,
 //! 3. the configuration file,
 //! 4. the Raft membership.
@@ -48,6 +48,8 @@ struct AddressClaim {
     store: StoreId,
     /// Whether the peer has applied a move that this controller has not.
     is_committed: bool,
+    /// Whether an operator has agreed to the address.
+    is_authorized: bool,
     /// Whether it was announced again since it was last checked.
     is_pending: bool,
     /// Why it failed its last check.
@@ -105,6 +107,13 @@ impl AddressBook {
         self.0.applied.get()?.get().state.nodes.moved.get(&id).cloned()
     }
 
+    /// Returns the number of voters in the applied state, or else of the founders.
+    pub(crate) fn voter_count(&self) -> usize {
+        let applied =
+            self.0.applied.get().map(|applied| applied.get().state.nodes.voters().count());
+        applied.filter(|count| *count > 0).unwrap_or(self.0.configured.len())
+    }
+
     fn is_forced(&self) -> bool {
         self.0.is_forced.load(Ordering::Acquire)
     }
@@ -133,8 +142,7 @@ impl AddressBook {
             .then_some(MoveConsent::Recorded { next_event: nodes.next_event })
     }
 
-    /// Notes an announced address for verification, if an operator has authorized it. Returns the
-    /// reason if it was refused before.
+    /// Notes an announced address for verification. Returns the reason if it was refused before.
     pub(crate) fn claim(
         &self,
         id: u64,
@@ -152,15 +160,21 @@ impl AddressBook {
         // Before moves can be recorded, an operator moves a controller by editing every file.
         let is_listed = state.level < FeatureLevel::THIRD
             && self.0.configured.get(&id).is_some_and(|peer| peer.address == address);
-        if !(is_committed || is_unchanged || is_listed || consent == Some(MoveConsent::Forced)) {
-            return None;
-        }
+        let is_authorized =
+            is_committed || is_unchanged || is_listed || consent == Some(MoveConsent::Forced);
         let mut claims = self.0.claims.lock_unpoisoned();
         let refusal = claims.remove(&id).filter(|c| c.address == address).and_then(|c| c.refusal);
         let (store, is_pending) = (store.clone(), true);
         claims.insert(
             id,
-            AddressClaim { address, store, is_committed, is_pending, refusal: refusal.clone() },
+            AddressClaim {
+                address,
+                store,
+                is_committed,
+                is_authorized,
+                is_pending,
+                refusal: refusal.clone(),
+            },
         );
         self.0.changes.send_replace(());
         refusal

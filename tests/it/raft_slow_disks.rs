@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use futures_util::future::join;
+use futures_util::future::{join, join_all};
 use quorate_raft::storage::kv_mem::KvMem;
 use quorate_raft::{AsyncRuntime, Options};
 
@@ -31,28 +31,35 @@ fn slow_store(sync: Duration) -> (KvMem, Arc<AtomicBool>) {
     (store, is_slow)
 }
 
-/// Starts three controllers. Returns them with the flags that slow their disks down, in ID order.
+/// Starts `size` controllers. Returns them with the flags that slow their disks down, in ID order.
 async fn start_group(
+    size: u64,
     sync: Duration,
     options: fn(Options) -> Options,
 ) -> (Group, Vec<Arc<AtomicBool>>) {
-    let (mut group, mut flags) = (Group::new(3), Vec::new());
+    let (mut group, mut flags) = (Group::new(size), Vec::new());
     group.options = options;
-    for id in 1..=3 {
+    let all: Vec<u64> = (1..=size).collect();
+    for id in 1..=size {
         let (store, is_slow) = slow_store(sync);
         group.stores.insert(id, store);
         flags.push(is_slow);
     }
-    group.start(&[1, 2, 3]).await;
-    let count = group.add_cluster(&[1, 2, 3]).await;
+    group.start(&all).await;
+    let count = group.add_cluster(&all).await;
     group.wait_for_count(count).await;
     (group, flags)
 }
 
-async fn elect_without_the_leader(slow_followers: usize) {
-    let (mut group, flags) = start_group(Duration::from_secs(2), |options| options).await;
-    let old = group.leader(&[1, 2, 3]).await;
-    let rest: Vec<u64> = (1..=3).filter(|id| *id != old).collect();
+/// Stops the leader and as many others as the group tolerates.
+async fn elect_without_the_leader(size: u64, slow_followers: usize) {
+    let (mut group, flags) = start_group(size, Duration::from_secs(2), |options| options).await;
+    let mut rest: Vec<u64> = (1..=size).collect();
+    let old = group.leader(&rest).await;
+    rest.retain(|id| *id != old);
+    for id in rest.split_off(size as usize / 2 + 1) {
+        group.stop(id).await;
+    }
     for id in &rest[..slow_followers] {
         flags[*id as usize - 1].store(true, Ordering::SeqCst);
     }
@@ -63,7 +70,8 @@ async fn elect_without_the_leader(slow_followers: usize) {
 #[test]
 fn a_leader_is_elected_with_slow_syncs() {
     run(async {
-        join(elect_without_the_leader(1), elect_without_the_leader(2)).await;
+        let cases = [(3, 1), (3, 2), (5, 3)];
+        join_all(cases.map(|(size, slow)| elect_without_the_leader(size, slow))).await;
     });
 }
 
@@ -71,7 +79,7 @@ fn a_leader_is_elected_with_slow_syncs() {
 fn a_leader_stays_and_passes_read_barriers_while_all_disks_are_slow() {
     run(async {
         // A sync outlasts both the election timeout and a read barrier.
-        let (group, flags) = start_group(Duration::from_millis(3500), stable_leader).await;
+        let (group, flags) = start_group(3, Duration::from_millis(3500), stable_leader).await;
         let leader = &group.nodes[&group.leader(&[1, 2, 3]).await];
         let term = leader.metrics().term;
         flags.iter().for_each(|is_slow| is_slow.store(true, Ordering::SeqCst));

@@ -23,9 +23,8 @@ pub struct MachineClaim {
     pub address: String,
     /// A random number that the daemon draws at startup and never stores.
     pub run: u64,
-    /// Whether `address` has an IP address of one of the machine's interfaces. A host name never
-    /// counts, because a copy often resolves its own name to itself.
-    pub is_local: bool,
+    /// IP addresses of the machine's interfaces at startup.
+    pub interfaces: Vec<IpAddr>,
 }
 
 impl MachineClaim {
@@ -40,13 +39,29 @@ impl MachineClaim {
             || source.map(|source| source.to_canonical()).is_some_and(matches)
     }
 
-    /// Judges the result of calling the claimed address. `found` is the daemon that responded.
-    pub fn check_callback(&self, found: Option<&Self>) -> Result<(), MachineRefusal> {
+    /// Whether a connection from `source` has passed a NAT, which a copy may share.
+    pub fn is_translated(&self, source: Option<IpAddr>) -> bool {
+        source.is_none_or(|source| !source.is_loopback() && !self.interfaces.contains(&source))
+    }
+
+    /// Whether the caller has the claimed IP address, and connects directly from another interface.
+    /// A host name never counts, because a copy often resolves its own name to itself.
+    pub fn is_multihomed(&self, source: Option<IpAddr>) -> bool {
+        !self.is_translated(source)
+            && self.address.parse().is_ok_and(|at: SocketAddr| self.interfaces.contains(&at.ip()))
+    }
+
+    /// Judges the result of calling the node's address. `found` is the daemon that responded. A
+    /// firewall may block that call, so none has to if the caller's connection `is_plausible`.
+    pub fn check_callback(
+        &self,
+        found: Option<&Self>,
+        is_plausible: bool,
+    ) -> Result<(), MachineRefusal> {
         match found.filter(|found| found.node == self.node) {
             Some(found) if found.run == self.run => Ok(()),
             Some(_) => Err(MachineRefusal::OtherDaemon),
-            // A host with several interfaces, behind a firewall.
-            None if self.is_local => Ok(()),
+            None if is_plausible => Ok(()),
             None => Err(MachineRefusal::Unverified),
         }
     }
@@ -183,7 +198,7 @@ mod tests {
 
     fn claim(address: &str) -> MachineClaim {
         let node = NodeName::new("n1").unwrap();
-        MachineClaim { node, address: address.to_owned(), run: 1, is_local: false }
+        MachineClaim { node, address: address.to_owned(), run: 1, interfaces: Vec::new() }
     }
 
     /// Returns a state with one cluster for each address with which n1 has registered a member.
@@ -242,8 +257,12 @@ mod tests {
         assert!(original.is_proven_by_source(Some(ip("::ffff:10.0.0.1")), &[ip("10.0.0.1")]));
         assert!(!copy.is_proven_by_source(Some(ip("10.0.0.7")), &[ip("10.0.0.1")]));
         assert!(!copy.is_proven_by_source(Some(ip("10.0.0.7")), &[ip("127.0.1.1")]));
-        assert_eq!(original.check_callback(Some(&original)), Ok(()));
-        assert_eq!(copy.check_callback(Some(&original)), Err(MachineRefusal::OtherDaemon));
-        assert_eq!(copy.check_callback(None), Err(MachineRefusal::Unverified));
+        assert_eq!(original.check_callback(Some(&original), false), Ok(()));
+        assert_eq!(copy.check_callback(Some(&original), true), Err(MachineRefusal::OtherDaemon));
+        assert_eq!(copy.check_callback(None, false), Err(MachineRefusal::Unverified));
+        let interfaces = vec![ip("10.0.0.1"), ip("10.0.1.1")];
+        let with_address = MachineClaim { interfaces, ..claim("10.0.0.1:7400") };
+        assert!(with_address.is_multihomed(Some(ip("10.0.1.1"))));
+        assert!(!with_address.is_multihomed(Some(ip("10.0.0.254"))), "a copy behind a NAT");
     }
 }

@@ -166,7 +166,7 @@ pub enum NodesAction {
     Drain { name: NodeName },
     /// Ends a drain. Needs `FeatureLevel::THIRD`.
     Undrain { name: NodeName },
-    /// Records new addresses that an operator has authorized. Requires feature level `THIRD`.
+    /// Records new addresses that an operator or the leader vouches for. Requires feature level `THIRD`.
     Move { addresses: Vec<(NodeId, String)> },
 }
 
@@ -255,10 +255,10 @@ impl Nodes {
         self.is_removed(id) && !self.members.contains_key(&id)
     }
 
-    /// Whether a Raft message from `sender` shows that another group counts this group's only
-    /// controller as its member: this group has never assigned that ID.
-    pub fn is_from_other_group(&self, sender: NodeId) -> bool {
-        self.members.len() == 1 && sender >= self.next_id
+    /// Whether a Raft message from `sender` shows that another group counts `own`, this group's only
+    /// controller, as its member: this group has never assigned that ID.
+    pub fn is_from_other_group(&self, own: NodeId, sender: NodeId) -> bool {
+        self.members.keys().eq([&own]) && sender >= self.next_id
     }
 
     /// Returns the voters, which are the nodes that agents and clients can contact.

@@ -92,7 +92,7 @@ impl<R: Consensus, C: Clock> Agent for GrpcService<R, C> {
         };
         let controller = self.controller.get()?;
         if let Some(gate) = &self.gate {
-            gate.admit_agent(&sender).await?;
+            gate.admit_agent(&sender, method == Method::Renew).await?;
         }
         let reply = controller.handle(method, &request.body).await;
         let body = reply.map_err(|error| Status::internal(error.to_string()))?;

@@ -6,7 +6,7 @@
 mod refusals;
 mod verifier;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
 use quorate_config::Config;
@@ -31,6 +31,9 @@ use crate::Error;
 use crate::rpc::server::ControllerSlots;
 use crate::view::ControllerAvailability;
 
+/// Maximum number of a machine's IP addresses that it sends with each call.
+const INTERFACES_MAX: usize = 16;
+
 /// Describes this run of the daemon, and makes `identity` present that in every call.
 pub(crate) fn identify(
     config: &Config,
@@ -41,7 +44,7 @@ pub(crate) fn identify(
     getrandom::fill(&mut run).map_err(Error::Random)?;
     let claim = MachineClaim {
         node: config.node.name.clone(),
-        is_local: address.parse().is_ok_and(|address: SocketAddr| is_local(address.ip())),
+        interfaces: interface_addresses(),
         address,
         run: u64::from_le_bytes(run),
     };
@@ -49,12 +52,14 @@ pub(crate) fn identify(
     Ok((claim, identity.with_machine(&text)?))
 }
 
-fn is_local(ip: IpAddr) -> bool {
+fn interface_addresses() -> Vec<IpAddr> {
     let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
-    interfaces.filter_map(|interface| interface.address).any(|address| {
-        address.as_sockaddr_in().is_some_and(|own| own.ip() == ip)
-            || address.as_sockaddr_in6().is_some_and(|own| own.ip() == ip)
-    })
+    let addresses = interfaces.filter_map(|interface| {
+        let address = interface.address?;
+        let v6 = address.as_sockaddr_in6().map(|a| a.ip()).filter(|ip| !ip.is_unicast_link_local());
+        address.as_sockaddr_in().map(|a| IpAddr::V4(a.ip())).or(v6.map(IpAddr::V6))
+    });
+    addresses.filter(|ip| !ip.is_loopback()).take(INTERFACES_MAX).collect()
 }
 
 /// The sender of a call or a reply.
@@ -87,6 +92,7 @@ impl Sender {
 /// Checks the machines that call this node.
 pub struct MachineGate {
     pub(crate) own: MachineClaim,
+    node_id: Option<NodeId>,
     identity: NodeIdentity,
     raft: ServiceSlot<RaftService<BootRuntime>>,
     controller: watch::Receiver<ControllerAvailability>,
@@ -109,6 +115,7 @@ impl MachineGate {
     ) -> Arc<Self> {
         Arc::new(Self {
             own,
+            node_id: config.raft.node_id,
             identity: identity.clone(),
             raft: slots.peers.clone(),
             controller: slots.controller.subscribe(),
@@ -122,10 +129,24 @@ impl MachineGate {
     }
 
     /// Admits an agent's call.
-    pub(crate) async fn admit_agent(&self, sender: &Sender) -> Result<(), Status> {
+    pub(crate) async fn admit_agent(
+        &self,
+        sender: &Sender,
+        is_renewal: bool,
+    ) -> Result<(), Status> {
         // A copy of the only controller elects itself.
         if let Err(refusal) = self.check_address(&self.own, CallerRole::Agent) {
             return Err(Status::unavailable(self.refuse(&self.own, None, refusal).message()));
+        }
+        // A renewal must not wait for DNS or a callback. It names the guard that was granted the
+        // epoch, which does not run on a copy.
+        if let (Sender::Daemon { claim, source }, true) = (sender, is_renewal)
+            && self.check_address(claim, CallerRole::Agent).is_ok()
+        {
+            if *claim != self.own {
+                self.verifier.prepare(claim, *source);
+            }
+            return Ok(());
         }
         self.admit(sender, CallerRole::Agent).await
     }
@@ -151,8 +172,10 @@ impl MachineGate {
             return Ok(());
         }
         self.admit(&sender, role).await?;
-        if header.generation == raft.generation()
-            && raft.applied().is_some_and(|a| a.state.nodes.is_from_other_group(header.from))
+        if (header.generation, Some(header.to)) == (raft.generation(), self.node_id)
+            && raft
+                .applied()
+                .is_some_and(|a| a.state.nodes.is_from_other_group(header.to, header.from))
         {
             self.other_group.send_replace(Some(header.from));
             return Err(Status::unavailable("this controller belongs to another Raft group"));
@@ -177,10 +200,12 @@ impl MachineGate {
         else {
             return Ok(());
         };
-        let mut outcome = self.check_address(&claim, CallerRole::Controller(message.header.from));
-        if outcome.is_ok() && self.verifier.may_be_replaced(&claim) {
-            outcome = self.verifier.verify(&claim, None).await;
+        let role = CallerRole::Controller(message.header.from);
+        self.verifier.watch_name(&claim);
+        if self.check_address(&claim, role).is_ok() && !self.verifier.may_be_replaced(&claim) {
+            return Ok(());
         }
+        let outcome = self.check(&claim, None, role).await;
         // This code makes the pool open a new connection.
         outcome.map_err(|refusal| {
             Status::unauthenticated(self.refuse(&claim, None, refusal).message())
@@ -197,15 +222,40 @@ impl MachineGate {
             }
             Sender::Outdated | Sender::Program => return Ok(()),
         };
-        let refuse = |refusal| self.refuse(claim, source, refusal);
-        self.check_address(claim, role).map_err(refuse)?;
-        if *claim != self.own && !self.verifier.is_verified(claim) {
-            self.verifier.verify(claim, source).await.map_err(refuse)?;
-            // The node may have moved meanwhile.
-            self.check_address(claim, role).map_err(refuse)?;
+        if role != CallerRole::Agent {
+            self.verifier.watch_name(claim);
         }
+        let outcome = self.check(claim, source, role).await;
+        outcome.map_err(|refusal| self.refuse(claim, source, refusal))?;
         self.refusals.forget(claim);
         Ok(())
+    }
+
+    async fn check(
+        &self,
+        claim: &MachineClaim,
+        source: Option<IpAddr>,
+        role: CallerRole,
+    ) -> Result<(), MachineRefusal> {
+        let before = self.check_address(claim, role);
+        if *claim == self.own {
+            return before;
+        }
+        // A daemon that still responds at the recorded address has only changed its name for it.
+        let address = match &before {
+            Err(MachineRefusal::OtherAddress { recorded }) => recorded,
+            _ => &claim.address,
+        };
+        if self.verifier.is_verified(claim, address) {
+            return Ok(());
+        }
+        let verdict = self.verifier.verify(claim, address, source).await;
+        match (self.check_address(claim, role), verdict) {
+            // The node has moved meanwhile. The caller retries.
+            (now, _) if now != before => Err(MachineRefusal::Unverified),
+            (Err(refusal), Err(_)) => Err(refusal),
+            (_, verdict) => verdict,
+        }
     }
 
     fn level(&self) -> FeatureLevel {

@@ -58,7 +58,7 @@ impl<R: Consensus, C: Clock> Session<R, C> {
         let Some(request) = request? else { return Ok(None) };
         self.call.authorize()?;
         let controller = self.controller.get()?;
-        self.gate.admit_agent(&self.sender).await?;
+        self.gate.admit_agent(&self.sender, true).await?;
         let reply = controller.handle(Method::Renew, &request.body).await;
         let body = reply.map_err(|error| Status::internal(error.to_string()))?;
         Ok(Some(pb::AgentReply { body }))

@@ -1,8 +1,9 @@
 //! Tells controllers of a move that they cannot learn from the Raft log.
 //!
-//! That is a move that an operator has forced because there is no leader to record it, or one that
-//! a peer missed while it was down. The moved controller announces its address. Each peer calls back
-//! before it uses the address, and the Raft leader then records a forced move.
+//! That is a move that an operator has forced because there is no leader to record it, one that a
+//! peer missed while it was down, or a new name for an address at which the controller still
+//! responds. The controller announces its address. Each peer calls back before it uses the address,
+//! and the Raft leader then records it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -64,7 +65,7 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
             loop {
                 self.0.addresses.drop_overridden();
                 self.update_consent();
-                let is_confirmed = self.announce(&mut logged).await && self.0.addresses.is_forced();
+                let is_confirmed = self.announce(&mut logged).await;
                 self.record_moves(is_confirmed, &*clock).await;
                 if self.is_address_settled() && !self.0.addresses.has_unrecorded() {
                     let _ = RT::timeout(IDLE_INTERVAL, changes.changed_or_pending()).await;
@@ -152,7 +153,9 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
             }
         }
         let voters = self.metrics().voters;
-        2 * voters.keys().filter(|id| accepted.contains(*id)).count() > voters.len()
+        // The only controller cannot tell whether it is a copy.
+        (voters.len() > 1 || book.is_forced())
+            && 2 * voters.keys().filter(|id| accepted.contains(*id)).count() > voters.len()
     }
 
     async fn verify_claims(&self) {
@@ -264,6 +267,9 @@ fn check_replies(
         (_, Ok(old)) if !is_claimant(old) && !claim.is_committed => {
             Err(format!("another copy of the controller still runs at {previous}"))
         }
+        (_, Err(_)) if !claim.is_authorized => {
+            Err(format!("the controller is recorded at {previous}; a move needs `hactl node move`"))
+        }
         _ => Ok(()),
     }
 }
@@ -281,6 +287,7 @@ mod tests {
             address,
             store: store(1),
             is_committed: false,
+            is_authorized: true,
             is_pending: true,
             refusal: None,
         };
@@ -294,6 +301,11 @@ mod tests {
         let check = |new, old| check_replies(&claim, &new, ("old:1", &old));
         for old in [down(), other(), claimant()] {
             assert_eq!(check(claimant(), old), Ok(()));
+        }
+        let unauthorized = AddressClaim { is_authorized: false, ..claim.clone() };
+        for (old, is_accepted) in [(down(), false), (other(), false), (claimant(), true)] {
+            let outcome = check_replies(&unauthorized, &claimant(), ("old:1", &old));
+            assert_eq!(outcome.is_ok(), is_accepted);
         }
         for (new, old, reason) in [
             (down(), down(), "timed out"),

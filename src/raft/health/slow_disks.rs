@@ -89,6 +89,32 @@ impl SyncLatencies {
     }
 }
 
+/// The peers that support this candidate's Pre-Vote. A vote is requested in advance only with a
+/// majority, because its higher term would depose a leader that this candidate cannot reach.
+#[derive(Default)]
+pub(crate) struct PreVoteGrants(Mutex<BTreeMap<u64, PreVoteGrant>>);
+
+struct PreVoteGrant {
+    vote: Vote,
+    is_asked_again: bool,
+}
+
+impl PreVoteGrants {
+    /// Notes a request to `peer`. Its grant lasts for one more round.
+    pub(crate) fn ask(&self, peer: u64) {
+        let mut grants = self.0.lock_unpoisoned();
+        grants
+            .retain(|id, grant| *id != peer || !std::mem::replace(&mut grant.is_asked_again, true));
+    }
+
+    /// Notes a grant. Returns the number of supporters, including the candidate.
+    pub(crate) fn grant(&self, peer: u64, vote: Vote) -> usize {
+        let mut grants = self.0.lock_unpoisoned();
+        grants.insert(peer, PreVoteGrant { vote, is_asked_again: false });
+        1 + grants.values().filter(|grant| grant.vote == vote).count()
+    }
+}
+
 /// The last entry that this follower has acknowledged as durable, and to which leader.
 #[derive(Default)]
 pub(crate) struct AcknowledgedEntry(Mutex<Option<(Vote, Option<LogId>)>>);
@@ -120,6 +146,17 @@ impl AcknowledgedEntry {
 mod tests {
     use super::*;
     use crate::types::log_id;
+
+    #[test]
+    fn only_recent_grants_of_the_same_pre_vote_add_up() {
+        let (grants, vote) = (PreVoteGrants::default(), Vote::new(4, 1));
+        grants.grant(4, Vote::new(3, 1));
+        assert_eq!(grants.grant(2, vote), 2);
+        grants.ask(2);
+        assert_eq!(grants.grant(3, vote), 3);
+        grants.ask(2);
+        assert_eq!(grants.grant(3, vote), 2);
+    }
 
     #[test]
     fn an_early_reply_confirms_no_unsynced_entry_and_no_deposed_leader() {

@@ -31,7 +31,7 @@ use crate::addresses::AddressBook;
 use crate::commit_floor::CommitFloor;
 use crate::generation::GenerationTracker;
 use crate::health::fitness;
-use crate::health::slow_disks::SyncLatencies;
+use crate::health::slow_disks::{PreVoteGrants, SyncLatencies};
 use crate::health::slow_peers::{Acknowledgements, Heartbeats};
 use crate::storage::identity::PeerStores;
 use crate::transport::wire::{
@@ -92,6 +92,7 @@ pub struct PeerCaller<T> {
     fitness: fitness::SharedFitness,
     pub(crate) floor: CommitFloor,
     pub(crate) acknowledgements: Acknowledgements,
+    pre_votes: PreVoteGrants,
 }
 
 impl<T: Transport> PeerCaller<T> {
@@ -112,6 +113,7 @@ impl<T: Transport> PeerCaller<T> {
             fitness: fitness::SharedFitness::default(),
             floor: CommitFloor::default(),
             acknowledgements: Acknowledgements::default(),
+            pre_votes: PreVoteGrants::default(),
         }
     }
 
@@ -402,14 +404,22 @@ impl<RT: AsyncRuntime, T: Transport> RaftNetworkV2<TypeConfig<RT>>
             let reason = "an election is waiting for a slow disk";
             return Err(RPCError::Unreachable(Unreachable::from_string(reason)));
         }
+        self.caller.pre_votes.ask(self.target);
         let reply = self.request_vote(Method::PreVote, &rpc, &option).await?;
-        if reply.vote_granted && reply.vote != rpc.vote && syncs.is_slow_voter(self.target, timeout)
-        {
-            // If this times out, a later Pre-Vote finds the vote written. It counts only when the
-            // election requests it again, which also compares the logs again.
-            return self.request_vote(Method::Vote, &rpc, &option).await;
+        if !reply.vote_granted {
+            return Ok(reply);
         }
-        Ok(reply)
+        let supporters = self.caller.pre_votes.grant(self.target, rpc.vote);
+        if reply.vote == rpc.vote || !syncs.is_slow_voter(self.target, timeout) {
+            return Ok(reply);
+        }
+        if 2 * supporters <= self.caller.addresses.voter_count() {
+            let reason = "the peer's disk is slow, and no majority has granted the Pre-Vote yet";
+            return Err(RPCError::Unreachable(Unreachable::from_string(reason)));
+        }
+        // If this times out, a later Pre-Vote finds the vote written. It counts only when the
+        // election requests it again, which also compares the logs again.
+        self.request_vote(Method::Vote, &rpc, &option).await
     }
 
     async fn full_snapshot(

@@ -28,11 +28,10 @@ pub(super) struct MoveArgs {
 pub(super) async fn run(mut context: CommandContext, args: &MoveArgs) -> Result<(), Failure> {
     let MoveArgs { name, address, force, consent } = args;
     consent.require_promptable()?;
-    let warning = match force {
-        true => "If it still runs at its old address, there can be two primaries.",
-        false => "The machine at its old address will be refused.",
-    };
-    consent.ask(&format!("Move node {name} to {address}? {warning}"))?;
+    consent.ask(&format!(
+        "Move node {name} to {address}? If it still runs at its old address behind a partition, \
+         there can be two primaries."
+    ))?;
     if *force {
         let client = &context.client;
         let via = client.endpoints().first().map_or("", String::as_str);

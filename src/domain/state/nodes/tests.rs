@@ -341,3 +341,12 @@ fn moves_apply_together_and_never_share_an_address() {
     apply(&mut nodes, &move_to(&[(1, "h2:1"), (2, "h1:1")]));
     assert_eq!((&*nodes.members[&1].address, &*nodes.members[&2].address), ("h2:1", "h1:1"));
 }
+
+#[test]
+fn only_a_sole_controller_takes_an_unknown_sender_for_another_group() {
+    let mut nodes = Nodes::default();
+    nodes.apply_membership(&[[2].into()], &[(2, Default::default())].into());
+    assert!(nodes.is_from_other_group(2, 3));
+    assert!(!nodes.is_from_other_group(2, 1), "a removed node");
+    assert!(!nodes.is_from_other_group(4, 3), "a joining node replays this state");
+}
