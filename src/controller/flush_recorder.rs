@@ -35,10 +35,11 @@ pub(super) async fn run<R: Consensus>(raft: &R, memory: &LeaderMemory, clock: &i
         let names: Vec<ClusterName> =
             memory.lock().iter().flat_map(|l| &l.unrecorded).cloned().collect();
         for names in names.chunks(CLUSTERS_PER_ENTRY) {
-            let clusters = collect_records(memory, &raft.applied().get().state, names, clock.now());
+            let (clusters, has_impostor) =
+                collect_records(memory, &raft.applied().get().state, names, clock.now());
             let Some(cluster) = clusters.keys().next().cloned() else { continue };
             let mut pause = ENTRY_INTERVAL;
-            if can_record(raft).await {
+            if has_impostor || can_record(raft).await {
                 let (started, change) = (clock.now(), Change::RecordFlushed { clusters });
                 let command = Command { cluster, at: clock.wall(), change };
                 if let Err(error) = raft.propose(command, COMMIT_TIMEOUT).await {
@@ -75,24 +76,26 @@ async fn can_record<R: Consensus>(raft: &R) -> bool {
     current.iter().all(|id| responding.contains_key(id))
 }
 
-/// Returns what these clusters have to record. A cluster stays listed until that is nothing, so a
-/// failed proposal is repeated.
+/// Returns what these clusters have to record, and whether an impostor is the reason. A cluster
+/// stays listed until it has nothing to record, so a failed proposal is repeated.
 fn collect_records(
     memory: &LeaderMemory,
     state: &ControlState,
     names: &[ClusterName],
     now: BootTime,
-) -> BTreeMap<ClusterName, FlushRecord> {
-    let mut records = BTreeMap::new();
+) -> (BTreeMap<ClusterName, FlushRecord>, bool) {
+    let (mut records, mut has_impostor) = (BTreeMap::new(), false);
     let mut inner = memory.lock();
-    let Some(leadership) = &mut *inner else { return records };
+    let Some(leadership) = &mut *inner else { return (records, false) };
     for name in names {
         leadership.confirm(name);
         let observed = leadership.observations.get(name);
+        has_impostor |=
+            observed.is_some_and(|o| o.has_unrecorded_impostor(state.flushed_lsns(name)));
         match observed.and_then(|o| o.unrecorded_flushes(state, name, now)) {
             Some(record) => _ = records.insert(name.clone(), record),
             None => _ = leadership.unrecorded.remove(name),
         }
     }
-    records
+    (records, has_impostor)
 }

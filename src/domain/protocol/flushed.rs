@@ -69,6 +69,18 @@ pub(crate) fn is_binding(state: &ClusterState, member: &MemberName, mark: Durabl
 }
 
 impl Observations {
+    /// Whether an impostor has acknowledged WAL beyond a member's `recorded` flush LSN.
+    pub fn has_unrecorded_impostor(&self, recorded: Option<&FlushedLsns>) -> bool {
+        self.members.values().any(|o| {
+            let MemberCondition::Primary(view) = &o.report.condition else { return false };
+            view.commits.impersonated.iter().any(|(member, lsn)| {
+                let acknowledged = Some(DurableLsn { epoch: view.epoch, lsn: *lsn });
+                recorded.and_then(|lsns| lsns.get(member)).copied()
+                    < acknowledged.min(self.flushed.mark_for(member))
+            })
+        })
+    }
+
     /// Returns the flush LSNs that must be added to those recorded in Raft, if any. WAL after the
     /// last client transaction needs no record, so an idle cluster has none to add.
     pub fn unrecorded_flushes(

@@ -195,7 +195,9 @@ fn failed_with_leader() -> (Bench, TestLeader, Change) {
     let commits = CommitEvidence { client_lsn: None, impersonated: [(m("b"), Lsn(900))].into() };
     report_commits(&bench, &mut leader, 900, commits);
     let record = due_record(&bench, &leader).unwrap();
+    assert!(leader.observed.has_unrecorded_impostor(None));
     bench.ok(record.clone());
+    assert!(!leader.observed.has_unrecorded_impostor(bench.control.flushed_lsns(&cluster())));
     bench.close(CloseReason::Crashed, true);
     let mut leader = next_leader(&bench);
     leader.advance_ms(10_000);

@@ -75,7 +75,7 @@ async fn choose_standby(cluster: &Cluster) -> Option<&Node> {
 }
 
 /// Stops the WAL receivers of all members but `witness`.
-async fn freeze_other_receivers(cluster: &Cluster, witness: &Node) -> Vec<Proc> {
+pub async fn freeze_other_receivers(cluster: &Cluster, witness: &Node) -> Vec<Proc> {
     let others = cluster.member_nodes().iter().filter(|node| node.index != witness.index);
     let processes = others.filter_map(Node::find_tree).flat_map(|tree| tree.processes());
     let receivers: Vec<Proc> = processes.filter(|p| p.title().contains(": walreceiver")).collect();

@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use quorate_harness::nemesis::witnesses::{copy_directory, damage_wal, postgres_on_copy};
+use quorate_harness::nemesis::witnesses::{
+    copy_directory, damage_wal, freeze_other_receivers, postgres_on_copy,
+};
 use quorate_harness::{Cluster, Conn, HEAL_TIMEOUT, Node, Options, until};
 
 const MARKER: &str = "THE-FIRST-ROW";
@@ -167,7 +169,7 @@ async fn a_failover_waits_when_a_member_was_reverted() {
     await_idle_raft_log(behind, &conn, index).await;
 
     eprintln!("-- all nodes fail, and one is reverted together with its Raft store");
-    behind.kill_everything().await;
+    freeze_other_receivers(&cluster, reverted).await;
     let sql = "INSERT INTO t VALUES ('x') RETURNING pg_current_wal_insert_lsn() - '0/0'";
     let inserted: u64 = conn.must(sql).await.parse().expect("an LSN");
     until("the primary has saved the acknowledged LSN", HEAL_TIMEOUT, || async {
@@ -180,6 +182,7 @@ async fn a_failover_waits_when_a_member_was_reverted() {
     .await;
     reverted.kill_everything().await;
     primary.kill_everything().await;
+    behind.kill_everything().await;
     std::fs::remove_dir_all(reverted.state_dir()).expect("remove the current directory");
     std::fs::rename(snapshot, reverted.state_dir()).expect("restore the snapshot");
     reverted.start();
