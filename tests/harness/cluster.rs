@@ -85,6 +85,12 @@ impl Cluster {
         Cluster::lay_out(name, Network::Private(network), &options)
     }
 
+    /// Adds a host without a node to the partitionable network. Its index follows the nodes'.
+    pub fn add_spare_host(&mut self) {
+        let Network::Private(network) = &mut self.network else { panic!("no private network") };
+        network.add(network.count()).expect("add a host");
+    }
+
     /// Creates the directories and configuration files, without starting anything.
     pub fn prepare(name: &str, options: &Options) -> Cluster {
         Cluster::lay_out(name, Network::Loopback(Loopback::take()), options)

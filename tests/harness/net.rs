@@ -55,7 +55,7 @@ impl PrivateNetwork {
         Ok(network)
     }
 
-    fn add(&mut self, i: usize) -> Result<(), String> {
+    pub(crate) fn add(&mut self, i: usize) -> Result<(), String> {
         // A short-lived thread enters a new namespace, and the open file keeps that alive.
         let thread = std::thread::spawn(|| {
             unshare()?;

@@ -58,8 +58,10 @@ fn copy_machine(cluster: &Cluster, original: &Node) -> Node {
 
 #[test]
 fn a_copy_is_refused_until_the_node_is_moved_to_it() {
-    PrivateNetwork::run(4, |network| async {
-        let cluster = &Cluster::start_on("copied_node", network, &Options::default()).await;
+    PrivateNetwork::run(3, |network| async {
+        let mut cluster = Cluster::start_on("copied_node", network, &Options::default()).await;
+        cluster.add_spare_host();
+        let cluster = &cluster;
         let leader = cluster.raft_leader().await;
         let original =
             cluster.standbys().await.into_iter().find(|n| n.index != leader.index).unwrap();
