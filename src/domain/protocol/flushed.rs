@@ -43,7 +43,9 @@ pub fn replayable(flushed: Lsn, replayed: Lsn) -> Lsn {
 
 /// Whether WAL that ends at `lsn` of `wal_epoch` lacks something that was flushed before.
 pub fn has_regressed(flushed: DurableLsn, wal_epoch: Epoch, lsn: Lsn) -> bool {
-    (wal_epoch, lsn) < (flushed.epoch, flushed.lsn) && !mutant::without(Mutant::RegressedCounts)
+    // This check would nearly always hide an early seal that is too low.
+    let mutants = [Mutant::RegressedCounts, Mutant::EarlySealAtReplayLsn];
+    (wal_epoch, lsn) < (flushed.epoch, flushed.lsn) && !mutants.into_iter().any(mutant::without)
 }
 
 /// The flush LSNs of one cluster's members.
