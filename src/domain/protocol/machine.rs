@@ -4,9 +4,9 @@
 //! tells it from the original. A node is therefore the daemon that its recorded address leads to,
 //! and only an operator changes that address.
 
+use core::net::{IpAddr, SocketAddr};
 use std::collections::BTreeMap;
 use std::fmt;
-use core::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use quorate_types::{NodeId, NodeName};

@@ -318,7 +318,10 @@ async fn delayed_standby_stalls_no_operation() {
     }
     cluster.wait_for_rows(15).await;
     until("doctor accepts the delayed standby", HEAL_TIMEOUT, || async {
-        (cluster.hactl(&["doctor"]).await.code == 0).then_some(())
+        // It rightly warns that only one standby can be promoted.
+        let report = cluster.hactl(&["doctor"]).await.stdout;
+        (report.contains("0 problems, 1 warning") && report.contains("cluster.candidates"))
+            .then_some(())
     })
     .await;
 }
