@@ -121,7 +121,10 @@ async fn a_cluster_is_upgraded_node_by_node() {
     } else {
         let refusal = match is_first {
             true => "has format 2, and this version reads 1".to_owned(),
-            false => format!("uses features of level {}", FeatureLevel::KNOWN),
+            false if level < FeatureLevel::THIRD => {
+                format!("uses features of level {}", FeatureLevel::KNOWN)
+            }
+            false => format!("uses feature level {}", FeatureLevel::KNOWN),
         };
         wait_for_log(&[standby], &refusal).await;
         standby.wait_for_exit(HEAL_TIMEOUT).await;
