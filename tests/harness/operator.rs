@@ -13,7 +13,8 @@ use crate::{HEAL_TIMEOUT, until};
 /// Lists the nodes, retrying until the leader responds.
 pub async fn nodes(cluster: &Cluster) -> Vec<Value> {
     until("hactl lists the nodes", HEAL_TIMEOUT, || async {
-        let answer = cluster.hactl(&["--timeout", "3s", "node", "list", "-o", "json"]).await;
+        // Each endpoint gets a share, and the leader waits a second for a silent node's version.
+        let answer = cluster.hactl(&["--timeout", "10s", "node", "list", "-o", "json"]).await;
         answer.json()?["nodes"].as_array().cloned()
     })
     .await
