@@ -191,7 +191,8 @@ pub(super) fn has_sealed_settings(status: &StandbyStatus, promise: Epoch) -> boo
     status.role.as_deref() == Some("sealed") && status.epoch == Some(promise.0)
 }
 
-pub(super) fn replay_activity(status: &StandbyStatus) -> ReplayActivity {
+/// Classifies the wait event of the standby's startup process.
+pub fn replay_activity(status: &StandbyStatus) -> ReplayActivity {
     let (kind, event) = (status.startup_wait_type.as_deref(), status.startup_wait.as_deref());
     ReplayActivity::from_wait_event(kind, event, status.replay_paused)
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use quorate_agent::driver::ServerStatus;
 use quorate_agent::steps::following::{self, UPSTREAM_QUERY_TIMEOUT};
+use quorate_agent::steps::seal::replay_activity;
 use quorate_domain::member::replay::{ReplayActivity, ReplayCause};
 use quorate_domain::state::observation::StandbyProgress;
 use quorate_domain::status::local_member::{ReplicationConnection, ServerDetails};
@@ -147,11 +148,7 @@ impl RoleStatus {
                     started_us: status.postmaster_start_us,
                     received: status.receive,
                     paused: status.replay_paused,
-                    replay: ReplayActivity::from_wait_event(
-                        status.startup_wait_type.as_deref(),
-                        status.startup_wait.as_deref(),
-                        status.replay_paused,
-                    ),
+                    replay: replay_activity(status),
                     replayed_us: status.last_replayed_commit_us,
                     ..ServerDetails::default()
                 };
