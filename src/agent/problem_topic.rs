@@ -5,7 +5,7 @@ use quorate_domain::state::cause::{Cause, CauseKind};
 pub(crate) const PROMOTION: &str = "promotion";
 pub(crate) const EXIT: &str = "end";
 pub(crate) const CONFIGURATION: &str = "configuration";
-/// What a shutdown waits for while clients are still served.
+/// The replay and checkpoints that a shutdown waits for while clients are still served.
 pub(crate) const PRE_SHUTDOWN: &str = "handover";
 /// The proxies that a shutdown waits for. They hold new transactions meanwhile.
 pub(crate) const PROXY_DRAIN: &str = "proxy-drain";

@@ -1,4 +1,4 @@
-//! What a primary's agent knows about the commits of its clients.
+//! Evidence of client commits, collected by the primary's agent.
 //!
 //! The Raft leader uses it to keep a failover from losing them. If one has lost them nevertheless,
 //! the former primary finds out when it returns, and keeps its WAL.

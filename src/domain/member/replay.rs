@@ -43,7 +43,7 @@ pub struct ReplayStatus {
     pub cause: ReplayCause,
 }
 
-/// What limits a standby's replay.
+/// The cause of a standby's replay lag.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "kind")]
 pub enum ReplayCause {
@@ -135,7 +135,7 @@ fn format_bytes(bytes: u64) -> String {
     }
 }
 
-/// What the startup process is doing at one instant.
+/// The state of the startup process in one sample.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum ReplayActivity {
     #[default]
@@ -195,7 +195,7 @@ pub struct ReplayTracker {
     backlog: BacklogHistory,
 }
 
-/// What was seen since the standby last kept up.
+/// Measurements since the standby last had no backlog.
 #[derive(Debug, Clone, Default)]
 struct BacklogHistory {
     /// End LSNs of the unreplayed stretches of WAL, and when each was first seen.

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::state::feature_level::FeatureLevel;
 use crate::{ClusterState, ControlState};
 
-/// What a daemon says about itself in each call to another node.
+/// The identity that a daemon presents in each call to another node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineClaim {
     pub node: NodeName,

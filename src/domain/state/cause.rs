@@ -17,7 +17,7 @@ pub struct Cause {
     pub error: ErrorClass,
 }
 
-/// What the agent found.
+/// The kind of problem that the agent detected.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CauseKind {

@@ -26,7 +26,7 @@ use crate::{PgDatabase, blocking};
 /// Minimum interval between writes of the acknowledged LSN: just under two observations.
 const SAVE_INTERVAL: Duration = Duration::from_millis(900);
 
-/// What is known about the commits of one run of PostgreSQL.
+/// The client activity and acknowledged LSN of one run of PostgreSQL.
 #[derive(Default)]
 pub(crate) struct CommitState {
     pub activity: ClientActivity,

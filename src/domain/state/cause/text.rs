@@ -10,7 +10,7 @@ const PROBLEM_PREFIXES: &[(&str, CauseKind)] = &[
     ("before PostgreSQL is stopped a checkpoint is written", CauseKind::PreparingShutdown),
 ];
 
-/// What the alarms of those versions contain.
+/// Phrases in the alarms of versions before feature level 3.
 const ALARM_PHRASES: &[(&str, CauseKind)] = &[
     ("max_wal_senders", CauseKind::NoWalSender),
     ("no answer to the TCP handshake", CauseKind::PeerUnreachable),

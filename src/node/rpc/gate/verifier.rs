@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 
 /// Timeout of a DNS lookup, and of a callback with its handshakes.
 const CALLBACK_TIMEOUT: Duration = Duration::from_secs(4);
-/// The same for a machine that is admitted if nothing responds.
+/// Timeout of a callback to a machine that is admitted if nothing responds.
 const OPTIONAL_CALLBACK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time for which a refusal is repeated without another callback.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);

@@ -1,4 +1,4 @@
-//! What holds up replay: a limited replay rate, and recovery conflicts (PostgreSQL's standby.c).
+//! Causes of replay lag: a limited replay rate, and recovery conflicts (PostgreSQL's standby.c).
 
 use std::time::Duration;
 

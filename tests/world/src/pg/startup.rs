@@ -61,7 +61,7 @@ pub struct StartupProcess {
     pub source: WalSource,
     /// Whether replay is paused by `pg_wal_replay_pause`.
     pub paused: bool,
-    /// What the current record waits for, and until when at most.
+    /// The current record's wait, and its deadline.
     pub(super) wait: Option<(ReplayWait, BootTime)>,
     /// Start of the last record that had to wait.
     pub(super) awaited_record: Option<Lsn>,
