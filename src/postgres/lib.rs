@@ -15,6 +15,7 @@ pub mod config;
 pub mod data_dir;
 pub mod files;
 pub mod process;
+pub mod scratch_space;
 pub mod sql;
 pub mod tools;
 pub mod upgrade;
