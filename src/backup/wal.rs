@@ -11,7 +11,6 @@ mod chunk;
 mod coverage;
 mod download;
 mod idle;
-mod layout;
 mod record;
 #[cfg(test)]
 mod simulation;

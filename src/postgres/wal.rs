@@ -5,8 +5,11 @@
 //! standby has stopped receiving WAL.
 
 pub mod archive_status;
+pub mod decoder;
+pub mod layout;
 pub mod logical_changes;
 pub mod reader;
+pub mod record;
 pub mod replay_progress;
 pub mod segment_repair;
 pub mod tail;
@@ -21,11 +24,7 @@ use std::path::{Path, PathBuf};
 use quorate_types::{Lsn, Timeline};
 
 use crate::files;
-
-/// WAL page size in bytes. It is a compile-time option of PostgreSQL that no package changes.
-pub(super) const PAGE_BYTES: u64 = 8192;
-/// Size in bytes of the header of a segment's first page (`SizeOfXLogLongPHD`).
-pub(super) const FIRST_HEADER_BYTES: u64 = 40;
+use layout::{FIRST_HEADER_BYTES, PAGE_BYTES, PAGE_HEADER_BYTES, PageHeader};
 
 /// Error from determining the timeline of an LSN.
 #[derive(Debug, thiserror::Error)]
@@ -172,25 +171,24 @@ fn ends_with_wal_switch(
     }
     let mut page = last.0 - last.0 % PAGE_BYTES;
     loop {
-        let mut address = [0; 8];
-        if !read(page + 8, &mut address)? {
+        let mut header = [0; PAGE_HEADER_BYTES as usize];
+        if !read(page, &mut header)? {
             return Ok(false);
         }
-        match u64::from_ne_bytes(address) {
-            0 if page > first => page -= PAGE_BYTES,
-            found => return Ok(found == page),
+        match PageHeader(&header).address() {
+            Some(0) if page > first => page -= PAGE_BYTES,
+            found => return Ok(found == Some(page)),
         }
     }
 }
 
-/// Checks whether the segment file contains the page for `lsn`, using the address in the page
-/// header (`XLogPageHeaderData.xlp_pageaddr`: eight bytes at offset 8, in native byte order).
+/// Checks whether the segment file contains the page for `lsn`, and not a recycled one.
 fn contains_page(path: &Path, lsn: Lsn, segment_bytes: u64) -> Result<bool, Error> {
     let page = lsn.0 - lsn.0 % PAGE_BYTES;
-    let mut address = [0; 8];
+    let mut header = [0; PAGE_HEADER_BYTES as usize];
     let file = File::open(path).map_err(|e| files::Error::new("open", path, e))?;
-    match file.read_exact_at(&mut address, page % segment_bytes.max(1) + 8) {
-        Ok(()) => Ok(u64::from_ne_bytes(address) == page),
+    match file.read_exact_at(&mut header, page % segment_bytes.max(1)) {
+        Ok(()) => Ok(PageHeader(&header).address() == Some(page)),
         Err(e) if e.kind() == std::io::ErrorKind::UnexpectedEof => Ok(false),
         Err(e) => Err(files::Error::new("read", path, e).into()),
     }

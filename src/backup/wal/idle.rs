@@ -7,12 +7,13 @@
 use std::time::Duration;
 
 use quorate_postgres::sql::probe;
+use quorate_postgres::wal::layout::{RM_LOGICAL_MESSAGE, RM_STANDBY, RM_XACT, RM_XLOG, field};
+use quorate_postgres::wal::record::Record;
 use quorate_types::{Lsn, Timeline};
 
 use super::WalSource;
 use super::chunk::align_down;
-use super::layout::{RM_XACT, RM_XLOG, field};
-use super::record::{RecordReader, WalRecord};
+use super::record::reader_at_page_of;
 
 /// An idle primary uploads its WAL this often, so the newest WAL in a repository can be this old
 /// with nothing missing.
@@ -22,15 +23,12 @@ pub const IDLE_UPLOAD_INTERVAL: Duration = Duration::from_secs(600);
 /// produce about 30 kB in ten minutes.
 const IDLE_BYTES_MAX: u64 = 1 << 20;
 
-const RM_STANDBY: u8 = 8;
-const RM_LOGICAL_MESSAGE: u8 = 21;
 const XLOG_CHECKPOINT_ONLINE: u8 = 0x10;
 /// Marks the start of an online checkpoint since PostgreSQL 17. Unused before.
 const XLOG_CHECKPOINT_REDO: u8 = 0xE0;
 const XLOG_RUNNING_XACTS: u8 = 0x10;
 const XLOG_XACT_OPMASK: u8 = 0x70;
 const XLOG_XACT_COMMIT: u8 = 0x00;
-const XLR_BLOCK_ID_DATA_SHORT: u8 = 255;
 /// Size of `xl_logical_message` without its text.
 const MESSAGE_HEADER_BYTES: usize = 24;
 
@@ -69,27 +67,27 @@ impl IdleScanner {
         if from == to {
             return Some(to);
         }
-        let mut reader = RecordReader::at_page_of(source, timeline, from)?;
-        while reader.position() < from {
-            reader.read()?;
-        }
-        // The background WAL writer flushes whole pages, so either end can lie inside a record.
-        if reader.position() != from {
-            return None;
-        }
-        while reader.position() < to {
-            if !self.accepts(&reader.read()?) {
+        let mut reader = reader_at_page_of(source, timeline, from);
+        let mut scanned = from;
+        while scanned < to {
+            let record = reader.next_before(to).ok()??;
+            if record.end <= from {
+                continue;
+            }
+            // The background WAL writer flushes whole pages, so either end can lie inside a record.
+            if record.previous_end != scanned || !self.accepts(&record) {
                 return None;
             }
+            scanned = record.end;
         }
-        (reader.position() == to).then_some(to)
+        (scanned == to).then_some(to)
     }
 
-    fn accepts(&mut self, record: &WalRecord) -> bool {
+    fn accepts(&mut self, record: &Record) -> bool {
         match (record.resource_manager, record.info) {
             (RM_XLOG, XLOG_CHECKPOINT_ONLINE | XLOG_CHECKPOINT_REDO)
             | (RM_STANDBY, XLOG_RUNNING_XACTS) => true,
-            (RM_LOGICAL_MESSAGE, 0) if is_probe(&record.body_prefix) => {
+            (RM_LOGICAL_MESSAGE, 0) if record.main_data().is_some_and(is_probe) => {
                 self.open_probe = Some(record.xid);
                 record.xid.wrapping_sub(self.first_xid).cast_signed() >= 0
             }
@@ -101,12 +99,10 @@ impl IdleScanner {
     }
 }
 
-/// Whether the body of a logical message record is exactly the one that [`probe::write`] emits.
-fn is_probe(body: &[u8]) -> bool {
+/// Whether the data of a logical message record is exactly the one that [`probe::write`] emits.
+fn is_probe(message: &[u8]) -> bool {
     let text = [probe::MESSAGE_PREFIX.as_bytes(), b"\0", probe::MESSAGE.as_bytes()].concat();
-    let [XLR_BLOCK_ID_DATA_SHORT, length, message @ ..] = body else { return false };
     let prefix_size = field(message, 8).map(u64::from_ne_bytes);
-    usize::from(*length) == MESSAGE_HEADER_BYTES + text.len()
-        && prefix_size == Some(probe::MESSAGE_PREFIX.len() as u64 + 1)
+    prefix_size == Some(probe::MESSAGE_PREFIX.len() as u64 + 1)
         && message.get(MESSAGE_HEADER_BYTES..) == Some(&text[..])
 }

@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::wal::layout::{PAGE_BYTES, PageHeader};
 use quorate_postgres::wal::timeline_history::{self, TimelineHistory};
 use quorate_postgres::wal::{self, Segment};
 use quorate_types::{Lsn, Timeline, WallMillis};
@@ -20,7 +21,6 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::chunk::{SLICE_BYTES, WAL_PREFIX, WalChunk, align_down, contiguous_end, next_boundary};
-use super::layout::{PAGE_BYTES, PageHeader};
 use crate::mutant::{Mutant, without};
 use crate::{Cipher, Error, Repositories};
 
@@ -437,10 +437,10 @@ fn read_chunk_content(
 /// Checks that every page that begins in `part` has the expected address. Pages after a segment
 /// switch are empty.
 fn has_expected_pages(part: &[u8], from: Lsn) -> bool {
-    let page = PAGE_BYTES as u64;
+    let page = PAGE_BYTES;
     let skip = usize::try_from((page - from.0 % page) % page).unwrap_or_default();
     let mut at = from.0 + skip as u64;
-    part.get(skip..).unwrap_or_default().chunks(PAGE_BYTES).all(|page_bytes| {
+    part.get(skip..).unwrap_or_default().chunks(page as usize).all(|page_bytes| {
         let is_valid =
             PageHeader(page_bytes).address().is_none_or(|address| address == 0 || address == at);
         at += page;

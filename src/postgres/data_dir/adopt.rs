@@ -24,6 +24,7 @@ use crate::process::binaries::Binaries;
 use crate::process::os_user::{self, Command, OsUser};
 use crate::process::start;
 use crate::tools::controldata::ControlData;
+use crate::wal::layout::{RECORD_ALIGNMENT, spans};
 
 mod saved_config;
 
@@ -111,12 +112,6 @@ impl AdoptedConfig {
     }
 }
 
-/// Sizes in bytes of a WAL page, a page header, and the long header on a segment's first page
-/// (`access/xlog_internal.h`).
-const WAL_PAGE_BYTES: u64 = 8192;
-const PAGE_HEADER: u64 = 24;
-const SEGMENT_HEADER: u64 = 40;
-
 /// Returns the size in bytes of a checkpoint record: record header, data header and `CheckPoint`.
 fn checkpoint_record_bytes(major: u32) -> u64 {
     let checkpoint = if major >= 19 { 96 } else { 88 };
@@ -127,17 +122,8 @@ fn checkpoint_record_bytes(major: u32) -> u64 {
 /// that starts at `checkpoint`. `pg_control` stores only the start, but a standby that received all
 /// WAL reports the end.
 pub fn end_of_checkpoint(checkpoint: Lsn, segment_bytes: u64, major: u32) -> Lsn {
-    let (mut lsn, mut remaining) = (checkpoint.0, checkpoint_record_bytes(major));
-    loop {
-        let page_space = WAL_PAGE_BYTES - lsn % WAL_PAGE_BYTES;
-        if remaining <= page_space {
-            // Records are 8-byte aligned.
-            return Lsn((lsn + remaining).div_ceil(8) * 8);
-        }
-        remaining -= page_space;
-        lsn += page_space;
-        lsn += if lsn.is_multiple_of(segment_bytes) { SEGMENT_HEADER } else { PAGE_HEADER };
-    }
+    let spans = spans(checkpoint.0, checkpoint_record_bytes(major), segment_bytes);
+    spans.last().map_or(checkpoint, |last| Lsn(last.end.next_multiple_of(RECORD_ALIGNMENT)))
 }
 
 /// Checks whether `pg_wal` has a record of `timeline` that starts at or after `lsn`. A standby's

@@ -10,24 +10,25 @@ use std::path::PathBuf;
 
 use quorate_types::Lsn;
 
-use crate::wal::reader::{Error, Record, WalReader, word};
+use crate::wal::decoder::{InvalidWal, WalDecoder};
+use crate::wal::layout::{RM_HEAP, RM_HEAP2, RM_LOGICAL_MESSAGE, RM_XACT, word};
+use crate::wal::reader::{Error, WalReader};
+use crate::wal::record::Record;
 
-// Resource managers, and their record types.
-const XACT: u8 = 1;
+// Record types of transactions.
 const COMMIT: u8 = 0x00;
 const ABORT: u8 = 0x20;
 const COMMIT_PREPARED: u8 = 0x30;
 const ABORT_PREPARED: u8 = 0x40;
-const HEAP2: u8 = 9;
+// Record types of `RM_HEAP2`.
 const MULTI_INSERT: u8 = 0x50;
 const NEW_CID: u8 = 0x70;
-const HEAP: u8 = 10;
+// Record types of `RM_HEAP`.
 const INSERT: u8 = 0x00;
 const DELETE: u8 = 0x10;
 const UPDATE: u8 = 0x20;
 const TRUNCATE: u8 = 0x30;
 const HOT_UPDATE: u8 = 0x40;
-const LOGICAL_MESSAGE: u8 = 21;
 const TYPE_MASK: u8 = 0x70;
 
 // Flags that PostgreSQL sets only for tables that it decodes.
@@ -83,39 +84,40 @@ impl ChangeScan {
         confirmed: Lsn,
         until: Lsn,
     ) -> Result<(), Error> {
-        let mut reader = WalReader::new(&wal.dir, wal.segment_bytes, self.position.max(restart))?;
+        let decoder = WalDecoder::at_record(self.position.max(restart), usize::MAX);
+        let mut reader = WalReader::in_dir(decoder, wal.segment_bytes, &wal.dir)?;
         while !self.has_unread(confirmed)
             && let Some(record) = reader.next_before(until)?
         {
-            self.apply(&record, wal.major).ok_or(Error::Invalid(record.lsn))?;
-            self.position = reader.position();
+            self.apply(&record, wal.major).ok_or(InvalidWal(record.lsn))?;
+            self.position = record.end;
         }
         Ok(())
     }
 
     /// Returns `None` if the record is malformed.
     fn apply(&mut self, record: &Record, major: u32) -> Option<()> {
-        if ![XACT, HEAP, HEAP2, LOGICAL_MESSAGE].contains(&record.resource_manager) {
+        if ![RM_XACT, RM_HEAP, RM_HEAP2, RM_LOGICAL_MESSAGE].contains(&record.resource_manager) {
             return Some(());
         }
         let (relation, data) = record.contents(major)?;
         let file = relation.filter(|(database, _)| *database == self.database).map(|r| r.1);
         let has_flag = |at: usize, flag: u8| Some(data.get(at)? & flag != 0);
         let is_change = match (record.resource_manager, record.info & TYPE_MASK, file) {
-            (HEAP, INSERT, Some(_)) => has_flag(2, INSERT_CONTAINS_NEW_TUPLE)?,
-            (HEAP2, MULTI_INSERT, Some(_)) => has_flag(0, INSERT_CONTAINS_NEW_TUPLE)?,
-            (HEAP, UPDATE | HOT_UPDATE, Some(_)) => has_flag(7, UPDATE_CONTAINS_NEW_TUPLE)?,
+            (RM_HEAP, INSERT, Some(_)) => has_flag(2, INSERT_CONTAINS_NEW_TUPLE)?,
+            (RM_HEAP2, MULTI_INSERT, Some(_)) => has_flag(0, INSERT_CONTAINS_NEW_TUPLE)?,
+            (RM_HEAP, UPDATE | HOT_UPDATE, Some(_)) => has_flag(7, UPDATE_CONTAINS_NEW_TUPLE)?,
             // A table without a replica identity has no flag either.
-            (HEAP, DELETE, Some(file)) => {
+            (RM_HEAP, DELETE, Some(file)) => {
                 has_flag(7, DELETE_CONTAINS_OLD)? || !self.catalogs.contains(&file)
             }
-            (HEAP, TRUNCATE, _) => word(data, 0)? == self.database,
+            (RM_HEAP, TRUNCATE, _) => word(data, 0)? == self.database,
             // This record precedes every change of a catalog.
-            (HEAP2, NEW_CID, _) if word(data, 20)? == self.database => {
+            (RM_HEAP2, NEW_CID, _) if word(data, 20)? == self.database => {
                 self.catalogs.insert(word(data, 24)?);
                 false
             }
-            (LOGICAL_MESSAGE, ..) => {
+            (RM_LOGICAL_MESSAGE, ..) => {
                 let prefix = data.get(8 + 2 * size_of::<usize>()..)?;
                 let is_change =
                     word(data, 0)? == self.database && !prefix.starts_with(OWN_MESSAGE_PREFIX);
@@ -125,7 +127,7 @@ impl ChangeScan {
                 }
                 is_change && is_transactional
             }
-            (XACT, COMMIT | ABORT | COMMIT_PREPARED | ABORT_PREPARED, _) => {
+            (RM_XACT, COMMIT | ABORT | COMMIT_PREPARED | ABORT_PREPARED, _) => {
                 return self.end_transaction(record, data);
             }
             _ => false,

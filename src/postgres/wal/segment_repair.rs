@@ -18,7 +18,8 @@ use quorate_types::Timeline;
 use tracing::info;
 
 use crate::files::{self, Error};
-use crate::wal::{self, PAGE_BYTES, Segment, timeline_history};
+use crate::wal::layout::{PAGE_BYTES, PageHeader};
+use crate::wal::{self, Segment, timeline_history};
 
 type Page = [u8; PAGE_BYTES as usize];
 
@@ -117,7 +118,7 @@ impl SegmentFile {
         for offset in (0..shared).step_by(PAGE_BYTES as usize) {
             let (own, whole) = (self.read_page(offset)?, parent.read_page(offset)?);
             // Segments are recycled, so stale WAL follows the parent's valid pages.
-            if whole[8..16] != (start + offset).to_ne_bytes() {
+            if PageHeader(&whole).address() != Some(start + offset) {
                 break;
             }
             let length = (shared - offset).min(PAGE_BYTES) as usize;

@@ -18,14 +18,12 @@ use quorate_domain::protocol::flushed::record_end;
 use quorate_types::{Lsn, Timeline};
 
 use crate::files;
-use crate::wal::{self, FIRST_HEADER_BYTES, PAGE_BYTES};
+use crate::wal;
+use crate::wal::layout::{
+    PAGE_BYTES, PageHeader, RECORD_HEADER_BYTES, RecordHeader, header_len, is_intact_record,
+    page_offset, page_start, payload_before, skip_page_header,
+};
 
-/// Size in bytes of a short WAL page header (`SizeOfXLogShortPHD`).
-const PAGE_HEADER_BYTES: u64 = 24;
-/// Size in bytes of a WAL record header (`SizeOfXLogRecord`).
-const RECORD_HEADER_BYTES: usize = 24;
-/// Flag of a WAL page that begins with the continuation of a record (`XLP_FIRST_IS_CONTRECORD`).
-const CONTINUES_RECORD: u16 = 1;
 /// The unit that a disk writes atomically.
 const SECTOR_BYTES: u64 = 512;
 /// Number of consecutive unwritten pages after which the search for intact WAL records moves to the
@@ -89,15 +87,14 @@ pub fn find_damage(
     tail: &WalTail,
 ) -> Result<Option<WalDamage>, files::Error> {
     let reader = TailReader::new(wal_dir, segment_bytes, tail.timeline, tail.replayed)?;
-    let start =
-        tail.replayed.0.max(page_start(tail.replayed.0) + reader.header_len(tail.replayed.0));
+    let start = skip_page_header(tail.replayed.0, segment_bytes);
     let page = reader.page(page_start(start))?.unwrap_or_default();
-    let bytes = page.get(offset(start)..).unwrap_or_default();
-    let length = field(bytes, 0).map_or(0, |length| u64::from(u32::from_ne_bytes(length)));
+    let bytes = page.get(page_offset(start)..).unwrap_or_default();
+    let length = RecordHeader(bytes).total_bytes().unwrap_or(0);
 
     if let Some(received) = tail.received.filter(|received| received.0 > start) {
-        let is_incomplete = record_end(received).is_none()
-            && length > reader.payload_before(received.0) - reader.payload_before(start);
+        let is_incomplete =
+            record_end(received).is_none() && length > reader.payload_between(start, received.0);
         if !is_incomplete {
             return Ok(Some(WalDamage::Flushed(received)));
         }
@@ -107,7 +104,9 @@ pub fn find_damage(
     }
     // Leftovers in a recycled segment point to a record that is at least one segment older.
     let has_header = length >= RECORD_HEADER_BYTES as u64
-        && prev_lsn(bytes).is_some_and(|prev| prev < start && start - prev < segment_bytes);
+        && RecordHeader(bytes)
+            .previous()
+            .is_some_and(|prev| prev < start && start - prev < segment_bytes);
     let end = start + if has_header { length } else { 0 };
     let may_be_torn = |found: u64| {
         let lost_sector = found / SECTOR_BYTES - start / SECTOR_BYTES > u64::from(has_header);
@@ -137,21 +136,21 @@ pub fn last_record_end(
     replayed: Lsn,
     received: Lsn,
 ) -> Result<Lsn, files::Error> {
-    if offset(received.0) != 0 {
+    if page_offset(received.0) != 0 {
         return Ok(received);
     }
     let reader = TailReader::new(wal_dir, segment_bytes, timeline, replayed)?;
     let pages = (replayed.0 / PAGE_BYTES..received.0 / PAGE_BYTES).rev();
     for address in pages.take(INCOMPLETE_PAGES_MAX).map(|number| number * PAGE_BYTES) {
         let Some(page) = reader.page(address)? else { break };
-        let first = reader.header_len(address);
-        let mut at = (first + continuation_len(&page)).next_multiple_of(8);
+        let first = header_len(address, segment_bytes);
+        let mut at = (first + PageHeader(&page).continued_bytes()).next_multiple_of(8);
         if at > PAGE_BYTES {
             continue;
         }
-        while let Some(length) = field(&page, at as usize).map(|l| u64::from(u32::from_ne_bytes(l)))
+        while let Some(length) = page.get(at as usize..).and_then(|b| RecordHeader(b).total_bytes())
         {
-            if length > reader.payload_before(received.0) - reader.payload_before(address + at) {
+            if length > reader.payload_between(address + at, received.0) {
                 // A damaged length looks the same, but intact records follow it.
                 let start = address + at;
                 if reader.find_record(start, start + 8, |_| false)?.is_some() {
@@ -193,17 +192,9 @@ impl TailReader {
         Ok(Self { segment_bytes, segments })
     }
 
-    /// Size of the header of the page that contains `lsn`.
-    fn header_len(&self, lsn: u64) -> u64 {
-        if lsn % self.segment_bytes < PAGE_BYTES { FIRST_HEADER_BYTES } else { PAGE_HEADER_BYTES }
-    }
-
-    /// Number of WAL bytes before `lsn`, without page headers.
-    fn payload_before(&self, lsn: u64) -> u64 {
-        let page = page_start(lsn);
-        let headers = page / PAGE_BYTES * PAGE_HEADER_BYTES
-            + page.div_ceil(self.segment_bytes) * (FIRST_HEADER_BYTES - PAGE_HEADER_BYTES);
-        page - headers + (lsn - page).saturating_sub(self.header_len(lsn))
+    /// Number of WAL bytes in a range, without page headers.
+    fn payload_between(&self, from: u64, to: u64) -> u64 {
+        payload_before(to, self.segment_bytes) - payload_before(from, self.segment_bytes)
     }
 
     /// Reads the WAL page at `address`, unless it is missing, unwritten or left over in a recycled
@@ -214,7 +205,7 @@ impl TailReader {
         for path in paths.into_iter().flatten().rev() {
             let at = address % self.segment_bytes;
             match File::open(path).and_then(|file| file.read_exact_at(&mut page, at)) {
-                Ok(()) if field(&page, 8).map(u64::from_ne_bytes) == Some(address) => {
+                Ok(()) if PageHeader(&page).address() == Some(address) => {
                     return Ok(Some(page));
                 }
                 Err(e) if !matches!(e.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) => {
@@ -266,11 +257,11 @@ impl TailReader {
                     continue;
                 };
                 (unwritten_pages, unwritten_segments) = (0, 0);
-                let continued = continuation_len(&page);
-                let first = (address + self.header_len(address) + continued).max(from);
+                let continued = PageHeader(&page).continued_bytes();
+                let first = (skip_page_header(address, self.segment_bytes) + continued).max(from);
                 let is_record = |at: &u64| {
-                    let bytes = page.get(offset(*at)..).unwrap_or_default();
-                    prev_lsn(bytes).is_some_and(|prev| (start..*at).contains(&prev))
+                    let bytes = page.get(page_offset(*at)..).unwrap_or_default();
+                    RecordHeader(bytes).previous().is_some_and(|prev| (start..*at).contains(&prev))
                         && is_intact_record(bytes)
                 };
                 match (first.next_multiple_of(8)..address + PAGE_BYTES).step_by(8).find(is_record) {
@@ -289,40 +280,6 @@ impl TailReader {
         }
         Ok(None)
     }
-}
-
-fn page_start(lsn: u64) -> u64 {
-    lsn - lsn % PAGE_BYTES
-}
-
-fn offset(lsn: u64) -> usize {
-    (lsn % PAGE_BYTES) as usize
-}
-
-fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
-    bytes.get(at..at + N)?.try_into().ok()
-}
-
-/// `xlp_rem_len`: the bytes of an earlier record that follow the page header.
-fn continuation_len(page: &[u8]) -> u64 {
-    let continues =
-        field(page, 2).is_some_and(|info| u16::from_ne_bytes(info) & CONTINUES_RECORD != 0);
-    field(page, 16).filter(|_| continues).map_or(0, |length| u32::from_ne_bytes(length).into())
-}
-
-/// `xl_prev` of the record that `bytes` begins with.
-fn prev_lsn(bytes: &[u8]) -> Option<u64> {
-    field(bytes, 8).map(u64::from_ne_bytes)
-}
-
-/// Whether `bytes` begins with a whole record whose checksum is correct.
-fn is_intact_record(bytes: &[u8]) -> bool {
-    let check = || {
-        let length = u32::from_ne_bytes(field(bytes, 0)?) as usize;
-        let data = crc32c::crc32c(bytes.get(RECORD_HEADER_BYTES..length)?);
-        Some(crc32c::crc32c_append(data, bytes.get(..20)?) == u32::from_ne_bytes(field(bytes, 20)?))
-    };
-    check().unwrap_or(false)
 }
 
 #[cfg(test)]

@@ -10,8 +10,9 @@ use std::path::{Path, PathBuf};
 use quorate_types::Lsn;
 
 use crate::files::{self, Error};
+use crate::wal::layout::FIRST_HEADER_BYTES;
 use crate::wal::timeline_history::TimelineHistory;
-use crate::wal::{FIRST_HEADER_BYTES, Segment, segments};
+use crate::wal::{Segment, segments};
 
 /// Size in bytes of each write when zeroing the truncated part of a WAL segment.
 const ZERO_BUFFER_BYTES: usize = 1 << 20;

@@ -1,5 +1,6 @@
 //! Tests of recovery targets on an abandoned timeline whose WAL has expired.
 
+use quorate_postgres::wal::layout::{PAGE_BYTES, RM_XACT, set_record_type};
 use quorate_postgres::wal::timeline_history::TimelineHistory;
 use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 
@@ -11,7 +12,6 @@ use crate::retention::{self, GRACE_MS, RetentionRules};
 use crate::wal::{self, SLICE_BYTES, WalChunk};
 use crate::{Keys, Repositories};
 
-const PAGE_BYTES: u64 = 8192;
 const POSTGRES_EPOCH_MICROS: i64 = 946_684_800_000_000;
 const OLD_BACKUP: &str = "20260101T000000Z-0001";
 const NEW_BACKUP: &str = "20260102T000000Z-0001";
@@ -35,12 +35,14 @@ async fn archive(
 ) {
     for (number, &millis) in (first_page..).zip(commits) {
         let mut wal = vec![0_u8; PAGE_BYTES as usize];
+        wal[8..16].copy_from_slice(&page(number).0.to_ne_bytes());
         let record = &mut wal[24..];
         record[..4].copy_from_slice(&34_u32.to_ne_bytes());
-        // RM_XACT_ID, XLR_BLOCK_ID_DATA_SHORT and the length of the data.
-        (record[17], record[24], record[25]) = (1, 255, 8);
+        // XLR_BLOCK_ID_DATA_SHORT and the length of the data.
+        (record[24], record[25]) = (255, 8);
         let since_2000 = (millis * 1000).cast_signed() - POSTGRES_EPOCH_MICROS;
         record[26..34].copy_from_slice(&since_2000.to_ne_bytes());
+        set_record_type(record, (RM_XACT, 0)).unwrap();
         let (from, to) = (page(number), page(number + 1));
         let name = WalChunk { timeline, from, to, writer: "w".to_owned() }.name();
         let mut content = (millis + 1).to_be_bytes().to_vec();

@@ -3,6 +3,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use quorate_postgres::wal::layout;
 use quorate_postgres::wal::timeline_history::{HistoryEntry, TimelineHistory};
 use quorate_types::{Lsn, Timeline, WallMillis};
 
@@ -12,10 +13,10 @@ use crate::wal::chunk::{
     SLICE_BYTES, WAL_PREFIX, WalChunk, align_down, covering_chunks, folder, next_boundary,
 };
 use crate::wal::download::read_chunk;
-use crate::wal::layout::PAGE_BYTES;
 use crate::wal::{history, list_chunks, timelines};
 use crate::{Cipher, Error, Repositories};
 
+const PAGE_BYTES: usize = layout::PAGE_BYTES as usize;
 /// WAL is decoded in batches of at least this size, if that much is archived.
 const BATCH_BYTES: usize = 8 * PAGE_BYTES;
 

@@ -54,8 +54,8 @@ fn checkpoint_end_matches_standby_lsn() {
     // Observed with PostgreSQL 15.
     assert_eq!(end(0x0300_88A0), 0x0300_8918);
     assert_eq!(end(8192 - 120), 8192);
-    assert_eq!(end(8192 - 112), 8192 + PAGE_HEADER + 8);
-    assert_eq!(end((16 << 20) - 64), (16 << 20) + SEGMENT_HEADER + 56);
+    assert_eq!(end(8192 - 112), 8192 + 24 + 8);
+    assert_eq!(end((16 << 20) - 64), (16 << 20) + 40 + 56);
 }
 
 #[test]

@@ -15,24 +15,18 @@ use quorate_types::{Lsn, Timeline};
 use super::Error;
 use super::copy::{add_tablespace, pgdata_in};
 use crate::files;
+use crate::wal::Segment;
+use crate::wal::decoder::{InvalidWal, WalDecoder};
+use crate::wal::layout::{self, RECORD_HEADER_BYTES, RM_TBLSPC, RM_XLOG};
+use crate::wal::reader::{self, WalReader};
+use crate::wal::record::Record;
 use crate::wal::timeline_history::{self, TimelineHistory};
-use crate::wal::{FIRST_HEADER_BYTES, PAGE_BYTES, Segment};
-
-/// `SizeOfXLogShortPHD`.
-const PAGE_HEADER_BYTES: u64 = 24;
-
-// Size and fields of `XLogRecord`.
-const RECORD_HEADER_BYTES: usize = 24;
-const XL_PREV: Range<usize> = 8..16;
-const XL_INFO: usize = 16;
-const XL_RMID: usize = 17;
-const XL_CRC: Range<usize> = 20..24;
-const INFO_TYPE_MASK: u8 = 0xf0;
 
 // Record types, as resource manager ID and `xl_info`.
-const XLOG_NOOP: (u8, u8) = (0, 0x20);
-const XLOG_SWITCH: (u8, u8) = (0, 0x40);
-const XLOG_TBLSPC_CREATE: (u8, u8) = (5, 0x00);
+const XLOG_NOOP: (u8, u8) = (RM_XLOG, 0x20);
+const XLOG_TBLSPC_CREATE: (u8, u8) = (RM_TBLSPC, 0x00);
+/// Enough for the whole record that creates a tablespace, whose path is shorter than 1 kB.
+const KEPT_BYTES: usize = 2048;
 
 /// Copies the records in `range` to the skeleton in `root`.
 pub(super) fn copy(
@@ -58,7 +52,7 @@ pub(super) fn copy(
         copy_file(&name)?;
         segments.insert(number, dir.join(name));
     }
-    let mut wal = WalCopy { dir, segments, segment_bytes, page: None };
+    let wal = WalCopy { dir, segments, segment_bytes };
     wal.replace_tablespace_records(range)?.into_iter().try_for_each(|oid| {
         add_tablespace(root, oid)?;
         Ok(())
@@ -70,32 +64,26 @@ struct WalCopy {
     dir: PathBuf,
     segments: BTreeMap<u64, PathBuf>,
     segment_bytes: u64,
-    /// The address and content of the page that was read last.
-    page: Option<(u64, Vec<u8>)>,
 }
 
 impl WalCopy {
     /// Turns each record that creates a tablespace into a no-op, and erases the WAL after `range`.
     /// Returns the OIDs of those tablespaces.
-    fn replace_tablespace_records(&mut self, range: Range<Lsn>) -> Result<Vec<u32>, Error> {
-        let (mut next, mut previous, mut created) = (range.start.0, None, Vec::new());
-        while self.skip_page_header(next) < range.end.0 {
-            let start = self.skip_page_header(next);
-            let header = self.read(start, RECORD_HEADER_BYTES as u64)?;
-            let length = u32::from_ne_bytes([header[0], header[1], header[2], header[3]]);
-            let length = u64::from(length);
-            let is_chained = previous.is_none_or(|lsn: u64| header[XL_PREV] == lsn.to_ne_bytes());
-            if length < RECORD_HEADER_BYTES as u64 || !is_chained {
-                return Err(self.invalid(start));
+    fn replace_tablespace_records(&self, range: Range<Lsn>) -> Result<Vec<u32>, Error> {
+        let decoder = WalDecoder::at_record(range.start, KEPT_BYTES);
+        let open = |number| self.segments.get(&number).map(File::open).transpose();
+        let mut reader = WalReader::new(decoder, self.segment_bytes, open);
+        let (mut next, mut created) = (range.start.0, Vec::new());
+        while layout::skip_page_header(next, self.segment_bytes) < range.end.0 {
+            let record = reader.next_record().map_err(|error| match error {
+                reader::Error::Invalid(InvalidWal(lsn)) => self.invalid(lsn.0),
+                reader::Error::Read(_, error) => files::Error::new("read", &self.dir, error).into(),
+                reader::Error::File(error) => error.into(),
+            })?;
+            next = record.end.0;
+            if (record.resource_manager, record.info) == XLOG_TBLSPC_CREATE {
+                created.push(self.replace_record(record)?);
             }
-            next = self.spans(start, length).last().map_or(start, |span| span.end);
-            next = next.next_multiple_of(8);
-            match (header[XL_RMID], header[XL_INFO] & INFO_TYPE_MASK) {
-                XLOG_SWITCH => next = next.next_multiple_of(self.segment_bytes),
-                XLOG_TBLSPC_CREATE => created.push(self.replace_record(start, length)?),
-                _ => {}
-            }
-            previous = Some(start);
         }
         if self.segments.contains_key(&(next / self.segment_bytes)) {
             let (file, path) = self.open(next)?;
@@ -107,66 +95,20 @@ impl WalCopy {
     }
 
     /// Turns the record that creates a tablespace into a no-op, and returns the tablespace's OID.
-    fn replace_record(&mut self, start: u64, length: u64) -> Result<u32, Error> {
-        let mut record = self.read(start, length)?;
-        let (header, body) = record.split_at_mut(RECORD_HEADER_BYTES);
-        let oid = main_data(body).and_then(<[u8]>::first_chunk::<4>);
-        let oid = u32::from_ne_bytes(*oid.ok_or_else(|| self.invalid(start))?);
-        (header[XL_RMID], header[XL_INFO]) = XLOG_NOOP;
-        let crc = crc32c::crc32c_append(crc32c::crc32c(body), &header[..XL_CRC.start]);
-        header[XL_CRC].copy_from_slice(&crc.to_ne_bytes());
-        let mut rest = &header[..];
-        for span in self.spans(start, RECORD_HEADER_BYTES as u64) {
+    fn replace_record(&self, mut record: Record) -> Result<u32, Error> {
+        let start = record.lsn.0;
+        let oid = record.main_data().and_then(|data| layout::word(data, 0));
+        let replaced = layout::set_record_type(&mut record.bytes, XLOG_NOOP);
+        let oid = replaced.and(oid).ok_or_else(|| self.invalid(start))?;
+        let mut rest = &record.bytes[..];
+        for span in layout::spans(start, RECORD_HEADER_BYTES as u64, self.segment_bytes) {
             let (bytes, after) = rest.split_at((span.end - span.start) as usize);
             let (file, path) = self.open(span.start)?;
             file.write_all_at(bytes, span.start % self.segment_bytes)
                 .map_err(|e| files::Error::new("write", path, e))?;
             rest = after;
         }
-        self.page = None;
         Ok(oid)
-    }
-
-    fn skip_page_header(&self, lsn: u64) -> u64 {
-        match (lsn % self.segment_bytes, lsn % PAGE_BYTES) {
-            (0, _) => lsn + FIRST_HEADER_BYTES,
-            (_, 0) => lsn + PAGE_HEADER_BYTES,
-            _ => lsn,
-        }
-    }
-
-    /// Returns the part in each page of the `length` bytes from `start` on.
-    fn spans(&self, mut start: u64, mut length: u64) -> Vec<Range<u64>> {
-        let mut spans = Vec::new();
-        while length > 0 {
-            start = self.skip_page_header(start);
-            let bytes = length.min(PAGE_BYTES - start % PAGE_BYTES);
-            spans.push(start..start + bytes);
-            (start, length) = (start + bytes, length - bytes);
-        }
-        spans
-    }
-
-    fn read(&mut self, start: u64, length: u64) -> Result<Vec<u8>, Error> {
-        let mut bytes = Vec::new();
-        for span in self.spans(start, length) {
-            let address = span.start - span.start % PAGE_BYTES;
-            let page = match self.page.take() {
-                Some((cached, page)) if cached == address => page,
-                _ => {
-                    let (file, path) = self.open(address)?;
-                    let mut page = vec![0; PAGE_BYTES as usize];
-                    file.read_exact_at(&mut page, address % self.segment_bytes)
-                        .map_err(|e| files::Error::new("read", path, e))?;
-                    page
-                }
-            };
-            bytes.extend_from_slice(
-                &page[(span.start - address) as usize..(span.end - address) as usize],
-            );
-            self.page = Some((address, page));
-        }
-        Ok(bytes)
     }
 
     fn open(&self, lsn: u64) -> Result<(File, &Path), Error> {
@@ -179,20 +121,5 @@ impl WalCopy {
     fn invalid(&self, lsn: u64) -> Error {
         let why = format!("invalid WAL record at {}; run CHECKPOINT and try again", Lsn(lsn));
         Error::Corrupt { path: self.dir.clone(), why }
-    }
-}
-
-/// Returns the main data of a record without block references, given the bytes after its header.
-fn main_data(body: &[u8]) -> Option<&[u8]> {
-    const DATA_SHORT: u8 = 255;
-    const DATA_LONG: u8 = 254;
-    const ORIGIN: u8 = 253;
-    const TOPLEVEL_XID: u8 = 252;
-    match *body.first()? {
-        DATA_SHORT => body.get(2..),
-        DATA_LONG => body.get(5..),
-        ORIGIN => main_data(body.get(3..)?),
-        TOPLEVEL_XID => main_data(body.get(5..)?),
-        _ => None,
     }
 }

@@ -47,7 +47,7 @@ impl WalBuilder {
         let mut rest = &record[..];
         while !rest.is_empty() {
             self.begin_page(rest.len());
-            let fits = rest.len().min(PAGE_BYTES as usize - offset(self.bytes.len() as u64));
+            let fits = rest.len().min(PAGE_BYTES as usize - page_offset(self.bytes.len() as u64));
             self.bytes.extend(&rest[..fits]);
             rest = &rest[fits..];
         }
@@ -215,7 +215,7 @@ fn last_record_end_is_exact_at_every_page() {
     }
     // One record ends with its page, and the next leaves room for only a part of a header.
     for spare in [0, 8] {
-        let used = offset(whole.append(40));
+        let used = page_offset(whole.append(40));
         ends.push(whole.bytes.len() as u64);
         ends.push(whole.append(PAGE_BYTES as usize - used - spare));
         ends.push(whole.append(9_000));

@@ -1,0 +1,89 @@
+//! A decoded WAL record, and the headers in its body (PostgreSQL's `access/xlogrecord.h`).
+
+use quorate_domain::spec::MAJOR_MAX;
+use quorate_types::Lsn;
+
+use super::layout::{RECORD_HEADER_BYTES, RM_XLOG, field, word};
+
+const XLOG_SWITCH: u8 = 0x40;
+
+const XLR_BLOCK_ID_DATA_SHORT: u8 = 255;
+const XLR_BLOCK_ID_DATA_LONG: u8 = 254;
+const XLR_BLOCK_ID_ORIGIN: u8 = 253;
+const XLR_BLOCK_ID_TOPLEVEL_XID: u8 = 252;
+const BKPBLOCK_HAS_IMAGE: u8 = 0x10;
+const BKPBLOCK_SAME_REL: u8 = 0x80;
+const BKPIMAGE_HAS_HOLE: u8 = 0x01;
+
+/// The database OID and the file number of a relation.
+pub type RelationFile = (u32, u32);
+
+/// A complete WAL record whose checksum is correct.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Record {
+    pub lsn: Lsn,
+    /// The LSN after the record and its padding.
+    pub end: Lsn,
+    /// The end of the WAL before the record. A page header may lie between it and `lsn`.
+    pub previous_end: Lsn,
+    pub xid: u32,
+    pub resource_manager: u8,
+    /// The bits of `xl_info` that belong to the resource manager.
+    pub info: u8,
+    /// The length including the header.
+    pub length: usize,
+    /// The record from its header on, up to the decoder's limit.
+    pub bytes: Vec<u8>,
+}
+
+impl Record {
+    /// Whether the rest of the segment is padding.
+    pub fn is_segment_switch(&self) -> bool {
+        (self.resource_manager, self.info) == (RM_XLOG, XLOG_SWITCH)
+    }
+
+    /// Returns what was kept of the main data, or `None` if the record refers to a block.
+    pub fn main_data(&self) -> Option<&[u8]> {
+        // Only block references differ between versions.
+        let (relation, data) = self.contents(MAJOR_MAX)?;
+        relation.is_none().then_some(data)
+    }
+
+    /// Returns the relation of the first block reference, and what was kept of the main data.
+    /// `None` if the headers are malformed, or too little of the record was kept.
+    pub fn contents(&self, major: u32) -> Option<(Option<RelationFile>, &[u8])> {
+        let bytes = &self.bytes;
+        let half = |at| field(bytes, at).map(u16::from_ne_bytes).map(usize::from);
+        let compression_bits = if major >= 15 { 0x1C } else { 0x02 };
+        let (mut at, mut payload, mut relation) = (RECORD_HEADER_BYTES, 0, None);
+        let main_bytes = loop {
+            if at + payload >= self.length {
+                return Some((relation, &[]));
+            }
+            match *bytes.get(at)? {
+                XLR_BLOCK_ID_DATA_SHORT => break usize::from(*bytes.get(at + 1)?),
+                XLR_BLOCK_ID_DATA_LONG => break word(bytes, at + 1)? as usize,
+                XLR_BLOCK_ID_ORIGIN => at += 3,
+                XLR_BLOCK_ID_TOPLEVEL_XID => at += 5,
+                _ => {
+                    let flags = *bytes.get(at + 1)?;
+                    payload += half(at + 2)?;
+                    at += 4;
+                    if flags & BKPBLOCK_HAS_IMAGE != 0 {
+                        payload += half(at)?;
+                        let image = *bytes.get(at + 4)?;
+                        let has_hole_length =
+                            image & BKPIMAGE_HAS_HOLE != 0 && image & compression_bits != 0;
+                        at += if has_hole_length { 7 } else { 5 };
+                    }
+                    if flags & BKPBLOCK_SAME_REL == 0 {
+                        relation = relation.or(Some((word(bytes, at + 4)?, word(bytes, at + 8)?)));
+                        at += 12;
+                    }
+                    at += 4;
+                }
+            }
+        };
+        Some((relation, bytes.get(self.length.checked_sub(main_bytes)?..)?))
+    }
+}
