@@ -16,6 +16,7 @@ mod barrier;
 mod commit_floor;
 mod early_election;
 pub mod error;
+mod fork;
 mod formation;
 mod generation;
 mod handle;
@@ -32,6 +33,7 @@ pub mod transport;
 pub mod types;
 
 pub use error::{BarrierError, FatalReason, LeaderInfo, ProposeError, StartError, TransferError};
+pub use fork::AppliedDigest;
 pub use formation::FormationError;
 pub use handle::{RaftHandle, RaftNodeMetrics};
 pub use health::fitness::LeaderFitness;

@@ -15,6 +15,7 @@ use quorate_host::watch;
 use crate::addresses;
 use crate::barrier::ReadBarriers;
 use crate::error::StartError;
+use crate::fork::DigestChain;
 use crate::formation::{self, FormationDecision};
 use crate::generation::{self, GenerationTracker};
 use crate::handle::{HandleState, RaftHandle};
@@ -91,6 +92,7 @@ pub async fn open<RT: AsyncRuntime, T: Transport>(
         level,
         zone,
         syncs: SyncLatencies::new(node_id, log.monitor()),
+        chain: DigestChain::default(),
     };
     let digest = options.members_digest();
     let caller = Arc::new(PeerCaller::new(transport, identity.clone(), peers.clone(), members));
@@ -144,7 +146,7 @@ impl<RT: AsyncRuntime, T: Transport> StartingNode<RT, T> {
         let machine = machine.staggered(options.node_id);
         machine.check_snapshot_covers_purged(&log)?;
         caller.addresses.follow(applied.clone());
-        let machine = machine.with_identity(identity.clone());
+        let machine = machine.with_identity(identity.clone()).with_chain(caller.chain());
         let fitness = caller.fitness();
         let network =
             NetworkFactory { caller: caller.clone(), append_timeout: options.append_timeout() };

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_raft::{AsyncRuntime, Method};
 
 use crate::raft_group::{Group, Rt, SHORT_TIMEOUT, add, cluster_count, run, until};
@@ -67,6 +68,35 @@ fn reverted_follower_does_not_elect_a_node_missing_its_lost_entries() {
         group.net.drop_method(None);
         group.net.heal();
         group.wait_for_count(entries).await;
+    });
+}
+
+#[test]
+fn a_controller_with_lost_entries_does_not_count_for_the_majority_that_lost_them() {
+    run(async {
+        let (mut group, [forked, reverted, down]) = group().await;
+        while group.nodes.values().any(|n| n.applied().get().state.level < FeatureLevel::FOURTH) {
+            let leader = &group.nodes[&group.leader(&[1, 2, 3]).await];
+            let _ = leader.raise_level(FeatureLevel::FOURTH, SHORT_TIMEOUT).await;
+        }
+        group.stop(down).await;
+        let snapshot = group.stores[&reverted].snapshot();
+        group.add_cluster(&[forked, reverted]).await;
+        let entries = group.add_cluster(&[forked, reverted]).await;
+        group.wait_for_count(entries).await;
+        group.net.isolate(forked, [reverted, down]);
+        group.stop(reverted).await;
+        group.stores.insert(reverted, snapshot);
+        group.start(&[reverted, down]).await;
+        for _ in 0..4 {
+            group.add_cluster(&[reverted, down]).await;
+        }
+
+        group.net.heal();
+        let leader = group.leader(&[reverted, down]).await;
+        group.stop(if leader == down { reverted } else { down }).await;
+        assert!(group.nodes[&leader].propose(add(), SHORT_TIMEOUT).await.is_err());
+        assert_eq!(cluster_count(&group.nodes[&forked]), entries);
     });
 }
 

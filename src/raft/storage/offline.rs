@@ -20,6 +20,7 @@ use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::generation::Generation;
 use quorate_host::boot_runtime::BootRuntime;
 
+use crate::fork::StoredChain;
 use crate::removal;
 use crate::storage::identity::{
     self, EndOfService, IdentityError, PeerStores, RecoveringController, StoreIdentity,
@@ -249,7 +250,7 @@ pub fn begin_generation(
     record::put(&mut batch, Keyspace::Meta, VOTE_KEY, &Vote::new(term, *node_id))?;
     record::put(&mut batch, Keyspace::Meta, COMMITTED_KEY, &at)?;
     record::put(&mut batch, Keyspace::Meta, PURGED_KEY, &at)?;
-    snapshot::put(&mut batch, &meta, &snapshot::encode_state(state)?)?;
+    snapshot::put(&mut batch, &meta, &snapshot::encode_state(state, &StoredChain::default())?)?;
     Ok(write_blocking(engine, batch)?)
 }
 

@@ -14,6 +14,7 @@ use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_types::lock::MutexExt;
 use serde::{Deserialize, Serialize};
 
+use crate::fork::StoredChain;
 use crate::storage::kv::{Batch, Error, Keyspace, KvEngine};
 use crate::storage::log_store::submit_synced;
 use crate::storage::log_tail::next_index;
@@ -30,12 +31,21 @@ const KEY: &[u8] = b"snapshot";
 const LEVEL_HEADER: &str = "\"the control plane uses features that this version of hanode does not know: \
                     install the version that runs on the other nodes\"\n";
 
-/// Only the feature level of a serialized control plane state. It is parsed first, because the rest
-/// may be from a later release.
+/// The fields of a snapshot that are parsed first, because the state may be from a later release.
 #[derive(Deserialize)]
-struct LevelOnly {
+pub(crate) struct Preamble {
     #[serde(default)]
-    level: FeatureLevel,
+    pub(crate) level: FeatureLevel,
+    #[serde(default)]
+    pub(crate) chain: StoredChain,
+}
+
+#[derive(Serialize)]
+struct ChainedState<'a, S> {
+    #[serde(flatten)]
+    state: S,
+    #[serde(skip_serializing_if = "StoredChain::is_empty")]
+    chain: &'a StoredChain,
 }
 
 /// Number of clusters from which the state is compressed. The Raft log waits while a snapshot is
@@ -68,13 +78,16 @@ impl CompressedState {
     }
 }
 
-pub(crate) fn encode_state(state: &ControlState) -> Result<Vec<u8>, Error> {
+pub(crate) fn encode_state(state: &ControlState, chain: &StoredChain) -> Result<Vec<u8>, Error> {
     let is_large = state.clusters.len() >= COMPRESSED_CLUSTERS_MIN;
     let text = if is_large && state.level >= FeatureLevel::THIRD {
         let failed = |e| Error::Io(format!("could not compress the snapshot: {e}"));
-        record::encode(&CompressedState::new(state).map_err(failed)?)?
+        record::encode(&ChainedState {
+            state: CompressedState::new(state).map_err(failed)?,
+            chain,
+        })?
     } else {
-        record::encode(state)?
+        record::encode(&ChainedState { state, chain })?
     };
     Ok(if state.level.is_first() { text } else { [LEVEL_HEADER.as_bytes(), &text].concat() })
 }
@@ -85,9 +98,8 @@ fn strip_header(data: &[u8]) -> &[u8] {
     head.map_or(data, |end| &data[end + 1..])
 }
 
-/// Returns the feature level of a serialized state, even if the rest cannot be parsed.
-pub(crate) fn decode_level(data: &[u8]) -> Result<FeatureLevel, serde_json::Error> {
-    Ok(serde_json::from_slice::<LevelOnly>(strip_header(data))?.level)
+pub(crate) fn decode_preamble(data: &[u8]) -> Result<Preamble, serde_json::Error> {
+    serde_json::from_slice(strip_header(data))
 }
 
 pub(crate) fn decode_state(data: &[u8]) -> Result<ControlState, serde_json::Error> {
@@ -193,17 +205,20 @@ mod tests {
     #[test]
     fn older_versions_reject_a_state_with_newer_features() {
         let mut state = ControlState::default();
-        let first = encode_state(&state).unwrap();
+        let first = encode_state(&state, &StoredChain::default()).unwrap();
         assert_eq!(serde_json::from_slice::<ControlState>(&first).unwrap(), state);
         state.level = FeatureLevel::SECOND;
-        let second = encode_state(&state).unwrap();
+        let second = encode_state(&state, &StoredChain::default()).unwrap();
         // Parse it like a version that predates feature levels.
         let refused = serde_json::from_slice::<ControlState>(&second).unwrap_err().to_string();
         assert!(refused.contains("install the version that runs on the other nodes"), "{refused}");
         for data in [first, second] {
             let read = decode_state(&data).unwrap();
             assert_eq!(
-                (decode_level(&data).unwrap(), encode_state(&read).unwrap()),
+                (
+                    decode_preamble(&data).unwrap().level,
+                    encode_state(&read, &StoredChain::default()).unwrap()
+                ),
                 (read.level, data)
             );
         }
@@ -216,14 +231,14 @@ mod tests {
         let names = (0..500).map(|n| ClusterName::new(format!("c{n}")).unwrap());
         state.clusters.extend(names.map(|name| (name, cluster.clone().into())));
         let parse_as_released = |data| serde_json::from_slice::<ControlState>(strip_header(data));
-        let plain = encode_state(&state).unwrap();
+        let plain = encode_state(&state, &StoredChain::default()).unwrap();
         assert!(parse_as_released(&plain).unwrap() == state);
 
         state.level = FeatureLevel::THIRD;
-        let compressed = encode_state(&state).unwrap();
+        let compressed = encode_state(&state, &StoredChain::default()).unwrap();
         assert!(compressed.len() < plain.len() / 10, "{} bytes", compressed.len());
         assert!(decode_state(&compressed).unwrap() == state);
-        assert_eq!(decode_level(&compressed).unwrap(), FeatureLevel::THIRD);
+        assert_eq!(decode_preamble(&compressed).unwrap().level, FeatureLevel::THIRD);
         assert!(parse_as_released(&compressed).is_err());
 
         let mut truncated = CompressedState::new(&state).unwrap();
@@ -234,7 +249,7 @@ mod tests {
     #[test]
     fn level_is_readable_from_an_unparsable_state() {
         let later = b"\"another sentence\"\n{\"level\":7,\"clusters\":[\"in another form\"]}";
-        assert_eq!(decode_level(later).unwrap(), FeatureLevel(7));
+        assert_eq!(decode_preamble(later).unwrap().level, FeatureLevel(7));
         assert!(decode_state(later).is_err());
         for broken in [&b""[..], b"\"", b"\"\n", b"\"x\"", b"[]x"] {
             assert!(decode_state(broken).is_err());

@@ -18,12 +18,13 @@ use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::{CommandReply, ControlState};
 use quorate_host::watch;
 
+use crate::fork::{DigestChain, StoredChain};
 use crate::storage::identity::IdentityManager;
 use crate::storage::kv::{Error, KvEngine};
 use crate::storage::log_store::LogStore;
 use crate::storage::log_tail::next_index;
 use crate::storage::snapshot::{
-    SnapshotStore, decode_level, decode_state, encode_state, is_compressed, to_batch,
+    SnapshotStore, decode_preamble, decode_state, encode_state, is_compressed, to_batch,
 };
 use crate::types::{
     Entry, LogId, Peer, Proposal, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
@@ -64,6 +65,7 @@ pub struct StateMachine {
     snapshot_entries_per_cluster: u64,
     /// Persists the feature level of the store.
     identity: Option<Arc<IdentityManager>>,
+    chain: DigestChain,
     publish: watch::Sender<Arc<AppliedState>>,
 }
 
@@ -81,6 +83,7 @@ impl StateMachine {
             snapshots: SnapshotStore::open(engine)?,
             snapshot_entries_per_cluster: SNAPSHOT_ENTRIES_PER_CLUSTER,
             identity: None,
+            chain: DigestChain::default(),
             publish,
         };
         Ok((machine, applied))
@@ -95,6 +98,11 @@ impl StateMachine {
     /// Attaches the store identity, in which the feature level of the state is recorded.
     pub(crate) fn with_identity(self, identity: Arc<IdentityManager>) -> Self {
         Self { identity: Some(identity), ..self }
+    }
+
+    /// Attaches the digest chain that this controller compares with its peers.
+    pub(crate) fn with_chain(self, chain: DigestChain) -> Self {
+        Self { chain, ..self }
     }
 
     /// Records a feature level (the compatibility number for rolling upgrades) in the store, so
@@ -130,7 +138,12 @@ impl StateMachine {
             EntryPayload::Normal(proposal) => {
                 // Copies the state once per publication, not once per entry.
                 let position = RaftPosition { term: leader_id.term, index };
-                proposal.apply(Arc::make_mut(&mut self.state), position)
+                let reply = proposal.apply(Arc::make_mut(&mut self.state), position);
+                // Below this level, a snapshot may come from a version that keeps no chain.
+                if self.state.level >= FeatureLevel::FOURTH {
+                    self.chain.extend(entry.log_id, &proposal);
+                }
+                reply
             }
             EntryPayload::Membership(membership) => {
                 note_membership(Arc::make_mut(&mut self.state), &membership);
@@ -243,6 +256,7 @@ impl<RT: AsyncRuntime> RaftStateMachine<TypeConfig<RT>> for StateMachine {
         SnapshotBuilder {
             state: self.state.clone(),
             meta: self.meta(),
+            chain: self.chain.stored(),
             snapshots: self.snapshots.clone(),
             runtime: std::marker::PhantomData,
         }
@@ -255,11 +269,11 @@ impl<RT: AsyncRuntime> RaftStateMachine<TypeConfig<RT>> for StateMachine {
     ) -> Result<(), io::Error> {
         let is_slow = snapshot.len() > INLINE_BYTES_MAX || is_compressed(&snapshot);
         // Check the level first: a state of an unknown level may not be parsable.
-        let (level, snapshot) = offload::<RT, _>(is_slow, move || {
-            Ok((decode_level(&snapshot).map_err(invalid_data)?, snapshot))
+        let (preamble, snapshot) = offload::<RT, _>(is_slow, move || {
+            Ok((decode_preamble(&snapshot).map_err(invalid_data)?, snapshot))
         })
         .await?;
-        self.record_level::<RT>(level).await?;
+        self.record_level::<RT>(preamble.level).await?;
         let stored_meta = meta.clone();
         let (mut state, batch) = offload::<RT, _>(is_slow, move || {
             let state = decode_state(&snapshot).map_err(invalid_data)?;
@@ -273,6 +287,7 @@ impl<RT: AsyncRuntime> RaftStateMachine<TypeConfig<RT>> for StateMachine {
             note_membership(&mut state, meta.last_membership.membership());
         }
         self.state = Arc::new(state);
+        self.chain.restore(preamble.chain);
         self.last_applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.publish::<RT>(&mut Vec::new());
@@ -289,6 +304,7 @@ impl<RT: AsyncRuntime> RaftStateMachine<TypeConfig<RT>> for StateMachine {
 pub struct SnapshotBuilder<RT> {
     state: Arc<ControlState>,
     meta: SnapshotMeta,
+    chain: StoredChain,
     snapshots: SnapshotStore,
     runtime: std::marker::PhantomData<fn() -> RT>,
 }
@@ -297,9 +313,9 @@ impl<RT: AsyncRuntime> RaftSnapshotBuilder<TypeConfig<RT>> for SnapshotBuilder<R
     type SnapshotData = Vec<u8>;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let (state, meta) = (self.state.clone(), self.meta.clone());
+        let (state, meta, chain) = (self.state.clone(), self.meta.clone(), self.chain.clone());
         let (batch, data) = offload::<RT, _>(is_large(&state), move || {
-            let data = encode_state(&state)?;
+            let data = encode_state(&state, &chain)?;
             Ok((to_batch(&meta, &data)?, data))
         })
         .await?;
@@ -312,6 +328,7 @@ impl<RT: AsyncRuntime> RaftSnapshotBuilder<TypeConfig<RT>> for SnapshotBuilder<R
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
+    use quorate_domain::state::feature_level::RaiseLevelCommand;
     use quorate_domain::state::{ClusterSpec, ClusterState};
     use quorate_host::boot_runtime::BootRuntime;
 
@@ -350,6 +367,20 @@ mod tests {
             .await
             .unwrap();
         assert!(follower.state.clusters == machine.state.clusters);
+    }
+
+    #[tokio::test]
+    async fn snapshot_carries_the_digest_chain() {
+        let open = || StateMachine::open(Arc::new(KvMem::new())).unwrap().0;
+        let (mut leader, mut follower) = (open(), open());
+        let command = Proposal::Level(RaiseLevelCommand { raise_level: FeatureLevel::FOURTH });
+        leader.apply_one(Entry { log_id: log_id(1, 1), payload: EntryPayload::Normal(command) });
+        let built = builder_at(&mut leader, 1).await.unwrap().build_snapshot().await.unwrap();
+        RaftStateMachine::<Types>::install_snapshot(&mut follower, &built.meta, built.snapshot)
+            .await
+            .unwrap();
+        assert!(leader.chain.end().is_some());
+        assert_eq!(follower.chain.stored(), leader.chain.stored());
     }
 
     #[tokio::test]

@@ -29,6 +29,7 @@ use serde::de::DeserializeOwned;
 
 use crate::addresses::AddressBook;
 use crate::commit_floor::CommitFloor;
+use crate::fork::DigestChain;
 use crate::generation::GenerationTracker;
 use crate::health::fitness;
 use crate::health::slow_disks::{PreVoteGrants, SyncLatencies};
@@ -53,6 +54,7 @@ pub struct NodeIdentity {
     pub level: FeatureLevel,
     pub zone: Option<ZoneName>,
     pub(crate) syncs: SyncLatencies,
+    pub(crate) chain: DigestChain,
 }
 
 impl NodeIdentity {
@@ -66,6 +68,7 @@ impl NodeIdentity {
             to,
             generation: standing.own(),
             sync_ms: self.syncs.report(),
+            applied: self.chain.end(),
         }
     }
 }
@@ -123,6 +126,10 @@ impl<T: Transport> PeerCaller<T> {
         self.fitness.clone()
     }
 
+    pub(crate) fn chain(&self) -> DigestChain {
+        self.identity.chain.clone()
+    }
+
     pub(crate) fn syncs(&self) -> &SyncLatencies {
         &self.identity.syncs
     }
@@ -142,7 +149,7 @@ impl<T: Transport> PeerCaller<T> {
         let result = self.decode_reply::<RT, R>(target, method, &reply).await;
         if let Err(refusal) = &result {
             self.warn_once(target, refusal);
-        } else {
+        } else if method != Method::Hello {
             self.warned.lock_unpoisoned().remove(&target);
         }
         Ok(result?)
@@ -186,6 +193,9 @@ impl<T: Transport> PeerCaller<T> {
         if method != Method::Hello {
             // The peer's vote or acknowledgment is about to be counted.
             self.peers.admit::<RT>(from, &store).await?;
+            if self.identity.chain.conflicts_with(message.header.applied) {
+                return Err(PeerRefusal::Forked);
+            }
         }
         self.identity.syncs.note(from, message.header.sync_ms);
         Ok((store, body))

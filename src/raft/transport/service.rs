@@ -248,6 +248,9 @@ impl<RT: AsyncRuntime> RaftService<RT> {
             return Err(PeerRefusal::Removed { node: header.from });
         }
         self.0.peers.admit::<RT>(header.from, &header.store).await?;
+        if own.chain.conflicts_with(header.applied) {
+            return Err(PeerRefusal::Forked);
+        }
         own.syncs.note(header.from, header.sync_ms);
         if matches!(method, Method::Append | Method::Snapshot) {
             self.record_leader_contact();

@@ -15,6 +15,7 @@ use quorate_types::{ZoneName, hex};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::fork::AppliedDigest;
 use crate::types::Peer;
 
 /// Maximum size in bytes of a Raft request or reply between controllers.
@@ -120,6 +121,9 @@ pub struct Header {
     /// The time that a sync of the sender's Raft store takes, in milliseconds, if it is slow.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sync_ms: Option<u64>,
+    /// Digest of the commands that the sender has applied, from feature level 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub applied: Option<AppliedDigest>,
 }
 
 /// Why a peer rejected a request.
@@ -158,6 +162,12 @@ pub enum PeerRefusal {
     },
     #[error("node {node} was removed from the control plane")]
     Removed { node: u64 },
+    #[error(
+        "the two controllers have applied different Raft logs, as happens after a revert to a \
+         snapshot; replace the Raft store of the one that is not part of the majority (see \
+         docs/nodes.md)"
+    )]
+    Forked,
     /// The peer's Raft core is not running yet, or has terminated.
     #[error("the peer is not ready: {0}")]
     NotReady(String),
@@ -329,6 +339,7 @@ mod tests {
             to: 2,
             generation: Generation(3),
             sync_ms: Some(400),
+            applied: None,
         };
         let bytes = encode(&header, &Hello { members: 9, asks_disk: true }, b"raw").unwrap();
         let message = decode(&bytes).unwrap();

@@ -165,6 +165,7 @@ fn raft(all: &mut Vec<Seed>) {
         store: StoreId::from_bytes([2; 16]),
         to: 1,
         sync_ms: None,
+        applied: None,
         generation: Default::default(),
     };
     let mut put = |kind: u8, what: &str, message: Vec<u8>| {
