@@ -3,7 +3,7 @@
 //! Many clusters share one entry, and the entries are paced, so the load on Raft is bounded however
 //! many clusters are busy. `quorate_domain::protocol::flushed` decides what is recorded.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_domain::ControlState;
@@ -39,7 +39,7 @@ pub(super) async fn run<R: Consensus>(raft: &R, memory: &LeaderMemory, clock: &i
                 collect_records(memory, &raft.applied().get().state, names, clock.now());
             let Some(cluster) = clusters.keys().next().cloned() else { continue };
             let mut pause = ENTRY_INTERVAL;
-            if has_impostor || can_record(raft).await {
+            if has_impostor || can_record(raft, &clusters).await {
                 let (started, change) = (clock.now(), Change::RecordFlushed { clusters });
                 let command = Command { cluster, at: clock.wall(), change };
                 if let Err(error) = raft.propose(command, COMMIT_TIMEOUT).await {
@@ -52,28 +52,31 @@ pub(super) async fn run<R: Consensus>(raft: &R, memory: &LeaderMemory, clock: &i
     }
 }
 
-/// Whether an entry would reach so many voters that every majority has it even after one of them
-/// is reverted. With fewer, the revert that the entry is meant to reveal could erase it from a
-/// majority, and the controllers that have applied it would disagree with that majority.
-async fn can_record<R: Consensus>(raft: &R) -> bool {
-    let metrics = raft.metrics();
-    let voters = metrics.voters.len();
-    let followers_needed = voters.div_ceil(2).min(voters.saturating_sub(1));
-    let is_current = |id: &&u64| {
-        **id != raft.node_id()
-            && metrics.lag_entries.get(id) == Some(&Some(0))
-            && metrics.contacts.get(id).is_some_and(|age| *age <= CONTACT_TIMEOUT)
-    };
-    let current: Vec<u64> = metrics.voters.keys().filter(is_current).copied().collect();
-    if current.len() < followers_needed || !raft.probe_disk(DISK_TIMEOUT).await {
+/// Whether an entry for `clusters` is worth its cost. It is not if it would reach only two voters
+/// that also host the surviving members: the loss of one and a revert of the other would erase it,
+/// and leave the first with a forked Raft log.
+async fn can_record<R: Consensus>(raft: &R, clusters: &BTreeMap<ClusterName, FlushRecord>) -> bool {
+    if !raft.probe_disk(DISK_TIMEOUT).await {
         return false;
     }
-    if current.len() > followers_needed || followers_needed == 0 {
+    let (metrics, applied) = (raft.metrics(), raft.applied().get());
+    let voters: BTreeSet<&str> = metrics.voters.values().map(|peer| peer.name.as_str()).collect();
+    let mut members = (clusters.keys().filter_map(|name| applied.state.cluster(name)))
+        .flat_map(|cluster| cluster.members.values());
+    if voters.len() != 3 || members.any(|member| !voters.contains(member.node.as_str())) {
         return true;
+    }
+    let followers = || metrics.voters.keys().filter(|id| **id != raft.node_id());
+    let is_current = |id: &u64| {
+        metrics.lag_entries.get(id) == Some(&Some(0))
+            && metrics.contacts.get(id).is_some_and(|age| *age <= CONTACT_TIMEOUT)
+    };
+    if !followers().all(is_current) {
+        return false;
     }
     // One of them may have failed since its last heartbeat.
     let responding = raft.peer_levels(None).await;
-    current.iter().all(|id| responding.contains_key(id))
+    followers().all(|id| responding.contains_key(id))
 }
 
 /// Returns what these clusters have to record, and whether an impostor is the reason. A cluster
