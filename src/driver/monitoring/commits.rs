@@ -61,6 +61,27 @@ fn acknowledged_lsn(status: &PrimaryStatus) -> Option<Lsn> {
     ends.into_iter().nth_back(rank)
 }
 
+/// Evaluates a serialized [`AcknowledgedFile`]. An unknown LSN or system may hide a loss, and so
+/// counts as one.
+fn shows_lost_commits(
+    bytes: &[u8],
+    duty: &StandbyDuty,
+    system_id: SystemId,
+    diverged_in: Option<Epoch>,
+) -> bool {
+    let mut file = match serde_json::from_slice::<AcknowledgedFile>(bytes) {
+        Ok(file) => file,
+        Err(error) => {
+            warn!(%error, "the record of the acknowledged LSN is damaged; keeping the old WAL");
+            return true;
+        }
+    };
+    if file.is_asynchronous && diverged_in == Some(file.acknowledged.epoch) {
+        file.acknowledged.lsn = Lsn(u64::MAX);
+    }
+    file.system_id.is_none_or(|id| id == system_id) && are_commits_lost(file.acknowledged, duty)
+}
+
 impl PgDatabase {
     /// Takes in an observation of the primary. Never waits for the disk.
     pub(crate) fn track_commits(&self, status: &PrimaryStatus, clients: &Clients) {
@@ -116,13 +137,7 @@ impl PgDatabase {
     ) -> Result<bool> {
         let path = self.acknowledged_file();
         let bytes = blocking(move || files::read_if_exists(&path)).await?.map_err(error::file)?;
-        let file = bytes.and_then(|bytes| serde_json::from_slice::<AcknowledgedFile>(&bytes).ok());
-        Ok(file.is_some_and(|mut file| {
-            if file.is_asynchronous && diverged_in == Some(file.acknowledged.epoch) {
-                file.acknowledged.lsn = Lsn(u64::MAX);
-            }
-            file.system_id == Some(system_id) && are_commits_lost(file.acknowledged, duty)
-        }))
+        Ok(bytes.is_some_and(|bytes| shows_lost_commits(&bytes, duty, system_id, diverged_in)))
     }
 
     /// Forgets the acknowledged LSN of data that has been replaced.
