@@ -100,8 +100,8 @@ impl ChangeScan {
         if ![RM_XACT, RM_HEAP, RM_HEAP2, RM_LOGICAL_MESSAGE].contains(&record.resource_manager) {
             return Some(());
         }
-        let (relation, data) = record.contents(major)?;
-        let file = relation.filter(|(database, _)| *database == self.database).map(|r| r.1);
+        let (block, data) = record.contents(major)?;
+        let file = block.filter(|block| block.database == self.database).map(|block| block.file);
         let has_flag = |at: usize, flag: u8| Some(data.get(at)? & flag != 0);
         let is_change = match (record.resource_manager, record.info & TYPE_MASK, file) {
             (RM_HEAP, INSERT, Some(_)) => has_flag(2, INSERT_CONTAINS_NEW_TUPLE)?,

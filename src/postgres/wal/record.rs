@@ -15,8 +15,15 @@ const BKPBLOCK_HAS_IMAGE: u8 = 0x10;
 const BKPBLOCK_SAME_REL: u8 = 0x80;
 const BKPIMAGE_HAS_HOLE: u8 = 0x01;
 
-/// The database OID and the file number of a relation.
-pub type RelationFile = (u32, u32);
+/// A block that a record changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BlockReference {
+    pub tablespace: u32,
+    pub database: u32,
+    /// The relation's file number.
+    pub file: u32,
+    pub block: u32,
+}
 
 /// A complete WAL record whose checksum is correct.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,20 +52,20 @@ impl Record {
     /// Returns what was kept of the main data, or `None` if the record refers to a block.
     pub fn main_data(&self) -> Option<&[u8]> {
         // Only block references differ between versions.
-        let (relation, data) = self.contents(MAJOR_MAX)?;
-        relation.is_none().then_some(data)
+        let (first, data) = self.contents(MAJOR_MAX)?;
+        first.is_none().then_some(data)
     }
 
-    /// Returns the relation of the first block reference, and what was kept of the main data.
+    /// Returns the first block reference, and what was kept of the main data.
     /// `None` if the headers are malformed, or too little of the record was kept.
-    pub fn contents(&self, major: u32) -> Option<(Option<RelationFile>, &[u8])> {
+    pub fn contents(&self, major: u32) -> Option<(Option<BlockReference>, &[u8])> {
         let bytes = &self.bytes;
         let half = |at| field(bytes, at).map(u16::from_ne_bytes).map(usize::from);
         let compression_bits = if major >= 15 { 0x1C } else { 0x02 };
-        let (mut at, mut payload, mut relation) = (RECORD_HEADER_BYTES, 0, None);
+        let (mut at, mut payload, mut first) = (RECORD_HEADER_BYTES, 0, None);
         let main_bytes = loop {
             if at + payload >= self.length {
-                return Some((relation, &[]));
+                return Some((first, &[]));
             }
             match *bytes.get(at)? {
                 XLR_BLOCK_ID_DATA_SHORT => break usize::from(*bytes.get(at + 1)?),
@@ -77,13 +84,18 @@ impl Record {
                         at += if has_hole_length { 7 } else { 5 };
                     }
                     if flags & BKPBLOCK_SAME_REL == 0 {
-                        relation = relation.or(Some((word(bytes, at + 4)?, word(bytes, at + 8)?)));
+                        first.get_or_insert(BlockReference {
+                            tablespace: word(bytes, at)?,
+                            database: word(bytes, at + 4)?,
+                            file: word(bytes, at + 8)?,
+                            block: word(bytes, at + 12)?,
+                        });
                         at += 12;
                     }
                     at += 4;
                 }
             }
         };
-        Some((relation, bytes.get(self.length.checked_sub(main_bytes)?..)?))
+        Some((first, bytes.get(self.length.checked_sub(main_bytes)?..)?))
     }
 }
