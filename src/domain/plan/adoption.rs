@@ -95,7 +95,11 @@ pub fn check_adoption(
         }
     }
     let chosen = adoption::choose_primary_data(&found, named);
-    if let Err(refusal) = &chosen {
+    // A member that has not reported may have the data that seems to be missing.
+    let is_incomplete = problems.iter().any(|p| matches!(p, AdoptionRefusal::Silent { .. }));
+    if let Err(refusal) = &chosen
+        && !is_incomplete
+    {
         problems.push(refusal.clone());
     }
     let Ok((member, data)) = chosen else { return Err(problems) };

@@ -76,11 +76,7 @@ async fn adopts_a_single_debian_server() {
     wait_for_finding(cluster, "adopt.waits", "b", "disables whatever else would start this server")
         .await;
     assert_eq!(debian.start_mode(), "auto", "start.conf must not change before the adoption");
-    let dry = until("all members have reported", HEAL_TIMEOUT, || async {
-        let dry = cluster.hactl(&["cluster", "adopt", "--dry-run"]).await;
-        (dry.code == 0).then_some(dry)
-    })
-    .await;
+    let dry = cluster.must(&["cluster", "adopt", "--dry-run"]).await;
     for text in ["work_mem = 7MB", "statement_timeout = 77s", "random_page_cost = 1.5", "192.0.2.0"]
     {
         assert!(dry.stdout.contains(text), "{text}: {dry:?}");

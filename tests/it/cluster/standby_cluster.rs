@@ -433,10 +433,8 @@ async fn cluster_configuration_is_restored_after_all_nodes_are_lost() {
         (early.code == 1 && early.stderr.contains("hactl cluster adopt")).then_some(())
     })
     .await;
-    until("the restored cluster is adopted", HEAL_TIMEOUT, || async {
-        (new.hactl(&["cluster", "adopt", "--primary", "x", "--yes"]).await.code == 0).then_some(())
-    })
-    .await;
+    new.leader_status().await;
+    new.must(&["cluster", "adopt", "--primary", "x", "--yes"]).await;
     new.wait_healthy().await;
     assert_eq!(checksums(&new).await, sums);
     assert_eq!(on_primary(&new, "SHOW work_mem").await, "9MB");

@@ -138,8 +138,10 @@ fn every_member_must_report_its_data() {
             Err(problems) => problems.iter().map(|p| p.rule().name.to_owned()).collect(),
         }
     };
-    report_adoptable(&mut leader, "a", &data(LastRole::Primary, 500));
+    assert_eq!(check(&leader), ["adopt.all-members"; 3]);
     report_adoptable(&mut leader, "b", &data(LastRole::Standby, 500));
+    assert_eq!(check(&leader), ["adopt.all-members"; 2]);
+    report_adoptable(&mut leader, "a", &data(LastRole::Primary, 500));
     assert_eq!(check(&leader), ["adopt.all-members"]);
     let mut empty = report("c", MemberCondition::Down);
     empty.data = DataDirState::Empty;

@@ -173,10 +173,8 @@ async fn data_incompatible_with_default_parameters_is_adopted() {
     std::fs::create_dir(node.state_dir()).expect("mkdir");
     std::fs::rename(&made, node.data_dir()).expect("rename");
     node.start();
-    until("the adoption succeeds", HEAL_TIMEOUT, || async {
-        (cluster.hactl(&["cluster", "adopt", "--yes"]).await.code == 0).then_some(())
-    })
-    .await;
+    cluster.leader_status().await;
+    cluster.must(&["cluster", "adopt", "--yes"]).await;
     cluster.wait_healthy().await;
     let conn = cluster.superuser(0).await;
     assert_eq!(conn.must("SHOW wal_segment_size").await, "64MB");
