@@ -153,3 +153,30 @@ impl PgDatabase {
         self.settings.state_dir.join("acknowledged.json")
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_domain::fixture::standby_duty;
+
+    use super::*;
+
+    #[test]
+    fn unknown_acknowledgments_count_as_lost() {
+        let is_lost = |bytes: &[u8]| shows_lost_commits(bytes, &standby_duty(1), SystemId(7), None);
+        let file = |system_id: Option<u64>, epoch| {
+            let acknowledged = DurableLsn { epoch: Epoch(epoch), lsn: Lsn(500) };
+            let system_id = system_id.map(SystemId);
+            serde_json::to_vec(&AcknowledgedFile {
+                system_id,
+                acknowledged,
+                is_asynchronous: false,
+            })
+            .unwrap()
+        };
+        assert!(!is_lost(&file(Some(7), 1)));
+        assert!(is_lost(&file(Some(7), 1)[..20]));
+        assert!(is_lost(&file(Some(7), 2)));
+        assert!(is_lost(&file(None, 2)));
+        assert!(!is_lost(&file(Some(8), 2)));
+    }
+}
