@@ -13,7 +13,8 @@ use super::{Error, pg_class};
 use crate::files;
 use crate::tools::controldata::ControlData;
 use crate::upgrade::relation_file;
-use crate::wal::{PAGE_BYTES, Segment, timeline_history};
+use crate::wal::layout::PAGE_BYTES;
+use crate::wal::{Segment, timeline_history};
 
 const DIRECTORIES: [&str; 20] = [
     "base",
