@@ -137,8 +137,8 @@ pub(super) struct EpochMemory {
     pub restored: Option<RestoredData>,
     /// The member's progress in a major version upgrade.
     pub upgrade: Option<UpgradeProgress>,
-    /// Whether the data from before an upgrade was last found on disk, and when.
-    pub old_data_found: Option<(bool, BootTime)>,
+    /// Whether the data from before an upgrade was last found on disk.
+    pub old_data_found: bool,
     /// ID of the failover operation in which the operator accepted data loss, and when the agent
     /// learned of it.
     pub accepted_loss: Option<(u64, BootTime)>,

@@ -406,10 +406,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
                 true => inner.record.known_members.clone(),
                 false => Vec::new(),
             },
-            old_data: inner
-                .record
-                .old_data
-                .filter(|_| matches!(inner.epoch_memory.old_data_found, Some((true, _)))),
+            old_data: inner.record.old_data.filter(|_| inner.epoch_memory.old_data_found),
             about: NodeInfo {
                 hanode: quorate_types::version::get().to_owned(),
                 postgresql: self.database.version(),

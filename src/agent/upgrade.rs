@@ -1,6 +1,8 @@
 //! Upgrade task: the parts of a major version upgrade that run beside a live PostgreSQL. These are
 //! the check, the update of statistics and extensions, and the removal of unneeded files.
 
+mod old_data;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +35,11 @@ enum Job {
 }
 
 pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberContext<D, C>>) {
+    let watch = Box::pin(old_data::watch::<RT, D, C>(&shared)) as runtime::Boxed<'_, ()>;
+    runtime::first_of(vec![watch, Box::pin(run_jobs::<RT, D, C>(shared.clone()))]).await;
+}
+
+async fn run_jobs<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberContext<D, C>>) {
     // The retention that the files on disk are known to match.
     let mut cleaned = None;
     loop {

@@ -168,7 +168,7 @@ fn apply_to_cluster(
         }
         Change::FinishTimingChange { revision } => Ok(timing::finish_change(state, at, *revision)),
         Change::Adopt(adoption) => adopt::begin_adoption(state, at, adoption),
-        Change::Upgrade(change) => upgrade::change(state, at, change),
+        Change::Upgrade(change) => upgrade::change(state, level, at, change),
         Change::Membership(change) => members::change(state, at, change),
         Change::StartSwitchover { .. }
         | Change::StartFailover { .. }
@@ -482,6 +482,22 @@ fn abandon_bootstrap(
     Ok(APPLIED)
 }
 
+/// Returns the closed tenure of an epoch in which `member` got its data without being primary.
+fn initial_tenure(epoch: Epoch, member: &MemberName, at: WallMillis) -> Tenure {
+    Tenure {
+        epoch,
+        member: member.clone(),
+        guard: GuardId::from_bytes([0; 16]),
+        stage: TenureStage::Promoted,
+        closed: Some(EpochClosure { reason: CloseReason::Initial, at }),
+        stopped: true,
+        failsafe: false,
+        failsafe_rule: FailsafeRule::AllPeers,
+        peers: BTreeSet::new(),
+        waived: false,
+    }
+}
+
 fn finish_bootstrap(
     state: &mut ClusterState,
     at: WallMillis,
@@ -516,18 +532,7 @@ fn finish_bootstrap(
     // only that member can be granted the next epoch.
     let root = SyncConfig::asynchronous(base, state.next_sync);
     push_sync(state, root);
-    state.tenure = Some(Tenure {
-        epoch: base,
-        member: member.clone(),
-        guard: GuardId::from_bytes([0; 16]),
-        stage: TenureStage::Promoted,
-        closed: Some(EpochClosure { reason: CloseReason::Initial, at }),
-        stopped: true,
-        failsafe: false,
-        failsafe_rule: FailsafeRule::AllPeers,
-        peers: BTreeSet::new(),
-        waived: false,
-    });
+    state.tenure = Some(initial_tenure(base, member, at));
     let (member, system_id) = (member.clone(), *system_id);
     let kind = match adopted {
         true => EventKind::Adopted { member, system_id, epoch: *epoch },

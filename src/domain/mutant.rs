@@ -246,6 +246,10 @@ pub enum Mutant {
     InexactIsLinked,
     /// Injected fault: an upgrade is committed before the primary and enough standbys are linked.
     UpgradeCommitsEarly,
+    /// Injected fault: an upgrade is committed while only the primary's node has the package.
+    UpgradeCommitsAlone,
+    /// Injected fault: a member upgrades the old data that it has offered to a reversal.
+    HeldDataIsUpgraded,
     /// Injected fault: data with a former system identifier is sealed and counts in quorums.
     OldDataCounts,
     /// Injected fault: a member installs its new data before the upgrade is committed.

@@ -133,7 +133,7 @@ async fn upgraded_leader() -> FakeServer {
         });
     });
     edit_report(&server.fake, "c", |report| {
-        report.old_data = Some(OldData { operation: 1, shares_files: false });
+        report.old_data = Some(OldData::new(1, false));
     });
     server
 }

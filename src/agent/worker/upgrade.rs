@@ -22,9 +22,6 @@ use crate::driver::{Database, Error};
 /// Timeout for converting, fetching or linking. Before the commit, the Raft leader aborts the
 /// upgrade at its own limit.
 const UPGRADE_STEP_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
-/// Interval and timeout of the check that the data from before an upgrade still exists.
-const OLD_DATA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const OLD_DATA_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Performs this member's next step in an upgrade. It takes priority over every other action.
@@ -36,7 +33,6 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if self.drain_after_abort(state, desired).await {
             return Some(StepDelay::None);
         }
-        self.verify_old_data(state).await;
         let progress = self.shared.lock().epoch_memory.upgrade.clone();
         let (name, local) = (&self.shared.member.name, self.shared.local());
         let task = upgrade_task(state, name, desired, &local, progress.as_ref())?;
@@ -50,6 +46,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 let ready = self.link(operation, to, &package, keep_back, state).await;
                 self.report_step(operation, ready.map(MemberStep::Ready))
             }
+            UpgradeTask::Hold { old, package } => self.hold_old_data(old, &package).await,
             UpgradeTask::Swap(swap) => self.swap(swap).await,
             UpgradeTask::Seal { promise } => self.seal(promise, state).await,
             UpgradeTask::Discard => self.discard_former_data().await,
@@ -66,28 +63,6 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             UpgradeTask::StayStopped => self.stop_server().await,
         };
         Some(self.handle_outcome(outcome))
-    }
-
-    /// Checks periodically that the recorded old data exists. A reversal to data that the operator
-    /// has deleted would leave the cluster without any.
-    async fn verify_old_data(&self, state: &ClusterState) {
-        let now = self.shared.clock.now();
-        let (old, last) = {
-            let inner = self.shared.lock();
-            (inner.record.old_data, inner.epoch_memory.old_data_found)
-        };
-        let Some((old, upgrade)) = old.zip(state.upgrade_in_effect()) else { return };
-        if last.is_some_and(|(_, at)| now.since(at) < OLD_DATA_CHECK_INTERVAL) {
-            return;
-        }
-        let system_id = upgrade.package.checkpoint.system_id;
-        let work = self.shared.database.has_old_data(old.operation, system_id);
-        let found = RT::timeout(OLD_DATA_CHECK_TIMEOUT, work).await;
-        let found = matches!(found, Ok(Ok(true)));
-        self.shared.update_if(|inner| {
-            let before = inner.epoch_memory.old_data_found.replace((found, now));
-            before.is_none_or(|(was_found, _)| was_found != found).then_some(())
-        });
     }
 
     /// Reports the result of a step to the leader, unless the step was interrupted.
@@ -113,7 +88,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let cluster = self.shared.member.cluster.clone();
         let is_wanted = move |state: &ClusterState| {
             state.pending_upgrade().is_some_and(|(op, _)| op.id == operation)
-                || state.upgrade_in_effect().is_some_and(|upgrade| upgrade.operation == operation)
+                || state.upgrade_in_effect().is_some_and(|upgrade| {
+                    upgrade.operation == operation && state.pending_revert().is_none()
+                })
         };
         let interrupted = async move {
             loop {
@@ -161,16 +138,15 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             // Fetch nothing for data that cannot use it.
             self.exact_checkpoint(package).await?;
         }
-        if !keep_back {
-            // The last primary is the likeliest to have the package.
-            let holder = state.tenure.as_ref().map(|tenure| &tenure.member);
-            let mut others: Vec<_> = state.members.iter().filter(|(m, _)| **m != member).collect();
-            others.sort_by_key(|(name, _)| Some(*name) != holder);
-            let sources: Vec<String> =
-                others.iter().filter_map(|(_, other)| other.agent_address.clone()).collect();
-            let work = database.fetch_package(operation, to, package, &sources);
-            self.while_upgrading(operation, "fetching the converted catalogs", work).await?;
-        }
+        // A kept-back member fetches the package too, because it may be the only standby. The last
+        // primary is the likeliest to have it.
+        let holder = state.tenure.as_ref().map(|tenure| &tenure.member);
+        let mut others: Vec<_> = state.members.iter().filter(|(m, _)| **m != member).collect();
+        others.sort_by_key(|(name, _)| Some(*name) != holder);
+        let sources: Vec<String> =
+            others.iter().filter_map(|(_, other)| other.agent_address.clone()).collect();
+        let work = database.fetch_package(operation, to, package, &sources);
+        self.while_upgrading(operation, "fetching the converted catalogs", work).await?;
         // A standby serves reads up to here.
         if !is_down {
             self.drain_before_link(package.epoch(), started).await;
@@ -178,7 +154,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.stop_server().await?;
         let checkpoint = self.exact_checkpoint(package).await?;
         let shares_files = if keep_back {
-            let old = OldData { operation, shares_files: false };
+            let old = OldData::new(operation, false);
             self.update_record(|r| r.old_data = Some(old)).await?;
             false
         } else {
@@ -187,6 +163,14 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         };
         info!(%member, operation, keep_back, shares_files, "ready for the upgrade");
         Ok(Readiness { member, checkpoint, digest: package.digest.clone(), shares_files })
+    }
+
+    async fn hold_old_data(&mut self, old: OldData, package: &Package) -> Result<(), Error> {
+        self.stop_server().await?;
+        self.exact_checkpoint(package).await?;
+        self.update_record(|r| r.old_data = Some(old)).await?;
+        self.shared.wake_reporter.notify_one();
+        Ok(())
     }
 
     async fn exact_checkpoint(

@@ -1,6 +1,7 @@
 //! Converts the state of major version upgrades to protobuf.
 
 use quorate_domain::plan::way_back_members;
+use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::live_status::LiveStatus;
 use quorate_domain::state::upgrade::{Assessment, UpgradeEvent, UpgradeStage};
 use quorate_domain::state::{ClusterState, OperationKind};
@@ -70,6 +71,7 @@ pub fn last_upgrade(state: &ClusterState, live: Option<LiveStatus<'_>>) -> Optio
         reverted: upgrade.reverted_after.is_some(),
         way_back: names(way_back.iter().flatten()),
         late_members,
+        reuses_backups: live.is_some_and(|live| live.observations.level >= FeatureLevel::FOURTH),
         old_data_members: names(live.iter().flat_map(LiveStatus::old_data_members)),
     })
 }

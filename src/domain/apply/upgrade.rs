@@ -1,35 +1,36 @@
 //! Applies the steps of a major version upgrade and of its reversal. See [`crate::state::upgrade`].
 
-use std::collections::BTreeSet;
-
-use quorate_types::{Epoch, GuardId, MemberName, SystemId, WallMillis};
+use quorate_types::{Epoch, MemberName, SystemId, WallMillis};
 
 use super::operation::{OperationRequest, begin_operation, expect_active, expect_deadline, finish};
 use super::verify::expect_verified;
 use super::{
     APPLIED, bounded, close_epoch, expect_closed, expect_epoch, expect_member, expect_no_operation,
-    expect_not_paused, expect_promotable, push_sync, record_event,
+    expect_not_paused, expect_promotable, initial_tenure, push_sync, record_event,
 };
 use crate::mutant::{self, Mutant};
-use crate::protocol::failsafe::FailsafeRule;
 use crate::protocol::sync_config::SyncConfig;
 use crate::state::command::{CommandReply, Rejection};
 use crate::state::event::EventKind;
+use crate::state::feature_level::FeatureLevel;
 use crate::state::upgrade::{
     Assessment, CommittedUpgrade, FINDINGS_MAX, FORMER_SYSTEM_IDS_MAX, PAUSE_LIMIT_MS_DEFAULT,
     Package, Readiness, Revert, Upgrade, UpgradeChange, UpgradeEvent, UpgradeRefusal,
     UpgradeRequest, UpgradeStage,
 };
-use crate::state::{
-    CloseReason, ClusterState, EpochClosure, OperationKind, OperationOutcome, Tenure, TenureStage,
-};
+use crate::state::{CloseReason, ClusterState, OperationKind, OperationOutcome, TenureStage};
 
 /// Length of a SHA-256 digest in hexadecimal.
 const DIGEST_LEN: usize = 64;
 
 type Reply = Result<CommandReply, Rejection>;
 
-pub(super) fn change(state: &mut ClusterState, at: WallMillis, change: &UpgradeChange) -> Reply {
+pub(super) fn change(
+    state: &mut ClusterState,
+    level: FeatureLevel,
+    at: WallMillis,
+    change: &UpgradeChange,
+) -> Reply {
     match change {
         UpgradeChange::Start { expect_epoch, request, from, rehearser, by } => {
             let primary = check_upgrade_start(state, *expect_epoch, request, *from)?.clone();
@@ -49,7 +50,7 @@ pub(super) fn change(state: &mut ClusterState, at: WallMillis, change: &UpgradeC
         UpgradeChange::Package { operation, package } => {
             record_package(state, at, *operation, package)
         }
-        UpgradeChange::Commit { operation, ready } => commit(state, at, *operation, ready),
+        UpgradeChange::Commit { operation, ready } => commit(state, level, at, *operation, ready),
         UpgradeChange::Finalize { operation, remarks } => finalize(state, at, *operation, remarks),
         UpgradeChange::Finish { by } => release_old_data(state, at, by),
         UpgradeChange::StartRevert { expect_epoch, by } => {
@@ -199,6 +200,7 @@ fn record_package(state: &mut ClusterState, at: WallMillis, id: u64, package: &P
 /// Checks that `ready` are exact members, and enough of them for the commit.
 pub(crate) fn check_ready(
     state: &ClusterState,
+    level: FeatureLevel,
     upgrade: &Upgrade,
     package: &Package,
     ready: &[Readiness],
@@ -223,6 +225,9 @@ pub(crate) fn check_ready(
     let standbys = state.upgrade_standbys(&upgrade.primary, &upgrade.request);
     match standbys.filter(|member| has(member)).count() as u32 {
         have if have < need => Err(UpgradeRefusal::TooFewStandbys { need, have }.into()),
+        _ if level >= FeatureLevel::FOURTH && !state.has_second_package(&upgrade.primary, has) => {
+            Err(bad_step("no other node has the converted catalogs"))
+        }
         _ => Ok(()),
     }
 }
@@ -235,7 +240,13 @@ fn switch_system(state: &mut ClusterState, system_id: SystemId) {
     (state.catch_up, state.primary_end) = (None, None);
 }
 
-fn commit(state: &mut ClusterState, at: WallMillis, id: u64, ready: &[Readiness]) -> Reply {
+fn commit(
+    state: &mut ClusterState,
+    level: FeatureLevel,
+    at: WallMillis,
+    id: u64,
+    ready: &[Readiness],
+) -> Reply {
     let upgrade = expect_pending(state, id)?.clone();
     let UpgradeStage::Linking(package) = &upgrade.stage else {
         return Err(bad_step("its catalogs are not converted"));
@@ -245,25 +256,14 @@ fn commit(state: &mut ClusterState, at: WallMillis, id: u64, ready: &[Readiness]
         let (expected, actual) = (upgrade.spec_revision, state.spec_revision);
         return Err(Rejection::StaleRevision { expected, actual });
     }
-    check_ready(state, &upgrade, package, ready)?;
+    check_ready(state, level, &upgrade, package, ready)?;
     let epoch = package.epoch();
     switch_system(state, package.system_id);
     state.epoch = epoch;
     state.lineage = state.lineage.with(epoch, package.start);
     // The synchronous configurations stay. Any linked member covers them, because it has a WAL
     // record of a later epoch.
-    state.tenure = Some(Tenure {
-        epoch,
-        member: upgrade.primary.clone(),
-        guard: GuardId::from_bytes([0; 16]),
-        stage: TenureStage::Promoted,
-        closed: Some(EpochClosure { reason: CloseReason::Initial, at }),
-        stopped: true,
-        failsafe: false,
-        failsafe_rule: FailsafeRule::AllPeers,
-        peers: BTreeSet::new(),
-        waived: false,
-    });
+    state.tenure = Some(initial_tenure(epoch, &upgrade.primary, at));
     let (from, to) = (upgrade.from, upgrade.request.to);
     state.upgrade = Some(CommittedUpgrade {
         operation: id,

@@ -49,17 +49,41 @@ pub struct OldData {
     pub operation: u64,
     /// Whether its files are hard links of the new data's, so that any write destroys it.
     pub shares_files: bool,
+    /// For data that is still in place: ID of the reversal during which the member leaves it there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub held_for: Option<u64>,
 }
 
 impl OldData {
+    pub fn new(operation: u64, shares_files: bool) -> Self {
+        Self { operation, shares_files, held_for: None }
+    }
+
+    /// Describes data that is held in place. It may be hard-linked once `reversal` is aborted.
+    pub fn held(operation: u64, reversal: u64) -> Self {
+        Self { operation, shares_files: true, held_for: Some(reversal) }
+    }
+
+    /// Checks whether the reversal for which the data is held may be running.
+    fn is_held(&self, state: &ClusterState) -> bool {
+        self.held_for.is_some_and(|id| {
+            id >= state.next_operation || state.pending_revert().is_some_and(|op| op.id == id)
+        })
+    }
+
     /// Checks whether the cluster's last upgrade can be reverted to this data.
     pub fn is_way_back(&self, state: &ClusterState) -> bool {
         let Some(upgrade) = &state.upgrade else { return false };
         // Nothing writes to the new data before an epoch is granted to it.
         let is_unwritten = upgrade.reverted_after.unwrap_or(state.epoch) == upgrade.package.epoch();
+        let is_in_place =
+            self.is_held(state) || self.held_for.and(upgrade.reverted_after).is_some();
         upgrade.operation == self.operation
             && !upgrade.finished
-            && (!self.shares_files || is_unwritten || mutant::without(Mutant::LinkedDataIsWayBack))
+            && (!self.shares_files
+                || is_unwritten
+                || is_in_place
+                || mutant::without(Mutant::LinkedDataIsWayBack))
     }
 }
 
@@ -71,6 +95,8 @@ pub enum UpgradeTask {
     /// Stop PostgreSQL and check that the data is exact. Then build the new data directory beside
     /// it, unless the member is kept back.
     Link { operation: u64, to: u32, package: Package, keep_back: bool },
+    /// Stop PostgreSQL, check that the data is exact, and record it as `old`.
+    Hold { old: OldData, package: Package },
     /// Stop PostgreSQL and exchange the data directory.
     Swap(DataSwap),
     /// Stop streaming, and replay the remaining WAL of the old version.
@@ -148,7 +174,8 @@ pub fn upgrade_task(
         });
         let linking =
             upgrade.and_then(|u| after_commit(u, member, desired, local, step(u.operation)));
-        return linking.or_else(|| replace_former_data(desired, local));
+        let holding = upgrade.and_then(|u| hold_for_reversal(state, u, record, linking.as_ref()));
+        return holding.or(linking).or_else(|| replace_former_data(desired, local));
     }
     let (op, upgrade) = state.pending_upgrade().filter(|_| state.primary_stopped_for_upgrade())?;
     if !record.has_intact(system_id) || Some(system_id) != state.system_id {
@@ -223,6 +250,22 @@ fn after_commit(
     }
 }
 
+/// Returns the step that replaces `next` during a reversal, which may need the data that is still in
+/// place. The member that has the package may be lost.
+fn hold_for_reversal(
+    state: &ClusterState,
+    upgrade: &CommittedUpgrade,
+    record: &MemberRecord,
+    next: Option<&UpgradeTask>,
+) -> Option<UpgradeTask> {
+    if record.old_data.is_some_and(|old| old.is_held(state)) {
+        return (!mutant::without(Mutant::HeldDataIsUpgraded)).then_some(UpgradeTask::StayStopped);
+    }
+    let old = OldData::held(upgrade.operation, state.pending_revert()?.id);
+    matches!(next?, UpgradeTask::Link { .. } | UpgradeTask::Swap(_))
+        .then(|| UpgradeTask::Hold { old, package: upgrade.package.clone() })
+}
+
 /// Returns the next step for data with a former system identifier that cannot be linked. It is kept
 /// until there is a primary to clone, because the upgrade may still be reverted.
 fn replace_former_data(desired: &DesiredState, local: &LocalState) -> Option<UpgradeTask> {
@@ -292,7 +335,7 @@ impl MemberRecord {
         self.parts.clear();
         match swap.direction {
             SwapDirection::Forward { shares_files } => {
-                self.old_data = Some(OldData { operation: swap.operation, shares_files });
+                self.old_data = Some(OldData::new(swap.operation, shares_files));
             }
             SwapDirection::Back => (self.old_data, self.reached) = (None, None),
         }

@@ -151,17 +151,24 @@ impl PlanPass<'_> {
             _ => None,
         };
         let ready: Vec<Readiness> = self.state.members.keys().filter_map(readiness).collect();
-        if check_ready(self.state, upgrade, package, &ready).is_ok() {
+        // Every feature level accepts what the newest does.
+        if check_ready(self.state, FeatureLevel::KNOWN, upgrade, package, &ready).is_ok() {
             return Ok(Some(Change::Upgrade(UpgradeChange::Commit { operation: op.id, ready })));
         }
-        let standbys = || self.state.upgrade_standbys(&upgrade.primary, &upgrade.request);
-        let failures: Vec<String> =
-            standbys().filter_map(|member| self.upgrade_failure(op, member)).collect();
-        let need = self.state.upgrade_quorum(&upgrade.primary, &upgrade.request) as usize;
-        match standbys().count() - failures.len() < need {
-            true => Err(format!("too few standbys can be linked ({})", failures.join("; "))),
-            false => Ok(None),
+        let (state, primary) = (self.state, &upgrade.primary);
+        let failure = |member: &MemberName| self.upgrade_failure(op, member);
+        let may_link = |member: &MemberName| {
+            failure(member).is_none()
+                && state.members.get(member).is_some_and(|member| member.tags.delay_ms == 0)
+        };
+        let left = state.upgrade_standbys(primary, &upgrade.request).filter(|m| may_link(m));
+        if left.count() >= state.upgrade_quorum(primary, &upgrade.request) as usize
+            && state.has_second_package(primary, may_link)
+        {
+            return Ok(None);
         }
+        let failures: Vec<String> = state.members.keys().filter_map(failure).collect();
+        Err(format!("too few standbys can be linked ({})", failures.join("; ")))
     }
 
     /// Has a standby that missed the end of the WAL fetch it from another, which spares it a
@@ -184,7 +191,12 @@ impl PlanPass<'_> {
     }
 
     fn plan_revert(&self, op: &Operation, findings: &mut Vec<Finding>) -> Option<Change> {
-        if let Some(holder) = way_back_members(self.state, self.observed, self.now).pop() {
+        let is_proven = |member: &MemberName| {
+            let old = self.fresh_report(member).and_then(|observed| observed.report.old_data);
+            old.is_some_and(|old| old.is_way_back(self.state))
+        };
+        let members = way_back_members(self.state, self.observed, self.now);
+        if let Some(holder) = members.into_iter().rfind(is_proven) {
             findings.push(self.upgrade_finding(op, &holder));
             return Some(Change::Upgrade(UpgradeChange::CommitRevert { operation: op.id, holder }));
         }
@@ -208,14 +220,23 @@ impl PlanPass<'_> {
 }
 
 /// Returns the reporting, promotable members to whose old data the last upgrade can be reverted.
+/// Without a primary, that includes data that is still in place. The reversal verifies it first.
 pub fn way_back_members(
     state: &ClusterState,
     observed: &Observations,
     now: BootTime,
 ) -> Vec<MemberName> {
+    let stranded =
+        state.upgrade_in_effect().filter(|u| !u.finished && state.active_primary().is_none());
     let has_old_data = |name: &MemberName| {
-        let old = fresh_report(observed, name, now).and_then(|o| o.report.old_data);
-        old.is_some_and(|old| old.is_way_back(state))
+        let Some(report) = fresh_report(observed, name, now).map(|o| &o.report) else {
+            return false;
+        };
+        let is_in_place = stranded.is_some_and(|upgrade| {
+            report.former_system_id(state) == Some(upgrade.package.checkpoint.system_id)
+        });
+        let was_behind = state.upgrade_check.as_ref().is_some_and(|c| c.recloned.contains(name));
+        report.old_data.is_some_and(|old| old.is_way_back(state)) || (is_in_place && !was_behind)
     };
     let promotable = state.members.iter().filter(|(_, member)| member.is_promotable());
     promotable.map(|(name, _)| name).filter(|name| has_old_data(name)).cloned().collect()

@@ -12,6 +12,7 @@
 use quorate_types::{Epoch, Lsn, MemberName, SystemId, WallMillis};
 use serde::{Deserialize, Serialize};
 
+use crate::mutant::{self, Mutant};
 use crate::rule::Rule;
 use crate::state::{ClusterState, Operation, OperationKind, SynchronousMode};
 
@@ -192,8 +193,8 @@ pub enum MemberStep {
     Checked(MemberCheck),
     /// The old primary has stored the package durably.
     Converted(Package),
-    /// The member is stopped and exact. Its new data directory is complete and synced, unless it is
-    /// kept back.
+    /// The member is stopped and exact, and has the package. Its new data directory is complete and
+    /// synced, unless it is kept back.
     Ready(Readiness),
     /// The member cannot convert or link.
     Failed {
@@ -377,12 +378,26 @@ impl ClusterState {
         })
     }
 
+    /// Checks that the package would survive the loss of the node of `primary`, if the members that
+    /// `has_package` accepts have it. With all members on one node, none could be stranded.
+    pub fn has_second_package(
+        &self,
+        primary: &MemberName,
+        has_package: impl Fn(&MemberName) -> bool,
+    ) -> bool {
+        let node = self.members.get(primary).map(|member| &member.node);
+        let mut others = self.members.iter().filter(|(_, m)| Some(&m.node) != node).peekable();
+        others.peek().is_none()
+            || others.any(|(name, _)| has_package(name))
+            || mutant::without(Mutant::UpgradeCommitsAlone)
+    }
+
     /// Returns how many of [`Self::upgrade_standbys`] must be linked before the commit, so that the
     /// new primary can accept writes without waiting for a re-clone.
     pub fn upgrade_quorum(&self, primary: &MemberName, request: &UpgradeRequest) -> u32 {
         let possible = self.upgrade_standbys(primary, request).count() as u32;
         if self.spec.synchronous == SynchronousMode::Async || self.members.len() == 1 {
-            // Otherwise only the primary's host might have the package.
+            // A failover is then possible as soon as writes resume.
             return possible.min(1);
         }
         self.current_sync().map_or(0, |sync| sync.w).min(possible).max(self.spec.write_quorum_min)

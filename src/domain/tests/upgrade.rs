@@ -1,5 +1,6 @@
 //! Major version upgrades, from the check to the first write and back.
 
+mod lost_host;
 mod status;
 
 use quorate_types::{Epoch, Lsn, SystemId};
@@ -323,7 +324,7 @@ fn a_late_member_is_linked_only_if_it_is_exact_and_trusted() {
 
 #[test]
 fn hard_linked_data_is_a_way_back_only_until_the_first_grant() {
-    let linked = OldData { operation: ID, shares_files: true };
+    let linked = OldData::new(ID, true);
     let (mut bench, mut leader) = linking(None);
     bench.ok(commit("a b c"));
     leader.receive("b", MemberReport { old_data: Some(linked), ..standby("b", 3, 1100) });
@@ -339,7 +340,7 @@ fn hard_linked_data_is_a_way_back_only_until_the_first_grant() {
 
 #[test]
 fn a_reversal_promotes_only_a_member_with_all_of_the_old_data() {
-    let kept = OldData { operation: ID, shares_files: false };
+    let kept = OldData::new(ID, false);
     let (mut bench, mut leader) = upgraded(Some("c"));
     let mut local = stopped(SYSTEM);
     local.record.old_data = Some(kept);

@@ -47,6 +47,8 @@ struct Bounds {
     clones: [bool; 3],
     /// Whether the last member is kept back.
     keep_back: bool,
+    /// Whether replication is asynchronous, and no standby may acknowledge commits.
+    nosync: bool,
     /// Number of machine crashes.
     crashes: u8,
     /// Whether an operator may finish or revert the upgrade.
@@ -57,6 +59,7 @@ const EXACT: Bounds = Bounds {
     wal_ends: [WAL_END; 3],
     clones: [false; 3],
     keep_back: false,
+    nosync: false,
     crashes: 0,
     has_operator: true,
 };
@@ -64,6 +67,7 @@ const EXACT: Bounds = Bounds {
 const INEXACT: Bounds = Bounds { wal_ends: [WAL_END, WAL_END, Lsn(200)], ..EXACT };
 const CLONES: Bounds = Bounds { clones: [false, true, false], ..INEXACT };
 const KEEP_BACK: Bounds = Bounds { keep_back: true, ..EXACT };
+const NOSYNC: Bounds = Bounds { nosync: true, has_operator: false, ..INEXACT };
 /// No standby has the shutdown checkpoint, so the upgrade must be aborted.
 const NONE_EXACT: Bounds = Bounds { wal_ends: [WAL_END, COMMIT_END, Lsn(200)], ..EXACT };
 
@@ -78,6 +82,9 @@ pub fn run(scale: Scale) -> Vec<ExplorationResult> {
         ("upgrade-none-exact", None, Bounds { crashes: crashes + 1, ..NONE_EXACT }),
         ("upgrade-clones", None, Bounds { crashes, ..CLONES }),
         ("upgrade-keep-back", None, Bounds { crashes, ..KEEP_BACK }),
+        ("upgrade-nosync", None, NOSYNC),
+        ("upgrade-without-second-node", Some(Mutant::UpgradeCommitsAlone), NOSYNC),
+        ("upgrade-without-held-data", Some(Mutant::HeldDataIsUpgraded), INEXACT),
         ("upgrade-without-exactness", Some(Mutant::InexactIsLinked), INEXACT),
         ("upgrade-without-ready-members", Some(Mutant::UpgradeCommitsEarly), INEXACT),
         ("upgrade-without-system-identifier", Some(Mutant::OldDataCounts), CLONES),

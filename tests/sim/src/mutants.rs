@@ -865,6 +865,8 @@ pub const DETECTED_ELSEWHERE: &[(Mutant, &str)] = &[
     (Mutant::ReplacedCounts, MODEL),
     (Mutant::RewindAtOnce, MODEL),
     (Mutant::UpgradeCommitsEarly, MODEL),
+    (Mutant::UpgradeCommitsAlone, MODEL),
+    (Mutant::HeldDataIsUpgraded, MODEL),
     (Mutant::LateReplyConfirms, "the Raft group test with slow replies"),
     (Mutant::BarrierShared, "the test of `raft::barrier`"),
     (Mutant::ChangedReportConfirmed, "the tests of `agent_rpc::reports`"),

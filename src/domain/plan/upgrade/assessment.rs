@@ -69,6 +69,10 @@ impl PlanPass<'_> {
             state.upgrade_standbys(primary, request).filter(|m| is_linkable(m)).count() as u32;
         if have < need {
             obstacles.push(UpgradeRefusal::TooFewStandbys { need, have }.to_string());
+        } else if !state.has_second_package(primary, is_linkable) {
+            let text = "no standby on another node is streaming without a delay, so only one host \
+                        would have the converted catalogs; start a standby, or remove its delay";
+            obstacles.push(text.to_owned());
         }
         if let Some(member) = request.keep_back.clone().filter(|member| !is_linkable(member)) {
             let why = "it is not streaming from the primary".to_owned();

@@ -97,7 +97,7 @@ fn a_member_on_the_old_version_is_not_reported_as_failed() {
 fn leftovers_are_reported_after_a_while() {
     let (bench, mut leader) = with_c_on_old_data(None);
     let mut cloned = running(standby("b", 4, 1100), NEW_SYSTEM, "18.1");
-    cloned.old_data = Some(OldData { operation: ID, shares_files: false });
+    cloned.old_data = Some(OldData::new(ID, false));
     leader.receive("b", cloned);
     let after = |hours: u64| messages(&examine(&bench, &leader, hours * 3600).1, "cluster.upgrade");
     assert_eq!(after(0), "");

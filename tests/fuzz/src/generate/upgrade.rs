@@ -135,7 +135,7 @@ pub fn progress(
 
 pub fn old_data(input: &mut FuzzInput<'_>, state: &ClusterState) -> Option<OldData> {
     let last = state.upgrade.as_ref()?.operation;
-    input.option(|i| OldData { operation: i.number(last), shares_files: i.flag() })
+    input.option(|i| OldData::new(i.number(last), i.flag()))
 }
 
 /// Generates an interrupted exchange of the data directory.

@@ -9,7 +9,9 @@ use quorate_domain::state::command::{Change, Grant, GrantBasis};
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::observation::SealedState;
 use quorate_domain::state::upgrade::{Assessment, UpgradeChange, UpgradeRequest};
-use quorate_domain::state::{CloseReason, ClusterSpec, OperationOutcome, Tags, invariants};
+use quorate_domain::state::{
+    CloseReason, ClusterSpec, OperationOutcome, SynchronousMode, Tags, invariants,
+};
 use quorate_domain::{ClusterState, Command, CommandReply, ControlState, RaftPosition, apply};
 use quorate_types::{ClusterName, Epoch, Lsn, MemberName, NodeName, WallMillis};
 
@@ -66,7 +68,7 @@ fn grant(state: &ClusterState, evidence: Vec<SealedState>) -> Option<Grant> {
     let is_standby = |other: &MemberName| *other != member && state.may_acknowledge(other, &member);
     let members: BTreeSet<MemberName> = (0..3).map(name).filter(is_standby).collect();
     let sync = SyncConfig {
-        w: 1,
+        w: u32::from(!members.is_empty()),
         members,
         ..SyncConfig::asynchronous(state.epoch.next(), state.next_sync)
     };
@@ -96,8 +98,11 @@ pub fn initial_state(bounds: &Bounds) -> ControlState {
         let text = format!("{change:?}");
         applied(&control, change).and_then(Result::ok).expect(&text)
     };
-    let mut control = ControlState { level: FeatureLevel::THIRD, ..ControlState::default() };
-    let spec = ClusterSpec::new((0..3).map(name).collect());
+    let mut control = ControlState { level: FeatureLevel::FOURTH, ..ControlState::default() };
+    let mut spec = ClusterSpec::new((0..3).map(name).collect());
+    if bounds.nosync {
+        spec.synchronous = SynchronousMode::Async;
+    }
     control = must(control, Change::CreateCluster { spec });
     for member in (0..3).map(name) {
         let registration = Change::RegisterMember {
@@ -105,7 +110,7 @@ pub fn initial_state(bounds: &Bounds) -> ControlState {
             address: format!("{member}:5432"),
             agent_address: None,
             priority: 0,
-            tags: Tags::default(),
+            tags: Tags { nosync: bounds.nosync, ..Tags::default() },
             system_id: None,
             member,
         };

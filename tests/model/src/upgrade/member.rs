@@ -145,7 +145,8 @@ impl Member {
             Some(task) => self.perform(task),
             None => self.reconcile(state, &desired),
         };
-        self.reports.old_data = self.record.old_data.or(self.reports.old_data);
+        let held = self.reports.old_data.filter(|old| old.held_for.is_some());
+        self.reports.old_data = held.or(self.record.old_data).or(self.reports.old_data);
         let is_running = self.process != ProcessState::Down;
         match &self.data {
             Some(dir) if dir.is_corrupt && is_running => Err("corrupt data never runs"),
@@ -177,6 +178,12 @@ impl Member {
                 self.report(operation, ready.map(MemberStep::Ready));
                 "links"
             }
+            UpgradeTask::Hold { old, package } => {
+                if is_exact(self.data.as_ref().and_then(Directory::stop_checkpoint), &package) {
+                    self.record.old_data = Some(old);
+                }
+                "holds its old data"
+            }
             UpgradeTask::Swap(swap) => self.swap(swap),
             UpgradeTask::Discard => {
                 self.record.discard_former_data();
@@ -205,7 +212,7 @@ impl Member {
         let old = self.data.as_ref()?;
         let checkpoint = old.stop_checkpoint().filter(|found| is_exact(Some(*found), package))?;
         if keep_back {
-            self.record.old_data = Some(OldData { operation, shares_files: false });
+            self.record.old_data = Some(OldData::new(operation, false));
         } else {
             self.staged = Some(Directory {
                 system_id: package.system_id,
