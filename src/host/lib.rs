@@ -7,6 +7,7 @@ pub mod atomic_file;
 pub mod boot_runtime;
 pub mod clock;
 pub mod disk;
+pub mod fs;
 pub mod mounts;
 pub mod priority;
 pub mod resolver;
