@@ -19,6 +19,7 @@ pub mod test_restore;
 use std::sync::Arc;
 
 use quorate_config::Config;
+use quorate_host::fs;
 
 use crate::member::node_config::{
     Error, backup_policy, endpoints, members, open_repositories, read_key_file,
@@ -38,14 +39,14 @@ const OOM_SCORE: &str = "500";
 pub async fn run(config: &Config) -> Result<(), Error> {
     let file = || config.file.display().to_string();
     let backup = config.backup.as_ref().ok_or_else(|| Error::NoBackup { file: file() })?;
-    if let Err(error) = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE) {
+    if let Err(error) = fs::write("/proc/self/oom_score_adj", OOM_SCORE) {
         tracing::debug!(%error, "could not raise the OOM score of the backup process");
     }
     crate::tune_allocator();
     for member in &config.members {
         match CommandJob::from_config(member, config, backup) {
             Some(order) => drop(tokio::spawn(command::run_scheduler(order))),
-            None => drop(std::fs::remove_file(config.command_status_path(member))),
+            None => drop(fs::remove_file(config.command_status_path(member))),
         }
     }
     let mut schedulers = signals::BackupSchedulers::default();
@@ -93,7 +94,7 @@ pub async fn run(config: &Config) -> Result<(), Error> {
     } else {
         for member in &config.members {
             // Stop retaining WAL for repositories that are no longer configured.
-            drop(std::fs::remove_file(config.backup_status_path(member)));
+            drop(fs::remove_file(config.backup_status_path(member)));
             test_restore::remove_leftovers(member).await;
         }
     }

@@ -10,6 +10,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser, Subcommand};
 use quorate_cli::manual::{self, ManualArgs};
 use quorate_config::{Config, JoinOptions, LogFormat, ProxyHostConfig};
+use quorate_host::fs;
 use quorate_host::priority;
 use quorate_host::workers::WorkerPool;
 use quorate_node::{container, stop, telemetry};
@@ -274,7 +275,7 @@ fn join(
         None => config.with_file_name("secret"),
     };
     let sections = match with {
-        Some(with) => std::fs::read_to_string(&with)
+        Some(with) => fs::read_own_to_string(&with)
             .map_err(|e| anyhow::anyhow!("could not read {}: {e}", with.display()))?,
         None => String::new(),
     };

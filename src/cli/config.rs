@@ -16,6 +16,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use quorate_domain::spec::display_name;
+use quorate_host::fs;
 use quorate_pb::v1;
 use toml::Table;
 
@@ -421,9 +422,8 @@ fn edit(text: &str) -> Result<String, Failure> {
     let dir = std::env::temp_dir();
     let path = dir.join(format!("hactl-{}-{}.toml", std::process::id(), unique_suffix()));
     let mut file = {
-        use std::os::unix::fs::OpenOptionsExt;
         // Use mode 0600, because hba rules can contain a password.
-        std::fs::File::options().write(true).create_new(true).mode(0o600).open(&path)?
+        fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?
     };
     file.write_all(text.as_bytes())?;
     drop(file);
@@ -431,8 +431,8 @@ fn edit(text: &str) -> Result<String, Failure> {
     let mut command = std::process::Command::new("/bin/sh");
     command.arg("-c").arg("$HACTL_EDITOR \"$1\"").arg("sh").arg(&path);
     let result = command.env("HACTL_EDITOR", &editor).status();
-    let after = std::fs::read_to_string(&path);
-    std::fs::remove_file(&path)?;
+    let after = fs::read_own_to_string(&path);
+    fs::remove_file(&path)?;
     match result {
         Ok(status) if status.success() => Ok(after?),
         Ok(status) => {

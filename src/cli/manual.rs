@@ -2,12 +2,12 @@
 
 mod markdown;
 
-use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Command};
 use clap_complete::Shell;
+use quorate_host::fs;
 
 use crate::failure::{EXIT_CODES, Failure};
 

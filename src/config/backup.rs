@@ -5,6 +5,8 @@ pub mod repository;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_host::fs;
+
 use crate::backup::repository::RepositoryConfig;
 use crate::options::Spelling;
 use crate::parse::section::Section;
@@ -80,7 +82,7 @@ impl RestoreHostConfig {
     /// As [`crate::Config::load`].
     pub fn load(path: &Path) -> Result<Option<Self>, Error> {
         let read_error = |source| Error::Read { file: path.to_path_buf(), source };
-        let text = std::fs::read_to_string(path).map_err(read_error)?;
+        let text = fs::read_own_to_string(path).map_err(read_error)?;
         let table = crate::parse::read_table(&text, path)?;
         if !table.contains_key("backup") || table.contains_key("node") {
             return Ok(None);

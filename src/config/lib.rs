@@ -70,6 +70,7 @@ pub use quorate_domain::spec::{
     former_reason, former_value, is_setting_name, managed_setting,
 };
 use quorate_domain::state::ClusterSpec;
+use quorate_host::fs;
 use quorate_types::{ClusterName, MemberName, NodeId, NodeName, Tags, ZoneName};
 
 /// Maximum length of a Unix socket path in bytes: `sun_path` has 108, including the terminating NUL
@@ -276,7 +277,7 @@ impl Config {
     /// [`Error::Read`], [`Error::Syntax`], or [`Error::Invalid`] with all problems at once.
     pub fn load(path: &Path) -> Result<Self, Error> {
         let read = |source| Error::Read { file: path.to_path_buf(), source };
-        let text = std::fs::read_to_string(path).map_err(read)?;
+        let text = fs::read_own_to_string(path).map_err(read)?;
         // Relative paths must not depend on later changes of the working directory.
         let file = std::path::absolute(path).map_err(read)?;
         Self::parse(&text, &file)

@@ -7,6 +7,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
+use quorate_host::fs;
 use quorate_host::secret_file;
 use quorate_types::{ClusterName, ZoneName};
 use toml::Value;
@@ -116,9 +117,9 @@ impl ProxyHostConfig {
     /// is refused.
     pub fn load(path: &Path) -> Result<Option<Self>, Error> {
         let read = |source| Error::Read { file: path.to_path_buf(), source };
-        let text = std::fs::read_to_string(path).map_err(read)?;
+        let text = fs::read_own_to_string(path).map_err(read)?;
         let found = Self::parse(&text, path)?;
-        let is_private = secret_file::is_private(path, &std::fs::metadata(path).map_err(read)?);
+        let is_private = secret_file::is_private(path, &fs::metadata(path).map_err(read)?);
         if found.as_ref().is_some_and(|host| host.key.is_some()) && !is_private {
             let hint = secret_file::hint(path);
             let problem = "the file contains an API token but has group or world access";

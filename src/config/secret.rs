@@ -6,12 +6,12 @@
 pub(crate) mod rotation;
 
 use std::fmt;
-use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use hmac::{Hmac, KeyInit, Mac};
+use quorate_host::fs;
 use quorate_host::secret_file;
 use quorate_types::{ClusterName, MemberName, hex};
 use sha2::Sha256;
@@ -188,8 +188,11 @@ pub fn read_private(path: &Path, key: &str) -> Result<String, ConfigProblem> {
         |problem: String, hint: &str| Err(ConfigProblem::new(key, path.display(), problem, hint));
     // A FIFO would block an ordinary open forever.
     let opened = {
-        use std::os::unix::fs::OpenOptionsExt;
-        File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_CLOEXEC).open(path)
+        fs::OpenOptions::new()
+            .own_file()
+            .read(true)
+            .custom_flags(libc::O_NONBLOCK | libc::O_CLOEXEC)
+            .open(path)
     };
     let file = match opened {
         Ok(file) => file,

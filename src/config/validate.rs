@@ -10,6 +10,7 @@ use std::net::{TcpListener, ToSocketAddrs};
 use std::path::Path;
 
 use quorate_domain::state::ClusterSpec;
+use quorate_host::fs;
 use quorate_types::ClusterName;
 
 use crate::secret::read_private;
@@ -342,7 +343,7 @@ pub fn absent_addresses(list: &str) -> Vec<String> {
 /// Checks the files of a certificate. `cert` and `key` are their option names, for messages.
 pub(super) fn check_tls_files(tls: &TlsFiles, [cert, key]: [&str; 2]) -> Vec<ConfigProblem> {
     let mut out: Vec<ConfigProblem> = read_private(&tls.key, key).err().into_iter().collect();
-    if let Err(error) = std::fs::File::open(&tls.cert) {
+    if let Err(error) = fs::open_own(&tls.cert) {
         let hint = "install the certificate at this path; hanode loads it without a restart";
         let problem = format!("could not open file: {error}");
         out.push(ConfigProblem::new(cert, tls.cert.display(), problem, hint));

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_agent::hooks::{Hook, HookCall, Hooks};
+use quorate_host::fs;
 use quorate_host::runtime::Boxed;
 use quorate_postgres::process::os_user::{Command, Error, OsUser, Output};
 use tokio::sync::oneshot;
@@ -139,7 +140,7 @@ impl Hooks for HookRunner {
                 });
                 if let Some(passfile) = &passfile {
                     // The file may already have been removed.
-                    let _ = std::fs::remove_file(passfile);
+                    let _ = fs::remove_file(passfile);
                 }
                 outcome
             });

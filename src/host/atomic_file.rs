@@ -2,17 +2,17 @@
 //!
 //! These functions block on the disk.
 
-use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
+
+use crate::fs::{self, OpenOptions};
 
 /// Reads a text file. Returns `None` if it does not exist.
 ///
 /// # Errors
 /// Fails if the file cannot be read.
 pub fn read(path: &Path) -> io::Result<Option<String>> {
-    match fs::read_to_string(path) {
+    match fs::read_own_to_string(path) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
@@ -38,7 +38,7 @@ pub fn write(path: &Path, text: &str, mode: u32) -> io::Result<()> {
     file.sync_all()?;
     fs::rename(&temp_path, path)?;
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
+    fs::open_own(parent.unwrap_or(Path::new(".")))?.sync_all()
 }
 
 #[cfg(test)]

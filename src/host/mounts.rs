@@ -4,9 +4,10 @@
 //! tell them apart, so a file system that is mounted by hand or by a script is not detected.
 
 use std::ffi::OsString;
-use std::fs;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
+
+use crate::fs;
 
 const UNIT_DIR: &str = "/etc/systemd/system";
 

@@ -4,6 +4,8 @@
 //! or a failover step takes a few milliseconds and must not queue behind them. Without
 //! `CAP_SYS_NICE`, the priority stays unchanged.
 
+use crate::fs;
+
 /// Nice value of the guard, PostgreSQL's fencing process: its priority is far above that of
 /// ordinary processes, but not the highest.
 pub const GUARD_NICE: i32 = -15;
@@ -44,7 +46,7 @@ pub fn raise_daemon_thread() {
 pub fn raise_session(nice: i32) {
     // SAFETY: both calls take only integers.
     if unsafe { libc::getsid(0) == libc::getpid() } {
-        let _ = std::fs::write("/proc/self/autogroup", nice.to_string());
+        let _ = fs::write("/proc/self/autogroup", nice.to_string());
     }
 }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::Either;
 use futures_util::{Stream, TryStreamExt as _};
+use quorate_host::fs;
 use quorate_host::resolver;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -72,12 +73,12 @@ impl AsFd for Listener {
 /// # Errors
 /// Fails if the socket cannot be created.
 pub fn bind_socket(path: &Path) -> std::io::Result<UnixListener> {
-    match std::fs::remove_file(path) {
+    match fs::remove_file(path) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(e),
         _ => {}
     }
     let listener = UnixListener::bind(path)?;
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
+    fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
     Ok(listener)
 }
 

@@ -9,8 +9,6 @@ pub(crate) mod cache;
 pub(crate) mod zones;
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +18,7 @@ use quorate_config::{Config, Role};
 use quorate_controller::LeaderMemory;
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_host::clock::{BootClock, Clock as _};
+use quorate_host::fs;
 use quorate_host::runtime::BootRuntime;
 use quorate_host::runtime::sleep_until_tick;
 use quorate_net::NodeIdentity;

@@ -22,6 +22,7 @@ use quorate_domain::protocol::primary_probe::PROBE_TIMEOUT;
 use quorate_domain::state::observation::MemberCondition;
 use quorate_domain::status::local_member::LocalMember;
 use quorate_host::clock::{boot_now, next_tick};
+use quorate_host::fs;
 use quorate_host::runtime::{BootRuntime, Runtime as _};
 use quorate_proxy::daemon::isolation::{IsolationReport, PrimaryContact, SOCKET};
 use quorate_types::{BootTime, ClusterName, Epoch};
@@ -294,7 +295,7 @@ fn publish(published: &watch::Sender<Primaries>, statuses: Primaries) {
 /// Serves the isolation status of local primaries on a Unix socket to the node's proxies: the
 /// current one, and earlier ones that still have clients.
 async fn serve(socket: PathBuf, primaries: watch::Receiver<Primaries>) {
-    let _ = tokio::fs::remove_file(&socket).await;
+    let _ = fs::nonblocking::remove_file(&socket).await;
     let listener = match UnixListener::bind(&socket) {
         Ok(listener) => listener,
         Err(error) => {

@@ -2,14 +2,12 @@
 //!
 //! Covers atomic replacement, `fsync` of directories, and ownership of the files that we create.
 
-use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::{AT_FDCWD, AtFlags};
 use nix::unistd::AccessFlags;
+use quorate_host::fs::{self, File, OpenOptions};
 
 use crate::process::os_user::OsUser;
 
@@ -39,12 +37,12 @@ pub(super) fn parent(path: &Path) -> &Path {
 
 /// Syncs a directory, making its entries durable.
 pub fn sync_dir(dir: &Path) -> Result<(), Error> {
-    File::open(dir).and_then(|d| d.sync_all()).map_err(|e| Error::new("sync", dir, e))
+    fs::open(dir).and_then(|d| d.sync_all()).map_err(|e| Error::new("sync", dir, e))
 }
 
 /// Syncs a file, including data written by other processes.
 pub fn sync_file(path: &Path) -> Result<(), Error> {
-    File::open(path).and_then(|f| f.sync_all()).map_err(|e| Error::new("sync", path, e))
+    fs::open(path).and_then(|f| f.sync_all()).map_err(|e| Error::new("sync", path, e))
 }
 
 /// Syncs the directory that contains `path`.
@@ -52,18 +50,15 @@ pub fn sync_parent(path: &Path) -> Result<(), Error> {
     sync_dir(parent(path))
 }
 
-/// Changes the owner of an open file to `user`, if we run as root on behalf of another user.
-pub(super) fn set_owner(file: &File, path: &Path, user: &OsUser) -> Result<(), Error> {
-    if !user.needs_switch() {
-        return Ok(());
+/// Creates a file for `user`. It must not exist, so that no other file can change its owner.
+pub fn create_new(path: &Path, mode: u32, user: &OsUser) -> Result<File, Error> {
+    let created = OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
+    let file = created.map_err(|e| Error::new("create", path, e))?;
+    if user.needs_switch() {
+        std::os::unix::fs::fchown(&file, Some(user.uid()), Some(user.gid()))
+            .map_err(|e| Error::new("change the owner of", path, e))?;
     }
-    // SAFETY: the descriptor is open for the whole call.
-    let rc = unsafe { libc::fchown(file.as_raw_fd(), user.uid(), user.gid()) };
-    if rc == 0 {
-        Ok(())
-    } else {
-        Err(Error::new("change the owner of", path, io::Error::last_os_error()))
-    }
+    Ok(file)
 }
 
 /// Checks whether an error means that the disk is full or the quota is exceeded.
@@ -91,14 +86,7 @@ fn replace(path: &Path, content: &[u8], mode: u32, user: &OsUser) -> Result<(), 
     name.push(".quorate-tmp");
     let temp = parent(path).join(name);
     remove_if_exists(&temp)?;
-    // `create_new` never follows a link: the directory belongs to a less privileged user.
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(mode)
-        .open(&temp)
-        .map_err(|e| Error::new("create", &temp, e))?;
-    set_owner(&file, &temp, user)?;
+    let mut file = create_new(&temp, mode, user)?;
     let written = file.write_all(content).and_then(|()| {
         // The umask may have cleared some bits.
         let permissions = std::os::unix::fs::PermissionsExt::from_mode(mode);
@@ -122,7 +110,7 @@ pub fn write_if_changed(
     mode: u32,
     user: &OsUser,
 ) -> Result<bool, Error> {
-    if let Some(old) = read_if_exists(path)?
+    if let Some(old) = read_if_permitted(path)?
         && old == content
     {
         return Ok(false);
@@ -131,7 +119,8 @@ pub fn write_if_changed(
     Ok(true)
 }
 
-/// Runs `work` as `user`; see [`OsUser::run_as`]. `path` is used in the error message.
+/// Runs `work` as `user`; see [`OsUser::run_as`]. It is needed where new files must belong to the
+/// user, or where a path comes from the user's data. `path` is used in the error message.
 pub fn as_user<T: Send, E: From<Error> + Send>(
     user: &OsUser,
     path: &Path,
@@ -160,6 +149,15 @@ pub fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, Error> {
     let mut content = Vec::new();
     file.take(BYTES_MAX).read_to_end(&mut content).map_err(|e| Error::new("read", path, e))?;
     Ok(Some(content))
+}
+
+/// Like [`read_if_exists`], for a file that we replace if it is wrong. One that PostgreSQL may not
+/// read counts as missing.
+pub fn read_if_permitted(path: &Path) -> Result<Option<Vec<u8>>, Error> {
+    match read_if_exists(path) {
+        Err(e) if e.source.kind() == io::ErrorKind::PermissionDenied => Ok(None),
+        read => read,
+    }
 }
 
 /// Removes a file durably. Returns whether it was there.
@@ -212,14 +210,7 @@ pub fn ensure_dir(path: &Path, mode: u32, user: &OsUser) -> Result<(), Error> {
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
         Err(e) => return Err(Error::new("create", path, e)),
     }
-    // O_NOFOLLOW: a link put here must not make us change what it points to.
-    let dir = OpenOptions::new()
-        .read(true)
-        .custom_flags(libc::O_DIRECTORY | libc::O_NOFOLLOW)
-        .open(path)
-        .map_err(|e| Error::new("open", path, e))?;
-    set_owner(&dir, path, user)?;
-    dir.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(mode))
+    fs::set_dir_access(path, mode, user.needs_switch().then(|| (user.uid(), user.gid())))
         .map_err(|e| Error::new("set permissions of", path, e))
 }
 
@@ -233,14 +224,8 @@ pub fn rename(from: &Path, to: &Path) -> Result<(), Error> {
 /// Copies a regular file durably (the copy is synced; its directory is not) and gives it to
 /// `user` with mode 0600.
 pub fn copy_file(from: &Path, to: &Path, user: &OsUser) -> Result<u64, Error> {
-    let mut source = File::open(from).map_err(|e| Error::new("open", from, e))?;
-    let mut target = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(to)
-        .map_err(|e| Error::new("create", to, e))?;
-    set_owner(&target, to, user)?;
+    let mut source = fs::open(from).map_err(|e| Error::new("open", from, e))?;
+    let mut target = create_new(to, 0o600, user)?;
     let bytes = io::copy(&mut source, &mut target).map_err(|e| Error::new("copy", from, e))?;
     target.sync_all().map_err(|e| Error::new("sync", to, e))?;
     Ok(bytes)

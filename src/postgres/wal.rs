@@ -17,10 +17,10 @@ pub mod timeline_history;
 pub mod wal_truncate;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use quorate_host::fs;
 use quorate_types::{Lsn, Timeline};
 
 use crate::files;
@@ -97,7 +97,7 @@ fn segments_per_xlog_id(segment_bytes: u64) -> u64 {
 pub fn segments(wal_dir: &Path, segment_bytes: u64) -> Result<BTreeSet<Segment>, files::Error> {
     let error = |e| files::Error::new("list", wal_dir, e);
     let mut found = BTreeSet::new();
-    for entry in std::fs::read_dir(wal_dir).map_err(error)? {
+    for entry in fs::read_dir(wal_dir).map_err(error)? {
         let name = entry.map_err(error)?.file_name();
         found.extend(name.to_str().and_then(|name| Segment::parse(name, segment_bytes)));
     }
@@ -155,7 +155,7 @@ fn ends_with_wal_switch(
     segment_bytes: u64,
 ) -> Result<bool, Error> {
     let first = last.0 - last.0 % segment_bytes.max(1);
-    let file = File::open(path).map_err(|e| files::Error::new("open", path, e))?;
+    let file = fs::open(path).map_err(|e| files::Error::new("open", path, e))?;
     let read = |at: u64, into: &mut [u8]| match file.read_exact_at(into, at - first) {
         Ok(()) => Ok(true),
         Err(e) if e.kind() == std::io::ErrorKind::UnexpectedEof => Ok(false),
@@ -186,7 +186,7 @@ fn ends_with_wal_switch(
 fn contains_page(path: &Path, lsn: Lsn, segment_bytes: u64) -> Result<bool, Error> {
     let page = lsn.0 - lsn.0 % PAGE_BYTES;
     let mut header = [0; PAGE_HEADER_BYTES as usize];
-    let file = File::open(path).map_err(|e| files::Error::new("open", path, e))?;
+    let file = fs::open(path).map_err(|e| files::Error::new("open", path, e))?;
     match file.read_exact_at(&mut header, page % segment_bytes.max(1)) {
         Ok(()) => Ok(PageHeader(&header).address() == Some(page)),
         Err(e) if e.kind() == std::io::ErrorKind::UnexpectedEof => Ok(false),
@@ -196,6 +196,8 @@ fn contains_page(path: &Path, lsn: Lsn, segment_bytes: u64) -> Result<bool, Erro
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
+
     use super::*;
     use proptest::prelude::*;
 

@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use quorate_client::{Client, Holder, SOCKET};
 use quorate_config::{Config, ProxyHostConfig, TlsFiles};
+use quorate_host::fs;
 use quorate_types::ZoneName;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -283,7 +284,7 @@ pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
 
 /// Makes the proxy the first process that the kernel kills when memory runs out.
 fn raise_oom_score() {
-    if let Err(error) = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE) {
+    if let Err(error) = fs::write("/proc/self/oom_score_adj", OOM_SCORE) {
         warn!(%error, "could not raise the OOM score of the proxy; the kernel may kill another process \
              first");
     }

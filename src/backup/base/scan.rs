@@ -2,13 +2,13 @@
 //! PostgreSQL's `backup/basebackup.c`), minus Quorate's own files.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::Metadata;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use quorate_host::fs::{self, Metadata};
 use quorate_postgres::process::os_user::OsUser;
 use tracing::warn;
 
@@ -112,7 +112,7 @@ pub fn scan(data: &Path, tablespace_dir: &str, user: &OsUser) -> Result<DataDirL
 /// Whether the current thread can read this file or list this directory.
 fn is_readable(path: &Path, metadata: &Metadata) -> bool {
     let opened = match metadata.is_dir() {
-        true => std::fs::read_dir(path).map(drop),
+        true => fs::read_dir(path).map(drop),
         false => files::open_regular(path).map(drop),
     };
     // Any other failure is reported when the file is read.
@@ -128,14 +128,14 @@ fn is_essential(path: &Path) -> bool {
 }
 
 fn walk(data: &Path, tablespace_dir: &str) -> Result<DataDirListing, ReadError> {
-    let metadata = std::fs::metadata(data).map_err(ReadError::at(data))?;
+    let metadata = fs::metadata(data).map_err(ReadError::at(data))?;
     let mode = metadata.permissions().mode() & 0o7777;
     let (now, mut listing) =
         (SystemTime::now(), DataDirListing { mode, ..DataDirListing::default() });
     let mut todo = vec![PathBuf::new()];
     while let Some(dir) = todo.pop() {
         let dir_path = data.join(&dir);
-        let Some(entries) = if_exists(&dir_path, std::fs::read_dir(&dir_path))? else { continue };
+        let Some(entries) = if_exists(&dir_path, fs::read_dir(&dir_path))? else { continue };
         let names: io::Result<BTreeSet<_>> = entries.map(|e| Ok(e?.file_name())).collect();
         let names = names.map_err(ReadError::at(&dir_path))?;
         for name in &names {
@@ -151,15 +151,15 @@ fn walk(data: &Path, tablespace_dir: &str) -> Result<DataDirListing, ReadError> 
                 continue;
             }
             let at = data.join(&path);
-            let Some(mut metadata) = if_exists(&at, std::fs::symlink_metadata(&at))? else {
+            let Some(mut metadata) = if_exists(&at, fs::symlink_metadata(&at))? else {
                 continue;
             };
             // A link's target becomes a file of PostgreSQL's user, and PostgreSQL accepts a private
             // key only if no one else can read it.
             let mode_mask = if metadata.is_symlink() { 0o700 } else { 0o7777 };
             if metadata.is_symlink() {
-                let Some(to) = if_exists(&at, std::fs::read_link(&at))? else { continue };
-                let followed = std::fs::metadata(&at);
+                let Some(to) = if_exists(&at, fs::read_link(&at))? else { continue };
+                let followed = fs::metadata(&at);
                 let number = text.parse().ok().filter(|_| of_tablespace);
                 let is_followed = |to: &Metadata| match to.is_dir() {
                     true => {

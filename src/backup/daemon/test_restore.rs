@@ -4,9 +4,7 @@
 //! The server has no network, little memory, and the lowest CPU and I/O priority. The files of one
 //! test restore are kept to speed up the next, and are removed as soon as disk space runs low.
 
-use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -15,6 +13,7 @@ use std::time::Duration;
 
 use quorate_config::Config;
 use quorate_host::disk;
+use quorate_host::fs::{self, File, OpenOptions};
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::{Command, OsUser, Output};
 use quorate_postgres::tools::controldata;
@@ -252,7 +251,7 @@ async fn attempt(
         }
     };
     drop(lock);
-    tokio::fs::remove_dir_all(&env.wal_dir).await.ok();
+    fs::nonblocking::remove_dir_all(&env.wal_dir).await.ok();
     let TestRestoreFindings { checked, skipped, damage } = findings?;
     let record = TestRestoreRecord {
         backup: backup.id.clone(),

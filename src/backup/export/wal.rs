@@ -1,8 +1,8 @@
 //! Export of a WAL range as the files that an `archive_command` would have stored.
 
-use std::fs::File;
 use std::ops::Range;
 
+use quorate_host::fs::{self, File};
 use quorate_postgres::wal::Segment;
 use quorate_types::{Lsn, Timeline};
 use tempfile::TempDir;
@@ -113,8 +113,8 @@ impl WalExport {
 
     async fn take(&mut self, name: &str) -> Result<Option<File>, Error> {
         let Some(path) = self.fetcher.get(name).await? else { return Ok(None) };
-        let file = File::open(&path)?;
-        std::fs::remove_file(&path)?;
+        let file = fs::open_own(&path)?;
+        fs::remove_file(&path)?;
         Ok(Some(file))
     }
 }

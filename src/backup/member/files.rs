@@ -4,14 +4,11 @@
 //! Checking a path first would be a race, so the kernel checks the user's permissions in the call
 //! that opens it.
 
-use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 
-use nix::errno::Errno;
-use nix::fcntl::{self, AT_FDCWD, OFlag, OpenHow, ResolveFlag};
-use nix::sys::stat::Mode;
 use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
+use quorate_host::fs::{self, File};
 use quorate_postgres::process::os_user::OsUser;
 
 /// Opens a regular file for reading, as `user`. Never blocks on a FIFO or a device.
@@ -38,14 +35,8 @@ pub fn read(user: &OsUser, path: &Path, limit: u64) -> io::Result<Option<Vec<u8>
 
 /// Like [`open`], for a thread that already has the user's permissions.
 pub(crate) fn open_regular(path: &Path) -> io::Result<File> {
-    let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_NOCTTY | OFlag::O_CLOEXEC;
-    // /proc/self would be this process, and its links bypass the permissions of directories.
-    let how = OpenHow::new().flags(flags).resolve(ResolveFlag::RESOLVE_NO_MAGICLINKS);
-    let file = File::from(match fcntl::openat2(AT_FDCWD, path, how) {
-        // Linux before 5.6, or a seccomp filter.
-        Err(Errno::ENOSYS | Errno::EPERM) => fcntl::open(path, flags, Mode::empty()),
-        opened => opened,
-    }?);
+    let flags = libc::O_NONBLOCK | libc::O_NOCTTY;
+    let file = fs::OpenOptions::new().read(true).custom_flags(flags).open(path)?;
     if !file.metadata()?.is_file() || is_in_procfs(&file) {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
     }

@@ -9,11 +9,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 
 use quorate_domain::state::backup::BackupStatus;
 use quorate_host::atomic_file;
+use quorate_host::fs;
 use quorate_types::hex;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
@@ -222,12 +222,12 @@ fn write_inherited(member: &BackupMember, text: &str) -> io::Result<()> {
     let path = member.data.join(PGDATA_FILE);
     let temporary = member.data.join(format!("{PGDATA_FILE}.quorate-tmp"));
     member.user.with_file_rights(|| {
-        drop(std::fs::remove_file(&temporary));
-        let mut options = std::fs::File::options();
+        drop(fs::remove_file(&temporary));
+        let mut options = fs::OpenOptions::new();
         let mut file = options.write(true).create_new(true).mode(0o600).open(&temporary)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
-        std::fs::rename(&temporary, path)
+        fs::rename(&temporary, path)
     })?
 }
 

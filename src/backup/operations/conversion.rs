@@ -128,7 +128,7 @@ impl Conversion {
             }
             // Members write this file before each start. Here it has the backup's settings.
             let managed = layout.pgdata.join(MANAGED_FILE);
-            let settings = files::as_user(&user, &managed, || files::read_if_exists(&managed));
+            let settings = files::read_if_exists(&managed);
             let settings = settings.map_err(failed)?.unwrap_or_default();
             stage::unpack(&layout, operation, &package, now(), &user).map_err(failed)?;
             let mode = stage::link(&layout, operation, &package, &user).map_err(failed)?;

@@ -7,14 +7,14 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use std::{fs, io};
 
 use quorate_config::Config;
+use quorate_host::fs;
 use quorate_postgres::data_dir::standalone;
 use quorate_postgres::files;
 use quorate_postgres::process::binaries::Binaries;
@@ -268,7 +268,7 @@ impl BackupWal<'_> {
         let install = |path: &Path| {
             on_file();
             let to = wal.join(path.file_name().unwrap_or_default());
-            let mut from = fs::File::open(path)?;
+            let mut from = fs::open_own(path)?;
             user.run_as(|| {
                 let mut options = fs::OpenOptions::new();
                 let mut file = options.write(true).create_new(true).mode(0o600).open(&to)?;

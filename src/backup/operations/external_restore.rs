@@ -3,12 +3,13 @@
 //! One command restores the files and another fetches WAL. A member has no `restore_command`, so
 //! all WAL that the tool has is fetched here. The rest comes from the primary.
 
+use std::io;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use std::{fs, io};
 
 use quorate_config::{MemberConfig, RestoreCommands};
+use quorate_host::fs;
 use quorate_postgres::data_dir::standalone;
 use quorate_postgres::files;
 use quorate_postgres::process::binaries::{Binaries, data_major_version};
@@ -188,7 +189,7 @@ impl ExternalRestore<'_> {
         // that was backed up.
         ignore_missing(fs::remove_dir_all(wal))?;
         if let Some(wal_dir) = &self.job.wal {
-            std::os::unix::fs::symlink(wal_dir, wal)?;
+            fs::symlink(wal_dir, wal)?;
         }
         fs::create_dir_all(wal.join("archive_status"))
     }

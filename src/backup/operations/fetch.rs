@@ -5,13 +5,12 @@
 //! says whether the content follows, the file does not exist, or an error message follows.
 
 use std::ffi::OsString;
-use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::ExitCode;
 
+use quorate_host::fs::{self, File};
 use quorate_postgres::wal::Segment;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixListener;
@@ -65,7 +64,7 @@ fn request_file(socket: &Path, name: &str, to: &Path) -> io::Result<bool> {
     response.read_exact(&mut kind)?;
     match kind[0] {
         FOUND => {
-            let mut file = File::create(to)?;
+            let mut file = fs::create(to)?;
             let mut length = String::new();
             response.read_line(&mut length)?;
             let copied = io::copy(&mut response, &mut file)?;
@@ -91,8 +90,9 @@ fn has_longer_segment(job: &RecoveryJob<'_>, segment: Segment, fetched: &Path) -
         return Ok(false);
     }
     let path = job.data.join("pg_wal").join(segment.file_name(job.segment_bytes));
-    let local =
-        job.user.run_as(|| File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path))?;
+    let local = job
+        .user
+        .run_as(|| fs::OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path))?;
     extends(local?, open_fetched(fetched)?)
 }
 
@@ -109,7 +109,11 @@ fn has_own_history(job: &RecoveryJob<'_>, name: &str, fetched: &Path) -> io::Res
 /// Opens a fetched WAL file with this process's permissions. Its directory belongs to PostgreSQL's
 /// OS user, who could replace the file with a link.
 fn open_fetched(path: &Path) -> io::Result<File> {
-    File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)
+    fs::OpenOptions::new()
+        .own_file()
+        .read(true)
+        .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
+        .open(path)
 }
 
 /// Checks whether `local` equals `fetched` up to the trailing zeros of `fetched`, and has more WAL
@@ -194,7 +198,7 @@ pub(super) async fn serve(
                 };
                 let file = tokio::fs::File::from_std(open_fetched(&path)?);
                 let head = format!("+{}\n", file.metadata().await?.len());
-                let _ = tokio::fs::remove_file(&path).await;
+                let _ = fs::nonblocking::remove_file(&path).await;
                 if is_stale {
                     stream.write_all(&[NOT_FOUND]).await
                 } else {

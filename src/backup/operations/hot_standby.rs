@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_domain::state::ClusterSpec;
+use quorate_host::fs;
 use quorate_postgres::config::{conf, tls};
 use quorate_postgres::files;
 use quorate_postgres::process::os_user::OsUser;
@@ -163,7 +164,7 @@ impl HotStandby<'_> {
             text += &conf::render_operator(&spec.parameters).map_err(io::Error::other)?;
             let tls::CertificateFiles { certificate, key } =
                 tls::CertificateFiles::in_dir(self.state_dir);
-            let written = std::fs::metadata(&certificate).and_then(|file| file.modified());
+            let written = fs::metadata(&certificate).and_then(|file| file.modified());
             if let Ok(written) = written
                 && !spec.parameters.keys().any(|name| tls::is_operator_setting(name))
             {

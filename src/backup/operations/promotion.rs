@@ -5,15 +5,14 @@
 //! member's address, with the settings that it will have as the primary, until it has replayed all
 //! WAL. The data directory remains a standby's, so after a refusal the member resumes following.
 
-use std::fs::{File, TryLockError};
 use std::io;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate_domain::state::ClusterSpec;
+use quorate_host::fs::{self, File, TryLockError};
 use quorate_postgres::sql::connection;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::controldata;
@@ -74,7 +73,8 @@ pub enum Error {
 
 /// Tries to lock the file at `path`; `None` if another process holds the lock.
 fn try_lock(path: &Path) -> io::Result<Option<File>> {
-    let file = File::options().create(true).append(true).mode(0o600).open(path)?;
+    let file =
+        fs::OpenOptions::new().own_file().create(true).append(true).mode(0o600).open(path)?;
     match file.try_lock() {
         Ok(()) => Ok(Some(file)),
         Err(TryLockError::WouldBlock) => Ok(None),

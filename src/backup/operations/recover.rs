@@ -6,15 +6,14 @@
 //! replaying, and may stream.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::io::{self, Read as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use quorate_host::fs;
 use quorate_postgres::auth::credentials::{Login, Password};
 use quorate_postgres::auth::login_fallback::{DEFAULT_DATABASE, LoginFallback};
 use quorate_postgres::config::conf;
@@ -256,7 +255,7 @@ fn ended_before_target(log: &str) -> Option<Lsn> {
 /// their files.
 fn foreign_tablespaces(data: &Path, others: BTreeSet<PathBuf>) -> BTreeSet<PathBuf> {
     let system = |data: &Path| {
-        let (mut system, mut options) = ([0; 8], fs::File::options());
+        let (mut system, mut options) = ([0; 8], fs::OpenOptions::new());
         let control =
             options.read(true).custom_flags(libc::O_NONBLOCK).open(data.join("global/pg_control"));
         control.and_then(|mut file| file.read_exact(&mut system)).ok().map(|()| system)
@@ -645,7 +644,7 @@ async fn ensure_runnable(job: &RecoveryJob<'_>, spool: &Path) -> Result<PathBuf,
         return Ok(job.program.to_owned());
     }
     let copy = spool.join(job.program.file_name().unwrap_or_default());
-    let mut from = fs::File::open(job.program).map_err(file_error(job.program))?;
+    let mut from = fs::open_own(job.program).map_err(file_error(job.program))?;
     let copied = job.user.run_as(|| {
         let mut options = fs::OpenOptions::new();
         let mut to = options.write(true).create_new(true).mode(0o700).open(&copy)?;
@@ -672,7 +671,7 @@ async fn wait_until_ready(
     let lock_file = job.data.join("postmaster.pid");
     loop {
         // The eighth line is the server's status (PostgreSQL manual, section 73.1).
-        let content = files::as_user(job.user, &lock_file, || files::read_if_exists(&lock_file));
+        let content = files::read_if_exists(&lock_file);
         let content = content.ok().flatten().and_then(|bytes| String::from_utf8(bytes).ok());
         let content = content.filter(|content| content != stale_lock).unwrap_or_default();
         if content.lines().nth(7).is_some_and(|state| state.trim() == "ready") {

@@ -5,12 +5,11 @@
 //! running recovery therefore holds a lock on the directory, which is released when its process
 //! exits.
 
-use std::fs::{self, File, TryLockError};
 use std::io;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_host::fs::{self, File, TryLockError};
 use quorate_postgres::files;
 use quorate_postgres::process::os_user::OsUser;
 use tokio::time::{Instant, sleep};
@@ -31,7 +30,7 @@ pub(crate) fn path_for(data: &Path) -> PathBuf {
 }
 
 fn open(spool: &Path) -> io::Result<File> {
-    File::options().read(true).custom_flags(libc::O_DIRECTORY).open(spool)
+    fs::OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY).open(spool)
 }
 
 /// Creates, locks and empties the spool directory. The lock is held while the returned file is

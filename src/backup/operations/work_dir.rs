@@ -3,10 +3,10 @@
 //! Their contents are accessed only with that user's privileges, so a symlink planted by the user
 //! gives no access that the user lacks.
 
-use std::os::unix::fs::DirBuilderExt as _;
+use std::io;
 use std::path::Path;
-use std::{fs, io};
 
+use quorate_host::fs;
 use quorate_postgres::process::os_user::OsUser;
 
 /// Creates a directory that only the user can access, unless it exists.
@@ -21,7 +21,7 @@ pub(crate) fn create(user: &OsUser, dir: &Path) -> io::Result<()> {
     match user.run_as(mkdir).flatten() {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             mkdir()?;
-            std::os::unix::fs::lchown(dir, Some(user.uid()), Some(user.gid()))
+            fs::set_dir_access(dir, 0o700, Some((user.uid(), user.gid())))
         }
         result => result,
     }

@@ -18,6 +18,7 @@ use futures_util::StreamExt as _;
 use object_store::path::Path as ObjectPath;
 use object_store::{GetOptions, PutMode};
 use quorate_config::repository::{RepositoryAddress, RepositoryConfig, RepositoryKind};
+use quorate_host::fs;
 use quorate_host::mounts;
 use quorate_types::backoff::exponential;
 use quorate_types::lock::MutexExt;
@@ -220,7 +221,7 @@ impl Repository {
     /// Checks that a directory is still the same one. If its disk was unmounted, the path is empty
     /// or missing, and writing there would fill the underlying disk.
     async fn check_directory(&self, path: &Path) -> Result<(), StoreError> {
-        let found = tokio::fs::metadata(path).await.map_err(|error| {
+        let found = fs::nonblocking::metadata(path).await.map_err(|error| {
             let reason = format!(
                 "could not access the directory: {error}. Create it, or mount its file \
                      system"
@@ -230,12 +231,8 @@ impl Repository {
         let now = Some((found.dev(), found.ino()));
         let before = *self.root.lock_unpoisoned();
         if before.is_some() && before != now {
-            let mut entries = tokio::fs::read_dir(path).await;
-            let first = match &mut entries {
-                Ok(entries) => entries.next_entry().await.ok().flatten(),
-                Err(_) => None,
-            };
-            if first.is_none() {
+            let first = fs::nonblocking::run(path, |path| fs::read_dir(path)?.next().transpose());
+            if !matches!(first.await, Ok(Some(_))) {
                 let reason = "the directory was replaced by an empty one: check that its file system is \
                      mounted";
                 return Err(StoreError::new(FailureKind::Permanent, reason));

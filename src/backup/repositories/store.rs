@@ -27,6 +27,7 @@ use object_store::{
     Attribute, Attributes, BackoffConfig, ObjectStore, PutMode, PutOptions, RetryConfig,
 };
 use quorate_config::repository::{RepositoryAddress, RepositoryConfig, RepositoryKind};
+use quorate_host::fs;
 
 use super::repository::requests::{RequestCounters, RequestKind};
 use super::store_error::{FailureKind, classify_error, root_cause};
@@ -85,7 +86,7 @@ async fn read_option_file(
     path: Option<&Path>,
 ) -> Result<Option<String>, OpenError> {
     let Some(path) = path else { return Ok(None) };
-    let content = tokio::fs::read(path).await;
+    let content = fs::nonblocking::read_own(path).await;
     let content =
         content.map_err(|error| OpenError::File { option, path: path.to_owned(), error })?;
     Ok(Some(String::from_utf8_lossy(&content).into_owned()))
@@ -175,7 +176,7 @@ impl StoreClient {
     ) -> Result<Self, OpenError> {
         let mut attributes = Attributes::new();
         if let RepositoryKind::Directory(path) = &target.kind {
-            let root = tokio::fs::canonicalize(path).await;
+            let root = fs::nonblocking::canonicalize(path).await;
             let root = root.map_err(|error| OpenError::File {
                 option: "address",
                 path: path.clone(),

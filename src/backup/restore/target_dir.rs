@@ -1,14 +1,14 @@
 //! Validates, prepares and finalizes the target directory of a restore.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write as _};
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_host::disk::space;
+use quorate_host::fs::{self, File, OpenOptions, TryLockError};
 use quorate_postgres::data_dir::external_dirs;
 use quorate_postgres::process::proc_stats::read_as_owner;
 
@@ -89,7 +89,7 @@ fn validate_target(job: &RestoreJob, manifest: &Manifest) -> Result<(), Error> {
     if !has(MARKER_FILE) && !names.is_empty() {
         let control = data.join(CONTROL_FILE);
         let mut system = [0; 8];
-        let opened = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(&control);
+        let opened = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(&control);
         let read = opened.and_then(|file| file.read_exact_at(&mut system, 0));
         if !has("PG_VERSION") || read.is_err() {
             return refused(data, "the directory is neither empty nor a PostgreSQL data directory");
@@ -297,7 +297,7 @@ fn chown_empty_dir(dir: &Path, (user, group): (u32, u32)) -> io::Result<()> {
     let euid = unsafe { libc::geteuid() };
     let inside = |dir: &File| PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd()));
     let open = |path: &Path, flags| {
-        File::options().read(true).custom_flags(libc::O_DIRECTORY | flags).open(path)
+        OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY | flags).open(path)
     };
     let mut current = open(Path::new("/"), 0)?;
     for name in dir.iter().skip(1) {
@@ -354,11 +354,11 @@ pub fn prepare(
             EntryKind::Directory => match links.get(entry.path.path()) {
                 Some(to) => {
                     create_directory(job, to, 0o700)?;
-                    create_link(job, to, &path)?;
+                    create_link(to, &path)?;
                 }
                 None => create_directory(job, &path, entry.mode)?,
             },
-            EntryKind::Link(to) => create_link(job, to.path(), &path)?,
+            EntryKind::Link(to) => create_link(to.path(), &path)?,
             EntryKind::File { bytes, parts, .. } => {
                 let file = open(job, &path, entry.mode)?;
                 // A missing part must read as zeros, regardless of the old content.
@@ -449,12 +449,12 @@ pub fn finalize(
 
 /// Syncs a file or a directory.
 pub fn sync(path: &Path) -> Result<(), Error> {
-    File::open(path).and_then(|file| file.sync_all()).map_err(Error::at(path))
+    fs::open(path).and_then(|file| file.sync_all()).map_err(Error::at(path))
 }
 
 fn set_owner(job: &RestoreJob, path: &Path) -> Result<(), Error> {
     let Some((user, group)) = job.owner else { return Ok(()) };
-    std::os::unix::fs::lchown(path, Some(user), Some(group)).map_err(Error::at(path))
+    fs::chown(path, user, group).map_err(Error::at(path))
 }
 
 fn create_directory(job: &RestoreJob, path: &Path, mode: u32) -> Result<(), Error> {
@@ -466,12 +466,11 @@ fn create_directory(job: &RestoreJob, path: &Path, mode: u32) -> Result<(), Erro
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(Error::at(path))
 }
 
-fn create_link(job: &RestoreJob, to: &Path, path: &Path) -> Result<(), Error> {
-    match std::os::unix::fs::symlink(to, path) {
+fn create_link(to: &Path, path: &Path) -> Result<(), Error> {
+    match fs::symlink(to, path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         made => made.map_err(Error::at(path)),
-    }?;
-    set_owner(job, path)
+    }
 }
 
 /// Opens a file for writing without truncating it, and sets its owner and mode.

@@ -1,12 +1,12 @@
 //! The worker threads of a restore, which fetch and write the missing blocks of files.
 
 use std::collections::BTreeMap;
-use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use quorate_host::fs::{File, OpenOptions};
 use quorate_postgres::process::os_user::{OsUser, lower_thread_priority};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;

@@ -7,6 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_host::fs;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
@@ -42,7 +43,7 @@ fn request_file(status_file: &Path) -> PathBuf {
 /// both.
 pub async fn request_refresh(status_file: &Path) {
     let file = request_file(status_file);
-    if let Err(error) = tokio::fs::write(&file, "").await {
+    if let Err(error) = fs::nonblocking::run(&file, fs::create).await {
         debug!(%error, file = %file.display(), "could not request a refresh of the backup status");
     }
 }
@@ -51,7 +52,7 @@ pub async fn request_refresh(status_file: &Path) {
 /// existed.
 async fn take_request(status_file: &Path) -> bool {
     let file = request_file(status_file);
-    match tokio::fs::remove_file(&file).await {
+    match fs::nonblocking::remove_file(&file).await {
         Ok(()) => true,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => false,
         Err(error) => {
@@ -87,7 +88,8 @@ pub async fn archive_target(
     request_refresh(status_file).await;
     let (started, file) = (Instant::now(), request_file(status_file));
     while started.elapsed() < ARCHIVE_TIMEOUT && is_pending().await {
-        if started.elapsed() > ACCEPT_TIMEOUT && tokio::fs::try_exists(&file).await.unwrap_or(true)
+        if started.elapsed() > ACCEPT_TIMEOUT
+            && fs::nonblocking::exists(&file).await.unwrap_or(true)
         {
             return;
         }

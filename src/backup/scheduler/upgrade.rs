@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use quorate_domain::state::backup::BackupCoverage;
+use quorate_host::fs;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -68,7 +69,7 @@ impl BackupScheduler {
         let Some(upgrade) = origin.filter(is_pending) else { return Ok(()) };
         let wal = self.member.upgrade_paths(upgrade.operation).await?.old_dir().join("pg_wal");
         // A member that was re-cloned has no old data.
-        if !tokio::fs::try_exists(&wal).await.unwrap_or(true) {
+        if !fs::nonblocking::exists(&wal).await.unwrap_or(true) {
             return Ok(());
         }
         let old = repository.skip_unreachable().for_system(&upgrade.old_system);
@@ -160,7 +161,7 @@ async fn sync(
     // Only the control plane that ran the upgrade has the package.
     let Some(upgrade) = chain.origin(system).and(known.origin(system)) else { return Ok(()) };
     let file = member.upgrade_paths(upgrade.operation).await?.package_file();
-    if !tokio::fs::try_exists(&file).await.unwrap_or(true)
+    if !fs::nonblocking::exists(&file).await.unwrap_or(true)
         || package::is_stored(&repository.repositories, upgrade).await?
     {
         return Ok(());

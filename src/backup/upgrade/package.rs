@@ -4,6 +4,7 @@
 use std::io::Read as _;
 use std::path::Path;
 
+use quorate_host::fs;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::upgrade::package;
 use quorate_types::hex;
@@ -110,5 +111,5 @@ pub(crate) async fn download(
     }
     upgrade.check_digest(hash, upgrade.folder())?;
     output.flush().await.map_err(failed)?;
-    tokio::fs::rename(partial, file).await.map_err(failed)
+    fs::nonblocking::rename(partial, file).await.map_err(failed)
 }

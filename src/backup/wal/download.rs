@@ -1,13 +1,13 @@
 //! Downloads archived WAL and reassembles it into segment files for recovery, with prefetching.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::{self, Write as _};
 use std::ops::Range;
-use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use quorate_host::fs::{self, File};
 use quorate_postgres::wal::Segment;
 use quorate_postgres::wal::timeline_history::{self, TimelineHistory};
 use quorate_types::lock::MutexExt;
@@ -451,8 +451,8 @@ impl SegmentReader {
 /// Opens or creates a file in the WAL prefetch directory. The directory may belong to PostgreSQL's
 /// user while this process is root, so a link that was planted there must not lead to another file.
 fn open_spooled(path: &Path) -> io::Result<File> {
-    let mut options = File::options();
-    options.read(true).write(true).create(true).truncate(false);
+    let mut options = fs::OpenOptions::new();
+    options.own_file().read(true).write(true).create(true).truncate(false);
     let file = options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)?;
     let metadata = file.metadata()?;
     match metadata.is_file() && metadata.nlink() == 1 {

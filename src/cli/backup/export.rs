@@ -1,8 +1,7 @@
 //! `hactl backup export` and `export-wal`: files that PostgreSQL restores without Quorate.
 
-use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, BufWriter, IsTerminal as _, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -11,6 +10,7 @@ use quorate_backup::base::BackupSummary;
 use quorate_backup::export::{self, ExportRange, WalExport};
 use quorate_backup::restore::{Catalog, RecoveryTarget, UnreachableTarget};
 use quorate_backup::wal::usable_ancestry;
+use quorate_host::fs::{self, DirBuilder, File, OpenOptions};
 use quorate_types::{Lsn, Timeline};
 use serde::Serialize;
 
@@ -218,7 +218,7 @@ impl PartialFile {
     }
 
     fn finish(self) -> Result<(), Failure> {
-        let done = self.file.sync_all().and_then(|()| std::fs::rename(&self.temporary, &self.path));
+        let done = self.file.sync_all().and_then(|()| fs::rename(&self.temporary, &self.path));
         done.map_err(write_error(&self.path))
     }
 }
@@ -226,6 +226,6 @@ impl PartialFile {
 impl Drop for PartialFile {
     fn drop(&mut self) {
         // After `finish` the temporary name no longer exists.
-        let _ = std::fs::remove_file(&self.temporary);
+        let _ = fs::remove_file(&self.temporary);
     }
 }

@@ -7,6 +7,7 @@
 use std::io::{self, Read};
 use std::path::Path;
 
+use quorate_host::fs;
 use toml::Table;
 
 use crate::failure::Failure;
@@ -25,7 +26,7 @@ pub(crate) fn with_end_marker(document: &str) -> String {
 pub(crate) fn read(path: &Path) -> Result<String, Failure> {
     let text = match path.as_os_str() == "-" {
         true => read_text(io::stdin().lock()),
-        false => std::fs::File::open(path).and_then(read_text),
+        false => fs::open_own(path).and_then(read_text),
     };
     text.map_err(|error| Failure::Usage(format!("{}: {error}", path.display())))
 }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_client::{Client, Holder, SOCKET};
+use quorate_host::fs;
 use quorate_host::secret_file;
 use serde::Deserialize;
 
@@ -55,11 +56,11 @@ impl HactlSettings {
 
     fn read_first(paths: &[PathBuf]) -> Result<HactlSettings, Failure> {
         for path in paths {
-            match std::fs::read_to_string(path) {
+            match fs::read_own_to_string(path) {
                 Ok(text) => {
                     let file = Self::parse(path, &text)?;
                     let is_exposed = |meta| !secret_file::is_private(path, &meta);
-                    if file.key.is_some() && std::fs::metadata(path).is_ok_and(is_exposed) {
+                    if file.key.is_some() && fs::metadata(path).is_ok_and(is_exposed) {
                         let message = format!(
                             "{} contains an API token, but other users can access it: {}",
                             path.display(),

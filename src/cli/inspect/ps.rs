@@ -4,11 +4,12 @@
 //! in `pg_stat_activity` differ from those on the host. This command lists both.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use clap::Args;
 use quorate_config::Config;
+use quorate_host::fs;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;

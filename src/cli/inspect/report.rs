@@ -10,6 +10,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use quorate_host::clock::{BootClock, Clock as _};
+use quorate_host::fs;
 use serde::Serialize;
 
 use crate::CommandContext;
@@ -66,7 +67,7 @@ pub(crate) async fn run(context: CommandContext, args: &ReportArgs) -> Result<()
             "give a file name in a writable directory",
         )
     })?;
-    let size = std::fs::metadata(&file).map_or(0, |metadata| metadata.len());
+    let size = fs::metadata(&file).map_or(0, |metadata| metadata.len());
     let file = file.display().to_string();
     let summary = ReportSummary { file, bytes: size, missing: &missing };
     output::value(format, &summary, || {

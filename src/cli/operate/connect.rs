@@ -1,6 +1,5 @@
 //! `hactl dsn` and `hactl psql`: multi-host connection strings that find the primary automatically.
 
-use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -8,6 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use quorate_config::{Address, Config, LocalAccess};
 use quorate_host::atomic_file;
+use quorate_host::fs;
 use quorate_pb::v1;
 
 use crate::CommandContext;
@@ -154,7 +154,7 @@ fn local_login(config: &Path, cluster: &str) -> Option<LocalLogin> {
             },
         })
     });
-    found.find(|local| File::open(&local.passfile).is_ok())
+    found.find(|local| fs::open_own(&local.passfile).is_ok())
 }
 
 /// Returns the members' addresses as the agent has saved them for PostgreSQL's OS user, if the
@@ -168,10 +168,10 @@ fn saved_connection(config: &Path, cluster: Option<&str>) -> Option<v1::GetConne
     let (Some(member), None) = (local.next(), local.next()) else { return None };
     let dir = config.member_run_dir(member);
     // Root must not take addresses from a less privileged user.
-    if std::fs::metadata(&dir).ok()?.uid() != nix::unistd::geteuid().as_raw() {
+    if fs::metadata(&dir).ok()?.uid() != nix::unistd::geteuid().as_raw() {
         return None;
     }
-    let saved = std::fs::read_to_string(dir.join(LocalAccess::MEMBERS_FILE)).ok()?;
+    let saved = fs::read_own_to_string(dir.join(LocalAccess::MEMBERS_FILE)).ok()?;
     let hosts =
         saved.lines().filter_map(|line| line.parse::<Address>().ok()).map(|address| v1::Host {
             host: address.host().to_owned(),

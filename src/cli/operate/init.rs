@@ -9,13 +9,13 @@ mod zones;
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
+use std::io;
 use std::io::{IsTerminal, Write as _};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use clap::Args;
 use quorate_config::{Address, Config, NewClusterOptions};
+use quorate_host::fs;
 use quorate_types::NodeName;
 
 use super::initdb_args::InitdbArgs;

@@ -5,14 +5,13 @@ mod move_node;
 mod settings;
 mod sync_config;
 
-use std::fs::OpenOptions;
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand, ValueEnum};
 use quorate_config::{JoinFile, JoiningNode, KnownController, Secret};
+use quorate_host::fs::OpenOptions;
 use quorate_pb::v1;
 
 use crate::CommandContext;

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use quorate_host::fs;
 use quorate_types::custom_tags::{CustomTags, TagValue};
 use quorate_types::{ClusterName, MemberName};
 use toml::{Table, Value};
@@ -96,7 +97,7 @@ pub fn reload_custom_tags(
     member: &MemberName,
 ) -> Result<Option<CustomTags>, String> {
     let failed = |reason: &str| format!("{}: {reason}", file.display());
-    let text = std::fs::read_to_string(file).map_err(|e| failed(&e.to_string()))?;
+    let text = fs::read_own_to_string(file).map_err(|e| failed(&e.to_string()))?;
     let root = crate::parse::read_table(&text, file).map_err(|e| e.to_string())?;
     let members = root.get("member").and_then(Value::as_array).into_iter().flatten();
     let own = members.filter_map(Value::as_table).find(|table| {

@@ -4,6 +4,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::{User, geteuid};
+use quorate_host::fs;
 
 use crate::parse::section::Section;
 use crate::{Config, ConfigProblem, MemberConfig, RUN_AS_DEFAULT};
@@ -158,7 +159,7 @@ fn hook_user(member: &MemberConfig) -> Result<Option<User>, ProblemAndHint> {
 /// Returns the reason why a hook program must not be run, if any. Checks mode bits only, not ACLs.
 fn check_program(path: &Path, user: Option<&User>) -> Option<ProblemAndHint> {
     let refuse = |problem: String, hint: String| Some((problem, hint));
-    let meta = match std::fs::metadata(path) {
+    let meta = match fs::metadata(path) {
         Ok(meta) => meta,
         Err(e) => {
             let hint = "install the program at this path, or remove the hook".to_owned();
@@ -193,7 +194,7 @@ fn check_program(path: &Path, user: Option<&User>) -> Option<ProblemAndHint> {
         return refuse(format!("is not executable by user {}", user.name), hint);
     }
     let world_writable = path.ancestors().skip(1).find(|dir| {
-        std::fs::metadata(dir).is_ok_and(|m| m.mode() & 0o002 != 0 && m.mode() & 0o1000 == 0)
+        fs::metadata(dir).is_ok_and(|m| m.mode() & 0o002 != 0 && m.mode() & 0o1000 == 0)
     })?;
     let hint = format!("move the program, or run `chmod o-w {}`", world_writable.display());
     refuse(format!("is in the world-writable directory {}", world_writable.display()), hint)

@@ -8,6 +8,7 @@ use std::ffi::OsString;
 use std::io;
 use std::path::Path;
 
+use quorate_host::fs;
 use toml::{Table, Value};
 
 use crate::ConfigProblem;
@@ -48,7 +49,7 @@ pub fn refers_to_environment(text: &str) -> bool {
 /// Reads a file of `NAME=VALUE` lines, which need not exist.
 pub(crate) fn read_variables(file: &Path) -> Result<BTreeMap<String, String>, crate::Error> {
     let failed = |source| crate::Error::Read { file: file.to_owned(), source };
-    let text = match std::fs::read_to_string(file) {
+    let text = match fs::read_own_to_string(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         read => read.map_err(failed)?,
     };

@@ -9,6 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use nix::unistd::{AccessFlags, User, access, geteuid};
+use quorate_host::fs;
 
 use crate::{
     Config, ConfigProblem, MemberConfig, PasswordRole, RUN_AS_DEFAULT, SOCKET_PATH_BYTES_MAX,
@@ -86,7 +87,7 @@ fn check_writable(key: &str, dir: &Path) -> Option<ConfigProblem> {
     let refuse =
         |problem: String, hint: String| Some(ConfigProblem::new(key, dir.display(), problem, hint));
     for at in dir.ancestors() {
-        match std::fs::metadata(at) {
+        match fs::metadata(at) {
             Ok(meta) if !meta.is_dir() => {
                 let hint = "choose another directory, or move that file".to_owned();
                 return refuse(format!("{} is not a directory", at.display()), hint);
@@ -189,7 +190,7 @@ fn check_run_as(member: &MemberConfig, root: bool) -> Option<ConfigProblem> {
 /// bits for owner, primary group and others; supplementary groups and ACLs are ignored.
 fn check_traversable(member: &MemberConfig, user: &User) -> Option<ConfigProblem> {
     let closed = member.data_dir.ancestors().skip(1).find(|dir| {
-        std::fs::metadata(dir).is_ok_and(|meta| {
+        fs::metadata(dir).is_ok_and(|meta| {
             let bit = if meta.uid() == user.uid.as_raw() {
                 0o100
             } else if meta.gid() == user.gid.as_raw() {
@@ -217,8 +218,8 @@ fn check_traversable(member: &MemberConfig, user: &User) -> Option<ConfigProblem
 fn check_data_dir(member: &MemberConfig) -> Option<ConfigProblem> {
     let (key, dir) = (format!("{}.data_dir", member.key()), &member.data_dir);
     let dangling = dir.ancestors().find_map(|at| {
-        let to = std::fs::read_link(at).ok()?;
-        std::fs::metadata(at).is_err_and(|e| e.kind() == NotFound).then_some((at, to))
+        let to = fs::read_link(at).ok()?;
+        fs::metadata(at).is_err_and(|e| e.kind() == NotFound).then_some((at, to))
     });
     if let Some((link, to)) = dangling {
         let problem = format!(
@@ -231,9 +232,9 @@ fn check_data_dir(member: &MemberConfig) -> Option<ConfigProblem> {
         return Some(ConfigProblem::new(key, dir.display(), problem, hint));
     }
     // If the directory is a mount point, replacements are created inside it.
-    let real = std::fs::canonicalize(dir).ok()?;
+    let real = fs::canonicalize(dir).ok()?;
     let parent_dir = real.parent()?;
-    let device = |path: &Path| std::fs::metadata(path).map(|m| m.dev()).ok();
+    let device = |path: &Path| fs::metadata(path).map(|m| m.dev()).ok();
     let e = access(parent_dir, AccessFlags::W_OK | AccessFlags::X_OK).err()?;
     (device(&real) == device(parent_dir)).then(|| {
         let problem = format!(

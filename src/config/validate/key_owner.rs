@@ -3,6 +3,7 @@
 use std::os::unix::fs::MetadataExt as _;
 
 use nix::unistd::{User, geteuid};
+use quorate_host::fs;
 
 use crate::{Config, ConfigProblem, RUN_AS_DEFAULT};
 
@@ -18,7 +19,7 @@ pub(super) fn warnings(config: &Config) -> Vec<ConfigProblem> {
     let files = [("secret_file", &config.secret_file)].into_iter().chain(tls_key);
     files
         .filter_map(|(key, path)| {
-            let owner = std::fs::metadata(path).ok()?.uid();
+            let owner = fs::metadata(path).ok()?.uid();
             let user = users.iter().find(|user| user.uid.as_raw() == owner)?;
             let problem =
                 format!("belongs to user {}, so PostgreSQL can impersonate this node", user.name);

@@ -12,6 +12,7 @@ use quorate_agent::driver::Error;
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_domain::state::archive::{ArchiveGap, ArchiveProgress};
 use quorate_host::clock::{BootClock, Clock};
+use quorate_host::fs;
 use quorate_postgres::data_dir::layout::Layout;
 use quorate_postgres::data_dir::set_aside;
 use quorate_postgres::files;
@@ -264,8 +265,8 @@ impl ArchiveBackfill {
         if copied.is_err() {
             // A partial file would be mistaken for a complete one, and an empty directory for saved
             // files.
-            let _ = std::fs::remove_file(&to);
-            let _ = std::fs::remove_dir(&dir);
+            let _ = fs::remove_file(&to);
+            let _ = fs::remove_dir(&dir);
         }
         record.refused = Some(dir);
         copied.map_err(error::file)

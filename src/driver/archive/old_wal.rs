@@ -12,6 +12,7 @@ use quorate_config::BACKUP_STATUS_FILE;
 use quorate_domain::member::upgrade::RetainedFiles;
 use quorate_domain::state::backup::BackupStatus;
 use quorate_host::atomic_file;
+use quorate_host::fs;
 use quorate_postgres::files;
 use quorate_postgres::upgrade::paths::{self, UpgradePaths};
 use quorate_postgres::wal::timeline_history;
@@ -45,13 +46,13 @@ impl PgDatabase {
 
 fn why_needed(wal: &Path, status_file: &Path) -> std::result::Result<Option<String>, files::Error> {
     let statuses = wal.join("archive_status");
-    let entries = match std::fs::read_dir(&statuses) {
+    let entries = match fs::read_dir(&statuses) {
         Ok(entries) => entries,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(e) => return Err(files::Error::new("list", &statuses, e)),
     };
     let is_ready =
-        |entry: &std::fs::DirEntry| entry.path().extension().is_some_and(|end| end == "ready");
+        |entry: &fs::DirEntry| entry.path().extension().is_some_and(|end| end == "ready");
     let waiting = entries.flatten().filter(is_ready).count();
     if waiting > 0 {
         return Ok(Some(format!(

@@ -3,6 +3,7 @@
 use quorate_agent::driver::Error;
 use quorate_domain::spec::{SPEC_BYTES_MAX, STORED_SPEC_FILE, StoredSpec};
 use quorate_domain::state::adoption::{AdoptableData, IMPORTED_MAX, LastRole};
+use quorate_host::fs;
 use quorate_postgres::data_dir::adopt;
 use quorate_postgres::data_dir::layout::Layout;
 use quorate_postgres::files;
@@ -272,7 +273,7 @@ fn host_problems(layout: &Layout, user: &OsUser) -> Vec<String> {
             problems.push(format!("the data directory contains {file}; let recovery finish first"));
         }
     }
-    match std::fs::metadata(pgdata) {
+    match fs::metadata(pgdata) {
         Ok(meta) => {
             use std::os::unix::fs::MetadataExt;
             if meta.uid() != user.uid() {

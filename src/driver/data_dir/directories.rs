@@ -3,7 +3,6 @@
 //! Ensures that the directories outside PGDATA exist and that the PostgreSQL user can reach its
 //! own, and resolves the real location of the data directory.
 
-use std::fs::Permissions;
 use std::ops::Deref;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -11,6 +10,7 @@ use std::sync::OnceLock;
 
 use quorate_agent::driver::Error;
 use quorate_domain::member::data_identity::{ExternalVolume, VolumeIdentity};
+use quorate_host::fs::{self, Permissions};
 use quorate_postgres::data_dir::external_dirs::{self, ExternalDir};
 use quorate_postgres::data_dir::layout::Layout;
 use quorate_postgres::data_dir::volume::{self, Volume};
@@ -106,7 +106,7 @@ impl PgDatabase {
     pub(crate) async fn data_location(&self) -> Result<(VolumeIdentity, bool)> {
         let pgdata = self.settings.layout.pgdata.clone();
         let found = blocking(move || {
-            let has_data = match std::fs::read_dir(&pgdata) {
+            let has_data = match fs::read_dir(&pgdata) {
                 Ok(mut entries) => entries.next().is_some(),
                 Err(e) if e.kind() == std::io::ErrorKind::NotFound => false,
                 Err(e) => return Err(files::Error::new("list", &pgdata, e)),
@@ -163,7 +163,7 @@ fn describe_external_dir(
     outlying: &ExternalDir,
 ) -> std::result::Result<ExternalVolume, files::Error> {
     let wal = outlying.tablespace.is_none();
-    let has_data = match std::fs::read_dir(&outlying.dir) {
+    let has_data = match fs::read_dir(&outlying.dir) {
         Ok(mut entries) => entries.any(|entry| {
             let name = entry.map(|e| e.file_name());
             // Ignore files that PostgreSQL recreates automatically.
@@ -194,8 +194,8 @@ fn volume_identity(volume: Volume) -> VolumeIdentity {
 fn create_parents(path: &Path) -> std::result::Result<(), files::Error> {
     let missing: Vec<_> = path.ancestors().skip(1).take_while(|dir| !dir.exists()).collect();
     for dir in missing.into_iter().rev() {
-        std::fs::create_dir(dir).map_err(|e| files::Error::new("create", dir, e))?;
-        std::fs::set_permissions(dir, Permissions::from_mode(0o755))
+        fs::create_dir(dir).map_err(|e| files::Error::new("create", dir, e))?;
+        fs::set_permissions(dir, Permissions::from_mode(0o755))
             .map_err(|e| files::Error::new("set permissions of", dir, e))?;
     }
     Ok(())
@@ -208,8 +208,7 @@ fn check_reachable(path: &Path, user: &OsUser) -> Result<()> {
         return Ok(());
     }
     for dir in path.ancestors().skip(1) {
-        let meta =
-            std::fs::metadata(dir).map_err(|e| error::file(files::Error::new("stat", dir, e)))?;
+        let meta = fs::metadata(dir).map_err(|e| error::file(files::Error::new("stat", dir, e)))?;
         let bit = if meta.uid() == user.uid() {
             0o100
         } else if meta.gid() == user.gid() || user.groups().contains(&meta.gid()) {

@@ -12,6 +12,7 @@ use quorate_agent::driver::{CopySpace, Error};
 use quorate_domain::member::desired::StandbyDuty;
 use quorate_host::clock::{BootClock, Clock};
 use quorate_host::disk::space;
+use quorate_host::fs;
 use quorate_postgres::data_dir::copy_cleanup::CopyDirsGuard;
 use quorate_postgres::data_dir::external_dirs;
 use quorate_postgres::data_dir::layout::Layout;
@@ -156,7 +157,7 @@ fn disk_demands(
 }
 
 fn add_demand(demands: &mut Vec<DiskDemand>, path: &Path, bytes: u64) {
-    let device = |path: &Path| std::fs::metadata(path).map(|m| m.dev()).ok();
+    let device = |path: &Path| fs::metadata(path).map(|m| m.dev()).ok();
     match demands.iter_mut().find(|demand| device(&demand.path) == device(path)) {
         Some(demand) => demand.bytes += bytes,
         None => demands.push(DiskDemand { path: path.to_owned(), bytes }),

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{DiskUsage, Error};
 use quorate_host::disk::space;
+use quorate_host::fs;
 use quorate_postgres::data_dir::layout::Layout;
 use quorate_postgres::data_dir::{disk_reserve, set_aside};
 use quorate_postgres::process::autostart::{Autostart, HostServices};
@@ -223,7 +224,7 @@ impl PgDatabase {
 
 /// Measures the file system of the data directory, and that of `pg_wal` if it differs.
 fn disks(layout: &Layout) -> Disks {
-    let device = |path: &Path| std::fs::metadata(path).map(|m| m.dev()).ok();
+    let device = |path: &Path| fs::metadata(path).map(|m| m.dev()).ok();
     // If there is no data yet, measure its future location.
     let existing_dir = nearest_existing(&layout.pgdata);
     let wal = layout.wal_dir();
@@ -238,7 +239,7 @@ fn disks(layout: &Layout) -> Disks {
 /// Returns the size of the WAL segments in `dir`. Unlike `pg_controldata`, this starts no process.
 pub(crate) fn segment_file_bytes(dir: &Path) -> Option<u64> {
     let is_segment = |name: &str| name.len() == 24 && name.bytes().all(|b| b.is_ascii_hexdigit());
-    let entries = std::fs::read_dir(dir).ok()?.flatten();
+    let entries = fs::read_dir(dir).ok()?.flatten();
     let segments = entries.filter(|entry| entry.file_name().to_str().is_some_and(is_segment));
     // One of them may be incomplete.
     segments.filter_map(|entry| Some(entry.metadata().ok()?.len())).take(2).max()
@@ -250,10 +251,10 @@ pub(crate) fn nearest_existing(path: &Path) -> &Path {
 }
 
 fn log_sizes(dir: &Path) -> LogOffsets {
-    let entries = std::fs::read_dir(dir).into_iter().flatten();
-    let size = |e: std::io::Result<std::fs::DirEntry>| {
+    let entries = fs::read_dir(dir).into_iter().flatten();
+    let size = |e: std::io::Result<fs::DirEntry>| {
         let entry = e.ok()?;
-        Some((entry.path(), entry.metadata().ok().filter(std::fs::Metadata::is_file)?.len()))
+        Some((entry.path(), entry.metadata().ok().filter(fs::Metadata::is_file)?.len()))
     };
     entries.filter_map(size).collect()
 }
@@ -289,7 +290,7 @@ fn read_new_logs(dir: &Path, offsets: &LogOffsets, begin: impl Fn(u64, u64) -> u
             && is_text
             && let Ok(text) = read_chunk(&path, begin(from, now))
         {
-            let written = std::fs::metadata(&path).and_then(|m| m.modified()).ok();
+            let written = fs::metadata(&path).and_then(|m| m.modified()).ok();
             texts.push((written, String::from_utf8_lossy(&text).into_owned()));
         }
     }
@@ -322,7 +323,7 @@ fn read_tail(path: &Path, from: u64, to: u64) -> std::io::Result<Vec<u8>> {
 
 /// Reads a bounded chunk of a log at offset `from`.
 fn read_chunk(path: &Path, from: u64) -> std::io::Result<Vec<u8>> {
-    let mut file = std::fs::File::open(path)?;
+    let mut file = fs::open(path)?;
     file.seek(SeekFrom::Start(from))?;
     let mut text = Vec::new();
     file.take(LOG_BYTES_MAX).read_to_end(&mut text)?;

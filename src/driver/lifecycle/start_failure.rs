@@ -5,6 +5,7 @@
 
 use std::os::unix::fs::MetadataExt;
 
+use quorate_host::fs;
 use quorate_postgres::process::exit_reason::{self, FatalError};
 use quorate_types::lock::MutexExt;
 use tracing::warn;
@@ -59,7 +60,7 @@ impl PgDatabase {
         };
         self.load_settings_record().await?;
         let global = self.settings.layout.pgdata.join("global");
-        let data = blocking(move || std::fs::metadata(global).map(|m| m.ino()).ok()).await?;
+        let data = blocking(move || fs::metadata(global).map(|m| m.ino()).ok()).await?;
         let discarded = {
             let validation = &self.state.lock_unpoisoned().settings_validation;
             if data.is_none() || validation.may_cause_start_failure() {

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
+use quorate_host::fs;
 use quorate_postgres::sql::connection::{self, Row};
 use quorate_postgres::sql::session::SqlSession;
 
@@ -85,13 +86,13 @@ impl PgDatabase {
 }
 
 fn first_unreadable(dir: &Path, uid: u32) -> Option<String> {
-    let is_unreadable = |file: std::fs::Metadata| {
+    let is_unreadable = |file: fs::Metadata| {
         // Group bits count as readable: they also stand for ACL entries.
         let read_bits = if file.uid() == uid { 0o400 } else { 0o044 };
         let age = file.modified().ok().and_then(|at| at.elapsed().ok());
         file.mode() & read_bits == 0 && age.is_none_or(|age| age >= FILE_AGE_MIN)
     };
-    let entries = std::fs::read_dir(dir).ok()?.flatten();
+    let entries = fs::read_dir(dir).ok()?.flatten();
     let unreadable = entries.filter(|entry| entry.metadata().is_ok_and(is_unreadable));
     unreadable.map(|entry| entry.path().display().to_string()).min()
 }

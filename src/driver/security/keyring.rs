@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use quorate_agent::driver::Error;
 use quorate_config::Secret;
+use quorate_host::fs;
 use quorate_postgres::auth::credentials::{Credentials, Login};
 use quorate_postgres::auth::internal_roles;
 use quorate_postgres::config::standby_names::StandbyNames;
@@ -161,7 +162,7 @@ impl PgDatabase {
             let for_postgres = settings.layout.run_dir.join(quorate_config::LocalAccess::PASSFILE);
             match settings.local_access.superuser_peer_auth {
                 true => _ = credentials.write_superuser_passfile(&for_postgres, &user)?,
-                false => _ = std::fs::remove_file(for_postgres),
+                false => _ = fs::remove_file(for_postgres),
             }
             credentials.write_superuser_passfile(&settings.operator_passfile(), &owner)
         };

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use quorate_agent::driver::Error;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::upgrade::Package;
+use quorate_host::fs;
 use quorate_postgres::data_dir::external_dirs;
 use quorate_postgres::files;
 use quorate_postgres::process::os_user::Command;
@@ -142,7 +143,7 @@ impl PgDatabase {
         let clear = move || {
             files::ensure_dir(&work_dir, 0o700, &user)?;
             files::as_user(&user, &work_dir, || {
-                for entry in std::fs::read_dir(&work_dir).into_iter().flatten().flatten() {
+                for entry in fs::read_dir(&work_dir).into_iter().flatten().flatten() {
                     if entry.file_name().to_string_lossy().starts_with(kind)
                         && let Err(error) = external_dirs::remove_any(&entry.path())
                     {

@@ -1,13 +1,13 @@
 //! Collects diagnostic information about the node and its host: version, configuration, disk space
 //! and load.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_api::{FileSystemUsage, NodeDescription};
 use quorate_config::Config;
 use quorate_host::disk;
+use quorate_host::fs;
 
 use crate::api::blocking_pool::BlockingPool;
 
@@ -48,7 +48,7 @@ impl HostDiagnostics {
             file_systems.push(self.file_system(path).await);
         }
         let file = self.file.clone();
-        let read = self.blocking_pool.run(DISK_TIMEOUT, move || fs::read_to_string(file)).await;
+        let read = self.blocking_pool.run(DISK_TIMEOUT, move || fs::read_own_to_string(file)).await;
         let configuration = read.ok().and_then(Result::ok).unwrap_or_default();
         NodeDescription {
             version: quorate_types::version::get().to_owned(),
@@ -81,7 +81,7 @@ impl HostDiagnostics {
 
 /// Reads kernel statistics from `/proc`, which never blocks on a disk.
 fn kernel_stats() -> Vec<(String, String)> {
-    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
+    let read = |path: &str| fs::read_own_to_string(path).unwrap_or_default();
     let first = |text: &str| text.lines().next().unwrap_or_default().trim().to_owned();
     let mut facts: Vec<(String, String)> =
         PROC_FILES.iter().map(|(name, path)| ((*name).to_owned(), first(&read(path)))).collect();

@@ -3,6 +3,7 @@
 use quorate_backup::daemon::signals::DRAIN_TIMEOUT;
 use quorate_backup::daemon::test_restore;
 use quorate_config::Config;
+use quorate_host::fs;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tracing::warn;
 
@@ -43,7 +44,7 @@ async fn run_or_clean_up(config: Config, stopping: quorate_host::watch::Receiver
         let status_files =
             |member| [config.backup_status_path(member), config.command_status_path(member)];
         for path in config.members.iter().flat_map(status_files) {
-            match std::fs::remove_file(&path) {
+            match fs::remove_file(&path) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                     warn!(%error, file = %path.display(), "could not remove the backup status file; WAL is retained although \
                          backups are disabled");

@@ -14,6 +14,7 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, setsid};
 use quorate_config::{Config, LogFormat};
 use quorate_host::clock::boot_now;
+use quorate_host::fs;
 use tracing::{error, warn};
 
 /// If the first daemon fails sooner than this, the container exits, so that its status shows it.
@@ -105,7 +106,7 @@ fn wait_for_exit(
 /// Waits until SIGINT no longer kills a daemon that has only just started.
 fn await_interrupt_handler(daemon: Pid) {
     let caught_signals = || {
-        let status = std::fs::read_to_string(format!("/proc/{daemon}/status")).ok()?;
+        let status = fs::read_to_string(format!("/proc/{daemon}/status")).ok()?;
         let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:"))?;
         u64::from_str_radix(mask.trim(), 16).ok()
     };

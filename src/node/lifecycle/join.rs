@@ -1,10 +1,10 @@
 //! `hanode join`: creates a node's configuration and secret from a join file.
 
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
 use quorate_agent_rpc::RpcFailure;
 use quorate_agent_rpc::wire::{PollRequest, TransportError};
@@ -13,6 +13,7 @@ use quorate_domain::spec::is_secret_name;
 use quorate_domain::state::ClusterSpec;
 use quorate_host::atomic_file;
 use quorate_host::clock::{BootClock, Clock as _};
+use quorate_host::fs;
 use quorate_net::NodeIdentity;
 use quorate_pb::v1;
 

@@ -1,9 +1,7 @@
 //! Prepares and checks the machine before the node starts anything.
 
-use std::fs;
-use std::os::unix::fs::DirBuilderExt as _;
-
 use quorate_config::{Config, NodeSecrets};
+use quorate_host::fs;
 use quorate_host::resolver;
 use quorate_net::NodeIdentity;
 use tracing::warn;

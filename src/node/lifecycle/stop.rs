@@ -12,6 +12,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quorate_config::Config;
 use quorate_host::clock::boot_now;
+use quorate_host::fs;
 use quorate_proxy::daemon;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -75,13 +76,13 @@ async fn interrupt_and_wait(path: &std::path::Path, timeout: Duration) -> Result
 }
 
 fn lock_holder(path: &std::path::Path) -> Result<Option<i32>, Error> {
-    let Ok(file) = std::fs::OpenOptions::new().read(true).write(true).open(path) else {
+    let Ok(file) = fs::OpenOptions::new().own_file().read(true).write(true).open(path) else {
         return Ok(None);
     };
     if Flock::lock(file, FlockArg::LockExclusiveNonblock).is_ok() {
         return Ok(None);
     }
-    let text = std::fs::read_to_string(path).unwrap_or_default();
+    let text = fs::read_own_to_string(path).unwrap_or_default();
     match text.trim().parse() {
         // kill(2) interprets 0 and negative numbers as process groups.
         Ok(pid) if pid > 0 => Ok(Some(pid)),

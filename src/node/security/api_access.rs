@@ -12,6 +12,7 @@ use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::status::api_access::LocalAccess;
 use quorate_domain::status::view::NodeView;
 use quorate_host::atomic_file;
+use quorate_host::fs;
 use quorate_host::watch::Receiver;
 use quorate_pb::v1;
 use tokio::time::{sleep, timeout};
@@ -38,7 +39,7 @@ pub(crate) fn save(data_dir: &Path, closed_at: Option<u64>) -> io::Result<()> {
     let file = data_dir.join(MARKER_FILE);
     match closed_at {
         Some(revision) => atomic_file::write(&file, &format!("{revision}\n"), 0o644),
-        None => match std::fs::remove_file(file) {
+        None => match fs::remove_file(file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed,
         },

@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_config::{ConfigProblem, TlsFiles, read_private};
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_host::clock::{BootClock, Clock as _};
+use quorate_host::fs;
 use quorate_host::runtime::sleep_until_tick;
 use quorate_net::{CustomCertificate, NodeIdentity};
 use quorate_types::plural::counted;
@@ -72,7 +73,7 @@ fn load(tls: &TlsFiles, host: &str) -> Result<(PemContents, CustomCertificate), 
          automatically";
     let invalid =
         |reason: String| ConfigProblem::new(ALARM_SUBJECT, tls.cert.display(), reason, hint);
-    let chain = std::fs::read_to_string(&tls.cert)
+    let chain = fs::read_own_to_string(&tls.cert)
         .map_err(|error| invalid(format!("could not be read: {error}")))?;
     let key = read_private(&tls.key, "tls.key")?;
     let certificate = CustomCertificate::from_pem(&chain, &key, host, now()).map_err(invalid)?;

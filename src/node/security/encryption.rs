@@ -8,6 +8,7 @@ use quorate_domain::state::access::{AccessChange, AccessCommand, NodeEncryption}
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::status::view::NodeView;
 use quorate_host::clock::{BootClock, Clock as _};
+use quorate_host::fs;
 use quorate_host::runtime::sleep_until_tick;
 use quorate_host::watch::Receiver;
 use quorate_net::TlsPolicy;
@@ -69,8 +70,8 @@ pub(crate) async fn apply_policy(
 async fn persist(file: PathBuf, required: bool) {
     let path = file.clone();
     let written = tokio::task::spawn_blocking(move || match required {
-        true => std::fs::File::create(&path)?.sync_all(),
-        false => std::fs::remove_file(&path),
+        true => fs::OpenOptions::new().own_file().append(true).create(true).open(&path)?.sync_all(),
+        false => fs::remove_file(&path),
     });
     if let Ok(Err(error)) = written.await
         && error.kind() != std::io::ErrorKind::NotFound

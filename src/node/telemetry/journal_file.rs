@@ -5,14 +5,14 @@
 //! line is the time in milliseconds, a space and the text. The file is a convenience: standard
 //! error has every line, so I/O errors are ignored.
 
-use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::{self, Thread};
 use std::time::Duration;
+
+use quorate_host::fs::{self, File};
 
 use super::journal::{BYTES_MAX, Journal, LogLine};
 
@@ -67,7 +67,7 @@ impl Drop for JournalFile {
 }
 
 fn load(path: &Path) -> Vec<LogLine> {
-    let bytes = fs::read(path).unwrap_or_default();
+    let bytes = fs::read_own(path).unwrap_or_default();
     let parse = |line: &str| {
         // A crash can leave the last line incomplete.
         let (at_ms, text) = line.strip_suffix('\n')?.split_once(' ')?;
@@ -93,8 +93,10 @@ fn save(path: &Path, journal: &Journal, open: Option<(File, u64)>) -> io::Result
     }
     let temporary = path.with_extension("new");
     let _ = fs::remove_file(&temporary);
-    let open =
-        append(File::options().write(true).create_new(true).mode(0o600).open(&temporary)?, 0)?;
+    let open = append(
+        fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?,
+        0,
+    )?;
     fs::rename(&temporary, path)?;
     Ok(open)
 }

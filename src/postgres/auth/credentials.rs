@@ -6,9 +6,10 @@
 
 use std::fmt;
 use std::io::Read;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use quorate_host::fs;
 use quorate_host::secret_file;
 
 use crate::files;
@@ -58,7 +59,8 @@ impl Password {
     /// Reads a password from a file that other users cannot read. Strips one trailing newline.
     pub fn load(path: &Path) -> Result<Self, Error> {
         let error = |action, e| files::Error::new(action, path, e);
-        let file = std::fs::OpenOptions::new()
+        let file = fs::OpenOptions::new()
+            .own_file()
             .read(true)
             .custom_flags(libc::O_NONBLOCK)
             .open(path)

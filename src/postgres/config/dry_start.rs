@@ -8,13 +8,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
-use std::os::unix::fs::symlink;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use std::{fs, io};
 
+use quorate_host::fs::{self, symlink};
 use quorate_types::lock::MutexExt as _;
 use tracing::debug;
 
@@ -193,7 +193,8 @@ async fn run_dry_start(
     let (dir, config) = run_blocking(move || {
         // Prefer a sibling of the data directory, so that relative paths such as
         // `../tls/server.crt` resolve.
-        let pgdata = fs::canonicalize(&layout.pgdata)?;
+        let pgdata =
+            crate::data_dir::volume::resolve_data_dir(&layout.pgdata).map_err(|e| e.source)?;
         let sibling = pgdata.parent().zip(pgdata.file_name()).map(|(parent, own)| {
             let mut prefix = OsString::from(".");
             prefix.push(own);

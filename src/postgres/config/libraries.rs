@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use quorate_domain::spec::preload_libraries::{preload_settings, split_library_list};
+use quorate_host::fs;
 
 use crate::process::binaries::Binaries;
 
@@ -127,7 +128,7 @@ pub fn list_available(path: &str, libdir: &Path) -> Option<BTreeSet<String>> {
             Some(rest) => libdir.join(rest.trim_start_matches('/')),
             None => PathBuf::from(dir),
         };
-        let entries = match std::fs::read_dir(dir) {
+        let entries = match fs::read_dir(dir) {
             Ok(entries) => entries,
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => continue,
             Err(_) => return None,

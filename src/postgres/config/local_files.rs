@@ -6,8 +6,9 @@
 //! name it.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::{Component, Path, PathBuf};
+
+use quorate_host::fs;
 
 use crate::data_dir::external_dirs;
 use crate::data_dir::layout::{self, Layout};

@@ -52,7 +52,7 @@ pub fn detect(
 ) -> Result<ManualEdits, Error> {
     let mut edits = ManualEdits::default();
     for (name, wanted) in start::render(settings, rules)? {
-        let found = files::read_if_exists(&layout.pgdata.join(name))?;
+        let found = files::read_if_permitted(&layout.pgdata.join(name))?;
         if found.as_deref() == Some(wanted.as_bytes()) {
             continue;
         }
@@ -118,7 +118,7 @@ pub fn save_edited_files(
     names: &[&'static str],
 ) -> Result<(), Error> {
     for name in names {
-        if let Some(content) = files::read_if_exists(&layout.pgdata.join(name))? {
+        if let Some(content) = files::read_if_permitted(&layout.pgdata.join(name))? {
             let path = layout.pgdata.join(format!("{name}{EDITED_SUFFIX}"));
             files::write_if_changed(&path, &content, 0o600, user)?;
         }

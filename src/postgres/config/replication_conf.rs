@@ -14,6 +14,8 @@
 
 use std::path::PathBuf;
 
+use quorate_host::fs;
+
 use crate::config::conf::{self, FLOOR_FILE, HEADER, MANAGED_FILE, REPLICATION_FILE as FILE};
 use crate::data_dir::layout::Layout;
 use crate::files;
@@ -79,7 +81,7 @@ fn identity_files(layout: &Layout, identity: String) -> Result<[(PathBuf, String
 
 /// Whether the installed `primary_conninfo` is current, except that an earlier release wrote it.
 fn lacks_sender_timeout(layout: &Layout, settings: &conf::ManagedSettings) -> Result<bool, Error> {
-    let installed = files::read_if_exists(&layout.run_dir.join(FILE))?;
+    let installed = files::read_if_permitted(&layout.run_dir.join(FILE))?;
     Ok(installed == Some(conf::render_former_replication(settings)?.into_bytes()))
 }
 
@@ -103,7 +105,7 @@ pub fn add_sender_timeout(
 }
 
 fn is_linked(layout: &Layout) -> bool {
-    let target = std::fs::read_link(layout.run_dir.join(MANAGED_FILE));
+    let target = fs::read_link(layout.run_dir.join(MANAGED_FILE));
     target.is_ok_and(|target| target == layout.pgdata.join(MANAGED_FILE))
 }
 
@@ -125,7 +127,7 @@ pub(crate) fn install(
     if changed {
         let link = layout.run_dir.join(MANAGED_FILE);
         files::remove_if_exists(&link)?;
-        std::os::unix::fs::symlink(layout.pgdata.join(MANAGED_FILE), &link)
+        fs::symlink(layout.pgdata.join(MANAGED_FILE), &link)
             .map_err(|e| files::Error::new("create symbolic link", &link, e))?;
     }
     for (path, text) in render(layout, settings, server)? {
@@ -140,7 +142,7 @@ pub(crate) fn is_installed(
     settings: &conf::ManagedSettings,
 ) -> Result<bool, Error> {
     for (path, text) in render(layout, settings, ServerRunState::Running)? {
-        if files::read_if_exists(&path)?.as_deref() != Some(text.as_bytes()) {
+        if files::read_if_permitted(&path)?.as_deref() != Some(text.as_bytes()) {
             return Ok(false);
         }
     }

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use quorate_host::fs;
 use quorate_pgwire::tls::unverified_tls_config;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_postgres::tls::MakeTlsConnect;
@@ -60,9 +61,9 @@ impl CertificateFiles {
     /// A file cannot be written.
     pub fn write(&self, certificate: &Certificate, user: &OsUser) -> Result<bool, files::Error> {
         let issued_for = certificate.chain.lines().next().unwrap_or_default();
-        let old = files::read_if_exists(&self.certificate)?.unwrap_or_default();
+        let old = files::read_if_permitted(&self.certificate)?.unwrap_or_default();
         let old = String::from_utf8_lossy(&old);
-        let owner = std::fs::metadata(&self.key).map(|key| key.uid()).ok();
+        let owner = fs::metadata(&self.key).map(|key| key.uid()).ok();
         if old.lines().next() == Some(issued_for) && owner == Some(user.uid()) {
             return Ok(false);
         }

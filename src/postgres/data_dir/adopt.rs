@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use quorate_config::{former_reason, managed_setting};
 use quorate_domain::spec::preload_libraries;
+use quorate_host::fs;
 use quorate_types::{Epoch, Lsn};
 
 use crate::auth::credentials::Credentials;
@@ -201,7 +202,7 @@ pub fn locate_config(pgdata: &Path, machine: &HostServices) -> ConfigPaths {
         *slot = path;
     }
     if let Some(other) = all.get("data_directory").filter(|p| !p.is_empty()) {
-        let (found, own) = (std::fs::canonicalize(other), std::fs::canonicalize(pgdata));
+        let (found, own) = (fs::canonicalize(other), fs::canonicalize(pgdata));
         let same = found.is_ok_and(|found| own.is_ok_and(|own| own == found));
         if !same || !Path::new(other).is_absolute() {
             problems.push(format!(
@@ -423,7 +424,7 @@ impl ParsedSettings {
 
 /// Lists the files of an `include_dir` in the order in which PostgreSQL reads them.
 pub(crate) fn conf_files(dir: &Path) -> Result<Vec<PathBuf>, Error> {
-    let entries = std::fs::read_dir(dir).map_err(|e| files::Error::new("list", dir, e))?;
+    let entries = fs::read_dir(dir).map_err(|e| files::Error::new("list", dir, e))?;
     let mut found: Vec<PathBuf> = entries
         .filter_map(|e| Some(e.ok()?.path()))
         .filter(|p| {
@@ -527,8 +528,8 @@ fn slots_in_use(pgdata: &Path) -> u64 {
     /// Size in bytes of one replication origin (`ReplicationStateOnDisk`) in PostgreSQL's
     /// `replorigin_checkpoint` file.
     const ORIGIN_BYTES: u64 = 16;
-    let slots = std::fs::read_dir(pgdata.join("pg_replslot")).map_or(0, |dir| dir.count() as u64);
-    let origins = std::fs::metadata(pgdata.join("pg_logical/replorigin_checkpoint"));
+    let slots = fs::read_dir(pgdata.join("pg_replslot")).map_or(0, |dir| dir.count() as u64);
+    let origins = fs::metadata(pgdata.join("pg_logical/replorigin_checkpoint"));
     slots.max(origins.map_or(0, |file| file.len() / ORIGIN_BYTES))
 }
 

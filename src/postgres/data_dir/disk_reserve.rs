@@ -5,12 +5,11 @@
 //! replaced has a *reserve*: a filler file that is removed when there is no space for the new file,
 //! and recreated once there is.
 
-use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
+use nix::fcntl::RenameFlags;
+use quorate_host::fs::{self, OpenOptions};
 
 use crate::files::{self, Error};
 use crate::process::os_user::OsUser;
@@ -82,24 +81,24 @@ pub fn write_preallocated(
     };
     write(&spare).map_err(|e| Error::new("write", &spare, e))?;
     if user.needs_switch() {
-        let file = File::open(&spare).map_err(|e| Error::new("open", &spare, e))?;
-        files::set_owner(&file, &spare, user)?;
+        fs::chown(&spare, user.uid(), user.gid())
+            .map_err(|e| Error::new("change the owner of", &spare, e))?;
     }
     let flags = RenameFlags::RENAME_EXCHANGE;
-    match renameat2(AT_FDCWD, &spare, AT_FDCWD, path, flags) {
+    match fs::rename_with(&spare, path, flags) {
         Ok(()) => {}
-        Err(nix::errno::Errno::ENOENT) => {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {
             // First write. Also create a full-size spare for the next one.
             fs::rename(&spare, path).map_err(|e| Error::new("rename to", path, e))?;
             // If there is no space for the spare, the next write will need free space.
             let _ = write(&spare);
         }
         // The file system does not support `RENAME_EXCHANGE`.
-        Err(nix::errno::Errno::EINVAL | nix::errno::Errno::ENOSYS) => {
+        Err(e) if matches!(e.raw_os_error(), Some(libc::EINVAL | libc::ENOSYS)) => {
             fs::rename(&spare, path).map_err(|e| Error::new("rename to", path, e))?;
             let _ = write(&spare);
         }
-        Err(e) => return Err(Error::new("exchange", path, e.into())),
+        Err(e) => return Err(Error::new("exchange", path, e)),
     }
     if sync { files::sync_parent(path) } else { Ok(()) }
 }

@@ -11,11 +11,12 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
-use std::{fs, io};
 
+use quorate_host::fs;
 use quorate_types::WallMillis;
 use quorate_types::lock::MutexExt as _;
 
@@ -348,7 +349,7 @@ pub fn move_wal(pgdata: &Path, to: Option<&Path>, user: &OsUser) -> Result<(), E
         let all = if outside { owned_entries(pgdata, &wal)? } else { list(&from)? };
         let copied = match to {
             Some(to) => copy_all(&all, to, user).and_then(|()| {
-                let linked = std::os::unix::fs::symlink(to, &staging);
+                let linked = fs::symlink(to, &staging);
                 linked.map_err(|e| Error::new("create", &staging, e))
             }),
             None => create_dir_durably(&staging).and_then(|()| copy_all(&all, &staging, user)),
@@ -359,9 +360,7 @@ pub fn move_wal(pgdata: &Path, to: Option<&Path>, user: &OsUser) -> Result<(), E
             return Err(e);
         }
         let flags = nix::fcntl::RenameFlags::RENAME_EXCHANGE;
-        let here = nix::fcntl::AT_FDCWD;
-        nix::fcntl::renameat2(here, &staging, here, &pg_wal, flags)
-            .map_err(|e| Error::new("replace", &pg_wal, e.into()))?;
+        fs::rename_with(&staging, &pg_wal, flags).map_err(|e| Error::new("replace", &pg_wal, e))?;
         files::sync_dir(pgdata)?;
         // Remove the old symlink or directory, and the WAL that the symlink pointed to.
         remove_any(&staging)?;

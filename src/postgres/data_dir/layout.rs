@@ -11,6 +11,7 @@ use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
+use quorate_host::fs;
 use tracing::debug;
 
 use crate::data_dir::{volume, xattr};
@@ -18,7 +19,7 @@ use crate::files;
 use crate::process::os_user::OsUser;
 
 /// Name of the data directory inside a mount point, and the name prefix of its siblings.
-const MOUNT_SUBDIR: &str = "pgdata";
+pub(super) const MOUNT_SUBDIR: &str = "pgdata";
 /// Suffix of the file that records where the WAL was stored before it was moved for lack of disk
 /// space.
 const WAL_DISK_SUFFIX: &str = ".wal-disk";
@@ -97,7 +98,7 @@ impl Layout {
     /// Returns a copy in which a symlinked data directory is resolved to its target, even if the
     /// target does not exist.
     pub fn resolve_symlink(&self) -> Result<Self, Error> {
-        let pgdata = volume::resolve_symlink(&self.pgdata)?;
+        let pgdata = volume::resolve_data_dir(&self.pgdata)?;
         let moved =
             Self::new(pgdata, self.socket_dir.clone(), self.run_dir.clone(), self.log_dir.clone())?;
         Ok(Self { mount: self.mount.clone(), ..moved })
@@ -121,8 +122,8 @@ impl Layout {
         if new == *self || files::exists(&self.pgdata.join("PG_VERSION"))? {
             return Ok(self.clone());
         }
-        let entries = std::fs::read_dir(&self.pgdata)
-            .map_err(|e| files::Error::new("list", &self.pgdata, e))?;
+        let entries =
+            fs::read_dir(&self.pgdata).map_err(|e| files::Error::new("list", &self.pgdata, e))?;
         let names =
             entries.filter_map(|e| Some(e.ok()?.file_name().to_string_lossy().into_owned()));
         let names: Vec<String> = names.collect();
@@ -274,7 +275,7 @@ impl Layout {
         if !files::exists(&version)? && !files::exists(&global)? {
             return Ok(Vec::new());
         }
-        let entries = std::fs::read_dir(mount).map_err(|e| files::Error::new("list", mount, e))?;
+        let entries = fs::read_dir(mount).map_err(|e| files::Error::new("list", mount, e))?;
         let entries: io::Result<Vec<_>> = entries.map(|e| Ok(e?.path())).collect();
         let mut left = entries.map_err(|e| files::Error::new("list", mount, e))?;
         left.retain(|path| {

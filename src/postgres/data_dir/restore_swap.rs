@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 
+use quorate_host::fs;
 use quorate_types::WallMillis;
 
 use crate::config::local_files;
@@ -50,7 +51,9 @@ impl Layout {
         at: WallMillis,
         user: &OsUser,
     ) -> Result<ExternalDirs, Error> {
-        let earlier = external_dirs::find_all(&self.restored_dir())?;
+        let mut earlier = external_dirs::find_all(&self.restored_dir())?;
+        // The restore gives these directories to the user, who may have made the links.
+        earlier.retain(|external| files::check_writable(&external.dir, user).is_ok());
         let old = self
             .latest_data_dir()?
             .map(|old| external_dirs::find_all(&old))
@@ -130,7 +133,7 @@ impl Layout {
         };
         self.set_aside(at, "restored")?;
         // An empty directory is not set aside, but is in the way.
-        match std::fs::remove_dir(&self.pgdata) {
+        match fs::remove_dir(&self.pgdata) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
                 return Err(files::Error::new("remove", &self.pgdata, e).into());
             }

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use quorate_domain::member::commits::LOST_COMMITS;
+use quorate_host::fs;
 use quorate_types::{WallMillis, calendar};
 
 use crate::data_dir::external_dirs;
@@ -41,7 +42,7 @@ impl Layout {
         let leftovers = self.old_data_in_mount()?;
         if !leftovers.is_empty() {
             let to = self.aside_path(at, reason)?;
-            std::fs::create_dir(&to).map_err(|e| files::Error::new("create", &to, e))?;
+            fs::create_dir(&to).map_err(|e| files::Error::new("create", &to, e))?;
             if let Some(mount) = &self.mount {
                 copy_owner_and_mode(mount, &to)?;
             }
@@ -50,7 +51,7 @@ impl Layout {
             }
             return Ok(Some(to));
         }
-        let has_content = match std::fs::read_dir(&self.pgdata) {
+        let has_content = match fs::read_dir(&self.pgdata) {
             Ok(mut entries) => entries.next().is_some(),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => files::exists(&self.pgdata)?,
             Err(_) => true,
@@ -93,7 +94,7 @@ impl Layout {
         for i in 0..all.len() {
             let shared = self.used_by_others(&all, &all[i].path).unwrap_or_default();
             // If the entry is a symlink, measure its target.
-            let real = std::fs::canonicalize(&all[i].path).unwrap_or(all[i].path.clone());
+            let real = fs::canonicalize(&all[i].path).unwrap_or(all[i].path.clone());
             all[i].bytes =
                 external_dirs::tree_bytes(&real) + external_dirs::external_bytes(&real, &shared);
         }
@@ -196,14 +197,14 @@ impl Layout {
 /// rejected, which must be compared with the archived files, and to symlinks that older versions set
 /// aside, whose targets may be in use again.
 fn needs_manual_removal(aside: &SetAsideDir) -> bool {
-    let link = || std::fs::symlink_metadata(&aside.path).is_ok_and(|meta| meta.is_symlink());
+    let link = || fs::symlink_metadata(&aside.path).is_ok_and(|meta| meta.is_symlink());
     [LOST_COMMITS, REFUSED_BY_ARCHIVE].contains(&aside.reason.as_str()) || link()
 }
 
 fn list_aside_siblings(pgdata: &Path, found: &mut Vec<SetAsideDir>) -> Result<(), Error> {
     let (Some(parent), Some(name)) = (pgdata.parent(), pgdata.file_name()) else { return Ok(()) };
     let prefix = format!("{}.aside-", name.to_string_lossy());
-    let entries = match std::fs::read_dir(parent) {
+    let entries = match fs::read_dir(parent) {
         Ok(entries) => entries,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         Err(e) => return Err(files::Error::new("list", parent, e).into()),
@@ -231,9 +232,8 @@ fn list_aside_siblings(pgdata: &Path, found: &mut Vec<SetAsideDir>) -> Result<()
 /// Copies the owner and mode of `from` to `to`.
 fn copy_owner_and_mode(from: &Path, to: &Path) -> Result<(), Error> {
     use std::os::unix::fs::MetadataExt;
-    let meta = std::fs::metadata(from).map_err(|e| files::Error::new("stat", from, e))?;
-    let result = std::os::unix::fs::chown(to, Some(meta.uid()), Some(meta.gid()))
-        .and_then(|()| std::fs::set_permissions(to, meta.permissions()));
+    let meta = fs::metadata(from).map_err(|e| files::Error::new("stat", from, e))?;
+    let result = fs::set_dir_access(to, meta.mode() & 0o7777, Some((meta.uid(), meta.gid())));
     Ok(result.map_err(|e| files::Error::new("change the owner of", to, e))?)
 }
 

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use quorate_host::fs;
 use quorate_types::Lsn;
 
 use crate::files;
@@ -80,7 +81,7 @@ impl SlotImage {
         slots_max: usize,
     ) -> Result<bool, files::Error> {
         let slots = pgdata.join(SLOTS_DIR);
-        let listed = std::fs::read_dir(&slots).map_err(|e| files::Error::new("list", &slots, e))?;
+        let listed = fs::read_dir(&slots).map_err(|e| files::Error::new("list", &slots, e))?;
         let target = slots.join(&self.name);
         if listed.count() >= slots_max || files::exists(&target)? {
             return Ok(false);
@@ -109,7 +110,7 @@ pub fn read_logical_slots(pgdata: &Path) -> Result<Vec<(String, Option<SlotImage
     let dir = pgdata.join(SLOTS_DIR);
     let failed = |error| files::Error::new("list", &dir, error);
     let mut slots = Vec::new();
-    for entry in std::fs::read_dir(&dir).map_err(failed)? {
+    for entry in fs::read_dir(&dir).map_err(failed)? {
         let path = entry.map_err(failed)?.path();
         // PostgreSQL ignores or removes other entries at startup.
         if !path.is_dir() || path.extension().is_some() {

@@ -273,7 +273,7 @@ pub fn prepare_member_copy(data: &Path, user: &OsUser) -> Result<(), Error> {
 
 /// Returns the `--set` values stored in a converted directory.
 pub fn read_set_overrides(data: &Path, user: &OsUser) -> Result<SetOverrides, Error> {
-    let own = files::as_user(user, data, || files::read_if_exists(&data.join(MANAGED_FILE)))?;
+    let own = files::read_if_exists(&data.join(MANAGED_FILE))?;
     Ok(split_managed_file(&own.unwrap_or_default()).1)
 }
 

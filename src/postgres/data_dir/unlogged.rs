@@ -13,11 +13,11 @@
 //! usual, and every copy of the data directory is complete.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, BufWriter, Seek, Write};
-use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use quorate_host::fs;
 use quorate_types::{Lsn, Timeline};
 
 use crate::files;
@@ -231,7 +231,7 @@ fn find_files(pgdata: &Path) -> Result<Vec<UnloggedFiles>, Error> {
 fn is_gist_index(init_fork: &Path) -> io::Result<bool> {
     let Some(offset) = fs::metadata(init_fork)?.len().checked_sub(2) else { return Ok(false) };
     let mut id = [0; 2];
-    File::open(init_fork)?.read_exact_at(&mut id, offset)?;
+    fs::open(init_fork)?.read_exact_at(&mut id, offset)?;
     Ok(u16::from_ne_bytes(id) == GIST_PAGE_ID)
 }
 
@@ -283,9 +283,9 @@ fn exclude_from_prewarm(pgdata: &Path, found: &[UnloggedFiles]) -> Result<(), fi
         .flat_map(|dir| dir.names.iter().map(|name| (dir.database.as_str(), name.as_str())))
         .collect();
     let filter = || -> io::Result<()> {
-        let (mut output, mut count) = (BufWriter::new(File::create(&temp)?), 0_u32);
+        let (mut output, mut count) = (BufWriter::new(fs::create(&temp)?), 0_u32);
         writeln!(output, "<<{count:010}>>")?;
-        for line in BufReader::new(File::open(&path)?).lines().skip(1) {
+        for line in BufReader::new(fs::open(&path)?).lines().skip(1) {
             // The fields are database, tablespace, file node, fork and block.
             let line = line?;
             let mut fields = line.split(',');

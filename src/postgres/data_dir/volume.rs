@@ -3,13 +3,14 @@
 //! Reads `/proc/self/mountinfo` (proc(5)) and `/dev/disk/by-uuid`. Mounts are distinguished by
 //! mount ID, because a bind mount can have the same device number as the directory it covers.
 
+use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use nix::sys::statvfs::statvfs;
+use quorate_host::fs;
 
 use crate::files::{self, Error};
 
@@ -33,10 +34,44 @@ pub struct Volume {
 /// Resolves `path` while it is itself a symlink, even if the last link is dangling. Symlinks among
 /// its ancestors are left as they are.
 pub fn resolve_symlink(path: &Path) -> Result<PathBuf, Error> {
-    let mut at = path.to_owned();
+    resolve_with_authors(path).map(|(target, _)| target)
+}
+
+/// Like [`resolve_symlink`], for a data directory. Root replaces that directory and creates its
+/// siblings, so another user's link must lead to a place that is already that user's.
+pub fn resolve_data_dir(path: &Path) -> Result<PathBuf, Error> {
+    let (target, authors) = resolve_with_authors(path)?;
+    let parent = files::parent(&target);
+    let has_place = |uid: &u32| {
+        let owns = |path: &Path| fs::symlink_metadata(path).is_ok_and(|found| found.uid() == *uid);
+        // While the directory is being replaced, only its siblings exist.
+        let prefix = format!("{}.", target.file_name().unwrap_or_default().to_string_lossy());
+        let owns_sibling = |entry: fs::DirEntry| {
+            entry.file_name().to_string_lossy().starts_with(&prefix) && owns(&entry.path())
+        };
+        owns(&target)
+            || owns(parent)
+            || owns(&target.join(super::layout::MOUNT_SUBDIR))
+            || fs::read_dir(parent).into_iter().flatten().flatten().any(owns_sibling)
+    };
+    if authors.iter().all(has_place) {
+        return Ok(target);
+    }
+    let reason = format!(
+        "its target {} is missing or does not belong to the link's owner; check that the volume \
+         is mounted, or create the link as root",
+        target.display()
+    );
+    Err(Error::new("follow", path, io::Error::new(io::ErrorKind::PermissionDenied, reason)))
+}
+
+/// Also returns the users other than root who made the links.
+fn resolve_with_authors(path: &Path) -> Result<(PathBuf, Vec<u32>), Error> {
+    let (mut at, mut authors) = (path.to_owned(), Vec::new());
     for _ in 0..SYMLINKS_MAX {
-        match fs::read_link(&at) {
-            Ok(to) => {
+        match fs::read_link_with_author(&at) {
+            Ok((to, author)) => {
+                authors.extend(author);
                 let to = files::parent(&at).join(to);
                 // Remove the `..` components of relative links where possible.
                 at = match (fs::canonicalize(files::parent(&to)), to.file_name()) {
@@ -45,7 +80,7 @@ pub fn resolve_symlink(path: &Path) -> Result<PathBuf, Error> {
                 };
             }
             Err(e) if matches!(e.raw_os_error(), Some(libc::EINVAL | libc::ENOENT)) => {
-                return Ok(at);
+                return Ok((at, authors));
             }
             Err(e) => return Err(Error::new("follow", path, e)),
         }

@@ -9,13 +9,19 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use quorate_host::fs;
+
 const ATTRIBUTE_NAME: &CStr = c"user.quorate.incomplete";
 /// Maximum length in bytes of the reason stored in the attribute that marks a data directory as
 /// incomplete. Longer text is truncated.
 const BYTES_MAX: usize = 200;
 
-fn c_path(dir: &Path) -> io::Result<CString> {
-    CString::new(dir.as_os_str().as_bytes()).map_err(io::Error::other)
+/// Makes a system call on `dir`, and returns its result unless that is negative.
+fn call(dir: &Path, system_call: impl FnOnce(&CStr) -> isize) -> io::Result<usize> {
+    fs::with_resolved(dir, |dir| {
+        let path = CString::new(dir.as_os_str().as_bytes())?;
+        usize::try_from(system_call(&path)).map_err(|_| io::Error::last_os_error())
+    })
 }
 
 /// Marks a data directory as incomplete by storing `reason` in an extended attribute.
@@ -24,13 +30,14 @@ fn c_path(dir: &Path) -> io::Result<CString> {
 /// The directory is missing or belongs to another user, or its file system has no extended
 /// attributes.
 pub fn set(dir: &Path, reason: &str) -> io::Result<()> {
-    let (path, value) = (c_path(dir)?, reason.as_bytes());
+    let value = reason.as_bytes();
     let len = value.len().min(BYTES_MAX);
     // SAFETY: both strings are NUL-terminated, and `value` has at least `len` bytes.
-    let rc = unsafe {
+    let written = call(dir, |path| unsafe {
         libc::setxattr(path.as_ptr(), ATTRIBUTE_NAME.as_ptr(), value.as_ptr().cast(), len, 0)
-    };
-    if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+            as isize
+    });
+    written.map(drop)
 }
 
 /// Returns why a data directory is marked as incomplete, or `None` if it is not marked, the
@@ -39,22 +46,22 @@ pub fn set(dir: &Path, reason: &str) -> io::Result<()> {
 /// # Errors
 /// The attribute cannot be read.
 pub fn get(dir: &Path) -> io::Result<Option<String>> {
-    let (path, mut value) = (c_path(dir)?, [0_u8; BYTES_MAX]);
+    let mut value = [0_u8; BYTES_MAX];
     // SAFETY: both strings are NUL-terminated, and the buffer has the given length.
-    let len = unsafe {
+    let len = call(dir, |path| unsafe {
         libc::getxattr(
             path.as_ptr(),
             ATTRIBUTE_NAME.as_ptr(),
             value.as_mut_ptr().cast(),
             value.len(),
         )
-    };
-    match usize::try_from(len) {
+    });
+    match len {
         Ok(len) => {
             let text = String::from_utf8_lossy(value.get(..len).unwrap_or_default());
             Ok(Some(text.into_owned()))
         }
-        Err(_) => ignore_absent(io::Error::last_os_error()).map(|()| None),
+        Err(error) => ignore_absent(error).map(|()| None),
     }
 }
 
@@ -63,10 +70,11 @@ pub fn get(dir: &Path) -> io::Result<Option<String>> {
 /// # Errors
 /// The attribute cannot be removed.
 pub fn clear(dir: &Path) -> io::Result<()> {
-    let path = c_path(dir)?;
     // SAFETY: both strings are NUL-terminated.
-    let rc = unsafe { libc::removexattr(path.as_ptr(), ATTRIBUTE_NAME.as_ptr()) };
-    if rc == 0 { Ok(()) } else { ignore_absent(io::Error::last_os_error()) }
+    let removed = call(dir, |path| unsafe {
+        libc::removexattr(path.as_ptr(), ATTRIBUTE_NAME.as_ptr()) as isize
+    });
+    removed.map(drop).or_else(ignore_absent)
 }
 
 /// Ignores errors that mean a missing attribute, a missing directory, or no support for extended

@@ -9,6 +9,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_host::fs;
+
 mod exec_start;
 mod start_conf;
 mod systemd_units;
@@ -284,8 +286,8 @@ impl HostServices {
     /// reboot.
     fn is_masked(&self, unit: &str) -> bool {
         let path = self.local_units.join(unit);
-        let empty = || std::fs::metadata(&path).is_ok_and(|m| m.is_file() && m.len() == 0);
-        std::fs::read_link(&path).is_ok_and(|to| to == Path::new("/dev/null")) || empty()
+        let empty = || fs::metadata(&path).is_ok_and(|m| m.is_file() && m.len() == 0);
+        fs::read_link(&path).is_ok_and(|to| to == Path::new("/dev/null")) || empty()
     }
 
     /// Returns the systemd units that start PostgreSQL on this data directory.
@@ -390,12 +392,12 @@ async fn run_blocking<T: Send + 'static>(
 }
 
 fn canonical(path: &Path) -> PathBuf {
-    std::fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf())
+    fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf())
 }
 
 /// Checks whether a path exists, following symlinks.
 fn path_exists(path: &Path) -> Result<bool, files::Error> {
-    match std::fs::metadata(path) {
+    match fs::metadata(path) {
         Ok(_) => Ok(true),
         Err(e) if is_not_found(&e) => Ok(false),
         Err(e) => Err(files::Error::new("stat", path, e)),
@@ -412,7 +414,7 @@ fn is_not_found(error: &std::io::Error) -> bool {
 /// script.
 fn list_safe_names(dir: &Path) -> Result<Vec<String>, files::Error> {
     let failed = |e| files::Error::new("list", dir, e);
-    let all = match std::fs::read_dir(dir) {
+    let all = match fs::read_dir(dir) {
         Err(e) if is_not_found(&e) => return Ok(Vec::new()),
         all => all.map_err(failed)?,
     };

@@ -2,6 +2,8 @@
 
 use std::fmt::Display;
 
+use quorate_host::fs;
+
 /// Directories of the binaries on Debian, on RHEL with the PGDG packages, and on SUSE.
 pub(super) const BIN_DIRS: [&str; 3] =
     ["/usr/lib/postgresql/{major}/bin", "/usr/pgsql-{major}/bin", "/usr/lib/postgresql{major}/bin"];
@@ -16,7 +18,7 @@ enum Family {
 impl Family {
     fn of_host() -> Option<Self> {
         let paths = ["/etc/os-release", "/usr/lib/os-release"];
-        Self::parse(&paths.iter().find_map(|path| std::fs::read_to_string(path).ok())?)
+        Self::parse(&paths.iter().find_map(|path| fs::read_to_string(path).ok())?)
     }
 
     /// Parses the text of os-release(5).

@@ -4,9 +4,10 @@
 //! file there, so it cannot be shared with other servers. logrotate skips symbolic links, which
 //! leaves rotation to PostgreSQL alone. All calls block.
 
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
+use quorate_host::fs;
 use quorate_types::{ClusterName, MemberName};
 
 use crate::process::server_log;
@@ -67,7 +68,7 @@ fn set_link(link: &Path, target: &Path) -> io::Result<bool> {
     let mut temporary = link.as_os_str().to_owned();
     temporary.push(".quorate-tmp");
     _ = fs::remove_file(&temporary);
-    std::os::unix::fs::symlink(target, &temporary)?;
+    fs::symlink(target, &temporary)?;
     fs::rename(&temporary, link).map(|()| true)
 }
 

@@ -9,9 +9,9 @@ use std::ffi::{CString, OsStr, OsString};
 use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::OnceLock;
 use std::time::Duration;
 
+use quorate_host::fs::AssumedUser;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
 /// Maximum amount of a command's output to keep. The end is kept, because that is where the error
@@ -161,13 +161,9 @@ impl OsUser {
         if !self.needs_switch {
             return Ok(work());
         }
-        let _dumpable = KeepDumpable::new();
         std::thread::scope(|scope| {
             let builder = std::thread::Builder::new().name(format!("files as {}", self.name));
-            let done = builder.spawn_scoped(scope, || {
-                self.take_file_rights()?;
-                Ok(work())
-            })?;
+            let done = builder.spawn_scoped(scope, || self.with_file_rights(work))?;
             done.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })
     }
@@ -182,30 +178,8 @@ impl OsUser {
         if !self.needs_switch {
             return Ok(work());
         }
-        let _dumpable = KeepDumpable::new();
-        let _restore = RestoreFileRights::current()?;
-        self.take_file_rights()?;
+        let _user = AssumedUser::new(self.uid, self.gid, &self.groups)?;
         Ok(work())
-    }
-
-    /// Changes the file system IDs of this thread only. Uses raw system calls, because the libc
-    /// wrappers may change all threads.
-    fn take_file_rights(&self) -> std::io::Result<()> {
-        use libc::{SYS_setfsgid, SYS_setfsuid, SYS_setgroups, syscall};
-        // SAFETY: plain system calls; `groups` lives until they return.
-        unsafe {
-            if syscall(SYS_setgroups, self.groups.len(), self.groups.as_ptr()) != 0 {
-                return Err(std::io::Error::last_os_error());
-            }
-            syscall(SYS_setfsgid, self.gid);
-            syscall(SYS_setfsuid, self.uid);
-            // These calls report no errors. With an invalid ID, they return the current one.
-            let current_ids = (syscall(SYS_setfsgid, u32::MAX), syscall(SYS_setfsuid, u32::MAX));
-            if current_ids != (i64::from(self.gid), i64::from(self.uid)) {
-                return Err(std::io::ErrorKind::PermissionDenied.into());
-            }
-        }
-        Ok(())
     }
 
     /// Returns the environment for programs run as this user. Only the time zone is inherited, so
@@ -222,58 +196,6 @@ impl OsUser {
             set("TZ", &tz);
         }
         env
-    }
-}
-
-/// Makes the process dumpable again when dropped. Changing the file system IDs clears that flag for
-/// the whole process, which changes the owner of its files in `/proc`.
-struct KeepDumpable(bool);
-
-impl KeepDumpable {
-    fn new() -> Self {
-        static DUMPABLE: OnceLock<bool> = OnceLock::new();
-        // SAFETY: plain system call.
-        Self(*DUMPABLE.get_or_init(|| unsafe { libc::prctl(libc::PR_GET_DUMPABLE) } == 1))
-    }
-}
-
-impl Drop for KeepDumpable {
-    fn drop(&mut self) {
-        if self.0 {
-            // SAFETY: plain system call. No other user can trace us, because we remain root
-            // throughout.
-            unsafe { libc::prctl(libc::PR_SET_DUMPABLE, 1) };
-        }
-    }
-}
-
-/// Restores this thread's file system IDs and groups when dropped.
-struct RestoreFileRights {
-    uid: libc::c_long,
-    gid: libc::c_long,
-    groups: Vec<nix::unistd::Gid>,
-}
-
-impl RestoreFileRights {
-    fn current() -> std::io::Result<Self> {
-        use libc::{SYS_setfsgid, SYS_setfsuid, syscall};
-        // SAFETY: plain system calls. With an invalid ID they only return the current one.
-        let (uid, gid) =
-            unsafe { (syscall(SYS_setfsuid, u32::MAX), syscall(SYS_setfsgid, u32::MAX)) };
-        Ok(Self { uid, gid, groups: nix::unistd::getgroups()? })
-    }
-}
-
-impl Drop for RestoreFileRights {
-    fn drop(&mut self) {
-        use libc::{SYS_setfsgid, SYS_setfsuid, SYS_setgroups, syscall};
-        let groups: Vec<_> = self.groups.iter().map(|group| group.as_raw()).collect();
-        // SAFETY: plain system calls; `groups` lives until they return.
-        unsafe {
-            syscall(SYS_setfsuid, self.uid);
-            syscall(SYS_setfsgid, self.gid);
-            syscall(SYS_setgroups, groups.len(), groups.as_ptr());
-        }
     }
 }
 

@@ -4,11 +4,12 @@
 //! Reading these files never blocks on the process or device, so a hung process can be inspected
 //! safely. `/proc/PID/cmdline` can block and is never read here.
 
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::OnceLock;
-use std::{fs, io};
 
+use quorate_host::fs;
 use quorate_types::BootTime;
 
 /// A sample of one process's counters.

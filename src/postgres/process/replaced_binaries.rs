@@ -9,6 +9,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use quorate_host::fs;
+
 use crate::sql::connection::Error;
 use crate::sql::session::SqlSession;
 
@@ -76,7 +78,7 @@ pub struct FileFingerprint {
 impl FileFingerprint {
     /// Reads the metadata of `path`, following links. `None` if the file does not exist.
     pub fn for_path(path: &Path) -> std::io::Result<Option<Self>> {
-        match std::fs::metadata(path) {
+        match fs::metadata(path) {
             Ok(found) => Ok(Some(Self { bytes: found.len(), modified: found.modified()? })),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),

@@ -4,12 +4,12 @@
 //! All calls block, so run them on a dedicated thread.
 
 use std::collections::BTreeMap;
-use std::fs::{File, Metadata, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
+use quorate_host::fs::{self, File, Metadata, OpenOptions};
 use quorate_types::calendar::days_since_1970;
 
 /// Maximum number of bytes read from one server log file per call.
@@ -177,10 +177,10 @@ pub(super) fn current_file_name(dir: &Path) -> io::Result<Option<std::ffi::OsStr
 /// Lists the log files in a directory, newest first, with only one format per log.
 fn list_log_files(dir: &Path) -> io::Result<Vec<LogFile>> {
     let mut found: BTreeMap<PathBuf, LogFile> = BTreeMap::new();
-    for entry in std::fs::read_dir(dir)? {
+    for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         // Skip a file that was just removed.
-        let Ok(metadata) = std::fs::symlink_metadata(&path) else { continue };
+        let Ok(metadata) = fs::symlink_metadata(&path) else { continue };
         if !metadata.is_file() {
             continue;
         }

@@ -6,9 +6,9 @@
 //! control segment that lists all others (PostgreSQL's `storage/pg_shmem.h` and
 //! `storage/ipc/dsm.c`).
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
+use quorate_host::fs;
 use tracing::debug;
 
 use crate::files;

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, socket};
+use quorate_host::fs;
 
 use crate::files;
 use crate::process::os_user::OsUser;
@@ -83,7 +84,7 @@ pub fn link(running: &Path, configured: &Path, port: u16) -> Result<(), files::E
     }
     remove_stale(configured, port)?;
     let path = socket_path(configured, port);
-    std::os::unix::fs::symlink(socket_path(running, port), &path)
+    fs::symlink(socket_path(running, port), &path)
         .map_err(|e| files::Error::new("create", &path, e))
 }
 

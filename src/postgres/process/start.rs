@@ -11,6 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_host::fs;
 use quorate_types::{SystemId, Timeline};
 use serde::{Deserialize, Serialize};
 
@@ -336,8 +337,8 @@ pub async fn preflight(
     if let Some(expected) = expected.filter(|e| *e != control.system_id) {
         return Err(Error::Foreign { pgdata: pgdata(), found: control.system_id, expected });
     }
-    let meta = std::fs::metadata(&layout.pgdata)
-        .map_err(|e| files::Error::new("stat", &layout.pgdata, e))?;
+    let meta =
+        fs::metadata(&layout.pgdata).map_err(|e| files::Error::new("stat", &layout.pgdata, e))?;
     let mode = meta.mode() & 0o7777;
     if mode & 0o027 != 0 {
         return Err(Error::Mode { pgdata: pgdata(), mode });
@@ -402,10 +403,10 @@ pub fn unmanaged_postmaster_pid(layout: &Layout) -> Result<Option<i32>, files::E
     let pid: Option<i32> = text.lines().next().and_then(|line| line.trim().parse().ok());
     let Some(pid) = pid.filter(|pid| *pid > 0) else { return Ok(None) };
     let proc = Path::new("/proc").join(pid.to_string());
-    let name = std::fs::read_to_string(proc.join("comm")).unwrap_or_default();
+    let name = fs::read_to_string(proc.join("comm")).unwrap_or_default();
     let (Some(cwd), Ok(pgdata)) = (
         super::proc_stats::read_as_owner(&proc.join("cwd"), Path::read_link),
-        std::fs::canonicalize(&layout.pgdata),
+        fs::canonicalize(&layout.pgdata),
     ) else {
         return Ok(None);
     };

@@ -1,10 +1,11 @@
 //! Stops a standby's WAL receiver, which `pg_terminate_backend` cannot signal.
 
-use std::{fs, io};
+use std::io;
 
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use quorate_host::fs;
 
 use super::proc_stats;
 

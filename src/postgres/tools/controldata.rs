@@ -8,6 +8,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use quorate_domain::state::upgrade::StopCheckpoint;
+use quorate_host::fs;
 use quorate_types::{Lsn, SystemId, Timeline};
 
 use crate::files;
@@ -252,7 +253,7 @@ pub fn is_shut_down(pgdata: &Path) -> Result<bool, files::Error> {
     use std::os::unix::fs::FileExt;
     let path = pgdata.join("global/pg_control");
     let mut state = [0; 4];
-    std::fs::File::open(&path)
+    fs::open(&path)
         .and_then(|file| file.read_exact_at(&mut state, STATE_OFFSET))
         .map_err(|e| files::Error::new("read", &path, e))?;
     Ok(u32::from_ne_bytes(state) == STATE_SHUT_DOWN)
@@ -321,7 +322,7 @@ enum DirContents {
 }
 
 fn classify_dir(pgdata: &Path) -> Result<DirContents, Error> {
-    let entries = match std::fs::read_dir(pgdata) {
+    let entries = match fs::read_dir(pgdata) {
         Ok(entries) => entries,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(DirContents::Absent),
         Err(e) if e.kind() == std::io::ErrorKind::NotADirectory => {

@@ -17,6 +17,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_domain::member::commits::LOST_COMMITS;
+use quorate_host::fs;
 use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 use tokio::sync::watch;
 
@@ -250,7 +251,7 @@ pub async fn execute(
     }
     if let (PgRewindOutcome::NotStarted { .. }, Some(dir)) = (&outcome, &saved) {
         // The WAL is still in place, and every attempt saves it again.
-        std::fs::remove_dir_all(dir).map_err(|e| files::Error::new("remove", dir, e))?;
+        fs::remove_dir_all(dir).map_err(|e| files::Error::new("remove", dir, e))?;
     }
     Ok(outcome)
 }
@@ -407,7 +408,7 @@ fn save_wal(
     let wal = layout.wal_dir();
     let from = job.diverged_at.map(|lsn| lsn.0 / segment_bytes);
     let mut wanted = Vec::new();
-    for entry in std::fs::read_dir(&wal).map_err(|e| files::Error::new("list", &wal, e))? {
+    for entry in fs::read_dir(&wal).map_err(|e| files::Error::new("list", &wal, e))? {
         let entry = entry.map_err(|e| files::Error::new("list", &wal, e))?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let ready = files::exists(&wal.join("archive_status").join(format!("{name}.ready")))?;
@@ -449,7 +450,7 @@ fn remove_foreign_timelines(
 ) -> Result<(), Error> {
     let Some(newest) = lineage.last() else { return Ok(()) };
     let wal = layout.wal_dir();
-    for entry in std::fs::read_dir(&wal).map_err(|e| files::Error::new("list", &wal, e))? {
+    for entry in fs::read_dir(&wal).map_err(|e| files::Error::new("list", &wal, e))? {
         let entry = entry.map_err(|e| files::Error::new("list", &wal, e))?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let whole = name.strip_suffix(".partial").unwrap_or(&name);

@@ -6,12 +6,12 @@ mod initdb;
 mod socket_dir;
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_domain::state::upgrade::StopCheckpoint;
+use quorate_host::fs;
 use quorate_types::{Lsn, Timeline};
 use tracing::info;
 

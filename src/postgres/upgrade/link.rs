@@ -1,11 +1,12 @@
 //! Puts a member's relation files under the converted catalogs, as clones or as hard links.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+
+use quorate_host::fs::{self, File, OpenOptions};
 
 use super::package::{self, Manifest};
 use super::{relation_file, sync};
@@ -57,7 +58,7 @@ impl LinkMode {
         if self == Self::HardLink {
             return fs::hard_link(from, to).map_err(|e| files::Error::new("link", from, e));
         }
-        let source = File::open(from).map_err(|e| files::Error::new("open", from, e))?;
+        let source = fs::open(from).map_err(|e| files::Error::new("open", from, e))?;
         let target = package::create_file(to)?;
         clone_file(&source, &target)
             .and_then(|()| target.set_permissions(source.metadata()?.permissions()))

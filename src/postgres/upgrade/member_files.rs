@@ -2,9 +2,10 @@
 //! server logs, and anything else that is not database content.
 
 use std::ffi::OsString;
-use std::fs;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+
+use quorate_host::fs::{self, symlink};
 
 use super::link::LinkMode;
 use super::sync;

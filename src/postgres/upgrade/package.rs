@@ -5,12 +5,12 @@
 //! the data directory. Tablespaces appear as directories below `pg_tblspc`.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, Read};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 
 use quorate_domain::state::upgrade::{Package, StopCheckpoint};
+use quorate_host::fs::{self, File, OpenOptions, symlink};
 use quorate_types::{Lsn, SystemId, hex};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -117,7 +117,7 @@ pub fn write(
                 continue;
             }
             let path = converted.join(&name);
-            let source = File::open(&path).map_err(|e| files::Error::new("open", &path, e))?;
+            let source = fs::open(&path).map_err(|e| files::Error::new("open", &path, e))?;
             let bytes = source.metadata().map_err(|e| files::Error::new("stat", &path, e))?.len();
             let mut header = header(EntryType::Regular, bytes);
             tar.append_data(&mut header, &name, source.take(bytes)).map_err(failed)?;
@@ -183,8 +183,7 @@ pub(super) fn partial_path(package_file: &Path) -> PathBuf {
 pub fn create_partial(package_file: &Path, user: &OsUser) -> Result<(PathBuf, File), files::Error> {
     let path = partial_path(package_file);
     files::remove_if_exists(&path)?;
-    let file = create_file(&path)?;
-    files::set_owner(&file, &path, user)?;
+    let file = files::create_new(&path, 0o600, user)?;
     Ok((path, file))
 }
 

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 
+use quorate_host::fs;
+
 use crate::data_dir::layout::Layout;
 use crate::files;
 
@@ -84,7 +86,7 @@ pub fn list_operations(layout: &Layout) -> Result<BTreeSet<u64>, files::Error> {
     let parent = files::parent(&layout.pgdata);
     let name = layout.pgdata.file_name().unwrap_or_default().to_string_lossy();
     let prefix = format!("{name}{INFIX}");
-    let entries = match std::fs::read_dir(parent) {
+    let entries = match fs::read_dir(parent) {
         Ok(entries) => entries,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
         Err(e) => return Err(files::Error::new("list", parent, e)),

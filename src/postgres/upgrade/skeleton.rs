@@ -10,10 +10,10 @@ pub(super) mod pg_class;
 pub(super) mod server;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use quorate_host::fs;
 use quorate_types::Lsn;
 use tracing::debug;
 

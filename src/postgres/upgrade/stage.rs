@@ -5,10 +5,10 @@
 //! tablespace directory with the old data: `pg_rewind` copies everything in that directory, and
 //! would overwrite the old version's files and, through hard links, the new version's.
 
-use std::fs;
 use std::os::unix::fs::MetadataExt;
 
 use quorate_domain::state::upgrade::Package;
+use quorate_host::fs;
 use quorate_types::WallMillis;
 
 use super::link::{self, Error, LinkMode};

@@ -6,6 +6,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use quorate_host::fs;
 use quorate_types::{SystemId, WallMillis};
 
 use super::paths::UpgradePaths;
@@ -120,7 +121,7 @@ pub fn has_old_data(layout: &Layout, operation: u64, system_id: SystemId) -> Res
         if stored_system_id(&data)? == Some(system_id) {
             check_external_dirs(&data)?;
             let has_content =
-                |dir: &Path| std::fs::read_dir(dir).is_ok_and(|mut all| all.next().is_some());
+                |dir: &Path| fs::read_dir(dir).is_ok_and(|mut all| all.next().is_some());
             return Ok(external_dirs::find_all(&data)?.iter().all(|part| has_content(&part.dir)));
         }
     }
@@ -151,7 +152,7 @@ fn rename_control_file(data: &Path, from: &str, to: &str) -> Result<(), files::E
 /// Removes an empty directory, which a package or a service may have created at boot. Returns
 /// whether the path is free.
 fn remove_if_empty(dir: &Path) -> Result<bool, files::Error> {
-    match std::fs::remove_dir(dir) {
+    match fs::remove_dir(dir) {
         Ok(()) => Ok(true),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(true),
         Err(e) if matches!(e.raw_os_error(), Some(libc::ENOTEMPTY | libc::EEXIST)) => Ok(false),

@@ -5,6 +5,8 @@
 
 use std::path::Path;
 
+use quorate_host::fs;
+
 use crate::config::local_files;
 use crate::files;
 
@@ -71,14 +73,14 @@ pub fn list(pgdata: &Path) -> Result<Vec<String>, files::Error> {
     let local = local_files::list(pgdata, false);
     let failed = |error| files::Error::new("list", pgdata, error);
     let mut unknown = Vec::new();
-    for entry in std::fs::read_dir(pgdata).map_err(failed)? {
+    for entry in fs::read_dir(pgdata).map_err(failed)? {
         let entry = entry.map_err(failed)?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let is_known = KNOWN_NAMES.contains(&name.as_str())
             || KNOWN_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
             || KNOWN_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
             || local.iter().any(|path| path.starts_with(&name));
-        if !is_known && !entry.path().read_dir().is_ok_and(|mut inner| inner.next().is_none()) {
+        if !is_known && !fs::read_dir(entry.path()).is_ok_and(|mut inner| inner.next().is_none()) {
             unknown.push(name);
         }
     }

@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use quorate_host::fs;
 use quorate_types::{Lsn, Timeline};
 
 use crate::files::{self, Error};
@@ -212,7 +213,7 @@ impl ArchiveDir {
 fn list_file_names(dir: &Path) -> Result<Vec<String>, Error> {
     let error = |e| Error::new("list", dir, e);
     let mut names = Vec::new();
-    for entry in std::fs::read_dir(dir).map_err(error)? {
+    for entry in fs::read_dir(dir).map_err(error)? {
         names.extend(entry.map_err(error)?.file_name().into_string().ok());
     }
     Ok(names)
@@ -222,8 +223,10 @@ fn list_file_names(dir: &Path) -> Result<Vec<String>, Error> {
 /// `.ready` file.
 pub fn mark_ready(wal_dir: &Path, name: &str, user: &OsUser) -> Result<(), Error> {
     let path = wal_dir.join("archive_status").join(ArchiveStatus::Ready.file_name(name));
-    let file = std::fs::File::create(&path).map_err(|e| Error::new("create", &path, e))?;
-    files::set_owner(&file, &path, user)
+    match files::create_new(&path, 0o600, user) {
+        Err(e) if e.source.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
+        created => created.map(drop),
+    }
 }
 
 /// Sets the archive status of the file `name` and removes any other status.

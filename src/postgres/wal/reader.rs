@@ -1,11 +1,11 @@
 //! Reads WAL records in order from segment files.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use quorate_host::fs::{self, File};
 use quorate_types::Lsn;
 
 use super::decoder::{InvalidWal, WalDecoder};
@@ -57,7 +57,7 @@ impl<'a> WalReader<'a> {
         Ok(Self::new(decoder, segment_bytes, move |number| {
             let Some(path) = paths.get(&number) else { return Ok(None) };
             // PostgreSQL's user controls the path, and could make it a FIFO.
-            File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path).map(Some)
+            fs::OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path).map(Some)
         }))
     }
 

@@ -9,11 +9,11 @@
 //! The repair loses nothing. A file is removed only if all of its bytes are also in an older one,
 //! and only zeros are overwritten.
 
-use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use quorate_host::fs::{File, OpenOptions};
 use quorate_types::Timeline;
 use tracing::info;
 

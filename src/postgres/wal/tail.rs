@@ -8,13 +8,13 @@
 //! failover.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use quorate_domain::protocol::flushed::record_end;
+use quorate_host::fs;
 use quorate_types::{Lsn, Timeline};
 
 use crate::files;
@@ -71,7 +71,7 @@ pub struct WalTail {
 
 /// When this machine booted; the Unix epoch if that is unknown.
 pub fn boot_time() -> SystemTime {
-    let text = std::fs::read_to_string("/proc/uptime").unwrap_or_default();
+    let text = fs::read_to_string("/proc/uptime").unwrap_or_default();
     let seconds = text.split('.').next().and_then(|seconds| seconds.parse().ok());
     let booted = seconds.and_then(|s| SystemTime::now().checked_sub(Duration::from_secs(s)));
     booted.unwrap_or(SystemTime::UNIX_EPOCH)
@@ -204,7 +204,7 @@ impl TailReader {
         let mut page = vec![0; PAGE_BYTES as usize];
         for path in paths.into_iter().flatten().rev() {
             let at = address % self.segment_bytes;
-            match File::open(path).and_then(|file| file.read_exact_at(&mut page, at)) {
+            match fs::open(path).and_then(|file| file.read_exact_at(&mut page, at)) {
                 Ok(()) if PageHeader(&page).address() == Some(address) => {
                     return Ok(Some(page));
                 }

@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use quorate_domain::protocol::lineage::{self, Lineage};
+use quorate_host::fs;
 use quorate_types::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 
@@ -233,7 +234,7 @@ pub fn read(wal_dir: &Path, timeline: Timeline) -> Result<Option<TimelineHistory
 
 /// Lists the timelines that have a history file.
 pub fn list(wal_dir: &Path) -> Result<BTreeSet<Timeline>, Error> {
-    let entries = std::fs::read_dir(wal_dir).map_err(|e| files::Error::new("list", wal_dir, e))?;
+    let entries = fs::read_dir(wal_dir).map_err(|e| files::Error::new("list", wal_dir, e))?;
     let mut found = BTreeSet::new();
     for entry in entries {
         let entry = entry.map_err(|e| files::Error::new("list", wal_dir, e))?;
@@ -313,7 +314,7 @@ impl TimelinesOnDisk {
     fn scan(wal_dir: &Path, segment_bytes: u64) -> Result<Self, Error> {
         let error = |e| files::Error::new("list", wal_dir, e);
         let (mut histories, mut written) = (BTreeSet::new(), BTreeSet::new());
-        for entry in std::fs::read_dir(wal_dir).map_err(error)? {
+        for entry in fs::read_dir(wal_dir).map_err(error)? {
             let name = entry.map_err(error)?.file_name();
             let name = name.to_str().unwrap_or_default();
             histories.extend(parse_file_name(name));

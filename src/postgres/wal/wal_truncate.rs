@@ -3,10 +3,10 @@
 //! A data directory whose recovery stopped at a target must replay nothing further when it starts
 //! as a standby. After truncation, its WAL ends there as if no more had been received.
 
-use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use quorate_host::fs::{File, OpenOptions};
 use quorate_types::Lsn;
 
 use crate::files::{self, Error};

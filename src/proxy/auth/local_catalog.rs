@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quorate_host::fs;
 use quorate_pgwire::frames::{HEADER_BYTES, message};
 use quorate_pgwire::protocol::{backend, frontend};
 use quorate_pgwire::quote;
@@ -385,7 +386,7 @@ async fn connect(source: &VerifierSource) -> Result<MessageStream<UnixStream>, Q
 
 /// The password in the first line of a password file (PostgreSQL manual, section 34.16).
 fn password(path: &Path) -> Result<String, String> {
-    let text = std::fs::read_to_string(path).map_err(|e| format!("{}: {e}", path.display()))?;
+    let text = fs::read_own_to_string(path).map_err(|e| format!("{}: {e}", path.display()))?;
     let line = text.lines().find(|line| !line.starts_with('#')).unwrap_or_default();
     let (mut field, mut out, mut characters) = (0, String::new(), line.chars());
     while let Some(c) = characters.next() {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_config::{ConfigProblem, TlsFiles, read_private};
+use quorate_host::fs;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
@@ -74,7 +75,7 @@ pub(super) fn watch_ca(source: Option<CaSource>) -> watch::Receiver<Option<CaBun
         None => {}
         Some(CaSource::Text(text)) => update(text),
         Some(CaSource::File(file)) => {
-            let read = |file: &Path| std::fs::read_to_string(file).unwrap_or_default();
+            let read = |file: &Path| fs::read_own_to_string(file).unwrap_or_default();
             update(read(&file));
             let file = Arc::new(file);
             tokio::spawn(async move {
@@ -140,7 +141,7 @@ fn certificate_problem(files: &TlsFiles, reason: String) -> ConfigProblem {
 }
 
 fn read_files(files: &TlsFiles) -> Result<PemFiles, ConfigProblem> {
-    let chain = std::fs::read_to_string(&files.cert)
+    let chain = fs::read_own_to_string(&files.cert)
         .map_err(|error| certificate_problem(files, format!("cannot be read: {error}")))?;
     Ok((chain, read_private(&files.key, "proxy.key_file")?))
 }

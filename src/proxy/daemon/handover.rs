@@ -3,9 +3,7 @@
 //! The new proxy listens alongside the old one, then tells it to stop accepting. An upgrade or a
 //! configuration change therefore refuses no client.
 
-use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -13,6 +11,7 @@ use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use quorate_host::fs::{self, File, OpenOptions};
 use tokio::time::{Instant, sleep};
 use tracing::info;
 
@@ -43,6 +42,7 @@ pub enum HandoverError {
 pub(super) async fn acquire_ports(path: &Path) -> Result<Flock<File>, HandoverError> {
     let error = |source| HandoverError::Path { path: path.to_path_buf(), source };
     let open = OpenOptions::new()
+        .own_file()
         .read(true)
         .write(true)
         .create(true)
@@ -63,7 +63,7 @@ pub(super) async fn acquire_ports(path: &Path) -> Result<Flock<File>, HandoverEr
             Err((_, errno)) => return Err(error(errno.into())),
         };
         let mut pid = String::new();
-        let read = File::open(path).and_then(|mut file| file.read_to_string(&mut pid));
+        let read = fs::open_own(path).and_then(|mut file| file.read_to_string(&mut pid));
         read.map_err(error)?;
         let pid = pid.trim().to_owned();
         if Instant::now() >= deadline {

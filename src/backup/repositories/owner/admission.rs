@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_config::repository::RepositoryKind;
+use quorate_host::fs;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use tracing::info;
@@ -43,11 +44,11 @@ struct Fingerprint {
 
 impl Fingerprint {
     fn read(prefix: &Path) -> Option<Self> {
-        let entries = |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten();
+        let entries = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten();
         let keys = entries(prefix.join(crate::encryption::keys::FOLDER)).flat_map(|key| {
             entries(key.path()).map(move |object| (key.file_name(), object.file_name()))
         });
-        Some(Self { id: std::fs::read(prefix.join(ID_OBJECT)).ok()?, keys: keys.collect() })
+        Some(Self { id: fs::read_own(prefix.join(ID_OBJECT)).ok()?, keys: keys.collect() })
     }
 }
 

@@ -5,12 +5,11 @@
 //! Listings of every version hide names of that form.
 
 use std::collections::BTreeSet;
-use std::ffi::CString;
-use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
+
+use quorate_host::fs;
 
 /// Age at which the lock file for publishing an object counts as left by a killed process. The lock
 /// is normally held for only two system calls.
@@ -23,10 +22,10 @@ const LEFTOVER_TTL: Duration = Duration::from_secs(24 * 3600);
 pub(super) fn write(root: &Path, path: &Path, content: &[u8], overwrite: bool) -> io::Result<()> {
     let number = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
     let temporary = numbered(path, number.max(1));
-    let mut file = match File::create_new(&temporary) {
+    let mut file = match fs::create_new(&temporary) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             create_folder(root, parent(path))?;
-            File::create_new(&temporary)?
+            fs::create_new(&temporary)?
         }
         file => file?,
     };
@@ -65,20 +64,14 @@ fn is_unsupported(error: &io::Error) -> bool {
 }
 
 fn rename_noreplace(from: &Path, to: &Path) -> io::Result<()> {
-    let from = CString::new(from.as_os_str().as_bytes())?;
-    let to = CString::new(to.as_os_str().as_bytes())?;
-    let (cwd, flags) = (libc::AT_FDCWD, libc::RENAME_NOREPLACE);
-    // SAFETY: both pointers are NUL-terminated strings that outlive the call.
-    let result =
-        unsafe { libc::syscall(libc::SYS_renameat2, cwd, from.as_ptr(), cwd, to.as_ptr(), flags) };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    fs::rename_with(from, to, nix::fcntl::RenameFlags::RENAME_NOREPLACE)
 }
 
 /// Renames `temporary` to `path` unless that exists, while holding the exclusively created lock
 /// file `NAME#0`.
 fn rename_under_lock(temporary: &Path, path: &Path) -> io::Result<()> {
     let lock = numbered(path, 0);
-    match File::create_new(&lock) {
+    match fs::create_new(&lock) {
         Ok(_) => {}
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
             // Both times come from the file server's clock.
@@ -117,7 +110,7 @@ fn create_folder(root: &Path, folder: &Path) -> io::Result<()> {
 
 fn sync_folder(folder: &Path) -> io::Result<()> {
     use libc::{EINVAL, ENOSYS, ENOTSUP};
-    match File::open(folder)?.sync_all() {
+    match fs::open_own(folder)?.sync_all() {
         // Many shares cannot sync a directory. PostgreSQL ignores this too.
         Err(error) if matches!(error.raw_os_error(), Some(EINVAL | ENOTSUP | ENOSYS)) => Ok(()),
         synced => synced,

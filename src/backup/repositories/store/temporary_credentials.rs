@@ -12,6 +12,7 @@ use futures_util::future::BoxFuture;
 use object_store::CredentialProvider;
 use object_store::aws::AwsCredential;
 use quorate_config::repository::is_container_endpoint;
+use quorate_host::fs;
 use quorate_types::calendar::days_since_1970;
 use quorate_types::lock::MutexExt;
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE};
@@ -231,7 +232,7 @@ impl TemporaryCredentials {
     /// Reads the token file for requesting S3 credentials. It is read for every refresh, because
     /// Kubernetes rotates it.
     async fn read_token(&self, path: &Path) -> Result<String, CredentialsError> {
-        let token = tokio::fs::read_to_string(path).await.map_err(|error| {
+        let token = fs::nonblocking::read_own_to_string(path).await.map_err(|error| {
             self.source
                 .error(format!("could not read token file {}: {error}", path.display()), false)
         })?;

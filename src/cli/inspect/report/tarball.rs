@@ -5,6 +5,7 @@ use std::path::Path;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use quorate_host::fs;
 
 /// Size of a tar block in bytes.
 const TAR_BLOCK_BYTES: usize = 512;
@@ -44,8 +45,7 @@ impl Tarball {
 
     /// Writes the archive to a new file that only its owner can read.
     pub(super) fn write(&self, path: &Path) -> io::Result<()> {
-        use std::os::unix::fs::OpenOptionsExt as _;
-        let mut options = std::fs::OpenOptions::new();
+        let mut options = fs::OpenOptions::new();
         let file = options.write(true).create_new(true).mode(0o600).open(path)?;
         self.pack(&file)?;
         file.sync_all()

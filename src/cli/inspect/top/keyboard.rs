@@ -1,9 +1,8 @@
 //! Reads and decodes key presses from the terminal.
 
-use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 
+use quorate_host::fs::{File, OpenOptions};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use clap::Args;
+use quorate_host::fs;
 
 use super::Ask;
 use crate::failure::Failure;
@@ -129,7 +130,7 @@ impl BackupOptions {
             let invalid = |problem: String| {
                 Failure::Usage(format!("--backup-ca-file: {}: {problem}", path.display()))
             };
-            let content = std::fs::read_to_string(path).map_err(|e| invalid(e.to_string()))?;
+            let content = fs::read_own_to_string(path).map_err(|e| invalid(e.to_string()))?;
             if !content.contains("-----BEGIN CERTIFICATE-----") {
                 return Err(invalid("no certificate found: give a file in PEM format".to_owned()));
             }

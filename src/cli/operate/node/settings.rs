@@ -9,6 +9,7 @@ use quorate_config::template::{self, NewNode, NodeTemplate};
 use quorate_config::{
     Config, JoinFile, JoinOptions, JoinedFile, JoiningNode, KnownController, Role,
 };
+use quorate_host::fs;
 use quorate_pb::v1;
 use quorate_types::{MemberName, ZoneName};
 
@@ -167,12 +168,12 @@ impl SettingsArgs {
             NodeTemplate::parse(text, file).map_err(|error| Failure::Usage(error.to_string()))
         };
         if let Some(file) = &self.like_file {
-            let text = std::fs::read_to_string(file)
+            let text = fs::read_own_to_string(file)
                 .map_err(|e| Failure::Usage(format!("--like-file: {}: {e}", file.display())))?;
             return Ok(Source { template: parse(&text, file)?, is_local: true });
         }
         let file = Path::new(DEFAULT_CONFIG_PATH);
-        let local_text = std::fs::read_to_string(file).unwrap_or_default();
+        let local_text = fs::read_own_to_string(file).unwrap_or_default();
         let local = Config::parse(&local_text, file).ok().map(|c| c.node.name.to_string());
         let names = match &self.like {
             Some(name) => vec![name.clone()],
@@ -236,8 +237,8 @@ fn complete_settings(
     for name in template::shared_files(&settings) {
         let path = old.file.parent().unwrap_or(Path::new("")).join(&name);
         let read = || {
-            let mode = std::fs::metadata(&path).ok()?.mode() & 0o644;
-            Some(JoinedFile { mode, content: std::fs::read_to_string(&path).ok()? })
+            let mode = fs::metadata(&path).ok()?.mode() & 0o644;
+            Some(JoinedFile { mode, content: fs::read_own_to_string(&path).ok()? })
         };
         match source.is_local.then(read).flatten() {
             Some(file) => _ = files.insert(name, file),

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use quorate_config::{Config, KnownController, edit};
 use quorate_host::atomic_file;
+use quorate_host::fs;
 use quorate_pb::v1;
 
 use crate::CommandContext;
@@ -40,7 +41,7 @@ pub(super) async fn run(mut context: CommandContext, args: &SyncConfigArgs) -> R
     let controllers = current_controllers(&config, &super::nodes(&mut context).await?);
     let mut changes = Vec::new();
 
-    let old = std::fs::read_to_string(&config.file)?;
+    let old = fs::read_own_to_string(&config.file)?;
     let new = edit::with_controllers(&old, &controllers).ok_or_else(|| uneditable(&config.file))?;
     let parsed = Config::parse(&new, &config.file).map_err(|error| {
         let hint = "check in `hactl node list` that this node is a voter under the ID in its file";
@@ -63,11 +64,11 @@ pub(super) async fn run(mut context: CommandContext, args: &SyncConfigArgs) -> R
 
     for (path, text) in &changes {
         // Keep a symbolic link, and the file's mode and owner.
-        let path = std::fs::canonicalize(path)?;
-        let old = std::fs::metadata(&path)?;
+        let path = fs::canonicalize(path)?;
+        let old = fs::metadata(&path)?;
         atomic_file::write(&path, text, old.mode() & 0o777)?;
-        std::os::unix::fs::chown(&path, Some(old.uid()), Some(old.gid()))?;
-        std::fs::set_permissions(&path, old.permissions())?;
+        fs::chown(&path, old.uid(), old.gid())?;
+        fs::set_permissions(&path, old.permissions())?;
     }
     let result = SyncOutput { controllers, updated: changes.into_iter().map(|c| c.0).collect() };
     output::value(context.format, &result, || {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_agent::driver::Error;
 use quorate_domain::state::upgrade::MemberCheck;
+use quorate_host::fs;
 use quorate_postgres::auth::login_fallback::LoginFallback;
 use quorate_postgres::config::{conf, pg_settings};
 use quorate_postgres::files;
@@ -86,7 +87,7 @@ impl PgDatabase {
         }
         let dir = self.upgrade_paths(operation).work_dir();
         // After a failure, the end of the operation removes the directory.
-        _ = blocking(move || std::fs::remove_dir_all(dir)).await;
+        _ = blocking(move || fs::remove_dir_all(dir)).await;
     }
 
     /// Runs the temporary server for as long as the inspection takes.

@@ -7,6 +7,8 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use quorate_host::fs;
+
 use crate::files;
 use crate::process::os_user::OsUser;
 
@@ -50,12 +52,12 @@ pub(super) fn writer_for<'a>(
 ) -> Option<&'a OsUser> {
     let ancestors: Vec<&Path> = dir.ancestors().take_while(|d| d.starts_with(root)).collect();
     let is_root_owned =
-        |dir: &&Path| std::fs::symlink_metadata(dir).is_ok_and(|m| m.is_dir() && m.uid() == 0);
+        |dir: &&Path| fs::symlink_metadata(dir).is_ok_and(|m| m.is_dir() && m.uid() == 0);
     // Check top-down, so that a checked directory cannot be moved afterward.
     if us.uid() == 0 && ancestors.iter().rev().all(is_root_owned) {
         return Some(us);
     }
-    std::fs::metadata(dir).is_ok_and(|m| m.uid() == postgres.uid()).then_some(postgres)
+    fs::metadata(dir).is_ok_and(|m| m.uid() == postgres.uid()).then_some(postgres)
 }
 
 /// Sets the mode in Debian's `start.conf` to `disabled`, with a comment that names the `undo`

@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use quorate_host::fs;
+
 use super::exec_start::{self, MatchContext};
 use super::{DebianCluster, is_not_found, list_safe_names, path_exists};
 use crate::files;
@@ -33,8 +35,7 @@ pub(super) fn starting_server_on(
 /// Reads the main file of each service. The first file of a name hides later ones. A mask does not
 /// hide them, because it may last only until reboot.
 fn fragments(dirs: &[&Path]) -> Result<BTreeMap<String, String>, files::Error> {
-    let real: Vec<PathBuf> =
-        dirs.iter().filter_map(|dir| std::fs::canonicalize(dir).ok()).collect();
+    let real: Vec<PathBuf> = dirs.iter().filter_map(|dir| fs::canonicalize(dir).ok()).collect();
     let mut texts = BTreeMap::new();
     for dir in dirs {
         for file in list_safe_names(dir)? {
@@ -42,7 +43,7 @@ fn fragments(dirs: &[&Path]) -> Result<BTreeMap<String, String>, files::Error> {
                 continue;
             }
             let path = dir.join(&file);
-            let to = match std::fs::canonicalize(&path) {
+            let to = match fs::canonicalize(&path) {
                 Ok(to) => to,
                 Err(e) if is_not_found(&e) => continue,
                 Err(e) => return Err(files::Error::new("follow", &path, e)),
@@ -82,7 +83,7 @@ fn drop_ins(dirs: &[&Path], unit: &str) -> Result<Vec<String>, files::Error> {
     }
     let mut texts = Vec::new();
     for path in paths.values() {
-        let is_masked = std::fs::canonicalize(path).is_ok_and(|to| to == Path::new("/dev/null"));
+        let is_masked = fs::canonicalize(path).is_ok_and(|to| to == Path::new("/dev/null"));
         if !is_masked && path_exists(path)? {
             texts.extend(read(path)?);
         }

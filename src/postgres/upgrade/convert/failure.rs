@@ -1,8 +1,9 @@
 //! Explains a failure of `pg_upgrade`, whose own output only refers to log and report files.
 
-use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
+
+use quorate_host::fs;
 
 use crate::process::os_user::Output;
 
@@ -54,7 +55,7 @@ fn find_files(dir: &Path, depth: usize, found: &mut Vec<PathBuf>) {
 fn read_tail(path: &Path) -> String {
     let mut bytes = Vec::new();
     // Without this file, the summary is only less specific.
-    let _ = File::open(path).and_then(|mut file| {
+    let _ = fs::open(path).and_then(|mut file| {
         file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(TAIL_BYTES)))?;
         file.read_to_end(&mut bytes)
     });

@@ -1,9 +1,10 @@
 //! Derives the map from old to new relation files from the hard links that `pg_upgrade` made.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::PathBuf;
+
+use quorate_host::fs;
 
 use super::Error;
 use crate::files;

@@ -1,9 +1,9 @@
 //! Creates the empty data directory of the new version, with the properties of the old data.
 
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use quorate_host::fs;
 use quorate_types::hex;
 use serde::Deserialize;
 

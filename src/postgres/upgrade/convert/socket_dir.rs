@@ -1,10 +1,10 @@
 //! A private directory for the Unix socket of a temporary server.
 
-use std::fs;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
+
+use quorate_host::fs;
 
 use crate::files;
 

@@ -5,11 +5,11 @@
 //! was inspected.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use quorate_host::fs::{self, File, OpenOptions};
 use quorate_types::{Lsn, Timeline};
 
 use super::Error;
@@ -71,7 +71,7 @@ impl WalCopy {
     /// Returns the OIDs of those tablespaces.
     fn replace_tablespace_records(&self, range: Range<Lsn>) -> Result<Vec<u32>, Error> {
         let decoder = WalDecoder::at_record(range.start, KEPT_BYTES);
-        let open = |number| self.segments.get(&number).map(File::open).transpose();
+        let open = |number| self.segments.get(&number).map(fs::open).transpose();
         let mut reader = WalReader::new(decoder, self.segment_bytes, open);
         let (mut next, mut created) = (range.start.0, Vec::new());
         while layout::skip_page_header(next, self.segment_bytes) < range.end.0 {

@@ -2,11 +2,10 @@
 //! configuration, signal file or replication slot that could connect it to another server.
 
 use std::collections::BTreeSet;
-use std::fs::{self, OpenOptions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
 
+use quorate_host::fs::{self, OpenOptions, symlink};
 use quorate_types::Lsn;
 
 use super::{Error, pg_class};

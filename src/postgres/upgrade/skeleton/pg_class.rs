@@ -4,9 +4,10 @@
 //! row versions are read too, which avoids the transaction status. The result is therefore a
 //! superset of the existing relations.
 
-use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
+
+use quorate_host::fs;
 
 use super::Error;
 use super::copy::DatabaseDir;
@@ -116,7 +117,7 @@ pub(in crate::upgrade) fn read(
     for segment in 0.. {
         let path =
             home.join(if segment == 0 { own.to_string() } else { format!("{own}.{segment}") });
-        let mut file = match File::open(&path) {
+        let mut file = match fs::open(&path) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => break,
             Err(e) => return Err(files::Error::new("open", &path, e).into()),
