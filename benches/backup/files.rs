@@ -144,6 +144,7 @@ impl Bench {
             bytes_per_second: None,
             read_all: true,
             no_dedup: false,
+            predecessor: None,
         };
         self.runtime.block_on(async {
             let repositories =

@@ -13,6 +13,7 @@ pub(crate) mod manifest;
 pub(crate) mod pack;
 mod page;
 pub(crate) mod part;
+mod predecessor;
 mod read;
 pub(crate) mod scan;
 mod session;
@@ -37,6 +38,7 @@ use self::dedup::{DedupIndex, PackTable};
 pub use self::manifest::{BackupList, BackupSummary, find_missing_object, required_objects};
 use self::manifest::{EntryKind, FileList, FilePath, Manifest, ManifestEntry, Pack, PackSlot};
 use self::part::PART_BYTES;
+pub use self::predecessor::Predecessor;
 use self::scan::{DataDirListing, ReadError};
 use self::session::BackupSession;
 pub use self::throttle::Progress;
@@ -94,6 +96,8 @@ pub struct BackupJob {
     /// Whether to store all data again without deduplication, for use after a restore has found
     /// damage.
     pub no_dedup: bool,
+    /// The data from before an upgrade, whose blocks the first backup reuses.
+    pub predecessor: Option<Predecessor>,
 }
 
 /// Stops the backup's worker threads when dropped.
@@ -117,7 +121,8 @@ pub async fn take_backup(
     progress: &Arc<Progress>,
 ) -> Result<BackupSummary, Error> {
     let server = BackupSession::new(&client).await?;
-    let (mut dedup, packs) = DedupIndex::load(repositories, cipher).await?;
+    let (mut dedup, packs) =
+        DedupIndex::load(repositories, cipher, job.predecessor.as_ref()).await?;
     if job.no_dedup {
         dedup.clear();
     }
@@ -175,7 +180,7 @@ pub async fn take_backup(
     entries.push(ManifestEntry { path: control, mode: 0o600, kind });
     let packs = std::mem::take(&mut *run.packs.lock_unpoisoned());
     let packs = referenced_packs(&mut entries, packs);
-    let stored = pack::list(repositories).await?;
+    let stored = pack::list_with(repositories, &pack::systems(&packs)).await?;
     let gone = packs.iter().find(|pack| stored.get(&pack.id) != Some(&pack.bytes));
     if let Some(gone) = gone {
         return Err(Error::Removed { pack: pack::name(&gone.id) });
@@ -316,6 +321,14 @@ fn referenced_packs(entries: &mut [ManifestEntry], packs: PackTable) -> Vec<Pack
     numbers.keys().map(pack).collect()
 }
 
+/// Formats a time as at the start of a backup ID.
+pub(crate) fn id_time(at: WallMillis) -> String {
+    let seconds = at.0 / 1000;
+    let (year, month, day) = calendar::date(seconds / 86_400);
+    let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
+    format!("{year:04}{month:02}{day:02}T{hour:02}{minute:02}{second:02}Z")
+}
+
 /// Returns a backup ID that sorts after all earlier ones, even if the clock went backward.
 fn new_id(at: WallMillis, newest: Option<&str>) -> String {
     let random = || {
@@ -323,12 +336,7 @@ fn new_id(at: WallMillis, newest: Option<&str>) -> String {
         getrandom::fill(&mut bytes).expect("the system random number generator works");
         u16::from_ne_bytes(bytes)
     };
-    let named = |seconds: u64| {
-        let (year, month, day) = calendar::date(seconds / 86_400);
-        let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
-        format!("{year:04}{month:02}{day:02}T{hour:02}{minute:02}{second:02}Z")
-    };
-    let id = format!("{}-{:04x}", named(at.0 / 1000), random());
+    let id = format!("{}-{:04x}", id_time(at), random());
     match newest {
         // Appending a suffix makes the ID sort after the newest one.
         Some(newest) if *newest >= *id => format!("{newest}{:04x}", random()),

@@ -300,6 +300,11 @@ impl Repositories {
     }
 
     fn full_name(&self, name: &str) -> String {
+        if name.starts_with("pack/")
+            && let (name, Some(system)) = crate::base::pack::split_system(name)
+        {
+            return self.for_system(system).full_name(name);
+        }
         match (self.base.as_str(), name) {
             ("", name) => name.to_owned(),
             (base, "") => base.to_owned(),

@@ -107,6 +107,7 @@ pub async fn run_scheduler(
         written_status: None,
         system: None,
         is_upgraded: false,
+        reused_system: None,
         archiver: None,
         cluster_token: None,
         survey: SurveySchedule::default(),
@@ -141,6 +142,8 @@ struct BackupScheduler {
     system: Option<String>,
     /// Whether a major version upgrade has created the server's data.
     is_upgraded: bool,
+    /// The system identifier from before that upgrade, if its backups may be reused.
+    reused_system: Option<String>,
     /// The WAL archiver, present on the primary. It outlives the connection to PostgreSQL, to
     /// archive the WAL of a shutdown.
     archiver: Option<Archiver>,

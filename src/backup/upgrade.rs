@@ -6,6 +6,7 @@
 
 mod chain;
 pub(crate) mod package;
+pub(crate) mod shared_packs;
 #[cfg(test)]
 mod tests;
 

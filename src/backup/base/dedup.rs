@@ -11,6 +11,8 @@ use tracing::warn;
 use super::file_index::FileIndex;
 use super::manifest::{BackupList, EntryKind, FilePath, FileStamp, Manifest, Pack, PackSlot};
 use super::pack::{self, PackContents};
+use super::predecessor::Predecessor;
+use crate::test_restore::lost_objects;
 use crate::{Cipher, Error, Repositories};
 
 /// Number of packs (repository objects with data blocks) of an interrupted backup that are read
@@ -69,28 +71,40 @@ impl DedupIndex {
     pub async fn load(
         repositories: &Repositories,
         cipher: &Cipher,
+        predecessor: Option<&Predecessor>,
     ) -> Result<(Self, PackTable), Error> {
         let (mut dedup, mut packs) = (Self::default(), PackTable::default());
-        let mut stored = pack::list(repositories).await?;
-        let lost = crate::test_restore::lost_objects(repositories, cipher).await?;
-        stored.retain(|id, _| !lost.contains(&pack::name(id)));
         let backups = BackupList::read(repositories, cipher).await?;
         let complete: Vec<String> = backups.readable.into_iter().map(|b| b.id).collect();
-        if let Some(newest) = complete.last() {
-            dedup.newest = Some(newest.clone());
-            match Manifest::read(repositories, cipher, newest).await {
-                Ok(Some(manifest)) => dedup.add_manifest(manifest, &stored, &mut packs),
-                Ok(None) => {}
-                Err(error @ Error::Damaged { .. }) => {
-                    warn!(%error, "could not read the previous backup's manifest; taking a full backup")
-                }
-                Err(error) => return Err(error),
+        let previous = match (complete.last(), predecessor) {
+            (Some(newest), _) => Manifest::read(repositories, cipher, newest).await,
+            (None, Some(predecessor)) => predecessor.manifest(repositories, cipher).await,
+            (None, None) => Ok(None),
+        };
+        let previous = match previous {
+            Err(error @ Error::Damaged { .. }) => {
+                warn!(%error, "could not read the previous backup's manifest; taking a full backup");
+                None
             }
+            other => other?,
+        };
+        dedup.newest = complete.last().or(previous.as_ref().map(|m| &m.summary.id)).cloned();
+        let earlier = previous.as_ref().map(|m| pack::systems(&m.list.packs)).unwrap_or_default();
+        let mut stored = pack::list_with(repositories, &earlier).await?;
+        let mut lost = lost_objects(repositories, cipher).await?;
+        for system in &earlier {
+            let names = lost_objects(&repositories.for_system(system), cipher).await?;
+            lost.extend(names.iter().map(|name| pack::qualify(name, system)));
+        }
+        stored.retain(|id, _| !lost.contains(&pack::name(id)));
+        if let Some(manifest) = previous {
+            dedup.add_manifest(manifest, &stored, &mut packs);
         }
         let after = dedup.newest.clone().unwrap_or_default();
         let interrupted = stored.range(after..).filter(|(id, _)| {
             let backup = id.rsplit_once('-').map_or("", |(backup, _)| backup);
-            !complete.iter().any(|complete| complete == backup)
+            pack::split_system(id).1.is_none()
+                && !complete.iter().any(|complete| complete == backup)
         });
         let interrupted: Vec<_> = interrupted.map(|(id, bytes)| (id.clone(), *bytes)).collect();
         let found = stream::iter(interrupted).map(|(id, bytes)| async move {

@@ -66,6 +66,11 @@ impl BackupSummary {
         self.damaged.is_empty()
     }
 
+    /// Returns the name of the member that took the backup.
+    pub fn member(&self) -> &str {
+        self.label.strip_prefix("quorate ").unwrap_or(&self.label)
+    }
+
     /// Describes the checksum failures and the remedy, for display.
     pub fn damage_message(&self) -> Option<String> {
         const PAGES_LISTED_MAX: usize = 3;
@@ -76,7 +81,7 @@ impl BackupSummary {
             .cloned()
             .reduce(|a, b| format!("{a}, {b}"))?;
         let more = if self.damaged.len() > PAGES_LISTED_MAX { " and more" } else { "" };
-        let member = self.label.strip_prefix("quorate ").unwrap_or(&self.label);
+        let member = self.member();
         Some(format!(
             "backup {} of member {member} has checksum failures in {pages}{more}. Hint: check \
              the disk of {member}, re-clone it with `hactl reinit {member}`, then run `hactl \
@@ -342,7 +347,11 @@ pub async fn find_missing_object(
     };
     let stored =
         repositories.list("pack", "").await?.into_iter().map(|object| (object.name, object.bytes));
-    let stored: BTreeMap<_, _> = stored.collect();
+    let mut stored: BTreeMap<_, _> = stored.collect();
+    for system in pack::systems(&packs) {
+        let found = repositories.for_system(&system).list("pack", "").await?.into_iter();
+        stored.extend(found.map(|object| (pack::qualify(&object.name, &system), object.bytes)));
+    }
     let mut packs = packs.iter().map(|pack| (pack::name(&pack.id), pack.bytes));
     Ok(packs.find(|(name, bytes)| stored.get(name) != Some(bytes)).map(|(name, _)| name))
 }

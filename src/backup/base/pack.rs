@@ -2,13 +2,17 @@
 //!
 //! Each pack has its own table of contents, so the uploads of an interrupted backup can be reused
 //! without a manifest.
+//!
+//! A pack from before a major version upgrade stays under the prefix of its system identifier. Later
+//! backups refer to it as `ID.SYSTEM`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
 use tracing::warn;
 
+use super::manifest::Pack;
 use super::part::{FilePart, Frame, PART_BYTES};
 use super::varint::{VarintReader, put_varint};
 use crate::{Cipher, Error, Repositories};
@@ -32,16 +36,36 @@ pub fn name(id: &str) -> String {
     format!("pack/{id}")
 }
 
+/// Splits a pack's ID or name into that under its own prefix and, if it is from before an upgrade,
+/// the system identifier of that prefix.
+pub fn split_system(id: &str) -> (&str, Option<&str>) {
+    match id.split_once('.') {
+        Some((own, system)) if system.parse::<u64>().is_ok() => (own, Some(system)),
+        _ => (id, None),
+    }
+}
+
+/// Converts an ID or name that the backups of `system` use to the one that later systems use.
+pub fn qualify(id: &str, system: &str) -> String {
+    let (own, earlier) = split_system(id);
+    format!("{own}.{}", earlier.unwrap_or(system))
+}
+
+/// Returns the earlier system identifiers that hold some of these packs.
+pub fn systems(packs: &[Pack]) -> BTreeSet<String> {
+    packs.iter().filter_map(|pack| split_system(&pack.id).1).map(str::to_owned).collect()
+}
+
 /// Returns the name to which the encryption of a frame (a group of blocks) is bound. It consists of
 /// the ID of the pack, the repository object that holds the frame, and the frame's offset in it.
 fn frame_name(id: &str, at: u32) -> String {
-    format!("pack/{id}@{at}")
+    format!("pack/{}@{at}", split_system(id).0)
 }
 
 /// Returns the name to which the encryption of a backup pack's table of contents is bound, so that
 /// it decrypts under no other name.
 fn contents_name(id: &str) -> String {
-    format!("pack/{id}@contents")
+    format!("pack/{}@contents", split_system(id).0)
 }
 
 /// Builds a pack, a repository object with backup blocks, in memory.
@@ -158,7 +182,8 @@ impl PackContents {
         let mut packs = vec![id.to_owned()];
         for _ in 0..from.length()? {
             let length = from.length()?;
-            packs.push(str::from_utf8(from.take(length)?).ok()?.to_owned());
+            let other = str::from_utf8(from.take(length)?).ok()?;
+            packs.push(split_system(id).1.map_or_else(|| other.to_owned(), |s| qualify(other, s)));
         }
         let count = from.length()?;
         let lengths: Option<Vec<usize>> = (0..count).map(|_| from.length()).collect();
@@ -193,9 +218,32 @@ fn damaged(id: &str, reason: &str) -> Error {
     Error::Damaged { name: name(id), reason: reason.to_owned() }
 }
 
+/// Makes a decryption error name the pack as the backup does.
+fn blame(id: &str, error: Error) -> Error {
+    match error {
+        Error::Damaged { name, reason } => {
+            Error::Damaged { name: name.replacen(split_system(id).0, id, 1), reason }
+        }
+        other => other,
+    }
+}
+
+/// Like [`list`], and adds the packs of the `earlier` system identifiers.
+pub async fn list_with(
+    repositories: &Repositories,
+    earlier: &BTreeSet<String>,
+) -> Result<BTreeMap<String, u64>, Error> {
+    let mut all = list(repositories).await?;
+    for system in earlier {
+        let found = list(&repositories.for_system(system)).await?;
+        all.extend(found.into_iter().map(|(id, bytes)| (qualify(&id, system), bytes)));
+    }
+    Ok(all)
+}
+
 /// Lists all packs (repository objects with data blocks) with their sizes. An unreachable
 /// repository is skipped: data that only it has is uploaded again.
-pub async fn list(repositories: &Repositories) -> Result<BTreeMap<String, u64>, Error> {
+async fn list(repositories: &Repositories) -> Result<BTreeMap<String, u64>, Error> {
     let found = match repositories.list("pack", "").await {
         Ok(found) => found,
         Err(error) => {
@@ -227,7 +275,7 @@ pub fn decrypt_frame(
     frame: Frame,
     encrypted: &[u8],
 ) -> Result<Vec<u8>, Error> {
-    cipher.decrypt(&frame_name(id, frame.offset), encrypted, PART_BYTES)
+    cipher.decrypt(&frame_name(id, frame.offset), encrypted, PART_BYTES).map_err(|e| blame(id, e))
 }
 
 /// Reads the table of contents of a pack of `bytes` bytes. Its offset is taken from the trailer
@@ -261,7 +309,9 @@ pub fn decrypt_contents(
     id: &str,
     encrypted: &[u8],
 ) -> Result<PackContents, Error> {
-    let plain = cipher.decrypt(&contents_name(id), encrypted, CONTENTS_BYTES_MAX)?;
+    let plain = cipher
+        .decrypt(&contents_name(id), encrypted, CONTENTS_BYTES_MAX)
+        .map_err(|e| blame(id, e))?;
     PackContents::parse(id, plain).ok_or_else(|| damaged(id, "invalid table of contents"))
 }
 

@@ -156,7 +156,8 @@ impl<'a> Scan<'a> {
         .await;
         let sizes = self.list("pack").await;
         let job = |name: String| {
-            let bytes = sizes.get(&name).map_or(0, |(bytes, _)| *bytes);
+            // Packs from before an upgrade are not in this listing.
+            let bytes = sizes.get(&name).map_or(BATCH_BYTES, |(bytes, _)| *bytes);
             ObjectJob { name, bytes, required: self.selected(), may_vanish: false }
         };
         let jobs = packs.into_iter().map(job).collect();

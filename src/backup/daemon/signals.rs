@@ -97,7 +97,13 @@ async fn relay_status(
         if let Some(cluster) = &cluster {
             let system = cluster.system_id.clone();
             let last = cluster.upgrade.as_ref().map(UpgradeRecord::from);
-            let update = move |member: &BackupMember| KnownUpgrades::update(member, &system, last);
+            let reuses = cluster.upgrade.as_ref().is_some_and(|upgrade| upgrade.reuses_backups);
+            let update = move |member: &BackupMember| {
+                if reuses {
+                    KnownUpgrades::allow_reuse(member)?;
+                }
+                KnownUpgrades::update(member, &system, last)
+            };
             if let Ok(Err(error)) = member.blocking(update).await {
                 warn!(%error, "could not record the system identifier of the cluster");
             }

@@ -26,6 +26,9 @@ pub(crate) struct KnownUpgrades {
     system: String,
     /// Oldest first.
     upgrades: Vec<UpgradeRecord>,
+    /// Whether all nodes read backups that share packs across an upgrade, and keep those packs.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    reuses_backups: bool,
 }
 
 fn path(member: &BackupMember) -> PathBuf {
@@ -56,6 +59,20 @@ impl KnownUpgrades {
             return Ok(());
         }
         atomic_file::write(&path(member), &serde_json::to_string(&known)?, 0o600)
+    }
+
+    /// Records in a member's file that backups may share packs across an upgrade. Blocks.
+    pub(crate) fn allow_reuse(member: &BackupMember) -> io::Result<()> {
+        let mut known = Self::load(member);
+        match std::mem::replace(&mut known.reuses_backups, true) {
+            true => Ok(()),
+            false => atomic_file::write(&path(member), &serde_json::to_string(&known)?, 0o600),
+        }
+    }
+
+    /// Returns the upgrade that created `system`, if the backups from before it may be reused.
+    pub(crate) fn reusable_origin(&self, system: &str) -> Option<&UpgradeRecord> {
+        self.origin(system).filter(|_| self.reuses_backups)
     }
 
     fn add(&mut self, upgrade: UpgradeRecord) {

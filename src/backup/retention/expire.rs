@@ -10,7 +10,7 @@ use super::{
     RetainedSet, RetentionBackup, RetentionRules, TimelineAncestors, compute_retained, plan_expiry,
 };
 use crate::base::{self, BackupList, BackupSummary};
-use crate::upgrade::{UpgradeChain, package};
+use crate::upgrade::{UpgradeChain, package, shared_packs};
 use crate::{Cipher, Error, Repositories, test_restore, wal};
 
 /// The repository folder that records which objects are marked for expiry. Each object in it holds
@@ -185,6 +185,7 @@ async fn expire_system(
     let old = backups.iter().filter(|backup| !retained.backups.contains_key(&backup.id));
     let old: BTreeSet<_> = old.map(manifest_name).collect();
     let mut unneeded = unneeded_packs(repositories, cipher, backups, retained, is_current).await?;
+    shared_packs::keep_shared(repositories, cipher, now, &mut unneeded).await?;
     if let Some(upgrade) = chain.origin(repositories.system()) {
         let is_old = |other: &&Inventory| other.repositories.system() == upgrade.old_system;
         let is_unused = inventories.iter().filter(is_old).all(|old| old.backups.is_empty());

@@ -13,6 +13,7 @@ use tracing::{info, warn};
 use super::{BackupMember, BackupPolicy, OpenRepository, QUERY_TIMEOUT, request_refresh, turns};
 use crate::base::{self, BackupList, Progress};
 use crate::restore::{RecoveryTarget, select_backup};
+use crate::upgrade::shared_packs;
 use crate::wal::now;
 use crate::{Error, Repositories, test_restore};
 
@@ -149,6 +150,10 @@ pub async fn take_base_backup(
         bytes_per_second: policy.bytes_per_second,
         read_all: false,
         no_dedup,
+        predecessor: match backups.newest() {
+            None => shared_packs::predecessor(member, repository).await?,
+            Some(_) => None,
+        },
     };
     let taken = async {
         let connection =

@@ -31,9 +31,6 @@ const WAL_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(120);
 /// backup or test restore together.
 const JITTER_MAX: Duration = Duration::from_secs(120);
 
-/// Time for which standbys leave the first base backup after an upgrade to the primary.
-const UPGRADE_STANDBY_DELAY: Duration = Duration::from_secs(30);
-
 /// This member's last base backup failed.
 pub(super) struct BackupFailure {
     message: String,
@@ -45,6 +42,7 @@ pub(super) struct BackupFailure {
 pub(super) struct SurveyRequest {
     member: String,
     is_primary: bool,
+    reused_system: Option<String>,
     /// Tablespaces that the newest backup should contain.
     tablespaces: BTreeSet<u32>,
     /// Test restore and check results from the previous repository survey, which are not downloaded
@@ -73,6 +71,8 @@ pub(super) struct RepositorySurvey {
     records: Option<Vec<String>>,
     /// Whether the newest backup lacks one of the requested tablespaces.
     lacks_tablespace: bool,
+    /// The member whose backup the first one after an upgrade would reuse.
+    reused_member: Option<String>,
 }
 
 impl RepositorySurvey {
@@ -97,11 +97,18 @@ impl RepositorySurvey {
             let has = |oid| manifest.list.tablespaces.contains_key(oid);
             lacks_tablespace = !request.tablespaces.iter().all(has);
         }
+        let mut reused_member = None;
+        if let Some(system) = request.reused_system.filter(|_| backups.newest().is_none()) {
+            let old = reachable.repositories.for_system(&system);
+            let newest = BackupList::read(&old, &repository.cipher).await?.readable.pop();
+            reused_member = newest.map(|backup| backup.member().to_owned());
+        }
         let mut verification = request.verification;
         verification.refresh(&repository.repositories, &repository.cipher).await?;
         Ok(Self {
             records,
             lacks_tablespace,
+            reused_member,
             backups,
             verification,
             wal_range: reachable.latest_wal_range().await?,
@@ -124,7 +131,13 @@ impl BackupScheduler {
         // directory.
         let tablespaces = all.filter(|oid| !self.backed_up_tablespaces.contains(oid));
         let (member, tablespaces) = (self.member.name.clone(), tablespaces.copied().collect());
-        SurveyRequest { member, is_primary, tablespaces, verification: self.verification.clone() }
+        SurveyRequest {
+            member,
+            is_primary,
+            reused_system: self.reused_system.clone(),
+            tablespaces,
+            verification: self.verification.clone(),
+        }
     }
 
     /// Collects the result of a finished backup or test restore. Returns whether a survey (a read
@@ -261,15 +274,12 @@ impl BackupScheduler {
             role == WorkerRole::Primary && (self.has_new_tablespace || survey.lacks_tablespace);
         // A restore after an upgrade is slow or impossible until the first backup.
         let for_upgrade = self.is_upgraded && backups.newest().is_none();
-        let mut next = match role {
-            WorkerRole::Standby
-                if for_upgrade
-                    && turns::until(input.now, input.needed_since) < UPGRADE_STANDBY_DELAY =>
-            {
-                UPGRADE_STANDBY_DELAY
-            }
-            _ => {
-                let immediately = for_tablespace || for_upgrade && role == WorkerRole::Primary;
+        let delay = turns::upgrade_delay(role, &self.member.name, survey.reused_member.as_deref());
+        let wait = delay.saturating_sub(turns::until(input.now, input.needed_since));
+        let mut next = match for_upgrade && !wait.is_zero() {
+            true => wait,
+            false => {
+                let immediately = for_tablespace || for_upgrade;
                 self.plan_backup(repository, &input, role, immediately, for_upgrade)
             }
         };

@@ -15,6 +15,8 @@ const PRIMARY_FIRST_BACKUP_DELAY: Duration = Duration::from_secs(30);
 /// for a running backup or test restore.
 const STAGGER_DELAY: Duration = Duration::from_secs(5);
 const STAGGER_SLOTS: u64 = 4;
+/// Time for which the first base backup after an upgrade is left to a better suited member.
+const UPGRADE_DELAY: Duration = Duration::from_secs(30);
 
 /// The cluster-wide facts that decide whether a base backup or test restore is due.
 #[derive(Debug, Clone, Copy)]
@@ -58,6 +60,16 @@ pub(super) fn backup_start_time(
         None => (input.needed_since.0, PRIMARY_FIRST_BACKUP_DELAY),
     };
     WallMillis(due.saturating_add(millis(start_delay(role, member, primary_delay))))
+}
+
+/// Returns how long this member leaves the first backup after an upgrade to others. `previous` took
+/// the last backup before it, and has the least to upload: hint bits differ between members.
+pub(super) fn upgrade_delay(role: WorkerRole, member: &str, previous: Option<&str>) -> Duration {
+    let ahead = u32::from(previous.is_some()) + u32::from(role == WorkerRole::Standby);
+    match previous == Some(member) {
+        true => Duration::ZERO,
+        false => UPGRADE_DELAY * ahead + start_delay(role, member, Duration::ZERO),
+    }
 }
 
 /// When this member starts a test restore that is due at `due`, if no other has.

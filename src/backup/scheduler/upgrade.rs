@@ -62,6 +62,8 @@ impl BackupScheduler {
         let known = self.member.known_upgrades().await?;
         let origin = known.origin(repository.repositories.system());
         self.is_upgraded = origin.is_some();
+        let reusable = known.reusable_origin(repository.repositories.system());
+        self.reused_system = reusable.map(|upgrade| upgrade.old_system.clone());
         let seen = self.status.log_until;
         let is_pending = |upgrade: &&UpgradeRecord| {
             seen.is_none_or(|(timeline, _)| timeline <= upgrade.timeline)

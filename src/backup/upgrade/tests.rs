@@ -360,3 +360,48 @@ async fn old_backups_expire_once_the_new_version_satisfies_the_policy() {
     assert!(package::stored_parts(&new.repositories, &first).await.unwrap().is_empty());
     assert_eq!((count(&new, "backup").await, count(&new, "pack").await), (1, 1));
 }
+
+#[tokio::test]
+async fn packs_stay_while_a_backup_of_a_later_version_needs_them() {
+    // Backup IDs of the fixture are in January 2026.
+    const JANUARY: u64 = 20_453;
+    for (is_separate, has_other_key) in [(false, false), (true, false), (true, true)] {
+        let fixture = Fixture::new();
+        let a = fixture.member("a");
+        let old = fixture.open(&a, "7").await;
+        let shared = format!("{}-000000.7", add_day(&old, 1, 1).await);
+        let at = WallMillis((JANUARY + 1) * DAY);
+        let new = fixture.follow(&a, &UpgradeRecord { at, ..upgrade("7", "8", 1, 1) }).await;
+        add_history(&new, 3, &[(1, lsn(2)), (2, lsn(2))]).await;
+        let (repositories, id) = (&new.repositories, add_day(&new, 3, 2).await);
+        let name = [format!("backup/{id}")];
+        let mut manifest = Manifest::read(repositories, &new.cipher, &id).await.unwrap().unwrap();
+        manifest.list.packs[0].id = shared.clone();
+        repositories.remove(&name).await.unwrap();
+        let cipher = if has_other_key { Cipher::new(&[1; 32]) } else { new.cipher.clone() };
+        manifest.create(repositories, &cipher).await.unwrap();
+        if is_separate {
+            add_history(&old, 10, &[(1, lsn(2))]).await;
+            add_day(&old, 10, 4).await;
+            add_day(&old, 10, 5).await;
+        }
+        let (owner, timeline) = if is_separate { (&old, 10) } else { (&new, 3) };
+        let expire = async |first_day: u64| {
+            let (counts, current) = (RetentionCounts::NONE, Some(Timeline(timeline)));
+            let rules = RetentionRules { window_ms: DAY, counts, current, ..Default::default() };
+            for day in first_day..first_day + 3 {
+                let now = WallMillis((JANUARY + day) * DAY);
+                expire_backups(&owner.repositories, &owner.cipher, &rules, now).await.unwrap();
+            }
+            (count(&old, "backup").await, count(&old, "pack").await)
+        };
+        let own = usize::from(is_separate);
+        assert_eq!(expire(10).await, (own, own + 1), "{is_separate} {has_other_key}");
+        assert!(repositories.read(&format!("pack/{shared}")).await.unwrap().is_some());
+        let missing = crate::base::find_missing_object(repositories, &cipher, &id).await;
+        assert_eq!(missing.unwrap(), None);
+
+        repositories.remove(&name).await.unwrap();
+        assert_eq!(expire(20).await, (own, own));
+    }
+}

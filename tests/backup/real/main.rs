@@ -76,6 +76,7 @@ fn backup_job(server: &Postgres) -> base::BackupJob {
         bytes_per_second: None,
         read_all: false,
         no_dedup: false,
+        predecessor: None,
     }
 }
 
