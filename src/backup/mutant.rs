@@ -14,6 +14,8 @@ pub(crate) enum Mutant {
     /// Injected bug: WAL that still exists locally is not archived if the start of its slice (the
     /// fixed-size WAL range uploaded as one object) was already removed.
     PartialSliceSkipped,
+    /// Injected bug: a WAL chunk can appear in a repository before the chunk that precedes it.
+    UploadsUnordered,
     /// Injected bug: recovery reads WAL that a deposed primary uploaded.
     DeposedWalReplayed,
     /// Injected bug: the last WAL of a timeline counts as missing if only the next timeline's first

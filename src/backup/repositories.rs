@@ -18,6 +18,8 @@ mod simulation;
 mod store;
 mod store_error;
 mod sync;
+mod transfer_window;
+mod write_order;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -47,6 +49,9 @@ use repository::Repository;
 pub use repository::requests::RequestCounts;
 use selection::SharedObservations;
 use store_error::{FailureKind, StoreError};
+use transfer_window::TransferCount;
+pub(crate) use transfer_window::{TRANSFERS_MAX, TransferSlot, TransferWindow};
+pub(crate) use write_order::{WriteSequence, WriteTicket};
 
 /// Time for which a failed request is retried if no other repository can serve it.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -102,6 +107,7 @@ pub struct Repositories {
     read_only: bool,
     /// Outages and damage that this process has observed, one entry per repository.
     observed: Arc<[SharedObservations]>,
+    transfers: Arc<TransferCount>,
 }
 
 /// Exponential backoff with a total timeout.
@@ -174,6 +180,7 @@ impl Repositories {
             predecessor: None,
             read_only: false,
             observed: configs.iter().map(|_| SharedObservations::default()).collect(),
+            transfers: Arc::default(),
         })
     }
 
@@ -348,12 +355,23 @@ impl Repositories {
     /// # Errors
     /// Too few repositories have it, or one has different content under this name.
     pub async fn create(&self, name: &str, content: Bytes) -> Result<(), Error> {
+        self.create_in_order(name, content, &WriteTicket::default()).await
+    }
+
+    /// Like [`Repositories::create`], but the object appears only after the one before `ticket`.
+    pub(crate) async fn create_in_order(
+        &self,
+        name: &str,
+        content: Bytes,
+        ticket: &WriteTicket,
+    ) -> Result<(), Error> {
         self.ensure_writable()?;
         let name = &self.full_name(name);
         let healthy =
             self.repositories.iter().filter(|repository| !repository.is_backing_off()).count();
         let done = &AtomicUsize::new(0);
-        let write = |index| self.write(index, name, &content, healthy >= self.write_quorum, done);
+        let write =
+            |index| self.write(index, name, &content, ticket, healthy >= self.write_quorum, done);
         let mut failed = None;
         let responses = self
             .fan_out(self.write_quorum, (0..self.repositories.len()).map(write).collect())
@@ -387,6 +405,7 @@ impl Repositories {
         index: usize,
         name: &str,
         content: &Bytes,
+        ticket: &WriteTicket,
         may_skip: bool,
         done: &AtomicUsize,
     ) -> Result<(), StoreError> {
@@ -400,12 +419,13 @@ impl Repositories {
         let mut backoff = Backoff::new(self.retry_timeout);
         loop {
             let written = match self.admit(index).await {
-                Ok(()) => repository.create(name, content).await,
+                Ok(()) => repository.create_after(name, content, &ticket.gate(index)).await,
                 Err(store_error) => Err(store_error),
             };
             let store_error = match written {
                 Ok(()) => {
                     done.fetch_add(1, Ordering::Relaxed);
+                    ticket.mark_stored(index);
                     return Ok(());
                 }
                 Err(store_error) => store_error,

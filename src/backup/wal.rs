@@ -8,12 +8,14 @@
 
 mod backfill;
 mod chunk;
+mod chunk_writer;
 mod coverage;
 mod download;
 mod idle;
 mod record;
 #[cfg(test)]
 mod simulation;
+mod task;
 mod upload;
 
 pub use backfill::{TimelineLsn, backfill_wal};
@@ -380,6 +382,32 @@ mod tests {
         let text = fetcher.get("00000004.history").await.unwrap().unwrap();
         assert_eq!(std::fs::read_to_string(text).unwrap(), history);
         assert_eq!(fetcher.get("00000005.history").await.unwrap(), None);
+    }
+
+    /// Fails the upload of a slice while the next one is running. Returns whether a gap appeared.
+    async fn failed_upload_leaves_gap() -> bool {
+        let [repository_dir, wal] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let repositories = Repositories::directory(repository_dir.path()).unwrap();
+        let file = |number| wal.path().join(segment_name(number));
+        (15..32).for_each(|number| File::create(file(number)).unwrap().set_len(MIB).unwrap());
+        let (archived, end) = (Lsn(15 * MIB + 64), Lsn(32 * MIB));
+        let mut uploader = upload_until(&repositories, wal.path(), 1, archived.0).await;
+        std::fs::remove_file(file(15)).unwrap();
+        std::fs::create_dir(file(15)).unwrap();
+        uploader.upload_next_until(end, async {}).await.unwrap();
+        // The paused clock advances only when both uploads have finished.
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        uploader.upload_next(end).await.unwrap_err();
+        assert_eq!(uploader.archived_lsn(), archived);
+        archived_end(&repositories).await.unwrap() != Some((Timeline(1), archived))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_chunk_appears_after_a_failed_one() {
+        use crate::mutant::{ACTIVE_MUTANT, Mutant};
+        assert!(!failed_upload_leaves_gap().await);
+        ACTIVE_MUTANT.set(Some(Mutant::UploadsUnordered));
+        assert!(failed_upload_leaves_gap().await);
     }
 
     /// Creates WAL from 2 to 5 MiB and archives its first 1 MiB and 1000 bytes. Returns the

@@ -1,6 +1,7 @@
 //! One backup repository: requests with timeouts, its health, and the objects that it lacks.
 
 mod deletion;
+mod ordered_write;
 mod read_back;
 pub(super) mod requests;
 
@@ -16,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use object_store::path::Path as ObjectPath;
-use object_store::{GetOptions, PutMode};
+use object_store::{GetOptions, GetResultPayload, PutMode};
 use quorate_config::repository::{RepositoryAddress, RepositoryConfig, RepositoryKind};
 use quorate_host::fs;
 use quorate_host::mounts;
@@ -37,11 +38,16 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Slowest transfer rate that does not time out, in bytes per second.
 const RATE_MIN: u64 = 128 * 1024;
+/// Maximum buffer that is allocated for the length that a response declares.
+const PREALLOCATION_MAX: u64 = 64 << 20;
 /// Number of consecutive failures after which a repository is avoided for a while, if the others
 /// suffice.
 const FAILURES_MAX: u32 = 3;
 /// Maximum time for which a failing repository is avoided.
 const FAILURE_BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// Minimum age of a client that is replaced after a single failure. Opening one loads the system's
+/// CA certificates, and may fetch credentials.
+const REOPEN_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of objects that are tracked as missing from one repository. Any further ones are
 /// found by comparing its listing with the other repositories.
 const MISSING_MAX: usize = 10_000;
@@ -326,6 +332,11 @@ impl Repository {
             return;
         }
         health.failures = health.failures.saturating_add(weight);
+        // Any error can come from a changed certificate or secret, so none is exempt. Age counts
+        // too, because successful reads reset the number of failed writes.
+        self.store.lock_unpoisoned().take_if(|store| {
+            health.failures >= FAILURES_MAX || store.opened.elapsed() >= REOPEN_INTERVAL
+        });
         if let Some(more) = health.failures.checked_sub(FAILURES_MAX) {
             let backoff = exponential(Duration::from_secs(1), FAILURE_BACKOFF_MAX, more);
             health.backoff_until = Some(Instant::now() + backoff);
@@ -336,7 +347,7 @@ impl Repository {
         let (time_limit, mode) = (transfer_timeout(content.len() as u64), &mode);
         let put = |checksum| {
             self.request(time_limit, true, move |store: Arc<StoreClient>| async move {
-                store.put(name, content.clone(), mode.clone(), checksum).await
+                store.put(name, content.clone(), mode.clone(), checksum, None).await
             })
         };
         let checksum = self.checksums.load(Ordering::Relaxed);
@@ -434,7 +445,16 @@ impl Repository {
                 )
                 .await??;
                 let length = found.range.end - found.range.start;
-                with_timeout(transfer_timeout(length), found.bytes()).await?
+                let time_limit = transfer_timeout(length);
+                let GetResultPayload::Stream(mut body) = found.payload else {
+                    return with_timeout(time_limit, found.bytes()).await?;
+                };
+                // Concurrent downloads share the link, so only a stall counts as too slow.
+                let mut content = Vec::with_capacity(length.min(PREALLOCATION_MAX) as usize);
+                while let Some(bytes) = with_timeout(time_limit, body.next()).await? {
+                    content.extend_from_slice(&bytes?);
+                }
+                Ok(Bytes::from(content))
             }
         };
         match self.tracked_request(TOTAL_TIMEOUT, get).await {

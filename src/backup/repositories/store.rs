@@ -5,6 +5,7 @@
 //! with `credentials = "instance"`, which prefers gcloud's application default credentials if that
 //! file exists.
 
+mod azure;
 mod directory;
 pub(super) mod http;
 mod secret_file;
@@ -18,7 +19,6 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use object_store::aws::{AmazonS3Builder, Checksum};
-use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path as ObjectPath;
@@ -28,10 +28,12 @@ use object_store::{
 };
 use quorate_config::repository::{RepositoryAddress, RepositoryConfig, RepositoryKind};
 use quorate_host::fs;
+use tokio::time::Instant;
 
 use super::repository::requests::{RequestCounters, RequestKind};
 use super::store_error::{FailureKind, classify_error, root_cause};
-use http::{ClientSettings, StoreConnector};
+use super::write_order::WriteGate;
+use http::{ClientSettings, HeldBody, StoreConnector};
 use secret_file::StaticCredentials;
 
 /// A client cannot be built from a repository's settings.
@@ -53,6 +55,8 @@ pub(super) enum OpenError {
         "the container credentials endpoint is not encrypted and not local: use https://, or set `plain_http = true`"
     )]
     ContainerEndpoint,
+    #[error("AZURE_AUTHORITY_HOST is not an https:// URL: set `credentials_endpoint`")]
+    AuthorityHost,
     #[error("`ca_file` contains no certificate: it must be in PEM format")]
     NoAuthority,
     #[error(
@@ -79,6 +83,8 @@ pub(super) struct StoreClient {
     directory: Option<(Arc<LocalFileSystem>, PathBuf)>,
     attributes: Attributes,
     requests: Arc<RequestCounters>,
+    /// When the certificates and credentials were read.
+    pub opened: Instant,
 }
 
 async fn read_option_file(
@@ -190,6 +196,7 @@ impl StoreClient {
                 directory,
                 attributes,
                 requests,
+                opened: Instant::now(),
             });
         }
         if let Some(class) = &config.storage_class {
@@ -239,24 +246,25 @@ impl StoreClient {
                 with_prefix(builder.build()?, path)
             }
             _ => {
-                let mut builder = MicrosoftAzureBuilder::new()
-                    .with_container_name(bucket)
-                    .with_account(credentials.account.unwrap_or_default())
-                    .with_retry(no_retry)
-                    .with_http_connector(connector);
+                let mut builder =
+                    azure::builder(config, credentials, |name| std::env::var(name).ok())?
+                        .with_container_name(bucket)
+                        .with_retry(no_retry)
+                        .with_http_connector(connector);
                 if let Some(endpoint) = endpoint {
                     builder = builder.with_endpoint(endpoint);
-                }
-                if !config.uses_instance_credentials() {
-                    builder = match credentials.secret.contains("sig=") {
-                        true => builder.with_config(AzureConfigKey::SasKey, credentials.secret),
-                        false => builder.with_access_key(credentials.secret),
-                    };
                 }
                 with_prefix(builder.build()?, path)
             }
         };
-        Ok(Self { objects, without_checksum, directory: None, attributes, requests })
+        Ok(Self {
+            objects,
+            without_checksum,
+            directory: None,
+            attributes,
+            requests,
+            opened: Instant::now(),
+        })
     }
 
     /// Counts an operation on a directory. The HTTP client counts the requests to object stores.
@@ -266,24 +274,48 @@ impl StoreClient {
         }
     }
 
-    /// Writes an object. `checksum` matters for S3 only.
+    /// Writes an object, which appears only once `gate` is open. `checksum` matters for S3 only.
     pub async fn put(
         &self,
         name: &str,
         content: Bytes,
         mode: PutMode,
         checksum: bool,
+        gate: Option<&WriteGate>,
     ) -> object_store::Result<()> {
         let name = ObjectPath::from(name);
         self.count(RequestKind::Put, 1);
         if let Some((files, root)) = &self.directory {
             let (root, path) = (root.clone(), files.path_to_filesystem(&name)?);
             let overwrite = mode == PutMode::Overwrite;
-            return blocking(move || directory::write(&root, &path, &content, overwrite)).await;
+            // A new folder would show in listings too early.
+            if let Some(gate) = gate {
+                let folder = path.with_file_name("");
+                if !blocking(move || Ok(directory::exists(&folder))).await? {
+                    wait_for_gate(gate).await?;
+                }
+            }
+            let staged =
+                blocking(move || directory::StagedFile::write(&root, path, &content)).await?;
+            if let Some(gate) = gate {
+                wait_for_gate(gate).await?;
+            }
+            return blocking(move || staged.publish(overwrite)).await;
         }
         let objects = self.without_checksum.as_ref().filter(|_| !checksum).unwrap_or(&self.objects);
-        let options =
+        let mut options =
             PutOptions { mode, attributes: self.attributes.clone(), ..PutOptions::default() };
+        if let Some(gate) = gate {
+            match content.is_empty() {
+                // There is no byte to hold back.
+                true => wait_for_gate(gate).await?,
+                false => {
+                    _ = options
+                        .extensions
+                        .insert(HeldBody { content: content.clone(), gate: gate.clone() })
+                }
+            }
+        }
         objects.put_opts(&name, content.into(), options).await.map(drop)
     }
 
@@ -319,6 +351,11 @@ impl StoreClient {
         };
         blocking(move || Ok(directory::sweep(&folder, SystemTime::now()))).await
     }
+}
+
+async fn wait_for_gate(gate: &WriteGate) -> object_store::Result<()> {
+    let opened = gate.opened().await;
+    opened.map_err(|error| object_store::Error::Generic { store: "site", source: error.into() })
 }
 
 /// Runs file operations on a blocking thread.

@@ -100,6 +100,9 @@ pub(super) fn classify_error(source: &object_store::Error) -> StoreError {
             .with_refusal(StoreRefusal::Denied(error.kind().to_string()));
     }
     let text = source.to_string();
+    if let Some(store_error) = classify_token_error(&text).or_else(|| classify_batch_error(&text)) {
+        return store_error;
+    }
     // Only HTTP has a status. Directories fail with an OS error.
     if !text.contains("Server returned ") {
         return match source {
@@ -122,6 +125,38 @@ pub(super) fn classify_error(source: &object_store::Error) -> StoreError {
         }
         _ => store_error,
     }
+}
+
+/// Recognizes a failure to get an access token, whose status says nothing about the object. The
+/// library's error types are private.
+fn classify_token_error(text: &str) -> Option<StoreError> {
+    if text.contains("Error reading federated token file") {
+        return Some(StoreError::new(
+            FailureKind::Permanent,
+            "could not read the workload identity token: check `token_file`",
+        ));
+    }
+    let status =
+        between(text.split_once("Error performing token request")?.1, "status code: ", ":")?;
+    // Only the error number is repeated, because the response may quote the token.
+    let code = between(text, "AADSTS", ":").and_then(|code| code.parse::<u32>().ok());
+    let code = code.map(|code| format!(", AADSTS{code}")).unwrap_or_default();
+    let message = format!(
+        "could not get an access token (HTTP status {status}{code}): check the identity and its settings"
+    );
+    Some(StoreError::new(FailureKind::Transient, message))
+}
+
+/// Recognizes a refusal within one of Azure's batch deletions, which itself succeeds. The status is
+/// 409 for an immutability policy, a legal hold or a snapshot.
+fn classify_batch_error(text: &str) -> Option<StoreError> {
+    let (_, status) = text.split_once("Bulk delete request failed")?.1.rsplit_once("(code: ")?;
+    let status = status.get(..3).filter(|status| matches!(*status, "403" | "409"))?;
+    let error = StoreError::new(
+        FailureKind::Permanent,
+        format!("the deletion was refused with HTTP status {status}"),
+    );
+    Some(error.with_refusal(StoreRefusal::Denied(status.to_owned())))
 }
 
 /// Classifies an object store request that failed without an HTTP response, by its root cause.

@@ -3,11 +3,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use futures_util::StreamExt as _;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesOrdered;
 use quorate_types::Lsn;
 
 use super::repository::Repository;
-use super::{FailureKind, Repositories, owner};
+use super::write_order::WriteGate;
+use super::{FailureKind, Repositories, TransferWindow, WriteSequence, owner};
 use crate::Error;
 use crate::mutant::{Mutant, without};
 use crate::wal::{SLICE_BYTES, WalChunk};
@@ -137,8 +140,27 @@ impl Repositories {
                 // Probe the repository: quorum-only callers skip it until it has responded again.
                 drop(repository.get(&self.full_name(owner::ID_OBJECT), None).await);
             }
-            for (name, damaged) in missing {
-                match self.copy_object(index, &name, damaged, &is_intact).await {
+            let (mut window, mut sequence) =
+                (TransferWindow::for_copies(self), WriteSequence::default());
+            let (mut missing, mut copies) = (missing.into_iter(), FuturesOrdered::new());
+            loop {
+                while let Some(slot) = window.try_start(copies.len())
+                    && let Some((name, damaged)) = missing.next()
+                {
+                    let (ticket, is_intact) = (sequence.next_ticket(), &is_intact);
+                    copies.push_back(async move {
+                        let gate = ticket.gate(index);
+                        (
+                            self.copy_object(index, &name, damaged, &gate, is_intact).await,
+                            name,
+                            slot,
+                            ticket,
+                        )
+                    });
+                }
+                let Some((result, name, slot, ticket)) = copies.next().await else { break };
+                window.finish(slot, result.is_ok());
+                match result {
                     Ok(done) => copied += usize::from(done),
                     // A WAL chunk that was uploaded twice was encrypted twice, so the copies differ
                     // for good.
@@ -152,6 +174,7 @@ impl Repositories {
                         break;
                     }
                 }
+                ticket.complete();
             }
         }
         failed.map_or(Ok(copied), Err)
@@ -165,6 +188,7 @@ impl Repositories {
         index: usize,
         name: &str,
         damaged: bool,
+        gate: &WriteGate,
         is_intact: &impl Fn(&str, &[u8]) -> bool,
     ) -> Result<bool, Error> {
         let to = &self.repositories[index];
@@ -176,7 +200,7 @@ impl Repositories {
             Ok(()) if damaged && !without(Mutant::DamageNotRepaired) => {
                 to.replace(name, &content).await
             }
-            Ok(()) => to.create(name, &content).await,
+            Ok(()) => to.create_after(name, &content, gate).await,
             Err(store_error) => Err(store_error),
         };
         match written {

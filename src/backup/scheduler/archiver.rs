@@ -1,11 +1,12 @@
 //! Decides when the primary uploads WAL: every interval while clients write, and rarely while the
 //! cluster is idle.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
-use quorate_types::{Lsn, Timeline};
+use quorate_types::{Lsn, Timeline, WallMillis};
 use tokio::task::spawn_blocking;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use super::Intervals;
 use crate::Error;
@@ -14,6 +15,8 @@ use crate::wal::{IdleScanner, SLICE_BYTES, TimelineLsn, WalSource, WalUploader, 
 /// Time for which `pg_wal` is still checked for WAL to archive after PostgreSQL stops responding. A
 /// shutdown checkpoint can take minutes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
+/// Maximum number of flush LSNs whose time is remembered during a backlog.
+const SAMPLES_MAX: usize = 4096;
 
 /// The primary's flush LSN, as sampled in one iteration of the backup scheduler.
 #[derive(Debug, Clone, Copy)]
@@ -36,6 +39,12 @@ pub(super) struct Archiver {
     scanner: Option<IdleScanner>,
     /// When the last upload completed, and whether it contained client activity.
     last_upload: Option<(Instant, bool)>,
+    /// The end of the WAL that is being uploaded, and whether it contains client activity.
+    target: Option<(FlushPoint, bool)>,
+    /// Unarchived flush LSNs with their times, oldest first.
+    samples: VecDeque<(Lsn, WallMillis)>,
+    complete_until: Option<WallMillis>,
+    failure: Option<String>,
     requested: bool,
     draining_since: Option<Instant>,
 }
@@ -56,6 +65,10 @@ impl Archiver {
             latest,
             scanner: None,
             last_upload: None,
+            target: None,
+            samples: VecDeque::new(),
+            complete_until: None,
+            failure: None,
             requested: false,
             draining_since: None,
         }
@@ -76,28 +89,69 @@ impl Archiver {
         self.requested = true;
     }
 
-    /// Uploads the pending WAL if that is due. Returns whether every client commit up to `flush` is
-    /// archived, and the error of a failed upload, which the next tick retries.
-    pub(super) async fn tick(
-        &mut self,
-        flush: FlushPoint,
-        may_defer: bool,
-    ) -> (bool, Option<Error>) {
+    /// Returns the time up to which all client commits are archived, if it has advanced.
+    pub(super) fn take_complete_until(&mut self) -> Option<WallMillis> {
+        self.complete_until.take()
+    }
+
+    /// The error of the last upload, until a retry succeeds.
+    pub(super) fn failure(&self) -> Option<&str> {
+        self.failure.as_deref()
+    }
+
+    /// Decides whether the WAL up to `flush`, which was read at the time `at`, is due for upload.
+    pub(super) async fn plan(&mut self, flush: FlushPoint, at: WallMillis, may_defer: bool) {
         self.latest = flush;
-        if self.uploader.archived_lsn() >= flush.lsn {
+        let is_archived = self.uploader.archived_lsn() >= flush.lsn;
+        let is_idle = is_archived || self.is_idle(flush.lsn).await;
+        if is_idle {
+            self.samples.clear();
+            self.complete_until = Some(at);
+        } else {
+            if self.samples.len() >= SAMPLES_MAX {
+                self.samples = self.samples.iter().step_by(2).copied().collect();
+            }
+            self.samples.push_back((flush.lsn, at));
+        }
+        if is_archived {
             self.scanner.get_or_insert_with(|| IdleScanner::new(flush.lsn, flush.next_xid));
-            return (true, None);
+            return;
         }
-        let is_idle = self.is_idle(flush.lsn).await;
-        if !self.is_due(flush, is_idle, may_defer) {
-            return (is_idle, None);
+        let is_due = match self.target {
+            // If every tick moved the target, uploads to a slow store would never pause.
+            Some((target, _)) => flush.lsn.0 / SLICE_BYTES > target.lsn.0 / SLICE_BYTES,
+            None => self.failure.is_some() || self.is_due(flush, is_idle, may_defer),
+        };
+        if is_due {
+            (self.target, self.requested) = (Some((flush, !is_idle)), false);
         }
-        if let Err(error) = self.upload(flush.lsn).await {
-            return (is_idle, Some(error));
+    }
+
+    /// Waits until one more chunk of the planned WAL is archived, or until `deadline`. Returns
+    /// whether uploads are still running. After a failure, the next tick plans them again.
+    pub(super) async fn advance(&mut self, deadline: Instant) -> bool {
+        let Some((target, is_active)) = self.target else { return false };
+        let before = self.uploader.archived_lsn();
+        if let Err(error) = self.uploader.upload_next_until(target.lsn, sleep_until(deadline)).await
+        {
+            (self.target, self.failure) = (None, Some(error.to_string()));
+            return false;
         }
-        self.scanner = Some(IdleScanner::new(flush.lsn, flush.next_xid));
-        (self.last_upload, self.requested) = (Some((flush.at, !is_idle)), false);
-        (true, None)
+        let archived = self.uploader.archived_lsn();
+        if archived > before {
+            self.failure = None;
+        }
+        while let Some(&(lsn, at)) = self.samples.front()
+            && lsn <= archived
+        {
+            self.complete_until = Some(at);
+            self.samples.pop_front();
+        }
+        if archived >= target.lsn {
+            self.scanner = Some(IdleScanner::new(target.lsn, target.next_xid));
+            (self.last_upload, self.target) = (Some((target.at, is_active)), None);
+        }
+        self.target.is_some()
     }
 
     fn is_due(&self, flush: FlushPoint, is_idle: bool, may_defer: bool) -> bool {
@@ -128,31 +182,22 @@ impl Archiver {
         is_idle
     }
 
-    async fn upload(&mut self, end: Lsn) -> Result<(), Error> {
-        while self.uploader.archived_lsn() < end {
-            self.uploader.upload_next(end).await?;
-        }
-        Ok(())
-    }
-
-    /// Uploads all valid WAL in `pg_wal` without asking the server, which has stopped or is
-    /// stopping. Returns whether another call may find more.
-    pub(super) async fn drain(&mut self) -> Result<bool, Error> {
+    /// Plans the upload of all valid WAL in `pg_wal` without asking the server, which has stopped
+    /// or is stopping. Returns whether another call may find more.
+    pub(super) async fn plan_drain(&mut self) -> bool {
         let is_first = self.draining_since.is_none();
         let since = *self.draining_since.get_or_insert_with(Instant::now);
         if since.elapsed() > DRAIN_TIMEOUT {
-            return Ok(false);
+            return false;
         }
         let (source, timeline) = (self.source.clone(), self.timeline);
         let flushed = self.latest.lsn.max(self.uploader.archived_lsn());
         let end = spawn_blocking(move || durable_end(&source, timeline, flushed)).await;
         // Later the files may have been rewound or replaced, so they are trusted only if a further
         // valid record follows.
-        if let Some(end) = end.ok().flatten().filter(|end| *end > flushed) {
-            self.upload(end).await?;
-        } else if is_first {
-            self.upload(flushed).await?;
-        }
-        Ok(true)
+        let end = end.ok().flatten().filter(|end| *end > flushed).or(is_first.then_some(flushed));
+        self.target = end.map(|lsn| (FlushPoint { lsn, ..self.latest }, true));
+        self.failure = None;
+        true
     }
 }

@@ -2,9 +2,11 @@
 //! releases the WAL that is archived. The upload itself is in [`crate::wal`].
 
 use quorate_types::{Timeline, WallMillis};
+use tokio::time::Instant;
 use tracing::warn;
 
 use super::archiver::{Archiver, FlushPoint};
+use super::intervals::TICK;
 use super::{BackupScheduler, OpenRepository};
 use crate::Error;
 use crate::wal::{self, TimelineLsn, WalSource, WalUploader};
@@ -63,35 +65,58 @@ impl BackupScheduler {
         Ok(())
     }
 
+    /// Archives for one tick at most, so that a backlog delays no other step. Returns whether the
+    /// archive has a new gap.
     async fn tick_archiver(&mut self, flush: FlushPoint, at: WallMillis, may_defer: bool) -> bool {
         let Some(archiver) = &mut self.archiver else { return false };
-        let gaps = archiver.gap_count();
-        let (has_all_commits, error) = archiver.tick(flush, may_defer).await;
-        let (archived, has_new_gap) = (archiver.archived(), archiver.gap_count() > gaps);
-        if has_all_commits {
-            self.status.coverage.until = Some(at);
+        let (gaps, deadline) = (archiver.gap_count(), Instant::now() + TICK);
+        archiver.plan(flush, at, may_defer).await;
+        let has_new_gap = |archiver: &Archiver| archiver.gap_count() > gaps;
+        while self.advance_archiver(deadline).await
+            && Instant::now() < deadline
+            && !self.archiver.as_ref().is_some_and(has_new_gap)
+        {
+            self.write_progress().await;
         }
-        if let Some(error) = error {
-            self.report_problem(&error.to_string());
+        if let Some(failure) = self.archiver.as_ref().and_then(Archiver::failure).map(str::to_owned)
+        {
+            self.report_problem(&failure);
         }
+        self.archiver.as_ref().is_some_and(has_new_gap)
+    }
+
+    /// Waits for the next chunk, and records the end of the archived WAL in the status. Returns
+    /// whether uploads are still running.
+    async fn advance_archiver(&mut self, deadline: Instant) -> bool {
+        let Some(archiver) = &mut self.archiver else { return false };
+        let (is_running, archived) = (archiver.advance(deadline).await, archiver.archived());
+        self.status.coverage.until = archiver.take_complete_until().or(self.status.coverage.until);
         self.set_archived(archived);
-        has_new_gap
+        is_running
+    }
+
+    /// Writes the status file in the middle of a tick, whose problems are not all collected yet.
+    async fn write_progress(&mut self) {
+        let written = self.written_status.as_ref().unwrap_or(&self.status).problems.clone();
+        let collected = std::mem::replace(&mut self.status.problems, written);
+        self.write_status().await;
+        self.status.problems = collected;
     }
 
     /// Archives the WAL of a primary that has stopped or is stopping.
     pub(super) async fn drain(&mut self) {
         let Some(archiver) = &mut self.archiver else { return };
-        let before = archiver.archived();
-        let (result, archived) = (archiver.drain().await, archiver.archived());
-        match result {
-            Ok(true) => {}
-            Ok(false) => self.archiver = None,
-            Err(error) => warn!(%error, "could not archive the last WAL of a stopped primary"),
+        if !archiver.plan_drain().await {
+            self.archiver = None;
+            return;
         }
-        if archived != before {
-            self.set_archived(archived);
-            self.write_status().await;
+        while self.advance_archiver(Instant::now() + TICK).await {
+            self.write_progress().await;
         }
+        if let Some(error) = self.archiver.as_ref().and_then(Archiver::failure) {
+            warn!(error, "could not archive the last WAL of a stopped primary");
+        }
+        self.write_progress().await;
     }
 
     /// On a standby: fills gaps in the WAL archive from local WAL, then lets PostgreSQL remove the

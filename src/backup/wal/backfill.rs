@@ -7,13 +7,17 @@
 
 use std::ops::Range;
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use quorate_domain::protocol::lineage::LineageEntry;
 use quorate_types::{Lsn, Timeline};
 use tracing::{info, warn};
 
+use super::WalSource;
 use super::chunk::{FOLDER_BYTES, SLICE_BYTES, align_down, contiguous_end, folder, next_boundary};
-use super::{WalSource, WalUploader};
+use super::chunk_writer::ChunkWriter;
 use crate::mutant::{Mutant, without};
+use crate::repositories::{TransferWindow, WriteTicket};
 use crate::{Cipher, Error, Repositories};
 
 /// A WAL position: a timeline, and an LSN on that timeline or one of its ancestors.
@@ -52,26 +56,35 @@ pub async fn backfill_wal(
         (entry.epoch.timeline(), align_down(entry.start, bytes).max(from)..end)
     };
     let parts: Vec<_> = lineage.iter().zip(ends).map(part).collect();
-    let mut is_complete = true;
+    let writer = ChunkWriter::new(repositories.clone(), cipher.clone(), source.clone());
+    let (mut window, mut is_complete) = (TransferWindow::for_uploads(&repositories, 1), true);
     for (timeline, range) in parts {
         for gap in find_gaps(&repositories, timeline, range).await? {
             if gap.end > own && !without(Mutant::BackfilledTooEarly) {
                 return Ok(false);
             }
-            let uploader =
-                WalUploader::new(repositories.clone(), cipher.clone(), source.clone(), timeline);
-            let (mut at, mut sent) = (gap.start, 0);
-            while at < gap.end {
-                let to = next_boundary(at, bytes.min(SLICE_BYTES)).min(gap.end);
-                match uploader.upload_range(at, to).await {
+            let (mut next, mut sent, mut uploads) = (gap.start, 0, FuturesUnordered::new());
+            loop {
+                while next < gap.end
+                    && let Some(slot) = window.try_start(uploads.len())
+                {
+                    let to = next_boundary(next, bytes.min(SLICE_BYTES)).min(gap.end);
+                    let at = std::mem::replace(&mut next, to);
+                    // The order does not matter, since later WAL is already archived.
+                    let chunk = writer.chunk(timeline, at..to);
+                    let upload = writer.clone().upload(chunk, timeline, WriteTicket::default());
+                    uploads.push(async move { (upload.await, at, to, slot) });
+                }
+                let Some((result, at, to, slot)) = uploads.next().await else { break };
+                window.finish(slot, matches!(result, Ok(true)));
+                match result {
                     // An unreadable old file must not block the rest, and may be readable later.
                     Err(Error::Refused(reason)) => {
                         warn!(%timeline, %at, reason, "could not fill a gap in the archived WAL");
                         is_complete = false;
                     }
-                    chunk => sent += chunk?.map_or(0, |chunk| chunk.bytes()),
+                    uploaded => sent += if uploaded? { to.0 - at.0 } else { 0 },
                 }
-                at = to;
             }
             info!(%timeline, from = %gap.start, to = %gap.end, sent, "uploaded the locally available WAL for a gap in the archive");
         }

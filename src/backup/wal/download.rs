@@ -1,5 +1,7 @@
 //! Downloads archived WAL and reassembles it into segment files for recovery, with prefetching.
 
+mod chunk_reader;
+
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::ops::Range;
@@ -7,26 +9,32 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesOrdered;
 use quorate_host::fs::{self, File};
 use quorate_postgres::wal::Segment;
 use quorate_postgres::wal::timeline_history::{self, TimelineHistory};
 use quorate_types::lock::MutexExt;
 use quorate_types::{Lsn, Timeline, WallMillis, calendar};
-use tokio::sync::Semaphore;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::spawn_blocking;
 
-use super::chunk::{FOLDER_BYTES, WAL_PREFIX, WalChunk, align_down, covering_chunks, folder};
+use self::chunk_reader::{ChunkReader, LoadedChunk};
+use super::chunk::{
+    FOLDER_BYTES, SLICE_BYTES, WAL_PREFIX, WalChunk, align_down, contiguous_end, covering_chunks,
+    folder,
+};
+use super::task::TransferTask;
 use super::upload::TIME_BYTES;
 use crate::mutant::{Mutant, without};
+use crate::repositories::TRANSFERS_MAX;
 use crate::{Cipher, Error, Repositories};
 
-/// Number of segments that are fetched concurrently, including the requested one.
-const PREFETCH_SEGMENTS: u64 = 4;
+/// Amount of WAL that is fetched into the spool directory, from the requested segment on. It exceeds
+/// the concurrent downloads, so that they continue while a segment is replayed.
+const PREFETCH_BYTES: u64 = (TRANSFERS_MAX as u64 + 2) * SLICE_BYTES;
 /// Maximum number of times a WAL fetch lists the archive again, because a listed chunk may since
 /// have been replaced by a larger one.
 const RELIST_MAX: usize = 3;
-/// Limit for the decompressed WAL that is in memory while segments are prefetched.
-const MEMORY_MB: u64 = 32;
 
 /// Fetches archived WAL for a recovery, following one timeline and its ancestors only.
 #[derive(Debug)]
@@ -34,7 +42,9 @@ pub struct WalFetcher {
     reader: SegmentReader,
     /// A private directory for prefetched files.
     spool: PathBuf,
-    prefetches: BTreeMap<String, JoinHandle<Result<FetchedSegment, Error>>>,
+    prefetches: BTreeMap<String, TransferTask<FetchedSegment>>,
+    /// The last folder that was listed for prefetching, and its chunks.
+    listing: (String, Vec<WalChunk>),
     partial: Option<PartialSegment>,
     /// Upload time of the newest WAL chunk that the recovery has received.
     delivered: Option<WallMillis>,
@@ -102,7 +112,6 @@ struct PartialSegment {
 #[derive(Debug, Clone)]
 struct SegmentReader {
     repositories: Repositories,
-    cipher: Cipher,
     history: TimelineHistory,
     segment_bytes: u64,
     /// LSN at which the fetcher stops reading archived WAL for a recovery.
@@ -110,8 +119,7 @@ struct SegmentReader {
     /// If set, a damaged WAL chunk is recorded here and treated as the end of the WAL, instead of
     /// failing the recovery.
     stop: Option<DamageStop>,
-    /// Megabytes of WAL that the fetches may hold in memory together.
-    memory: Arc<Semaphore>,
+    chunks: Arc<ChunkReader>,
 }
 
 impl WalFetcher {
@@ -127,17 +135,23 @@ impl WalFetcher {
         spool: PathBuf,
     ) -> Result<Self, Error> {
         let history = super::usable_ancestry(&repositories, &cipher, timeline).await?;
-        let memory = Arc::new(Semaphore::new(MEMORY_MB as usize));
+        let chunks = Arc::new(ChunkReader::new(repositories.clone(), cipher));
         let reader = SegmentReader {
             repositories,
-            cipher,
             history,
             segment_bytes,
             cut: Lsn(u64::MAX),
             stop: None,
-            memory,
+            chunks,
         };
-        Ok(Self { reader, spool, prefetches: BTreeMap::new(), partial: None, delivered: None })
+        Ok(Self {
+            reader,
+            spool,
+            prefetches: BTreeMap::new(),
+            listing: Default::default(),
+            partial: None,
+            delivered: None,
+        })
     }
 
     /// Makes the fetcher treat a WAL object that is damaged or missing in all repositories as the
@@ -188,7 +202,7 @@ impl WalFetcher {
                 .await
         };
         if let Some(open) = self.partial.as_mut().filter(|open| open.segment == segment) {
-            let fetched = self.reader.extend(segment, &open.path, open.until, false).await?;
+            let fetched = self.reader.extend(segment, &open.path, open.until, false, None).await?;
             let Some(until) = fetched.until else { return Ok(None) };
             open.until = until;
             copy(&open.path, &path).await?;
@@ -225,34 +239,23 @@ impl WalFetcher {
             return Ok(None);
         };
         let was_prefetched = self.prefetches.contains_key(name);
-        for number in segment.number..segment.number + PREFETCH_SEGMENTS {
-            let timeline = match number == segment.number {
-                true => segment.timeline,
-                false => self.reader.requested_timeline(number),
-            };
-            let next = Segment { timeline, number };
-            let name = next.file_name(self.reader.segment_bytes);
-            let (reader, path) = (self.reader.clone(), self.spool.join(&name));
-            let fetch = || tokio::spawn(async move { reader.fetch(next, &path).await });
-            self.prefetches.entry(name).or_insert_with(fetch);
-        }
-        let Some(fetched) = self.prefetches.remove(name) else { return Ok(None) };
-        let mut fetched = fetched
-            .await
-            .map_err(|error| Error::Refused(format!("a background task failed: {error}")))?;
-        // More of the segment may have been archived since it was prefetched.
-        let segment_end = segment.start(self.reader.segment_bytes).0 + self.reader.segment_bytes;
+        let listed = self.prefetch(segment).await;
+        let mut fetched = match self.prefetches.remove(name) {
+            Some(mut task) => task.join().await,
+            None => {
+                listed?;
+                self.reader.fetch(segment, &path, None).await
+            }
+        };
+        // A failure may have passed since the segment was prefetched.
         if was_prefetched
-            && !matches!(fetched, Ok(FetchedSegment { until: Some(until), .. }) if until.0 >= segment_end)
+            && !matches!(fetched, Ok(FetchedSegment { until: Some(_), damage: None, .. }))
         {
-            fetched = self.reader.fetch(segment, &path).await;
+            fetched = self.reader.fetch(segment, &path, None).await;
         }
         if !matches!(fetched, Ok(FetchedSegment { until: Some(_), damage: None, .. })) {
             // Later segments may be archived by the time they are requested.
-            self.prefetches.retain(|_, task| {
-                task.abort();
-                false
-            });
+            (self.prefetches, self.listing) = Default::default();
         }
         let FetchedSegment { until, time, damage } = fetched?;
         self.delivered = self.delivered.max(time);
@@ -261,6 +264,42 @@ impl WalFetcher {
             stop.set(WalDamage { until: self.delivered, ..damage });
         }
         Ok(until.map(|until| (path, until)))
+    }
+
+    /// Starts fetching the segments from `first` on, as far as they are archived completely.
+    async fn prefetch(&mut self, first: Segment) -> Result<(), Error> {
+        let bytes = self.reader.segment_bytes;
+        // The limit is a slice boundary, so that the segments of one chunk share its download.
+        let limit = align_down(first.start(bytes), SLICE_BYTES).0 + PREFETCH_BYTES.max(2 * bytes);
+        let mut is_fresh = false;
+        for number in first.number..limit.div_ceil(bytes) {
+            let segment = match number == first.number {
+                true => first,
+                false => Segment { timeline: self.reader.requested_timeline(number), number },
+            };
+            let (name, start) = (segment.file_name(bytes), segment.start(bytes));
+            let (end, folder) = (Lsn(start.0 + bytes), folder(segment.timeline, start));
+            if self.prefetches.contains_key(&name) {
+                continue;
+            }
+            if self.reader.end(segment.timeline).is_none_or(|cut| cut.min(self.reader.cut) < end) {
+                break;
+            }
+            let is_complete = |chunks: &[WalChunk]| contiguous_end(chunks, start) >= end;
+            if self.listing.0 != folder || !is_fresh && !is_complete(&self.listing.1) {
+                let chunks = super::list_chunks(&self.reader.repositories, &folder).await?;
+                (self.listing, is_fresh) = ((folder, chunks), true);
+            }
+            if !is_complete(&self.listing.1) {
+                break;
+            }
+            let chunks = self.listing.1.iter().filter(|chunk| chunk.from < end && start < chunk.to);
+            let chunks = Some(chunks.cloned().collect());
+            let (reader, path) = (self.reader.clone(), self.spool.join(&name));
+            let fetch = async move { reader.fetch(segment, &path, chunks).await };
+            self.prefetches.insert(name, TransferTask::spawn(fetch));
+        }
+        Ok(())
     }
 }
 
@@ -334,19 +373,25 @@ impl SegmentReader {
     }
 
     /// Writes a segment to a file, padded with zeros after the end of its WAL.
-    async fn fetch(&self, segment: Segment, path: &Path) -> Result<FetchedSegment, Error> {
+    async fn fetch(
+        &self,
+        segment: Segment,
+        path: &Path,
+        listed: Option<Vec<WalChunk>>,
+    ) -> Result<FetchedSegment, Error> {
         let start = segment.start(self.segment_bytes);
-        self.extend(segment, path, start, true).await
+        self.extend(segment, path, start, true, listed).await
     }
 
     /// Writes the archived part of a segment after `from`. A gap is distinguished from the end of
-    /// the WAL only if `detect_gaps` is set.
+    /// the WAL only if `detect_gaps` is set. `listed` saves a listing if it covers the segment.
     async fn extend(
         &self,
         segment: Segment,
         path: &Path,
         from: Lsn,
         detect_gaps: bool,
+        mut listed: Option<Vec<WalChunk>>,
     ) -> Result<FetchedSegment, Error> {
         let Some(cut) = self.end(segment.timeline) else { return Ok(FetchedSegment::default()) };
         let start = segment.start(self.segment_bytes);
@@ -355,20 +400,43 @@ impl SegmentReader {
         // Unreadable objects, with the reason. Others may overlap them.
         let (mut damaged, mut relists) = (Vec::<(WalChunk, Error)>::new(), 0);
         'list: while at < end {
-            let mut chunks =
-                super::list_chunks(&self.repositories, &folder(segment.timeline, start)).await?;
+            let mut chunks = match listed.take() {
+                Some(chunks) => chunks,
+                None => {
+                    super::list_chunks(&self.repositories, &folder(segment.timeline, start)).await?
+                }
+            };
             chunks.retain(|chunk| damaged.iter().all(|(bad, _)| bad != chunk));
             let mut links = owned(covering_chunks(&chunks, at, end));
             if links.is_empty() && damaged.iter().any(|(bad, _)| bad.to > at) {
                 links = self.links_of_parent(segment, at..end, &damaged).await?;
             }
             let is_exhausted = links.is_empty();
-            for (chunk, range) in links {
-                let megabytes = (chunk.bytes() >> 20).clamp(1, MEMORY_MB) as u32;
-                let _permit = self.memory.acquire_many(megabytes).await;
-                match read_chunk(&self.repositories, &self.cipher, &chunk).await {
-                    Ok(Some((time, wal))) => {
-                        self.write(path, start, &chunk, wal, range.clone()).await?;
+            let (mut links, mut downloads) = (links.into_iter().peekable(), FuturesOrdered::new());
+            loop {
+                while let Some((chunk, _)) = links.peek() {
+                    let is_shared = chunk.from < start || chunk.to > end;
+                    let permit = match (is_shared, downloads.is_empty()) {
+                        (true, _) => None,
+                        (false, true) => self.chunks.permit().await,
+                        (false, false) => self.chunks.spare_permit(),
+                    };
+                    // A shared download waits for its permit, so it must run alone.
+                    let may_start = permit.is_some() || downloads.is_empty();
+                    let Some((chunk, range)) = links.next_if(|_| may_start) else { break };
+                    downloads.push_back(async move {
+                        (self.chunks.read(&chunk, permit).await, chunk, range)
+                    });
+                    if is_shared {
+                        break;
+                    }
+                }
+                // The file is written in order, so that it has no WAL after a damaged chunk.
+                let Some((loaded, chunk, range)) = downloads.next().await else { break };
+                match loaded {
+                    Ok(Some(loaded)) => {
+                        let time = loaded.uploaded;
+                        self.write(path, start, &chunk, loaded, range.clone()).await?;
                         (at, fetched.until, fetched.time) =
                             (range.end, Some(range.end), Some(time));
                         continue;
@@ -435,14 +503,17 @@ impl SegmentReader {
         path: &Path,
         start: Lsn,
         chunk: &WalChunk,
-        wal: Vec<u8>,
+        loaded: Arc<LoadedChunk>,
         range: Range<Lsn>,
     ) -> Result<(), Error> {
         let (bytes, first) = (self.segment_bytes, chunk.from);
         write_spooled(path, range.start == start, move |file| {
             file.set_len(bytes)?;
             let offset = |lsn: Lsn| (lsn.0 - first.0) as usize;
-            file.write_all_at(&wal[offset(range.start)..offset(range.end)], range.start.0 - start.0)
+            file.write_all_at(
+                &loaded.wal[offset(range.start)..offset(range.end)],
+                range.start.0 - start.0,
+            )
         })
         .await
     }

@@ -2,6 +2,9 @@
 //!
 //! The bytes below the flush LSN are final, so they are read from the files while PostgreSQL keeps
 //! writing after them. A new primary first uploads the WAL that its failed predecessor had not.
+//!
+//! The slices of a backlog are uploaded concurrently, but appear in the repositories in LSN order.
+//! The archive thus has no gap at any moment, wherever the process stops.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
@@ -21,7 +24,12 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::chunk::{SLICE_BYTES, WAL_PREFIX, WalChunk, align_down, contiguous_end, next_boundary};
+use super::chunk_writer::ChunkWriter;
+use super::task::TransferTask;
 use crate::mutant::{Mutant, without};
+use crate::repositories::{
+    TRANSFERS_MAX, TransferSlot, TransferWindow, WriteSequence, WriteTicket,
+};
 use crate::{Cipher, Error, Repositories};
 
 /// Number of archived chunks within one 16 MiB slice of WAL that triggers merging the small ones. A
@@ -88,16 +96,27 @@ pub struct WalGap {
 #[derive(Debug)]
 pub struct WalUploader {
     repositories: Repositories,
-    cipher: Cipher,
     source: WalSource,
     timeline: Timeline,
-    writer: String,
+    writer: ChunkWriter,
+    /// The running uploads in LSN order. They continue the archived WAL without a gap.
+    uploads: VecDeque<RunningUpload>,
+    sequence: WriteSequence,
+    window: TransferWindow,
     /// All WAL before this LSN is archived.
     archived_lsn: Lsn,
     /// The WAL chunks uploaded so far for the current, incomplete 16 MiB slice of the archive.
     parts: Vec<WalChunk>,
     replaced: VecDeque<ReplacedChunks>,
     gaps: Vec<WalGap>,
+}
+
+#[derive(Debug)]
+struct RunningUpload {
+    chunk: WalChunk,
+    /// Yields false if the WAL was already removed.
+    task: TransferTask<bool>,
+    slot: TransferSlot,
 }
 
 /// Chunks that a larger one has replaced and that await deletion.
@@ -109,26 +128,24 @@ struct ReplacedChunks {
 }
 
 impl WalUploader {
-    pub(super) fn new(
+    fn new(
         repositories: Repositories,
         cipher: Cipher,
         source: WalSource,
         timeline: Timeline,
     ) -> Self {
-        let mut random = [0; 8];
-        getrandom::fill(&mut random).expect("the system random number generator works");
-        let writer = format!("{:016x}", u64::from_be_bytes(random));
-        let (gaps, parts, until) = (Vec::new(), Vec::new(), Lsn(0));
         Self {
+            writer: ChunkWriter::new(repositories.clone(), cipher, source.clone()),
+            window: TransferWindow::for_uploads(&repositories, TRANSFERS_MAX),
             repositories,
-            cipher,
             source,
             timeline,
-            writer,
-            archived_lsn: until,
-            parts,
+            uploads: VecDeque::new(),
+            sequence: WriteSequence::default(),
+            archived_lsn: Lsn(0),
+            parts: Vec::new(),
             replaced: VecDeque::new(),
-            gaps,
+            gaps: Vec::new(),
         }
     }
 
@@ -215,39 +232,99 @@ impl WalUploader {
         &self.gaps
     }
 
-    /// Uploads up to 16 MiB of the unarchived WAL before `flushed`. Call it again while
-    /// [`WalUploader::archived_lsn`] is behind.
+    /// Archives the next 16 MiB or less of the WAL before `flushed`, and starts uploading the
+    /// slices after it. Call it again while [`WalUploader::archived_lsn`] is behind.
     ///
     /// # Errors
     /// A repository or a file operation fails. Nothing is lost: retry.
     pub async fn upload_next(&mut self, flushed: Lsn) -> Result<(), Error> {
-        let from = self.archived_lsn;
-        if flushed <= from {
-            return Ok(());
+        self.upload_next_until(flushed, std::future::pending()).await
+    }
+
+    /// Like [`WalUploader::upload_next`], but returns early when `deadline` completes. The uploads
+    /// then continue in the background.
+    pub(crate) async fn upload_next_until(
+        &mut self,
+        flushed: Lsn,
+        deadline: impl Future<Output = ()>,
+    ) -> Result<(), Error> {
+        // Behind other uploads, an incomplete slice is likely to be complete before its turn.
+        self.start_uploads(align_down(flushed, SLICE_BYTES));
+        if self.uploads.is_empty() {
+            self.start_uploads(flushed);
         }
-        let end = next_boundary(from, SLICE_BYTES);
-        // Once the slice is complete, one chunk replaces all its parts, provided that their WAL is
-        // still in `pg_wal`.
-        let first = if flushed >= end { self.parts.first() } else { self.merge_start(flushed) };
-        let begin = first.map_or(from, |chunk| chunk.from);
-        let Some(chunk) = self.upload_range(begin, end.min(flushed)).await? else {
-            self.parts.clear();
-            // Segments may be smaller than a slice, and uploaded ones are not retained.
-            if begin == from || without(Mutant::PartialSliceSkipped) {
-                self.skip_gap(flushed).await?;
-            }
+        let Some(first) = self.uploads.front_mut() else { return Ok(()) };
+        let result = tokio::select! {
+            biased;
+            result = first.task.join() => result,
+            () = deadline => return Ok(()),
+        };
+        let Some(RunningUpload { chunk, slot, .. }) = self.uploads.pop_front() else {
             return Ok(());
         };
+        self.window.finish(slot, result.is_ok());
+        if !matches!(result, Ok(true)) {
+            (self.uploads, self.sequence) = Default::default();
+        }
+        if !result? {
+            self.parts.clear();
+            // Segments may be smaller than a slice, and uploaded ones are not retained.
+            if chunk.from == self.archived_lsn || without(Mutant::PartialSliceSkipped) {
+                self.skip_gap(flushed.max(chunk.to)).await?;
+            }
+            return Ok(());
+        }
+        self.record_archived(chunk);
+        self.start_uploads(align_down(flushed, SLICE_BYTES));
+        self.remove_replaced_chunks().await;
+        Ok(())
+    }
+
+    /// Starts as many uploads of the WAL before `end` as the window allows.
+    fn start_uploads(&mut self, end: Lsn) {
+        while let Some(chunk) = self.next_chunk(end)
+            && let Some(slot) = self.window.try_start(self.uploads.len())
+        {
+            let ticket = match without(Mutant::UploadsUnordered) {
+                true => WriteTicket::default(),
+                false => self.sequence.next_ticket(),
+            };
+            let upload = self.writer.clone().upload(chunk.clone(), self.timeline, ticket);
+            self.uploads.push_back(RunningUpload {
+                chunk,
+                task: TransferTask::spawn(upload),
+                slot,
+            });
+        }
+    }
+
+    /// Returns the chunk that follows the running uploads, if they leave any WAL before `end`.
+    fn next_chunk(&self, end: Lsn) -> Option<WalChunk> {
+        let last = self.uploads.back().map(|upload| &upload.chunk);
+        let from = last.map_or(self.archived_lsn, |last| last.to);
+        let slice = align_down(from, SLICE_BYTES)..next_boundary(from, SLICE_BYTES);
+        // Once the slice is complete, one chunk replaces all its parts, provided that their WAL is
+        // still in `pg_wal`.
+        let first =
+            if end >= slice.end { self.parts.first().or(last) } else { self.merge_start(end) };
+        let begin = first.map_or(from, |chunk| chunk.from).max(slice.start);
+        (from < end).then(|| self.writer.chunk(self.timeline, begin..slice.end.min(end)))
+    }
+
+    fn record_archived(&mut self, chunk: WalChunk) {
         self.archived_lsn = chunk.to;
         let old = self.parts.extract_if(.., |part| chunk.contains(part));
         let names: Vec<_> = old.filter(|part| *part != chunk).map(|part| part.name()).collect();
         if !names.is_empty() {
             self.replaced.push_back(ReplacedChunks { names, by: chunk.name(), at: Instant::now() });
         }
-        match flushed < end {
-            true => self.parts.push(chunk),
-            false => self.parts.clear(),
+        match chunk.to.0.is_multiple_of(SLICE_BYTES) {
+            true => self.parts.clear(),
+            false => self.parts.push(chunk),
         }
+    }
+
+    async fn remove_replaced_chunks(&mut self) {
         while let Some(ReplacedChunks { names, by, at }) = self.replaced.front()
             && at.elapsed() >= REPLACED_CHUNK_GRACE
         {
@@ -257,7 +334,6 @@ impl WalUploader {
             }
             self.replaced.pop_front();
         }
-        Ok(())
     }
 
     /// Selects the archived WAL chunk at which to start merging, if the current 16 MiB slice of the
@@ -311,7 +387,8 @@ impl WalUploader {
             let later = history.timeline_of_segment(last.0 / bytes, bytes);
             while self.archived_lsn < end
                 && let to = end.min(next_boundary(self.archived_lsn, SLICE_BYTES))
-                && self.upload_range_from(later, self.archived_lsn, to).await?.is_some()
+                && let chunk = self.writer.chunk(timeline, self.archived_lsn..to)
+                && self.writer.clone().upload(chunk, later, WriteTicket::default()).await?
             {
                 self.archived_lsn = to;
             }
@@ -331,35 +408,6 @@ impl WalUploader {
         let gap = all.windows(2).rposition(|pair| pair[0].number + 1 != pair[1].number);
         let first = all.get(gap.map_or(0, |at| at + 1));
         Ok(first.map_or(flushed, |segment| segment.start(bytes)))
-    }
-
-    /// Uploads a range of local WAL as one chunk. `None` if that WAL was already removed.
-    pub(super) async fn upload_range(&self, from: Lsn, to: Lsn) -> Result<Option<WalChunk>, Error> {
-        self.upload_range_from(self.timeline, from, to).await
-    }
-
-    /// Uploads a range of local WAL as one chunk, reading the segment files of the timeline
-    /// `files`. `None` if that WAL was already removed.
-    async fn upload_range_from(
-        &self,
-        files: Timeline,
-        from: Lsn,
-        to: Lsn,
-    ) -> Result<Option<WalChunk>, Error> {
-        let chunk = WalChunk { timeline: self.timeline, from, to, writer: self.writer.clone() };
-        self.repositories.prepare_write().await;
-        let (source, cipher, name) = (self.source.clone(), self.cipher.clone(), chunk.name());
-        let read = blocking(move || {
-            let content = read_chunk_content(&source, files, from, to)?;
-            Ok::<_, io::Error>(content.map(|content| cipher.encrypt(&name, &content)))
-        });
-        let read = read.await?.map_err(|error| file_error(&self.source, &error.to_string()))?;
-        let Some(ciphertext) = read else { return Ok(None) };
-        match self.repositories.create(&chunk.name(), ciphertext.into()).await {
-            // A retry after a lost response: encrypting twice yields different bytes.
-            Err(Error::Conflict { .. }) => Ok(Some(chunk)),
-            done => done.map(|()| Some(chunk)),
-        }
     }
 }
 
@@ -391,11 +439,11 @@ pub(super) async fn timeline_archive_end(
     Ok(Some((until, last)))
 }
 
-fn file_error(source: &WalSource, reason: &str) -> Error {
+pub(super) fn file_error(source: &WalSource, reason: &str) -> Error {
     Error::Refused(format!("could not read {}: {reason}", source.wal.display()))
 }
 
-async fn blocking<T: Send + 'static>(
+pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Error> {
     spawn_blocking(work)
@@ -405,7 +453,7 @@ async fn blocking<T: Send + 'static>(
 
 /// Builds the content of a WAL chunk for upload: the current time, and the local WAL between two
 /// LSNs, which may span segments. `None` if PostgreSQL has removed or recycled a segment file.
-fn read_chunk_content(
+pub(super) fn read_chunk_content(
     source: &WalSource,
     timeline: Timeline,
     from: Lsn,

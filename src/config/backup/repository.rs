@@ -30,14 +30,18 @@ pub struct RepositoryConfig {
     pub secret_file: Option<PathBuf>,
     /// The profile to use from a `secret_file` in the format of `~/.aws/credentials`.
     pub profile: Option<String>,
-    /// The source of temporary credentials: `instance`, or for S3 also `web_identity` or
-    /// `container`.
+    /// The source of temporary credentials: `instance`, for S3 also `web_identity` or
+    /// `container`, and for Azure `workload_identity`.
     pub credentials: Option<String>,
-    /// S3: the URL from which temporary credentials are fetched, if it is not the default.
+    /// The URL from which temporary credentials are fetched, if it is not the default.
     pub credentials_endpoint: Option<String>,
     /// ARN of the AWS role to assume with a web identity token.
     pub role_arn: Option<String>,
-    /// A file with the web identity token, or with the authorization token of a container endpoint.
+    /// Azure: the client ID of a workload identity or of a user-assigned managed identity.
+    pub client_id: Option<String>,
+    /// Azure: the tenant of a workload identity.
+    pub tenant_id: Option<String>,
+    /// A file with the identity token, or with the authorization token of a container endpoint.
     pub token_file: Option<PathBuf>,
     /// PEM file with CA certificates for the store, in addition to those that the system trusts.
     #[serde(alias = "ca_file")]
@@ -104,6 +108,8 @@ impl RepositoryConfig {
             credentials: s.text("credentials", "\"instance\""),
             credentials_endpoint: s.text("credentials_endpoint", "\"https://sts.example.com\""),
             role_arn: s.text("role_arn", "\"arn:aws:iam::123456789012:role/backup\""),
+            client_id: s.text("client_id", "\"00001111-aaaa-2222-bbbb-3333cccc4444\""),
+            tenant_id: s.text("tenant_id", "\"aaaabbbb-0000-cccc-1111-dddd2222eeee\""),
             token_file: s.path("token_file", "\"/var/run/secrets/token\"", base),
             authority_file: s.path("ca_file", "\"/etc/quorate/store.crt\"", base),
             plain_http: s.flag("plain_http", false),

@@ -198,14 +198,14 @@ pub(super) const REPOSITORY: SectionInfo = SectionInfo {
             "credentials",
             Type::String,
             Unset,
-            "Temporary credentials instead of `secret_file`: `\"instance\"`, and for S3 also \
-             `\"web_identity\"` or `\"container\"`.",
+            "Temporary credentials instead of `secret_file`: `\"instance\"`, for S3 also \
+             `\"web_identity\"` or `\"container\"`, and for Azure `\"workload_identity\"`.",
         ),
         option(
             "credentials_endpoint",
             Type::String,
             Derived("depends on `credentials`"),
-            "S3: the URL that issues temporary credentials.",
+            "S3 and Azure: the URL that issues temporary credentials.",
         ),
         option(
             "role_arn",
@@ -214,10 +214,22 @@ pub(super) const REPOSITORY: SectionInfo = SectionInfo {
             "S3: the role that a web identity assumes.",
         ),
         option(
+            "client_id",
+            Type::String,
+            Derived("`$AZURE_CLIENT_ID` for a workload identity"),
+            "Azure: the client ID of a workload identity or a user-assigned managed identity.",
+        ),
+        option(
+            "tenant_id",
+            Type::String,
+            Derived("`$AZURE_TENANT_ID`"),
+            "Azure: the tenant of a workload identity.",
+        ),
+        option(
             "token_file",
             Type::Path,
             Derived("from the environment"),
-            "S3: a file with the web identity token, or with the authorization token of a \
+            "S3 and Azure: a file with the identity token, or with the authorization token of a \
              container endpoint.",
         ),
         option(

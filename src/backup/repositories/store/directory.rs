@@ -18,30 +18,62 @@ const LOCK_TTL: Duration = Duration::from_secs(20);
 /// server.
 const LEFTOVER_TTL: Duration = Duration::from_secs(24 * 3600);
 
-/// Writes a file durably. Unless `overwrite` is set, fails with `AlreadyExists` if the file exists.
-pub(super) fn write(root: &Path, path: &Path, content: &[u8], overwrite: bool) -> io::Result<()> {
-    let number = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
-    let temporary = numbered(path, number.max(1));
-    let mut file = match fs::create_new(&temporary) {
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            create_folder(root, parent(path))?;
-            fs::create_new(&temporary)?
-        }
-        file => file?,
-    };
-    let written = file.write_all(content).and_then(|()| file.sync_all());
-    // Some network file systems upload on close, and report their errors only then.
-    let written = written.and(nix::unistd::close(file).map_err(io::Error::from));
-    let published = written.and_then(|()| match overwrite {
-        true => fs::rename(&temporary, path),
-        false => publish_new(&temporary, path),
-    });
-    _ = fs::remove_file(&temporary);
-    // An existing file may be from an attempt that was interrupted before this point.
-    if published.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::AlreadyExists) {
-        sync_folder(parent(path))?;
+/// An object's content, synced under a temporary name. Dropping it removes the file.
+pub(super) struct StagedFile {
+    /// `None` once the file is published.
+    temporary: Option<PathBuf>,
+    path: PathBuf,
+}
+
+impl StagedFile {
+    /// Writes the content of the object at `path`.
+    pub(super) fn write(root: &Path, path: PathBuf, content: &[u8]) -> io::Result<Self> {
+        let number = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
+        let temporary = numbered(&path, number.max(1));
+        let mut file = match File::create_new(&temporary) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                create_folder(root, parent(&path))?;
+                File::create_new(&temporary)?
+            }
+            file => file?,
+        };
+        let written = file.write_all(content).and_then(|()| file.sync_all());
+        // Some network file systems upload on close, and report their errors only then.
+        let written = written.and(nix::unistd::close(file).map_err(io::Error::from));
+        written.inspect_err(|_| _ = fs::remove_file(&temporary))?;
+        Ok(Self { temporary: Some(temporary), path })
     }
-    published
+
+    /// Creates the object durably. Unless `overwrite` is set, fails with `AlreadyExists` if it
+    /// exists.
+    pub(super) fn publish(mut self, overwrite: bool) -> io::Result<()> {
+        let (temporary, path) = (self.temporary.take().unwrap_or_default(), &self.path);
+        let published = match overwrite {
+            true => fs::rename(&temporary, path),
+            false => publish_new(&temporary, path),
+        };
+        _ = fs::remove_file(&temporary);
+        // An existing file may be from an attempt that was interrupted before this point.
+        if published.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::AlreadyExists) {
+            sync_folder(parent(path))?;
+        }
+        published
+    }
+}
+
+impl Drop for StagedFile {
+    fn drop(&mut self) {
+        // A canceled write is dropped on the runtime's thread, which a hung share must not block.
+        if let Some(temporary) = self.temporary.take()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn_blocking(move || fs::remove_file(temporary));
+        }
+    }
+}
+
+pub(super) fn exists(folder: &Path) -> bool {
+    fs::metadata(folder).is_ok()
 }
 
 /// Gives `temporary` the name `path` if that does not exist, in the best way that the file system

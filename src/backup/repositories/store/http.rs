@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
+use futures_util::{StreamExt as _, stream};
 use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
@@ -18,6 +18,7 @@ use reqwest::{Certificate, Client, Method, NoProxy, Proxy, StatusCode};
 
 use super::OpenError;
 use crate::repositories::repository::requests::{RequestCounters, RequestKind};
+use crate::repositories::write_order::WriteGate;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after which an idle HTTP connection is dropped. Object stores close idle connections after
@@ -132,7 +133,7 @@ impl HttpConnector for StoreConnector {
 impl HttpService for StoreConnector {
     fn call<'a, 'f>(
         &'a self,
-        request: HttpRequest,
+        mut request: HttpRequest,
     ) -> BoxFuture<'f, Result<HttpResponse, HttpError>>
     where
         'a: 'f,
@@ -140,7 +141,13 @@ impl HttpService for StoreConnector {
         Box::pin(async move {
             self.requests.add(kind_of(&request), 1);
             let range = header_range(request.headers(), RANGE.as_str(), "bytes=");
-            let response = self.client.call(request).await?;
+            let response = match request.extensions_mut().remove::<HeldBody>() {
+                Some(body) => body
+                    .send(&self.client, request)
+                    .await
+                    .map_err(|error| HttpError::new(HttpErrorKind::Request, error))?,
+                None => self.client.call(request).await?,
+            };
             match (response.status().as_u16(), range) {
                 (200, Some(range)) => into_partial(response, range).await,
                 (status @ (301 | 302 | 303 | 307 | 308), _) => {
@@ -155,12 +162,36 @@ impl HttpService for StoreConnector {
     }
 }
 
+/// A request body whose last byte waits for a gate. A store discards a request that ends before
+/// its `Content-Length`.
+#[derive(Clone)]
+pub(super) struct HeldBody {
+    /// The body that was signed. It is not empty.
+    pub content: Bytes,
+    pub gate: WriteGate,
+}
+
+impl HeldBody {
+    async fn send(self, client: &Client, request: HttpRequest) -> reqwest::Result<HttpResponse> {
+        let (Self { mut content, gate }, (head, _)) = (self, request.into_parts());
+        let last = content.split_off(content.len() - 1);
+        let last = stream::once(async move { gate.opened().await.map(|()| last) });
+        let body = reqwest::Body::wrap_stream(stream::iter([Ok(content)]).chain(last));
+        let request = client.request(head.method, head.uri.to_string()).headers(head.headers);
+        let received = request.body(body).send().await?;
+        let (status, headers) = (received.status(), received.headers().clone());
+        let mut response = HttpResponse::new(received.bytes().await?.into());
+        (*response.status_mut(), *response.headers_mut()) = (status, headers);
+        Ok(response)
+    }
+}
+
 fn kind_of(request: &HttpRequest) -> RequestKind {
     let mut query = request.uri().query().unwrap_or_default().split('&');
     match *request.method() {
         Method::PUT => RequestKind::Put,
-        // The only POST is Azure's batch deletion.
-        Method::DELETE | Method::POST => RequestKind::Delete,
+        Method::DELETE => RequestKind::Delete,
+        Method::POST if query.any(|pair| pair == "comp=batch") => RequestKind::Delete,
         _ if query.any(|pair| matches!(pair, "list-type=2" | "comp=list")) => RequestKind::List,
         _ => RequestKind::Get,
     }

@@ -100,17 +100,20 @@ impl<'a> Validator<'a> {
         let (p, kind) = (self.repository, &self.target.kind);
         let (s3, any_store) =
             (*kind == RepositoryKind::S3, !matches!(kind, RepositoryKind::Directory(_)));
+        let azure = *kind == RepositoryKind::Azure;
         for (option, is_set, applies) in [
             ("endpoint", p.endpoint.is_some(), any_store),
             ("region", p.region.is_some(), s3),
-            ("account", p.account.is_some(), s3 || *kind == RepositoryKind::Azure),
+            ("account", p.account.is_some(), s3 || azure),
             ("secret", p.secret.is_some(), any_store),
             ("secret_file", p.secret_file.is_some(), any_store),
             ("profile", p.profile.is_some(), s3),
             ("credentials", p.credentials.is_some(), any_store),
-            ("credentials_endpoint", p.credentials_endpoint.is_some(), s3),
+            ("credentials_endpoint", p.credentials_endpoint.is_some(), s3 || azure),
             ("role_arn", p.role_arn.is_some(), s3),
-            ("token_file", p.token_file.is_some(), s3),
+            ("token_file", p.token_file.is_some(), s3 || azure),
+            ("client_id", p.client_id.is_some(), azure),
+            ("tenant_id", p.tenant_id.is_some(), azure),
             ("ca_file", p.authority_file.is_some(), any_store),
             ("proxy", p.proxy.is_some(), any_store),
             ("proxy_secret_file", p.proxy_secret_file.is_some(), any_store),
@@ -146,16 +149,23 @@ impl<'a> Validator<'a> {
             Some(source @ ("web_identity" | "container")) if !is_s3 => self.refuse(&format!(
                 "`credentials = \"{source}\"` is only for S3: use \"instance\" or `secret_file`"
             )),
-            Some(source @ ("instance" | "web_identity" | "container")) => self.refuse_if(
-                has_secret,
-                &format!("both a secret and `credentials = \"{source}\"` are set: remove one"),
+            Some("workload_identity") if self.target.kind != RepositoryKind::Azure => self.refuse(
+                "`credentials = \"workload_identity\"` is only for Azure: use \"web_identity\" for \
+                 S3, or \"instance\" for Google",
             ),
+            Some(source @ ("instance" | "web_identity" | "container" | "workload_identity")) => {
+                self.refuse_if(
+                    has_secret,
+                    &format!("both a secret and `credentials = \"{source}\"` are set: remove one"),
+                )
+            }
             Some(other) => self.refuse(&format!(
-                "`credentials = {other:?}` is not valid: use \"instance\", \"web_identity\" or \
-                 \"container\", or set `secret_file` instead"
+                "`credentials = {other:?}` is not valid: use \"instance\", \"web_identity\", \
+                 \"container\" or \"workload_identity\", or set `secret_file` instead"
             )),
         }
         let is_web = source == Some("web_identity");
+        let is_workload = source == Some("workload_identity");
         for (is_wrong, problem) in [
             (
                 p.secret.is_some() && p.secret_file.is_some(),
@@ -170,8 +180,17 @@ impl<'a> Validator<'a> {
                 "`role_arn` is unused: set `credentials = \"web_identity\"`, or remove it",
             ),
             (
-                p.token_file.is_some() && !is_web && source != Some("container"),
-                "`token_file` is unused: set `credentials` to \"web_identity\" or \"container\", or remove it",
+                p.token_file.is_some() && !is_web && !is_workload && source != Some("container"),
+                "`token_file` is unused: set `credentials` to \"web_identity\", \"container\" or \
+                 \"workload_identity\", or remove it",
+            ),
+            (
+                p.client_id.is_some() && source.is_none(),
+                "`client_id` is unused: set `credentials`, or remove it",
+            ),
+            (
+                p.tenant_id.is_some() && !is_workload,
+                "`tenant_id` is unused: set `credentials = \"workload_identity\"`, or remove it",
             ),
             (
                 p.credentials_endpoint.is_some() && source.is_none(),
@@ -218,8 +237,11 @@ impl<'a> Validator<'a> {
         let is_safe = |url: &Url<'_>| {
             url.is_tls || url.is_loopback() && proxy.as_ref().is_none_or(Url::is_loopback)
         };
+        let is_azure = self.target.kind == RepositoryKind::Azure;
         let source_is_safe = |url: &Url<'_>| match p.credentials.as_deref() {
-            Some("web_identity") => is_safe(url),
+            Some("web_identity" | "workload_identity") => is_safe(url),
+            // Azure's token requests bypass the proxy only for the metadata service.
+            _ if is_azure => is_safe(url) || url.is_metadata(),
             _ => url.is_tls || url.is_loopback() || url.is_metadata(),
         };
         for (option, is_safe) in [
@@ -247,6 +269,8 @@ impl<'a> Validator<'a> {
         let p = self.repository;
         for (option, value, others) in [
             ("region", &p.region, "-_."),
+            ("client_id", &p.client_id, "-"),
+            ("tenant_id", &p.tenant_id, "-."),
             ("kms_key_id", &p.kms_key_id, "-_.:/"),
             ("storage_class", &p.storage_class, "-_"),
         ] {
