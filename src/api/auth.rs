@@ -8,6 +8,10 @@
 //!   with a node certificate        full access: only the shared secret yields one
 //!   without credentials            full access, unless the API is closed
 //! ```
+//!
+//! A stream is authorized again for as long as it is open.
+
+mod revocable_body;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -19,7 +23,7 @@ use quorate_domain::rule;
 use quorate_domain::rule::Rule;
 use quorate_domain::state::access::{AccessState, ApiTokenError, Caller, CallerAuth, Role};
 use quorate_domain::status::view::NodeView;
-use quorate_net::{AUTHORIZATION_HEADER, FORWARD_TO_HEADER, PeerInfo, PeerTransport};
+use quorate_net::{AUTHORIZATION_HEADER, FORWARD_TO_HEADER, OpenCall, PeerInfo, PeerTransport};
 use quorate_types::{KeyName, WallMillis, hex};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -28,6 +32,7 @@ use tonic::codegen::{Service, http};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::server::NamedService;
 
+use self::revocable_body::revocable;
 use crate::error::Error;
 use crate::source::NodeSource;
 
@@ -178,6 +183,14 @@ fn required_role(method: &str) -> Option<(Role, &'static str)> {
     })
 }
 
+fn is_stream(method: &str) -> bool {
+    method.starts_with("Watch") || method == "ReadLogs"
+}
+
+fn method_of(call: &http::Request<Body>) -> &str {
+    call.uri().path().rsplit('/').next().unwrap_or_default()
+}
+
 /// Returns the API token for `name` and `secret` as its owner receives it, and the digest that the
 /// control plane stores.
 pub(super) fn new_api_token(name: &KeyName, secret: [u8; 32]) -> (String, String) {
@@ -231,13 +244,20 @@ fn authenticate_token(
     let name = key.strip_prefix(TOKEN_PREFIX).and_then(|rest| rest.strip_prefix('.'));
     let name = name.and_then(|rest| rest.split_once('.')).map(|(name, _)| KeyName::new(name));
     let Some(Ok(name)) = name else { return Err(AuthError::InvalidToken) };
-    match access.find_token(&name, &digest(key), now) {
-        Ok(stored) => {
-            let caller = Caller { name: name.to_string(), way: CallerAuth::Key, from };
-            Ok(Principal { caller, role: stored.role })
-        }
+    let role = token_role(access, &name, &digest(key), now)?;
+    Ok(Principal { caller: Caller { name: name.to_string(), way: CallerAuth::Key, from }, role })
+}
+
+fn token_role(
+    access: &AccessState,
+    name: &KeyName,
+    digest: &str,
+    now: WallMillis,
+) -> Result<Role, AuthError> {
+    match access.find_token(name, digest, now) {
+        Ok(stored) => Ok(stored.role),
         Err(ApiTokenError::Unknown) => Err(AuthError::InvalidToken),
-        Err(ApiTokenError::Expired { .. }) => Err(AuthError::TokenExpired { name }),
+        Err(ApiTokenError::Expired { .. }) => Err(AuthError::TokenExpired { name: name.clone() }),
     }
 }
 
@@ -301,6 +321,42 @@ fn check_token_privacy(
     }
 }
 
+/// What the permission for an open stream depends on. A token's role never changes.
+struct StreamPermission {
+    /// The connection's node certificate, whose secret can be retired.
+    connection: Option<OpenCall>,
+    needs_open_api: bool,
+    /// Name and digest of the caller's token. A forwarded call can be for a token that this node
+    /// does not know yet, which only the forwarding node then watches.
+    token: Option<(KeyName, String)>,
+}
+
+impl StreamPermission {
+    /// `view` must be the one by which the call was authorized.
+    fn new(call: &http::Request<Body>, caller: &Caller, view: &NodeView) -> Self {
+        let name =
+            KeyName::new(caller.name.as_str()).ok().filter(|_| caller.way == CallerAuth::Key);
+        let stored = name.as_ref().and_then(|name| view.state.access.keys.get(name));
+        Self {
+            connection: call.extensions().get::<OpenCall>().cloned(),
+            needs_open_api: caller.way == CallerAuth::Open,
+            token: name.zip(stored.map(|stored| stored.digest.clone())),
+        }
+    }
+
+    fn check(&self, source: &dyn NodeSource) -> Result<(), tonic::Status> {
+        self.connection.iter().try_for_each(OpenCall::authorize)?;
+        if self.needs_open_api && source.view().is_api_closed() {
+            return Err(Error::from(AuthError::Closed).into());
+        }
+        if let Some((name, digest)) = &self.token {
+            token_role(&source.view().state.access, name, digest, source.wall())
+                .map_err(Error::from)?;
+        }
+        Ok(())
+    }
+}
+
 /// Middleware that authenticates and authorizes calls to the service `S`.
 #[derive(Clone)]
 pub(super) struct AuthLayer<S> {
@@ -318,15 +374,15 @@ impl<S> AuthLayer<S> {
     fn authorize(
         &self,
         call: &http::Request<Body>,
+        view: &NodeView,
     ) -> Result<(Principal, Option<String>), AuthError> {
-        let (view, now) = (self.source.view(), self.source.wall());
         let (headers, peer) = (call.headers(), call.extensions().get::<PeerInfo>());
-        let method = call.uri().path().rsplit('/').next().unwrap_or_default();
+        let method = method_of(call);
         if method == JOIN_METHOD {
             return authenticate_joining_node(peer).map(|principal| (principal, None));
         }
         check_token_privacy(method, headers, peer)?;
-        let principal = authenticate(headers, peer, &view, now)?;
+        let principal = authenticate(headers, peer, view, self.source.wall())?;
         let (wanted, what) = required_role(method).unwrap_or((Role::Admin, "this"));
         if principal.role < wanted {
             return Err(AuthError::Role { has: principal.role, wanted, what });
@@ -366,13 +422,19 @@ where
     }
 
     fn call(&mut self, mut call: http::Request<Body>) -> Self::Future {
-        match self.authorize(&call) {
+        let view = self.source.view();
+        let (principal, target) = match self.authorize(&call, &view) {
+            Ok(authorized) => authorized,
             Err(denied) => {
                 let refusal = tonic::Status::from(Error::from(denied)).into_http();
-                Box::pin(async { Ok(refusal) })
+                return Box::pin(async { Ok(refusal) });
             }
-            Ok((principal, None)) => Box::pin(KNOWN.scope(principal, self.service.call(call))),
-            Ok((principal, Some(address))) => {
+        };
+        let permission = is_stream(method_of(&call))
+            .then(|| StreamPermission::new(&call, &principal.caller, &view));
+        let response: Self::Future = match target {
+            None => Box::pin(KNOWN.scope(principal, self.service.call(call))),
+            Some(address) => {
                 let asserted = serde_json::to_vec(&principal).unwrap_or_default();
                 let headers = call.headers_mut();
                 headers.remove(AUTHORIZATION_HEADER);
@@ -382,7 +444,17 @@ where
                 let source = self.source.clone();
                 Box::pin(async move { Ok(source.forward_call(&address, call).await) })
             }
-        }
+        };
+        let Some(permission) = permission else { return response };
+        let source = self.source.clone();
+        Box::pin(async move {
+            let response = response.await?;
+            // The caller decides when the request is complete, and so when the response begins.
+            Ok(match permission.check(&*source) {
+                Ok(()) => response.map(|body| revocable(body, move || permission.check(&*source))),
+                Err(refusal) => refusal.into_http(),
+            })
+        })
     }
 }
 
@@ -429,6 +501,9 @@ mod tests {
         let files = prost_types::FileDescriptorSet::decode(DESCRIPTORS).unwrap().file;
         let services =
             files.iter().filter(|f| f.package() == "quorate.v1").flat_map(|f| &f.service);
+        for method in services.clone().flat_map(|s| &s.method) {
+            assert_eq!(is_stream(method.name()), method.server_streaming(), "{}", method.name());
+        }
         let methods: Vec<&str> = services.flat_map(|s| &s.method).map(|m| m.name()).collect();
         assert!(methods.len() > 30);
         let missing: Vec<_> =

@@ -48,6 +48,8 @@ pub use work_queue::QUEUED_CALLS_MAX;
 
 /// Maximum size of a control API request, in bytes.
 pub const REQUEST_BYTES_MAX: usize = 1024 * 1024;
+/// Maximum size of a health or reflection request, which holds one name and needs no credentials.
+const ANONYMOUS_REQUEST_BYTES_MAX: usize = 4096;
 /// Maximum number of concurrent streaming API calls (watches), apart from those of proxies.
 pub const WATCHES_MAX: usize = 256;
 /// Metadata key with which a caller may name the intended control plane. A wrong name is refused.
@@ -86,9 +88,9 @@ pub fn routes(
     let alpha = reflection().build_v1alpha().map_err(unreadable)?;
     let health = tonic_health::pb::health_server::HealthServer::new(health::Health::new(shutdown));
     Ok(Routes::new(InterceptedService::new(api, name_check))
-        .add_service(health)
-        .add_service(current)
-        .add_service(alpha))
+        .add_service(health.max_decoding_message_size(ANONYMOUS_REQUEST_BYTES_MAX))
+        .add_service(current.max_decoding_message_size(ANONYMOUS_REQUEST_BYTES_MAX))
+        .add_service(alpha.max_decoding_message_size(ANONYMOUS_REQUEST_BYTES_MAX)))
 }
 
 /// Refuses calls that are addressed to another control plane.

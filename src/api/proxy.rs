@@ -3,6 +3,7 @@
 pub(crate) mod broker;
 mod cluster_routes;
 pub(crate) mod commands;
+pub(crate) mod limits;
 pub(crate) mod pool_metrics;
 pub(crate) mod route_publisher;
 mod route_watch;

@@ -119,6 +119,15 @@ fn printable(field: &'static str, text: &str) -> Result<String, Error> {
     Ok(text.to_owned())
 }
 
+/// Refuses a list with more than `max` entries.
+pub(super) fn check_count<T>(field: &'static str, list: &[T], max: usize) -> Result<(), Error> {
+    if list.len() <= max {
+        return Ok(());
+    }
+    let problem = format!("must have at most {max} entries");
+    Err(Error::Field { field, value: list.len().to_string(), problem })
+}
+
 pub(super) fn bounded(
     field: &'static str,
     value: u32,

@@ -15,6 +15,7 @@ use crate::handlers::operations::Operations;
 use crate::handlers::status::{find_cluster, status};
 use crate::handlers::watch::{self, ResponseStream, StatusQuery, StreamContext};
 use crate::handlers::{activity, describe_node, logs};
+use crate::proxy::limits;
 use crate::proxy::route_publisher::RoutePublisher;
 use crate::source::NodeSource;
 use crate::work_queue::WorkQueues;
@@ -497,6 +498,7 @@ impl ControlPlane for Api {
         &self,
         request: Request<v1::ReportProxyResultRequest>,
     ) -> Result<Response<v1::ReportProxyResultResponse>, Status> {
+        request.get_ref().result.iter().try_for_each(limits::check_result)?;
         self.source.proxies().broker.receive(request.into_inner());
         Ok(Response::new(v1::ReportProxyResultResponse {}))
     }

@@ -23,6 +23,7 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use quorate_types::lock::MutexExt;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::debug;
 
@@ -42,9 +43,24 @@ const HEADER_BYTES_MAX: usize = 16 * 1024;
 /// Maximum lifetime of an HTTP connection. Its last response then gets `SHUTDOWN_GRACE` to finish.
 const CONNECTION_TTL: Duration = Duration::from_secs(120);
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
+const PERMISSION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A response body, which may be streamed.
 pub(crate) type Body = UnsyncBoxBody<Bytes, Infallible>;
+
+/// Attached to a streamed response. Its connection is closed once the function returns false.
+#[derive(Clone)]
+pub(crate) struct StreamPermission(pub(crate) Arc<dyn Fn() -> bool + Send + Sync>);
+
+/// Completes when the connection has a stream whose permission is lost.
+async fn revocation(mut streams: watch::Receiver<Option<StreamPermission>>) {
+    if streams.changed().await.is_err() {
+        return std::future::pending().await;
+    }
+    while streams.borrow().as_ref().is_some_and(|permission| permission.0()) {
+        tokio::time::sleep(PERMISSION_CHECK_INTERVAL).await;
+    }
+}
 
 /// Serves HTTP on these connections until `shutdown` completes, including the web UI and
 /// Patroni's write endpoints if they are given.
@@ -73,7 +89,11 @@ pub async fn serve<S>(
         };
         let handlers = handlers.clone();
         tokio::spawn(async move {
-            serve_connection(connection, caller, handlers).await;
+            let (streams, opened) = watch::channel(None);
+            tokio::select! {
+                () = serve_connection(connection, caller, handlers, streams) => {}
+                () = revocation(opened) => {}
+            }
             drop(permit);
         });
     }
@@ -123,8 +143,12 @@ struct Handlers<A> {
     writes: Option<WriteApi>,
 }
 
-async fn serve_connection<S, A>(stream: S, caller: HttpCaller, handlers: Arc<Handlers<A>>)
-where
+async fn serve_connection<S, A>(
+    stream: S,
+    caller: HttpCaller,
+    handlers: Arc<Handlers<A>>,
+    streams: watch::Sender<Option<StreamPermission>>,
+) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     A: Fn(&HttpRequest) -> HttpResponse + Send + Sync + 'static,
 {
@@ -133,8 +157,14 @@ where
     let writing = is_writing.clone();
     let service = service_fn(move |request| {
         let (handlers, time_left) = (handlers.clone(), deadline - Instant::now());
-        let writing = writing.clone();
-        async move { Ok::<_, Infallible>(handlers.respond(request, caller, time_left, &writing).await) }
+        let (writing, streams) = (writing.clone(), streams.clone());
+        async move {
+            let mut response = handlers.respond(request, caller, time_left, &writing).await;
+            if let Some(permission) = response.extensions_mut().remove::<StreamPermission>() {
+                streams.send_replace(Some(permission));
+            }
+            Ok::<_, Infallible>(response)
+        }
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())

@@ -146,9 +146,11 @@ impl WebUi {
         let cors_origin = auth.peer_origin();
         let response = match (request_info.method, request_info.normalized_path()) {
             ("OPTIONS", _) => auth.preflight().map(|()| json_response(204, &Value::Null)),
-            ("GET" | "HEAD", "/page/stream") => auth
-                .authorize_read()
-                .and_then(|principal| self.event_stream(principal.as_ref(), caller, time_left)),
+            ("GET" | "HEAD", "/page/stream") => auth.authorize_read().and_then(|principal| {
+                let mut response = self.event_stream(principal.as_ref(), caller, time_left)?;
+                response.extensions_mut().insert(auth.stream_permission(self.backend.clone())?);
+                Ok(response)
+            }),
             ("GET" | "HEAD", "/page/details") => match auth.authorize_read() {
                 Ok(_) => self.cluster_details(request_info.parameter("cluster")).await,
                 Err(error) => Err(error),

@@ -7,7 +7,10 @@ use crate::identity::INTERNAL_SERVICE_PREFIX;
 use crate::{NodeIdentity, PeerInfo};
 
 /// The credentials of a call that stays open. They may be retired while it lasts.
+#[derive(Clone)]
 pub struct OpenCall {
+    /// The prefix of the path that decides which credentials are required.
+    service: &'static str,
     identity: NodeIdentity,
     headers: HeaderMap,
     peer: Option<PeerInfo>,
@@ -17,7 +20,13 @@ impl OpenCall {
     /// Keeps the credentials of a call to one of the services that only nodes may use.
     pub fn internal<T>(identity: NodeIdentity, request: &Request<T>) -> Self {
         let headers = request.metadata().clone().into_headers();
-        Self { identity, headers, peer: request.extensions().get::<PeerInfo>().copied() }
+        let peer = request.extensions().get::<PeerInfo>().copied();
+        Self { service: INTERNAL_SERVICE_PREFIX, identity, headers, peer }
+    }
+
+    /// Keeps the node certificate, if any, of a call to a public service.
+    pub(crate) fn public(identity: NodeIdentity, peer: Option<PeerInfo>) -> Self {
+        Self { service: "/", identity, headers: HeaderMap::new(), peer }
     }
 
     /// Checks that the caller would be allowed to begin the call now.
@@ -25,6 +34,6 @@ impl OpenCall {
     /// # Errors
     /// Returns the status with which a new call would be refused.
     pub fn authorize(&self) -> Result<(), Status> {
-        self.identity.authorize(INTERNAL_SERVICE_PREFIX, &self.headers, self.peer.as_ref())
+        self.identity.authorize(self.service, &self.headers, self.peer.as_ref())
     }
 }

@@ -24,6 +24,8 @@ use tonic::transport::Server;
 use tonic::transport::server::Connected as _;
 
 use crate::accept::IncomingConnections;
+use crate::identity::INTERNAL_SERVICE_PREFIX;
+use crate::open_call::OpenCall;
 use crate::{Error, NodeIdentity, PeerInfo};
 
 /// Maximum number of calls on one connection that the client may reset before the server has
@@ -167,13 +169,19 @@ impl Service<GrpcRequest> for AuthorizingService {
         Service::<GrpcRequest>::poll_ready(&mut self.services, cx)
     }
 
-    fn call(&mut self, request: GrpcRequest) -> Self::Future {
+    fn call(&mut self, mut request: GrpcRequest) -> Self::Future {
         if let Some(refusal) = crate::browser::reject_browser(request.headers()) {
             return Either::Left(ready(Ok(refusal)));
         }
         let peer = request.extensions().get::<PeerInfo>();
         match self.identity.authorize(request.uri().path(), request.headers(), peer) {
-            Ok(()) => Either::Right(self.services.call(request)),
+            Ok(()) => {
+                if !request.uri().path().starts_with(INTERNAL_SERVICE_PREFIX) {
+                    let call = OpenCall::public(self.identity.clone(), peer.copied());
+                    request.extensions_mut().insert(call);
+                }
+                Either::Right(self.services.call(request))
+            }
             Err(refusal) => Either::Left(ready(Ok(refusal.into_http()))),
         }
     }

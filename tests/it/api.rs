@@ -8,12 +8,14 @@ use std::time::Duration;
 use quorate_api::*;
 use quorate_client::Client;
 use quorate_domain::state::OperationOutcome;
+use quorate_domain::state::access::{ApiTokenRecord, Role};
 use quorate_domain::state::event::{Event, EventKind};
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::status::view::NodeView;
 use quorate_pb::v1::control_plane_client::ControlPlaneClient;
 use quorate_pb::{details, v1};
-use quorate_types::{Epoch, WallMillis};
+use quorate_types::{Epoch, KeyName, WallMillis, hex};
+use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
@@ -575,6 +577,105 @@ async fn watches_are_limited_and_released() {
         }
     };
     with_timeout(again).await;
+}
+
+#[tokio::test]
+async fn idle_and_stalled_streams_end_with_their_permission() {
+    let served = FakeServer::new(FakeNode::leader()).await;
+    let key = |name: &str| KeyName::new(name).unwrap();
+    let token = |name: &str| format!("quorate.{name}.00");
+    served.fake.update_view(|view| {
+        for name in ["kept", "removed", "expired"] {
+            let digest = hex::encode(Sha256::digest(token(name)));
+            let record =
+                ApiTokenRecord { role: Role::Viewer, digest, until: None, made_at: WallMillis(0) };
+            Arc::make_mut(&mut view.state).access.keys.insert(key(name), record);
+        }
+    });
+    let watch = async |channel: &Channel, name: Option<&str>| {
+        let mut request =
+            Request::new(v1::WatchStatusRequest { heartbeat_ms: 60_000, ..Default::default() });
+        if let Some(name) = name {
+            let header = format!("Bearer {}", token(name)).parse().unwrap();
+            request.metadata_mut().insert("authorization", header);
+        }
+        let mut api = ControlPlaneClient::new(channel.clone());
+        with_timeout(api.watch_status(request)).await.map(tonic::Response::into_inner)
+    };
+    let channel = served.channel().await;
+    let mut kept = vec![watch(&channel, Some("kept")).await.unwrap()];
+    let mut idle = Vec::new();
+    for (name, rule) in [
+        (None, "access.closed"),
+        (Some("removed"), "access.key"),
+        (Some("expired"), "access.key-ended"),
+    ] {
+        idle.push((watch(&channel, name).await.unwrap(), rule));
+    }
+    let endpoint = Channel::from_shared(format!("http://{}", served.address)).unwrap();
+    let narrow = endpoint.initial_stream_window_size(1).connect().await.unwrap();
+    let _stalled = watch(&narrow, Some("removed")).await.unwrap();
+
+    served.fake.update_view(|view| {
+        let access = &mut Arc::make_mut(&mut view.state).access;
+        access.closed = true;
+        access.keys.remove(&key("removed"));
+        access.keys.get_mut(&key("expired")).unwrap().until = Some(WallMillis(1));
+    });
+    for (mut stream, rule) in idle {
+        let refusal = with_timeout(async {
+            loop {
+                match stream.message().await {
+                    Ok(message) => assert!(message.is_some(), "{rule}: ended without a reason"),
+                    Err(refusal) => return refusal,
+                }
+            }
+        });
+        assert_eq!(rules(&refusal.await), [rule]);
+    }
+    // The stalled stream has released its permit, and the permitted one has not.
+    let channels = [channel, served.channel().await, served.channel().await];
+    with_timeout(async {
+        while kept.len() < WATCHES_MAX {
+            kept.extend(watch(&channels[kept.len() % 3], Some("kept")).await);
+        }
+    })
+    .await;
+    assert_eq!(rules(&watch(&channels[0], Some("kept")).await.unwrap_err()), ["watch.bound"]);
+}
+
+#[tokio::test]
+async fn oversized_lists_and_names_of_proxies_are_refused() {
+    let served = FakeServer::new(FakeNode::leader()).await;
+    let mut api = api(&served).await;
+    let field = |refusal: Status| details::decode(refusal.details()).remove(0).field;
+    for (name, cluster, count, refused) in
+        [(200, 4, 1000, ""), (201, 4, 1, "name"), (1, 4, 1001, "clusters"), (1, 999, 1, "cluster")]
+    {
+        let (name, clusters) = ("p".repeat(name), vec!["c".repeat(cluster); count]);
+        let request = v1::WatchProxyCommandsRequest { name, process: 1, clusters };
+        let refusal = api.watch_proxy_commands(request).await.err();
+        assert_eq!(refusal.map(field).unwrap_or_default(), refused);
+    }
+    for (clusters, sessions, usage, refused) in [
+        (1, 30, 1000, ""),
+        (1001, 0, 0, "proxy.clusters"),
+        (1, 51, 0, "sessions"),
+        (1, 0, 1001, "usage"),
+    ] {
+        // Released proxies pass on an application name of any length.
+        let session = v1::ProxySession { application: "a".repeat(9000), ..Default::default() };
+        let cluster = v1::ProxyCluster { sessions: vec![session; sessions], ..Default::default() };
+        let proxy =
+            Some(v1::Proxy { name: "p".into(), process: 1, clusters: vec![cluster; clusters] });
+        let usage = vec![v1::PoolUsage::default(); usage];
+        let request = v1::ReportClientsRequest { proxy, usage, accepts_commands: true };
+        assert_eq!(api.report_clients(request).await.err().map(field).unwrap_or_default(), refused);
+    }
+    let result =
+        Some(v1::ProxyResult { pools: vec![Default::default(); 5001], ..Default::default() });
+    let request = v1::ReportProxyResultRequest { result, ..Default::default() };
+    assert_eq!(field(api.report_proxy_result(request).await.unwrap_err()), "result.pools");
 }
 
 #[tokio::test]

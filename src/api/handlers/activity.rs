@@ -11,6 +11,8 @@ use crate::convert::{self, LeaderView};
 use crate::error::Error;
 use crate::handlers::clients::ProxyRegistry;
 use crate::handlers::operations::require_leader;
+use crate::proxy::limits;
+use crate::request::check_count;
 
 /// Maximum number of pools reported for one cluster.
 const POOLS_MAX: usize = 100;
@@ -22,6 +24,7 @@ pub(crate) fn activity(
     request: &v1::GetActivityRequest,
 ) -> Result<v1::GetActivityResponse, Error> {
     require_leader(view)?;
+    check_count("clusters", &request.clusters, limits::entries_max(view))?;
     let wanted: BTreeSet<ClusterName> = match request.clusters.as_slice() {
         [] => view.state.clusters.keys().cloned().collect(),
         names => names.iter().filter_map(|name| ClusterName::new(name.as_str()).ok()).collect(),

@@ -16,6 +16,7 @@ use crate::error::Error;
 use crate::handlers::operations::{Operations, require_leader};
 use crate::handlers::status::find_cluster;
 use crate::proxy::broker::CommandBroker;
+use crate::proxy::limits::{self, TEXT_CHARS_MAX};
 use crate::proxy::pool_metrics::{self, Sample};
 use crate::request;
 
@@ -30,14 +31,6 @@ pub const PROXIES_MAX: usize = 4096;
 const ROWS_MAX: usize = 500_000;
 /// Number of clusters that are stored of a report without details.
 const BRIEF_CLUSTERS_MAX: usize = 50;
-/// Limits on the number of sessions per cluster, and characters per string. Any caller with read
-/// access can send reports.
-const SESSIONS_MAX: usize = 50;
-const TEXT_MAX: usize = 200;
-/// Maximum number of clusters for which a proxy can subscribe to routes or admin commands in one call.
-pub(crate) const CLUSTERS_MAX: usize = 1000;
-/// Maximum number of per-user, per-database entries kept for one proxy process.
-const USAGE_MAX: usize = 1000;
 /// Maximum number of usage entries of all proxies that are exported as metrics.
 const METRIC_ENTRIES_MAX: usize = 5000;
 /// Extra time that a primary waits for proxy clients to finish their transactions before a
@@ -134,10 +127,8 @@ impl ProxyRegistry {
         let v1::ReportClientsRequest { proxy, accepts_commands, mut usage } = report;
         let mut proxy = proxy.unwrap_or_default();
         sanitize(&mut proxy.name);
-        proxy.clusters.truncate(CLUSTERS_MAX);
         proxy.clusters.shrink_to_fit();
         proxy.clusters.iter_mut().for_each(sanitize_cluster);
-        usage.truncate(USAGE_MAX);
         usage.shrink_to_fit();
         for v1::PoolUsage { cluster, user, database, .. } in &mut usage {
             [cluster, user, database].into_iter().for_each(sanitize);
@@ -221,21 +212,26 @@ impl ProxyRegistry {
     }
 }
 
-/// Truncates a text from a proxy, and replaces its control characters.
+/// Prepares a text from a proxy for storage and display.
+///
+/// Database clients choose some of these texts, and released proxies pass them on at any length.
+/// They are abbreviated, because a refusal would let one client hide its proxy from a switchover.
 pub(crate) fn sanitize(text: &mut String) {
-    if let Some((end, _)) = text.char_indices().nth(TEXT_MAX) {
+    if let Some((end, _)) = text.char_indices().nth(TEXT_CHARS_MAX) {
         text.truncate(end);
     }
     if text.contains(char::is_control) {
         *text = text.replace(char::is_control, " ");
     }
+    // Even a short text has a large buffer if its field occurred twice in the message.
+    if text.capacity() > TEXT_CHARS_MAX.max(text.len()) {
+        *text = text.as_str().to_owned();
+    }
 }
 
 pub(crate) fn sanitize_cluster(cluster: &mut v1::ProxyCluster) {
     sanitize(&mut cluster.cluster);
-    cluster.ports.truncate(4);
     cluster.ports.iter_mut().for_each(|port| sanitize(&mut port.port));
-    cluster.sessions.truncate(SESSIONS_MAX);
     cluster.sessions.shrink_to_fit();
     for session in &mut cluster.sessions {
         let v1::ProxySession { port, user, application, address, bound, .. } = session;
@@ -251,10 +247,7 @@ impl Operations {
     ) -> Result<(), Error> {
         let view = self.source.view();
         require_leader(&view)?;
-        if request.proxy.as_ref().is_none_or(|proxy| proxy.name.is_empty()) {
-            let problem = "is required".to_owned();
-            return Err(Error::Field { field: "proxy.name", value: String::new(), problem });
-        }
+        limits::check_report(&request, &view)?;
         self.source.proxies().record_report(view.now, request);
         Ok(())
     }
@@ -320,7 +313,7 @@ mod tests {
     fn metrics_are_bounded_and_expire_with_their_proxy() {
         let (proxies, now) = (ProxyRegistry::default(), BootTime::from_nanos(1));
         let entry = |n: usize| v1::PoolUsage { user: n.to_string(), ..Default::default() };
-        let usage: Vec<_> = (0..2 * USAGE_MAX).map(entry).collect();
+        let usage: Vec<_> = (0..1000).map(entry).collect();
         let entries = |now| {
             let samples = proxies.pool_metrics(now);
             samples.iter().filter(|(name, ..)| *name == "quorate_proxy_pool_clients").count()
@@ -331,7 +324,7 @@ mod tests {
                 .record_report(now, v1::ReportClientsRequest { usage, ..report(proxy(name, 1)) });
         };
         send_report("a");
-        assert_eq!(entries(now), USAGE_MAX);
+        assert_eq!(entries(now), usage.len());
         ["b", "c", "d", "e", "f"].into_iter().for_each(send_report);
         assert_eq!(entries(now), METRIC_ENTRIES_MAX);
         assert_eq!(entries(BootTime::from_nanos(11_000_000_000)), 0);
@@ -377,10 +370,18 @@ mod tests {
     }
 
     #[test]
+    fn sanitized_text_releases_its_buffer() {
+        for mut text in ["x".repeat(1 << 20), String::with_capacity(1 << 20)] {
+            sanitize(&mut text);
+            assert!(text.capacity() <= TEXT_CHARS_MAX);
+        }
+    }
+
+    #[test]
     fn untrusted_reports_are_bounded() {
         let (proxies, now) = (ProxyRegistry::default(), BootTime::from_nanos(1));
-        let session = v1::ProxySession { user: "x\n".repeat(TEXT_MAX), ..Default::default() };
-        let sessions = vec![session; 3 * SESSIONS_MAX];
+        let session = v1::ProxySession { user: "x\n".repeat(TEXT_CHARS_MAX), ..Default::default() };
+        let sessions = vec![session];
         let cluster = v1::ProxyCluster { sessions, ..Default::default() };
         let large = v1::Proxy { clusters: vec![cluster], ..proxy("n1", 0) };
         proxies.record_report(now, report(large));
@@ -390,7 +391,6 @@ mod tests {
         let recent = proxies.recent(now);
         assert_eq!(recent.len(), PROXIES_MAX);
         let sessions = &recent[0].clusters[0].sessions;
-        assert_eq!(sessions.len(), SESSIONS_MAX);
-        assert_eq!(sessions[0].user, "x ".repeat(TEXT_MAX / 2));
+        assert_eq!(sessions[0].user, "x ".repeat(TEXT_CHARS_MAX / 2));
     }
 }

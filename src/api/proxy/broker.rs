@@ -165,7 +165,8 @@ impl PendingResult {
         part.clients.retain(|row| fits(row.encoded_len()));
         part.servers.retain(|row| fits(row.encoded_len()));
         if self.next_part == 0 {
-            self.result = part;
+            // A copy has no space for the dropped rows.
+            self.result = part.clone();
         } else {
             self.result.pools.append(&mut part.pools);
             self.result.clients.append(&mut part.clients);

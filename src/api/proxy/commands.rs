@@ -9,11 +9,12 @@ use quorate_pb::v1::{self, ProxyAction, ProxyOutcome};
 use quorate_types::ClusterName;
 
 use crate::error::Error;
-use crate::handlers::clients::{CLUSTERS_MAX, ProxyProcess, sanitize};
+use crate::handlers::clients::{ProxyProcess, sanitize};
 use crate::handlers::operations::{Operations, POLL_INTERVAL, require_leader};
 use crate::handlers::status::find_cluster;
 use crate::handlers::watch::ResponseStream;
 use crate::proxy::broker::Delivery;
+use crate::proxy::limits;
 use crate::proxy::route_publisher::RoutePublisher;
 use crate::timer::{poll_until, with_timeout};
 use crate::{auth, request};
@@ -80,12 +81,10 @@ impl Operations {
         mut proxy: v1::WatchProxyCommandsRequest,
         routes: &RoutePublisher,
     ) -> Result<ResponseStream<v1::WatchProxyCommandsResponse>, Error> {
-        require_leader(&self.source.view())?;
-        if proxy.name.is_empty() {
-            return Err(invalid("name", "", "is required"));
-        }
-        proxy.clusters.truncate(CLUSTERS_MAX);
-        proxy.clusters.iter_mut().chain([&mut proxy.name]).for_each(sanitize);
+        let view = self.source.view();
+        require_leader(&view)?;
+        limits::check_subscription(&proxy, &view)?;
+        sanitize(&mut proxy.name);
         let subscription = self.source.proxies().broker.subscribe(proxy)?;
         let state = (subscription, routes.watch_leadership());
         Ok(Box::pin(stream::unfold(state, |(mut subscription, leadership)| async {

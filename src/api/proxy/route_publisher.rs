@@ -14,10 +14,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::coop::consume_budget;
 
 use crate::error::Error;
-use crate::handlers::clients::{CLUSTERS_MAX, PROXIES_MAX};
+use crate::handlers::clients::PROXIES_MAX;
 use crate::handlers::operations::require_leader;
 use crate::handlers::watch::{ResponseStream, await_shutdown};
 use crate::proxy::cluster_routes::{CachedRoutes, RouteChange};
+use crate::proxy::limits::CLUSTERS_MAX;
 use crate::proxy::route_watch::{self, Outbox};
 use crate::request;
 use crate::source::NodeSource;
@@ -91,11 +92,7 @@ impl RoutePublisher {
         &self,
         request: &v1::WatchRoutesRequest,
     ) -> Result<ResponseStream<v1::WatchRoutesResponse>, Error> {
-        if request.clusters.len() > CLUSTERS_MAX {
-            let value = request.clusters.len().to_string();
-            let problem = format!("must have at most {CLUSTERS_MAX} names");
-            return Err(Error::Field { field: "clusters", value, problem });
-        }
+        request::check_count("clusters", &request.clusters, CLUSTERS_MAX)?;
         let clusters = request.clusters.iter().map(|name| request::cluster(name));
         let clusters = clusters.collect::<Result<_, _>>()?;
         require_leader(&self.source.view())?;

@@ -1,10 +1,13 @@
 //! Authentication and origin checks for web UI requests.
 
+use std::sync::Arc;
+
 use quorate_domain::state::access::Role;
 
 use super::{WebUiBackend, WebUiError};
 use crate::request::{HttpCaller, HttpRequest, host_of};
 use crate::routes::HttpPort;
+use crate::server::StreamPermission;
 use crate::token::api_token;
 
 /// Authorizes one web UI request.
@@ -79,6 +82,18 @@ impl WebUiAuth<'_> {
             true => self.authenticate().map(Some),
             false => Ok(None),
         }
+    }
+
+    /// Returns the check that an authorized read is still permitted.
+    pub(super) fn stream_permission(
+        &self,
+        backend: Arc<dyn WebUiBackend>,
+    ) -> Result<StreamPermission, WebUiError> {
+        let token = self.bearer_token()?;
+        Ok(StreamPermission(Arc::new(move || match &token {
+            Some(token) => backend.authenticate(token).is_ok(),
+            None => !backend.is_closed(),
+        })))
     }
 
     /// Authorizes an action and returns the caller's token. The role is checked where the action is

@@ -2,6 +2,8 @@
 
 use std::io;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use quorate_domain::state::access::Role;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
@@ -12,6 +14,8 @@ use crate::server::serve;
 /// A mock backend at 10.0.0.1 with one peer and one valid token.
 struct MockBackend {
     closed: bool,
+    /// Closes the API and removes the token.
+    revoked: AtomicBool,
     states: watch::Sender<Arc<str>>,
     done: Arc<Mutex<Vec<UiAction>>>,
 }
@@ -24,11 +28,11 @@ impl WebUiBackend for MockBackend {
         vec!["10.0.0.1".to_owned(), "10.0.0.2".to_owned()]
     }
     fn is_closed(&self) -> bool {
-        self.closed
+        self.closed || self.revoked.load(Ordering::Relaxed)
     }
     fn authenticate(&self, key: &str) -> Result<(String, Role), String> {
         match key {
-            "op" => Ok(("ann".to_owned(), Role::Operator)),
+            "op" if !self.revoked.load(Ordering::Relaxed) => Ok(("ann".to_owned(), Role::Operator)),
             _ => Err("invalid API token".to_owned()),
         }
     }
@@ -74,7 +78,7 @@ impl TestClient {
             body.len()
         );
         let (states, done) = (watch::Sender::new("{}".into()), self.done.clone());
-        let node = MockBackend { closed: self.closed, states, done };
+        let node = MockBackend { closed: self.closed, revoked: false.into(), states, done };
         let port = HttpPort { number: 8008, is_node_port: true, ..HttpPort::default() };
         let answer = |_: &HttpRequest| HttpResponse {
             status: 503,
@@ -231,4 +235,27 @@ fn invalid_action_is_rejected_with_a_hint() {
     }
     let unsure = UiAction::parse(br#"{"act":"resume","cluster":"main","epoch":3}"#).unwrap();
     assert!(unsure.dry_run);
+}
+
+#[tokio::test]
+async fn stalled_or_idle_stream_ends_with_its_permission() {
+    let case = async |header: &str, state_bytes: usize| {
+        let states = watch::Sender::new("x".repeat(state_bytes).into());
+        let node =
+            MockBackend { closed: false, revoked: false.into(), states, done: Arc::default() };
+        let node = Arc::new(node);
+        let (mut client, server) = tokio::io::duplex(4096);
+        let caller = HttpCaller { address: None, encrypted: true };
+        let one = futures_util::stream::iter([io::Result::Ok((caller, server))]);
+        let web_ui = Some(WebUi::new(node.clone(), HttpPort::default()));
+        serve(one, |_| unreachable!(), web_ui, None, std::future::pending()).await;
+        let request = format!("GET /page/stream HTTP/1.1\r\nHost: 10.0.0.1\r\n{header}\r\n\r\n");
+        client.write_all(request.as_bytes()).await.unwrap();
+        client.read_u8().await.unwrap();
+        assert_eq!(node.states.receiver_count(), 1);
+        node.revoked.store(true, Ordering::Relaxed);
+        // The connection's own lifetime is longer.
+        tokio::time::timeout(Duration::from_secs(60), node.states.closed()).await.unwrap();
+    };
+    tokio::join!(case(TOKEN_HEADER, 1 << 20), case("Accept: */*", 0));
 }
