@@ -117,6 +117,8 @@ fn next_job<D: Database, C: Clock>(
             is_primary: upgrade.primary == *name,
             check_only: upgrade.request.check_only,
             accept_slot_loss: upgrade.request.accept_slot_loss,
+            accept_unlogged_loss: upgrade.request.accept_unlogged_loss,
+            accept_commit_timestamp_loss: upgrade.request.accept_commit_timestamp_loss,
         };
         let is_due = upgrade.stage == UpgradeStage::Checking && step(op.id).is_none();
         return is_due.then_some(Job::Check(scope));
@@ -144,7 +146,12 @@ async fn perform<RT: Runtime, D: Database, C: Clock>(
         }
         Job::Check(scope) => {
             let Some(state) = shared.state() else { return Ok(()) };
-            let work = RT::timeout(JOB_TIMEOUT, shared.database.check_upgrade(*scope, &state.spec));
+            let primary = state.pending_upgrade().and_then(|(_, u)| state.members.get(&u.primary));
+            let primary = primary.filter(|_| !scope.is_primary).map(|m| m.address.as_str());
+            let work = RT::timeout(
+                JOB_TIMEOUT,
+                shared.database.check_upgrade(*scope, &state.spec, primary),
+            );
             let check = work.await.unwrap_or_else(|_| Err(timed_out("the check")));
             let mut check = check.unwrap_or_else(|error| MemberCheck {
                 obstacles: vec![format!("the check failed: {error}")],

@@ -8,4 +8,5 @@ pub mod forecast;
 pub mod local_member;
 pub mod summary;
 pub mod upgrade;
+pub mod upgrade_losses;
 pub mod view;

@@ -4,6 +4,7 @@ mod check;
 mod convert;
 mod data_dirs;
 mod finalize;
+mod losses;
 mod slots;
 mod transfer;
 
@@ -11,6 +12,7 @@ use quorate_agent::driver::{CheckScope, Error, MajorUpgrade};
 use quorate_domain::member::upgrade::{DataSwap, RetainedFiles};
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::upgrade::{MemberCheck, Package, StopCheckpoint};
+use quorate_domain::status::upgrade_losses::UpgradeLosses;
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::tools::controldata;
 use quorate_postgres::upgrade::paths::UpgradePaths;
@@ -43,8 +45,13 @@ impl PgDatabase {
 
 // Each method delegates to an inherent method in the submodule for its topic.
 impl MajorUpgrade for PgDatabase {
-    async fn check_upgrade(&self, scope: CheckScope, spec: &ClusterSpec) -> Result<MemberCheck> {
-        Box::pin(self.check_upgrade(scope, spec)).await
+    async fn check_upgrade(
+        &self,
+        scope: CheckScope,
+        spec: &ClusterSpec,
+        primary: Option<&str>,
+    ) -> Result<MemberCheck> {
+        Box::pin(self.check_upgrade(scope, spec, primary)).await
     }
 
     async fn convert_catalogs(
@@ -75,8 +82,12 @@ impl MajorUpgrade for PgDatabase {
         Box::pin(self.swap_data(swap)).await
     }
 
-    async fn restore_upgraded_slots(&self, operation: u64) -> Result<()> {
-        Box::pin(self.restore_upgraded_slots(operation)).await
+    async fn restore_upgraded_slots(&self, operation: u64, is_first: bool) -> Result<()> {
+        Box::pin(self.restore_upgraded_slots(operation, is_first)).await
+    }
+
+    async fn upgrade_losses(&self, system_id: SystemId) -> Result<UpgradeLosses> {
+        Box::pin(self.upgrade_losses(system_id)).await
     }
 
     async fn finalize_upgrade(&self) -> Result<Vec<String>> {

@@ -6,6 +6,7 @@ pub mod copy_cleanup;
 pub mod disk_reserve;
 pub mod external_dirs;
 pub mod layout;
+pub mod origins;
 pub mod restore_swap;
 pub mod set_aside;
 pub mod slot_image;

@@ -6,6 +6,7 @@ use std::future::Future;
 use quorate_domain::member::upgrade::{DataSwap, RetainedFiles};
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::upgrade::{MemberCheck, Package, StopCheckpoint};
+use quorate_domain::status::upgrade_losses::UpgradeLosses;
 use quorate_types::SystemId;
 
 use super::{Error, Result};
@@ -24,6 +25,8 @@ pub struct CheckScope {
     /// Whether no conversion follows. Otherwise the primary prepares what it can ahead of time.
     pub check_only: bool,
     pub accept_slot_loss: bool,
+    pub accept_unlogged_loss: bool,
+    pub accept_commit_timestamp_loss: bool,
 }
 
 fn unsupported<T>() -> Result<T> {
@@ -37,11 +40,12 @@ fn unsupported<T>() -> Result<T> {
 /// describe a database that cannot be upgraded.
 pub trait MajorUpgrade: Send + Sync + 'static {
     /// Looks for obstacles to the upgrade while PostgreSQL keeps running. Runs beside the agent's
-    /// other work.
+    /// other work. A standby gets the address of the `primary`.
     fn check_upgrade(
         &self,
         _scope: CheckScope,
         _spec: &ClusterSpec,
+        _primary: Option<&str>,
     ) -> impl Future<Output = Result<MemberCheck>> + Send {
         async { unsupported() }
     }
@@ -109,9 +113,22 @@ pub trait MajorUpgrade: Send + Sync + 'static {
         async { Ok(true) }
     }
 
-    /// Creates the logical replication slots that the old primary had. Called on the first primary
-    /// of the new version, before it accepts writes.
-    fn restore_upgraded_slots(&self, _operation: u64) -> impl Future<Output = Result<()>> + Send {
+    /// Returns the losses that [`MajorUpgrade::restore_upgraded_slots`] has recorded for the upgraded
+    /// data, without the slots that the operator has created since.
+    fn upgrade_losses(
+        &self,
+        _system_id: SystemId,
+    ) -> impl Future<Output = Result<UpgradeLosses>> + Send {
+        async { Ok(UpgradeLosses::default()) }
+    }
+
+    /// Creates the old primary's replication slots if this `is_first` primary of the new version,
+    /// and records what is missing. Called before the primary accepts writes.
+    fn restore_upgraded_slots(
+        &self,
+        _operation: u64,
+        _is_first: bool,
+    ) -> impl Future<Output = Result<()>> + Send {
         async { Ok(()) }
     }
 

@@ -37,6 +37,7 @@ const PRIMARY_ALARMS: &[AlarmCode] = &[
     AlarmCode::ArchiveFailing,
     AlarmCode::ObjectsMissing,
     AlarmCode::AddressMissing,
+    AlarmCode::UpgradeLoss,
 ];
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
@@ -172,6 +173,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                     self.shared.notice(code, text);
                 }
                 self.report_settings(settings);
+                self.report_upgrade_losses(state, primary).await;
                 self.shared.lock().postmaster.slots = slots;
                 self.shared.lock().postmaster.unlogged_tables = unlogged_tables;
                 self.shared.lock().postmaster.keeps_unlogged = keeps_unlogged;

@@ -9,7 +9,7 @@ use quorate_domain::member::desired::DesiredState;
 use quorate_domain::member::reconcile::ProcessState;
 use quorate_domain::member::upgrade::{DataSwap, OldData, UpgradeTask, is_exact, upgrade_task};
 use quorate_domain::state::ClusterState;
-use quorate_domain::state::alarm::bounded;
+use quorate_domain::state::alarm::{AlarmCode, bounded};
 use quorate_domain::state::upgrade::{MemberStep, Package, Readiness, UpgradeProgress};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Runtime};
@@ -228,15 +228,32 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     }
 
     /// Creates the old primary's logical slots before the first write on the new version. In a
-    /// later epoch they would skip changes, so they are then not created.
+    /// later epoch they would skip changes, so those that are missing are only reported.
     pub(super) async fn restore_upgraded_slots(
         &self,
         epoch: Epoch,
         state: &ClusterState,
     ) -> Result<(), Error> {
-        let upgrade = state.upgrade_in_effect().filter(|u| u.first_active == Some(epoch));
-        let Some(upgrade) = upgrade else { return Ok(()) };
-        let work = self.shared.database.restore_upgraded_slots(upgrade.operation);
-        self.interruptible("creating logical replication slots", LONG_OP_TIMEOUT, work).await
+        let Some(upgrade) = state.upgrade_in_effect() else { return Ok(()) };
+        let is_first = upgrade.first_active == Some(epoch);
+        if is_first || upgrade.finalized.is_none() {
+            let work = self.shared.database.restore_upgraded_slots(upgrade.operation, is_first);
+            self.interruptible("creating replication slots", LONG_OP_TIMEOUT, work).await?;
+            self.report_upgrade_losses(state, true).await;
+        }
+        Ok(())
+    }
+
+    /// Keeps an alarm on the primary for each object that the upgrade has lost, until it is finished.
+    pub(super) async fn report_upgrade_losses(&self, state: &ClusterState, is_primary: bool) {
+        let mut alarms = Vec::new();
+        if let Some(upgrade) = state.upgrade_in_effect().filter(|u| is_primary && !u.finished) {
+            let work = self.shared.database.upgrade_losses(upgrade.package.system_id);
+            match self.interruptible("listing lost slots", SHORT_OP_TIMEOUT, work).await {
+                Ok(losses) => alarms = losses.alarms(),
+                Err(_) => return,
+            }
+        }
+        self.shared.set_alarms(&[AlarmCode::UpgradeLoss], alarms);
     }
 }

@@ -6,6 +6,7 @@ use quorate_domain::state::live_status::LiveStatus;
 use quorate_domain::state::upgrade::{Assessment, UpgradeEvent, UpgradeStage};
 use quorate_domain::state::{ClusterState, OperationKind};
 use quorate_domain::status::upgrade::measured_pause;
+use quorate_domain::status::upgrade_losses::UpgradeLosses;
 use quorate_pb::v1;
 use quorate_types::{ClusterName, MemberName};
 
@@ -52,6 +53,8 @@ pub fn last_upgrade(state: &ClusterState, live: Option<LiveStatus<'_>>) -> Optio
     let late_members = names(live.iter().flat_map(LiveStatus::late_members));
     let live = live.filter(|_| upgrade.reverted_after.is_none());
     let way_back = live.map(|live| way_back_members(state, live.observations, live.now));
+    let primary = live.and_then(|live| live.observations.members.get(state.active_primary()?));
+    let losses = primary.map(|o| UpgradeLosses::from_alarms(&o.report.alarms)).unwrap_or_default();
     Some(v1::Upgrade {
         operation: upgrade.operation,
         from_major: upgrade.from,
@@ -71,6 +74,8 @@ pub fn last_upgrade(state: &ClusterState, live: Option<LiveStatus<'_>>) -> Optio
         reverted: upgrade.reverted_after.is_some(),
         way_back: names(way_back.iter().flatten()),
         late_members,
+        lost_slots: losses.slots.into_iter().collect(),
+        lost_unlogged_tables: losses.unlogged,
         reuses_backups: live.is_some_and(|live| live.observations.level >= FeatureLevel::FOURTH),
         old_data_members: names(live.iter().flat_map(LiveStatus::old_data_members)),
     })

@@ -155,7 +155,15 @@ fn parse_upgrade(request: &v1::StartUpgradeRequest) -> Result<UpgradeRequest, Er
     let keep_back = Some(request.keep_back.as_str()).filter(|name| !name.is_empty());
     let keep_back = keep_back.map(MemberName::new).transpose();
     let keep_back = keep_back.map_err(|error| request::field_error("keep_back", error))?;
-    Ok(UpgradeRequest { to, check_only, keep_back, accept_slot_loss, max_pause_ms })
+    Ok(UpgradeRequest {
+        to,
+        check_only,
+        keep_back,
+        accept_slot_loss,
+        accept_unlogged_loss: request.accept_unlogged_loss,
+        accept_commit_timestamp_loss: request.accept_commit_timestamp_loss,
+        max_pause_ms,
+    })
 }
 
 fn check_loss_accepted(request: &v1::RevertUpgradeRequest) -> Result<(), Error> {

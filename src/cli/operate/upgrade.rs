@@ -40,6 +40,12 @@ pub(crate) struct UpgradeArgs {
     /// Proceed even if logical replication slots lose changes that their consumers have not read
     #[arg(long, requires = "to", conflicts_with_all = ["back", "finish"])]
     accept_slot_loss: bool,
+    /// Proceed even if unlogged tables are emptied, because one of them has a GiST index
+    #[arg(long, requires = "to", conflicts_with_all = ["back", "finish"])]
+    accept_unlogged_loss: bool,
+    /// Proceed even if the commit timestamps of existing transactions are lost
+    #[arg(long, requires = "to", conflicts_with_all = ["back", "finish"])]
+    accept_commit_timestamp_loss: bool,
     /// Abort the upgrade once writes have been paused this long, such as 30s. Default: 60s, or
     /// three times the forecast if that is longer
     #[arg(long, value_parser = parse_duration, value_name = "TIME", requires = "to")]
@@ -126,6 +132,8 @@ async fn upgrade(
         check_only: args.check,
         keep_back: args.keep_back.clone().unwrap_or_default(),
         accept_slot_loss: args.accept_slot_loss,
+        accept_unlogged_loss: args.accept_unlogged_loss,
+        accept_commit_timestamp_loss: args.accept_commit_timestamp_loss,
         max_pause_ms: args.max_pause.map_or(0, quorate_api::convert::millis),
         requested_by: requested_by(),
         ..Default::default()
@@ -169,7 +177,21 @@ async fn upgrade(
     if !is_human_readable {
         output::value(context.format, &result, String::new)?;
     }
-    result.check_outcome(&args.wait)
+    result.check_outcome(&args.wait)?;
+    result.upgrade.as_ref().map_or(Ok(()), |upgrade| check_losses(upgrade, args))
+}
+
+/// Fails if a completed upgrade has lost something that the operator did not accept.
+fn check_losses(upgrade: &v1::Upgrade, args: &UpgradeArgs) -> Result<(), Failure> {
+    let is_accepted = (upgrade.lost_slots.is_empty() || args.accept_slot_loss)
+        && (!upgrade.lost_unlogged_tables || args.accept_unlogged_loss);
+    match text::losses(upgrade).filter(|_| !is_accepted) {
+        Some(losses) => Err(Failure::refused(
+            format!("the cluster runs PostgreSQL {}, but has lost {losses}", upgrade.to_major),
+            "`hactl history` shows the cause, and `hactl doctor` what to do",
+        )),
+        None => Ok(()),
+    }
 }
 
 /// Starts an upgrade or a check, and follows it to its result.

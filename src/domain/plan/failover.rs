@@ -403,6 +403,9 @@ impl PlanPass<'_> {
                 return Some(Finding::AwaitingTarget { member: target.clone() });
             }
         }
+        if let Some(holder) = self.unlogged_holder().filter(|holder| !is_sealed(holder)) {
+            return Some(Finding::AwaitingTarget { member: holder.clone() });
+        }
         let reason = tenure.closed.as_ref().map(|c| c.reason);
         if reason == Some(CloseReason::Crashed)
             && op.is_none_or(|op| !candidate::selects_primary(op))

@@ -35,6 +35,8 @@ enum Handicap {
     Zone(ZoneFit),
     /// The candidate lacks a usable copy of a logical slot that another standby has.
     LacksSlots,
+    /// The candidate lacks the unlogged tables of the primary that stopped for an upgrade.
+    LacksUnlogged,
     /// The candidate's node is drained or shutting down, so it may stop at any moment.
     Departing,
     /// One of the candidate's failover readiness checks fails.
@@ -121,6 +123,7 @@ impl PlanPass<'_> {
         } else if readiness_failures(self.state, self.observed, member, self.now).is_empty() {
             match self.state.zone_fit(member) {
                 _ if self.drain_status().is_departing(member) => Handicap::Departing,
+                _ if self.unlogged_holder().is_some_and(|m| m != member) => Handicap::LacksUnlogged,
                 _ if self.lacks_logical_slots(member) => Handicap::LacksSlots,
                 ZoneFit::Preferred => Handicap::None,
                 fit => Handicap::Zone(fit),

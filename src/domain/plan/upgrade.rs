@@ -1,6 +1,7 @@
 //! Plans a major version upgrade and its reversal. See [`crate::state::upgrade`].
 
 mod assessment;
+mod unlogged;
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -252,6 +253,11 @@ pub fn check_upgrade(
     now: BootTime,
 ) -> Result<Change, Rejection> {
     if level < FeatureLevel::THIRD || state.members.keys().any(|m| is_outdated(observed, m)) {
+        return Err(UpgradeRefusal::OlderNodes.into());
+    }
+    if level < FeatureLevel::FOURTH
+        && (request.accept_unlogged_loss || request.accept_commit_timestamp_loss)
+    {
         return Err(UpgradeRefusal::OlderNodes.into());
     }
     let from = state.active_primary().and_then(|primary| {

@@ -110,6 +110,8 @@ pub enum AlarmCode {
     NodeCopy,
     /// An old data or WAL directory may hold acknowledged commits that the cluster lacks.
     LostCommits,
+    /// A major version upgrade has lost a replication slot, or the contents of unlogged tables.
+    UpgradeLoss,
 }
 
 impl AlarmCode {
@@ -155,6 +157,7 @@ impl AlarmCode {
             AlarmCode::SingleZoneCommits => "single-zone-commits",
             AlarmCode::NodeCopy => "node-copy",
             AlarmCode::LostCommits => "lost-commits",
+            AlarmCode::UpgradeLoss => "upgrade-loss",
         }
     }
 }
@@ -180,6 +183,7 @@ const ALARMS_OF_THIRD: &[(AlarmCode, AlarmCode)] = &[
 /// below that level.
 const ALARMS_OF_FOURTH: &[(AlarmCode, AlarmCode)] = &[
     (AlarmCode::NodeCopy, AlarmCode::SettingsChanged),
+    (AlarmCode::UpgradeLoss, AlarmCode::LogicalSlots),
     (AlarmCode::LostCommits, AlarmCode::WeakenedCommits),
 ];
 /// Notice codes that came with the second feature level (version of the feature set), each with the

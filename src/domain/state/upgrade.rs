@@ -34,6 +34,12 @@ pub struct UpgradeRequest {
     pub keep_back: Option<MemberName>,
     /// Whether logical replication slots with unread changes may be dropped.
     pub accept_slot_loss: bool,
+    /// Whether unlogged tables that cannot be kept may be emptied. Needs `FeatureLevel::FOURTH`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accept_unlogged_loss: bool,
+    /// Whether commit timestamps may be lost. Needs `FeatureLevel::FOURTH`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accept_commit_timestamp_loss: bool,
     /// Time after which a write pause aborts the upgrade; 0 for the default.
     pub max_pause_ms: u64,
 }
@@ -177,6 +183,10 @@ pub struct Assessment {
     pub recloned: Vec<MemberName>,
     /// Members from whose old data the upgrade could be reverted.
     pub way_back: Vec<MemberName>,
+    /// Whether the primary has unlogged tables, which survive only if it is promoted again. Needs
+    /// `FeatureLevel::FOURTH`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_unlogged: bool,
 }
 
 /// A member's progress in an upgrade.

@@ -18,6 +18,7 @@ use quorate_guard::{
     TreeExitProof, TreeState,
 };
 use quorate_postgres::config::conf;
+use quorate_postgres::data_dir::origins;
 use quorate_postgres::files;
 use quorate_postgres::process::shared_memory;
 use quorate_postgres::process::start::{self, ServerRunState, SignalFile};
@@ -184,7 +185,7 @@ impl PgDatabase {
             }
         };
         let settings = &self.settings;
-        let (control, removed) = start::preflight(
+        let (mut control, removed) = start::preflight(
             &self.binaries,
             &self.user,
             &settings.layout,
@@ -235,6 +236,14 @@ impl PgDatabase {
             mentions_any(&auto.unwrap_or_default(), control.floor.keys().copied());
         self.state.lock_unpoisoned().raised = Default::default();
         let major = self.binaries.major();
+        if major >= origins::OWN_LIMIT_MAJOR {
+            // Upgraded data can have more origins than this version allows by default.
+            let pgdata = settings.layout.pgdata.clone();
+            let count = blocking(move || origins::count(&pgdata)).await?;
+            if count > origins::DEFAULT_LIMIT {
+                control.floor.insert(origins::limit_parameter(major), count);
+            }
+        }
         if last_start_failed
             || raised
             || set_by_alter_system

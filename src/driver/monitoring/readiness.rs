@@ -195,6 +195,16 @@ impl PgDatabase {
                 return Ok(Some(defect));
             }
         }
+        // A standby copies and advances a slot without loading its plugin.
+        for plugin in readiness::output_plugins(&mut session).await? {
+            let subject =
+                format!("output plugin \"{}\" of slot {}", plugin.library.name, plugin.slot);
+            if let Some(defect) = self.library_defect(&mut session, plugin.library).await? {
+                return Ok(Some(format!("{subject}: {defect}")));
+            } else if plugin.is_forbidden {
+                return Ok(Some(format!("{subject} is not in output_plugin_libraries")));
+            }
+        }
         readiness::missing_extension(&mut session).await
     }
 

@@ -3,24 +3,25 @@
 //! A part of the check that fails is itself an obstacle, and the other parts still run, so that the
 //! operator learns everything at once. Texts name no member: equal ones are merged.
 
+mod losses;
 mod rehearsal;
 mod sessions;
 mod settings;
+mod slots;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_agent::driver::{CheckScope, Error};
-use quorate_agent::steps::slots::SLOT_PREFIX;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::upgrade::MemberCheck;
 use quorate_host::disk;
 use quorate_postgres::data_dir::external_dirs;
 use quorate_postgres::process::binaries::Binaries;
-use quorate_postgres::sql::connection;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::upgrade::installation::{ExtensionDirs, NEW_PROGRAMS, OLD_PROGRAMS};
 use quorate_postgres::upgrade::inventory::{self, DatabaseContents, RoleSetting, summarize};
+use quorate_postgres::upgrade::package::LogicalSlot;
 use quorate_postgres::upgrade::{link, unknown_files};
 
 use crate::error::{self, Result};
@@ -29,8 +30,6 @@ use crate::{PgDatabase, blocking};
 
 /// Timeout of a query. The server cancels a statement after 10 s.
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(15);
-/// The first major version from which `pg_upgrade` keeps the state of subscriptions.
-const SUBSCRIPTION_STATE_MAJOR: u32 = 17;
 /// Size of a new data directory without WAL, rounded up.
 const EMPTY_CLUSTER_BYTES: u64 = 32 << 20;
 /// WAL segments that each copy of the catalogs may need.
@@ -41,8 +40,8 @@ const SEGMENTS_PER_COPY: u64 = 2;
 struct Inventory {
     databases: BTreeMap<String, DatabaseContents>,
     role_settings: Vec<RoleSetting>,
-    /// Output plugins by slot.
-    plugins: BTreeMap<String, String>,
+    /// The logical slots of the primary.
+    slots: Vec<LogicalSlot>,
     /// The value of `dynamic_library_path`.
     library_path: Option<String>,
 }
@@ -76,10 +75,11 @@ impl PgDatabase {
         &self,
         scope: CheckScope,
         spec: &ClusterSpec,
+        primary: Option<&str>,
     ) -> Result<MemberCheck> {
         let mut check = MemberCheck::default();
         let new = self.check_binaries(scope.to, &mut check).await?;
-        let inventory = match self.take_inventory().await {
+        let inventory = match self.take_inventory(primary).await {
             Ok(inventory) => Some(inventory),
             Err(error) if scope.is_primary || scope.rehearses => {
                 require(&mut check, "the databases", Err(error))
@@ -98,8 +98,10 @@ impl PgDatabase {
             require(&mut check, "the client sessions", result);
         }
         if is_running && scope.is_primary {
-            let result = self.check_primary(scope, &inventory, &mut check).await;
+            let result = self.check_primary(scope, &mut check).await;
             require(&mut check, "the primary", result);
+            let result = self.check_losses(&scope, spec, &inventory, &mut check).await;
+            require(&mut check, "what the upgrade would lose", result.map_err(error::sql));
         }
         if let Some(new) = &new {
             let dirs = ExtensionDirs::find(new, &self.user).await.map_err(failed);
@@ -116,7 +118,7 @@ impl PgDatabase {
         }
         if scope.is_primary && !scope.check_only && check.obstacles.is_empty() {
             match self.prepare_conversion(scope.operation, scope.to).await {
-                Ok(()) => self.expect_upgrade_shutdown(scope.operation, scope.accept_slot_loss),
+                Ok(()) => self.expect_upgrade_shutdown(&scope, &inventory.slots),
                 Err(e) => check.obstacles.push(format!("could not prepare the conversion: {e}")),
             }
         }
@@ -164,7 +166,7 @@ impl PgDatabase {
         SqlSession::new(target, QUERY_TIMEOUT)
     }
 
-    async fn take_inventory(&self) -> Result<Inventory> {
+    async fn take_inventory(&self, primary: Option<&str>) -> Result<Inventory> {
         self.running()?;
         let mut session = self.check_session(None);
         let mut databases = BTreeMap::new();
@@ -177,7 +179,7 @@ impl PgDatabase {
         Ok(Inventory {
             databases,
             role_settings: inventory::role_settings(&mut session).await.map_err(error::sql)?,
-            plugins: inventory::output_plugins(&mut session).await.map_err(error::sql)?,
+            slots: self.planned_slots(primary).await?,
             library_path: session.setting("dynamic_library_path").await.map_err(error::sql)?,
         })
     }
@@ -190,7 +192,7 @@ impl PgDatabase {
         inventory: &Inventory,
     ) -> Result<Vec<String>> {
         let (dirs, pgdata) = (dirs.clone(), self.settings.layout.pgdata.clone());
-        let (databases, plugins) = (inventory.databases.clone(), inventory.plugins.clone());
+        let (databases, slots) = (inventory.databases.clone(), inventory.slots.clone());
         let path = inventory.library_path();
         blocking(move || {
             // The databases that need each missing object, and the fix other than installing it.
@@ -214,8 +216,8 @@ impl PgDatabase {
                     summarize(databases)
                 )
             });
-            let plugins = plugins.iter().filter(|(_, p)| !dirs.has_library(p, &path, &pgdata));
-            let plugins = plugins.map(|(slot, plugin)| {
+            let plugins = slots.iter().filter(|s| !dirs.has_library(&s.plugin, &path, &pgdata));
+            let plugins = plugins.map(|LogicalSlot { name: slot, plugin, .. }| {
                 format!(
                     "output plugin {} is not installed for PostgreSQL {to}; install its package, \
                      or drop logical replication slot {slot}",
@@ -284,14 +286,15 @@ impl PgDatabase {
         Ok(())
     }
 
-    async fn check_primary(
-        &self,
-        scope: CheckScope,
-        inventory: &Inventory,
-        check: &mut MemberCheck,
-    ) -> Result<()> {
+    async fn check_primary(&self, scope: CheckScope, check: &mut MemberCheck) -> Result<()> {
         let mut session = self.check_session(None);
-        self.check_primary_objects(&mut session, inventory, check).await.map_err(error::sql)?;
+        let prepared = inventory::prepared_transactions(&mut session).await.map_err(error::sql)?;
+        if !prepared.is_empty() {
+            check.obstacles.push(format!(
+                "there are prepared transactions: {}; run COMMIT PREPARED or ROLLBACK PREPARED",
+                summarize(&prepared)
+            ));
+        }
         let cascading =
             inventory::cascading_subscriptions(&mut session).await.map_err(error::sql)?;
         if !cascading.is_empty() && !scope.accept_slot_loss {
@@ -302,57 +305,5 @@ impl PgDatabase {
             ));
         }
         self.check_logical_slots(&mut session, scope.accept_slot_loss, check).await
-    }
-
-    async fn check_primary_objects(
-        &self,
-        session: &mut SqlSession,
-        inventory: &Inventory,
-        check: &mut MemberCheck,
-    ) -> std::result::Result<(), connection::Error> {
-        let prepared = inventory::prepared_transactions(session).await?;
-        if !prepared.is_empty() {
-            check.obstacles.push(format!(
-                "there are prepared transactions: {}; run COMMIT PREPARED or ROLLBACK PREPARED",
-                summarize(&prepared)
-            ));
-        }
-        let physical = session.slot_listing().await?.physical.into_keys();
-        let foreign: Vec<_> = physical.filter(|name| !name.starts_with(SLOT_PREFIX)).collect();
-        if !foreign.is_empty() {
-            check.warnings.push(format!(
-                "physical replication slots will be dropped: {}; afterward, recreate them and give \
-                 their clients a new base backup",
-                summarize(&foreign)
-            ));
-        }
-        let subscriptions = inventory::subscriptions(session).await?;
-        if !subscriptions.is_empty() {
-            let names = summarize(&subscriptions);
-            check.warnings.push(match self.binaries.major() {
-                SUBSCRIPTION_STATE_MAJOR.. => {
-                    format!("subscriptions pause during the upgrade and keep their state: {names}")
-                }
-                _ => format!(
-                    "subscriptions will be disabled and lose their table list and progress: \
-                     {names}; stop writes on the publisher and let them catch up first; afterward \
-                     run ALTER SUBSCRIPTION with ENABLE, then with REFRESH PUBLICATION WITH \
-                     (copy_data = false); rows that the publisher writes before that are lost"
-                ),
-            });
-        }
-        for database in inventory.databases.keys() {
-            let mut session = self.check_session(Some(database));
-            let unlogged = inventory::unlogged_relations(&mut session).await?;
-            if !unlogged.is_empty() {
-                check.warnings.push(format!(
-                    "unlogged tables and sequences in database {} will be reset: {}; to keep \
-                     their contents, run ALTER TABLE with SET LOGGED",
-                    quoted(database),
-                    summarize(&unlogged)
-                ));
-            }
-        }
-        Ok(())
     }
 }

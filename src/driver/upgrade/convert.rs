@@ -92,6 +92,7 @@ impl PgDatabase {
         let converted = Box::pin(convert::run(&skeleton, &new, Some(&prepared))).await;
         let mut converted = converted.map_err(failed)?;
         converted.manifest.slots = slots;
+        self.list_primary_objects(&mut converted, accept_slot_loss).await?;
         let packing = Instant::now();
         let package =
             self.write_package(&converted, self.upgrade_paths(operation).package_file()).await?;

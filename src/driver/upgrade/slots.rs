@@ -8,17 +8,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use quorate_agent::driver::Error;
+use quorate_agent::driver::{CheckScope, Error};
 use quorate_domain::member::logical_slots::LogicalSlot as LiveSlot;
 use quorate_domain::state::alarm::NoticeCode;
 use quorate_domain::state::upgrade::MemberCheck;
 use quorate_pgwire::quote;
 use quorate_postgres::data_dir::slot_image;
-use quorate_postgres::files;
-use quorate_postgres::sql::connection;
+use quorate_postgres::sql::connection::{self, LocalTarget};
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::controldata;
-use quorate_postgres::upgrade::package::{self, LogicalSlot, Manifest};
+use quorate_postgres::upgrade::package::{LogicalSlot, Manifest};
 use quorate_postgres::wal::logical_changes::{ChangeScan, WalSource};
 use quorate_types::Lsn;
 use quorate_types::lock::MutexExt;
@@ -34,8 +33,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for creating a slot, which waits for running transactions.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 const CREATE_ATTEMPTS: u32 = 2;
-/// File in the state directory with the system identifier for which the slots were created.
-const RESTORED_FILE: &str = "upgraded-slots";
 const DUPLICATE_OBJECT: &str = "42710";
 
 const WAL_END_SQL: &str = "\
@@ -48,6 +45,9 @@ SELECT pg_current_wal_flush_lsn() AS lsn,
 pub(crate) struct UpgradeSlotState {
     /// The upgrade for which the next shutdown waits for consumers, and its `accept_slot_loss`.
     pending: Option<(u64, bool)>,
+    /// The output plugins that the check has tested.
+    pub(super) checked_plugins: BTreeSet<String>,
+    pub(super) accept_unlogged_loss: bool,
     /// The slots as last seen on the running server.
     slots: BTreeMap<String, LiveSlot>,
     /// By database OID.
@@ -86,8 +86,11 @@ impl PgDatabase {
     }
 
     /// Makes the next shutdown of this primary wait for logical consumers.
-    pub(super) fn expect_upgrade_shutdown(&self, operation: u64, accept_slot_loss: bool) {
-        self.state.lock_unpoisoned().upgrade_slots.pending = Some((operation, accept_slot_loss));
+    pub(super) fn expect_upgrade_shutdown(&self, scope: &CheckScope, checked: &[LogicalSlot]) {
+        let state = &mut self.state.lock_unpoisoned().upgrade_slots;
+        state.pending = Some((scope.operation, scope.accept_slot_loss));
+        state.checked_plugins = checked.iter().map(|slot| slot.plugin.clone()).collect();
+        state.accept_unlogged_loss = scope.accept_unlogged_loss;
     }
 
     /// Before the shutdown for an upgrade, lets logical consumers catch up and records how far they
@@ -222,14 +225,7 @@ impl PgDatabase {
         }
         unread.iter().for_each(|name| self.note_dropped_slot(name, "it had unread changes"));
         let carried = slots.into_iter().filter(|slot| !unread.contains(&slot.name));
-        let describe = |LiveSlot { name, plugin, database, two_phase, native, .. }| LogicalSlot {
-            name,
-            plugin,
-            database,
-            two_phase,
-            failover: native,
-        };
-        Ok(carried.map(describe).collect())
+        Ok(carried.map(definition).collect())
     }
 
     fn note_dropped_slot(&self, name: &str, reason: &str) {
@@ -241,42 +237,32 @@ impl PgDatabase {
         self.queue_notice(NoticeCode::SlotDropped, text);
     }
 
-    /// See [`quorate_agent::driver::MajorUpgrade::restore_upgraded_slots`].
-    pub(crate) async fn restore_upgraded_slots(&self, operation: u64) -> Result<()> {
-        let path = self.upgrade_paths(operation).package_file();
-        let manifest = match blocking(move || package::read_manifest(&path)).await? {
-            Ok(manifest) if manifest.slots.is_empty() => return Ok(()),
-            Ok(manifest) => manifest,
-            Err(error) => {
-                let text = format!(
-                    "could not read the list of logical replication slots from before the \
-                     upgrade: {error}; recreate any that are missing"
-                );
-                self.queue_notice(NoticeCode::SlotDropped, text);
-                return Ok(());
+    /// Creates the old primary's slots. Call it only before the first write on the new version.
+    pub(super) async fn create_carried_slots(&self, manifest: &Manifest) {
+        let target = self.target();
+        let mut session = SqlSession::new(target.clone(), CREATE_TIMEOUT);
+        for name in &manifest.primary.physical_slots {
+            // It retains no WAL until its client returns, which may never happen.
+            if let Err(error) = session.create_slot(name, false).await {
+                warn!(name, %error, "could not create a physical slot from before the upgrade");
             }
-        };
-        // Writes can be enabled again in the same epoch. A slot created then would skip changes.
-        let marker = self.settings.state_dir.join(RESTORED_FILE);
-        let (path, done) = (marker.clone(), manifest.system_id.to_string().into_bytes());
-        let found = blocking(move || files::read_if_exists(&path)).await?.map_err(error::file)?;
-        if found.as_ref() == Some(&done) {
-            return Ok(());
         }
-        self.running()?;
+        if manifest.slots.is_empty() {
+            return;
+        }
         let started = Instant::now();
         for slot in &manifest.slots {
-            let mut created = self.create_logical_slot(slot).await;
+            let mut created = create_logical_slot(&target, slot).await;
             for _ in 1..CREATE_ATTEMPTS {
                 if created.is_err() {
-                    created = self.create_logical_slot(slot).await;
+                    created = create_logical_slot(&target, slot).await;
                 }
             }
             if let Err(error) = created {
                 self.note_dropped_slot(&slot.name, &error.to_string());
             }
         }
-        if let Err(error) = self.drop_overtaken_slots(&manifest).await {
+        if let Err(error) = self.drop_overtaken_slots(manifest).await {
             let text = format!(
                 "could not verify that no change preceded the logical replication slots of the \
                  upgrade: {error}; check their consumers"
@@ -285,9 +271,6 @@ impl PgDatabase {
             self.queue_notice(NoticeCode::SlotDropped, text);
         }
         info!(elapsed = ?started.elapsed(), "created the logical slots from before the upgrade");
-        let owner = self.owner.clone();
-        let save = move || files::write_atomic(&marker, &done, 0o600, &owner);
-        blocking(save).await?.map_err(error::file)
     }
 
     /// Drops the new slots that have missed a change. Background workers, and sessions that
@@ -313,25 +296,30 @@ impl PgDatabase {
         }
         Ok(())
     }
+}
 
-    async fn create_logical_slot(
-        &self,
-        slot: &LogicalSlot,
-    ) -> std::result::Result<(), connection::Error> {
-        let sql = format!(
-            "SET statement_timeout = {}; \
-             SELECT pg_create_logical_replication_slot({}, {}, false, {}{})",
-            CREATE_TIMEOUT.as_millis(),
-            quote::literal(&slot.name),
-            quote::literal(&slot.plugin),
-            slot.two_phase,
-            // The argument exists since version 17.
-            if slot.failover { ", true" } else { "" }
-        );
-        let target = self.target().with_database(&slot.database);
-        match SqlSession::new(target, CREATE_TIMEOUT + STATEMENT_TIMEOUT).query(&sql).await {
-            Err(connection::Error::Server { code, .. }) if code == DUPLICATE_OBJECT => Ok(()),
-            result => result.map(drop),
-        }
+pub(super) fn definition(slot: LiveSlot) -> LogicalSlot {
+    let LiveSlot { name, plugin, database, two_phase, native: failover, .. } = slot;
+    LogicalSlot { name, plugin, database, two_phase, failover }
+}
+
+pub(super) async fn create_logical_slot(
+    target: &LocalTarget,
+    slot: &LogicalSlot,
+) -> std::result::Result<(), connection::Error> {
+    let sql = format!(
+        "SET statement_timeout = {}; \
+         SELECT pg_create_logical_replication_slot({}, {}, false, {}{})",
+        CREATE_TIMEOUT.as_millis(),
+        quote::literal(&slot.name),
+        quote::literal(&slot.plugin),
+        slot.two_phase,
+        // The argument exists since version 17.
+        if slot.failover { ", true" } else { "" }
+    );
+    let target = target.with_database(&slot.database);
+    match SqlSession::new(target, CREATE_TIMEOUT + STATEMENT_TIMEOUT).query(&sql).await {
+        Err(connection::Error::Server { code, .. }) if code == DUPLICATE_OBJECT => Ok(()),
+        result => result.map(drop),
     }
 }

@@ -525,12 +525,8 @@ pub async fn create_roles(
 
 /// Number of replication slots or of replication origins in a data directory, whichever is higher.
 fn slots_in_use(pgdata: &Path) -> u64 {
-    /// Size in bytes of one replication origin (`ReplicationStateOnDisk`) in PostgreSQL's
-    /// `replorigin_checkpoint` file.
-    const ORIGIN_BYTES: u64 = 16;
     let slots = fs::read_dir(pgdata.join("pg_replslot")).map_or(0, |dir| dir.count() as u64);
-    let origins = fs::metadata(pgdata.join("pg_logical/replorigin_checkpoint"));
-    slots.max(origins.map_or(0, |file| file.len() / ORIGIN_BYTES))
+    slots.max(super::origins::count(pgdata))
 }
 
 /// Returns overrides for single-user mode, for parameters whose defaults are incompatible with the

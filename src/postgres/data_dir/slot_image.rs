@@ -107,6 +107,18 @@ impl SlotImage {
 /// Reads the state of the logical slots of a stopped server. A slot has no image if it is damaged or
 /// invalidated.
 pub fn read_logical_slots(pgdata: &Path) -> Result<Vec<(String, Option<SlotImage>)>, files::Error> {
+    read_slots(pgdata, false)
+}
+
+/// Lists the physical slots of a stopped server.
+pub fn list_physical_slots(pgdata: &Path) -> Result<Vec<String>, files::Error> {
+    Ok(read_slots(pgdata, true)?.into_iter().map(|(name, _)| name).collect())
+}
+
+fn read_slots(
+    pgdata: &Path,
+    physical: bool,
+) -> Result<Vec<(String, Option<SlotImage>)>, files::Error> {
     let dir = pgdata.join(SLOTS_DIR);
     let failed = |error| files::Error::new("list", &dir, error);
     let mut slots = Vec::new();
@@ -119,7 +131,7 @@ pub fn read_logical_slots(pgdata: &Path) -> Result<Vec<(String, Option<SlotImage
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let state = files::read_if_exists(&path.join("state"))?.unwrap_or_default();
         let is_physical = state.get(DATABASE_AT..PERSISTENCY_AT).is_some_and(|oid| oid == [0; 4]);
-        if !is_physical {
+        if is_physical == physical {
             let image = SlotImage::new(&name, state, BTreeMap::new());
             slots.push((name, image));
         }

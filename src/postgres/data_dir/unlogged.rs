@@ -104,6 +104,11 @@ pub fn prepare_start(pgdata: &Path, control: &ControlData, user: &OsUser) -> Res
     })
 }
 
+/// Checks that the unlogged relations of a stopped primary can be kept.
+pub fn check_keepable(pgdata: &Path, user: &OsUser) -> Result<(), Error> {
+    files::as_user(user, pgdata, || find_files(pgdata).map(drop))
+}
+
 /// Checks whether the data directory has saved relations, or remains of them.
 pub fn is_saved(pgdata: &Path) -> Result<bool, files::Error> {
     files::exists(&state_dir(pgdata))
@@ -207,7 +212,7 @@ fn find_files(pgdata: &Path) -> Result<Vec<UnloggedFiles>, Error> {
             let nodes: BTreeSet<&str> =
                 forks().filter(|(_, fork)| *fork == INIT_FORK).map(|(node, _)| node).collect();
             for node in &nodes {
-                // A major upgrade or a cold backup leaves only the init forks.
+                // An upgraded standby and a cold backup have only the init forks.
                 if !all.contains(*node) {
                     return Ok(Vec::new());
                 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_domain::member::readiness::CheckResult;
+use quorate_domain::spec::preload_libraries::split_library_list;
 use quorate_domain::state::cause::CauseKind;
 use quorate_pgwire::quote;
 use tokio::net::TcpStream;
@@ -59,6 +60,15 @@ const LIBRARIES: &str = "\
 SELECT DISTINCT probin, current_setting('dynamic_library_path') AS path
 FROM pg_proc WHERE oid >= 16384 AND probin IS NOT NULL
  AND prolang = (SELECT oid FROM pg_language WHERE lanname = 'c') ORDER BY probin";
+
+/// The older minor releases have no `output_plugin_libraries`, and allow every plugin.
+const OUTPUT_PLUGINS: &str = "\
+SELECT min(slot_name::text) AS slot, plugin, current_setting('dynamic_library_path') AS path,
+ current_setting('output_plugin_libraries', true) AS allowed,
+ EXISTS (SELECT FROM pg_db_role_setting, unnest(setconfig) AS c(text)
+  WHERE c.text LIKE 'output_plugin_libraries=%') AS is_overridden
+FROM pg_replication_slots WHERE database = current_database() AND NOT temporary
+GROUP BY plugin ORDER BY plugin";
 
 /// Returns PostgreSQL's message if a failover readiness check failed with a persistent error.
 /// Returns `None` for a timeout, a recovery conflict, a shortage of connections or memory, a
@@ -161,6 +171,31 @@ pub async fn libraries(session: &mut SqlSession) -> Result<Vec<Library>, Error> 
     for row in session.query(LIBRARIES).await? {
         let (name, search_path) = (row.text("probin")?.to_owned(), row.text("path")?.to_owned());
         found.push(Library { name, search_path });
+    }
+    Ok(found)
+}
+
+/// The output plugin of logical replication slots.
+#[derive(Debug)]
+pub struct OutputPlugin {
+    /// One of the slots that use it.
+    pub slot: String,
+    pub library: Library,
+    /// Whether `output_plugin_libraries` excludes it for every role.
+    pub is_forbidden: bool,
+}
+
+/// Lists the output plugins of the slots in the session's database.
+pub async fn output_plugins(session: &mut SqlSession) -> Result<Vec<OutputPlugin>, Error> {
+    let mut found = Vec::new();
+    for row in session.query(OUTPUT_PLUGINS).await? {
+        let (name, search_path) = (row.text("plugin")?.to_owned(), row.text("path")?.to_owned());
+        let is_forbidden = !row.flag("is_overridden")?
+            && row
+                .optional("allowed")?
+                .is_some_and(|list| !split_library_list(list).contains(&name));
+        let (slot, library) = (row.text("slot")?.to_owned(), Library { name, search_path });
+        found.push(OutputPlugin { slot, library, is_forbidden });
     }
     Ok(found)
 }

@@ -4,8 +4,9 @@ mod failure;
 mod file_map;
 mod initdb;
 mod socket_dir;
+mod subscriptions;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -17,9 +18,11 @@ use tracing::info;
 
 pub use self::initdb::{InitdbProfile, prepare};
 pub use self::socket_dir::SocketDir;
-use super::package::{self, Manifest};
+use self::subscriptions::SubscriberState;
+use super::package::{self, Manifest, PrimaryObjects};
 use super::skeleton::{self, Skeleton, Source, blocking_as, server, write};
 use crate::config::conf;
+use crate::data_dir::origins;
 use crate::files;
 use crate::process::binaries::Binaries;
 use crate::process::os_user::{self, Command};
@@ -52,6 +55,11 @@ pub enum Error {
     Path { path: PathBuf },
     #[error("pg_upgrade did not link the files of relation {name:?} ({})", path.display())]
     Unmapped { name: String, path: PathBuf },
+    #[error(
+        "subscriptions are still copying tables: {subscriptions}; wait until srsubstate in \
+         pg_subscription_rel is 'r' for all of them"
+    )]
+    TablesCopying { subscriptions: String },
     #[error("the converted catalogs are unusable: {why}")]
     Unusable { why: String },
     #[error("a file operation was interrupted: {0}")]
@@ -76,6 +84,8 @@ pub struct Converted {
     pub dir: PathBuf,
     /// The manifest, without slots.
     pub manifest: Manifest,
+    /// The databases with an enabled subscription, which writes as soon as there is a primary.
+    pub subscribing_databases: BTreeSet<String>,
     /// Duration of the conversion, without `initdb`.
     pub elapsed: Duration,
 }
@@ -112,10 +122,12 @@ pub async fn run(
     }
 
     let started = Instant::now();
+    let subscriber = SubscriberState::read(skeleton).await?;
     let superuser = initdb::take_superuser(user, &dir).await?;
     write_file(skeleton, dir.join(AUTO_CONF), server_conf(skeleton, new.major())?).await?;
     pg_upgrade(skeleton, new, &dir, &superuser, &socket).await?;
     let upgraded = Instant::now();
+    subscriber.write(&skeleton.source, new, &dir).await?;
     write_file(skeleton, dir.join(AUTO_CONF), String::new()).await?;
     let (new_control, start) = start_timeline(skeleton, new, &dir).await?;
     let timeline_started = Instant::now();
@@ -125,7 +137,8 @@ pub async fn run(
         file_map::DataDir { path: skeleton.pgdata(), major: from, control: control.clone() };
     let system_id = new_control.system_id;
     let new_data = file_map::DataDir { path: dir.clone(), major: to, control: new_control };
-    let files = blocking_as(user, root, move || file_map::derive(&old_data, &new_data)).await?;
+    let (files, unlogged) =
+        blocking_as(user, root, move || file_map::derive(&old_data, &new_data)).await?;
     info!(
         from,
         to,
@@ -143,8 +156,11 @@ pub async fn run(
         lsn: control.checkpoint,
     };
     let (format, slots) = (package::FORMAT, Vec::new());
-    let manifest = Manifest { format, from, to, checkpoint, system_id, start, files, slots };
-    Ok(Converted { dir, manifest, elapsed: started.elapsed() })
+    let primary = PrimaryObjects { unlogged, ..PrimaryObjects::default() };
+    let subscribing_databases = subscriber.subscribing_databases();
+    let manifest =
+        Manifest { format, from, to, checkpoint, system_id, start, files, slots, primary };
+    Ok(Converted { dir, manifest, subscribing_databases, elapsed: started.elapsed() })
 }
 
 /// Renders the configuration of a server that `pg_upgrade` starts.
@@ -220,6 +236,7 @@ async fn start_timeline(
         old.floor.iter().map(|(name, value)| (*name, value.to_string())).collect();
     recorded.insert("wal_level", if is_logical { "logical" } else { "replica" }.to_owned());
     recorded.insert("wal_log_hints", "on".to_owned());
+    recorded.insert(origins::limit_parameter(new.major()), server::ORIGINS_MAX.to_owned());
     recorded.insert("fsync", "off".to_owned());
     recorded.insert("huge_pages", "off".to_owned());
     let arguments: Vec<_> = recorded

@@ -29,6 +29,14 @@ const UNLOGGED_SQL: &str = "\
 SELECT oid::regclass AS name FROM pg_class WHERE relpersistence = 'u' AND relkind IN ('r', 'S')
 ORDER BY relkind = 'S', oid";
 
+const UNLOGGED_GIST_SQL: &str = "\
+SELECT c.oid::regclass AS name FROM pg_class c JOIN pg_am a ON a.oid = c.relam
+WHERE relpersistence = 'u' AND relkind = 'i' AND amname = 'gist' ORDER BY c.oid";
+
+const INVALID_INDEXES_SQL: &str = "\
+SELECT c.oid::regclass AS name FROM pg_class c JOIN pg_index ON indexrelid = c.oid
+WHERE relkind = 'i' AND NOT (indisvalid AND indisready) ORDER BY c.oid";
+
 const PREPARED_SQL: &str = "\
 SELECT format('%L in database %I', gid, database) AS name FROM pg_prepared_xacts ORDER BY prepared";
 
@@ -41,10 +49,6 @@ SELECT format('%I in database %I', subname, datname) AS name
 FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid
 WHERE subenabled AND subdbid IN (SELECT datoid FROM pg_get_replication_slots()
  WHERE NOT temporary) ORDER BY 1";
-
-const PLUGINS_SQL: &str = "\
-SELECT slot_name AS name, plugin AS value FROM pg_get_replication_slots()
-WHERE plugin IS NOT NULL AND NOT temporary";
 
 const ROLE_SETTINGS_SQL: &str = "\
 SELECT CASE WHEN s.setrole = 0 AND d.oid IS NOT NULL THEN format('DATABASE %I', d.datname)
@@ -126,6 +130,19 @@ pub async fn unlogged_relations(session: &mut SqlSession) -> Result<Vec<String>,
     names(session, UNLOGGED_SQL).await
 }
 
+pub async fn unlogged_gist_indexes(session: &mut SqlSession) -> Result<Vec<String>, Error> {
+    names(session, UNLOGGED_GIST_SQL).await
+}
+
+/// Lists the indexes that a concurrent build or drop has left unfinished. `pg_upgrade` omits them.
+pub async fn invalid_indexes(session: &mut SqlSession) -> Result<Vec<String>, Error> {
+    names(session, INVALID_INDEXES_SQL).await
+}
+
+pub async fn origin_count(session: &mut SqlSession) -> Result<u64, Error> {
+    session.row("SELECT count(*) FROM pg_replication_origin").await?.parse("count")
+}
+
 /// Describes each prepared transaction.
 pub async fn prepared_transactions(session: &mut SqlSession) -> Result<Vec<String>, Error> {
     names(session, PREPARED_SQL).await
@@ -139,11 +156,6 @@ pub async fn subscriptions(session: &mut SqlSession) -> Result<Vec<String>, Erro
 /// Describes each enabled subscription whose database has a logical slot.
 pub async fn cascading_subscriptions(session: &mut SqlSession) -> Result<Vec<String>, Error> {
     names(session, CASCADING_SQL).await
-}
-
-/// Returns the output plugin of each logical slot.
-pub async fn output_plugins(session: &mut SqlSession) -> Result<BTreeMap<String, String>, Error> {
-    pairs(session, PLUGINS_SQL).await
 }
 
 pub async fn role_settings(session: &mut SqlSession) -> Result<Vec<RoleSetting>, Error> {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_host::fs::{self, File, OpenOptions};
 
-use super::package::{self, Manifest};
+use super::package::{self, FileMapping, Manifest};
 use super::{relation_file, sync};
 use crate::data_dir::layout::Layout;
 use crate::data_dir::{external_dirs, volume};
@@ -97,7 +97,7 @@ pub fn link_files(
 ) -> Result<(), Error> {
     files::as_user(user, old, || {
         let (mut listings, mut unsynced) = (BTreeMap::new(), BTreeSet::new());
-        for mapping in &manifest.files {
+        for mapping in manifest.files.iter().chain(unlogged_to_link(old, new, manifest)?) {
             let (from, to) = (old.join(&mapping.old), new.join(&mapping.new));
             let dir = files::parent(&from).to_owned();
             if !listings.contains_key(&dir) {
@@ -126,6 +126,22 @@ pub fn link_files(
         }
         Ok(sync::sync_all(&Vec::from_iter(unsynced))?)
     })
+}
+
+/// Returns the unlogged relations if `old` has the contents of all, as only the old primary does. Its
+/// first start then keeps them as a restart would; see [`crate::data_dir::unlogged`].
+fn unlogged_to_link<'a>(
+    old: &Path,
+    new: &Path,
+    manifest: &'a Manifest,
+) -> Result<&'a [FileMapping], files::Error> {
+    let mut has_all = true;
+    for mapping in &manifest.primary.unlogged {
+        has_all &= files::exists(&old.join(&mapping.old))?;
+        // An interrupted attempt may have linked only some segments.
+        files::remove_if_exists(&new.join(&mapping.new))?;
+    }
+    Ok(if has_all { manifest.primary.unlogged.as_slice() } else { &[] })
 }
 
 /// Returns the suffixes of the forks and segments in a database directory, by file node.

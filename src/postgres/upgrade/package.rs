@@ -65,6 +65,20 @@ pub struct Manifest {
     pub start: Lsn,
     pub files: Vec<FileMapping>,
     pub slots: Vec<LogicalSlot>,
+    #[serde(default)]
+    pub primary: PrimaryObjects,
+}
+
+/// Objects that only the old primary had.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PrimaryObjects {
+    pub unlogged: Vec<FileMapping>,
+    /// Total size of the files that `unlogged` names.
+    pub unlogged_bytes: u64,
+    /// The physical replication slots of other tools.
+    pub physical_slots: Vec<String>,
+    /// The logical replication slots whose loss the operator has accepted.
+    pub dropped_slots: Vec<String>,
 }
 
 /// The paths of a relation's main fork, relative to the old and to the new data directory. Paths in
@@ -267,7 +281,8 @@ fn take_manifest(
         return Err(Error::Format { path: path.to_owned(), format });
     }
     let manifest: Manifest = serde_json::from_slice(&json).map_err(|e| invalid(path, e))?;
-    for name in manifest.files.iter().flat_map(|file| [&file.old, &file.new]) {
+    let mappings = manifest.files.iter().chain(&manifest.primary.unlogged);
+    for name in mappings.flat_map(|file| [&file.old, &file.new]) {
         check_relative(path, Path::new(name))?;
     }
     Ok(manifest)

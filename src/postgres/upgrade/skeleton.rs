@@ -18,7 +18,7 @@ use quorate_types::Lsn;
 use tracing::debug;
 
 use self::copy::Holes;
-pub use self::server::LIBRARY_SETTINGS;
+pub use self::server::{LIBRARY_SETTINGS, ORIGINS_MAX};
 use crate::config::conf;
 use crate::data_dir::external_dirs;
 use crate::files;

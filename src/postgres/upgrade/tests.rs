@@ -150,6 +150,7 @@ fn manifest(files: &[(&str, &str)]) -> Manifest {
         start: Lsn(80),
         files: files.iter().map(mapping).collect(),
         slots: Vec::new(),
+        primary: package::PrimaryObjects::default(),
     }
 }
 

@@ -27,6 +27,8 @@ fn scope(operation: u64, to: u32) -> CheckScope {
         is_primary: true,
         check_only: true,
         accept_slot_loss: false,
+        accept_unlogged_loss: false,
+        accept_commit_timestamp_loss: false,
     }
 }
 
@@ -79,7 +81,7 @@ async fn value(a: &DriverMember, sql: &str) -> String {
 }
 
 async fn check(a: &DriverMember, scope: CheckScope, spec: &ClusterSpec) -> MemberCheck {
-    MajorUpgrade::check_upgrade(&a.db, scope, spec).await.unwrap()
+    MajorUpgrade::check_upgrade(&a.db, scope, spec, None).await.unwrap()
 }
 
 #[track_caller]
@@ -287,7 +289,7 @@ mod major_upgrade {
         promote(&a, 4).await;
         // A slot that would miss this write must not exist.
         run(&a, "jobs", &["CREATE TABLE public.job AS SELECT 1 AS n"]).await;
-        MajorUpgrade::restore_upgraded_slots(db, 2).await.unwrap();
+        MajorUpgrade::restore_upgraded_slots(db, 2, true).await.unwrap();
         assert_eq!(value(&a, SLOT_NAMES).await, "feed:test_decoding idle:pgoutput");
         open_writes(&a, 4).await;
         run(&a, "shop", &["INSERT INTO public.t VALUES (777)"]).await;
@@ -297,7 +299,7 @@ mod major_upgrade {
         assert!(changes.contains(":777") && changes.matches("INSERT").count() == 1, "{changes}");
         // After the first write, a slot must not be created again.
         run(&a, "postgres", &["SELECT pg_drop_replication_slot('idle')"]).await;
-        MajorUpgrade::restore_upgraded_slots(db, 2).await.unwrap();
+        MajorUpgrade::restore_upgraded_slots(db, 2, true).await.unwrap();
         assert_eq!(value(&a, SLOT_NAMES).await, "feed:test_decoding");
 
         for _ in 0..2 {

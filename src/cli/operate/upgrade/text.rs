@@ -56,9 +56,17 @@ pub(super) fn completion(operation: &v1::Operation, paused_ms: Option<u64>) -> S
     format!("done: {primary} is primary on PostgreSQL {to_major}{}", pause.unwrap_or_default())
 }
 
+/// Lists what a committed upgrade has lost.
+pub(super) fn losses(upgrade: &v1::Upgrade) -> Option<String> {
+    let mut all: Vec<_> =
+        upgrade.lost_slots.iter().map(|n| format!("replication slot {n}")).collect();
+    all.extend(upgrade.lost_unlogged_tables.then(|| "the rows of unlogged tables".to_owned()));
+    (!all.is_empty()).then(|| all.join(", "))
+}
+
 /// Describes what follows a committed upgrade, and what is left for the operator.
 pub(super) fn next_steps(upgrade: &v1::Upgrade, starts_backup: bool) -> String {
-    let mut lines = Vec::new();
+    let mut lines = Vec::from_iter(losses(upgrade).map(|losses| format!("Lost: {losses}.")));
     if !upgrade.reverted {
         lines.push(match upgrade.finalized {
             true => "Statistics and extensions are updated.".to_owned(),

@@ -9,6 +9,7 @@ use super::{is_linkable, is_streaming};
 use crate::plan::{Finding, PlanPass};
 use crate::state::Operation;
 use crate::state::command::Change;
+use crate::state::feature_level::FeatureLevel;
 use crate::state::upgrade::{
     Assessment, FINDINGS_MAX, MemberCheck, MemberStep, Upgrade, UpgradeChange, UpgradeRefusal,
 };
@@ -111,6 +112,8 @@ impl PlanPass<'_> {
             pause_ms: pause_ms.unwrap_or_default(),
             package_bytes: rehearsal.and_then(|check| check.package_bytes).unwrap_or_default(),
             recloned,
+            keeps_unlogged: self.observed.level >= FeatureLevel::FOURTH
+                && self.fresh_report(primary).is_some_and(|o| o.report.keeps_unlogged),
             way_back: checks
                 .iter()
                 .filter(keeps_old_data)

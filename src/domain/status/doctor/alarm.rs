@@ -113,6 +113,10 @@ fn default_hint(code: AlarmCode) -> &'static str {
              max_connections"
         }
         AlarmCode::Wraparound => super::remedy::WRAPAROUND,
+        AlarmCode::UpgradeLoss => {
+            "recreate a lost slot and resynchronize its consumer, or reload unlogged tables; \
+             `hactl upgrade --finish` clears the alarm"
+        }
         AlarmCode::LostCommits => {
             "recover the rows that you need (see docs/storage.md), then move or delete the \
              directory in the alarm"

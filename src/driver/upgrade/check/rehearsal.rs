@@ -10,6 +10,7 @@ use quorate_domain::state::upgrade::MemberCheck;
 use quorate_host::fs;
 use quorate_postgres::auth::login_fallback::LoginFallback;
 use quorate_postgres::config::{conf, pg_settings};
+use quorate_postgres::data_dir::origins;
 use quorate_postgres::files;
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::Command;
@@ -18,6 +19,7 @@ use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::upgrade::finalize::{self, KEEPS_STATISTICS_MAJOR};
 use quorate_postgres::upgrade::installation::server_errors;
 use quorate_postgres::upgrade::inventory;
+use quorate_postgres::upgrade::skeleton::ORIGINS_MAX;
 
 use super::settings::AcceptedSettings;
 use super::{QUERY_TIMEOUT, failed, require};
@@ -107,6 +109,13 @@ impl PgDatabase {
         alter_system.retain(|name, _| !conf::is_managed(name));
         let quoted_lines = alter_system.iter().filter_map(|(n, v)| Some((n, conf::quote(v)?)));
         text.extend(quoted_lines.map(|(name, value)| format!("{name} = {value}\n")));
+        // A member gets these from its managed settings, and raises the limit of origins itself.
+        if settings.spec.parameters.get("wal_level").is_some_and(|level| level == "logical") {
+            text.push_str("wal_level = logical\n");
+        }
+        for limit in ["max_replication_slots", origins::limit_parameter(new.major())] {
+            text.push_str(&format!("{limit} = {ORIGINS_MAX}\n"));
+        }
         let trust = "local all all trust\n".to_owned();
         let contents =
             vec![("postgresql.conf", text), (HBA_FILE, trust), (IDENT_FILE, String::new())];
@@ -202,6 +211,7 @@ impl PgDatabase {
                 ));
             }
         }
+        super::slots::rehearse(target, &settings.slots, check).await?;
         self.compare_settings(&mut session, to, check).await.map_err(error::sql)?;
         for database in databases {
             let result = self.inspect_database(&target.with_database(&database), to, check).await;

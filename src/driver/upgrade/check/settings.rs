@@ -13,6 +13,7 @@ use quorate_postgres::files;
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::upgrade::installation::{ExtensionDirs, SettingsProbe};
 use quorate_postgres::upgrade::inventory::RoleSetting;
+use quorate_postgres::upgrade::package::LogicalSlot;
 
 use super::{Inventory, failed};
 use crate::error::{self, Result};
@@ -29,6 +30,8 @@ pub(super) struct AcceptedSettings {
     pub spec: ClusterSpec,
     pub alter_system: Parameters,
     pub base_file: Option<PathBuf>,
+    /// The logical slots that the new version must create with these settings.
+    pub slots: Vec<LogicalSlot>,
 }
 
 /// Tests settings against both versions.
@@ -97,7 +100,12 @@ impl PgDatabase {
         };
         let (auto, base_file) = blocking(read).await?.map_err(error::file)?;
         let alter_system = parse_parameters(&String::from_utf8_lossy(&auto.unwrap_or_default()));
-        let mut accepted = AcceptedSettings { spec: spec.clone(), alter_system, base_file };
+        let mut accepted = AcceptedSettings {
+            slots: inventory.slots.clone(),
+            spec: spec.clone(),
+            alter_system,
+            base_file,
+        };
         let mut report = |name: &str, source: &str, why: &str, command: &str| {
             check.obstacles.push(format!(
                 "PostgreSQL {to} cannot use parameter {name} of {source}: {why}; to remove it, run \

@@ -50,11 +50,14 @@ impl DataDir {
     }
 }
 
-/// Returns the map, after checking that it has every table and index of the new catalogs.
+/// Returns the maps of the logged and of the unlogged relations, after checking that they have every
+/// table and index of the new catalogs.
 ///
-/// Unlogged relations are left with only their new init fork, as on any standby. Recovery would
-/// discard their content anyway.
-pub(super) fn derive(old: &DataDir, new: &DataDir) -> Result<Vec<FileMapping>, Error> {
+/// Unlogged relations are left with only their new init fork, as on any standby.
+pub(super) fn derive(
+    old: &DataDir,
+    new: &DataDir,
+) -> Result<(Vec<FileMapping>, Vec<FileMapping>), Error> {
     let old_paths: BTreeMap<_, _> =
         old.main_forks()?.into_values().map(|fork| (fork.inode, fork.path)).collect();
     let new_forks = new.main_forks()?;
@@ -81,12 +84,13 @@ pub(super) fn derive(old: &DataDir, new: &DataDir) -> Result<Vec<FileMapping>, E
             }
         }
     }
-    let mut map = Vec::new();
+    let (mut map, mut unlogged) = (Vec::new(), Vec::new());
     for fork in new_forks.into_values() {
         let Some(old_path) = old_paths.get(&fork.inode) else { continue };
         let path = new.path.join(&fork.path);
         if files::exists(&new.path.join(format!("{}{INIT_FORK}", fork.path)))? {
             fs::remove_file(&path).map_err(|e| files::Error::new("remove", &path, e))?;
+            unlogged.push(FileMapping { old: old_path.clone(), new: fork.path });
             continue;
         }
         // A rehearsal starts a server on the result.
@@ -94,5 +98,5 @@ pub(super) fn derive(old: &DataDir, new: &DataDir) -> Result<Vec<FileMapping>, E
             .map_err(|e| files::Error::new("set permissions of", &path, e))?;
         map.push(FileMapping { old: old_path.clone(), new: fork.path });
     }
-    Ok(map)
+    Ok((map, unlogged))
 }

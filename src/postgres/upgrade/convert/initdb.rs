@@ -4,7 +4,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use quorate_host::fs;
-use quorate_types::hex;
 use serde::Deserialize;
 
 use super::Error;
@@ -60,9 +59,7 @@ impl InitdbProfile {
     }
 
     fn parse(output: &str) -> Option<Self> {
-        let digits =
-            output.split_once("json:")?.1.split(|c: char| !c.is_ascii_hexdigit()).next()?;
-        serde_json::from_slice(&hex::decode(digits)?).ok()
+        server::parse_json(output)
     }
 
     fn arguments(&self) -> Vec<String> {
@@ -147,6 +144,8 @@ pub(super) async fn take_superuser(user: &OsUser, dir: &Path) -> Result<String, 
 
 #[cfg(test)]
 mod tests {
+    use quorate_types::hex;
+
     use super::*;
 
     #[test]

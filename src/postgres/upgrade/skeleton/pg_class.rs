@@ -138,6 +138,20 @@ pub(in crate::upgrade) fn read(
     Ok(found)
 }
 
+/// Checks whether these shared catalogs are known to have no rows, not even dead ones.
+pub(in crate::upgrade) fn are_shared_empty(pgdata: &Path, oids: &[u32]) -> Result<bool, Error> {
+    let global = pgdata.join("global");
+    let map = files::read_if_exists(&global.join(MAP_FILE))?;
+    let mapped = map.and_then(|map| parse_map(&map)).unwrap_or_default();
+    for oid in oids {
+        let Some((_, node)) = mapped.iter().find(|(own, _)| own == oid) else { return Ok(false) };
+        if files::read_if_exists(&global.join(node.to_string()))? != Some(Vec::new()) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
 /// Parses a `RelMapFile` into pairs of OID and file number.
 fn parse_map(bytes: &[u8]) -> Option<Vec<(u32, u32)>> {
     let count = u32_at(bytes, 4).filter(|_| u32_at(bytes, 0) == Some(MAP_MAGIC))? as usize;

@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use quorate_types::hex;
+use serde::de::DeserializeOwned;
+
 use super::Error;
 use crate::process::binaries::Binaries;
 use crate::process::os_user::{Command, OsUser};
@@ -13,7 +16,7 @@ use crate::tools::controldata::ControlData;
 const SINGLE_USER_TIMEOUT: Duration = Duration::from_secs(3600);
 const MAX_CONNECTIONS: u64 = 40;
 /// Capacity for the replication origins of subscriptions.
-const ORIGINS_MAX: &str = "1024";
+pub const ORIGINS_MAX: &str = "1024";
 
 /// The operator's settings that the servers need to load the libraries of extensions.
 pub const LIBRARY_SETTINGS: [&str; 2] = ["shared_preload_libraries", "dynamic_library_path"];
@@ -86,12 +89,31 @@ pub(in crate::upgrade) async fn single_user(
     sql: &str,
     action: &'static str,
 ) -> Result<String, Error> {
+    single_user_in(binaries, user, pgdata, "template1", arguments, sql, action).await
+}
+
+/// Parses the JSON that a query has returned in hexadecimal after the marker `json:`.
+pub(in crate::upgrade) fn parse_json<T: DeserializeOwned>(output: &str) -> Option<T> {
+    let digits = output.split_once("json:")?.1.split(|c: char| !c.is_ascii_hexdigit()).next()?;
+    serde_json::from_slice(&hex::decode(digits)?).ok()
+}
+
+/// Like [`single_user`], in any database.
+pub(in crate::upgrade) async fn single_user_in(
+    binaries: &Binaries,
+    user: &OsUser,
+    pgdata: &Path,
+    database: &str,
+    arguments: &[String],
+    sql: &str,
+    action: &'static str,
+) -> Result<String, Error> {
     let output = Command::new(&binaries.program("postgres"), user, SINGLE_USER_TIMEOUT)
         .args(["--single", "-D"])
         .arg(pgdata)
         .args(["-c", "exit_on_error=on", "-c", "log_line_prefix="])
         .args(arguments)
-        .arg("template1")
+        .args(["--", database])
         .stdin(format!("{sql}\n"))
         .supervised()
         .run()

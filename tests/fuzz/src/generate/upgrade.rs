@@ -70,6 +70,8 @@ pub fn change(input: &mut FuzzInput<'_>, state: &ClusterState, expect_epoch: Epo
                 check_only: input.rarely(),
                 keep_back: input.option(member),
                 accept_slot_loss: input.flag(),
+                accept_unlogged_loss: false,
+                accept_commit_timestamp_loss: false,
                 max_pause_ms: input.number(0),
             },
             from: input.number(15) as u32,

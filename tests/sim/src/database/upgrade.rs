@@ -133,7 +133,12 @@ impl Machine {
 }
 
 impl MajorUpgrade for SimDatabase {
-    async fn check_upgrade(&self, scope: CheckScope, _spec: &ClusterSpec) -> Result<MemberCheck> {
+    async fn check_upgrade(
+        &self,
+        scope: CheckScope,
+        _spec: &ClusterSpec,
+        _primary: Option<&str>,
+    ) -> Result<MemberCheck> {
         self.machine.create_upgrade_files(CHECK_US).await?;
         let can_clone = self.machine.lock().can_clone_files;
         Ok(MemberCheck {

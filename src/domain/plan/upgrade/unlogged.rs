@@ -1,0 +1,32 @@
+//! Promotes the old primary again after an upgrade or its abort, if it has unlogged tables. No other
+//! member has their contents. This only ranks candidates; the read quorum applies as always.
+
+use std::time::Duration;
+
+use quorate_types::MemberName;
+
+use crate::plan::{PRIMARY_RESTART_TIMEOUT, PlanPass};
+
+impl PlanPass<'_> {
+    /// Returns the primary that stopped for an upgrade with unlogged tables, for as long as the
+    /// next grant should wait for it.
+    pub(in crate::plan) fn unlogged_holder(&self) -> Option<&MemberName> {
+        let state = self.state;
+        let id = state.upgrade_check.as_ref().filter(|check| check.keeps_unlogged)?.operation;
+        if state.operation.as_ref().is_some_and(|op| op.id != id) {
+            return None;
+        }
+        let since = match state.upgrade_in_effect().filter(|upgrade| upgrade.operation == id) {
+            Some(upgrade) => (upgrade.package.epoch() == state.epoch).then_some(upgrade.at)?,
+            None => {
+                let aborted = state.finished.back().filter(|last| last.operation.id == id)?;
+                (aborted.operation.epoch == state.epoch && state.primary_stopped_for_upgrade())
+                    .then_some(aborted.at)?
+            }
+        };
+        // A clock that was set back must not prolong the wait.
+        let waited = Duration::from_millis(self.wall.0.abs_diff(since.0));
+        let holder = &state.tenure.as_ref()?.member;
+        (waited < PRIMARY_RESTART_TIMEOUT && self.fresh_report(holder).is_some()).then_some(holder)
+    }
+}

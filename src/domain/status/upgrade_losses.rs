@@ -1,0 +1,67 @@
+//! The objects that a major version upgrade has lost. The primary reports them as alarms.
+
+use std::collections::BTreeSet;
+
+use crate::state::alarm::{Alarm, AlarmCode};
+
+/// Subject of the alarm about unlogged tables. No slot can have it as its name.
+const UNLOGGED_SUBJECT: &str = "unlogged tables";
+/// Leaves room for the member's other alarms.
+const ALARMS_MAX: usize = 16;
+
+/// What the old primary had, and the upgraded primary lacks.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct UpgradeLosses {
+    /// Names of replication slots.
+    pub slots: BTreeSet<String>,
+    /// Whether the unlogged tables were emptied.
+    pub unlogged: bool,
+}
+
+impl UpgradeLosses {
+    /// Returns one name for each loss.
+    pub fn subjects(&self) -> impl Iterator<Item = &str> {
+        let unlogged = self.unlogged.then_some(UNLOGGED_SUBJECT);
+        unlogged.into_iter().chain(self.slots.iter().map(String::as_str))
+    }
+
+    pub fn from_subjects<'a>(subjects: impl Iterator<Item = &'a str>) -> Self {
+        let mut slots: BTreeSet<String> = subjects.map(str::to_owned).collect();
+        Self { unlogged: slots.remove(UNLOGGED_SUBJECT), slots }
+    }
+
+    pub fn alarms(&self) -> Vec<Alarm> {
+        let alarm = |subject: &str| {
+            let text = match subject {
+                UNLOGGED_SUBJECT => "the upgrade has emptied the unlogged tables".to_owned(),
+                slot => format!("the upgrade has lost replication slot {slot}"),
+            };
+            Alarm::with_subject(AlarmCode::UpgradeLoss, subject, text)
+        };
+        self.subjects().take(ALARMS_MAX).map(alarm).collect()
+    }
+
+    /// Finds the losses among a member's alarms, which may be those of an earlier feature level.
+    pub fn from_alarms(alarms: &[Alarm]) -> Self {
+        Self::from_subjects(alarms.iter().filter_map(|alarm| match alarm.code {
+            AlarmCode::UpgradeLoss => Some(alarm.subject.as_str()),
+            _ => alarm.subject.strip_prefix(AlarmCode::UpgradeLoss.name())?.strip_prefix(' '),
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::feature_level::FeatureLevel;
+
+    #[test]
+    fn losses_are_found_among_the_alarms_of_each_level() {
+        let losses = UpgradeLosses { slots: ["cdc".to_owned()].into(), unlogged: true };
+        for level in [FeatureLevel::THIRD, FeatureLevel::FOURTH] {
+            let mut alarms: Vec<_> = losses.alarms().iter().map(|a| a.for_level(level)).collect();
+            alarms.push(Alarm::with_subject(AlarmCode::LogicalSlots, "other", ""));
+            assert_eq!(UpgradeLosses::from_alarms(&alarms), losses);
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Names what an upgrade would not carry over from the primary. A loss of data is an obstacle unless
+//! the operator has accepted it with its own option.
+
+use quorate_agent::driver::CheckScope;
+use quorate_agent::steps::slots::SLOT_PREFIX;
+use quorate_domain::state::ClusterSpec;
+use quorate_domain::state::upgrade::MemberCheck;
+use quorate_postgres::data_dir::origins;
+use quorate_postgres::sql::connection::Error;
+use quorate_postgres::upgrade::inventory::{self, summarize};
+
+use super::Inventory;
+use crate::PgDatabase;
+use crate::maintenance::quoted;
+
+fn report_loss(check: &mut MemberCheck, is_accepted: bool, loss: String, remedy: &str) {
+    match is_accepted {
+        true => check.warnings.push(loss),
+        false => check.obstacles.push(format!("{loss}; {remedy}")),
+    }
+}
+
+impl PgDatabase {
+    pub(super) async fn check_losses(
+        &self,
+        scope: &CheckScope,
+        spec: &ClusterSpec,
+        inventory: &Inventory,
+        check: &mut MemberCheck,
+    ) -> Result<(), Error> {
+        let mut session = self.check_session(None);
+        if session.setting("track_commit_timestamp").await?.is_some_and(|value| value == "on") {
+            let loss = "the commit timestamps of all existing transactions (track_commit_timestamp) \
+                        will be lost";
+            let remedy = "save those that you need, and use --accept-commit-timestamp-loss";
+            report_loss(check, scope.accept_commit_timestamp_loss, loss.to_owned(), remedy);
+        }
+        let physical = session.slot_listing().await?.physical.into_keys();
+        let foreign: Vec<_> = physical.filter(|name| !name.starts_with(SLOT_PREFIX)).collect();
+        if !foreign.is_empty() {
+            check.warnings.push(format!(
+                "physical replication slots are created again without their WAL: {}; their \
+                 clients need a new base backup",
+                summarize(&foreign)
+            ));
+        }
+        let subscriptions = inventory::subscriptions(&mut session).await?;
+        if !subscriptions.is_empty() {
+            check.warnings.push(format!(
+                "subscriptions pause during the upgrade and keep their state: {}",
+                summarize(&subscriptions)
+            ));
+        }
+        let count = inventory::origin_count(&mut session).await?;
+        let limit = origins::limit_parameter(scope.to);
+        if limit != origins::limit_parameter(self.binaries.major())
+            && count >= origins::DEFAULT_LIMIT
+            && !spec.parameters.contains_key(limit)
+        {
+            check.warnings.push(format!(
+                "{limit} will allow only the {count} existing replication origins; to subscribe \
+                 to more tables, add --set {limit}={}",
+                count + origins::DEFAULT_LIMIT
+            ));
+        }
+        self.check_relation_losses(scope, inventory, check).await
+    }
+
+    async fn check_relation_losses(
+        &self,
+        scope: &CheckScope,
+        inventory: &Inventory,
+        check: &mut MemberCheck,
+    ) -> Result<(), Error> {
+        let (mut unlogged, mut gist, mut invalid) = (Vec::new(), Vec::new(), Vec::new());
+        for database in inventory.databases.keys() {
+            let session = &mut self.check_session(Some(database));
+            let located = |name: String| format!("{}.{name}", quoted(database));
+            unlogged.extend(inventory::unlogged_relations(session).await?.into_iter().map(located));
+            gist.extend(inventory::unlogged_gist_indexes(session).await?.into_iter().map(located));
+            invalid.extend(inventory::invalid_indexes(session).await?.into_iter().map(located));
+        }
+        if !gist.is_empty() {
+            let loss = format!(
+                "all unlogged tables and sequences will be reset, because unlogged GiST indexes \
+                 cannot be kept: {}",
+                summarize(&gist)
+            );
+            let remedy = "drop these indexes, run ALTER TABLE with SET LOGGED on their tables, or \
+                          use --accept-unlogged-loss";
+            report_loss(check, scope.accept_unlogged_loss, loss, remedy);
+        } else if !unlogged.is_empty() {
+            check.warnings.push(format!(
+                "unlogged tables and sequences are kept unless the primary fails during the \
+                 upgrade: {}",
+                summarize(&unlogged)
+            ));
+        }
+        if !invalid.is_empty() {
+            check.warnings.push(format!(
+                "invalid indexes will be dropped: {}; to keep one, run REINDEX first",
+                summarize(&invalid)
+            ));
+        }
+        Ok(())
+    }
+}
