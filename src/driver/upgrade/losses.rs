@@ -4,12 +4,12 @@
 //! what it has before it accepts writes, and records the difference for an alarm.
 
 use std::collections::BTreeSet;
-use std::fs;
 
 use quorate_agent::driver::Error;
 use quorate_agent::steps::slots::SLOT_PREFIX;
 use quorate_domain::state::alarm::NoticeCode;
 use quorate_domain::status::upgrade_losses::UpgradeLosses;
+use quorate_host::fs;
 use quorate_postgres::data_dir::{slot_image, unlogged};
 use quorate_postgres::files;
 use quorate_postgres::sql::session::SqlSession;

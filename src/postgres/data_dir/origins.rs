@@ -1,7 +1,8 @@
 //! The replication origins of a data directory. PostgreSQL does not start without room for all.
 
-use std::fs;
 use std::path::Path;
+
+use quorate_host::fs;
 
 /// Size of one `ReplicationStateOnDisk`.
 const ORIGIN_BYTES: u64 = 16;
