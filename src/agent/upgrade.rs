@@ -31,6 +31,7 @@ const PROBLEM_KEY: &str = "upgrade";
 enum Job {
     Check(CheckScope),
     Finalize { operation: u64 },
+    Flush,
     RemoveFiles(RetainedFiles),
 }
 
@@ -110,6 +111,9 @@ fn next_job<D: Database, C: Clock>(
     let progress = inner.epoch_memory.upgrade.as_ref();
     let step = |id: u64| progress.filter(|p| p.operation == id).map(|p| &p.step);
     if let Some((op, upgrade)) = state.pending_upgrade() {
+        if upgrade.stage == UpgradeStage::Converting && upgrade.primary != *name {
+            return Some(Job::Flush);
+        }
         let scope = CheckScope {
             operation: op.id,
             to: upgrade.request.to,
@@ -140,6 +144,10 @@ async fn perform<RT: Runtime, D: Database, C: Clock>(
     let timed_out =
         |what: &str| Error::TimedOut { what: what.into(), seconds: JOB_TIMEOUT.as_secs() };
     let (operation, step) = match job {
+        Job::Flush => {
+            let work = RT::timeout(JOB_TIMEOUT, shared.database.flush_before_link());
+            return work.await.map_err(|_| timed_out("waiting for the converted catalogs"));
+        }
         Job::RemoveFiles(retained) => {
             let work = RT::timeout(JOB_TIMEOUT, shared.database.remove_upgrade_files(retained));
             return work.await.map_err(|_| timed_out("removing the files of an upgrade"))?;

@@ -1,10 +1,12 @@
 //! Major version upgrades of a member's data. See [`quorate_domain::state::upgrade`].
 
 mod check;
+mod checkpoints;
 mod convert;
 mod data_dirs;
 mod finalize;
 mod losses;
+mod scratch;
 mod slots;
 mod transfer;
 
@@ -23,6 +25,10 @@ use crate::{PgDatabase, blocking};
 pub(crate) use data_dirs::UpgradeState;
 pub(crate) use slots::UpgradeSlotState;
 pub use transfer::{PackageClient, PackageRequest};
+
+fn failed(error: impl ToString) -> Error {
+    Error::Failed(error.to_string())
+}
 
 impl PgDatabase {
     /// Finds the binaries of a major version on this host. Unlike the member's own binaries, they
@@ -61,7 +67,12 @@ impl MajorUpgrade for PgDatabase {
         accept_slot_loss: bool,
         spec: &ClusterSpec,
     ) -> Result<Package> {
-        Box::pin(self.convert_catalogs(operation, to, accept_slot_loss, spec)).await
+        let work = Box::pin(self.convert_catalogs(operation, to, accept_slot_loss, spec));
+        self.convert_within_space(operation, spec, work).await
+    }
+
+    async fn flush_before_link(&self) {
+        Box::pin(self.flush_before_link()).await;
     }
 
     async fn fetch_package(

@@ -4,11 +4,13 @@
 //! process does runs under [`ScratchSpace::guard`]. After an error, the caller removes its files.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_host::disk;
 use quorate_types::disk_space::{DiskSpace, SpaceLevel};
+
+use crate::files;
 
 /// The fastest that a disk is expected to fill, in bytes per millisecond.
 const FILL_RATE_MAX: u64 = 4 << 20;
@@ -102,6 +104,13 @@ impl ScratchSpace {
             error = self.exhausted() => Err(error),
         }
     }
+}
+
+/// Checks that urgent work may write `bytes` to the file `path`. Blocks.
+pub fn require_for_file(path: &Path, bytes: u64) -> Result<(), files::Error> {
+    let refused =
+        |e| files::Error::new("write", path, io::Error::new(io::ErrorKind::StorageFull, e));
+    ScratchSpace::urgent(files::parent(path)).require(bytes).map(drop).map_err(refused)
 }
 
 #[cfg(test)]

@@ -62,6 +62,12 @@ pub trait MajorUpgrade: Send + Sync + 'static {
         async { unsupported() }
     }
 
+    /// Runs restartpoints on a standby until the future is dropped, so that its shutdown in the
+    /// write pause has no buffers to write and no WAL to recycle. Runs beside the agent's other work.
+    fn flush_before_link(&self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
+
     /// Fetches the package from one of the agents at `sources`, unless it is already stored, and
     /// verifies and unpacks it. PostgreSQL may still be running.
     fn fetch_package(

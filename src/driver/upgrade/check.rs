@@ -12,10 +12,9 @@ mod slots;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_agent::driver::{CheckScope, Error};
+use quorate_agent::driver::CheckScope;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::upgrade::MemberCheck;
-use quorate_host::disk;
 use quorate_postgres::data_dir::external_dirs;
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::sql::session::SqlSession;
@@ -24,16 +23,13 @@ use quorate_postgres::upgrade::inventory::{self, DatabaseContents, RoleSetting, 
 use quorate_postgres::upgrade::package::LogicalSlot;
 use quorate_postgres::upgrade::{link, unknown_files};
 
+use super::failed;
 use crate::error::{self, Result};
 use crate::maintenance::quoted;
 use crate::{PgDatabase, blocking};
 
 /// Timeout of a query. The server cancels a statement after 10 s.
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(15);
-/// Size of a new data directory without WAL, rounded up.
-const EMPTY_CLUSTER_BYTES: u64 = 32 << 20;
-/// WAL segments that each copy of the catalogs may need.
-const SEGMENTS_PER_COPY: u64 = 2;
 
 /// The objects of the running server that depend on the installation.
 #[derive(Default)]
@@ -60,10 +56,6 @@ pub(super) fn printable(text: &str) -> String {
 /// First major version whose `pg_upgrade` preserves the OIDs of tablespaces.
 const TABLESPACE_OID_MAJOR: u32 = 15;
 
-fn failed(error: impl ToString) -> Error {
-    Error::Failed(error.to_string())
-}
-
 /// Records a part of the check that failed as an obstacle.
 fn require<T>(check: &mut MemberCheck, what: &str, result: Result<T>) -> Option<T> {
     result.map_err(|e| check.obstacles.push(format!("could not check {what}: {e}"))).ok()
@@ -79,6 +71,9 @@ impl PgDatabase {
     ) -> Result<MemberCheck> {
         let mut check = MemberCheck::default();
         let new = self.check_binaries(scope.to, &mut check).await?;
+        if new.is_some() {
+            Box::pin(self.shorten_rehearsal(&scope)).await;
+        }
         let inventory = match self.take_inventory(primary).await {
             Ok(inventory) => Some(inventory),
             Err(error) if scope.is_primary || scope.rehearses => {
@@ -91,7 +86,11 @@ impl PgDatabase {
         };
         let is_running = inventory.is_some();
         let inventory = inventory.unwrap_or_default();
-        let result = self.check_data_dir(scope, spec, &inventory, &mut check).await;
+        let catalog_bytes = inventory.databases.values().map(|d| d.catalog_bytes).sum();
+        let no_space = self.space_obstacle(&scope, spec, catalog_bytes).await?;
+        let rehearses = scope.rehearses && is_running && no_space.is_none();
+        check.obstacles.extend(no_space);
+        let result = self.check_data_dir(scope, &mut check).await;
         require(&mut check, "the data directory", result);
         if is_running {
             let result = self.list_ending_sessions(scope.is_primary, &mut check).await;
@@ -111,9 +110,13 @@ impl PgDatabase {
             }
             let result = self.check_settings(new, dirs, spec, &inventory, &mut check).await;
             let accepted = require(&mut check, "the settings", result);
-            if let Some(accepted) = accepted.filter(|_| scope.rehearses && is_running) {
-                Box::pin(self.check_by_rehearsal(scope.operation, new, &accepted, &mut check))
-                    .await;
+            if let Some(accepted) = accepted.filter(|_| rehearses) {
+                let work =
+                    Box::pin(self.check_by_rehearsal(scope.operation, new, &accepted, &mut check));
+                let canceled = self.rehearse_within_space(scope.operation, spec, work).await.err();
+                check
+                    .obstacles
+                    .extend(canceled.map(|e| format!("the rehearsal was canceled: {e}")));
             }
         }
         if scope.is_primary && !scope.check_only && check.obstacles.is_empty() {
@@ -229,20 +232,14 @@ impl PgDatabase {
         .await
     }
 
-    async fn check_data_dir(
-        &self,
-        scope: CheckScope,
-        spec: &ClusterSpec,
-        inventory: &Inventory,
-        check: &mut MemberCheck,
-    ) -> Result<()> {
+    async fn check_data_dir(&self, scope: CheckScope, check: &mut MemberCheck) -> Result<()> {
         let pgdata = self.settings.layout.pgdata.clone();
         let inspect = move || {
             // A member without data is cloned after the upgrade.
             let has_data = pgdata.join("PG_VERSION").exists();
-            has_data.then(|| (unknown_files::list(&pgdata), disk::space(&pgdata)))
+            has_data.then(|| unknown_files::list(&pgdata))
         };
-        let Some((unknown, space)) = blocking(inspect).await? else { return Ok(()) };
+        let Some(unknown) = blocking(inspect).await? else { return Ok(()) };
         let unknown = unknown.map_err(error::file)?;
         if !unknown.is_empty() {
             check.obstacles.push(format!(
@@ -261,21 +258,6 @@ impl PgDatabase {
                     scope.to
                 ));
             }
-        }
-        let catalogs: u64 = inventory.databases.values().map(|d| d.catalog_bytes).sum();
-        let copy =
-            catalogs + EMPTY_CLUSTER_BYTES + SEGMENTS_PER_COPY * spec.initdb.wal_segment_bytes;
-        // Converting needs the skeleton and its result. Linking needs the package and its content.
-        let copies = if scope.is_primary || scope.rehearses { 4 } else { 2 };
-        let space = space.map_err(failed)?;
-        let needed = copies * copy + space.critical_bytes();
-        if space.free_bytes < needed {
-            check.obstacles.push(format!(
-                "the upgrade needs {} MB of disk space beside the data directory, but {} MB are \
-                 free; free some space",
-                needed >> 20,
-                space.free_bytes >> 20
-            ));
         }
         let (layout, user) = (self.settings.layout.clone(), self.user.clone());
         let inspect =

@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_agent::driver::Error;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::upgrade::Package;
 use quorate_host::fs;
@@ -19,6 +18,7 @@ use quorate_postgres::upgrade::package;
 use quorate_postgres::upgrade::skeleton::{self, LIBRARY_SETTINGS, Source};
 use tracing::{debug, info};
 
+use super::failed;
 use crate::error::{self, Result};
 use crate::{PgDatabase, blocking};
 
@@ -34,10 +34,6 @@ pub struct Rehearsal {
     pub package_bytes: u64,
     /// Forecast of the whole write pause.
     pub pause: Duration,
-}
-
-fn failed(error: impl ToString) -> Error {
-    Error::Failed(error.to_string())
 }
 
 impl PgDatabase {

@@ -10,9 +10,9 @@ use std::time::Duration;
 use quorate_agent::driver::Error;
 use quorate_domain::state::upgrade::Package;
 use quorate_host::runtime::Boxed;
-use quorate_postgres::files;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::upgrade::package;
+use quorate_postgres::{files, scratch_space};
 use quorate_types::ClusterName;
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
@@ -126,7 +126,11 @@ impl Download<'_> {
 
     async fn fetch_from(&self, source: &str) -> Result<()> {
         let (path, user) = (self.path.clone(), self.user.clone());
-        let created = blocking(move || package::create_partial(&path, &user));
+        let size = self.package.bytes;
+        let created = blocking(move || {
+            scratch_space::require_for_file(&path, size)?;
+            package::create_partial(&path, &user)
+        });
         let (partial, file) = created.await?.map_err(error::file)?;
         let (file, mut offset): (Arc<File>, u64) = (Arc::new(file), 0);
         while offset < self.package.bytes {

@@ -18,8 +18,8 @@ use tar::{Archive, Builder, EntryType, Header};
 
 use super::{relation_file, sync};
 use crate::data_dir::restore_swap::ExternalDirs;
-use crate::files;
 use crate::process::os_user::OsUser;
+use crate::{files, scratch_space};
 
 /// Version of the package format.
 pub const FORMAT: u32 = 1;
@@ -337,6 +337,7 @@ pub fn unpack(
                     fs::DirBuilder::new().mode(0o700).create(&path).map_err(failed)?;
                 }
                 (EntryType::Regular, _) => {
+                    scratch_space::require_for_file(&path, entry.size())?;
                     let mut file = create_file(&path)?;
                     let mut content = BufReader::with_capacity(1 << 17, &mut entry);
                     if io::copy(&mut content, &mut file).map_err(failed)? != entry.size() {

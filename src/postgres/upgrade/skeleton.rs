@@ -24,6 +24,7 @@ use crate::data_dir::external_dirs;
 use crate::files;
 use crate::process::binaries::Binaries;
 use crate::process::os_user::{self, OsUser};
+use crate::scratch_space::{self, ScratchSpace};
 use crate::sql::connection::{self, Connection, LocalTarget};
 use crate::sql::session::single_row;
 use crate::tools::controldata::{self, ControlData, DbState};
@@ -54,6 +55,10 @@ pub enum Error {
     SingleUser { action: &'static str, message: String },
     #[error("a file operation was interrupted: {0}")]
     Interrupted(#[from] tokio::task::JoinError),
+    #[error(
+        "cannot replay the WAL since the last checkpoint: {0}; free some space, or try again under less write load"
+    )]
+    NoSpaceForWal(#[source] scratch_space::Error),
     #[error(transparent)]
     Sql(#[from] connection::Error),
     #[error(transparent)]
@@ -229,6 +234,9 @@ async fn take_backup(
     let (source, to) = (source.clone(), root.to_owned());
     blocking_as(&source.user.clone(), root, move || {
         let pgdata = copy::pgdata_in(&to);
+        // Replay writes about as much again into the holes.
+        let bytes = 2 * (end.0.saturating_sub(start.0) + control.segment_bytes);
+        ScratchSpace::new(&to).require(bytes).map_err(Error::NoSpaceForWal)?;
         backup_wal::copy(&source.pgdata.join("pg_wal"), &to, start..end, control.segment_bytes)?;
         write(&pgdata.join("backup_label"), &label)?;
         let settings = server::settings(major, &control, relations, &source.parameters);

@@ -86,6 +86,14 @@ impl PlanPass<'_> {
             ));
         }
         let mut warnings = by_text(checks, |check| &check.warnings);
+        if self.fresh_report(primary).is_some_and(|observed| observed.report.backups.is_some()) {
+            warnings.push(format!(
+                "a standby cluster, if you have one, needs PostgreSQL {} and this version of \
+                 Quorate, and restores the whole first base backup after the upgrade; until then, \
+                 its promotion is refused or discards all commits since the upgrade",
+                request.to
+            ));
+        }
         let mut recloned = Vec::new();
         for member in state.members.keys().filter(|member| !is_linkable(member)) {
             if !checks.contains_key(member) {

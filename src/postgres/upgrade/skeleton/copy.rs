@@ -9,11 +9,11 @@ use quorate_host::fs::{self, OpenOptions, symlink};
 use quorate_types::Lsn;
 
 use super::{Error, pg_class};
-use crate::files;
 use crate::tools::controldata::ControlData;
 use crate::upgrade::relation_file;
 use crate::wal::layout::PAGE_BYTES;
 use crate::wal::{Segment, timeline_history};
+use crate::{files, scratch_space};
 
 const DIRECTORIES: [&str; 20] = [
     "base",
@@ -198,6 +198,7 @@ pub(super) fn reset_unlogged(
 }
 
 fn copy_if_exists(from: &Path, to: &Path) -> Result<(), files::Error> {
+    scratch_space::require_for_file(to, fs::metadata(from).map_or(0, |meta| meta.len()))?;
     match fs::copy(from, to) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(files::Error::new("copy", from, e)),
         _ => Ok(()),

@@ -1,0 +1,71 @@
+//! Checkpoints and restartpoints that keep the cost of an upgrade independent of recent writes.
+
+use std::time::{Duration, Instant};
+
+use quorate_agent::driver::CheckScope;
+use quorate_postgres::sql::connection;
+use quorate_postgres::sql::session::SqlSession;
+use tokio::time::{sleep, timeout};
+use tracing::debug;
+
+use super::check::QUERY_TIMEOUT;
+use crate::PgDatabase;
+
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Amount of WAL that a rehearsal replays without a new checkpoint of the primary.
+const BACKLOG_BYTES_MAX: i64 = 32 << 20;
+/// Time by which the primary's check may seem to start before the standby's.
+const START_SKEW: Duration = Duration::from_secs(3);
+
+const BACKLOG_SQL: &str = "\
+SELECT (CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END
+  - redo_lsn)::bigint AS bytes,
+ greatest(extract(epoch FROM clock_timestamp() - checkpoint_time), 0)::bigint AS age
+FROM pg_control_checkpoint()";
+
+/// Returns the bytes of WAL and the time since the start of the last checkpoint.
+async fn backlog(session: &mut SqlSession) -> Result<(i64, Duration), connection::Error> {
+    let row = session.row(BACKLOG_SQL).await?;
+    Ok((row.parse("bytes")?, Duration::from_secs(row.parse("age")?)))
+}
+
+impl PgDatabase {
+    /// Reduces the WAL that a standby's rehearsal copies and replays: the primary writes a
+    /// checkpoint, and the standby waits for it. The rehearsal follows in any case.
+    pub(super) async fn shorten_rehearsal(&self, scope: &CheckScope) {
+        let (mut session, started) =
+            (SqlSession::new(self.target(), QUERY_TIMEOUT), Instant::now());
+        let work = async {
+            if scope.is_primary && backlog(&mut session).await?.0 > BACKLOG_BYTES_MAX {
+                return session.checkpoint(CHECKPOINT_TIMEOUT).await;
+            }
+            if scope.is_primary || !scope.rehearses {
+                return Ok(());
+            }
+            loop {
+                let (bytes, age) = backlog(&mut session).await?;
+                // The margin covers what the primary has written since it made its decision.
+                if bytes <= 3 * BACKLOG_BYTES_MAX || age <= started.elapsed() + START_SKEW {
+                    return Ok(());
+                }
+                sleep(POLL_INTERVAL).await;
+                session.checkpoint(CHECKPOINT_TIMEOUT).await?;
+            }
+        };
+        let result = timeout(CHECKPOINT_TIMEOUT, work).await;
+        debug!(?result, "prepared the rehearsal");
+    }
+
+    /// See [`quorate_agent::driver::MajorUpgrade::flush_before_link`].
+    pub(crate) async fn flush_before_link(&self) {
+        let mut session = SqlSession::new(self.target(), QUERY_TIMEOUT);
+        loop {
+            // Without a new checkpoint record, this does nothing.
+            if let Err(error) = session.checkpoint(CHECKPOINT_TIMEOUT).await {
+                debug!(%error, "could not run a restartpoint before the upgrade");
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
