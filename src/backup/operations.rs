@@ -4,6 +4,7 @@
 //! nothing, so a dry run ends after it; the second makes the changes. The caller asks questions,
 //! displays each [`Step`] and renders the results.
 
+mod cluster_selection;
 pub mod configuration;
 mod context;
 pub mod conversion;

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::chain::UpgradeChain;
 use crate::repositories::OpenRepository;
-use crate::{Cipher, Error, Repositories};
+use crate::{Cipher, Error, Repositories, wal};
 
 /// The repository folder of upgrade records and packages.
 pub(crate) const FOLDER: &str = "upgrade";
@@ -159,6 +159,27 @@ pub(crate) async fn record_names(
     };
     let names = repositories.list(FOLDER, "").await?.into_iter().map(|object| object.name);
     Ok(names.filter_map(|name| systems(&name).map(|systems| (name, systems))).collect())
+}
+
+/// Returns the system identifier that an upgrade or its reversal has put in the place of the one of
+/// `repositories`. It uses only the names of objects, so that damage cannot hide the change.
+pub(crate) async fn replacing_system(repositories: &Repositories) -> Result<Option<String>, Error> {
+    let (names, system) = (record_names(repositories).await?, repositories.system());
+    for [old, new] in names.values() {
+        let is_reverted = names.contains_key(&format!("{FOLDER}/{old}-{new}/{REVERTED}"));
+        if is_reverted && new == system {
+            return Ok(Some(old.clone()));
+        }
+        if !is_reverted && old == system {
+            // A later timeline shows that a restored cluster has continued the old data.
+            let last_old = wal::timelines(repositories).await?.pop_last();
+            let first_new = wal::timelines(&repositories.for_system(new)).await?.pop_first();
+            if first_new.is_none() || last_old <= first_new {
+                return Ok(Some(new.clone()));
+            }
+        }
+    }
+    Ok(None)
 }
 
 impl OpenRepository {

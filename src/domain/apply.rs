@@ -663,6 +663,9 @@ fn apply_grant(
     if level >= FeatureLevel::FOURTH && state.pending_restore().is_some() {
         state.restored_after = Some(epoch);
     }
+    if state.restore_reverts_upgrade(chosen) {
+        upgrade::revert_by_restore(state, at, lsn);
+    }
     state.catch_up = None;
     state.epoch = next;
     state.tenure = Some(Tenure {

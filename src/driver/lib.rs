@@ -344,7 +344,7 @@ impl PgDatabase {
                 .map_err(|_| Error::Host(error.to_string()))?,
         };
         let hooks = hooks::HookRunner::new(&settings, &user).map_err(error::run)?;
-        let access = LoginFallback::new(binaries.major());
+        let access = LoginFallback::following(&binaries);
         let database = Self {
             virtual_ip: settings.virtual_address.clone().map(virtual_ip::VirtualIp::spawn),
             settings: data_dir::directories::ResolvedSettings::new(settings),
@@ -386,8 +386,7 @@ impl PgDatabase {
             port: self.settings.port,
             login: self.settings.keyring.logins.active().superuser.clone(),
             dbname: DEFAULT_DATABASE.to_owned(),
-            // The binaries in use can change, depending on the version of the data.
-            fallback: self.access.with_major(self.binaries.major()),
+            fallback: self.access.clone(),
         }
     }
 

@@ -74,6 +74,8 @@ pub fn last_upgrade(state: &ClusterState, live: Option<LiveStatus<'_>>) -> Optio
         reverted: upgrade.reverted_after.is_some(),
         way_back: names(way_back.iter().flatten()),
         late_members,
+        restore_can_revert: live
+            .is_some_and(|live| live.observations.level >= FeatureLevel::FOURTH),
         lost_slots: losses.slots.into_iter().collect(),
         lost_unlogged_tables: losses.unlogged,
         reuses_backups: live.is_some_and(|live| live.observations.level >= FeatureLevel::FOURTH),

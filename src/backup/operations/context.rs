@@ -1,4 +1,4 @@
-//! The backup configuration of this host, and the selection of clusters and members from it.
+//! The backup configuration of this host, and the selection of members from it.
 
 use std::io;
 use std::path::Path;
@@ -72,29 +72,46 @@ impl BackupContext {
     }
 
     /// Returns the members of this node, or none if the node's control plane secret is lost.
-    fn members(&self) -> impl Iterator<Item = BackupMember> {
+    pub(super) fn members(&self) -> impl Iterator<Item = BackupMember> {
         self.node.iter().flat_map(|node| node_config::members(node).unwrap_or_default())
     }
 
     /// Opens the backups of one cluster, read-only.
     pub async fn open(&self, cluster: &str, system: &str) -> Result<OpenRepository, Error> {
-        let (repositories, _) = self.repositories.reachable().await.map_err(failed)?;
+        let (repository, warnings) = self.open_quietly(cluster, system).await.map_err(failed)?;
+        self.show_warnings(&repository, warnings)?;
+        Ok(repository)
+    }
+
+    /// Like [`Self::open`], but returns the warnings instead of showing them.
+    pub(super) async fn open_quietly(
+        &self,
+        cluster: &str,
+        system: &str,
+    ) -> Result<(OpenRepository, Vec<crate::Error>), crate::Error> {
+        let (repositories, _) = self.repositories.reachable().await?;
         let repositories = repositories.with_prefix(&format!("{cluster}/{system}"));
         let secrets = if self.is_key_explicit { &[] } else { &self.secrets[..] };
         let key = self.key.as_deref();
-        let opened = match self.members().find(|member| member.cluster == cluster) {
+        match self.members().find(|member| member.cluster == cluster) {
             Some(member) => {
                 OpenRepository::read_on_node(&member, system, &repositories, key, secrets).await
             }
             None => OpenRepository::read(&repositories, key, secrets)
                 .await
                 .map(|repository| (repository, Vec::new())),
-        };
-        let (repository, warnings) = opened.map_err(failed)?;
+        }
+    }
+
+    pub(super) fn show_warnings(
+        &self,
+        repository: &OpenRepository,
+        warnings: Vec<crate::Error>,
+    ) -> Result<(), Error> {
         for warning in warnings.into_iter().chain(repository.keys.require_newest().err()) {
             self.note(&format!("warning: {warning}"))?;
         }
-        Ok(repository)
+        Ok(())
     }
 
     /// Reads the catalog of what can be restored. On a node it also detects WAL that was archived
@@ -125,6 +142,7 @@ impl BackupContext {
         };
         archived.filter(is_own).into_iter().for_each(|wal_end| catalog.expect_wal(wal_end));
         chain.successor(system).into_iter().for_each(|upgrade| catalog.end_at_upgrade(upgrade));
+        chain.abandoned(system).for_each(|upgrade| catalog.skip_abandoned_upgrade(upgrade));
         Ok(catalog)
     }
 
@@ -159,60 +177,6 @@ impl BackupContext {
         let chain = self.upgrades(&repository).await?;
         let system = system_with_backup(&repository, &chain, backup).await?;
         Ok(system.map(|system| repository.for_system(&system)).unwrap_or(repository))
-    }
-
-    /// Like [`Self::list_clusters`], but lists an upgraded cluster only with its present system
-    /// identifier.
-    pub async fn list_current_clusters(
-        &self,
-        cluster: Option<&str>,
-    ) -> Result<Vec<(String, String)>, Error> {
-        let mut pending = self.list_clusters(cluster).await?;
-        let mut current = Vec::new();
-        while let Some((name, system)) = pending.pop() {
-            // The caller opens the backups again, and then shows the warnings and errors.
-            let quiet = Self { on_note: |_| Ok(()), ..self.clone() };
-            let mut chain = UpgradeChain::single(&system);
-            if pending.iter().any(|(other, _)| *other == name)
-                && let Ok(repository) = quiet.open(&name, &system).await
-            {
-                chain = self.upgrades(&repository).await?;
-            }
-            pending.retain(|(other, id)| *other != name || !chain.systems().contains(&id.as_str()));
-            current.push((name, chain.current().to_owned()));
-        }
-        current.sort();
-        current.dedup();
-        Ok(current)
-    }
-
-    /// Selects one cluster in the repositories. Returns its name and system identifier, which for
-    /// an upgraded cluster is the present one unless `system` names another.
-    pub async fn select_cluster(
-        &self,
-        cluster: Option<&str>,
-        system: Option<&str>,
-    ) -> Result<(String, String), Error> {
-        let mut clusters = match system {
-            Some(_) => self.list_clusters(cluster).await?,
-            None => self.list_current_clusters(cluster).await?,
-        };
-        clusters.retain(|(_, system_id)| system.is_none_or(|system| system == system_id));
-        match clusters.as_slice() {
-            [one] => Ok(one.clone()),
-            [] => Err(failed("no matching backups were found in the repositories")),
-            many => {
-                let list: Vec<_> = many
-                    .iter()
-                    .map(|(name, system_id)| format!("{name} (system {system_id})"))
-                    .collect();
-                let list = list.join(", ");
-                Err(Error::InvalidInput(format!(
-                    "the repositories have backups of several clusters; select one with \
-                     --cluster and --system: {list}"
-                )))
-            }
-        }
     }
 
     /// Selects the member of this node that the command applies to.

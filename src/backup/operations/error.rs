@@ -46,10 +46,17 @@ pub enum Refusal {
     #[error("{reason}")]
     UnreachableTarget { reason: String, may_be_idle: bool },
 
-    #[error("cannot restore a backup of another major version in place: {why}")]
+    #[error("cannot restore this data in place: {why}")]
     InPlaceAcrossUpgrade { why: String },
+    #[error("member {member} is kept back from the last upgrade")]
+    KeptBack { member: String },
     #[error("the data of member {member} lacks the primary cluster's latest commits: {why}")]
     FormerVersion { member: String, why: String },
+    #[error(
+        "the member lacks the latest commits: the primary cluster has changed its major version \
+         and has system identifier {system}, and the record of that change is damaged: {damage}"
+    )]
+    DamagedUpgrade { system: String, damage: String },
     #[error("member {member} belongs to a standby cluster")]
     StandbyCluster { member: String },
     #[error("the repositories have no backups of cluster {cluster} (system {system})")]
@@ -121,12 +128,16 @@ impl Refusal {
             }
             Self::UnreachableTarget { may_be_idle: false, .. } => "",
             Self::InPlaceAcrossUpgrade { .. } => {
-                "restore it with --into and adopt it as a cluster (see docs/restore.md), or return \
-                 to the state at the upgrade with `hactl upgrade --back`"
+                "restore it with --into and adopt it as a cluster (see docs/restore.md)"
             }
+            Self::KeptBack { .. } => "run the command on the node of another member",
             Self::FormerVersion { .. } => {
                 "do what `hactl status` says, and wait until the member has the primary cluster's \
                  major version"
+            }
+            Self::DamagedUpgrade { .. } => {
+                "restore that system with `hactl restore --system-id`, as after the loss of all \
+                 nodes: see docs/restore.md"
             }
             Self::StandbyCluster { .. } => "run `hactl cluster promote` instead",
             Self::NoBackups { .. } => "no action is needed: backups start automatically",

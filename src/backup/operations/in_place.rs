@@ -7,9 +7,10 @@
 use quorate_config::MemberConfig;
 use quorate_host::clock::{BootClock, Clock as _};
 use quorate_host::disk::space;
+use quorate_pb::v1;
 use quorate_postgres::data_dir::layout::Layout;
 use quorate_postgres::files;
-use quorate_postgres::process::binaries::{Binaries, data_major_version};
+use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::tools::controldata;
 
@@ -21,6 +22,7 @@ use super::source::system_at_target;
 use super::{BackupContext, ProgressReporter};
 use crate::repositories::OpenRepository;
 use crate::restore::tablespaces;
+use crate::upgrade::UpgradeRecord;
 
 /// Assumed restore throughput, for estimating the duration.
 const ESTIMATED_BYTES_PER_SECOND: u64 = 100 << 20;
@@ -34,41 +36,41 @@ pub struct InPlaceRestore<'a> {
     layout: Layout,
     repository: OpenRepository,
     selection: RestoreSelection,
+    reverts: Option<UpgradeRecord>,
 }
 
 impl<'a> InPlaceRestore<'a> {
-    /// Chooses the base backup for an in-place restore and checks the disk space. If the member has
-    /// no data, the system identifier `system` selects among clusters of the same name.
+    /// Chooses the base backup for an in-place restore and checks the disk space. `status` is the
+    /// cluster's status. The system identifier `system` selects one of its major versions.
     pub async fn prepare(
         context: &'a BackupContext,
         options: &'a RestoreOptions,
         member: &'a MemberConfig,
+        status: &v1::Cluster,
         system: Option<&str>,
     ) -> Result<Self, Error> {
         let cluster = member.cluster.to_string();
+        if status.upgrade.as_ref().is_some_and(|last| last.kept_back == member.name.as_str()) {
+            return Err(Refusal::KeptBack { member: member.name.to_string() }.into());
+        }
         let user = OsUser::resolve(member.run_as.as_deref()).map_err(failed)?;
-        let own_system = system_identifier(member, &user).await;
-        let (_, system) =
-            context.select_cluster(Some(&cluster), own_system.as_deref().or(system)).await?;
-        let repository = context.open(&cluster, &system).await?;
-        let chain = context.upgrades(&repository).await?;
-        // The control plane replaces data only with data of the cluster's system identifier.
-        let needed = system_at_target(&repository, &chain, options).await?;
-        if let Some(why) = chain.why_former(&needed).or_else(|| chain.why_former(&system)) {
-            return Err(Refusal::InPlaceAcrossUpgrade { why }.into());
+        let (system, repository) = open_source(context, options, &cluster, status, system).await?;
+        let reverts = reverted_upgrade(status, &system)?;
+        if let Some(upgrade) = &reverts {
+            // The agent does not use --bin-dir.
+            let binaries = Binaries::find(member.bin_dir.as_deref(), Some(upgrade.from), &user);
+            binaries.await.map_err(failed)?;
         }
         let selection =
             RestoreSelection::resolve(options, context, (&cluster, &system), &repository).await?;
-        if let Some(conversion) = &selection.conversion {
-            let why = format!(
-                "the target is before the first base backup after the {}",
-                conversion.upgrade
-            );
-            return Err(Refusal::InPlaceAcrossUpgrade { why }.into());
-        }
         let layout = member_layout(member)?;
         check_disk_space(&layout, selection.plan.backup.data_bytes)?;
-        Ok(Self { context, options, member, user, layout, repository, selection })
+        Ok(Self { context, options, member, user, layout, repository, selection, reverts })
+    }
+
+    /// Returns the major version upgrade that this restore reverts.
+    pub fn reverts(&self) -> Option<&UpgradeRecord> {
+        self.reverts.as_ref()
     }
 
     pub fn selection(&self) -> &RestoreSelection {
@@ -86,22 +88,29 @@ impl<'a> InPlaceRestore<'a> {
     /// Restores the backup next to the member's data directory, and marks the result complete. The
     /// control plane's restore operation then puts it in place.
     pub async fn stage(self, reporter: &impl ProgressReporter) -> Result<(), Error> {
-        let Self { context, options, member, user, layout, repository, selection } = self;
+        let Self { context, options, member, user, layout, repository, selection, .. } = self;
+        let with_backup = match &selection.conversion {
+            Some(conversion) => repository.repositories.for_system(&conversion.upgrade.old_system),
+            None => repository.repositories.clone(),
+        };
         let backup_tablespaces =
-            tablespaces(&repository.repositories, &repository.cipher, &selection.plan.backup.id)
+            tablespaces(&with_backup, &repository.cipher, &selection.plan.backup.id)
                 .await
                 .map_err(failed)?;
         let external_dirs = layout
             .allocate_restore_dirs(&backup_tablespaces, BootClock.wall(), &user)
             .map_err(failed)?;
         files::ensure_dir(&layout.restored_dir(), 0o700, &user).map_err(failed)?;
+        // An earlier attempt may have restored the other major version.
+        let data = layout.restored_dir();
+        let replaces = controldata::stored_system_id(&data);
         let destination = RestoreDestination {
-            data: layout.restored_dir(),
+            data,
             external_dirs,
             user,
             bin_dir: options.bin_dir.clone().or_else(|| member.bin_dir.clone()),
             end_state: RestoreEndState::Member,
-            replaces: None,
+            replaces: replaces.map_err(failed)?,
             settings: options.settings.clone(),
         };
         restore_and_replay(options, context, &repository, &selection, &destination, reporter)
@@ -111,12 +120,44 @@ impl<'a> InPlaceRestore<'a> {
     }
 }
 
-/// Returns the system identifier of the member's data, if it has any.
-async fn system_identifier(member: &MemberConfig, user: &OsUser) -> Option<String> {
-    let major = data_major_version(&member.data_dir);
-    let binaries = Binaries::find(member.bin_dir.as_deref(), major, user).await.ok()?;
-    let control = controldata::read(&binaries, user, &member.data_dir).await.ok()?;
-    Some(control.system_id.to_string())
+/// Opens the backups that contain the target, and returns their system identifier.
+async fn open_source(
+    context: &BackupContext,
+    options: &RestoreOptions,
+    cluster: &str,
+    status: &v1::Cluster,
+    system: Option<&str>,
+) -> Result<(String, OpenRepository), Error> {
+    // A new version that has never started has no backups that would lead to the old one.
+    let later = status.upgrade.as_ref().filter(|last| {
+        !last.reverted && options.target.millis().is_some_and(|at| at.0 < last.committed_unix_ms)
+    });
+    let first = system.unwrap_or(later.map_or(&status.system_id, |last| &last.old_system_id));
+    let (_, first) = context.select_cluster(Some(cluster), Some(first)).await?;
+    let repository = context.open(cluster, &first).await?;
+    if system.is_some() {
+        return Ok((first, repository));
+    }
+    let chain = context.upgrades(&repository).await?;
+    let system = system_at_target(&repository, &chain, options).await?;
+    let repository = repository.for_system(&system);
+    Ok((system, repository))
+}
+
+/// Returns the upgrade that restoring data of `system` reverts. The control plane accepts only the
+/// cluster's system identifier and the one before its last upgrade.
+fn reverted_upgrade(status: &v1::Cluster, system: &str) -> Result<Option<UpgradeRecord>, Refusal> {
+    let why = match status.upgrade.as_ref().filter(|last| last.old_system_id == system) {
+        _ if system == status.system_id => return Ok(None),
+        Some(last) if last.restore_can_revert => return Ok(Some(last.into())),
+        Some(_) => {
+            "it is from before an upgrade, and a node runs an older version of hanode".to_owned()
+        }
+        None => format!(
+            "system identifier {system} is neither the cluster's nor the one before its last upgrade"
+        ),
+    };
+    Err(Refusal::InPlaceAcrossUpgrade { why })
 }
 
 /// Returns the member's directory layout, as its agent resolves it.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::Client;
+use quorate_postgres::data_dir::external_dirs;
 use quorate_postgres::data_dir::restore_swap::ExternalDirs;
 use quorate_postgres::data_dir::standalone::{self, SetOverrides};
 use quorate_postgres::process::binaries::Binaries;
@@ -156,21 +157,38 @@ impl StandaloneDestination {
         self,
         options: &RestoreOptions,
         context: &BackupContext,
+        cluster: &str,
         repository: &OpenRepository,
         selection: &RestoreSelection,
         reporter: &impl ProgressReporter,
     ) -> Result<StandaloneOutcome, Error> {
+        let user = OsUser::resolve(self.run_as.as_deref()).map_err(failed)?;
+        let bin_dir = match &options.bin_dir {
+            Some(dir) => Some(dir.clone()),
+            None => selection.member_bin_dir(context, cluster, &user).await,
+        };
         let to = RestoreDestination {
             data: self.data,
             external_dirs: ExternalDirs::default(),
-            user: OsUser::resolve(self.run_as.as_deref()).map_err(failed)?,
-            bin_dir: options.bin_dir.clone(),
+            user,
+            bin_dir,
             end_state: self.end_state,
             replaces: None,
             settings: options.settings.clone(),
         };
         let RestoreOutcome { binaries, incomplete } =
             restore_and_replay(options, context, repository, selection, &to, reporter).await?;
+        let external = external_dirs::find_all(&to.data);
+        for one in external.map_err(failed)?.iter().filter(|one| one.tablespace.is_some()) {
+            let dir = external_dirs::original_dir(&one.dir);
+            context.note(&format!(
+                "the data has a tablespace in {}. Before you turn it into a cluster, run on the \
+                 other members' nodes: install -d -m 700 -o {} {}",
+                one.dir.display(),
+                to.user.name(),
+                shell::quote(&dir.to_string_lossy())
+            ))?;
+        }
         Ok(StandaloneOutcome { commands: ServerCommands::new(&to, &binaries), incomplete })
     }
 }
@@ -230,7 +248,7 @@ impl RestoreSelection {
                 _ => catalog.is_after_end(&target),
             };
             let may_be_idle = is_after_end && timeline.is_none() && why_former.is_none();
-            let reason = match (&why_former, chain.origin(cluster_id.1)) {
+            let mut reason = match (&why_former, chain.origin(cluster_id.1)) {
                 (Some(why), _) => format!(
                     "{error}. The data of system identifier {} is not current: {why}",
                     cluster_id.1
@@ -242,6 +260,14 @@ impl RestoreSelection {
                 ),
                 _ => error.to_string(),
             };
+            let earlier = chain.abandoned(cluster_id.1).filter(|u| Some(u.at) <= target.millis());
+            if let Some(upgrade) = earlier.max_by_key(|upgrade| upgrade.at) {
+                reason.push_str(&format!(
+                    ". The {upgrade} was reverted. To restore the discarded data, restore into a \
+                     directory with --system-id {}",
+                    upgrade.new_system
+                ));
+            }
             Refusal::UnreachableTarget { reason, may_be_idle }
         })?;
         plan.notes.iter().try_for_each(|note| context.note(note))?;
@@ -258,6 +284,28 @@ impl RestoreSelection {
         }
         let conversion = conversion.filter(|_| !catalog.backups.readable.contains(&plan.backup));
         Ok(Self { plan, catalog, conversion })
+    }
+
+    /// Returns the `bin_dir` of this node's member of `cluster`, or of another member. It is not
+    /// used if only the standard directories have the major versions that this restore needs.
+    async fn member_bin_dir(
+        &self,
+        context: &BackupContext,
+        cluster: &str,
+        user: &OsUser,
+    ) -> Option<PathBuf> {
+        let members = context.node.iter().flat_map(|node| &node.members);
+        let dir =
+            members.min_by_key(|member| member.cluster.as_str() != cluster)?.bin_dir.clone()?;
+        let converted = self.conversion.as_ref().map(|conversion| conversion.upgrade.from);
+        for major in converted.into_iter().chain([self.plan.backup.version / 10_000]) {
+            if Binaries::find(Some(&dir), Some(major), user).await.is_err()
+                && Binaries::find(None, Some(major), user).await.is_ok()
+            {
+                return None;
+            }
+        }
+        Some(dir)
     }
 
     /// Explains why the files were not restored, and names a backup that does not need the damaged

@@ -2,7 +2,7 @@
 //! major version upgrades.
 
 use super::BackupContext;
-use super::error::{Error, Refusal, failed};
+use super::error::{Error, failed};
 use super::restore::RestoreOptions;
 use crate::repositories::OpenRepository;
 use crate::restore::RecoveryTarget;
@@ -60,12 +60,8 @@ pub(crate) async fn system_at_target(
     if let Some(backup) = &options.backup
         && let Some(system) = system_with_backup(repository, chain, backup).await?
     {
-        if system == chain.current() {
-            refuse_discarded_time(repository, chain, &options.target).await?;
-        }
         return Ok(system);
     }
-    refuse_discarded_time(repository, chain, &options.target).await?;
     let mut system = chain.current();
     for upgrade in chain.in_effect().into_iter().rev() {
         let is_before = match &options.target {
@@ -100,30 +96,4 @@ pub(super) async fn system_with_backup(
         }
     }
     Ok(None)
-}
-
-/// Refuses a time between an upgrade and its reversal. The old version's WAL skips that time, and
-/// would silently yield the state at the upgrade.
-async fn refuse_discarded_time(
-    repository: &OpenRepository,
-    chain: &UpgradeChain,
-    target: &RecoveryTarget,
-) -> Result<(), Error> {
-    let RecoveryTarget::Time(at) = target else { return Ok(()) };
-    for upgrade in chain.upgrades() {
-        if !upgrade.reverted || *at < upgrade.at {
-            continue;
-        }
-        let wal = repository.for_system(&upgrade.new_system).latest_wal_range().await;
-        if wal.map_err(failed)?.is_some_and(|wal| *at <= wal.until) {
-            let reason = format!(
-                "{} is after the {upgrade}, which was reverted. To restore the discarded data, \
-                 restore into a directory with --system-id {}",
-                target.describe(),
-                upgrade.new_system
-            );
-            return Err(Refusal::UnreachableTarget { reason, may_be_idle: false }.into());
-        }
-    }
-    Ok(())
 }

@@ -330,6 +330,25 @@ impl Catalog {
         }
     }
 
+    /// Records that the cluster ran another major version from `upgrade` until it returned to this
+    /// data. The WAL skips that period, and would silently yield the state at the upgrade.
+    pub fn skip_abandoned_upgrade(&mut self, upgrade: &UpgradeRecord) {
+        let at = restore::WallMicros::from(upgrade.at);
+        for (&timeline, info) in self.timelines.range_mut(upgrade.timeline..) {
+            let newest = &mut info.wal_ranges[0];
+            // The WAL may have been uploaded after the upgrade.
+            if timeline == upgrade.timeline {
+                newest.until = newest.until.min(upgrade.at);
+            } else if info.history.parent().is_some_and(|parent| parent <= upgrade.timeline) {
+                let period = match info.skipped.take() {
+                    Some(period) => period.start.min(at)..period.end,
+                    None => at..info.began.unwrap_or_else(|| newest.until.into()),
+                };
+                info.skipped = Some(period).filter(|period| !period.is_empty());
+            }
+        }
+    }
+
     /// The WAL ranges for a restore along a timeline, newest first. If the timeline's ancestors are
     /// unknown, the ranges of the next lower timeline are used instead, each marked as ending at a
     /// gap.

@@ -12,12 +12,15 @@ pub struct UpgradeChain {
     start: String,
     /// Oldest first.
     upgrades: Vec<UpgradeRecord>,
+    /// Upgrades whose new data has a separate history, because the old data was restored as
+    /// another cluster.
+    separated: Vec<UpgradeRecord>,
 }
 
 impl UpgradeChain {
     /// Returns the chain of a system that was never upgraded.
     pub fn single(system: &str) -> Self {
-        Self { start: system.to_owned(), upgrades: Vec::new() }
+        Self { start: system.to_owned(), upgrades: Vec::new(), separated: Vec::new() }
     }
 
     /// Follows the upgrade records from the prefix of `repositories`, in both directions.
@@ -49,7 +52,7 @@ impl UpgradeChain {
         let mut upgrades: Vec<UpgradeRecord> = records.into_values().collect();
         upgrades.sort_by_key(|upgrade| (upgrade.timeline, upgrade.at, !upgrade.reverted));
         upgrades.dedup_by(|later, first| later.new_system == first.new_system);
-        let mut joining = Vec::new();
+        let (mut joining, mut separated) = (Vec::new(), Vec::new());
         for upgrade in upgrades {
             // A cluster that was restored to the old version has continued the old backups. Both
             // clusters may be running, so their histories are separate.
@@ -57,13 +60,19 @@ impl UpgradeChain {
             if upgrade.reverted || wal::timelines(&old).await?.pop_last() <= Some(upgrade.timeline)
             {
                 joining.push(upgrade);
+            } else {
+                separated.push(upgrade);
             }
         }
-        Ok(Self::connected(start, joining))
+        Ok(Self::connected(start, joining, separated))
     }
 
     /// Keeps the upgrades that are connected to `start`.
-    fn connected(start: String, mut upgrades: Vec<UpgradeRecord>) -> Self {
+    fn connected(
+        start: String,
+        mut upgrades: Vec<UpgradeRecord>,
+        mut separated: Vec<UpgradeRecord>,
+    ) -> Self {
         let mut systems = BTreeSet::from([start.clone()]);
         for _ in 0..upgrades.len() {
             for upgrade in &upgrades {
@@ -73,7 +82,8 @@ impl UpgradeChain {
             }
         }
         upgrades.retain(|upgrade| systems.contains(&upgrade.old_system));
-        Self { start, upgrades }
+        separated.retain(|upgrade| systems.contains(&upgrade.old_system));
+        Self { start, upgrades, separated }
     }
 
     /// Returns all upgrades, oldest first, including reverted ones.
@@ -116,6 +126,12 @@ impl UpgradeChain {
     /// Returns the upgrade that ended the WAL of `system`, unless it was reverted.
     pub fn successor(&self, system: &str) -> Option<&UpgradeRecord> {
         self.upgrades.iter().find(|upgrade| !upgrade.reverted && upgrade.old_system == system)
+    }
+
+    /// Returns the upgrades after which the cluster returned to `system`, by any way back.
+    pub fn abandoned(&self, system: &str) -> impl Iterator<Item = &UpgradeRecord> {
+        let reverted = self.upgrades.iter().filter(|upgrade| upgrade.reverted);
+        reverted.chain(&self.separated).filter(move |upgrade| upgrade.old_system == system)
     }
 
     /// Explains why `system` is not the cluster's present data; `None` if it is.

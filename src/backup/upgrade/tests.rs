@@ -251,7 +251,8 @@ async fn old_backups_that_another_cluster_continues_are_a_separate_history() {
     let old = fixture.open(&a, "7").await;
     let new = fixture.follow(&a, &upgrade("7", "8", 2, 1)).await;
     add_history(&old, 10, &[(2, lsn(1))]).await;
-    assert_eq!(old.upgrades().await.unwrap(), UpgradeChain::single("7"));
+    let chain = old.upgrades().await.unwrap();
+    assert_eq!((chain.systems(), chain.abandoned("7").count()), (vec!["7"], 1));
     assert_eq!(new.upgrades().await.unwrap(), UpgradeChain::single("8"));
 
     // An upgrade must not hide that a standby cluster was promoted.
@@ -310,8 +311,7 @@ async fn recovery_targets_select_the_version_of_their_time() {
 
     let back = fixture.follow(&a, &reverted(&first)).await;
     let chain = back.upgrades().await.unwrap();
-    let discarded = system_at_target(&back, &chain, &time(2 * DAY)).await.unwrap_err();
-    assert!(discarded.to_string().contains("--system-id 8"), "{discarded}");
+    assert_eq!(chain.abandoned("7").collect::<Vec<_>>(), [&reverted(&first)]);
     assert_eq!(system_at_target(&back, &chain, &time(3 * DAY)).await.unwrap(), "7");
 }
 
@@ -404,4 +404,22 @@ async fn packs_stay_while_a_backup_of_a_later_version_needs_them() {
         repositories.remove(&name).await.unwrap();
         assert_eq!(expire(20).await, (own, own));
     }
+}
+
+#[tokio::test]
+async fn damaged_records_still_show_which_system_is_current() {
+    let (fixture, first) = (Fixture::new(), upgrade("7", "8", 1, 1));
+    let a = fixture.member("a");
+    let old = fixture.open(&a, "7").await;
+    add_day(&old, 1, 1).await;
+    let new = fixture.follow(&a, &first).await;
+    add_history(&new, 3, &[(1, lsn(2)), (2, lsn(2))]).await;
+    for prefix in ["r0/main/7", "r0/main/8", "r1/main/7", "r1/main/8"] {
+        fs::write(fixture.path(prefix).join(first.name()), "damaged").unwrap();
+    }
+    assert!(matches!(old.upgrades().await, Err(Error::Damaged { .. })));
+    let replacing = async |one: &OpenRepository| replacing_system(&one.repositories).await.unwrap();
+    assert_eq!((replacing(&old).await, replacing(&new).await), (Some("8".to_owned()), None));
+    reverted(&first).store(&old).await.unwrap();
+    assert_eq!((replacing(&old).await, replacing(&new).await), (None, Some("7".to_owned())));
 }

@@ -35,8 +35,8 @@ pub(super) async fn check(
     let repositories = node_config::open_repositories(&backup_context.backup).map_err(failed)?;
     let all = BackupContext { repositories, repository: None, ..backup_context.clone() };
     let mut checked = Vec::new();
-    for (cluster, system) in all.list_clusters(cluster).await? {
-        let opened = all.open(&cluster, &system).await?;
+    let listed = all.list_clusters(cluster).await?;
+    for ((cluster, system), opened) in all.open_readable(listed).await? {
         if all.is_expired(&opened).await? {
             continue;
         }

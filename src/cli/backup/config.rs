@@ -40,25 +40,7 @@ pub(super) async fn run(
     cluster: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
-    let mut found = match args.system {
-        Some(_) => backup_context.list_clusters(cluster).await?,
-        None => backup_context.list_current_clusters(cluster).await?,
-    };
-    found.retain(|(_, system)| args.system.as_ref().is_none_or(|wanted| wanted == system));
-    let (cluster, system) = match found.as_slice() {
-        [one] => one.clone(),
-        [] => {
-            return Err(Failure::refused(
-                "cluster not found in the repository",
-                "see `hactl backup list`",
-            ));
-        }
-        _ => {
-            let text = "the repository contains several clusters: select one with --cluster or \
-                 --system-id";
-            return Err(Failure::Usage(text.to_owned()));
-        }
-    };
+    let (cluster, system) = backup_context.select_cluster(cluster, args.system.as_deref()).await?;
     let repository = backup_context.open(&cluster, &system).await?;
     let mut versions = Vec::new();
     for name in configuration::names(&repository.repositories).await.map_err(failed)?.iter().rev() {

@@ -66,8 +66,7 @@ pub(super) async fn key(
     if clusters.is_empty() {
         return Err(failed("there is no encryption key yet, because there are no backups"));
     }
-    for (cluster, system) in clusters {
-        let repository = backup_context.open(&cluster, &system).await?;
+    for ((cluster, system), repository) in backup_context.open_readable(clusters).await? {
         let text = repository.keys.export(&repository.repositories).await.map_err(failed)?;
         output::note(&format!(
             "Encryption key of cluster {cluster} (system identifier {system}):"

@@ -21,7 +21,7 @@ struct ClusterBackups {
     cluster: String,
     system: String,
     /// Whether these are the backups of the cluster's present data, and not of another major
-    /// version.
+    /// version or of another cluster with its name.
     current: bool,
     /// The major version upgrade that created this system identifier.
     created_by: Option<UpgradeRecord>,
@@ -61,8 +61,10 @@ pub(super) async fn list(
     let configured =
         node_config::open_repositories(&backup_context.backup).map_err(failed)?.names();
     let mut all = Vec::new();
-    for (cluster, system) in backup_context.list_clusters(cluster).await? {
-        let opened = backup_context.open(&cluster, &system).await?;
+    let quiet = BackupContext { on_note: |_| Ok(()), ..backup_context.clone() };
+    let current = quiet.list_current_clusters(cluster).await?;
+    let listed = backup_context.list_clusters(cluster).await?;
+    for ((cluster, system), opened) in backup_context.open_readable(listed).await? {
         if backup_context.is_expired(&opened).await? {
             continue;
         }
@@ -81,7 +83,7 @@ pub(super) async fn list(
         };
         let manifests = catalog.backups.unreadable.iter().map(ToString::to_string);
         all.push(ClusterBackups {
-            current: chain.current() == system,
+            current: current.contains(&(cluster.clone(), system.clone())),
             created_by: chain.origin(&system).cloned(),
             ended_by: chain.successor(&system).cloned(),
             cluster,
@@ -166,7 +168,15 @@ fn upgrade_lines(listing: &ClusterBackups) -> impl Iterator<Item = String> {
         ),
         false => format!("begins at the {upgrade}"),
     });
-    created.chain(listing.ended_by.iter().map(|upgrade| format!("ends at the {upgrade}")))
+    let is_reverted = listing.created_by.as_ref().is_some_and(|upgrade| upgrade.reverted);
+    created.chain(match &listing.ended_by {
+        Some(upgrade) => Some(format!("ends at the {upgrade}")),
+        None if listing.current || is_reverted => None,
+        None => Some(format!(
+            "this node runs other data: restore these backups with --system-id {}",
+            listing.system
+        )),
+    })
 }
 
 fn render_cluster(listing: &ClusterBackups) -> String {

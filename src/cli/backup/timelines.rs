@@ -64,8 +64,8 @@ pub(super) async fn timelines(
     format: Format,
 ) -> Result<(), Failure> {
     let mut all = Vec::new();
-    for (cluster, system) in backup_context.list_clusters(cluster).await? {
-        let repository = backup_context.open(&cluster, &system).await?;
+    let listed = backup_context.list_clusters(cluster).await?;
+    for ((cluster, system), repository) in backup_context.open_readable(listed).await? {
         let timelines = rows(&backup_context.catalog(&repository, &cluster, None).await?);
         all.push(ClusterTimelines { cluster, system, timelines });
     }

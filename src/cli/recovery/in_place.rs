@@ -48,6 +48,9 @@ struct InPlacePlan {
     about_ms: u64,
     /// Whether the restore empties unlogged tables. Always true: see [`UNLOGGED_WARNING`].
     empties_unlogged_tables: bool,
+    /// The major version that the cluster returns to, if the target is before its last upgrade.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reverts_to_major: Option<u32>,
     /// Failed preconditions for which the in-place restore would be refused.
     problems: Vec<v1::Check>,
 }
@@ -74,8 +77,10 @@ pub(crate) async fn run(mut context: CommandContext, args: &RestoreArgs) -> Resu
         refuse_on_problems(&problems)?;
     }
 
+    let status = context.client.status(&cluster).await?.clusters.pop().unwrap_or_default();
     let restore =
-        InPlaceRestore::prepare(&backup_context, &options, local, args.system.as_deref()).await?;
+        InPlaceRestore::prepare(&backup_context, &options, local, &status, args.system.as_deref())
+            .await?;
     let selection = restore.selection();
     let plan = InPlacePlan {
         cluster: cluster.clone(),
@@ -85,14 +90,22 @@ pub(crate) async fn run(mut context: CommandContext, args: &RestoreArgs) -> Resu
         to_unix_ms: selection.plan.window.times.1.0,
         about_ms: restore.estimated_ms(),
         empties_unlogged_tables: true,
+        reverts_to_major: restore.reverts().map(|upgrade| upgrade.from),
         problems,
     };
+    let reversal = restore.reverts().map_or_else(String::new, |upgrade| {
+        format!(
+            " This reverts the {upgrade}: every member needs PostgreSQL {}, the other members are \
+             re-cloned, and synchronous commits wait for that.",
+            upgrade.from
+        )
+    });
     let estimate = output::age(plan.about_ms.max(1000));
     if args.dry_run {
         let data_loss = data_loss_text(&options.target, "is discarded");
         let would = format!(
             "{member} would be restored from backup {} in about {estimate} and become the \
-             primary. {data_loss}. {UNLOGGED_WARNING}. Recovery window: {}",
+             primary. {data_loss}. {UNLOGGED_WARNING}.{reversal} Recovery window: {}",
             plan.backup,
             selection.catalog.ranges_text(),
         );
@@ -101,7 +114,7 @@ pub(crate) async fn run(mut context: CommandContext, args: &RestoreArgs) -> Resu
     let question = format!(
         "Restore cluster {cluster} in place? {}. {UNLOGGED_WARNING}. The cluster keeps running \
          while {member} prepares the data, for about {estimate}. Then {member} becomes the \
-         primary, and the other members become its standbys. The old data directories are kept.",
+         primary, and the other members become its standbys. The old data directories are kept.{reversal}",
         data_loss_text(&options.target, "IS DISCARDED")
     );
     consent.ask_for_name(&question, &cluster)?;

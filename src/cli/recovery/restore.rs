@@ -185,8 +185,9 @@ pub(crate) async fn run(
             )
         });
     }
-    let StandaloneOutcome { commands, incomplete } =
-        destination.restore(&options, &context, &repository, &selection, &format).await?;
+    let StandaloneOutcome { commands, incomplete } = destination
+        .restore(&options, &context, &restored.cluster, &repository, &selection, &format)
+        .await?;
     restored.incomplete = incomplete;
     let (state, next) = match in_recovery {
         true => (

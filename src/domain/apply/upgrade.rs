@@ -1,6 +1,6 @@
 //! Applies the steps of a major version upgrade and of its reversal. See [`crate::state::upgrade`].
 
-use quorate_types::{Epoch, MemberName, SystemId, WallMillis};
+use quorate_types::{Epoch, Lsn, MemberName, SystemId, WallMillis};
 
 use super::operation::{OperationRequest, begin_operation, expect_active, expect_deadline, finish};
 use super::verify::expect_verified;
@@ -360,24 +360,38 @@ fn commit_revert(state: &mut ClusterState, at: WallMillis, id: u64, holder: &Mem
     expect_closed(state, state.epoch)?;
     expect_promotable(state, holder)?;
     let upgrade = state.upgrade_in_effect().ok_or(UpgradeRefusal::NoUpgrade)?;
-    let (old, to, last) = (upgrade.package.checkpoint, upgrade.from, state.epoch);
-    switch_system(state, old.system_id);
-    state.lineage.0.retain(|entry| entry.epoch <= old.epoch);
-    if state.lineage.0.is_empty() {
-        state.lineage = crate::protocol::lineage::Lineage::root(old.epoch);
-    }
+    let old = upgrade.package.checkpoint;
+    return_to_old_system(state, at, old.lsn);
     // Only a member that has all WAL of the old data's last epoch covers this configuration.
     state.syncs.clear();
     push_sync(state, SyncConfig::asynchronous(old.epoch, state.next_sync));
-    if let Some(upgrade) = &mut state.upgrade {
-        (upgrade.reverted_after, upgrade.keep_back) = (Some(last), None);
-    }
     if let Some(OperationKind::RevertUpgrade(revert)) =
         state.operation.as_mut().map(|op| &mut op.kind)
     {
         revert.committed = true;
     }
-    let event = UpgradeEvent::Reverted { to, system_id: old.system_id, checkpoint: old.lsn };
-    record_event(state, at, EventKind::Upgrade(event));
     Ok(APPLIED)
+}
+
+/// Reverts the last upgrade as part of the grant to restored data, whose WAL ends at `end`.
+pub(super) fn revert_by_restore(state: &mut ClusterState, at: WallMillis, end: Lsn) {
+    return_to_old_system(state, at, end);
+    // The members' old data is past the recovery target, and must not replace the restored data.
+    if let Some(upgrade) = &mut state.upgrade {
+        upgrade.finished = true;
+    }
+}
+
+/// Gives the cluster the system identifier and the timeline history from before its last upgrade.
+fn return_to_old_system(state: &mut ClusterState, at: WallMillis, checkpoint: Lsn) {
+    let Some(upgrade) = &mut state.upgrade else { return };
+    (upgrade.reverted_after, upgrade.keep_back) = (Some(state.epoch), None);
+    let (old, to) = (upgrade.package.checkpoint, upgrade.from);
+    switch_system(state, old.system_id);
+    state.lineage.0.retain(|entry| entry.epoch <= old.epoch);
+    if state.lineage.0.is_empty() {
+        state.lineage = crate::protocol::lineage::Lineage::root(old.epoch);
+    }
+    let event = UpgradeEvent::Reverted { to, system_id: old.system_id, checkpoint };
+    record_event(state, at, EventKind::Upgrade(event));
 }

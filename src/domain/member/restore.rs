@@ -12,14 +12,16 @@
 //!
 //! The operation can be canceled until that grant. The member then puts its own data back, because
 //! a failover may need the previous epoch's commits from it.
+//!
+//! If the data is from before the last major version upgrade, the grant also reverts that upgrade.
 
-use quorate_types::{Epoch, MemberName};
+use quorate_types::{Epoch, MemberName, SystemId};
 use serde::{Deserialize, Serialize};
 
 use crate::member::data_identity::DurableLsn;
 use crate::member::desired::DesiredState;
 use crate::member::member_record::{DataMark, MemberRecord};
-use crate::state::observation::{DataDirState, RestoredData};
+use crate::state::observation::{DataDirState, RestoredData, SealedState};
 use crate::state::{ClusterState, Operation, OperationKind};
 
 /// The fields of a member's durable record that describe its original data, kept while that data is
@@ -33,6 +35,9 @@ pub struct DisplacedData {
     pub held: Epoch,
     /// Last LSN known to be on disk in the data that was set aside for the restore.
     pub reached: Option<DurableLsn>,
+    /// System identifier of the data that was set aside, if the restored data has another one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub system_id: Option<SystemId>,
 }
 
 /// A member's next step in a restore.
@@ -95,7 +100,8 @@ impl MemberRecord {
     pub fn displace(&mut self, operation: u64) {
         if self.displaced.is_none_or(|d| d.operation != operation) {
             let (data, held, reached) = (self.data, self.held, self.reached);
-            self.displaced = Some(DisplacedData { operation, data, held, reached });
+            self.displaced =
+                Some(DisplacedData { operation, data, held, reached, system_id: None });
         }
         (self.data, self.held, self.reached) = (DataMark::Replacing, Epoch(0), None);
         self.offered = false;
@@ -105,7 +111,10 @@ impl MemberRecord {
     /// only by operator override.
     pub fn record_restored(&mut self, data: &DataDirState) {
         if let DataDirState::Present { system_id } = data {
-            self.system_id = Some(*system_id);
+            let replaced = self.system_id.replace(*system_id).filter(|old| old != system_id);
+            if let Some(displaced) = &mut self.displaced {
+                displaced.system_id = displaced.system_id.or(replaced);
+            }
         }
         (self.data, self.offered) = (DataMark::Copied { source: Epoch(0), until: None }, true);
     }
@@ -117,6 +126,7 @@ impl MemberRecord {
         self.offered = false;
         match is_back {
             true => {
+                self.system_id = original.system_id.or(self.system_id);
                 (self.data, self.held, self.reached) =
                     (original.data, original.held, original.reached)
             }
@@ -126,6 +136,14 @@ impl MemberRecord {
 }
 
 impl ClusterState {
+    /// Checks whether `sealed` is the restoring member, with data from before the last upgrade.
+    pub fn restore_reverts_upgrade(&self, sealed: &SealedState) -> bool {
+        self.pending_restore().is_some_and(|(_, member)| *member == sealed.member)
+            && self.upgrade_in_effect().is_some_and(|upgrade| {
+                sealed.system_id == Some(upgrade.package.checkpoint.system_id)
+            })
+    }
+
     /// Returns the running restore operation and the member that restores, until that member is
     /// chosen as primary.
     pub fn pending_restore(&self) -> Option<(&Operation, &MemberName)> {

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::member::desired::DesiredState;
 use crate::member::member_record::{DataMark, MemberRecord};
 use crate::member::reconcile::{LocalState, ProcessState};
+use crate::member::restore::{RestoreTask, restore_task};
 use crate::mutant::{self, Mutant};
 use crate::state::observation::{DataDirState, SealedState};
 use crate::state::upgrade::{
@@ -136,6 +137,11 @@ pub fn upgrade_task(
     let record = &local.record;
     if let Some(swap) = record.swap.filter(|_| !holds_epoch) {
         return Some(UpgradeTask::Swap(swap));
+    }
+    // An in-place restore owns the data directory, and either of its two may be former data.
+    let restore = restore_task(state, member, desired, record);
+    if record.displaced.is_some() || matches!(restore, Some(RestoreTask::Install { .. })) {
+        return None;
     }
     if let Some(old) = record.old_data {
         let is_pending = state.pending_upgrade().is_some_and(|(op, _)| op.id == old.operation);

@@ -45,6 +45,11 @@ impl PlanPass<'_> {
         let waited = self.operation_age(op).unwrap_or_default();
         let why = match self.restored_data(op, member) {
             Some(restored) if !restored.problem.is_empty() => restored.problem.clone(),
+            Some(restored) if restored.placed && self.has_unusable_system(member) => {
+                format!(
+                    "the restored data of {member} is of a major version that the cluster cannot return to"
+                )
+            }
             Some(_) if silence < RESTORE_REPORT_TIMEOUT => return None,
             None if waited < RESTORE_REPORT_TIMEOUT => return None,
             None if silence < REPORT_TTL => {
@@ -56,6 +61,16 @@ impl PlanPass<'_> {
         Some(Change::FinishOperation {
             operation: op.id,
             outcome: OperationOutcome::Failed { why },
+        })
+    }
+
+    /// Checks whether `member` is sealed with a former system identifier that no grant brings back.
+    fn has_unusable_system(&self, member: &MemberName) -> bool {
+        self.current_seal(member).is_some_and(|sealed| {
+            // Controllers of older versions would reject the grant.
+            let reverts = self.observed.level >= FeatureLevel::FOURTH
+                && self.state.restore_reverts_upgrade(sealed);
+            !reverts && sealed.system_id.is_some_and(|id| self.state.is_former_system(id))
         })
     }
 

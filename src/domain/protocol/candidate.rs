@@ -114,7 +114,7 @@ fn check_evidence(state: &ClusterState, evidence: &[SealedState]) -> Result<(), 
 pub fn evidence_problem(state: &ClusterState, sealed: &SealedState) -> Option<&'static str> {
     // By its timeline history, data from before an upgrade looks like a prefix of the new data.
     let is_current = match sealed.system_id {
-        Some(_) => sealed.system_id == state.system_id,
+        Some(_) => sealed.system_id == state.system_id || state.restore_reverts_upgrade(sealed),
         None => state.upgrade.is_none(),
     };
     // Before any upgrade, controllers of older versions must reach the same result.

@@ -1,6 +1,7 @@
 //! Major version upgrades, from the check to the first write and back.
 
 mod lost_host;
+mod restore;
 mod status;
 
 use quorate_types::{Epoch, Lsn, SystemId};

@@ -62,6 +62,11 @@ impl PgDatabase {
         if done {
             self.settings.move_to(layout);
         }
+        let major = self.binaries.major();
+        self.binaries.match_data_version(&self.settings.layout.pgdata, &self.user).await;
+        if self.binaries.major() != major {
+            self.reset_data_cache();
+        }
         let mut memory = self.state.lock_unpoisoned();
         (memory.rewind_changed_data, memory.segment_bytes) = (false, 0);
         Ok(done)

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use quorate_types::lock::MutexExt as _;
 
+use crate::process::binaries::Binaries;
 use crate::sql::connection::LocalTarget;
 
 /// Role for the agent's own sessions: a superuser without a password.
@@ -43,13 +44,21 @@ pub(crate) struct LoginMethod {
 /// worked. Clones share the cache.
 #[derive(Debug, Clone, Default)]
 pub struct LoginFallback {
-    /// Major version of the server, which determines the available settings; 0 if unknown.
-    major: u32,
+    /// Major version of the server, which determines the available settings.
+    major: MajorVersion,
     /// The last working role and the known fallback databases. `None` if only the connection's
     /// configured login and database are tried.
     cache: Option<Arc<Mutex<LoginCache>>>,
     /// Whether the login must use the requested database instead of falling back to another.
     one_database: bool,
+}
+
+#[derive(Debug, Default, Clone)]
+enum MajorVersion {
+    #[default]
+    Unknown,
+    Fixed(u32),
+    Of(Binaries),
 }
 
 #[derive(Debug, Default, Clone)]
@@ -82,12 +91,18 @@ impl LoginFallback {
     /// Creates a login strategy that tries all fallback roles and databases, for a PostgreSQL
     /// server of this major version.
     pub fn new(major: u32) -> Self {
+        Self { major: MajorVersion::Fixed(major), cache: Some(Arc::default()), one_database: false }
+    }
+
+    /// Like [`Self::new`], for the server of `binaries`, whose version changes with the data.
+    pub fn following(binaries: &Binaries) -> Self {
+        let major = MajorVersion::Of(binaries.clone());
         Self { major, cache: Some(Arc::default()), one_database: false }
     }
 
     /// Returns a copy of this login strategy for a PostgreSQL server of another major version.
     pub fn with_major(&self, major: u32) -> Self {
-        Self { major, ..self.clone() }
+        Self { major: MajorVersion::Fixed(major), ..self.clone() }
     }
 
     /// Returns a copy of this login strategy that does not fall back to other databases.
@@ -106,7 +121,11 @@ impl LoginFallback {
     }
 
     pub(crate) fn major(&self) -> u32 {
-        self.major
+        match &self.major {
+            MajorVersion::Unknown => 0,
+            MajorVersion::Fixed(major) => *major,
+            MajorVersion::Of(binaries) => binaries.major(),
+        }
     }
 
     fn cache(&self) -> Option<MutexGuard<'_, LoginCache>> {

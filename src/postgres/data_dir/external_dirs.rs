@@ -82,7 +82,7 @@ fn is_link(path: &Path) -> Result<bool, Error> {
 
 /// Returns the original WAL or tablespace directory for which Quorate created `dir` as a
 /// timestamped substitute, or `dir` itself if it is not a substitute.
-fn original_dir(dir: &Path) -> PathBuf {
+pub fn original_dir(dir: &Path) -> PathBuf {
     let stamped = |rest: &str| rest.len() == TIMESTAMP_BYTES && rest.ends_with('Z');
     let name = dir.file_name().unwrap_or_default().to_string_lossy();
     if name.strip_prefix(NAME_MARKER).is_some_and(stamped) {

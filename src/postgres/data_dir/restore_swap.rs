@@ -15,6 +15,7 @@ use crate::config::local_files;
 use crate::data_dir::external_dirs::{self, ExternalDir};
 use crate::data_dir::layout::{Error, Layout};
 use crate::files;
+use crate::process::binaries::data_major_version;
 use crate::process::os_user::OsUser;
 
 /// Name of the file that marks restored data as complete. Once that data has replaced the data
@@ -112,7 +113,10 @@ impl Layout {
         }
         let new = self.restored_dir();
         files::write_atomic(&new.join(MARKER_FILE), operation.to_string().as_bytes(), 0o600, user)?;
-        local_files::copy_into_new(self, &new, true, user)?;
+        // An older major version does not start with the parameters of a newer one.
+        let own_major = self.latest_data_dir()?.and_then(|own| data_major_version(&own));
+        let with_settings = own_major <= data_major_version(&new);
+        local_files::copy_into_new(self, &new, with_settings, user)?;
         self.set_aside(at, &aside_reason(operation))?;
         files::rename(&new, &self.pgdata)?;
         // Any earlier incomplete data directory has now been set aside.

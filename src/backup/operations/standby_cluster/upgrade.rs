@@ -5,7 +5,8 @@ use quorate_types::Timeline;
 use super::{LocalClusterMember, PromoteOptions};
 use crate::operations::BackupContext;
 use crate::operations::error::{Error, Refusal, failed};
-use crate::upgrade::{UpgradeChain, UpgradeRecord};
+use crate::repositories::OpenRepository;
+use crate::upgrade::{UpgradeChain, UpgradeRecord, replacing_system};
 use crate::{RepositoryOwner, wal};
 
 /// Refuses to promote data of a former system identifier. If it is from before an upgrade and the
@@ -16,7 +17,7 @@ pub(super) async fn check_version(
     options: &PromoteOptions,
 ) -> Result<(), Error> {
     let system = local.control.system_id.to_string();
-    let chain = context.upgrades(&local.repository).await?;
+    let chain = read_upgrades(&local.repository).await?;
     let Some(why) = chain.why_former(&system) else { return Ok(()) };
     let Some(upgrade) = skipped_upgrade(&chain, &system).filter(|_| options.accept_data_loss)
     else {
@@ -28,6 +29,19 @@ pub(super) async fn check_version(
          has followed the upgrade. They can also be restored with `hactl restore --system-id {}`",
         chain.current()
     ))
+}
+
+/// Reads the upgrades. A damaged record is tolerated only if the member's data is current, because
+/// without it a promotion can neither say what is lost nor stop the upgraded cluster.
+async fn read_upgrades(repository: &OpenRepository) -> Result<UpgradeChain, Error> {
+    let damage = match repository.upgrades().await {
+        Err(error @ crate::Error::Damaged { .. }) => error.to_string(),
+        chain => return chain.map_err(failed),
+    };
+    match replacing_system(&repository.repositories).await.map_err(failed)? {
+        Some(system) => Err(Refusal::DamagedUpgrade { system, damage }.into()),
+        None => Ok(UpgradeChain::single(repository.repositories.system())),
+    }
 }
 
 fn skipped_upgrade<'a>(chain: &'a UpgradeChain, system: &str) -> Option<&'a UpgradeRecord> {
@@ -42,7 +56,7 @@ pub(super) async fn abandon_upgrade(
     local: &LocalClusterMember<'_>,
     control_plane: &str,
 ) -> Result<Option<Timeline>, Error> {
-    let chain = context.upgrades(&local.repository).await?;
+    let chain = read_upgrades(&local.repository).await?;
     let mut newest = None;
     for upgrade in chain.upgrades() {
         let repositories = local.repository.repositories.for_system(&upgrade.new_system);

@@ -234,3 +234,20 @@ async fn an_abandoned_timeline_expires_completely_once_no_backup_overlaps_it() {
     }
     assert_eq!(repository.repositories.list("wal/00000001", "").await.unwrap().len(), 0);
 }
+
+#[tokio::test]
+async fn the_time_of_an_abandoned_upgrade_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let repository = first_timeline(dir.path()).await;
+    current_timeline(&repository, Timeline(4)).await;
+    let mut catalog = repository.catalog(None).await.unwrap();
+    assert!(catalog.plan(&time(4000), None).is_ok(), "the WAL alone does not show the upgrade");
+    let upgrade = quorate_pb::v1::Upgrade {
+        committed_unix_ms: 3000,
+        checkpoint_epoch: 1,
+        ..Default::default()
+    };
+    catalog.skip_abandoned_upgrade(&(&upgrade).into());
+    let reached = [2999, 3000, 5999, 6000].map(|at| catalog.plan(&time(at), None).is_ok());
+    assert_eq!(reached, [true, false, false, true]);
+}
