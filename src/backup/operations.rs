@@ -9,6 +9,7 @@ pub mod configuration;
 mod context;
 pub mod conversion;
 pub mod copy;
+mod drop_scan;
 mod error;
 mod external_restore;
 pub mod fetch;

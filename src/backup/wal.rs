@@ -11,6 +11,7 @@ mod chunk;
 mod chunk_writer;
 mod coverage;
 mod download;
+pub(crate) mod drops;
 mod idle;
 mod record;
 #[cfg(test)]

@@ -15,6 +15,7 @@ use quorate_postgres::wal::Segment;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixListener;
 
+use super::drop_scan::DropScan;
 use super::limits::ReplayLimits;
 use super::recover::{RecoveryJob, RecoveryProgress};
 use crate::wal::WalFetcher;
@@ -108,7 +109,7 @@ fn has_own_history(job: &RecoveryJob<'_>, name: &str, fetched: &Path) -> io::Res
 
 /// Opens a fetched WAL file with this process's permissions. Its directory belongs to PostgreSQL's
 /// OS user, who could replace the file with a link.
-fn open_fetched(path: &Path) -> io::Result<File> {
+pub(super) fn open_fetched(path: &Path) -> io::Result<File> {
     fs::OpenOptions::new()
         .own_file()
         .read(true)
@@ -165,7 +166,7 @@ pub(super) async fn serve(
     follows: bool,
     limits: Option<&ReplayLimits>,
 ) -> io::Result<()> {
-    let mut has_replayed = false;
+    let (mut has_replayed, mut drop_scan) = (false, DropScan::default());
     loop {
         let (stream, _) = listener.accept().await?;
         let mut stream = tokio::io::BufReader::new(stream);
@@ -196,13 +197,22 @@ pub(super) async fn serve(
                     Some(segment) => has_longer_segment(job, segment, &path).unwrap_or(false),
                     None => has_own_history(job, name, &path).unwrap_or(false),
                 };
-                let file = tokio::fs::File::from_std(open_fetched(&path)?);
-                let head = format!("+{}\n", file.metadata().await?.len());
+                let file = open_fetched(&path)?;
+                let head = format!("+{}\n", file.metadata()?.len());
                 let _ = fs::nonblocking::remove_file(&path).await;
-                if is_stale {
+                if let Some(segment) = segment
+                    && let Some(stop) =
+                        drop_scan.check(job, progress, &mut fetcher, segment, &file).await?
+                {
+                    progress.early_stop.get_or_init(|| stop);
+                    stream
+                        .write_all(&[&[FAILED][..], b"restarting with an earlier target"].concat())
+                        .await
+                } else if is_stale {
                     stream.write_all(&[NOT_FOUND]).await
                 } else {
                     let head = stream.write_all(head.as_bytes()).await;
+                    let file = tokio::fs::File::from_std(file);
                     let mut content = tokio::io::BufReader::with_capacity(BUFFER_BYTES, file);
                     head.and(tokio::io::copy_buf(&mut content, &mut stream).await.map(drop))
                 }

@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -39,6 +39,7 @@ use crate::repositories::OpenRepository;
 use crate::restore::{
     RecoverySettings, RecoveryTarget, TargetAction, running_data_dirs, server_in,
 };
+use crate::wal::drops::EarlyStop;
 use crate::wal::{self, DamageStop, WalFetcher};
 
 /// Timeout for WAL recovery. It is effectively unlimited, because recovery takes as long as there
@@ -115,6 +116,10 @@ pub struct RecoveryProgress {
     finished: AtomicBool,
     /// Set if damaged WAL ends the replay instead of failing it.
     damage: Option<DamageStop>,
+    /// If set, the replay fails instead of entering a drop after this LSN that contains its target.
+    pub(super) drop_scan_start: Option<Lsn>,
+    /// The target with which such a replay can continue.
+    pub(super) early_stop: OnceLock<EarlyStop>,
 }
 
 impl RecoveryProgress {
@@ -128,6 +133,11 @@ impl RecoveryProgress {
     /// replayed.
     pub fn is_at_end(&self) -> bool {
         self.finished.load(Ordering::Relaxed)
+    }
+
+    /// Whether damage has ended the WAL.
+    pub(super) fn is_damaged(&self) -> bool {
+        self.damage.as_ref().is_some_and(|stop| stop.get().is_some())
     }
 
     /// Counts a fetched WAL segment as progress, unless a restarted replay requests it again.
@@ -227,8 +237,7 @@ fn job_to_last_record<'a>(
 ) -> Option<RecoveryJob<'a>> {
     let last = progress.last_record.lock_unpoisoned().take()?;
     // Damaged WAL may have had commits before that time.
-    let is_damaged = progress.damage.as_ref().is_some_and(|stop| stop.get().is_some());
-    if is_damaged && matches!(job.target, RecoveryTarget::Time(_)) {
+    if progress.is_damaged() && matches!(job.target, RecoveryTarget::Time(_)) {
         return None;
     }
     // The last record may be long, or the rest of its segment unused.

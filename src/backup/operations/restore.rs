@@ -19,7 +19,8 @@ use super::conversion::Conversion;
 use super::error::{Error, Refusal, failed};
 use super::paused::PausedRestore;
 use super::recover::{
-    RecoveryJob, RecoveryProgress, recover, recover_and_pause, recover_and_truncate,
+    Error as RecoveryError, RecoveryJob, RecoveryProgress, recover, recover_and_pause,
+    recover_and_truncate,
 };
 use super::{BackupContext, ProgressReporter, Step};
 use crate::base::Progress;
@@ -28,6 +29,7 @@ use crate::operations::configuration;
 use crate::repositories::OpenRepository;
 use crate::restore::{self, Catalog, RecoveryTarget, RestorePlan};
 use crate::scheduler;
+use crate::wal::drops::EarlyStop;
 use crate::wal::{self, DamageStop, WalRange};
 
 /// Timeout for requests to the control plane during a restore, which also works without it.
@@ -131,7 +133,7 @@ pub struct StandaloneDestination {
 #[derive(Debug)]
 pub struct StandaloneOutcome {
     pub commands: ServerCommands,
-    /// Whether a restore to the end of the WAL is known to have missed the latest commits.
+    /// Whether the restore is known to lack commits before its target, or the latest ones.
     pub incomplete: bool,
 }
 
@@ -409,7 +411,8 @@ pub(super) async fn restore_and_replay(
         replaces: to.replaces,
         ..restore::RestoreJob::default()
     };
-    if can_continue(options, selection, to, &binaries).await {
+    let is_continued = can_continue(options, selection, to, &binaries).await;
+    if is_continued {
         context.note("continuing the paused restore")?;
     } else {
         if let Some(conversion) = &selection.conversion {
@@ -452,19 +455,17 @@ pub(super) async fn restore_and_replay(
         skip_used_timelines(&recovery, repository).await?;
     }
     let stop = DamageStop::default();
-    let replay = RecoveryProgress::stopping_at_damage(&stop);
+    let mut replay = RecoveryProgress::stopping_at_damage(&stop);
+    let consistent = if is_continued { control.replayed_lsn() } else { backup.stop };
+    replay.drop_scan_start = (target != RecoveryTarget::Latest).then_some(consistent);
     let first = backup.start.min(control.redo).0 / control.segment_bytes;
     let total_segments = wal_range.to.0.div_ceil(control.segment_bytes).saturating_sub(first);
     let replayed = async {
-        match to.end_state {
-            RestoreEndState::Promoted => recover(&recovery, repository, &replay).await,
-            RestoreEndState::Paused => {
-                recover_and_pause(&recovery, repository, &replay).await.map(drop)
-            }
-            RestoreEndState::Member => {
-                recover_and_truncate(&recovery, repository, &replay).await.map(drop)
-            }
-        }
+        let replayed = replay_wal(&recovery, to.end_state, repository, &replay).await;
+        let Some(early) = replay.early_stop.get() else { return replayed };
+        let target = RecoveryTarget::Lsn(early.before);
+        let earlier = RecoveryJob { target, inclusive: false, ..recovery.clone() };
+        replay_wal(&earlier, to.end_state, repository, &replay).await
     };
     let step = Step::ReplayToTarget { replay: &replay, total_segments };
     let replayed = reporter.track(replayed, step).await;
@@ -487,11 +488,41 @@ pub(super) async fn restore_and_replay(
         }
         (Ok(()), _) => {}
     }
-    if replay.is_at_end() && recovery.target != RecoveryTarget::Latest {
+    if let Some(early) = replay.early_stop.get() {
+        context.note(&describe_early_stop(early))?;
+        incomplete |= early.omitted_commits > 0;
+    } else if replay.is_at_end() && recovery.target != RecoveryTarget::Latest {
         context.note(
             "the repositories have no commit after the target time, so all archived WAL was \
                  replayed",
         )?;
     }
     Ok(RestoreOutcome { binaries, incomplete })
+}
+
+async fn replay_wal(
+    job: &RecoveryJob<'_>,
+    end_state: RestoreEndState,
+    repository: &OpenRepository,
+    progress: &RecoveryProgress,
+) -> Result<(), RecoveryError> {
+    match end_state {
+        RestoreEndState::Promoted => recover(job, repository, progress).await,
+        RestoreEndState::Paused => recover_and_pause(job, repository, progress).await.map(drop),
+        RestoreEndState::Member => recover_and_truncate(job, repository, progress).await.map(drop),
+    }
+}
+
+fn describe_early_stop(EarlyStop { before, xid, omitted_commits }: &EarlyStop) -> String {
+    let stopped = format!(
+        "replay stopped before LSN {before}, to keep the database or tablespace that transaction \
+         {xid} drops"
+    );
+    match omitted_commits {
+        0 => format!("{stopped}; every commit up to the target is restored"),
+        _ => format!(
+            "warning: {stopped}. Commits between that LSN and the target are NOT restored: \
+             {omitted_commits}. To get them, restore another copy with --xid {xid}"
+        ),
+    }
 }

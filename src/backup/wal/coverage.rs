@@ -1,7 +1,7 @@
 //! WAL coverage: the contiguous archived ranges that lead to a timeline, and the gaps between them.
 
 mod fork;
-mod record;
+pub(super) mod record;
 
 use std::collections::BTreeMap;
 

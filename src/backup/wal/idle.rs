@@ -100,7 +100,7 @@ impl IdleScanner {
 }
 
 /// Whether the data of a logical message record is exactly the one that [`probe::write`] emits.
-fn is_probe(message: &[u8]) -> bool {
+pub(super) fn is_probe(message: &[u8]) -> bool {
     let text = [probe::MESSAGE_PREFIX.as_bytes(), b"\0", probe::MESSAGE.as_bytes()].concat();
     let prefix_size = field(message, 8).map(u64::from_ne_bytes);
     prefix_size == Some(probe::MESSAGE_PREFIX.len() as u64 + 1)

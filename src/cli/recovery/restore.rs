@@ -136,7 +136,7 @@ struct RestoreSummary {
     into: PathBuf,
     from_unix_ms: u64,
     to_unix_ms: u64,
-    /// Whether a restore without a recovery target is known to lack later commits.
+    /// Whether the restore is known to lack commits before its target, or the latest ones.
     incomplete: bool,
     /// Whether the restored PostgreSQL server stays in recovery instead of being promoted.
     in_recovery: bool,

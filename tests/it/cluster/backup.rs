@@ -181,6 +181,54 @@ fn tablespace_dir(dir: &Path, name: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn restore_to_before_a_drop_has_the_dropped_object() {
+    let dir = restored::repository_dir();
+    let backup = restored::backup_section(dir.path(), 0);
+    let options = Options { nodes: 1, member: vec![backup.clone()], ..Options::default() };
+    let cluster = &Cluster::start("before_a_drop", &options).await;
+    let (conn, dropper) = (cluster.superuser(0).await, cluster.superuser(0).await);
+    let location = tablespace_dir(dir.path(), "one");
+    conn.must(&format!("CREATE TABLESPACE one LOCATION '{location}'")).await;
+    conn.must("CREATE DATABASE shop").await;
+    take_backup(cluster).await;
+    conn.must("INSERT INTO q_rows (id) VALUES (1)").await;
+    let time = conn.must("SELECT clock_timestamp()").await;
+    conn.must("DROP TABLESPACE one").await;
+
+    // DROP DATABASE waits for a checkpoint. Meanwhile a client commits, in the next WAL segment.
+    let pid =
+        conn.must("SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'").await;
+    let signal = |name| format!("COPY (SELECT WHERE false) TO PROGRAM 'kill -{name} {pid}'");
+    conn.must(&signal("STOP")).await;
+    let (_, xid) = tokio::join!(dropper.must("DROP DATABASE shop"), async {
+        let xid = until("the drop has begun", HEAL_TIMEOUT, || async {
+            let xid = conn.must("SELECT xmax FROM pg_database WHERE datname = 'shop'").await;
+            (xid != "0").then_some(xid)
+        })
+        .await;
+        conn.must("SELECT pg_switch_wal()").await;
+        conn.must("INSERT INTO q_rows (id) VALUES (2)").await;
+        conn.must(&signal("CONT")).await;
+        xid
+    });
+    restored::wait_for_archive(cluster).await;
+
+    let data = dir.path().join("restored");
+    let restore = async |target: &[&str], sql: &str| {
+        let done = restore_elsewhere(cluster, dir.path(), &backup, target).await;
+        assert_eq!(done.code, 0, "{target:?}: {done:?}");
+        (restored::query(data.to_str().expect("UTF-8"), sql), done.stderr)
+    };
+    let fill = "CREATE TABLE t TABLESPACE one AS TABLE q_rows; SELECT max(id) FROM t";
+    assert_eq!(restore(&["--time", &time], fill).await.0, "1");
+    let is_intact = "SELECT datconnlimit = -1 AND pg_database_size(oid) > 0 FROM pg_database \
+                     WHERE datname = 'shop'";
+    let target = ["--xid", &xid, "--before", "--target-action", "pause"];
+    let (found, notes) = restore(&target, is_intact).await;
+    assert!(found == "t" && notes.contains("are NOT restored"), "{found}: {notes}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn restore_reaches_every_target_kind_and_spares_member_files() {
     let dir = restored::repository_dir();
     let backup = restored::backup_section(dir.path(), 0);

@@ -174,8 +174,8 @@ async fn old_key_restores_times_before_and_after_an_upgrade() {
     assert_eq!((marks, others(converted_sums)), (&*format!("{to}:before after"), others(&sums)));
     let missing = this.try_restore("site", "none", &[to], &time(&before)).expect_err("no binaries");
     assert!(missing.contains(&format!("/{from}/bin")), "{missing}");
-    let in_place = this.hactl(&["restore", "--in-place", "--yes", "--time", &before]).await;
-    assert!(in_place.stderr.contains("another major version in place"), "{in_place:?}");
+    let in_place = this.must(&["restore", "--in-place", "--dry-run", "--time", &before]).await;
+    assert!(in_place.stdout.contains("This reverts the upgrade"), "{in_place:?}");
 
     eprintln!("-- both versions are checked, and the old backups can expire");
     this.must(&["backup", "check"]).await;
@@ -193,6 +193,55 @@ async fn old_key_restores_times_before_and_after_an_upgrade() {
 
 mod major_upgrade {
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "slow: make test-majors"]
+    async fn in_place_restore_crosses_an_upgrade() {
+        let dir = restored::repository_dir();
+        let member = vec![restored::backup_section(dir.path(), 0)];
+        let options = Options { nodes: 2, member, ..Options::default() };
+        let Some(fixture) = Fixture::prepare("upgrade_in_place", options.clone()) else { return };
+        let this = BackedUpCluster { fixture, dir };
+        let (cluster, from, to) = (this.cluster(), this.fixture.from, this.fixture.to);
+        cluster.bring_up(&options).await;
+        cluster.install_postgres(to);
+        this.sql("CREATE TABLE marks (name text, at timestamptz DEFAULT now())").await;
+        this.must(&["backup", "now", "--fast"]).await;
+        let before = this.mark("before").await;
+        this.mark("old").await;
+        this.fixture.must_upgrade(&[]).await;
+        let after = this.mark("after").await;
+        this.mark("new").await;
+        restored::wait_for_archive(cluster).await;
+        until("the package is stored", HEAL_TIMEOUT, || async {
+            let list = this.list().await;
+            (list[0]["from_unix_ms"].as_u64()? == list[0]["created_by"]["at"]).then_some(())
+        })
+        .await;
+
+        for (time, marks) in
+            [(&after, format!("{to}:before old after")), (&before, format!("{from}:before"))]
+        {
+            this.must(&["--timeout", "300s", "restore", "--in-place", "--yes", "--time", time])
+                .await;
+            assert_eq!(this.sql(MARKS).await, marks);
+            cluster.wait_healthy().await;
+        }
+        assert!(cluster.nodes.iter().all(|node| node.data_major() == Some(from)));
+
+        eprintln!("-- the backups continue, and a node needs no options to use them");
+        this.mark("back").await;
+        restored::wait_for_archive(cluster).await;
+        for command in ["list", "key", "check", "retention", "timelines", "config"] {
+            this.must(&["backup", command]).await;
+        }
+        let copy = this.dir.path().join("copy");
+        let restore = ["restore", "--into", copy.to_str().expect("UTF-8"), "--time", &after];
+        let discarded = this.hactl(&restore).await;
+        assert!(discarded.code != 0 && discarded.stderr.contains("was reverted"), "{discarded:?}");
+        this.must(&restore[..3]).await;
+        assert_eq!(query(&copy, &[MARKS]), format!("{from}:before back"));
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "slow: make test-majors"]
@@ -216,6 +265,8 @@ mod major_upgrade {
         let target = ["--time", &discarded, "--system-id", text(&list[0]["system"])];
         let refused = this.try_restore("site", "none", &[from, to], &target[..2]);
         assert!(refused.as_ref().is_err_and(|text| text.contains("reverted")), "{refused:?}");
+        let in_old = ["--time", &discarded, "--system-id", text(&list[1]["system"])];
+        this.try_restore("site", "none", &[from, to], &in_old).expect_err("a discarded time");
         assert_eq!(
             this.restore("site", "new", &target, &[MARKS]),
             format!("{to}:before discarded")

@@ -11,11 +11,11 @@ use crate::restore::WallMicros;
 /// decoded.
 const PREFIX_BYTES: usize = 64;
 
-const XLOG_CHECKPOINT_SHUTDOWN: u8 = 0x00;
-const XLOG_END_OF_RECOVERY: u8 = 0x90;
-const XLOG_XACT_OPMASK: u8 = 0x70;
-const XLOG_XACT_COMMIT: u8 = 0x00;
-const XLOG_XACT_COMMIT_PREPARED: u8 = 0x30;
+pub(crate) const XLOG_CHECKPOINT_SHUTDOWN: u8 = 0x00;
+pub(crate) const XLOG_END_OF_RECOVERY: u8 = 0x90;
+pub(crate) const XLOG_XACT_OPMASK: u8 = 0x70;
+pub(crate) const XLOG_XACT_COMMIT: u8 = 0x00;
+pub(crate) const XLOG_XACT_COMMIT_PREPARED: u8 = 0x30;
 /// PostgreSQL's timestamp epoch, 2000-01-01, in microseconds since 1970.
 const POSTGRES_EPOCH_MICROS: u64 = 946_684_800_000_000;
 
@@ -51,12 +51,15 @@ impl EventDecoder {
     }
 }
 
+/// Returns the timestamp at the start of a record's main data.
+pub(crate) fn leading_time(data: &[u8]) -> Option<WallMicros> {
+    let since_2000 = i64::from_ne_bytes(field(data, 0)?);
+    POSTGRES_EPOCH_MICROS.checked_add_signed(since_2000).map(WallMicros)
+}
+
 fn decode_event(record: &Record) -> Option<WalEvent> {
     let (manager, info, data) = (record.resource_manager, record.info, record.main_data()?);
-    let time = || {
-        let since_2000 = i64::from_ne_bytes(field(data, 0)?);
-        POSTGRES_EPOCH_MICROS.checked_add_signed(since_2000).map(WallMicros)
-    };
+    let time = || leading_time(data);
     let timeline = |at| field(data, at).map(u32::from_ne_bytes).map(Timeline);
     match (manager, info) {
         (RM_XACT, _) => match info & XLOG_XACT_OPMASK {
