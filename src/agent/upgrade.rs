@@ -3,6 +3,7 @@
 
 mod old_data;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,7 +31,7 @@ const PROBLEM_KEY: &str = "upgrade";
 #[derive(Debug, Clone, PartialEq)]
 enum Job {
     Check(CheckScope),
-    Finalize { operation: u64 },
+    Finalize { operation: u64, skipped_extensions: BTreeSet<String> },
     Flush,
     RemoveFiles(RetainedFiles),
 }
@@ -131,7 +132,8 @@ fn next_job<D: Database, C: Clock>(
         && matches!(inner.process, ProcessState::Primary { writes_open: true, .. })
         && !matches!(step(upgrade.operation), Some(MemberStep::Finalized { .. }))
     {
-        return Some(Job::Finalize { operation: upgrade.operation });
+        let skipped_extensions = upgrade.skipped_extensions.clone();
+        return Some(Job::Finalize { operation: upgrade.operation, skipped_extensions });
     }
     let retained = retained_files(state, &inner.record);
     (cleaned != Some(&retained)).then_some(Job::RemoveFiles(retained))
@@ -154,11 +156,13 @@ async fn perform<RT: Runtime, D: Database, C: Clock>(
         }
         Job::Check(scope) => {
             let Some(state) = shared.state() else { return Ok(()) };
+            let Some((_, upgrade)) = state.pending_upgrade() else { return Ok(()) };
+            let options = &upgrade.request.options;
             let primary = state.pending_upgrade().and_then(|(_, u)| state.members.get(&u.primary));
             let primary = primary.filter(|_| !scope.is_primary).map(|m| m.address.as_str());
             let work = RT::timeout(
                 JOB_TIMEOUT,
-                shared.database.check_upgrade(*scope, &state.spec, primary),
+                shared.database.check_upgrade(*scope, &state.spec, primary, options),
             );
             let check = work.await.unwrap_or_else(|_| Err(timed_out("the check")));
             let mut check = check.unwrap_or_else(|error| MemberCheck {
@@ -170,8 +174,9 @@ async fn perform<RT: Runtime, D: Database, C: Clock>(
             bound_texts(&mut check.ending_sessions);
             (scope.operation, MemberStep::Checked(check))
         }
-        Job::Finalize { operation } => {
-            let work = RT::timeout(JOB_TIMEOUT, shared.database.finalize_upgrade());
+        Job::Finalize { operation, skipped_extensions } => {
+            let work =
+                RT::timeout(JOB_TIMEOUT, shared.database.finalize_upgrade(skipped_extensions));
             let mut remarks = work.await.map_err(|_| timed_out("updating statistics"))??;
             bound_texts(&mut remarks);
             (*operation, MemberStep::Finalized { remarks })

@@ -125,6 +125,9 @@ impl PgDatabase {
                 result.alarms.extend(hazards::asynchronous_subscriptions(&mut session).await?);
             }
             result.alarms.extend(hazards::wraparound(&mut session).await?);
+            result
+                .alarms
+                .extend(Box::pin(self.stale_index_alarms(&mut session, duty.active)).await?);
             let major = self.binaries.major();
             result.alarms.extend(logical_slots(&mut session, &status, major, duty).await?);
             result.alarms.extend(self.impostor_alarms());

@@ -8,15 +8,21 @@ mod finalize;
 mod losses;
 mod scratch;
 mod slots;
+mod stale_indexes;
 mod transfer;
+
+use std::collections::BTreeSet;
 
 use quorate_agent::driver::{CheckScope, Error, MajorUpgrade};
 use quorate_domain::member::upgrade::{DataSwap, RetainedFiles};
 use quorate_domain::state::ClusterSpec;
-use quorate_domain::state::upgrade::{MemberCheck, Package, StopCheckpoint};
+use quorate_domain::state::upgrade::{
+    ConversionPlan, MemberCheck, Package, StopCheckpoint, UpgradeOptions,
+};
 use quorate_domain::status::upgrade_losses::UpgradeLosses;
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::tools::controldata;
+use quorate_postgres::upgrade::convert::ConversionOptions;
 use quorate_postgres::upgrade::paths::UpgradePaths;
 use quorate_types::SystemId;
 
@@ -56,8 +62,9 @@ impl MajorUpgrade for PgDatabase {
         scope: CheckScope,
         spec: &ClusterSpec,
         primary: Option<&str>,
+        options: &UpgradeOptions,
     ) -> Result<MemberCheck> {
-        Box::pin(self.check_upgrade(scope, spec, primary)).await
+        Box::pin(self.check_upgrade(scope, spec, primary, options)).await
     }
 
     async fn convert_catalogs(
@@ -66,8 +73,12 @@ impl MajorUpgrade for PgDatabase {
         to: u32,
         accept_slot_loss: bool,
         spec: &ClusterSpec,
+        options: &UpgradeOptions,
+        plan: &ConversionPlan,
     ) -> Result<Package> {
-        let work = Box::pin(self.convert_catalogs(operation, to, accept_slot_loss, spec));
+        let conversion = ConversionOptions { upgrade: options.clone(), plan: plan.clone() };
+        let work =
+            Box::pin(self.convert_catalogs(operation, to, accept_slot_loss, spec, conversion));
         self.convert_within_space(operation, spec, work).await
     }
 
@@ -101,8 +112,8 @@ impl MajorUpgrade for PgDatabase {
         Box::pin(self.upgrade_losses(system_id)).await
     }
 
-    async fn finalize_upgrade(&self) -> Result<Vec<String>> {
-        Box::pin(self.finalize_upgrade()).await
+    async fn finalize_upgrade(&self, skipped_extensions: &BTreeSet<String>) -> Result<Vec<String>> {
+        Box::pin(self.finalize_upgrade(skipped_extensions)).await
     }
 
     async fn remove_upgrade_files(&self, retained: &RetainedFiles) -> Result<()> {

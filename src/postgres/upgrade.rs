@@ -16,8 +16,10 @@ pub mod paths;
 pub(crate) mod relation_file;
 pub mod skeleton;
 pub mod stage;
+pub mod stale_indexes;
 pub mod swap;
 mod sync;
 #[cfg(test)]
 mod tests;
 pub mod unknown_files;
+pub mod version_changes;

@@ -130,6 +130,8 @@ async fn upgraded_leader() -> FakeServer {
             finalized: Some(vec!["a remark".to_owned()]),
             finished: false,
             reverted_after: None,
+            replaced_settings: [].into(),
+            skipped_extensions: [].into(),
         });
     });
     edit_report(&server.fake, "c", |report| {

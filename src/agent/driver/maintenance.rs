@@ -76,6 +76,7 @@ pub struct MaintenanceResult {
 /// Alarm codes that [`Maintenance::maintain`] raises. A code that is missing here is never cleared.
 pub const MAINTENANCE_ALARMS: &[AlarmCode] = &[
     AlarmCode::Wraparound,
+    AlarmCode::StaleIndexes,
     AlarmCode::CopyFailing,
     AlarmCode::WeakenedCommits,
     AlarmCode::LogicalSlots,

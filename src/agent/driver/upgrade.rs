@@ -1,11 +1,14 @@
 //! Major version upgrades: converting the catalogs, and exchanging the data directory. See
 //! [`quorate_domain::state::upgrade`].
 
+use std::collections::BTreeSet;
 use std::future::Future;
 
 use quorate_domain::member::upgrade::{DataSwap, RetainedFiles};
 use quorate_domain::state::ClusterSpec;
-use quorate_domain::state::upgrade::{MemberCheck, Package, StopCheckpoint};
+use quorate_domain::state::upgrade::{
+    ConversionPlan, MemberCheck, Package, StopCheckpoint, UpgradeOptions,
+};
 use quorate_domain::status::upgrade_losses::UpgradeLosses;
 use quorate_types::SystemId;
 
@@ -46,6 +49,7 @@ pub trait MajorUpgrade: Send + Sync + 'static {
         _scope: CheckScope,
         _spec: &ClusterSpec,
         _primary: Option<&str>,
+        _options: &UpgradeOptions,
     ) -> impl Future<Output = Result<MemberCheck>> + Send {
         async { unsupported() }
     }
@@ -58,6 +62,8 @@ pub trait MajorUpgrade: Send + Sync + 'static {
         _to: u32,
         _accept_slot_loss: bool,
         _spec: &ClusterSpec,
+        _options: &UpgradeOptions,
+        _plan: &ConversionPlan,
     ) -> impl Future<Output = Result<Package>> + Send {
         async { unsupported() }
     }
@@ -138,9 +144,12 @@ pub trait MajorUpgrade: Send + Sync + 'static {
         async { Ok(()) }
     }
 
-    /// Updates planner statistics and extensions on the primary, and returns remarks for the
-    /// operator. Runs beside the agent's other work.
-    fn finalize_upgrade(&self) -> impl Future<Output = Result<Vec<String>>> + Send {
+    /// Updates planner statistics, extensions and indexes on the primary, and returns remarks for
+    /// the operator. Runs beside the agent's other work.
+    fn finalize_upgrade(
+        &self,
+        _skipped_extensions: &BTreeSet<String>,
+    ) -> impl Future<Output = Result<Vec<String>>> + Send {
         async { unsupported() }
     }
 

@@ -30,6 +30,7 @@ const SLOT_COPY_INTERVAL: Duration = Duration::from_secs(1);
 /// Alarms that apply only to a primary.
 const PRIMARY_ALARMS: &[AlarmCode] = &[
     AlarmCode::Wraparound,
+    AlarmCode::StaleIndexes,
     AlarmCode::WeakenedCommits,
     AlarmCode::LogicalSlots,
     AlarmCode::Impostor,

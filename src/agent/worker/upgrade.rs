@@ -118,8 +118,17 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     ) -> Result<Package, Error> {
         self.stop_server().await?;
         info!(member = %self.shared.member.name, operation, to, "converting the catalogs");
-        let work =
-            self.shared.database.convert_catalogs(operation, to, accept_slot_loss, &state.spec);
+        let options = state.pending_upgrade().map(|(_, upgrade)| upgrade.request.options.clone());
+        let plan = state.upgrade_check.as_ref().map(|check| check.plan.clone());
+        let (options, plan) = (options.unwrap_or_default(), plan.unwrap_or_default());
+        let work = self.shared.database.convert_catalogs(
+            operation,
+            to,
+            accept_slot_loss,
+            &state.spec,
+            &options,
+            &plan,
+        );
         self.while_upgrading(operation, "converting the catalogs", work).await
     }
 

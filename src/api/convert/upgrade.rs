@@ -3,7 +3,7 @@
 use quorate_domain::plan::way_back_members;
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::live_status::LiveStatus;
-use quorate_domain::state::upgrade::{Assessment, UpgradeEvent, UpgradeStage};
+use quorate_domain::state::upgrade::{Assessment, ExtensionUpdate, UpgradeEvent, UpgradeStage};
 use quorate_domain::state::{ClusterState, OperationKind};
 use quorate_domain::status::upgrade::measured_pause;
 use quorate_domain::status::upgrade_losses::UpgradeLosses;
@@ -39,7 +39,13 @@ fn check(assessment: &Assessment) -> v1::UpgradeCheck {
         package_bytes: assessment.package_bytes,
         recloned: names(&assessment.recloned),
         way_back: names(&assessment.way_back),
+        extension_updates: assessment.plan.extension_updates.iter().map(extension_update).collect(),
     }
+}
+
+fn extension_update(update: &ExtensionUpdate) -> v1::ExtensionUpdate {
+    let ExtensionUpdate { name, from, to, is_skipped } = update.clone();
+    v1::ExtensionUpdate { name, from_version: from, to_version: to, skipped: is_skipped }
 }
 
 fn names<'a>(members: impl IntoIterator<Item = &'a MemberName>) -> Vec<String> {

@@ -2,13 +2,14 @@
 
 use quorate_domain::Rejection;
 use quorate_domain::plan;
-use quorate_domain::spec::{MAJOR_MAX, MAJOR_MIN};
+use quorate_domain::spec::{MAJOR_MAX, MAJOR_MIN, OBJECTS_MAX, validate_spec};
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::access::Role;
+use quorate_domain::state::alarm::bounded;
 use quorate_domain::state::command::Change;
 use quorate_domain::state::live_status::LiveStatus;
 use quorate_domain::state::operation::DEADLINE_MS_MAX;
-use quorate_domain::state::upgrade::{UpgradeChange, UpgradeRequest};
+use quorate_domain::state::upgrade::{UpgradeChange, UpgradeOptions, UpgradeRequest};
 use quorate_pb::v1;
 use quorate_types::{ClusterName, MemberName};
 
@@ -16,6 +17,9 @@ use crate::error::Error;
 use crate::handlers::operations::Operations;
 use crate::handlers::status::find_cluster;
 use crate::{auth, convert, request};
+
+/// Maximum length of a name in PostgreSQL.
+const NAME_BYTES_MAX: usize = 63;
 
 impl Operations {
     pub(crate) async fn start_upgrade(
@@ -29,6 +33,10 @@ impl Operations {
         if !upgrade.check_only {
             auth::require_role(Role::Admin, "a major version upgrade")?;
         }
+        if !upgrade.options.settings.is_empty() {
+            // Even the rehearsal's server loads the libraries that parameters name.
+            auth::require_role(Role::Admin, "setting parameters for an upgrade")?;
+        }
         let fingerprint = v1::StartUpgradeRequest { wait: false, timeout_ms: 0, ..request.clone() };
         let token = request::token(&request.request_id, "upgrade", &fingerprint)?;
         let state = self.confirmed_state().await?;
@@ -37,6 +45,7 @@ impl Operations {
         if started.is_some() {
             return Ok(v1::StartUpgradeResponse { operation: started });
         }
+        check_settings(&upgrade.options, committed)?;
         self.await_reports(&cluster, committed.active_primary()).await;
         let (observed, now) = (self.observations_of(&cluster), self.source.view().now);
         let change = plan::check_upgrade(committed, &observed, &upgrade, &by, state.level, now)?;
@@ -155,6 +164,7 @@ fn parse_upgrade(request: &v1::StartUpgradeRequest) -> Result<UpgradeRequest, Er
     let keep_back = Some(request.keep_back.as_str()).filter(|name| !name.is_empty());
     let keep_back = keep_back.map(MemberName::new).transpose();
     let keep_back = keep_back.map_err(|error| request::field_error("keep_back", error))?;
+    let options = parse_options(request)?;
     Ok(UpgradeRequest {
         to,
         check_only,
@@ -163,7 +173,50 @@ fn parse_upgrade(request: &v1::StartUpgradeRequest) -> Result<UpgradeRequest, Er
         accept_unlogged_loss: request.accept_unlogged_loss,
         accept_commit_timestamp_loss: request.accept_commit_timestamp_loss,
         max_pause_ms,
+        options,
     })
+}
+
+fn parse_options(request: &v1::StartUpgradeRequest) -> Result<UpgradeOptions, Error> {
+    let invalid = |field, value: &str, problem: String| Error::Field {
+        field,
+        value: bounded(value),
+        problem,
+    };
+    let (settings, skipped) = (&request.settings, &request.skip_extensions);
+    for (field, list) in [("settings", settings), ("skip_extensions", skipped)] {
+        if list.len() > OBJECTS_MAX {
+            let problem = format!("must have at most {OBJECTS_MAX} entries");
+            return Err(invalid(field, &list.len().to_string(), problem));
+        }
+    }
+    if let Some(name) = skipped.iter().find(|name| !(1..=NAME_BYTES_MAX).contains(&name.len())) {
+        return Err(invalid("skip_extensions", name, "is not the name of an extension".to_owned()));
+    }
+    let mut options = UpgradeOptions {
+        skipped_extensions: skipped.iter().cloned().collect(),
+        uses_stale_indexes: request.use_stale_indexes,
+        ..UpgradeOptions::default()
+    };
+    for setting in settings {
+        let Some((name, value)) = setting.split_once('=') else {
+            return Err(invalid("settings", setting, "must be NAME=VALUE".to_owned()));
+        };
+        // `hactl config set` takes this prefix, and PostgreSQL would accept it as an extension's.
+        let name = name.trim().trim_start_matches("parameters.");
+        if options.settings.insert(name.to_ascii_lowercase(), value.to_owned()).is_some() {
+            return Err(invalid("settings", name, "is given twice".to_owned()));
+        }
+    }
+    Ok(options)
+}
+
+/// Refuses parameters that no version may have in the cluster configuration.
+fn check_settings(options: &UpgradeOptions, state: &ClusterState) -> Result<(), Error> {
+    let known = validate_spec(&state.spec, state.members.len());
+    let mut problems = validate_spec(&options.new_spec(&state.spec), state.members.len());
+    problems.retain(|problem| !known.contains(problem));
+    if problems.is_empty() { Ok(()) } else { Err(Error::Spec(problems)) }
 }
 
 fn check_loss_accepted(request: &v1::RevertUpgradeRequest) -> Result<(), Error> {

@@ -5,6 +5,7 @@ mod text;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
+use quorate_client::Client;
 use quorate_pb::v1;
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
@@ -20,7 +21,7 @@ use crate::{CommandContext, parse_duration};
 
 /// Maximum wait for the update of statistics and extensions, which continues without `hactl`.
 const FINALIZE_TIMEOUT: Duration = Duration::from_secs(60);
-const FINALIZE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Arguments of `hactl upgrade`.
 #[derive(Debug, Args)]
@@ -46,6 +47,15 @@ pub(crate) struct UpgradeArgs {
     /// Proceed even if the commit timestamps of existing transactions are lost
     #[arg(long, requires = "to", conflicts_with_all = ["back", "finish"])]
     accept_commit_timestamp_loss: bool,
+    /// Set a PostgreSQL parameter together with the upgrade. Can be repeated
+    #[arg(long, value_name = "NAME=VALUE", requires = "to", conflicts_with_all = ["back", "finish"])]
+    set: Vec<String>,
+    /// Do not update this extension. Can be repeated
+    #[arg(long, value_name = "NAME", requires = "to", conflicts_with_all = ["back", "finish"])]
+    skip_extension: Vec<String>,
+    /// Let queries use indexes that may miss rows until they are rebuilt
+    #[arg(long, requires = "to", conflicts_with_all = ["back", "finish"])]
+    use_stale_indexes: bool,
     /// Abort the upgrade once writes have been paused this long, such as 30s. Default: 60s, or
     /// three times the forecast if that is longer
     #[arg(long, value_parser = parse_duration, value_name = "TIME", requires = "to")]
@@ -130,6 +140,9 @@ async fn upgrade(
         cluster: cluster.clone(),
         to_major: to,
         check_only: args.check,
+        settings: args.set.clone(),
+        skip_extensions: args.skip_extension.clone(),
+        use_stale_indexes: args.use_stale_indexes,
         keep_back: args.keep_back.clone().unwrap_or_default(),
         accept_slot_loss: args.accept_slot_loss,
         accept_unlogged_loss: args.accept_unlogged_loss,
@@ -157,10 +170,7 @@ async fn upgrade(
             Some(check) if args.check || !check.obstacles.is_empty() => {
                 output::value(context.format, check, || text::check(check))?;
             }
-            check if is_upgraded => {
-                for warning in check.iter().flat_map(|check| &check.warnings) {
-                    output::note(&format!("warning: {warning}"))?;
-                }
+            _ if is_upgraded => {
                 output::line(text::completion(&result.operation, result.paused_ms))?;
             }
             _ => {}
@@ -202,7 +212,21 @@ async fn run_operation(
 ) -> Result<UpgradeResult, Failure> {
     let (cluster, check_only) = (request.cluster.clone(), request.check_only);
     let started = context.client.start_upgrade(request).await?.operation;
-    let operation = follow_operation(context, started, wait).await?;
+    let id = started.as_ref().map_or(0, |operation| operation.id);
+    // The result of a check alone is printed in full by the caller.
+    let mut is_shown = check_only || !context.format.is_human_readable();
+    let operation = {
+        let passed = await_passed_check(context.client.clone(), &cluster, id);
+        let mut follow = std::pin::pin!(follow_operation(context, started, wait));
+        tokio::select! {
+            operation = &mut follow => operation?,
+            check = passed, if !is_shown => {
+                is_shown = true;
+                show_consequences(&check)?;
+                follow.await?
+            }
+        }
+    };
     if operation.state() == v1::OperationState::Running {
         return Ok(UpgradeResult::new(operation, v1::GetUpgradeResponse::default()));
     }
@@ -215,7 +239,29 @@ async fn run_operation(
         }
         Err(error) => return Err(error.into()),
     };
-    Ok(UpgradeResult::new(operation, status))
+    let result = UpgradeResult::new(operation, status);
+    if let Some(check) = result.check.as_ref().filter(|c| !is_shown && c.obstacles.is_empty()) {
+        show_consequences(check)?;
+    }
+    Ok(result)
+}
+
+/// Waits until the check of an operation has passed, when the upgrade can still be canceled.
+async fn await_passed_check(mut client: Client, cluster: &str, operation: u64) -> v1::UpgradeCheck {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let check = client.upgrade_status(cluster).await.ok().and_then(|status| status.check);
+        if let Some(check) = check.filter(|c| c.operation == operation && c.obstacles.is_empty()) {
+            return check;
+        }
+    }
+}
+
+fn show_consequences(check: &v1::UpgradeCheck) -> Result<(), Failure> {
+    for section in text::consequences(check) {
+        output::note(&section)?;
+    }
+    Ok(())
 }
 
 /// Refreshes `upgrade` until statistics and extensions are updated, the timeout, or SIGINT.
@@ -229,8 +275,8 @@ async fn await_finalization(
     let mut progress = Progress::new(context.format);
     let poll = async {
         while !upgrade.finalized && !upgrade.reverted {
-            progress.show("updating statistics and extensions");
-            tokio::time::sleep(FINALIZE_POLL_INTERVAL).await;
+            progress.show("updating statistics, extensions and indexes");
+            tokio::time::sleep(POLL_INTERVAL).await;
             let latest = context.client.upgrade_status(cluster).await.ok().and_then(|s| s.upgrade);
             if let Some(latest) = latest.filter(|latest| latest.operation == upgrade.operation) {
                 *upgrade = latest;

@@ -16,9 +16,11 @@ use crate::state::feature_level::FeatureLevel;
 use crate::state::upgrade::{
     Assessment, CommittedUpgrade, FINDINGS_MAX, FORMER_SYSTEM_IDS_MAX, PAUSE_LIMIT_MS_DEFAULT,
     Package, Readiness, Revert, Upgrade, UpgradeChange, UpgradeEvent, UpgradeRefusal,
-    UpgradeRequest, UpgradeStage,
+    UpgradeRequest, UpgradeStage, restored_spec,
 };
-use crate::state::{CloseReason, ClusterState, OperationKind, OperationOutcome, TenureStage};
+use crate::state::{
+    CloseReason, ClusterSpec, ClusterState, OperationKind, OperationOutcome, TenureStage,
+};
 
 /// Length of a SHA-256 digest in hexadecimal.
 const DIGEST_LEN: usize = 64;
@@ -83,6 +85,9 @@ pub(crate) fn check_upgrade_start<'a>(
     let primary = expect_active(state, epoch)?;
     if let Some((member, job)) = state.jobs.iter().next() {
         return Err(Rejection::MemberBusy { member: member.clone(), id: job.id });
+    }
+    if !request.options.settings.is_empty() {
+        super::check_spec(state, state.spec_revision, &request.options.new_spec(&state.spec))?;
     }
     if request.to <= from {
         return Err(UpgradeRefusal::NotNewer { from, to: request.to }.into());
@@ -232,6 +237,12 @@ pub(crate) fn check_ready(
     }
 }
 
+/// Changes the cluster configuration on behalf of whoever started the running operation.
+fn change_spec(state: &mut ClusterState, at: WallMillis, spec: ClusterSpec) {
+    let by = state.operation.as_ref().map(|op| op.by.clone()).unwrap_or_default();
+    super::spec::import(state, at, spec, &by);
+}
+
 fn switch_system(state: &mut ClusterState, system_id: SystemId) {
     state.former_system_ids.retain(|former| *former != system_id);
     state.former_system_ids.extend(state.system_id.replace(system_id));
@@ -276,7 +287,10 @@ fn commit(
         finalized: None,
         finished: false,
         reverted_after: None,
+        replaced_settings: upgrade.request.options.replaced_settings(&state.spec),
+        skipped_extensions: upgrade.request.options.skipped_extensions.clone(),
     });
+    change_spec(state, at, upgrade.request.options.new_spec(&state.spec));
     update_running(state, |upgrade| upgrade.stage = UpgradeStage::Committed);
     let is_ready = |member: &&MemberName| ready.iter().any(|evidence| evidence.member == **member);
     let ready = state.members.keys().filter(is_ready).cloned().collect();
@@ -387,6 +401,8 @@ fn return_to_old_system(state: &mut ClusterState, at: WallMillis, checkpoint: Ls
     let Some(upgrade) = &mut state.upgrade else { return };
     (upgrade.reverted_after, upgrade.keep_back) = (Some(state.epoch), None);
     let (old, to) = (upgrade.package.checkpoint, upgrade.from);
+    let spec = restored_spec(&state.spec, &upgrade.replaced_settings);
+    change_spec(state, at, spec);
     switch_system(state, old.system_id);
     state.lineage.0.retain(|entry| entry.epoch <= old.epoch);
     if state.lineage.0.is_empty() {

@@ -252,7 +252,7 @@ pub fn check_upgrade(
     level: FeatureLevel,
     now: BootTime,
 ) -> Result<Change, Rejection> {
-    if level < FeatureLevel::THIRD || state.members.keys().any(|m| is_outdated(observed, m)) {
+    if level < FeatureLevel::FOURTH || state.members.keys().any(|m| is_outdated(observed, m)) {
         return Err(UpgradeRefusal::OlderNodes.into());
     }
     if level < FeatureLevel::FOURTH

@@ -110,6 +110,8 @@ pub enum AlarmCode {
     NodeCopy,
     /// An old data or WAL directory may hold acknowledged commits that the cluster lacks.
     LostCommits,
+    /// Indexes that a major version upgrade affects are not rebuilt yet.
+    StaleIndexes,
     /// A major version upgrade has lost a replication slot, or the contents of unlogged tables.
     UpgradeLoss,
 }
@@ -157,6 +159,7 @@ impl AlarmCode {
             AlarmCode::SingleZoneCommits => "single-zone-commits",
             AlarmCode::NodeCopy => "node-copy",
             AlarmCode::LostCommits => "lost-commits",
+            AlarmCode::StaleIndexes => "stale-indexes",
             AlarmCode::UpgradeLoss => "upgrade-loss",
         }
     }
@@ -182,6 +185,7 @@ const ALARMS_OF_THIRD: &[(AlarmCode, AlarmCode)] = &[
 /// Alarm codes that came with [`FeatureLevel::FOURTH`], each with the older code that reports it
 /// below that level.
 const ALARMS_OF_FOURTH: &[(AlarmCode, AlarmCode)] = &[
+    (AlarmCode::StaleIndexes, AlarmCode::SettingsChanged),
     (AlarmCode::NodeCopy, AlarmCode::SettingsChanged),
     (AlarmCode::UpgradeLoss, AlarmCode::LogicalSlots),
     (AlarmCode::LostCommits, AlarmCode::WeakenedCommits),

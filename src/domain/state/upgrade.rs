@@ -9,9 +9,15 @@
 //! By its timeline history, old data looks like a prefix of the new data. Only the system
 //! identifier keeps it out of quorums, so every seal names it.
 
+mod options;
+
+use std::collections::BTreeSet;
+
 use quorate_types::{Epoch, Lsn, MemberName, SystemId, WallMillis};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::options::restored_spec;
+pub use self::options::{ConversionPlan, ExtensionUpdate, ReplacedSettings, UpgradeOptions};
 use crate::mutant::{self, Mutant};
 use crate::rule::Rule;
 use crate::state::{ClusterState, Operation, OperationKind, SynchronousMode};
@@ -42,6 +48,8 @@ pub struct UpgradeRequest {
     pub accept_commit_timestamp_loss: bool,
     /// Time after which a write pause aborts the upgrade; 0 for the default.
     pub max_pause_ms: u64,
+    #[serde(default, skip_serializing_if = "UpgradeOptions::is_default")]
+    pub options: UpgradeOptions,
 }
 
 /// A running upgrade operation.
@@ -136,6 +144,12 @@ pub struct CommittedUpgrade {
     pub finished: bool,
     /// Set once the upgrade is reverted: the last epoch of the discarded data.
     pub reverted_after: Option<Epoch>,
+    /// The parameters that a reversal restores.
+    #[serde(default, skip_serializing_if = "ReplacedSettings::is_empty")]
+    pub replaced_settings: ReplacedSettings,
+    /// Extensions that are not updated.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub skipped_extensions: BTreeSet<String>,
 }
 
 impl CommittedUpgrade {
@@ -162,6 +176,9 @@ pub struct MemberCheck {
     pub package_bytes: Option<u64>,
     /// Descriptions of the member's client sessions that would be terminated.
     pub ending_sessions: Vec<String>,
+    /// From the rehearser: what the conversion has to do.
+    #[serde(default, skip_serializing_if = "ConversionPlan::is_empty")]
+    pub plan: ConversionPlan,
 }
 
 /// The result of the check on all members.
@@ -187,6 +204,8 @@ pub struct Assessment {
     /// `FeatureLevel::FOURTH`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_unlogged: bool,
+    #[serde(default, skip_serializing_if = "ConversionPlan::is_empty")]
+    pub plan: ConversionPlan,
 }
 
 /// A member's progress in an upgrade.

@@ -25,6 +25,9 @@ use crate::{PgDatabase, blocking};
 /// cause a failover.
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(5);
 const START_VALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout at the first start of a data directory. After a major version upgrade, the fallback
+/// would be the settings of the old version.
+const FIRST_VALIDATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl PgDatabase {
     fn settings_record_file(&self) -> PathBuf {
@@ -53,7 +56,12 @@ impl PgDatabase {
         let wanted = ServerSettings::from_spec(spec);
         self.load_settings_record().await?;
         let due = self.state.lock_unpoisoned().settings_validation.rejection(&wanted).is_none();
-        self.choose_settings(wanted, due, START_VALIDATION_TIMEOUT).await
+        let managed = self.settings.layout.pgdata.join(conf::MANAGED_FILE);
+        let timeout = match blocking(move || files::exists(&managed)).await? {
+            Ok(false) => FIRST_VALIDATION_TIMEOUT,
+            _ => START_VALIDATION_TIMEOUT,
+        };
+        self.choose_settings(wanted, due, timeout).await
     }
 
     async fn choose_settings(

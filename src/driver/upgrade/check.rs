@@ -4,6 +4,7 @@
 //! operator learns everything at once. Texts name no member: equal ones are merged.
 
 mod losses;
+mod objects;
 mod rehearsal;
 mod sessions;
 mod settings;
@@ -14,7 +15,7 @@ use std::time::Duration;
 
 use quorate_agent::driver::CheckScope;
 use quorate_domain::state::ClusterSpec;
-use quorate_domain::state::upgrade::MemberCheck;
+use quorate_domain::state::upgrade::{MemberCheck, UpgradeOptions};
 use quorate_postgres::data_dir::external_dirs;
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::sql::session::SqlSession;
@@ -68,7 +69,9 @@ impl PgDatabase {
         scope: CheckScope,
         spec: &ClusterSpec,
         primary: Option<&str>,
+        options: &UpgradeOptions,
     ) -> Result<MemberCheck> {
+        let spec = &options.new_spec(spec);
         let mut check = MemberCheck::default();
         let new = self.check_binaries(scope.to, &mut check).await?;
         if new.is_some() {
@@ -85,7 +88,10 @@ impl PgDatabase {
             }
         };
         let is_running = inventory.is_some();
-        let inventory = inventory.unwrap_or_default();
+        let mut inventory = inventory.unwrap_or_default();
+        if let Some(path) = options.settings.get("dynamic_library_path") {
+            inventory.library_path = Some(path.clone());
+        }
         let catalog_bytes = inventory.databases.values().map(|d| d.catalog_bytes).sum();
         let no_space = self.space_obstacle(&scope, spec, catalog_bytes).await?;
         let rehearses = scope.rehearses && is_running && no_space.is_none();
@@ -99,6 +105,8 @@ impl PgDatabase {
         if is_running && scope.is_primary {
             let result = self.check_primary(scope, &mut check).await;
             require(&mut check, "the primary", result);
+            let result = self.check_indexes_and_extensions(&inventory, options, &mut check).await;
+            require(&mut check, "indexes and extensions", result.map_err(error::sql));
             let result = self.check_losses(&scope, spec, &inventory, &mut check).await;
             require(&mut check, "what the upgrade would lose", result.map_err(error::sql));
         }
@@ -108,7 +116,8 @@ impl PgDatabase {
             if let Some(dirs) = &dirs {
                 check.obstacles.extend(self.find_missing_files(scope.to, dirs, &inventory).await?);
             }
-            let result = self.check_settings(new, dirs, spec, &inventory, &mut check).await;
+            let result =
+                self.check_settings(new, dirs, spec, options, &inventory, &mut check).await;
             let accepted = require(&mut check, "the settings", result);
             if let Some(accepted) = accepted.filter(|_| rehearses) {
                 let work =

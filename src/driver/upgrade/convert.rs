@@ -13,7 +13,7 @@ use quorate_postgres::process::os_user::Command;
 use quorate_postgres::process::start;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::controldata;
-use quorate_postgres::upgrade::convert::{self, Converted, InitdbProfile};
+use quorate_postgres::upgrade::convert::{self, ConversionOptions, Converted, InitdbProfile};
 use quorate_postgres::upgrade::package;
 use quorate_postgres::upgrade::skeleton::{self, LIBRARY_SETTINGS, Source};
 use tracing::{debug, info};
@@ -34,6 +34,8 @@ pub struct Rehearsal {
     pub package_bytes: u64,
     /// Forecast of the whole write pause.
     pub pause: Duration,
+    /// Why the conversion succeeds only without planner statistics, if it does.
+    pub statistics_error: Option<String>,
 }
 
 impl PgDatabase {
@@ -52,16 +54,31 @@ impl PgDatabase {
     }
 
     /// Converts the catalogs of the running primary or standby, and measures how long it takes.
-    pub async fn rehearse(&self, operation: u64, to: u32, spec: &ClusterSpec) -> Result<Rehearsal> {
-        let (new, source) = (self.binaries_for(to).await?, self.conversion_source(spec).await?);
+    pub async fn rehearse(
+        &self,
+        operation: u64,
+        to: u32,
+        spec: &ClusterSpec,
+        mut conversion: ConversionOptions,
+    ) -> Result<Rehearsal> {
+        let (new, source) =
+            (self.binaries_for(to).await?, self.conversion_source(spec, &conversion).await?);
         let root = self.new_attempt_dir(operation, "rehearsal").await?;
         let skeleton = Box::pin(skeleton::from_running(&source, &self.target(), &root)).await;
         let skeleton = skeleton.map_err(failed)?;
-        let converted = Box::pin(convert::run(&skeleton, &new, None)).await.map_err(failed)?;
+        let converted = match Box::pin(convert::run(&skeleton, &new, None)).await {
+            // Restoring statistics calls input functions, and some of those read tables.
+            Err(convert::Error::Statistics { summary }) if !conversion.plan.omits_statistics => {
+                conversion.plan.omits_statistics = true;
+                let repeated = Box::pin(self.rehearse(operation, to, spec, conversion)).await?;
+                return Ok(Rehearsal { statistics_error: Some(summary), ..repeated });
+            }
+            result => result.map_err(failed)?,
+        };
         let started = Instant::now();
         let package = self.write_package(&converted, root.join("package")).await?;
         let pause = skeleton.elapsed + converted.elapsed + started.elapsed() + UNMEASURED_PAUSE;
-        Ok(Rehearsal { converted, package_bytes: package.bytes, pause })
+        Ok(Rehearsal { converted, package_bytes: package.bytes, statistics_error: None, pause })
     }
 
     /// See [`quorate_agent::driver::MajorUpgrade::convert_catalogs`].
@@ -71,6 +88,7 @@ impl PgDatabase {
         to: u32,
         accept_slot_loss: bool,
         spec: &ClusterSpec,
+        conversion: ConversionOptions,
     ) -> Result<Package> {
         let started = Instant::now();
         self.ensure_stopped()?;
@@ -79,7 +97,7 @@ impl PgDatabase {
         }
         let (new, source, root) = tokio::try_join!(
             self.binaries_for(to),
-            self.conversion_source(spec),
+            self.conversion_source(spec, &conversion),
             self.new_attempt_dir(operation, "conversion"),
         )?;
         let slots = self.slots_to_carry(accept_slot_loss).await?;
@@ -157,9 +175,17 @@ impl PgDatabase {
 
     /// Describes the member's data. Libraries are taken from its configuration files, because
     /// adopted settings and `ALTER SYSTEM` can name them too.
-    async fn conversion_source(&self, spec: &ClusterSpec) -> Result<Source> {
+    async fn conversion_source(
+        &self,
+        spec: &ClusterSpec,
+        conversion: &ConversionOptions,
+    ) -> Result<Source> {
         let layout = &self.settings.layout;
-        let mut parameters = spec.parameters.clone();
+        let mut parameters = conversion.upgrade.new_spec(spec).parameters;
+        // The old version may not know the parameters that the upgrade sets.
+        parameters.retain(|name, _| {
+            name == "wal_level" || !conversion.upgrade.settings.contains_key(name)
+        });
         for name in LIBRARY_SETTINGS {
             let output =
                 Command::new(&self.binaries.program("postgres"), &self.user, QUERY_TIMEOUT)
@@ -172,6 +198,12 @@ impl PgDatabase {
             parameters.insert(name.to_owned(), output.stdout.trim_end().to_owned());
         }
         let (binaries, user) = (self.binaries.clone(), self.user.clone());
-        Ok(Source { pgdata: layout.pgdata.clone(), binaries, user, parameters })
+        Ok(Source {
+            pgdata: layout.pgdata.clone(),
+            binaries,
+            user,
+            parameters,
+            conversion: conversion.clone(),
+        })
     }
 }

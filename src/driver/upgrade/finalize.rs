@@ -1,9 +1,11 @@
-//! Updates extensions and planner statistics in all databases of the upgraded primary.
+//! Updates planner statistics, extensions and indexes in all databases of the upgraded primary.
+
+use std::collections::BTreeSet;
 
 use quorate_postgres::sql::connection;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::upgrade::finalize::{self, AnalyzePass};
-use quorate_postgres::upgrade::inventory;
+use quorate_postgres::upgrade::{inventory, stale_indexes};
 
 use super::check::{QUERY_TIMEOUT, printable};
 use crate::PgDatabase;
@@ -14,11 +16,15 @@ type Failures = Vec<(String, String)>;
 
 impl PgDatabase {
     /// See [`quorate_agent::driver::MajorUpgrade::finalize_upgrade`].
-    pub(crate) async fn finalize_upgrade(&self) -> Result<Vec<String>> {
+    pub(crate) async fn finalize_upgrade(
+        &self,
+        skipped_extensions: &BTreeSet<String>,
+    ) -> Result<Vec<String>> {
         self.running()?;
         let target = self.target();
         let mut session = SqlSession::new(target.clone(), QUERY_TIMEOUT);
         let databases = inventory::databases(&mut session).await.map_err(error::sql)?;
+        let stale = stale_indexes::marked_databases(&mut session).await.map_err(error::sql)?;
         session.close();
         let mut remarks = Vec::new();
         // Statistics come first, because clients are already running queries.
@@ -36,11 +42,22 @@ impl PgDatabase {
             }
         }
         for database in &databases {
-            let result = finalize::update_extensions(&target.with_database(database)).await;
+            let result =
+                finalize::update_extensions(&target.with_database(database), skipped_extensions)
+                    .await;
             for (extension, why) in failures(database, result, &mut remarks)? {
                 remarks.push(format!(
                     "run ALTER EXTENSION {} UPDATE in database {}; it failed: {why}",
                     quoted(&extension),
+                    quoted(database)
+                ));
+            }
+        }
+        for database in &stale {
+            let result = self.rebuild_stale_indexes(database).await;
+            for (index, why) in failures(database, result, &mut remarks)? {
+                remarks.push(format!(
+                    "run REINDEX INDEX {index} in database {}; it failed: {why}",
                     quoted(database)
                 ));
             }
@@ -61,7 +78,7 @@ fn failures(
         return result.map_err(error::sql);
     };
     let remark = format!(
-        "run ANALYZE and update the extensions in database {}; it was skipped: {message}",
+        "update statistics, extensions and indexes in database {}; it was skipped: {message}",
         quoted(database)
     );
     if !remarks.contains(&remark) {

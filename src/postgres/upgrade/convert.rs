@@ -3,8 +3,10 @@
 mod failure;
 mod file_map;
 mod initdb;
+mod options;
 mod socket_dir;
 mod subscriptions;
+mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -17,12 +19,14 @@ use quorate_types::{Lsn, Timeline};
 use tracing::info;
 
 pub use self::initdb::{InitdbProfile, prepare};
+pub use self::options::ConversionOptions;
 pub use self::socket_dir::SocketDir;
 use self::subscriptions::SubscriberState;
+pub use self::warnings::UpgradeWarning;
 use super::package::{self, Manifest, PrimaryObjects};
 use super::skeleton::{self, Skeleton, Source, blocking_as, server, write};
 use crate::config::conf;
-use crate::data_dir::origins;
+use crate::data_dir::{external_dirs, origins};
 use crate::files;
 use crate::process::binaries::Binaries;
 use crate::process::os_user::{self, Command};
@@ -48,6 +52,8 @@ const AUTO_CONF: &str = "postgresql.auto.conf";
 pub enum Error {
     #[error("pg_upgrade failed: {summary}")]
     PgUpgrade { summary: String },
+    #[error("pg_upgrade could not transfer the planner statistics: {summary}")]
+    Statistics { summary: String },
     #[error(
         "pg_upgrade cannot use the path {}, which contains a double quote, a backtick, a dollar \
          sign or a backslash; rename the directory", path.display()
@@ -88,6 +94,7 @@ pub struct Converted {
     pub subscribing_databases: BTreeSet<String>,
     /// Duration of the conversion, without `initdb`.
     pub elapsed: Duration,
+    pub warnings: Vec<UpgradeWarning>,
 }
 
 /// Converts `skeleton` to the version of `new`. Moves the result of [`prepare`] from `prepared`, if
@@ -125,7 +132,8 @@ pub async fn run(
     let subscriber = SubscriberState::read(skeleton).await?;
     let superuser = initdb::take_superuser(user, &dir).await?;
     write_file(skeleton, dir.join(AUTO_CONF), server_conf(skeleton, new.major())?).await?;
-    pg_upgrade(skeleton, new, &dir, &superuser, &socket).await?;
+    let warnings = pg_upgrade(skeleton, new, &dir, &superuser, &socket).await?;
+    options::mark_stale_indexes(&skeleton.source, new, &dir).await?;
     let upgraded = Instant::now();
     subscriber.write(&skeleton.source, new, &dir).await?;
     write_file(skeleton, dir.join(AUTO_CONF), String::new()).await?;
@@ -160,13 +168,16 @@ pub async fn run(
     let subscribing_databases = subscriber.subscribing_databases();
     let manifest =
         Manifest { format, from, to, checkpoint, system_id, start, files, slots, primary };
-    Ok(Converted { dir, manifest, subscribing_databases, elapsed: started.elapsed() })
+    Ok(Converted { dir, manifest, warnings, subscribing_databases, elapsed: started.elapsed() })
 }
 
 /// Renders the configuration of a server that `pg_upgrade` starts.
 fn server_conf(skeleton: &Skeleton, major: u32) -> Result<String, conf::Error> {
     let Skeleton { source, root, control, relations, .. } = skeleton;
     let mut settings = server::settings(major, control, *relations, &source.parameters);
+    if major != source.binaries.major() {
+        source.conversion.add_settings(&mut settings);
+    }
     settings.insert("hba_file".to_owned(), root.join("pg_hba.conf").to_string_lossy().into_owned());
     conf::render_lines(&settings)
 }
@@ -181,12 +192,15 @@ async fn pg_upgrade(
     dir: &Path,
     superuser: &str,
     socket: &SocketDir,
-) -> Result<(), Error> {
+) -> Result<Vec<UpgradeWarning>, Error> {
     let Skeleton { source: Source { binaries: old, user, .. }, root, .. } = skeleton;
     let jobs = std::thread::available_parallelism().map_or(1, NonZero::get).min(JOBS_MAX);
     let output = Command::new(&new.program("pg_upgrade"), user, PG_UPGRADE_TIMEOUT)
         .args(["--link", "--username", superuser, "--jobs", &jobs.to_string()])
         .args((new.major() >= NO_SYNC_MAJOR).then_some("--no-sync"))
+        .args(skeleton.source.conversion.plan.omits_statistics.then_some("--no-statistics"))
+        // Otherwise the reports of warnings are deleted.
+        .arg("--retain")
         .arg("--old-bindir")
         .arg(old.dir())
         .arg("--new-bindir")
@@ -202,12 +216,16 @@ async fn pg_upgrade(
         .supervised()
         .run()
         .await?;
-    if output.success {
-        return Ok(());
-    }
     // The logs are in the working directory before version 15.
     let log_dirs = [root.clone(), dir.join("pg_upgrade_output.d")];
-    let explain = move || Err(Error::PgUpgrade { summary: failure::summarize(&output, &log_dirs) });
+    let explain = move || {
+        if !output.success {
+            return Err(failure::explain(&output, &log_dirs));
+        }
+        let warnings = warnings::collect(&output.stdout, &log_dirs);
+        external_dirs::remove_any(&log_dirs[1])?;
+        Ok(warnings)
+    };
     blocking_as(user, root, explain).await
 }
 

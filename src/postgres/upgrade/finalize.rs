@@ -3,16 +3,18 @@
 //! Every step can be interrupted and repeated. A statement that PostgreSQL rejects becomes a remark
 //! for the operator. A lost connection is an error, after which the caller starts again.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quorate_domain::state::upgrade::ExtensionUpdate;
 use quorate_pgwire::quote;
 
-use crate::sql::connection::{Connection, Error, LocalTarget};
+use crate::sql::connection::{Connection, Error, LocalTarget, Row};
 
 /// The first major version whose `pg_upgrade` keeps planner statistics.
 pub const KEEPS_STATISTICS_MAJOR: u32 = 18;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of one statement. `ANALYZE` of a partitioned table reads all its partitions.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 /// Attempts for a statement that fails, for example because it cannot get a lock.
@@ -26,7 +28,8 @@ const SESSION_SQL: &str = "\
 SET statement_timeout = 0; SET lock_timeout = '1s'; SET client_connection_check_interval = '1s'";
 
 const OUTDATED_EXTENSIONS_SQL: &str = "\
-SELECT e.extname FROM pg_extension e JOIN pg_available_extensions a ON a.name = e.extname
+SELECT e.extname, e.extversion, a.default_version
+FROM pg_extension e JOIN pg_available_extensions a ON a.name = e.extname
 WHERE e.extversion <> a.default_version ORDER BY e.oid";
 
 const TABLES_SQL: &str = "\
@@ -64,7 +67,7 @@ pub fn analyze_passes(major: u32) -> &'static [AnalyzePass] {
     }
 }
 
-async fn connect(target: &LocalTarget) -> Result<Connection, Error> {
+pub(super) async fn connect(target: &LocalTarget) -> Result<Connection, Error> {
     let connection = Connection::open(target, CONNECT_TIMEOUT).await?;
     connection.query(SESSION_SQL, CONNECT_TIMEOUT).await?;
     Ok(connection)
@@ -88,14 +91,38 @@ async fn attempt(connection: &Connection, sql: &str) -> Result<Option<String>, E
     }
 }
 
-/// Updates every extension to its default version. Returns those that failed, with the reason.
-pub async fn update_extensions(target: &LocalTarget) -> Result<Vec<(String, String)>, Error> {
+async fn outdated_extensions(
+    connection: &Connection,
+    skipped: &BTreeSet<String>,
+) -> Result<Vec<ExtensionUpdate>, Error> {
+    let update = |row: &Row| {
+        let text = |column: &str| row.text(column).map(str::to_owned);
+        let (name, from, to) = (text("extname")?, text("extversion")?, text("default_version")?);
+        Ok(ExtensionUpdate { is_skipped: skipped.contains(&name), name, from, to })
+    };
+    connection.query(OUTDATED_EXTENSIONS_SQL, STATEMENT_TIMEOUT).await?.iter().map(update).collect()
+}
+
+/// Lists the extensions that do not have their default version.
+pub async fn extension_updates(
+    target: &LocalTarget,
+    skipped: &BTreeSet<String>,
+) -> Result<Vec<ExtensionUpdate>, Error> {
+    outdated_extensions(&connect(target).await?, skipped).await
+}
+
+/// Updates every extension that is not `skipped` to its default version. Returns those that failed,
+/// with the reason.
+pub async fn update_extensions(
+    target: &LocalTarget,
+    skipped: &BTreeSet<String>,
+) -> Result<Vec<(String, String)>, Error> {
     let connection = connect(target).await?;
     loop {
-        let outdated = connection.query(OUTDATED_EXTENSIONS_SQL, STATEMENT_TIMEOUT).await?;
+        let mut outdated = outdated_extensions(&connection, skipped).await?;
+        outdated.retain(|update| !update.is_skipped);
         let mut failed = Vec::new();
-        for row in &outdated {
-            let name = row.text("extname")?;
+        for ExtensionUpdate { name, .. } in &outdated {
             let sql = format!("ALTER EXTENSION {} UPDATE", quote::identifier(name));
             failed.extend(attempt(&connection, &sql).await?.map(|why| (name.to_owned(), why)));
         }

@@ -19,6 +19,7 @@ use tracing::debug;
 
 use self::copy::Holes;
 pub use self::server::{LIBRARY_SETTINGS, ORIGINS_MAX};
+use super::convert::ConversionOptions;
 use crate::config::conf;
 use crate::data_dir::external_dirs;
 use crate::files;
@@ -82,6 +83,7 @@ pub struct Source {
     pub user: OsUser,
     /// The operator's settings. Only libraries, their settings and `wal_level` are used.
     pub parameters: BTreeMap<String, String>,
+    pub conversion: ConversionOptions,
 }
 
 /// A complete skeleton, which is shut down cleanly.

@@ -81,7 +81,7 @@ async fn value(a: &DriverMember, sql: &str) -> String {
 }
 
 async fn check(a: &DriverMember, scope: CheckScope, spec: &ClusterSpec) -> MemberCheck {
-    MajorUpgrade::check_upgrade(&a.db, scope, spec, None).await.unwrap()
+    MajorUpgrade::check_upgrade(&a.db, scope, spec, None, &Default::default()).await.unwrap()
 }
 
 #[track_caller]
@@ -279,7 +279,17 @@ mod major_upgrade {
         let refused = db.slots_to_carry(false).await.unwrap_err().to_string();
         assert!(refused.contains("unread changes: late;"), "{refused}");
 
-        let package = MajorUpgrade::convert_catalogs(db, 2, to, true, &spec).await.unwrap();
+        let package = MajorUpgrade::convert_catalogs(
+            db,
+            2,
+            to,
+            true,
+            &spec,
+            &Default::default(),
+            &Default::default(),
+        )
+        .await
+        .unwrap();
         MajorUpgrade::fetch_package(db, 2, to, &package, &[]).await.unwrap();
         let shares_files = MajorUpgrade::link_data(db, 2, to, &package).await.unwrap();
         let (system_id, direction) = (package.system_id, SwapDirection::Forward { shares_files });
@@ -303,7 +313,7 @@ mod major_upgrade {
         assert_eq!(value(&a, SLOT_NAMES).await, "feed:test_decoding");
 
         for _ in 0..2 {
-            let remarks = MajorUpgrade::finalize_upgrade(db).await.unwrap();
+            let remarks = MajorUpgrade::finalize_upgrade(db, &[].into()).await.unwrap();
             assert_names(&remarks, &["ALTER EXTENSION \"hstore\" UPDATE in database \"shop\""]);
             assert_eq!(remarks.len(), 1, "{remarks:#?}");
         }

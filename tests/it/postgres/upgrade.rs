@@ -86,6 +86,7 @@ fn snapshot(dir: &Path) -> BTreeMap<PathBuf, (u64, u64, Vec<u8>)> {
 
 fn source(env: &PgEnv, member: &PgMember) -> Source {
     Source {
+        conversion: convert::ConversionOptions::default(),
         pgdata: member.layout.pgdata.clone(),
         binaries: env.binaries.clone(),
         user: env.user.clone(),

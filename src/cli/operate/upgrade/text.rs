@@ -14,8 +14,7 @@ pub(super) fn check(check: &v1::UpgradeCheck) -> String {
     };
     let mut lines = vec![format!("Upgrade from PostgreSQL {from} to {to}: {verdict}")];
     lines.extend(section("Obstacles", &check.obstacles));
-    lines.extend(section("Warnings", &check.warnings));
-    lines.extend(section("Sessions that would be terminated", &check.ending_sessions));
+    lines.extend(consequences(check));
     let (pause, copied) = match check.pause_ms {
         0 => ("unknown, because the rehearsal did not finish".to_owned(), "unknown".to_owned()),
         ms => (format!("about {}", age(ms)), bytes(check.package_bytes)),
@@ -44,6 +43,23 @@ pub(super) fn check(check: &v1::UpgradeCheck) -> String {
     lines.join("\n")
 }
 
+/// Formats the sections of a check that do not prevent the upgrade.
+pub(super) fn consequences(check: &v1::UpgradeCheck) -> impl Iterator<Item = String> {
+    let update =
+        |v1::ExtensionUpdate { name, from_version, to_version, skipped }: &v1::ExtensionUpdate| {
+            let skipped = if *skipped { " (skipped)" } else { "" };
+            format!("{name}: {from_version} to {to_version}{skipped}")
+                .replace(char::is_control, " ")
+        };
+    let updates: Vec<String> = check.extension_updates.iter().map(update).collect();
+    let sections = [
+        section("Warnings", &check.warnings),
+        section("Extension updates (see --skip-extension)", &updates),
+        section("Sessions that would be terminated", &check.ending_sessions),
+    ];
+    sections.into_iter().flatten()
+}
+
 fn section(title: &str, entries: &[String]) -> Option<String> {
     let each = entries.iter().map(|entry| format!("\n  - {}", entry.replace('\n', "\n    ")));
     (!entries.is_empty()).then(|| format!("\n{title}:{}", each.collect::<String>()))
@@ -70,8 +86,8 @@ pub(super) fn next_steps(upgrade: &v1::Upgrade, starts_backup: bool) -> String {
     if !upgrade.reverted {
         lines.push(match upgrade.finalized {
             true => "Statistics and extensions are updated.".to_owned(),
-            false => "Statistics and extensions are still being updated; `hactl upgrade` shows \
-                      when that is done."
+            false => "Statistics, extensions and indexes are still being updated; `hactl upgrade` \
+                      shows when that is done."
                 .to_owned(),
         });
         lines.extend(upgrade.remarks.iter().map(|remark| format!("  - {remark}")));

@@ -119,6 +119,7 @@ impl PlanPass<'_> {
             ending_sessions: limited(by_text(checks, |check| &check.ending_sessions)),
             pause_ms: pause_ms.unwrap_or_default(),
             package_bytes: rehearsal.and_then(|check| check.package_bytes).unwrap_or_default(),
+            plan: rehearsal.map(|check| check.plan.clone()).unwrap_or_default(),
             recloned,
             keeps_unlogged: self.observed.level >= FeatureLevel::FOURTH
                 && self.fresh_report(primary).is_some_and(|o| o.report.keeps_unlogged),

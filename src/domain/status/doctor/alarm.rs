@@ -117,6 +117,10 @@ fn default_hint(code: AlarmCode) -> &'static str {
             "recreate a lost slot and resynchronize its consumer, or reload unlogged tables; \
              `hactl upgrade --finish` clears the alarm"
         }
+        AlarmCode::StaleIndexes => {
+            "wait while `hactl upgrade` says that indexes are being updated; otherwise fix the \
+             error that it shows, and run REINDEX INDEX CONCURRENTLY for each"
+        }
         AlarmCode::LostCommits => {
             "recover the rows that you need (see docs/storage.md), then move or delete the \
              directory in the alarm"

@@ -43,8 +43,8 @@ pub(super) fn cluster(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
                 format_duration(age),
                 upgrade.to
             ),
-            "wait if pg_stat_progress_analyze on the primary shows progress; otherwise check \
-             `hactl logs`",
+            "wait if pg_stat_progress_analyze or pg_stat_progress_create_index on the primary \
+             shows progress; otherwise check `hactl logs`",
         ));
     }
     let mut holders: Vec<MemberName> =

@@ -1,6 +1,6 @@
 //! Rehearses the conversion, and inspects its result in a temporary server of the new version.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;
@@ -16,11 +16,14 @@ use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::Command;
 use quorate_postgres::sql::connection::{self, LocalTarget};
 use quorate_postgres::sql::session::SqlSession;
-use quorate_postgres::upgrade::finalize::{self, KEEPS_STATISTICS_MAJOR};
+use quorate_postgres::upgrade::convert::ConversionOptions;
+use quorate_postgres::upgrade::finalize::KEEPS_STATISTICS_MAJOR;
 use quorate_postgres::upgrade::installation::server_errors;
 use quorate_postgres::upgrade::inventory;
 use quorate_postgres::upgrade::skeleton::ORIGINS_MAX;
+use quorate_postgres::upgrade::version_changes::REVIEWED_MAJOR;
 
+use super::objects::list_objects;
 use super::settings::AcceptedSettings;
 use super::{QUERY_TIMEOUT, failed, require};
 use crate::error::{self, Result};
@@ -71,15 +74,34 @@ impl PgDatabase {
         check: &mut MemberCheck,
     ) {
         let to = new.major();
-        match self.rehearse(operation, to, &settings.spec).await {
+        let conversion =
+            ConversionOptions { upgrade: settings.options.clone(), ..Default::default() };
+        match self.rehearse(operation, to, &settings.spec, conversion).await {
             Ok(rehearsal) => {
                 check.pause_ms = Some(rehearsal.pause.as_millis() as u64);
                 check.package_bytes = Some(rehearsal.package_bytes);
+                check.plan.omits_statistics = rehearsal.statistics_error.is_some();
+                check.warnings.extend(rehearsal.statistics_error.iter().map(|why| {
+                    format!(
+                        "PostgreSQL {to} starts without planner statistics, so queries may be slow \
+                         until ANALYZE has run; pg_upgrade needs --no-statistics: {why}"
+                    )
+                }));
+                for warning in &rehearsal.converted.warnings {
+                    check.warnings.push(format!("pg_upgrade warns: {}", warning.message));
+                    check.warnings.extend(list_objects("that file lists", &warning.report));
+                }
                 let dir = &rehearsal.converted.dir;
                 let result = self.inspect_converted(new, dir, settings, check).await;
                 require(check, "the converted catalogs", result);
             }
             Err(error) => check.obstacles.push(format!("the rehearsal failed: {error}")),
+        }
+        if to > REVIEWED_MAJOR {
+            check.warnings.push(format!(
+                "indexes to rebuild are known only up to PostgreSQL {REVIEWED_MAJOR}; read the \
+                 migration notes of version {to}"
+            ));
         }
         if to < KEEPS_STATISTICS_MAJOR {
             check.warnings.push(format!(
@@ -214,7 +236,9 @@ impl PgDatabase {
         super::slots::rehearse(target, &settings.slots, check).await?;
         self.compare_settings(&mut session, to, check).await.map_err(error::sql)?;
         for database in databases {
-            let result = self.inspect_database(&target.with_database(&database), to, check).await;
+            let result = self
+                .inspect_database(&target.with_database(&database), to, &settings.options, check)
+                .await;
             result.map_err(|e| failed(format!("database {}: {e}", quoted(&database))))?;
         }
         Ok(())
@@ -240,38 +264,6 @@ impl PgDatabase {
                 "PostgreSQL {to} no longer has the parameters {}; a session that has set one will \
                  be terminated",
                 removed.join(", ")
-            ));
-        }
-        Ok(())
-    }
-
-    async fn inspect_database(
-        &self,
-        target: &LocalTarget,
-        to: u32,
-        check: &mut MemberCheck,
-    ) -> std::result::Result<(), connection::Error> {
-        let database = quoted(&target.dbname);
-        let old =
-            inventory::collation_versions(&mut self.check_session(Some(&target.dbname))).await?;
-        let new: BTreeMap<String, String> =
-            inventory::collation_versions(&mut SqlSession::new(target.clone(), QUERY_TIMEOUT))
-                .await?;
-        for (collation, before) in old {
-            if let Some(after) = new.get(&collation).filter(|after| **after != before) {
-                check.warnings.push(format!(
-                    "collation {collation} in database {database} changes from library version \
-                     {before} to {after}, so its indexes may return wrong results; install a \
-                     PostgreSQL {to} built with the same library, or REINDEX them right after the \
-                     upgrade"
-                ));
-            }
-        }
-        for (extension, why) in finalize::update_extensions(target).await? {
-            check.warnings.push(format!(
-                "extension {} in database {database} may have to be updated manually; the update \
-                 failed in the rehearsal, which has no table data: {why}",
-                quoted(&extension)
             ));
         }
         Ok(())

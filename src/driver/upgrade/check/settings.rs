@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use quorate_config::is_setting_name;
 use quorate_domain::spec::preload_libraries::{preload_settings, split_library_list};
 use quorate_domain::state::ClusterSpec;
-use quorate_domain::state::upgrade::MemberCheck;
+use quorate_domain::state::upgrade::{MemberCheck, UpgradeOptions};
 use quorate_postgres::config::manual_edits::AUTO_CONF_FILE;
 use quorate_postgres::config::{conf, libraries};
 use quorate_postgres::files;
@@ -32,6 +32,7 @@ pub(super) struct AcceptedSettings {
     pub base_file: Option<PathBuf>,
     /// The logical slots that the new version must create with these settings.
     pub slots: Vec<LogicalSlot>,
+    pub options: UpgradeOptions,
 }
 
 /// Tests settings against both versions.
@@ -44,6 +45,30 @@ struct SettingsCheck<'a> {
 }
 
 impl SettingsCheck<'_> {
+    /// Checks the parameters that the upgrade sets, which no server has validated yet.
+    async fn check_new_settings(
+        &self,
+        accepted: &mut AcceptedSettings,
+        check: &mut MemberCheck,
+    ) -> Result<()> {
+        let (settings, to) = (&mut accepted.options.settings, self.new.binaries.major());
+        let mut rejected = self.new.rejected(settings).await.map_err(failed)?;
+        rejected.extend(self.rejected(settings).await?);
+        for (name, why) in rejected {
+            check.obstacles.push(format!("PostgreSQL {to} cannot use --set {name}: {why}"));
+            settings.remove(&name);
+            accepted.spec.parameters.remove(&name);
+        }
+        for name in accepted.alter_system.keys() {
+            if settings.contains_key(&name.to_ascii_lowercase()) {
+                check.obstacles.push(format!(
+                    "ALTER SYSTEM would override --set {name}; run `ALTER SYSTEM RESET {name}`"
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns why each setting that the new version cannot use is rejected.
     async fn rejected(&self, settings: &Parameters) -> Result<Parameters> {
         let mut writable = settings.clone();
@@ -81,6 +106,7 @@ impl PgDatabase {
         new: &Binaries,
         dirs: Option<ExtensionDirs>,
         spec: &ClusterSpec,
+        options: &UpgradeOptions,
         inventory: &Inventory,
         check: &mut MemberCheck,
     ) -> Result<AcceptedSettings> {
@@ -103,16 +129,18 @@ impl PgDatabase {
         let mut accepted = AcceptedSettings {
             slots: inventory.slots.clone(),
             spec: spec.clone(),
+            options: options.clone(),
             alter_system,
             base_file,
         };
+        versions.check_new_settings(&mut accepted, check).await?;
         let mut report = |name: &str, source: &str, why: &str, command: &str| {
             check.obstacles.push(format!(
                 "PostgreSQL {to} cannot use parameter {name} of {source}: {why}; to remove it, run \
                  `{command} {name}`"
             ));
         };
-        for (name, why) in versions.rejected(&spec.parameters).await? {
+        for (name, why) in versions.rejected(&accepted.spec.parameters).await? {
             report(&name, "the cluster configuration", &why, "hactl config set --unset");
             accepted.spec.parameters.remove(&name);
         }

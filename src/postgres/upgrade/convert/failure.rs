@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_host::fs;
 
+use super::Error;
 use crate::process::os_user::Output;
 
 /// Amount that is read from the end of each file.
@@ -15,15 +16,59 @@ const DEPTH_MAX: usize = 2;
 /// Beginnings of output lines that only refer to a file.
 const FILLER: [&str; 5] =
     ["Consult the last", "the probable cause", "Failure, exiting", "*failure*", "/"];
+/// What `pg_dump` and `pg_restore` log only when they fail on planner statistics.
+const STATISTICS_FAILURES: [&str; 2] = [" 0 0 STATISTICS DATA ", "EXECUTE getAttributeStats("];
 
-/// Returns one line with the failed step, the objects at fault and `pg_upgrade`'s advice. The most
-/// specific parts come first, because the text may be truncated.
-pub(super) fn summarize(output: &Output, log_dirs: &[PathBuf]) -> String {
+pub(super) fn explain(output: &Output, log_dirs: &[PathBuf]) -> Error {
+    let summary = summarize(output, log_dirs);
+    let is_on_statistics = |path: &PathBuf| {
+        let log = read_tail(path);
+        STATISTICS_FAILURES.iter().any(|failure| log.contains(failure))
+    };
+    let mut logs = relevant_files(output, log_dirs);
+    logs.retain(|path| is_job_log(path));
+    match logs.iter().any(is_on_statistics) {
+        true => Error::Statistics { summary },
+        false => Error::PgUpgrade { summary },
+    }
+}
+
+pub(super) fn log_files(log_dirs: &[PathBuf]) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for (dir, depth) in log_dirs.iter().zip([0, DEPTH_MAX]) {
         find_files(dir, depth, &mut files);
     }
     files.sort();
+    files
+}
+
+/// Whether this is the log of dumping and restoring one database.
+fn is_job_log(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    name.starts_with("pg_upgrade_dump_") && path.extension().is_some_and(|e| e == "log")
+}
+
+/// Lists the reports and logs that can explain a failure. After one database fails, `pg_upgrade`
+/// stops the server, and the others fail on whatever object they have reached.
+fn relevant_files(output: &Output, log_dirs: &[PathBuf]) -> Vec<PathBuf> {
+    let mut files = log_files(log_dirs);
+    let is_cause = |path: &Path| read_tail(path).contains("ERROR:");
+    if files.iter().any(|path| is_job_log(path) && is_cause(path)) {
+        files.retain(|path| is_job_log(path) && is_cause(path));
+    }
+    // The report of an earlier step is only a warning.
+    let steps = output.stdout.rsplit_once(" ok\n").map_or("", |(succeeded, _)| succeeded);
+    files.retain(|path| {
+        path.extension().is_none_or(|e| e != "txt")
+            || !steps.contains(&*path.file_name().unwrap_or_default().to_string_lossy())
+    });
+    files
+}
+
+/// Returns one line with the failed step, the objects at fault and `pg_upgrade`'s advice. The most
+/// specific parts come first, because the text may be truncated.
+fn summarize(output: &Output, log_dirs: &[PathBuf]) -> String {
+    let files = relevant_files(output, log_dirs);
     let details = |is_wanted: &dyn Fn(&str) -> bool, extract: fn(&str) -> Vec<String>| {
         let name =
             |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -52,7 +97,7 @@ fn find_files(dir: &Path, depth: usize, found: &mut Vec<PathBuf>) {
     }
 }
 
-fn read_tail(path: &Path) -> String {
+pub(super) fn read_tail(path: &Path) -> String {
     let mut bytes = Vec::new();
     // Without this file, the summary is only less specific.
     let _ = fs::open(path).and_then(|mut file| {
@@ -77,7 +122,7 @@ fn failed_step(output: &str) -> Vec<String> {
         .collect()
 }
 
-fn report_lines(text: &str) -> Vec<String> {
+pub(super) fn report_lines(text: &str) -> Vec<String> {
     text.lines().map(squeeze).filter(|line| !line.is_empty()).collect()
 }
 
@@ -90,6 +135,10 @@ fn log_errors(text: &str) -> Vec<String> {
             database = Some(name);
         } else if let Some(name) = line.strip_prefix("pg_restore: creating ") {
             object = Some(name);
+        } else if let Some(at) = line.find(" 0 0 STATISTICS DATA ") {
+            // Statistics have no "creating" line.
+            object =
+                Some(line[at..].trim_start_matches([' ', '0']).trim_end_matches(" (no owner)"));
         } else if let Some(at) =
             ["ERROR:", "FATAL:", "PANIC:", "error:"].iter().find_map(|level| line.find(level))
         {
@@ -139,5 +188,21 @@ mod tests {
             summary(stdout, "time/log/pg_upgrade_dump_5.log", log),
             "Restoring schemas: database \"app\": VIEW \"public.v\": ERROR: column c does not exist"
         );
+    }
+
+    #[test]
+    fn failed_statistics_blame_neither_the_previous_object_nor_another_database() {
+        let dir = tempfile::tempdir().unwrap();
+        let bystander = "pg_restore: creating SEQUENCE \"public.s\"\npg_restore: error: could not \
+                         execute query: server closed the connection unexpectedly\n";
+        let cause = "pg_restore: creating TABLE \"public.u\"\npg_restore: from TOC entry 36; 0 0 \
+                     STATISTICS DATA a (no owner)\npg_restore: error: ERROR:  unknown code\n";
+        fs::write(dir.path().join("pg_upgrade_dump_1.log"), bystander).unwrap();
+        fs::write(dir.path().join("pg_upgrade_dump_2.log"), cause).unwrap();
+        let (status, stdout) = (String::new(), "Restoring schemas\n".to_owned());
+        let output = Output { success: false, status, stdout, stderr: String::new() };
+        let error = explain(&output, &[dir.path().to_owned()]);
+        let Error::Statistics { summary } = error else { panic!("{error}") };
+        assert_eq!(summary, "Restoring schemas: STATISTICS DATA a: ERROR: unknown code");
     }
 }

@@ -50,6 +50,11 @@ const FIXED_SETTINGS: [(u32, &str, &str); 22] = [
     (18, "max_active_replication_origins", ORIGINS_MAX),
 ];
 
+/// Whether a server needs this setting, named in lowercase, to load or run extensions.
+pub(in crate::upgrade) fn is_library_setting(name: &str) -> bool {
+    name.contains('.') || name == "extension_control_path" || LIBRARY_SETTINGS.contains(&name)
+}
+
 /// Returns the settings of a server of version `major`, for old data with this control file and
 /// number of relations.
 pub(in crate::upgrade) fn settings(
@@ -58,11 +63,8 @@ pub(in crate::upgrade) fn settings(
     relations: u64,
     parameters: &BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
-    let is_for_library = |name: &str| {
-        name.contains('.') || name == "extension_control_path" || LIBRARY_SETTINGS.contains(&name)
-    };
     let mut all = parameters.clone();
-    all.retain(|name, _| is_for_library(&name.to_ascii_lowercase()));
+    all.retain(|name, _| is_library_setting(&name.to_ascii_lowercase()));
     let fixed = FIXED_SETTINGS.iter().filter(|(since, ..)| major >= *since);
     all.extend(fixed.map(|(_, name, value)| ((*name).to_owned(), (*value).to_owned())));
     let floor = |name: &str| control.floor.get(name).copied().unwrap_or(0);

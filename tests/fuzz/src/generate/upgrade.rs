@@ -73,6 +73,7 @@ pub fn change(input: &mut FuzzInput<'_>, state: &ClusterState, expect_epoch: Epo
                 accept_unlogged_loss: false,
                 accept_commit_timestamp_loss: false,
                 max_pause_ms: input.number(0),
+                ..UpgradeRequest::default()
             },
             from: input.number(15) as u32,
             rehearser: member(input),

@@ -4,12 +4,15 @@
 //! Every step takes time, and can fail or be interrupted. The model refuses nothing that a file
 //! system would allow, so only the agent keeps mismatched data from running.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_agent::driver::{CheckScope, Error, MajorUpgrade};
 use quorate_domain::member::upgrade::{DataSwap, RetainedFiles, SwapDirection};
 use quorate_domain::state::ClusterSpec;
-use quorate_domain::state::upgrade::{MemberCheck, Package, StopCheckpoint};
+use quorate_domain::state::upgrade::{
+    ConversionPlan, MemberCheck, Package, StopCheckpoint, UpgradeOptions,
+};
 use quorate_types::{Epoch, GuardId, SystemId};
 use quorate_world::exec;
 use quorate_world::pg::DataDir;
@@ -138,6 +141,7 @@ impl MajorUpgrade for SimDatabase {
         scope: CheckScope,
         _spec: &ClusterSpec,
         _primary: Option<&str>,
+        _options: &UpgradeOptions,
     ) -> Result<MemberCheck> {
         self.machine.create_upgrade_files(CHECK_US).await?;
         let can_clone = self.machine.lock().can_clone_files;
@@ -156,6 +160,8 @@ impl MajorUpgrade for SimDatabase {
         to: u32,
         _accept_slot_loss: bool,
         _spec: &ClusterSpec,
+        _options: &UpgradeOptions,
+        _plan: &ConversionPlan,
     ) -> Result<Package> {
         self.ensure_not_running()?;
         if let Some(catalogs) = self.machine.stored_package(operation) {
@@ -247,7 +253,10 @@ impl MajorUpgrade for SimDatabase {
         Ok(is_swapped)
     }
 
-    async fn finalize_upgrade(&self) -> Result<Vec<String>> {
+    async fn finalize_upgrade(
+        &self,
+        _skipped_extensions: &BTreeSet<String>,
+    ) -> Result<Vec<String>> {
         self.machine.lag(CHECK_US).await;
         self.machine.status().await.map(|_| Vec::new())
     }

@@ -1,0 +1,181 @@
+//! Finds the indexes and extensions that need work on the new version, and rehearses that work.
+
+use std::collections::BTreeSet;
+
+use quorate_domain::state::alarm::TEXT_BYTES_MAX;
+use quorate_domain::state::upgrade::{MemberCheck, UpgradeOptions};
+use quorate_postgres::sql::connection::{Error, LocalTarget};
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::upgrade::finalize;
+use quorate_postgres::upgrade::inventory::{self, summarize};
+use quorate_postgres::upgrade::stale_indexes::{self, IndexRebuilder};
+use quorate_postgres::upgrade::version_changes::{AffectedObjects, Remedy, VersionStep};
+use tracing::warn;
+
+use super::{Inventory, QUERY_TIMEOUT};
+use crate::PgDatabase;
+use crate::maintenance::quoted;
+
+/// Maximum number of warnings that one list of objects takes.
+const PARTS_MAX: usize = 6;
+/// Leaves space for the member's name before a warning.
+const PART_BYTES_MAX: usize = TEXT_BYTES_MAX - 70;
+
+/// Lists objects after `heading`, in as many warnings as keep them from being truncated.
+pub(super) fn list_objects(heading: &str, names: &[String]) -> Vec<String> {
+    let mut parts = Vec::new();
+    let (mut part, mut separator) = (format!("{heading}:"), "");
+    for (listed, name) in names.iter().enumerate() {
+        if part.len() + name.len() + 2 > PART_BYTES_MAX {
+            parts.push(part);
+            (part, separator) = ("(continued)".to_owned(), "");
+        }
+        if parts.len() == PARTS_MAX {
+            warn!(heading, ?names, "complete list of a warning of the upgrade check");
+            part = format!("{part} {} more, which hanode has logged", names.len() - listed);
+            break;
+        }
+        (part, separator) = (format!("{part}{separator} {name}"), ",");
+    }
+    parts.extend((!names.is_empty()).then_some(part));
+    parts
+}
+
+fn describe(found: &AffectedObjects, database: &str, options: &UpgradeOptions) -> Vec<String> {
+    let cause = format!("in database {database}, {}", found.change.summary);
+    let meanwhile = match found.change.remedy {
+        Remedy::DisableAndRebuild if !options.uses_stale_indexes => {
+            "until then queries do without them (see --use-stale-indexes), except for those of \
+             constraints, which may miss rows"
+        }
+        _ => "until then they may miss rows",
+    };
+    let hint = match found.change.remedy {
+        Remedy::Manual(hint) => hint,
+        _ => "their rows keep the old results, so recompute or verify them after the upgrade",
+    };
+    let indexes = format!("{cause}; these indexes will be rebuilt, and {meanwhile}");
+    let others = format!("{cause}; this may affect the following objects; {hint}");
+    [list_objects(&indexes, &found.indexes), list_objects(&others, &found.others)].concat()
+}
+
+impl PgDatabase {
+    /// Looks for obstacles among the primary's indexes and extensions.
+    pub(super) async fn check_indexes_and_extensions(
+        &self,
+        inventory: &Inventory,
+        options: &UpgradeOptions,
+        check: &mut MemberCheck,
+    ) -> Result<(), Error> {
+        for name in &options.skipped_extensions {
+            if !inventory.databases.values().any(|database| database.extensions.contains(name)) {
+                check.obstacles.push(format!(
+                    "no database has extension {}; correct --skip-extension",
+                    quoted(name)
+                ));
+            }
+        }
+        // `pg_upgrade` would drop the disabled ones.
+        for database in stale_indexes::marked_databases(&mut self.check_session(None)).await? {
+            let target = self.target().with_database(&database);
+            let stale = stale_indexes::list(&target, QUERY_TIMEOUT).await?;
+            let names: Vec<String> = stale.into_iter().map(|index| index.name).collect();
+            if !names.is_empty() {
+                check.obstacles.push(format!(
+                    "indexes in database {} are not rebuilt since the last upgrade: {}; run REINDEX",
+                    quoted(&database),
+                    summarize(&names)
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Inspects one converted database in the rehearsal's server.
+    pub(super) async fn inspect_database(
+        &self,
+        target: &LocalTarget,
+        to: u32,
+        options: &UpgradeOptions,
+        check: &mut MemberCheck,
+    ) -> Result<(), Error> {
+        let database = quoted(&target.dbname);
+        let collations = self.changed_collations(target, to, check).await?;
+        let step = VersionStep { from: self.binaries.major(), to, collations: &collations };
+        let affected = step.affected_objects(target).await?;
+        check
+            .warnings
+            .extend(affected.iter().flat_map(|found| describe(found, &database, options)));
+        let has_stale_indexes = affected.iter().any(|found| !found.indexes.is_empty());
+        if has_stale_indexes {
+            stale_indexes::mark(target, step).await?;
+        }
+        let skipped = &options.skipped_extensions;
+        check.plan.extension_updates.extend(finalize::extension_updates(target, skipped).await?);
+        for (extension, why) in finalize::update_extensions(target, skipped).await? {
+            check.warnings.push(format!(
+                "extension {} in database {database} may have to be updated manually (see \
+                 --skip-extension); the update failed in the rehearsal, which has no table data: \
+                 {why}",
+                quoted(&extension)
+            ));
+        }
+        if has_stale_indexes {
+            let rebuilder = IndexRebuilder::open(target).await?;
+            let mut failed = Vec::new();
+            for index in stale_indexes::list(target, QUERY_TIMEOUT).await? {
+                let failure = rebuilder.rebuild(&index).await?;
+                failed.extend(failure.map(|why| format!("{} ({why})", index.name)));
+            }
+            let heading = format!(
+                "in database {database}, these indexes may have to be rebuilt manually, because \
+                 REINDEX CONCURRENTLY failed in the rehearsal"
+            );
+            check.warnings.extend(list_objects(&heading, &failed));
+            check.plan.stale_databases.insert(target.dbname.clone(), collations);
+        }
+        Ok(())
+    }
+
+    /// Returns the collations of indexes whose library version differs between the two servers.
+    async fn changed_collations(
+        &self,
+        target: &LocalTarget,
+        to: u32,
+        check: &mut MemberCheck,
+    ) -> Result<BTreeSet<String>, Error> {
+        let mut old = self.check_session(Some(&target.dbname));
+        let mut new = SqlSession::new(target.clone(), QUERY_TIMEOUT);
+        let new = inventory::collation_versions(&mut new).await?;
+        let mut changed = BTreeSet::new();
+        for (collation, before) in inventory::collation_versions(&mut old).await? {
+            if let Some(after) = new.get(&collation).filter(|after| **after != before) {
+                check.warnings.push(format!(
+                    "collation {collation} in database {} changes from library version {before} \
+                     to {after}; install a PostgreSQL {to} built with the same library, or refresh \
+                     the collation's version once its indexes are rebuilt",
+                    quoted(&target.dbname)
+                ));
+                changed.insert(collation);
+            }
+        }
+        Ok(changed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_lists_are_split_and_count_what_they_omit() {
+        for count in [0, 1, 60, 1000] {
+            let names: Vec<String> = (0..count).map(|n| format!("public.index_{n}")).collect();
+            let parts = list_objects("heading", &names);
+            assert!(parts.iter().all(|part| part.len() <= PART_BYTES_MAX), "{parts:?}");
+            let omitted = count - parts.concat().matches("public.").count();
+            assert_eq!(omitted > 0, count == 1000);
+            assert_eq!(parts.concat().contains(&format!(" {omitted} more")), omitted > 0);
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! Rebuilds the indexes that an upgrade left stale, and raises an alarm until all are rebuilt. See
+//! [`quorate_postgres::upgrade::stale_indexes`].
+
+use std::time::Duration;
+
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
+use quorate_postgres::scratch_space::ScratchSpace;
+use quorate_postgres::sql::connection;
+use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::upgrade::inventory::summarize;
+use quorate_postgres::upgrade::stale_indexes::{self, IndexRebuilder, StaleIndex};
+use tracing::info;
+
+use super::check::{QUERY_TIMEOUT, printable};
+use crate::error::{self, Result};
+use crate::maintenance::quoted;
+use crate::{PgDatabase, blocking};
+
+/// Maximum number of databases whose stale indexes are listed in one maintenance round.
+const SCANS_MAX: usize = 4;
+const SCAN_TIMEOUT: Duration = Duration::from_millis(500);
+/// A rebuild writes the new index, its WAL, and files for sorting.
+const COPIES_PER_REBUILD: u64 = 3;
+
+impl PgDatabase {
+    /// Rebuilds the stale indexes of a database. Returns those that failed, with the reason.
+    pub(super) async fn rebuild_stale_indexes(
+        &self,
+        database: &str,
+    ) -> std::result::Result<Vec<(String, String)>, connection::Error> {
+        let target = self.target().with_database(database);
+        let rebuilder = IndexRebuilder::open(&target).await?;
+        let mut failed = Vec::new();
+        for index in stale_indexes::list(&target, QUERY_TIMEOUT).await? {
+            info!(database, index = index.name, "rebuilding an index after the upgrade");
+            let failure = match self.space_problem(&index).await {
+                None => rebuilder.rebuild(&index).await?,
+                problem => problem,
+            };
+            failed.extend(failure.map(|why| (index.name, why)));
+        }
+        Ok(failed)
+    }
+
+    async fn space_problem(&self, index: &StaleIndex) -> Option<String> {
+        let file = self.settings.layout.pgdata.join(&index.path);
+        let (space, bytes) = (ScratchSpace::urgent(file.parent()?), index.bytes);
+        match blocking(move || space.require(COPIES_PER_REBUILD * bytes)).await {
+            Ok(result) => result.err().map(|error| error.to_string()),
+            Err(error) => Some(error.to_string()),
+        }
+    }
+
+    /// Returns a primary's alarms for stale indexes. If it accepts writes, it forgets the databases
+    /// that have none left.
+    pub(crate) async fn stale_index_alarms(
+        &self,
+        session: &mut SqlSession,
+        is_writable: bool,
+    ) -> Result<Vec<Alarm>> {
+        let databases = stale_indexes::marked_databases(session).await.map_err(error::sql)?;
+        let mut alarms = Vec::new();
+        for database in databases.iter().take(SCANS_MAX) {
+            let target = self.target().with_database(database);
+            let names = match stale_indexes::list(&target, SCAN_TIMEOUT).await {
+                Ok(indexes) if indexes.is_empty() => {
+                    if is_writable {
+                        // After a failure, the next round tries again.
+                        _ = stale_indexes::unmark(session, database).await;
+                    }
+                    continue;
+                }
+                Ok(indexes) => summarize(&indexes.iter().map(describe).collect::<Vec<_>>()),
+                Err(error) => format!("could not list them ({error})"),
+            };
+            let text = format!(
+                "indexes in database {} are not rebuilt since the major version upgrade: {names}",
+                quoted(database)
+            );
+            alarms.push(Alarm::with_subject(AlarmCode::StaleIndexes, database, printable(&text)));
+        }
+        if let Some(more) = databases.get(SCANS_MAX..).filter(|more| !more.is_empty()) {
+            let text = format!("more databases may have indexes to rebuild: {}", summarize(more));
+            alarms.push(Alarm::new(AlarmCode::StaleIndexes, printable(&text)));
+        }
+        Ok(alarms)
+    }
+}
+
+fn describe(index: &StaleIndex) -> String {
+    format!("{} ({})", index.name, if index.is_valid { "may miss rows" } else { "disabled" })
+}
