@@ -3,7 +3,7 @@
 //! Each case starts three nodes with proxies and loads its tables. Clients with session state write
 //! through the proxies during the upgrade, and one client per node reads from the standbys.
 //!
-//! `cargo bench --bench upgrade -- --case 100:1000 --case 1000:1000`
+//! `cargo bench --bench upgrade -- --case 100:1000 --case 1000:1000 --production 100`
 //!
 //! `QUORATE_UPGRADE_FROM` and `QUORATE_UPGRADE_TO` select the versions of PostgreSQL, and
 //! `HANODE_BIN` and `HACTL_BIN` other builds of Quorate.
@@ -19,8 +19,12 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use quorate_bench::{log_progress, machine, runtime, server_user};
-use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, ProxyClients, until};
+use quorate_harness::production::{DATA_TIMEOUT, ProductionCluster, Scale};
+use quorate_harness::{
+    Cluster, HEAL_TIMEOUT, Options, PrivateNetwork, ProxyClients, restored, until,
+};
 use quorate_testkit::majors;
+use serde_json::Value;
 
 const CLIENT_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -35,6 +39,9 @@ struct Arguments {
         default_values = ["100:1000", "1000:1000", "100:10000"]
     )]
     cases: Vec<Case>,
+    /// Also measure the production-like cluster, at this percentage of its size. Needs root.
+    #[arg(long, value_name = "PERCENT")]
+    production: Option<u32>,
     /// Number of writing clients.
     #[arg(long, default_value_t = 32)]
     clients: usize,
@@ -57,17 +64,24 @@ fn parse_case(text: &str) -> Result<Case, String> {
     }
 }
 
-/// Creates the tables, each with a primary key, a sequence and a TOAST table. A row takes 1 kB.
+/// Creates the tables, each with a primary key, a sequence and a TOAST table. A row takes 1 kB,
+/// and compresses to about a seventh.
 async fn load(cluster: &Cluster, case: Case) {
     let conn = cluster.superuser(cluster.primary().await.index).await;
     let rows = case.megabytes * 1000 / case.tables;
     for n in 0..case.tables {
         let sql = format!(
             "CREATE TABLE t{n} (id bigserial PRIMARY KEY, body text);
-             INSERT INTO t{n} (body) SELECT repeat('x', 960) FROM generate_series(1, {rows})"
+             INSERT INTO t{n} (body) SELECT rpad(encode(sha512(int4send(i)) || sha512(int8send(i)),
+              'base64'), 960, 'x') FROM generate_series(1, {rows}) i"
         );
         conn.rows(&sql).await.expect("load a table");
     }
+    vacuum_and_replay(cluster).await;
+}
+
+async fn vacuum_and_replay(cluster: &Cluster) {
+    let conn = cluster.superuser(cluster.primary().await.index).await;
     conn.rows("VACUUM ANALYZE").await.expect("vacuum");
     conn.rows("CHECKPOINT").await.expect("checkpoint");
     let lsn = conn.must("SELECT pg_current_wal_lsn()").await;
@@ -128,6 +142,10 @@ async fn time_pg_upgrade(cluster: &Cluster, from: u32, to: u32) -> Duration {
     // Make the copy an unmanaged primary that was shut down cleanly.
     let old = dir.join("old");
     fs::remove_file(old.join("standby.signal")).expect("remove standby.signal");
+    // Copies of logical slots would need `wal_level = logical`.
+    for slot in fs::read_dir(old.join("pg_replslot")).expect("list the slots") {
+        fs::remove_dir_all(slot.expect("list the slots").path()).expect("remove a slot");
+    }
     let settings =
         format!("listen_addresses = ''\nunix_socket_directories = '{}'\n", dir.display());
     for (file, text) in [
@@ -155,16 +173,70 @@ async fn time_pg_upgrade(cluster: &Cluster, from: u32, to: u32) -> Duration {
     elapsed
 }
 
-/// Runs one case, and returns its row of the result table.
-async fn measure(case: Case, clients: usize, from: u32, to: u32) -> String {
-    let options = Options { proxies: true, major: Some(from), ..Options::default() };
+/// Runs a `hactl backup` command on a standby's node, and returns its JSON output if it succeeds.
+async fn backup_command(cluster: &Cluster, command: &str) -> Option<Value> {
+    let config = cluster.standbys().await[0].config();
+    let config = config.to_str().expect("UTF-8");
+    let output = cluster.hactl(&["backup", command, "-o", "json", "--config", config]).await;
+    (output.code == 0).then(|| output.json().unwrap_or_default())
+}
+
+/// Waits for a base backup of the current version, and returns the list of all backups.
+async fn await_backup(cluster: &Cluster, versions: usize) -> Value {
+    until("the current version has a base backup", DATA_TIMEOUT, || async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let list = backup_command(cluster, "list").await?;
+        (list[versions - 1].is_object() && list[0]["backups"][0].is_object()).then_some(list)
+    })
+    .await
+}
+
+/// Returns the upload of the first backup after the upgrade, in percent of all earlier backups.
+async fn upload_percent(cluster: &Cluster) -> f64 {
+    let list = await_backup(cluster, 2).await;
+    let uploaded = |backup: &Value| backup["new_bytes"].as_f64().expect("a size");
+    let full: f64 = list[1]["backups"].as_array().expect("backups").iter().map(uploaded).sum();
+    100.0 * uploaded(&list[0]["backups"][0]) / full
+}
+
+async fn measure_case(case: Case, clients: usize, from: u32, to: u32) -> String {
+    let repository = restored::repository_dir();
+    let member = vec![restored::backup_section(repository.path(), 24)];
+    let options = Options { proxies: true, major: Some(from), member, ..Options::default() };
     let cluster = Cluster::start("upgrade", &options).await;
-    cluster.wait_for_feature_level().await;
-    cluster.install_postgres(to);
+    // The automatic backup comes first, so that the tables are backed up only once.
+    await_backup(&cluster, 1).await;
     log_progress(&format!("{case:?}: loading"));
     load(&cluster, case).await;
+    let result = measure(&cluster, clients, from, to).await;
+    format!("{:>7}{:>8}{result}", case.tables, case.megabytes)
+}
+
+fn measure_production(percent: u32, clients: usize, from: u32, to: u32) -> String {
+    let (sender, result) = std::sync::mpsc::channel();
+    PrivateNetwork::run(3, move |network| async move {
+        log_progress(&format!("production at {percent}%: loading"));
+        let options = Options { major: Some(from), ..Options::default() };
+        let mut fixture = ProductionCluster::start(network, options, Scale(percent)).await;
+        let cluster = &fixture.cluster;
+        await_backup(cluster, 1).await;
+        vacuum_and_replay(cluster).await;
+        let row = Box::pin(measure(cluster, clients, from, to)).await;
+        let primary = cluster.superuser(cluster.primary().await.index).await;
+        fixture.verify_subscriber(&primary).await;
+        sender.send(row).expect("the receiver exists");
+    });
+    format!("production{percent:>4}%{}", result.try_recv().expect("the case needs root"))
+}
+
+/// Upgrades a loaded cluster, and returns the measured columns of its row.
+async fn measure(cluster: &Cluster, clients: usize, from: u32, to: u32) -> String {
+    cluster.wait_for_feature_level().await;
+    cluster.install_postgres(to);
     log_progress("  pg_upgrade --link");
-    let by_hand = time_pg_upgrade(&cluster, from, to).await;
+    let by_hand = time_pg_upgrade(cluster, from, to).await;
+    log_progress("  hactl backup now");
+    backup_command(cluster, "now").await.expect("the base backup succeeds");
 
     log_progress("  hactl upgrade");
     let clones = || -> usize {
@@ -172,7 +244,7 @@ async fn measure(case: Case, clients: usize, from: u32, to: u32) -> String {
     };
     let clones_before = clones();
     cluster.wait_healthy().await;
-    let running = ProxyClients::start(&cluster, clients, CLIENT_INTERVAL).await;
+    let running = ProxyClients::start(cluster, clients, CLIENT_INTERVAL).await;
     let target = to.to_string();
     let output = cluster.hactl(&["--timeout", "30m", "upgrade", "--to", &target, "--yes"]).await;
     assert_eq!(output.code, 0, "{output:?}");
@@ -183,10 +255,9 @@ async fn measure(case: Case, clients: usize, from: u32, to: u32) -> String {
     report.errors.iter().take(5).for_each(|error| log_progress(error));
     cluster.verify_rows(Vec::new(), Instant::now()).await;
     let package = status.cluster()["upgrade"]["package_bytes"].as_f64().expect("the package size");
+    let upload = upload_percent(cluster).await;
     format!(
-        "{:>7}{:>8}{:>10.1} s{:>11.1} s{:>7.2}{:>10.1} s{:>8}{:>11.1} MB{:>11}",
-        case.tables,
-        case.megabytes,
+        "{:>10.1} s{:>11.1} s{:>7.2}{:>10.1} s{:>8}{:>11.1} MB{:>11}{upload:>13.1}%",
         by_hand.as_secs_f64(),
         report.write_pause.as_secs_f64(),
         report.write_pause.div_duration_f64(by_hand),
@@ -202,10 +273,11 @@ fn main() {
     let Some((from, to)) = majors::available_upgrade_pair() else {
         return log_progress(&format!("skipped: needs PostgreSQL {:?}", majors::upgrade_pair()));
     };
-    let run = |case: &Case| runtime().block_on(measure(*case, arguments.clients, from, to));
-    let rows: Vec<String> = arguments.cases.iter().map(run).collect();
+    let run = |case: &Case| runtime().block_on(measure_case(*case, arguments.clients, from, to));
+    let mut rows: Vec<String> = arguments.cases.iter().map(run).collect();
+    rows.extend(arguments.production.map(|n| measure_production(n, arguments.clients, from, to)));
     println!(
-        "\n{:>7}{:>8}{:>12}{:>13}{:>7}{:>12}{:>8}{:>14}{:>11}",
+        "\n{:>7}{:>8}{:>12}{:>13}{:>7}{:>12}{:>8}{:>14}{:>11}{:>14}",
         "tables",
         "MB",
         "pg_upgrade",
@@ -214,7 +286,8 @@ fn main() {
         "read pause",
         "errors",
         "to a standby",
-        "re-cloned"
+        "re-cloned",
+        "first backup"
     );
     println!("{}", rows.join("\n"));
     machine::describe(&[("upgrade", format!("PostgreSQL {from} to {to}"))]);

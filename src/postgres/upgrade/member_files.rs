@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use quorate_host::fs::{self, symlink};
 
 use super::link::LinkMode;
+use super::skeleton::copy::list_names;
 use super::sync;
 use crate::config::conf;
 use crate::files::{self, Error};
@@ -66,9 +67,9 @@ pub fn copy(old: &Path, new: &Path, mode: LinkMode, user: &OsUser) -> Result<(),
         OBSOLETE_PREFIXES.iter().any(|prefix| name.to_string_lossy().starts_with(prefix))
     };
     files::as_user(user, old, || {
-        let mut own = list(old)?;
+        let mut own = list_names(old)?;
         own.retain(|name| !is_data(name) && !is_obsolete(name));
-        for name in list(new)?.iter().filter(|name| !is_data(name)) {
+        for name in list_names(new)?.iter().filter(|name| !is_data(name)) {
             let path = new.join(name);
             let removed = match stat(&path)?.is_dir() {
                 true if own.contains(name) => fs::remove_dir_all(&path),
@@ -97,7 +98,7 @@ fn copy_tree(
         return symlink(fs::read_link(from).map_err(failed)?, to).map_err(failed);
     } else if meta.is_dir() {
         fs::create_dir(to).map_err(failed)?;
-        for name in list(from)? {
+        for name in list_names(from)? {
             copy_tree(&from.join(&name), &to.join(&name), mode, written)?;
         }
         fs::set_permissions(to, meta.permissions()).map_err(failed)?;
@@ -118,9 +119,4 @@ fn copy_tree(
 
 fn stat(path: &Path) -> Result<fs::Metadata, Error> {
     fs::symlink_metadata(path).map_err(|e| Error::new("stat", path, e))
-}
-
-fn list(dir: &Path) -> Result<Vec<OsString>, Error> {
-    let names = fs::read_dir(dir).and_then(|all| all.map(|entry| Ok(entry?.file_name())).collect());
-    names.map_err(|e| Error::new("list", dir, e))
 }

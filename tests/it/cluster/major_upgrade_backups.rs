@@ -191,6 +191,60 @@ async fn old_key_restores_times_before_and_after_an_upgrade() {
     assert!(gone.contains("cannot be restored"), "{gone}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn first_backup_after_an_upgrade_reuses_the_standbys_blocks() {
+    let dir = restored::repository_dir();
+    let member = vec![restored::backup_section(dir.path(), 24)];
+    let options = Options { nodes: 2, member, ..Options::default() };
+    let Some(fixture) = Fixture::prepare("upgrade_reuse", options.clone()) else { return };
+    fixture.cluster.bring_up(&options).await;
+    fixture.cluster.install_postgres(fixture.to);
+    let this = BackedUpCluster { fixture, dir };
+    let cluster = this.cluster();
+    until("the first base backup is taken", HEAL_TIMEOUT, || async {
+        let list = this.hactl(&["backup", "list", "-o", "json"]).await.json()?;
+        list[0]["backups"][0].is_object().then_some(())
+    })
+    .await;
+    write_file(&this.key_file(), &this.must(&["backup", "key"]).await.stdout, 0o600);
+    this.sql(
+        "CREATE TABLE noise WITH (autovacuum_enabled = off) AS SELECT \
+         (SELECT string_agg(sha512(int4send(n * 16 + i)), '') FROM generate_series(1, 16) i) AS v \
+         FROM generate_series(1, 50000) n",
+    )
+    .await;
+    // This sets hint bits, after which the primary's pages differ from the standby's.
+    let query = "SELECT sum(hashtext(v::text)) FROM noise";
+    let sum = this.sql(query).await;
+    this.sql("CHECKPOINT").await;
+    let lsn = this.sql("SELECT pg_current_wal_lsn()").await;
+    let standby = cluster.standbys().await[0];
+    cluster
+        .wait_for_result(standby, &format!("SELECT pg_last_wal_replay_lsn() >= '{lsn}'"), "t")
+        .await;
+    cluster.superuser(standby.index).await.must("CHECKPOINT").await;
+    let config = standby.config();
+    let taken =
+        cluster.hactl(&["backup", "now", "--config", config.to_str().expect("UTF-8")]).await;
+    assert_eq!(taken.code, 0, "{taken:?}");
+
+    this.fixture.must_upgrade(&[]).await;
+    let list = this.wait_for_new_backup().await;
+    let old = list[1]["backups"].as_array().expect("backups");
+    let uploaded = |backup: &Value| backup["new_bytes"].as_u64().expect("a size");
+    let (first, full) = (uploaded(&list[0]["backups"][0]), old.iter().map(uploaded).sum::<u64>());
+    eprintln!("uploaded {first} of {full} bytes");
+    assert!(first < full / 10, "{list}");
+
+    eprintln!("-- the new backup outlives the old ones");
+    for backup in old {
+        this.must(&["backup", "expire", text(&backup["id"]), "--yes"]).await;
+    }
+    restored::wait_for_archive(cluster).await;
+    assert_eq!(this.restore("site", "new", &[], &[query]), sum);
+    this.must(&["backup", "check"]).await;
+}
+
 mod major_upgrade {
     use super::*;
 

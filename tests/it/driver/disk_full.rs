@@ -5,6 +5,7 @@ use std::sync::Arc;
 use quorate_agent::driver::{DataStorage, DiskUsage, Error, ProcessControl, StandbyRole};
 use quorate_domain::state::observation::DataDirState;
 use quorate_harness::SmallDisk;
+use quorate_postgres::scratch_space::{self, ScratchSpace};
 use quorate_types::Epoch;
 use quorate_types::disk_space::SpaceLevel;
 
@@ -110,4 +111,24 @@ async fn member_survives_a_full_disk() {
     assert!(b.db.logged_disk_full().await.unwrap());
     b.db.stop().await.unwrap();
     b.prove_stopped().await;
+}
+
+#[tokio::test]
+async fn scratch_work_is_canceled_before_the_disk_is_full() {
+    let dir = quorate_testkit::scratch::dir();
+    let mount_point = dir.path().join("disk");
+    let Some(disk) = SmallDisk::mount(&mount_point, 80) else {
+        quorate_testkit::skip!("cannot mount a file system");
+    };
+    let path = mount_point.join("not/yet/created");
+    let space = ScratchSpace::new(&path);
+    space.require(1 << 20).unwrap();
+    let work = space.guard(async {
+        disk.fill_to(60 << 20);
+        std::future::pending::<()>().await;
+    });
+    let canceled = tokio::time::timeout(TEST_TIMEOUT, work).await.unwrap();
+    assert!(matches!(canceled, Err(scratch_space::Error::Bytes { .. })), "{canceled:?}");
+    scratch_space::require_for_file(&path, 20 << 20).unwrap();
+    scratch_space::require_for_file(&path, 30 << 20).unwrap_err();
 }

@@ -2,6 +2,7 @@
 //! configuration, signal file or replication slot that could connect it to another server.
 
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -73,12 +74,16 @@ pub(in crate::upgrade) fn create_dir(path: &Path) -> Result<(), files::Error> {
     created.map_err(|e| files::Error::new("create", path, e))
 }
 
-/// Lists the names in a directory, which are none if it does not exist.
+pub(in crate::upgrade) fn list_names(dir: &Path) -> Result<Vec<OsString>, files::Error> {
+    let names = fs::read_dir(dir).and_then(|all| all.map(|entry| Ok(entry?.file_name())).collect());
+    names.map_err(|e| files::Error::new("list", dir, e))
+}
+
+/// Lists the names in a directory as text. There are none if it does not exist.
 pub(in crate::upgrade) fn list(dir: &Path) -> Result<Vec<String>, files::Error> {
-    let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into());
-    match fs::read_dir(dir).and_then(|entries| entries.map(name).collect()) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        names => names.map_err(|e| files::Error::new("list", dir, e)),
+    match list_names(dir) {
+        Err(e) if e.source.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        names => Ok(names?.iter().map(|name| name.to_string_lossy().into()).collect()),
     }
 }
 
