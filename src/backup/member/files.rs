@@ -69,7 +69,8 @@ mod tests {
         }
         assert_eq!(read(&user, &path("to-public"), 100).unwrap().unwrap(), b"public");
         assert_eq!(read(&user, &path("missing"), 100).unwrap(), None);
-        nix::unistd::mkfifo(&path("fifo"), Mode::from_bits_truncate(0o666)).unwrap();
+        nix::unistd::mkfifo(&path("fifo"), nix::sys::stat::Mode::from_bits_truncate(0o666))
+            .unwrap();
         let held = File::open(path("private")).unwrap();
         let descriptor = format!("/proc/self/fd/{}", held.as_raw_fd());
         for refused in [path("fifo"), "/dev/null".into(), "/proc/self/maps".into()] {

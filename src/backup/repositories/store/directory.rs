@@ -30,10 +30,10 @@ impl StagedFile {
     pub(super) fn write(root: &Path, path: PathBuf, content: &[u8]) -> io::Result<Self> {
         let number = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
         let temporary = numbered(&path, number.max(1));
-        let mut file = match File::create_new(&temporary) {
+        let mut file = match fs::create_new(&temporary) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 create_folder(root, parent(&path))?;
-                File::create_new(&temporary)?
+                fs::create_new(&temporary)?
             }
             file => file?,
         };

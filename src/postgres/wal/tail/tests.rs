@@ -71,7 +71,7 @@ fn segment(dir: &tempfile::TempDir, number: u64) -> PathBuf {
 }
 
 fn resize(path: &Path, bytes: u64) {
-    File::options().write(true).open(path).unwrap().set_len(bytes).unwrap();
+    std::fs::File::options().write(true).open(path).unwrap().set_len(bytes).unwrap();
 }
 
 fn tail(replayed: u64, received: Option<u64>) -> WalTail {
