@@ -66,12 +66,13 @@ impl DropScan {
                 None => cursor.is_at_end = true,
             }
         }
-        if cursor.is_at_end && job.cut.is_none() && !progress.is_damaged() {
+        let ends_early = cursor.is_at_end && !cursor.search.has_reached_target();
+        if ends_early && job.cut.is_none() && !progress.is_damaged() {
             cursor.search.observe_end(cursor.decoder.position());
         }
         let stop = cursor.search.early_stop();
         // The last segment may have grown when the server requests it again.
-        self.0 = Some(cursor).filter(|cursor| !cursor.is_at_end);
+        self.0 = (!ends_early).then_some(cursor);
         Ok(stop)
     }
 }

@@ -139,6 +139,10 @@ impl DropSearch {
         !self.updates.is_empty() || (self.stop.is_none() && !self.drops.is_empty())
     }
 
+    pub(crate) fn has_reached_target(&self) -> bool {
+        self.stop.is_some()
+    }
+
     /// Whether no later record can change [`Self::early_stop`].
     pub(crate) fn is_finished(&self) -> bool {
         self.stop.is_some() && self.updates.is_empty()
