@@ -4,6 +4,7 @@
 //! running. The restore can be aborted at any time until the operation that puts the data in place
 //! starts: see `domain::restore`.
 
+use futures_util::future::select_all;
 use quorate_config::MemberConfig;
 use quorate_host::clock::{BootClock, Clock as _};
 use quorate_host::disk::space;
@@ -12,6 +13,7 @@ use quorate_postgres::data_dir::layout::Layout;
 use quorate_postgres::files;
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::scratch_space::ScratchSpace;
 use quorate_postgres::tools::controldata;
 
 use super::error::{Error, Refusal, failed};
@@ -113,8 +115,21 @@ impl<'a> InPlaceRestore<'a> {
             replaces: replaces.map_err(failed)?,
             settings: options.settings.clone(),
         };
-        restore_and_replay(options, context, &repository, &selection, &destination, reporter)
-            .await?;
+        // The member keeps running on the same disks.
+        let external = &destination.external_dirs;
+        let dirs = external.tablespaces.values().chain(&external.wal).chain([&destination.data]);
+        let spaces: Vec<_> = dirs.map(ScratchSpace::urgent).collect();
+        let exhausted = select_all(spaces.iter().map(|space| Box::pin(space.exhausted())));
+        let restoring =
+            restore_and_replay(options, context, &repository, &selection, &destination, reporter);
+        tokio::select! {
+            restored = Box::pin(restoring) => drop(restored?),
+            (error, ..) = exhausted => {
+                let removed = layout.remove_data(&destination.data, &destination.user);
+                removed.or_else(|error| context.note(&format!("warning: {error}")))?;
+                return Err(failed(error));
+            }
+        }
         layout.mark_restore_complete(&destination.user).map_err(failed)?;
         Ok(())
     }
@@ -174,7 +189,8 @@ fn member_layout(member: &MemberConfig) -> Result<Layout, Error> {
 fn check_disk_space(layout: &Layout, needed: u64) -> Result<(), Error> {
     let dir = layout.restored_dir();
     let Some(parent) = dir.parent().filter(|_| !dir.exists()) else { return Ok(()) };
-    let free = space(parent)?.free_bytes;
+    let space = space(parent)?;
+    let (free, needed) = (space.free_bytes, needed + space.critical_bytes());
     if free >= needed {
         return Ok(());
     }
