@@ -53,7 +53,7 @@ pub fn write(mut command: Command, args: &ManualArgs) -> io::Result<()> {
     command.build();
     let reference = args.directory.join("markdown");
     fs::create_dir_all(&reference)?;
-    fs::write(reference.join(format!("{}.md", command.get_name())), markdown::render(&command))?;
+    write_page(reference.join(format!("{}.md", command.get_name())), markdown::render(&command))?;
     write_pages(&command, section, &pages)
 }
 
@@ -67,7 +67,7 @@ fn write_pages(command: &Command, section: &str, dir: &Path) -> io::Result<()> {
     if section == "1" {
         exit_status(&mut text)?;
     }
-    fs::write(dir.join(format!("{name}.{section}")), text)?;
+    write_page(dir.join(format!("{name}.{section}")), text)?;
     visible_subcommands(command).try_for_each(|c| write_pages(c, section, dir))
 }
 
@@ -86,6 +86,12 @@ fn exit_status(page: &mut Vec<u8>) -> io::Result<()> {
         page,
         ".TP\n.I ~/.config/quorate/hactl.toml\nPer-user settings, which replace the system file"
     )
+}
+
+/// Writes a page, even over one that root wrote into a user's build directory.
+fn write_page(path: std::path::PathBuf, text: impl AsRef<[u8]>) -> std::io::Result<()> {
+    _ = fs::remove_file(&path);
+    fs::write(path, text)
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use toml::{Table, Value};
 
+mod file_access;
 mod scanner;
 
 /// The crates in `src/`, lowest layer first. A crate may depend only on crates in lower layers.

@@ -9,6 +9,7 @@ mod faults;
 mod first_segment;
 mod harness;
 mod lifecycle;
+mod links;
 mod logins;
 mod maintenance;
 mod pre_checkpoint;

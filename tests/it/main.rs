@@ -9,6 +9,7 @@ mod driver;
 mod encryption;
 mod events;
 mod fake_node;
+mod file_access;
 mod guard;
 mod hactl;
 mod hactl_retries;

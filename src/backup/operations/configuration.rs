@@ -153,5 +153,5 @@ pub fn install(spec: Option<&ClusterSpec>, data: &Path, user: &OsUser) -> Result
 /// Writes a file in the data directory with the permissions of PostgreSQL's OS user, who controls
 /// that directory.
 fn write(path: &Path, content: &[u8], user: &OsUser) -> Result<(), files::Error> {
-    files::as_user(user, path, || files::write_atomic(path, content, 0o600, user))
+    files::write_atomic(path, content, 0o600, user)
 }

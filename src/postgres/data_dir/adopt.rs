@@ -506,8 +506,7 @@ pub async fn create_roles(
         .arg(config)
         .args(["-c", "exit_on_error=on", "-c", "log_statement=none"])
         .args(["-c", "log_min_error_statement=panic"]);
-    let slots =
-        files::as_user(user, &layout.pgdata, || Ok::<_, Error>(slots_in_use(&layout.pgdata)))?;
+    let slots = slots_in_use(&layout.pgdata);
     for (name, value) in single_user_settings(control, parameters, slots, binaries.major()) {
         command = command.arg("-c").arg(format!("{name}={value}"));
     }
