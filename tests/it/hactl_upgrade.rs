@@ -66,6 +66,7 @@ async fn assess(fake: &FakeNode, obstacles: &[&str]) {
         from: 15,
         to: 18,
         obstacles: obstacles.iter().map(ToString::to_string).collect(),
+        warnings: vec!["a consequence".to_owned()],
         pause_ms: 4200,
         ..Assessment::default()
     };
@@ -83,6 +84,9 @@ async fn checks_refusals_and_cancellation() {
         ("upgrade --to 99 --check", 2, "cannot upgrade to PostgreSQL 99"),
         ("upgrade --to 15 --check", 2, "rule: upgrade.newer-version"),
         ("upgrade --to 18 --yes --keep-back a", 2, "rule: upgrade.keep-back"),
+        ("upgrade --to 18 --check --set io_method", 2, "must be NAME=VALUE"),
+        ("upgrade --to 18 --check --set jit=on --set JIT=off", 2, "is given twice"),
+        ("upgrade --to 18 --check --set port=1", 2, "parameters.port"),
         ("upgrade --back --dry-run", 1, "rule upgrade.exists"),
         ("upgrade --finish --yes", 1, "rule: upgrade.exists"),
     ] {
@@ -109,6 +113,11 @@ async fn checks_refusals_and_cancellation() {
     expect(&server, "status", 0, &["upgrade to PostgreSQL 18, running: waiting for a"]).await;
     expect(&server, "operation cancel 4", 0, &["canceled by"]).await;
     expect(&server, "history", 0, &["upgrade to PostgreSQL 18", "no obstacles"]).await;
+
+    // This upgrade never reaches its commit.
+    let unfinished = run_against(server.address, "upgrade --to 18 --yes --timeout 5s");
+    let ((_, _, notes), ()) = tokio::join!(unfinished, assess(&server.fake, &[]));
+    assert!(notes.contains("a consequence"), "{notes}");
 }
 
 /// Starts a leader whose cluster was upgraded with `c` kept back.

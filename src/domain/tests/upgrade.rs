@@ -2,6 +2,7 @@
 
 mod lost_host;
 mod restore;
+mod settings;
 mod status;
 
 use quorate_types::{Epoch, Lsn, SystemId};

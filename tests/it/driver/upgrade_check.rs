@@ -1,5 +1,7 @@
 //! Tests the check before a major version upgrade, and the steps that follow the upgrade.
 
+mod indexes;
+
 use quorate_agent::driver::{
     CheckScope, DataStorage, MajorUpgrade, PrimaryRole, ProcessControl, StandbyRole, StartMode,
 };

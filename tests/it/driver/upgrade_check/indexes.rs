@@ -1,0 +1,122 @@
+//! Tests an upgrade with indexes whose meaning changes, statistics that cannot be restored, and the
+//! operator's options.
+
+use quorate_agent::driver::{Maintenance, MaintenanceInput};
+use quorate_domain::state::alarm::AlarmCode;
+use quorate_domain::state::upgrade::UpgradeOptions;
+
+use super::*;
+
+/// Version 18 gives both words the same stem. Reading a value of the domain reads a table.
+const SCHEMA: &str = "
+SET search_path = public;
+CREATE TABLE words (s text, stored tsvector GENERATED ALWAYS AS (to_tsvector('german', s)) STORED);
+INSERT INTO words VALUES ('haeuser'), ('haus');
+CREATE FUNCTION stems(s text) RETURNS tsvector IMMUTABLE LANGUAGE plpgsql
+ AS $$ BEGIN RETURN to_tsvector('german', s); END $$;
+CREATE INDEX words_german ON words USING gin (stems(s));
+CREATE UNIQUE INDEX words_unique ON words (strip(to_tsvector('german', s)));
+CREATE INDEX words_english ON words USING gin (to_tsvector('english', s));
+CREATE FUNCTION is_known(x int) RETURNS bool LANGUAGE plpgsql
+ AS $$ BEGIN RETURN 1 / (SELECT count(*) FROM public.t WHERE n = x) > 0; END $$;
+CREATE DOMAIN code AS int CHECK (is_known(VALUE));
+CREATE TABLE coded AS SELECT 1::code AS c FROM words;
+ANALYZE coded;
+CREATE EXTENSION hstore VERSION '1.5';
+CREATE EXTENSION citext VERSION '1.4';
+SET password_encryption = md5;
+CREATE ROLE legacy LOGIN PASSWORD 'x';
+ALTER DATABASE shop SET enable_seqscan = off";
+const SEARCH: &str =
+    "SELECT count(*) FROM public.words WHERE public.stems(s) @@ to_tsquery('german', 'haeuser')";
+
+async fn check_with(a: &DriverMember, scope: CheckScope, options: &UpgradeOptions) -> MemberCheck {
+    MajorUpgrade::check_upgrade(&a.db, scope, &logical_spec(), None, options).await.unwrap()
+}
+
+/// Waits until the alarms for stale indexes end with these lists.
+async fn expect_alarms(a: &DriverMember, expected: &[&str]) {
+    let (spec, sync) = (logical_spec(), Some(sync_config(4, &[])));
+    let duty = MaintenanceInput { spec, sync, active: true, ..maintenance_duty(&[]) };
+    eventually(&format!("the stale indexes are {expected:?}"), || async {
+        let alarms = Maintenance::maintain(&a.db, &duty).await.ok()?.alarms;
+        let stale = alarms.iter().filter(|alarm| alarm.code == AlarmCode::StaleIndexes);
+        let lists: Vec<_> = stale.filter_map(|alarm| alarm.text.rsplit(": ").next()).collect();
+        (lists == expected).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stale_indexes_are_named_disabled_and_rebuilt_or_stay_an_alarm() {
+    let Some(pair) = majors::available_upgrade_pair() else {
+        skip!("needs PostgreSQL {:?}", majors::upgrade_pair());
+    };
+    let (from, to @ 18) = pair else { skip_version!("the test needs the stemmers of version 18") };
+    let env = DriverEnv::new();
+    let a = old_primary(&env, from, to).await;
+    let (db, spec) = (&a.db, logical_spec());
+    run(&a, "shop", &[SCHEMA]).await;
+    if from == 17 {
+        let index = "CREATE INDEX words_upper ON public.words (upper(s COLLATE pg_c_utf8))";
+        run(&a, "shop", &[index]).await;
+    }
+
+    let options = UpgradeOptions {
+        settings: [("io_method".into(), "sync".into())].into(),
+        skipped_extensions: ["hstore".into()].into(),
+        uses_stale_indexes: false,
+    };
+    let mut typos = options.clone();
+    typos.settings.insert("io_metod".into(), "sync".into());
+    typos.skipped_extensions.insert("hstor".into());
+    let found = check_with(&a, CheckScope { rehearses: true, ..scope(1, to) }, &typos).await;
+    assert_names(&found.obstacles, &["--set io_metod", "extension \"hstor\""]);
+    assert_eq!(found.obstacles.len(), 2, "{found:#?}");
+    let named = [
+        "public.words_german, public.words_unique",
+        "column public.words.stored",
+        "STATISTICS DATA coded: ERROR: division by zero",
+        "reconnect: \"legacy\"",
+    ];
+    assert_names(&found.warnings, &named);
+    let is_false = |text: &String| text.contains("words_english") || text.contains("manually");
+    assert!(!found.warnings.iter().any(is_false), "{found:#?}");
+    if from == 17 {
+        assert_names(&found.warnings, &["unicode_dependent_rels.txt", ") public.words_upper"]);
+    }
+    let updates = found.plan.extension_updates.iter().map(|u| (u.name.as_str(), u.is_skipped));
+    assert_eq!(updates.collect::<Vec<_>>(), [("citext", false), ("hstore", true)]);
+
+    a.stop_for_switchover(&a.name).await;
+    a.prove_stopped().await;
+    let package = MajorUpgrade::convert_catalogs(db, 2, to, false, &spec, &options, &found.plan);
+    let package = package.await.unwrap();
+    MajorUpgrade::fetch_package(db, 2, to, &package, &[]).await.unwrap();
+    let shares_files = MajorUpgrade::link_data(db, 2, to, &package).await.unwrap();
+    let (system_id, direction) = (package.system_id, SwapDirection::Forward { shares_files });
+    let swap = DataSwap { operation: 2, system_id, epoch: package.epoch(), direction };
+    assert!(MajorUpgrade::swap_data(db, swap).await.unwrap());
+    db.save_record(&a.record(system_id)).await.unwrap();
+    promote(&a, 4).await;
+    open_writes(&a, 4).await;
+    assert_eq!(value(&a, SEARCH).await, "2", "a stale index must not be used");
+
+    let remarks = MajorUpgrade::finalize_upgrade(db, &options.skipped_extensions).await.unwrap();
+    assert_names(&remarks, &["REINDEX INDEX public.words_unique"]);
+    assert_eq!(remarks.len(), 1, "{remarks:#?}");
+    assert_eq!(value(&a, "SELECT count(*) FROM pg_index WHERE NOT indisvalid").await, "0");
+    assert_eq!(value(&a, SEARCH).await, "2");
+    assert_eq!(value(&a, "SELECT count(*) FROM pg_stats WHERE tablename = 'coded'").await, "1");
+    let outdated = "SELECT string_agg(name, ' ') FROM pg_available_extensions \
+                    WHERE installed_version <> default_version";
+    assert_eq!(value(&a, outdated).await, "hstore");
+
+    expect_alarms(&a, &["public.words_unique (may miss rows)"]).await;
+    let next = check(&a, scope(3, 99), &spec).await;
+    assert_names(&next.obstacles, &["not rebuilt since the last upgrade: public.words_unique"]);
+    let fix = ["DELETE FROM public.words WHERE s = 'haus'", "REINDEX INDEX public.words_unique"];
+    run(&a, "shop", &fix).await;
+    expect_alarms(&a, &[]).await;
+    assert_eq!(value(&a, "current_setting('quorate.stale_indexes', true)").await, "");
+}
