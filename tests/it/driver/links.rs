@@ -98,6 +98,8 @@ async fn replace_each_entry(starts_server: bool) {
         // Any of these may fail.
         _ = a.db.observe().await;
         _ = a.db.inspect().await;
+        _ = a.db.control_info().await;
+        _ = a.db.scan_disks().await;
         _ = a.db.external_dirs().await;
         _ = a.db.maintain(&duty).await;
         _ = archive_status::mark_ready(&layout.wal_dir(), SEGMENT, &user);
