@@ -255,11 +255,6 @@ pub fn check_upgrade(
     if level < FeatureLevel::FOURTH || state.members.keys().any(|m| is_outdated(observed, m)) {
         return Err(UpgradeRefusal::OlderNodes.into());
     }
-    if level < FeatureLevel::FOURTH
-        && (request.accept_unlogged_loss || request.accept_commit_timestamp_loss)
-    {
-        return Err(UpgradeRefusal::OlderNodes.into());
-    }
     let from = state.active_primary().and_then(|primary| {
         let version = &fresh_report(observed, primary, now)?.report.about.postgresql;
         version.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()

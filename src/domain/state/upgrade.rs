@@ -170,6 +170,9 @@ pub struct MemberCheck {
     pub warnings: Vec<String>,
     /// Whether the member's file systems can clone files, which keeps its old data intact.
     pub can_clone: bool,
+    /// From the primary: whether it has unlogged tables that it can keep.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_unlogged: bool,
     /// From the rehearser: the expected write pause.
     pub pause_ms: Option<u64>,
     /// From the rehearser: the size of the package.

@@ -25,8 +25,8 @@ use crate::state::command::{Change, Rejection};
 use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::{DataDirState, MemberReport, SealedState};
 use crate::state::upgrade::{
-    MemberCheck, MemberStep, Package, Readiness, StopCheckpoint, UpgradeChange, UpgradeProgress,
-    UpgradeRefusal, UpgradeRequest,
+    Assessment, MemberCheck, MemberStep, Package, Readiness, StopCheckpoint, UpgradeChange,
+    UpgradeProgress, UpgradeRefusal, UpgradeRequest,
 };
 use crate::state::{CloseReason, OperationOutcome};
 
@@ -387,4 +387,34 @@ fn a_kept_back_member_can_be_released_when_the_cluster_needs_it() {
     bench.ok(promotion(&bench, 1200));
     bench.ok(finish);
     assert!(bench.state().may_acknowledge(&m("c"), &m("b")));
+}
+
+#[test]
+fn a_primary_with_unlogged_tables_is_awaited_after_the_commit_and_after_an_abort() {
+    for is_committed in [true, false] {
+        let (mut bench, mut leader) = healthy_cluster("a b c", 1);
+        bench.control.level = FeatureLevel::THIRD;
+        bench.ok(start(to_18(None)));
+        let assessment =
+            Assessment { operation: ID, keeps_unlogged: true, ..Assessment::default() };
+        bench.ok(Change::Upgrade(UpgradeChange::Assess(assessment)));
+        bench.close(CloseReason::Switchover, true);
+        bench.ok(Change::Upgrade(UpgradeChange::Package { operation: ID, package: package() }));
+        let cancel = Change::CancelOperation { operation: ID, by: "test".to_owned() };
+        bench.ok(if is_committed { commit("a b c") } else { cancel });
+        let seal = |name| if is_committed { new_seal(name) } else { old_seal(name, 3, END) };
+        leader.plan(&bench);
+        leader.advance_ms(10_000);
+        for name in ["b", "c"] {
+            leader.receive(name, sealed_report(&seal(name)));
+        }
+        assert_eq!(grantee(leader.plan(&bench).proposal), "b", "a is not reporting");
+        leader.receive("a", ended_report("a", 2, false));
+        assert_eq!(leader.plan(&bench).proposal, None);
+        let mut later = bench.clone();
+        later.wall.0 += 30_000;
+        assert_eq!(grantee(leader.plan(&later).proposal), "b");
+        leader.receive("a", sealed_report(&seal("a")));
+        assert_eq!(grantee(leader.plan(&bench).proposal), "a");
+    }
 }

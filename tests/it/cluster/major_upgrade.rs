@@ -18,6 +18,15 @@ use self::fixture::{Fixture, converters, options};
 /// Interval between the statements of each client. Tests share few cores.
 const CLIENT_INTERVAL: Duration = Duration::from_millis(250);
 
+const CREATE_UNLOGGED: &str = "CREATE UNLOGGED TABLE cache AS SELECT generate_series(1, 100)";
+
+/// Also drops the table, which `pg_amcheck` cannot read on a standby.
+async fn expect_unlogged_rows(cluster: &Cluster) {
+    let conn = cluster.superuser(cluster.primary().await.index).await;
+    assert_eq!(conn.must("SELECT count(*) FROM cache").await, "100");
+    conn.must("DROP TABLE cache").await;
+}
+
 async fn expect_no_client_errors(clients: ProxyClients) {
     let mut report = clients.stop().await;
     let count = report.errors.len();
@@ -63,6 +72,8 @@ async fn upgrade_keeps_data_sessions_and_standbys() {
     let since = Instant::now();
     let clients = ProxyClients::start(cluster, 32, CLIENT_INTERVAL).await;
 
+    cluster.superuser(cluster.primary().await.index).await.must(CREATE_UNLOGGED).await;
+
     eprintln!("-- the check changes nothing");
     let before = cluster.wait_healthy().await;
     let files: Vec<_> = cluster.nodes.iter().map(files_beside_data).collect();
@@ -79,6 +90,7 @@ async fn upgrade_keeps_data_sessions_and_standbys() {
     fixture.must_upgrade(&[]).await;
     let upgraded = cluster.wait_healthy().await;
     assert_ne!(upgraded.system_id(), before.system_id());
+    expect_unlogged_rows(cluster).await;
     for node in &cluster.nodes {
         let startable = startable_directories(&node.state_dir(), fixture.from);
         assert!(startable.is_empty(), "linked old data can be started: {startable:?}");
@@ -137,6 +149,7 @@ async fn aborted_and_reverted_upgrades_return_to_the_old_version() {
 
     eprintln!("-- an upgrade is canceled during the conversion");
     let primary = cluster.primary().await;
+    cluster.superuser(primary.index).await.must(CREATE_UNLOGGED).await;
     let cancel = async |running: Vec<Proc>| {
         for converter in running {
             converter.freeze().await;
@@ -148,6 +161,7 @@ async fn aborted_and_reverted_upgrades_return_to_the_old_version() {
     let output = fixture.upgrade_interrupted(fixture::wait_for_converters(primary), cancel).await;
     assert_ne!(output.code, 0, "{output:?}");
     assert_eq!(cluster.wait_healthy().await.system_id(), system_id);
+    expect_unlogged_rows(cluster).await;
     poll_until("pg_upgrade exits", HEAL_TIMEOUT, || converters(primary).is_empty().then_some(()))
         .await;
     cluster.wait_for_rows(20).await;

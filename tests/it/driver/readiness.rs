@@ -7,6 +7,7 @@ use quorate_domain::fixture::Bench;
 use quorate_domain::member::readiness::{CheckResult, ReadinessCheck};
 
 use super::harness::*;
+use super::upgrade_check::{CREATE_SLOT, logical_spec, promote, run};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_check_fails_with_the_error_of_postgresql() {
@@ -80,4 +81,24 @@ async fn each_check_fails_with_the_error_of_postgresql() {
         primary.query(other).await.unwrap();
         fails(&ReadinessCheck::Database("template1".to_owned()), "version").await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readiness_needs_the_output_plugin_of_each_slot() {
+    let (env, spec) = (DriverEnv::new(), logical_spec());
+    let (a, ..) = first_primary(&env).await;
+    a.kill_and_prove().await;
+    promote(&a, 3, &spec).await;
+    run(&a, "postgres", &[CREATE_SLOT]).await;
+    retry_until_ready("the installation", || a.db.check_installation(false)).await;
+    let (bench, check) = (Bench::active("a b", 1), ReadinessCheck::Database("postgres".into()));
+    let verdict = || a.db.check_readiness(&check, bench.state());
+    eventually("it passes", || async { (verdict().await == CheckResult::Passed).then_some(()) })
+        .await;
+    run(&a, "postgres", &["ALTER DATABASE postgres SET dynamic_library_path = '/none'"]).await;
+    eventually("it fails", || async {
+        let CheckResult::Failed(_, error) = verdict().await else { return None };
+        error.contains("output plugin \"test_decoding\" of slot feed").then_some(())
+    })
+    .await;
 }

@@ -2,6 +2,8 @@
 
 mod indexes;
 
+mod comparison;
+
 use quorate_agent::driver::{
     CheckScope, DataStorage, MajorUpgrade, PrimaryRole, ProcessControl, StandbyRole, StartMode,
 };
@@ -14,7 +16,7 @@ use quorate_types::Epoch;
 
 use super::harness::*;
 
-fn logical_spec() -> ClusterSpec {
+pub(super) fn logical_spec() -> ClusterSpec {
     let mut spec = spec();
     spec.parameters.insert("wal_level".into(), "logical".into());
     spec.parameters.insert("max_prepared_transactions".into(), "2".into());
@@ -34,32 +36,32 @@ fn scope(operation: u64, to: u32) -> CheckScope {
     }
 }
 
-async fn promote(a: &DriverMember, epoch: u64) {
-    let (spec, sync, epoch) = (logical_spec(), sync_config(epoch, &[]), Epoch(epoch));
-    let started = a.db.start(&StartMode::Sealed { promise: epoch }, &spec).await.unwrap();
-    retry_until_ready("seal", || a.db.seal(epoch, &spec)).await;
+pub(super) async fn promote(a: &DriverMember, epoch: u64, spec: &ClusterSpec) {
+    let (sync, epoch) = (sync_config(epoch, &[]), Epoch(epoch));
+    let started = a.db.start(&StartMode::Sealed { promise: epoch }, spec).await.unwrap();
+    retry_until_ready("seal", || a.db.seal(epoch, spec)).await;
     a.arm(&started.guard).await;
-    retry_until_ready("promote", || a.db.promote(epoch, &sync, &spec)).await;
-    retry_until_ready("confirm", || a.db.confirm_sync(epoch, &sync, false, &spec)).await;
+    retry_until_ready("promote", || a.db.promote(epoch, &sync, spec)).await;
+    retry_until_ready("confirm", || a.db.confirm_sync(epoch, &sync, false, spec)).await;
 }
 
-async fn open_writes(a: &DriverMember, epoch: u64) {
-    let (spec, sync) = (logical_spec(), sync_config(epoch, &[]));
-    retry_until_ready("open", || a.db.open_writes(Epoch(epoch), &sync, &spec)).await;
+async fn open_writes(a: &DriverMember, epoch: u64, spec: &ClusterSpec) {
+    let sync = sync_config(epoch, &[]);
+    retry_until_ready("open", || a.db.open_writes(Epoch(epoch), &sync, spec)).await;
 }
 
 /// Starts a primary of version `from` with the table `t` in the database `shop`.
-async fn old_primary(env: &DriverEnv, from: u32, to: u32) -> DriverMember {
+async fn old_primary(env: &DriverEnv, from: u32, to: u32, spec: &ClusterSpec) -> DriverMember {
     let mut settings = env.settings("a");
     let template = majors::bin_template(&[from, to]);
     settings.bin_dir = Some(template.replace("{major}", &from.to_string()).into());
     let old = DriverMember::new(settings.clone()).await;
-    let id = old.db.initialize(&logical_spec()).await.unwrap();
+    let id = old.db.initialize(spec).await.unwrap();
     old.db.save_record(&old.record(id)).await.unwrap();
     settings.bin_dir = Some(template.into());
     let a = DriverMember::new(settings).await;
-    promote(&a, 2).await;
-    open_writes(&a, 2).await;
+    promote(&a, 2, spec).await;
+    open_writes(&a, 2, spec).await;
     run(&a, "postgres", &["CREATE DATABASE shop"]).await;
     let table = "CREATE TABLE public.t AS SELECT n, n % 7 AS m FROM generate_series(1, 500) n";
     run(&a, "shop", &[table]).await;
@@ -70,7 +72,7 @@ fn session(a: &DriverMember, database: &str) -> SqlSession {
     SqlSession::new(a.session().target().with_database(database), TEST_TIMEOUT)
 }
 
-async fn run(a: &DriverMember, database: &str, statements: &[&str]) {
+pub(super) async fn run(a: &DriverMember, database: &str, statements: &[&str]) {
     let mut session = session(a, database);
     for sql in statements {
         session.query(sql).await.unwrap_or_else(|e| panic!("{sql}: {e}"));
@@ -93,7 +95,8 @@ fn assert_names(texts: &[String], expected: &[&str]) {
     }
 }
 
-const CREATE_SLOT: &str = "SELECT pg_create_logical_replication_slot('feed', 'test_decoding')";
+pub(super) const CREATE_SLOT: &str =
+    "SELECT pg_create_logical_replication_slot('feed', 'test_decoding')";
 const READ_SLOT: &str = "SELECT count(*) FROM pg_logical_slot_get_changes('feed', NULL, NULL)";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -105,7 +108,7 @@ async fn check_names_every_obstacle_and_passes_once_they_are_fixed() {
         skip_version!("the test needs features that were removed in versions 16 and 17");
     };
     let env = DriverEnv::new();
-    let a = old_primary(&env, from, to).await;
+    let a = old_primary(&env, from, to, &logical_spec()).await;
     let spec = logical_spec();
 
     // Only a committed change of a table in the slot's database is unread.
@@ -243,7 +246,7 @@ mod major_upgrade {
             skip!("the versions to upgrade between are unavailable");
         };
         let env = DriverEnv::new();
-        let a = old_primary(&env, from, to).await;
+        let a = old_primary(&env, from, to, &logical_spec()).await;
         let (db, spec) = (&a.db, logical_spec());
         let objects = [
             "CREATE EXTENSION pg_stat_statements VERSION '1.7' SCHEMA public",
@@ -298,12 +301,16 @@ mod major_upgrade {
         let swap = DataSwap { operation: 2, system_id, epoch: package.epoch(), direction };
         assert!(MajorUpgrade::swap_data(db, swap).await.unwrap());
         db.save_record(&a.record(system_id)).await.unwrap();
-        promote(&a, 4).await;
+        promote(&a, 4, &spec).await;
         // A slot that would miss this write must not exist.
         run(&a, "jobs", &["CREATE TABLE public.job AS SELECT 1 AS n"]).await;
         MajorUpgrade::restore_upgraded_slots(db, 2, true).await.unwrap();
         assert_eq!(value(&a, SLOT_NAMES).await, "feed:test_decoding idle:pgoutput");
-        open_writes(&a, 4).await;
+        let lost = async || MajorUpgrade::upgrade_losses(db, system_id).await.unwrap().slots;
+        assert_eq!(Vec::from_iter(lost().await), ["early", "late"]);
+        run(&a, "shop", &["SELECT pg_create_physical_replication_slot('late')"]).await;
+        assert_eq!(Vec::from_iter(lost().await), ["early"]);
+        open_writes(&a, 4, &spec).await;
         run(&a, "shop", &["INSERT INTO public.t VALUES (777)"]).await;
         let changes = "SELECT string_agg(data, ' ') \
                        FROM pg_logical_slot_get_changes('feed', NULL, NULL) WHERE data ~ 'INSERT'";

@@ -158,3 +158,18 @@ fn the_status_shows_a_check_only_if_it_is_newer_than_the_upgrade() {
     let text = text::status("main", &status);
     assert!(text.ends_with("was reverted.") && !text.contains("Last check"), "{text}");
 }
+
+#[test]
+fn a_loss_fails_the_command_unless_its_own_option_accepts_it() {
+    #[derive(clap::Parser)]
+    struct Line {
+        #[command(flatten)]
+        args: UpgradeArgs,
+    }
+    let lost = v1::Upgrade { lost_slots: names(&["cdc"]), ..committed() };
+    let passes = |option| {
+        check_losses(&lost, &Line::parse_from(["upgrade", "--to=18", option]).args).is_ok()
+    };
+    assert!(passes("--accept-slot-loss") && !passes("--yes") && !passes("--accept-unlogged-loss"));
+    assert_contains(&text::next_steps(&lost, false), &["Lost: replication slot cdc."]);
+}

@@ -122,7 +122,8 @@ impl PlanPass<'_> {
             plan: rehearsal.map(|check| check.plan.clone()).unwrap_or_default(),
             recloned,
             keeps_unlogged: self.observed.level >= FeatureLevel::FOURTH
-                && self.fresh_report(primary).is_some_and(|o| o.report.keeps_unlogged),
+                && (checks.get(primary).is_some_and(|check| check.keeps_unlogged)
+                    || self.fresh_report(primary).is_some_and(|o| o.report.keeps_unlogged)),
             way_back: checks
                 .iter()
                 .filter(keeps_old_data)

@@ -90,6 +90,7 @@ impl PgDatabase {
                           use --accept-unlogged-loss";
             report_loss(check, scope.accept_unlogged_loss, loss, remedy);
         } else if !unlogged.is_empty() {
+            check.keeps_unlogged = true;
             check.warnings.push(format!(
                 "unlogged tables and sequences are kept unless the primary fails during the \
                  upgrade: {}",
