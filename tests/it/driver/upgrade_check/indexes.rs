@@ -54,7 +54,7 @@ async fn stale_indexes_are_named_disabled_and_rebuilt_or_stay_an_alarm() {
     };
     let (from, to @ 18) = pair else { skip_version!("the test needs the stemmers of version 18") };
     let env = DriverEnv::new();
-    let a = old_primary(&env, from, to).await;
+    let a = old_primary(&env, from, to, &logical_spec()).await;
     let (db, spec) = (&a.db, logical_spec());
     run(&a, "shop", &[SCHEMA]).await;
     if from == 17 {
@@ -98,8 +98,8 @@ async fn stale_indexes_are_named_disabled_and_rebuilt_or_stay_an_alarm() {
     let swap = DataSwap { operation: 2, system_id, epoch: package.epoch(), direction };
     assert!(MajorUpgrade::swap_data(db, swap).await.unwrap());
     db.save_record(&a.record(system_id)).await.unwrap();
-    promote(&a, 4).await;
-    open_writes(&a, 4).await;
+    promote(&a, 4, &logical_spec()).await;
+    open_writes(&a, 4, &logical_spec()).await;
     assert_eq!(value(&a, SEARCH).await, "2", "a stale index must not be used");
 
     let remarks = MajorUpgrade::finalize_upgrade(db, &options.skipped_extensions).await.unwrap();
