@@ -1,5 +1,5 @@
 // Runs Azurite, the Azure Storage emulator, in memory on the given loopback port, with the container `bucket`. Prints
-// the account name and key, and exits when standard input closes.
+// the account name, its key and a SAS that may not delete, and exits when standard input closes.
 
 const { createHmac, randomBytes } = require("node:crypto");
 const { spawn } = require("node:child_process");
@@ -24,10 +24,20 @@ function createContainer() {
   return fetch(`http://127.0.0.1:${port}/${account}/bucket?restype=container`, { method: "PUT", headers });
 }
 
+// "Create an account SAS" in the same manual.
+function sasWithoutDelete() {
+  const [sp, ss, srt, se, sv] = ["rwlc", "b", "sco", "2999-01-01T00:00:00Z", "2019-12-12"];
+  const signed = [account, sp, ss, srt, "", se, "", "", sv, ""].join("\n");
+  const sig = createHmac("sha256", key).update(signed).digest("base64");
+  return Object.entries({ sp, ss, srt, se, sv, sig })
+    .map(([name, value]) => `${name}=${encodeURIComponent(value)}`)
+    .join("&");
+}
+
 (async () => {
   for (const end = Date.now() + 60_000; Date.now() < end; await sleep(100)) {
     const response = await createContainer().catch(() => null);
-    if (response?.ok) return console.log(account, key.toString("base64"));
+    if (response?.ok) return console.log(account, key.toString("base64"), sasWithoutDelete());
     if (response) throw new Error(await response.text());
   }
   throw new Error("Azurite did not respond within 60 s");

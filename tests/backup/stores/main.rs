@@ -2,11 +2,13 @@
 
 #![allow(clippy::disallowed_methods, reason = "real stores and real time")]
 
+mod azure;
 mod buckets;
 mod credentials;
 mod network;
 mod read_back;
 mod shares;
+mod wal_transfer;
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
@@ -133,7 +135,7 @@ async fn azurite_supports_all_operations() {
         .next()
         .expect("Azurite starts")
         .unwrap();
-    let (account, key) = line.split_once(' ').unwrap();
+    let [account, key, sas] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
     let config = RepositoryConfig {
         address: "az://bucket/path".to_owned(),
         endpoint: Some(format!("http://127.0.0.1:{port}/{account}")),
@@ -142,6 +144,10 @@ async fn azurite_supports_all_operations() {
         ..RepositoryConfig::default()
     };
     assert_store_works(config.clone()).await;
+    wal_transfer::assert_backlog_is_sent_once(config.clone()).await;
+    let no_delete = open(&[RepositoryConfig { secret: Some(sas.to_owned()), ..config.clone() }], 1);
+    no_delete.create("kept", sample_content()).await.unwrap();
+    azure::assert_deletion_is_denied(&no_delete, "403").await;
     let wrong_key = open(&[RepositoryConfig { secret: Some("AAAA".to_owned()), ..config }], 1);
     assert!(
         wrong_key.read("main/7/wal/3").await.is_err(),

@@ -12,7 +12,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use super::*;
 
 /// Handles each connection to a new loopback port on its own thread.
-fn listen(handle: impl Fn(TcpStream) + Clone + Send + 'static) -> SocketAddr {
+pub fn listen(handle: impl Fn(TcpStream) + Clone + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
@@ -162,4 +162,25 @@ async fn a_host_without_ca_certificates_needs_them_only_for_https() {
         "contains no certificate",
     );
     assert_store_works(with(certificate)).await;
+}
+
+#[tokio::test]
+async fn ca_file_is_read_again_after_a_tls_error() {
+    let (server, [old, new]) =
+        (MockStore::start(SECRET), [(); 2].map(|()| tempfile::tempdir().unwrap()));
+    let ((_, ca_file), (address, certificate)) =
+        (serve_tls(&server, old.path()), serve_tls(&server, new.path()));
+    let config = RepositoryConfig {
+        endpoint: Some(format!("https://{address}")),
+        authority_file: Some(ca_file.clone()),
+        ..s3(&server, "s3://bucket")
+    };
+    let repositories = open(&[config], 1);
+    repositories.create("a", sample_content()).await.unwrap_err();
+    std::fs::copy(certificate, ca_file).unwrap();
+    repositories
+        .retry_timeout(Duration::from_secs(30))
+        .create("a", sample_content())
+        .await
+        .unwrap();
 }

@@ -7,11 +7,16 @@
 //! - `failovers`: the repository becomes unavailable, the primary is killed, and the repository
 //!   returns. At the end, every acknowledged row must be recoverable from a backup taken before the
 //!   first failover.
+//! - `throughput`: archiving and downloading a backlog through a slow link, beside pgBackRest. It runs
+//!   once, and needs `MINIO_BIN`.
 //!
 //! `cargo bench --bench archive -- lost --runs 50`
 
 // Benchmarks drive real processes, so they use the real clock.
 #![allow(clippy::disallowed_methods)]
+
+mod slow_link;
+mod throughput;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -30,6 +35,7 @@ enum Case {
     Lost,
     #[value(alias = "takeovers")]
     Failovers,
+    Throughput,
 }
 
 /// Benchmarks WAL archiving.
@@ -44,6 +50,9 @@ struct Arguments {
     /// Seconds for which the repository is unavailable before each failover.
     #[arg(long, default_value_t = 30)]
     away: u64,
+    /// Number of 16 MiB WAL segments in the backlog of `throughput`.
+    #[arg(long, default_value_t = 24)]
+    segments: u64,
     /// Passed by cargo.
     #[arg(long, hide = true)]
     bench: bool,
@@ -123,14 +132,10 @@ impl ArchiveBench {
             "commit throughput with WAL archiving, relative to without".into(),
             format_spread(&ratios),
         ]);
-        let peak = |scheduler: Proc| {
-            let status = fs::read_to_string(format!("/proc/{}/status", scheduler.pid())).ok()?;
-            status.split_once("VmHWM:")?.1.split_whitespace().next()?.parse::<u64>().ok()
-        };
         let peak_kb = self
             .backup_schedulers()
             .into_iter()
-            .filter_map(peak)
+            .filter_map(|scheduler| peak_memory_kb(scheduler.pid()))
             .max()
             .expect("read the peak memory");
         table.row(vec!["peak memory of a backup process, MB".into(), (peak_kb >> 10).to_string()]);
@@ -214,22 +219,34 @@ fn hard_link_copy(repository: &Path, into: &Path) {
     assert!(Command::new("cp").arg("-al").args([repository, into]).status().expect("cp").success());
 }
 
+fn peak_memory_kb(pid: impl std::fmt::Display) -> Option<u64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    status.split_once("VmHWM:")?.1.split_whitespace().next()?.parse().ok()
+}
+
 fn main() {
-    let Arguments { cases, runs, away, .. } = Arguments::parse();
+    let Arguments { cases, runs, away, segments, .. } = Arguments::parse();
     let mut table = Table::new("WAL archiving", &["", &format!("median of {runs} (min to max)")]);
-    for case in cases {
+    for case in &cases {
         runtime().block_on(async {
             // `commits` includes the memory use of a base backup. In the other cases, a new base
             // backup would hide a gap in the WAL.
-            let bench = ArchiveBench::start(matches!(case, Case::Commits).into()).await;
             match case {
-                Case::Commits => bench.measure_commits(runs, &mut table).await,
-                Case::Lost => bench.measure_rpo(runs, &mut table).await,
-                Case::Failovers => {
-                    bench.measure_failovers(runs, Duration::from_secs(away), &mut table).await
+                Case::Commits => {
+                    ArchiveBench::start(1).await.measure_commits(runs, &mut table).await
                 }
+                Case::Lost => ArchiveBench::start(0).await.measure_rpo(runs, &mut table).await,
+                Case::Failovers => {
+                    ArchiveBench::start(0)
+                        .await
+                        .measure_failovers(runs, Duration::from_secs(away), &mut table)
+                        .await
+                }
+                Case::Throughput => throughput::measure(segments).await.print(),
             }
         });
     }
-    table.print();
+    if !matches!(cases[..], [Case::Throughput]) {
+        table.print();
+    }
 }
