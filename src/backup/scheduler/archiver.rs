@@ -9,7 +9,6 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 
 use super::Intervals;
-use crate::Error;
 use crate::wal::{IdleScanner, SLICE_BYTES, TimelineLsn, WalSource, WalUploader, durable_end};
 
 /// Time for which `pg_wal` is still checked for WAL to archive after PostgreSQL stops responding. A
