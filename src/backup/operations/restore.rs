@@ -12,7 +12,7 @@ use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::tools::controldata;
 use quorate_postgres::wal::timeline_history;
-use quorate_types::{SystemId, Timeline, WallMillis, shell};
+use quorate_types::{Lsn, SystemId, Timeline, WallMillis, shell};
 use serde::Serialize;
 
 use super::conversion::Conversion;
@@ -456,13 +456,17 @@ pub(super) async fn restore_and_replay(
     }
     let stop = DamageStop::default();
     let mut replay = RecoveryProgress::stopping_at_damage(&stop);
-    let consistent = if is_continued { control.replayed_lsn() } else { backup.stop };
-    replay.drop_scan_start = (target != RecoveryTarget::Latest).then_some(consistent);
+    let start = if is_continued { control.replayed_lsn() } else { backup.start };
+    replay.drop_scan_start = (target != RecoveryTarget::Latest).then_some(start);
+    let consistent = if is_continued { start } else { backup.stop };
+    let refusal = |early: &EarlyStop| refuse_early_stop(early, &target, consistent, to.end_state);
     let first = backup.start.min(control.redo).0 / control.segment_bytes;
     let total_segments = wal_range.to.0.div_ceil(control.segment_bytes).saturating_sub(first);
     let replayed = async {
         let replayed = replay_wal(&recovery, to.end_state, repository, &replay).await;
-        let Some(early) = replay.early_stop.get() else { return replayed };
+        let Some(early) = replay.early_stop.get().filter(|early| refusal(early).is_none()) else {
+            return replayed;
+        };
         let target = RecoveryTarget::Lsn(early.before);
         let earlier = RecoveryJob { target, inclusive: false, ..recovery.clone() };
         replay_wal(&earlier, to.end_state, repository, &replay).await
@@ -470,6 +474,9 @@ pub(super) async fn restore_and_replay(
     let step = Step::ReplayToTarget { replay: &replay, total_segments };
     let replayed = reporter.track(replayed, step).await;
     repository.repositories.damage_warnings().iter().try_for_each(|note| context.note(note))?;
+    if let Some(reason) = replay.early_stop.get().and_then(refusal) {
+        return Err(Refusal::UnreachableTarget { reason, may_be_idle: false }.into());
+    }
     let mut incomplete = selection.plan.incomplete;
     match (replayed, stop.get()) {
         (Err(_), Some(damage)) => {
@@ -511,6 +518,33 @@ async fn replay_wal(
         RestoreEndState::Paused => recover_and_pause(job, repository, progress).await.map(drop),
         RestoreEndState::Member => recover_and_truncate(job, repository, progress).await.map(drop),
     }
+}
+
+/// Explains why replay may not stop at `early` instead of `target`, if it may not.
+fn refuse_early_stop(
+    early: &EarlyStop,
+    target: &RecoveryTarget,
+    consistent: Lsn,
+    end_state: RestoreEndState,
+) -> Option<String> {
+    let EarlyStop { before, xid, omitted_commits } = *early;
+    let inside =
+        format!("the target is inside transaction {xid}, which drops a database or tablespace");
+    if before < consistent {
+        return Some(format!(
+            "{inside} during the base backup: restore with --lsn {before} --before"
+        ));
+    }
+    // The operator has agreed to discard only what follows the target.
+    let names_drop =
+        matches!(target, RecoveryTarget::Transaction(id) if id & 0xFFFF_FFFF == u64::from(xid));
+    (end_state == RestoreEndState::Member && omitted_commits > 0 && !names_drop).then(|| {
+        format!(
+            "{inside}. Keeping it would discard commits from before the target \
+             ({omitted_commits}). Use --lsn {before} --before to do so, or --xid {xid} to keep \
+             the commits instead"
+        )
+    })
 }
 
 fn describe_early_stop(EarlyStop { before, xid, omitted_commits }: &EarlyStop) -> String {

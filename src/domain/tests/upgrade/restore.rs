@@ -19,7 +19,7 @@ fn installed(level: FeatureLevel) -> (Bench, TestLeader, LocalState) {
     let restored = Some(RestoredData { operation: RESTORE, placed: true, problem: String::new() });
     leader.receive("c", MemberReport { restored, ..sealed_report(&old_seal("c", 5, 300)) });
     let mut local = stopped(NEW_SYSTEM);
-    local.record.old_data = Some(OldData { operation: ID, shares_files: false });
+    local.record.old_data = Some(OldData::new(ID, false));
     local.record.displace(RESTORE);
     local.data = DataDirState::Present { system_id: SYSTEM };
     local.record.record_restored(&local.data);
