@@ -11,7 +11,6 @@ pub(crate) mod dedup;
 mod file_index;
 pub(crate) mod manifest;
 pub(crate) mod pack;
-mod page;
 pub(crate) mod part;
 mod predecessor;
 mod read;
@@ -27,6 +26,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quorate_postgres::data_dir::page;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_types::lock::MutexExt;
 use quorate_types::{Lsn, WallMillis, calendar};

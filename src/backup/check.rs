@@ -4,6 +4,7 @@
 mod object;
 mod report;
 mod retained;
+mod sample;
 mod scan;
 
 use std::collections::BTreeSet;
@@ -15,6 +16,7 @@ use quorate_types::WallMillis;
 pub(crate) use self::object::validate;
 pub use self::report::{BadCopy, CheckReport, CopyProblem, RepositoryReport, TimeRange};
 pub(crate) use self::retained::RetainedObjects;
+pub use self::sample::Sample;
 use self::scan::Scan;
 use crate::base::{self, BackupList, Progress};
 use crate::repositories::OpenRepository;
@@ -39,6 +41,8 @@ pub struct Options {
     /// Time by which an upload may reach one backup repository later than another, before the check
     /// reports the object as missing.
     pub upload_delay: Duration,
+    /// The packs and WAL to download, if not all. The others only have to be listed.
+    pub sample: Option<Sample>,
 }
 
 impl Options {
@@ -50,6 +54,7 @@ impl Options {
             retention,
             bytes_per_second: None,
             upload_delay: Duration::from_secs(3),
+            sample: None,
         }
     }
 }

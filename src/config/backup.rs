@@ -46,6 +46,8 @@ pub struct BackupConfig {
     pub verify_query: Option<String>,
     /// Database in which the verification query runs.
     pub verify_database: String,
+    /// Directory for test restores; `None` to run them next to the data directory.
+    pub verify_dir: Option<PathBuf>,
     /// The operator's custom base backup command, run on the base backup schedule.
     pub command: Option<String>,
     /// Timeout of the operator's custom base backup command, in hours, after which it is
@@ -138,6 +140,7 @@ pub(super) fn read(
     let threads = s.number_or("threads", 1..=64, 2);
     let verify_days = s.number_or("verify_days", 0..=365, 7);
     let verify_query = s.text("verify_query", "\"SELECT count(*) > 0 FROM orders\"");
+    let verify_dir = s.path("verify_dir", "\"/mnt/scratch\"", base);
     let verify_database = s.text("verify_database", "\"shop\"");
     let clean = s.is_clean();
     let repository_key = s.key("repository");
@@ -174,6 +177,7 @@ pub(super) fn read(
         threads: number(threads),
         verify_days: Some(verify_days).filter(|days| *days > 0),
         verify_query,
+        verify_dir,
         verify_database: verify_database.unwrap_or_else(|| "postgres".to_owned()),
         command,
         command_hours_max,

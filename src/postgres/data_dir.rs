@@ -2,11 +2,14 @@
 //! did not create.
 
 pub mod adopt;
+pub mod backup_files;
 pub mod copy_cleanup;
 pub mod disk_reserve;
 pub mod external_dirs;
 pub mod layout;
 pub mod origins;
+pub mod page;
+pub mod partial_copy;
 pub mod restore_swap;
 pub mod set_aside;
 pub mod slot_image;

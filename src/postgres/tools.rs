@@ -3,4 +3,6 @@
 pub mod basebackup;
 pub mod controldata;
 pub mod initdb;
+pub mod resume;
 pub mod rewind;
+mod writeback;

@@ -58,6 +58,7 @@ mod replay_lag;
 mod restarts;
 mod runbooks;
 mod secret_rotation;
+mod seeding;
 mod standby_cluster;
 mod startup_errors;
 mod storm;

@@ -16,6 +16,7 @@ mod pre_checkpoint;
 mod readiness;
 mod rejoin;
 mod replication_timeouts;
+mod resumed_clone;
 mod settings;
 mod slots;
 mod start_failures;

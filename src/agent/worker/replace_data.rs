@@ -328,7 +328,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let job = StandbyDuty { reinitialize: optional, ..duty.clone() };
         let copying =
             self.unless_duty_changes(duty, D::clone_from(&database, &job, spec, progress));
-        // A copy can take hours, and starts over after a stop anyway.
+        // A copy can take hours, and resumes after a stop.
         let copied = self.unless_stopped(copying).await;
         let copied =
             copied.unwrap_or_else(|| Err(Error::NotReady("hanode is shutting down".to_owned())));

@@ -9,52 +9,19 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use quorate_host::fs::{self, Metadata};
+pub use quorate_postgres::data_dir::backup_files::{CONTROL_FILE, has_pages};
+use quorate_postgres::data_dir::backup_files::{
+    EMPTY_DIRS, TABLESPACE_DIR, is_excluded, is_unlogged,
+};
 use quorate_postgres::process::os_user::OsUser;
 use tracing::warn;
 
 use super::manifest::{EntryKind, FilePath, FileStamp, ManifestEntry};
-use super::page::RelationFile;
 use super::part::PART_BYTES;
 use crate::member::files;
 
-/// Directories that are backed up empty, because their content belongs to the running server.
-const EMPTY_DIRS: [&str; 8] = [
-    "pg_dynshmem",
-    "pg_notify",
-    "pg_replslot",
-    "pg_serial",
-    "pg_snapshots",
-    "pg_stat_tmp",
-    "pg_subtrans",
-    "pg_wal",
-];
 /// The subdirectory that PostgreSQL expects in `pg_wal`.
 const ARCHIVE_STATUS_DIR: &str = "pg_wal/archive_status";
-/// Excluded files: state of the running server, startup files, and leftovers of other backups.
-const EXCLUDED_FILES: [&str; 13] = [
-    "backup_label",
-    "backup_manifest",
-    "current_logfiles",
-    "current_logfiles.tmp",
-    "postgresql.auto.conf.tmp",
-    "postmaster.opts",
-    "postmaster.pid",
-    "quorate.check.conf",
-    crate::member::state::PGDATA_FILE,
-    "quorate.reserve",
-    "recovery.signal",
-    "standby.signal",
-    "tablespace_map",
-];
-/// Prefix of PostgreSQL's temporary files, and suffix of Quorate's.
-const PG_TEMP_PREFIX: &str = "pgsql_tmp";
-const QUORATE_TEMP_SUFFIX: &str = ".quorate-tmp";
-/// The relation cache file, which every server rebuilds.
-const RELCACHE_FILE: &str = "pg_internal.init";
-/// The control file, which is read after all others.
-pub const CONTROL_FILE: &str = "global/pg_control";
-/// Directory of the tablespace links.
-const TABLESPACE_DIR: &str = "pg_tblspc";
 
 /// Time without modification after which a data file is assumed to have no write in progress, even
 /// on a stalling disk.
@@ -145,6 +112,7 @@ fn walk(data: &Path, tablespace_dir: &str) -> Result<DataDirListing, ReadError> 
                 && dir.components().count() == 2
                 && *text != *tablespace_dir;
             if is_excluded(&dir, &text)
+                || path.as_os_str() == crate::member::state::PGDATA_FILE
                 || is_unlogged(&dir, &text, |n| names.contains(Path::new(n).as_os_str()))
                 || foreign
             {
@@ -236,38 +204,11 @@ fn stable_stamp(metadata: &Metadata, now: SystemTime) -> Option<FileStamp> {
     old.then_some(FileStamp { changed, inode: metadata.ino() })
 }
 
-/// Checks whether the path is in a directory that holds relation files.
-pub fn has_pages(path: &Path) -> bool {
-    ["base", "global", TABLESPACE_DIR].iter().any(|dir| path.starts_with(dir))
-}
-
 /// Checks whether the path is in one of PostgreSQL's own directories, so that a link's target is
 /// part of the data and not of the host.
 fn is_in_postgres_dir(path: &Path) -> bool {
     let first = path.components().next().map(|c| c.as_os_str().as_bytes());
     first.is_some_and(|name| name == b"base" || name == b"global" || name.starts_with(b"pg_"))
-}
-
-fn is_excluded(dir: &Path, name: &str) -> bool {
-    let temporary = name.strip_prefix('t').and_then(|rest| rest.split_once('_'));
-    let temporary = temporary.is_some_and(|(session, rest)| {
-        session.parse::<u32>().is_ok() && RelationFile::parse(rest).is_some()
-    });
-    let top = dir.as_os_str().is_empty() && EXCLUDED_FILES.contains(&name);
-    let control = dir.join(name).as_os_str() == CONTROL_FILE;
-    top || control
-        || temporary
-        || name.starts_with(PG_TEMP_PREFIX)
-        || name.starts_with(RELCACHE_FILE)
-        || name.ends_with(QUORATE_TEMP_SUFFIX)
-}
-
-/// Checks whether a file belongs to an unlogged relation and is not its `init` fork. Such relations
-/// are empty after a restore.
-fn is_unlogged(dir: &Path, name: &str, exists: impl Fn(&str) -> bool) -> bool {
-    let of_database = dir.starts_with("base") || dir.starts_with(TABLESPACE_DIR);
-    let relation = RelationFile::parse(name).filter(|r| of_database && r.fork != "init");
-    relation.is_some_and(|relation| exists(&format!("{}_init", relation.node)))
 }
 
 #[cfg(test)]

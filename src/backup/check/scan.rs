@@ -146,15 +146,28 @@ impl<'a> Scan<'a> {
     pub(super) async fn run(&mut self) {
         // Manifests are listed first: everything that they need was uploaded before them.
         let manifests = self.list("backup").await;
-        let mut packs = BTreeSet::new();
+        let (mut packs, mut essential) = (BTreeSet::new(), BTreeSet::new());
+        let sample = self.options.sample.as_ref();
         let jobs = self.jobs_for_all(manifests);
         self.examine_all(jobs, |outcome| {
             if let Some(ValidObject::Manifest(needed)) = &outcome.valid {
                 packs.extend(needed.iter().cloned());
+                if sample.is_some_and(|sample| sample.manifest == outcome.name) {
+                    essential.extend(needed.iter().cloned());
+                }
             }
         })
         .await;
         let sizes = self.list("pack").await;
+        if let Some(sample) = sample {
+            let others = packs.difference(&essential).filter_map(|name| sizes.get(name));
+            let other_bytes = others.map(|(bytes, _)| bytes).sum();
+            packs.retain(|name| {
+                essential.contains(name)
+                    || !sizes.get(name).is_some_and(|(_, listed_by)| self.is_in_all(listed_by))
+                    || !sample.skips(name, other_bytes)
+            });
+        }
         let job = |name: String| {
             // Packs from before an upgrade are not in this listing.
             let bytes = sizes.get(&name).map_or(BATCH_BYTES, |(bytes, _)| *bytes);
@@ -219,6 +232,11 @@ impl<'a> Scan<'a> {
         self.working().filter(|index| self.options.repositories.contains(index)).collect()
     }
 
+    /// Checks whether all selected repositories list an object.
+    fn is_in_all(&self, listed_by: &[usize]) -> bool {
+        self.selected().iter().all(|index| listed_by.contains(index))
+    }
+
     fn working(&self) -> impl Iterator<Item = usize> {
         (0..self.repositories.len())
             .filter(|index| self.repositories[*index].report.error.is_none())
@@ -279,6 +297,15 @@ impl<'a> Scan<'a> {
             let mut jobs = Vec::new();
             for (name, (_, listed_by)) in &listing {
                 let Some(chunk) = WalChunk::parse(name) else { continue };
+                let sample = self.options.sample.as_ref();
+                if sample.is_some_and(|sample| sample.skips_wal(&chunk))
+                    && self.is_in_all(listed_by)
+                {
+                    for index in selected.iter().copied().chain([self.repositories.len()]) {
+                        intact[index].insert(&chunk);
+                    }
+                    continue;
+                }
                 let is_new = |index: &usize| {
                     selected.contains(index) && seen.insert((*index, chunk.clone()))
                 };

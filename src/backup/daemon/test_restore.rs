@@ -1,4 +1,4 @@
-//! Runs a test restore next to a member's data directory. It verifies that every block and all WAL
+//! Runs a test restore on a member's node. It verifies that every block and all WAL
 //! are present, that PostgreSQL starts with them, and that the tables pass their checks.
 //!
 //! The server has no network, little memory, and the lowest CPU and I/O priority. The files of one
@@ -12,14 +12,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use quorate_config::Config;
-use quorate_host::disk;
 use quorate_host::fs::{self, File, OpenOptions};
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::{Command, OsUser, Output};
+use quorate_postgres::scratch_space::ScratchSpace;
 use quorate_postgres::tools::controldata;
 use quorate_postgres::wal::timeline_history;
 use quorate_types::Lsn;
-use quorate_types::disk_space::{DiskSpace, SpaceLevel};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
@@ -43,8 +42,6 @@ const DEFAULT_BYTES_PER_SECOND: u64 = 50 << 20;
 /// Maximum time that a test restore waits for the backup's WAL to be archived.
 const WAL_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const WAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval between disk space checks during a test restore.
-const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between disk space checks while only the files of the last test restore remain.
 const IDLE_SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Timeout for each table check.
@@ -62,8 +59,10 @@ const EXCERPT_CHARS_MAX: usize = 300;
 /// Directories, OS user and settings for the test restores of one member.
 #[derive(Debug, Clone)]
 pub struct TestRestoreEnv {
-    /// Work directory for test restores, next to the member's data directory.
+    /// Work directory for test restores, in `verify_dir` or next to the member's data directory.
     dir: PathBuf,
+    /// The work directory from before `verify_dir` was set.
+    former_dir: Option<PathBuf>,
     /// Directory for fetched WAL files, writable only by this process.
     wal_dir: PathBuf,
     /// The member's data directory.
@@ -96,7 +95,7 @@ struct TestRestoreFindings {
     damage: Option<String>,
 }
 
-/// Returns the test restore directory of a member.
+/// Returns the default test restore directory of a member.
 fn dir(member: &quorate_config::MemberConfig) -> PathBuf {
     let mut name = member.data_dir.file_name().unwrap_or_default().to_owned();
     name.push(".trial");
@@ -123,8 +122,11 @@ impl TestRestoreEnv {
         config: &Config,
         backup: &quorate_config::BackupConfig,
     ) -> Self {
+        let name = format!("{}.{}.trial", member.cluster, member.name);
+        let chosen = backup.verify_dir.as_ref().map_or_else(|| dir(member), |top| top.join(name));
         Self {
-            dir: dir(member),
+            former_dir: Some(dir(member)).filter(|former| *former != chosen),
+            dir: chosen,
             wal_dir: config.member_state_dir(member).join("trial"),
             data_dir: member.data_dir.clone(),
             run_as: member.run_as.clone(),
@@ -162,8 +164,8 @@ pub fn scheduler_callback(env: TestRestoreEnv) -> TestRestoreFn {
     })
 }
 
-/// Checks the selected repositories, restores the newest backup from one of them next to the
-/// member's data, and records the result for all members. The second part of `scope` discards the
+/// Checks the selected repositories, restores the newest backup from one of them into the
+/// work directory, and records the result for all members. The second part of `scope` discards the
 /// files of the previous test restore first.
 ///
 /// # Errors
@@ -245,7 +247,7 @@ async fn attempt(
     };
     let findings = tokio::select! {
         findings = restored => findings,
-        reason = env.wait_for_low_space(SPACE_CHECK_INTERVAL) => {
+        reason = env.wait_for_low_space() => {
             env.remove_files(&user).await;
             return Err(reason);
         }
@@ -271,17 +273,18 @@ async fn attempt(
 /// Removes the files of the last test restore whenever disk space runs low.
 pub async fn free_space_when_low(env: TestRestoreEnv) {
     loop {
-        let reason = env.wait_for_low_space(IDLE_SPACE_CHECK_INTERVAL).await;
+        sleep(IDLE_SPACE_CHECK_INTERVAL).await;
+        let space = ScratchSpace::new(&env.dir);
+        let Ok(Err(reason)) = spawn_blocking(move || space.require(0)).await else { continue };
         let Ok(user) = OsUser::resolve(env.run_as.as_deref()) else { return };
         let (task_env, task_user) = (env.clone(), user.clone());
         // A running test restore monitors disk space itself.
         let idle =
             spawn_blocking(move || task_env.dir.exists() && task_env.lock(&task_user).is_ok());
         if idle.await.unwrap_or(false) {
-            info!(dir = %env.dir.display(), reason, "removing the files of the last test restore to free disk space");
+            info!(dir = %env.dir.display(), %reason, "removing the files of the last test restore to free disk space");
             env.remove_files(&user).await;
         }
-        sleep(IDLE_SPACE_CHECK_INTERVAL).await;
     }
 }
 
@@ -297,6 +300,10 @@ impl TestRestoreEnv {
         let dir_error = |error: io::Error| format!("{}: {error}", self.dir.display());
         work_dir::create(user, &self.dir).map_err(dir_error)?;
         let lock = self.lock(user)?;
+        if let Some(former) = &self.former_dir {
+            work_dir::remove(user, former)
+                .map_err(|error| format!("{}: {error}", former.display()))?;
+        }
         if discard_previous {
             work_dir::clear(user, &self.dir, Some(LOCK_FILE)).map_err(dir_error)?;
         }
@@ -304,18 +311,8 @@ impl TestRestoreEnv {
         let created = fs::DirBuilder::new().mode(0o700).create(&self.wal_dir);
         created.map_err(|error| format!("{}: {error}", self.wal_dir.display()))?;
         let existing = user.run_as(|| dir_size(&self.dir)).map_err(dir_error)?;
-        let space = disk::space(&self.dir).map_err(dir_error)?;
         let more = needed.saturating_sub(existing);
-        let left = DiskSpace { free_bytes: space.free_bytes.saturating_sub(more), ..space };
-        if left.level() != SpaceLevel::Enough {
-            let megabytes = |bytes: u64| bytes.div_ceil(1 << 20);
-            return Err(format!(
-                "not enough disk space for a test restore: {} MB more needed, {} MB free in {}",
-                megabytes(more + space.low_bytes()),
-                megabytes(space.free_bytes),
-                self.dir.display()
-            ));
-        }
+        ScratchSpace::new(&self.dir).require(more).map_err(|error| error.to_string())?;
         Ok(lock)
     }
 
@@ -332,16 +329,12 @@ impl TestRestoreEnv {
     }
 
     /// Waits until disk space is low, and returns a message that says so.
-    async fn wait_for_low_space(&self, interval: Duration) -> String {
-        loop {
-            sleep(interval).await;
-            let dir = self.dir.clone();
-            let space = spawn_blocking(move || disk::space(&dir).ok());
-            if let Ok(Some(space)) = space.await
-                && space.level() != SpaceLevel::Enough
-            {
-                return format!("disk space is low in {}", self.dir.display());
-            }
+    async fn wait_for_low_space(&self) -> String {
+        // Only a few WAL files are fetched ahead, so their disk needs less of a reserve.
+        let (data, wal) = (ScratchSpace::new(&self.dir), ScratchSpace::urgent(&self.wal_dir));
+        tokio::select! {
+            error = data.exhausted() => error.to_string(),
+            error = wal.exhausted() => error.to_string(),
         }
     }
 

@@ -2,8 +2,10 @@
 //! any member.
 //!
 //! It prints the same messages to standard error as `pg_basebackup`, so the caller needs only one
-//! parser. The copy includes the WAL up to the end of the archive, and streams from the primary
-//! from there.
+//! parser. The copy replays or includes the WAL up to the end of the archive, and streams from the
+//! primary from there. Blocks that an interrupted copy has left are not downloaded again.
+
+mod replay;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -19,11 +21,13 @@ use quorate_postgres::data_dir::standalone;
 use quorate_postgres::files;
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::scratch_space::ScratchSpace;
 use quorate_postgres::tools::controldata;
 use quorate_postgres::wal::{Segment, timeline_history};
 use quorate_types::{Lsn, Timeline};
 use tokio::time::sleep;
 
+use super::recover::{self, RecoveryJob};
 use crate::Repositories;
 use crate::base::{BackupList, Progress};
 use crate::member::{BackupMember, node_config};
@@ -80,6 +84,8 @@ pub enum Error {
     /// Restoring the files failed.
     #[error(transparent)]
     Restore(#[from] restore::Error),
+    #[error(transparent)]
+    Replay(#[from] recover::Error),
     /// The restored control file cannot be read.
     #[error(transparent)]
     Control(#[from] controldata::Error),
@@ -188,20 +194,30 @@ async fn copy_from_repository(
     let binaries = Binaries::find(settings.bin_dir.as_deref(), Some(chosen.version / 10_000), user);
     let binaries = binaries.await.map_err(host_error)?;
     let bytes = controldata::read(&binaries, user, &request.data_dir).await?.segment_bytes;
-    // Restoring the files took time, so include the WAL that was archived meanwhile.
-    let Some(wal_range) = repository.wal_range_of(timeline).await? else {
-        return unusable("the WAL of the primary's timeline is no longer in the repositories");
+    let recovery = RecoveryJob {
+        data: &request.data_dir,
+        others: &config.members.iter().map(|member| member.data_dir.clone()).collect::<Vec<_>>(),
+        target: RecoveryTarget::Latest,
+        inclusive: true,
+        cut: None,
+        timeline,
+        segment_bytes: bytes,
+        binaries: &binaries,
+        user,
+        program: &std::env::current_exe().map_err(host_error)?,
     };
+    let (start, wal_range) = replay::catch_up(recovery, repository, chosen, progress).await?;
     let wal = request.data_dir.join("pg_wal");
     let backup_wal = BackupWal {
         repository,
         range: &wal_range,
-        start: chosen.start,
+        start,
         from: chosen.timeline,
         segment_bytes: bytes,
     };
     let spool = config.member_state_dir(settings).join(SPOOL_DIR);
-    backup_wal.download(&wal, user, spool, || print_progress(progress)).await?;
+    let download = backup_wal.download(&wal, user, spool, || print_progress(progress));
+    ScratchSpace::urgent(&wal).guard(download).await.map_err(host_error)??;
     eprintln!("write-ahead log start point: {} on timeline {}", chosen.start, chosen.timeline);
     eprintln!("write-ahead log end point: {}", chosen.stop);
     Ok(())
@@ -230,7 +246,7 @@ pub(super) fn print_progress(progress: &Progress) {
     eprintln!("{done}/{total} kB ({percent}%), 0/1 tablespace");
 }
 
-/// The WAL from the start of a backup to the end of the archive.
+/// The WAL that a clone has not replayed, up to the end of the archive.
 struct BackupWal<'a> {
     repository: &'a OpenRepository,
     range: &'a WalRange,
@@ -271,7 +287,8 @@ impl BackupWal<'_> {
             let mut from = fs::open_own(path)?;
             user.run_as(|| {
                 let mut options = fs::OpenOptions::new();
-                let mut file = options.write(true).create_new(true).mode(0o600).open(&to)?;
+                let mut file =
+                    options.write(true).create(true).truncate(true).mode(0o600).open(&to)?;
                 io::copy(&mut from, &mut file)?;
                 file.sync_all()
             })
@@ -284,6 +301,8 @@ impl BackupWal<'_> {
             }
         }
         if timeline > self.from {
+            // Replay has fetched this file already.
+            files::remove_if_exists(&wal.join(timeline_history::file_name(timeline)))?;
             // At startup, PostgreSQL probes timeline IDs upward and stops at the first gap.
             timeline_history::fill_history_gaps(wal, self.from, timeline, user)?;
         }

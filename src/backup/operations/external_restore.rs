@@ -96,6 +96,11 @@ impl ExternalRestore<'_> {
 
     async fn copy(&self, own: &MemberConfig) -> Result<(), Error> {
         let (data, wal) = (&self.job.data_dir, self.job.data_dir.join("pg_wal"));
+        // The tool expects empty directories, not those of an interrupted clone.
+        for dir in self.job.wal.iter().chain([data]) {
+            super::work_dir::clear(self.user, dir, None)
+                .map_err(|error| files::Error::new("empty", dir, error))?;
+        }
         let files = format!("{KILL_GROUP_ON_EXIT}\n{}", self.commands.files);
         if let Err(error) = self.shell(&files).run_ok().await {
             return unusable(format!("restore_files_command failed: {error}"));

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::Verification;
 use crate::Error;
 use crate::base::{BackupSummary, Progress};
-use crate::check::{self, CheckReport, Options};
+use crate::check::{self, CheckReport, Options, Sample};
 use crate::repositories::OpenRepository;
 use crate::wal::WalRange;
 
@@ -13,7 +13,7 @@ use crate::wal::WalRange;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RepositorySelection {
     /// Read the backup repository that was read longest ago, and all that no test restore has
-    /// verified.
+    /// verified. Of a verified repository without damage, only a [`Sample`] is read.
     InTurn,
     /// Read only the backup repository with this index.
     One(usize),
@@ -35,7 +35,7 @@ pub struct TestRestoreSource {
 }
 
 impl TestRestoreSource {
-    /// Reads and repairs every object of the backup repositories selected for a test restore. The
+    /// Reads and repairs the objects of the backup repositories selected for a test restore. The
     /// restore itself skips blocks that an earlier test restore left on disk, so it would not
     /// notice damage to them in a repository.
     ///
@@ -58,8 +58,21 @@ impl TestRestoreSource {
             RepositorySelection::One(index) => [index].into(),
             RepositorySelection::All => (0..names.len()).collect(),
         };
-        let report =
-            check::check(repository, &Options { repositories, ..options }, progress).await?;
+        // A report replaces the previous one, so known damage has to be found again.
+        let is_clean = |report: &CheckReport| {
+            let is_intact = |index: &usize| {
+                let found = report.for_repository(&names[*index]);
+                found.is_some_and(|one| one.is_complete() && one.damaged == 0)
+            };
+            report.lost.is_empty() && repositories.iter().all(is_intact)
+        };
+        let is_routine = selection == RepositorySelection::InTurn
+            && repositories.iter().all(|index| verification.verified(&names[*index]).is_some());
+        let previous = verification.check.as_ref().filter(|report| is_routine && is_clean(report));
+        let sample =
+            previous.map(|previous| Sample::new(backup, wal_range, previous.segment_bytes));
+        let options = Options { repositories, sample, ..options };
+        let report = check::check(repository, &options, progress).await?;
         verification.check = Some(report.clone());
         let is_short = wal_range.ends_at_gap || report.lacks_tail;
         let damage = (verification.is_broken(backup, wal_range) || is_short).then(|| {

@@ -103,6 +103,13 @@ pub(super) const BACKUP: SectionInfo = SectionInfo {
             "Database for `verify_query`.",
         ),
         option(
+            "verify_dir",
+            Type::Path,
+            Unset,
+            "Existing directory for test restores, for example on another disk. By default they \
+             run next to the data directory.",
+        ),
+        option(
             "key_file",
             Type::Path,
             Unset,

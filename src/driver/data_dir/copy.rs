@@ -17,6 +17,7 @@ use quorate_domain::state::alarm::NoticeCode;
 use quorate_host::clock::{BootClock, Clock};
 use quorate_postgres::data_dir::copy_cleanup::CopyDirsGuard;
 use quorate_postgres::data_dir::layout::Layout;
+use quorate_postgres::data_dir::partial_copy::PartialCopy;
 use quorate_postgres::process::binaries::data_major_version;
 use quorate_postgres::sql::remote::{RemoteServer, RemoteSlot};
 use quorate_postgres::tools::basebackup::{self, CustomCommand};
@@ -46,7 +47,9 @@ const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 struct CopyDirs {
     /// Tablespace locations of the server being cloned, by OID.
     source_tablespaces: BTreeMap<u32, PathBuf>,
-    created: CopyDirsGuard,
+    own: PartialCopy,
+    /// Whether they hold the files of an interrupted clone.
+    is_resumed: bool,
 }
 
 impl PgDatabase {
@@ -58,7 +61,7 @@ impl PgDatabase {
         progress: ProgressCallback,
     ) -> Result<SystemId> {
         let mut is_untouched = true;
-        if self.may_use_backups() {
+        if self.may_use_backups() && !self.has_partial_member_copy().await? {
             let started = Instant::now();
             let copied = self.copy_member(duty, progress.clone(), true).await;
             if copied.is_ok() || started.elapsed() > BACKUP_IDLE_TIMEOUT {
@@ -90,6 +93,28 @@ impl PgDatabase {
         self.settings.backups.is_some() && last.is_none_or(|at| at.elapsed() > BACKUP_COPY_BACKOFF)
     }
 
+    /// Checks for an interrupted clone of a member, whose files are newer than any backup's.
+    async fn has_partial_member_copy(&self) -> Result<bool> {
+        let (layout, user) = (self.settings.layout.clone(), self.user.clone());
+        let found = blocking(move || layout.for_new_data().ok()?.resumable_copy(&user)).await?;
+        Ok(found.is_some_and(|copy| !copy.from_backups))
+    }
+
+    /// Removes an interrupted clone in the background, if the member runs without it.
+    pub(crate) fn discard_unused_copy(&self) {
+        if self.client().is_none() {
+            return;
+        }
+        let (layout, user) = (self.settings.layout.clone(), self.user.clone());
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) =
+                layout.for_new_data().and_then(|new| new.discard_partial_copy(&user))
+            {
+                warn!(%error, "could not remove an interrupted clone");
+            }
+        });
+    }
+
     /// Builds the command that clones from the backups.
     fn backup_copy_command(
         &self,
@@ -106,11 +131,10 @@ impl PgDatabase {
         option("--system", system_id.to_string().into());
         option("--timeline", duty.epoch.timeline().to_string().into());
         option("--into", layout.new_dir().into());
-        if let Some(wal) = &dirs.created.wal {
+        if let Some(wal) = &dirs.own.wal {
             option("--wal", wal.into());
         }
-        for (oid, theirs) in &dirs.source_tablespaces {
-            let (_, ours) = dirs.created.tablespaces.iter().find(|(dir, _)| dir == theirs)?;
+        for (oid, ours) in &dirs.own.tablespaces {
             let mut value = OsString::from(format!("{oid}="));
             value.push(ours);
             option("--tablespace", value);
@@ -152,20 +176,29 @@ impl PgDatabase {
         let is_usable =
             |slot: &RemoteSlot| !(is_optional || slot.lost || standby.is_some() && slot.active);
         let slot = found.is_none_or(|slot| is_usable(&slot)).then_some(name);
-        let (layout, dirs) = self.create_copy_dirs(&remote).await?;
+        let (layout, dirs) = self.create_copy_dirs(&remote, primary.system_id).await?;
+        if dirs.is_resumed {
+            info!(bytes = dirs.own.bytes, from_backups, "resuming an interrupted clone");
+            if !from_backups {
+                // It starts at the source's latest checkpoint, which must be of this timeline.
+                self.await_primary(duty, true).await?;
+            }
+        }
         let custom_command = match from_backups {
             true => self.backup_copy_command(duty, primary.system_id, &layout, &dirs),
             false => None,
         };
-        let created = dirs.created;
+        let ours = dirs.own.tablespaces.values().cloned();
         let job = basebackup::CopyJob {
             custom_command,
             source: self.source(address, crate::REPLICATION_USER).await?,
             system_id: primary.system_id,
             slot,
             create_slot,
-            tablespaces: created.tablespaces.clone(),
-            wal_dir: created.wal.clone(),
+            tablespaces: dirs.source_tablespaces.into_values().zip(ours).collect(),
+            wal_dir: dirs.own.wal.clone(),
+            partial: Some(PartialCopy { from_backups, ..dirs.own }),
+            resume_from: dirs.is_resumed.then(|| remote.clone()),
             keep_settings: !self.state.lock_unpoisoned().never_answered,
             timeout: COPY_TIMEOUT,
             at: BootClock.wall(),
@@ -179,10 +212,7 @@ impl PgDatabase {
         };
         // Moving the clone into place always completes, even if this future is dropped midway.
         let change_guard = self.rewind_task.begin();
-        let finish = move || {
-            let _change_guard = change_guard;
-            created.finish();
-        };
+        let finish = move || drop(change_guard);
         let copy = basebackup::copy_then(&binaries, &self.user, &layout, &job, on_progress, finish);
         let copied = tokio::select! {
             biased;
@@ -223,8 +253,13 @@ impl PgDatabase {
         Ok(copied.control.system_id)
     }
 
-    /// Chooses the clone's data directory and creates its directories on other disks.
-    async fn create_copy_dirs(&self, remote: &RemoteServer) -> Result<(Layout, CopyDirs)> {
+    /// Chooses the clone's data directory and creates its directories on other disks, unless an
+    /// interrupted clone has them.
+    async fn create_copy_dirs(
+        &self,
+        remote: &RemoteServer,
+        system_id: SystemId,
+    ) -> Result<(Layout, CopyDirs)> {
         let theirs = remote.tablespaces(QUERY_TIMEOUT).await.map_err(error::sql)?;
         let (layout, user) = (self.settings.layout.clone(), self.user.clone());
         // Nothing else may change the old directory meanwhile, even if this future is dropped.
@@ -232,8 +267,15 @@ impl PgDatabase {
         let created = blocking(move || {
             let _change_guard = change_guard;
             let layout = layout.for_new_data().map_err(error::directory)?;
-            // Leftovers of an earlier clone would be in the way.
-            layout.remove_new_dir(&user).map_err(error::directory)?;
+            let fits = |copy: &PartialCopy| {
+                copy.system_id == system_id && copy.tablespaces.keys().eq(theirs.keys())
+            };
+            if let Some(own) = layout.keep_partial_copy(&user, fits).map_err(error::directory)? {
+                return Ok((
+                    layout,
+                    CopyDirs { source_tablespaces: theirs, own, is_resumed: true },
+                ));
+            }
             let old = layout.latest_data_dir().map_err(error::directory)?;
             let mut wal = None;
             if let Some(old) = &old {
@@ -243,7 +285,17 @@ impl PgDatabase {
             let at = BootClock.wall();
             let created = CopyDirsGuard::new(old.as_deref(), wal.as_deref(), &theirs, at, &user);
             let created = created.map_err(error::file)?;
-            Ok((layout, CopyDirs { source_tablespaces: theirs, created }))
+            let ours = created.tablespaces.iter().map(|(_, ours)| ours.clone());
+            let own = PartialCopy {
+                system_id,
+                from_backups: false,
+                wal: created.wal.clone(),
+                tablespaces: theirs.keys().copied().zip(ours).collect(),
+                bytes: 0,
+                stalled_attempts: 0,
+            };
+            created.finish();
+            Ok((layout, CopyDirs { source_tablespaces: theirs, own, is_resumed: false }))
         });
         created.await?
     }

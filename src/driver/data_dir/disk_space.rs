@@ -16,6 +16,7 @@ use quorate_host::fs;
 use quorate_postgres::data_dir::copy_cleanup::CopyDirsGuard;
 use quorate_postgres::data_dir::external_dirs;
 use quorate_postgres::data_dir::layout::Layout;
+use quorate_postgres::data_dir::partial_copy::PartialCopy;
 use quorate_postgres::files;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_types::disk_space::CRITICAL_BYTES_MIN;
@@ -75,10 +76,13 @@ impl PgDatabase {
         let count_max = self.settings.aside_count_max;
         let result = blocking(move || {
             let layout = layout.for_new_data().map_err(error::directory)?;
-            // An unfinished clone is useless and takes up space.
-            layout.remove_new_dir(&user).map_err(error::directory)?;
+            let fits = |copy: &PartialCopy| copy.tablespaces.keys().eq(size.tablespaces.keys());
+            let partial = layout.keep_partial_copy(&user, fits).map_err(error::directory)?;
             let old = layout.latest_data_dir().map_err(error::directory)?;
-            let demands = disk_demands(&layout, old.as_deref(), &size, &user)?;
+            let demands = match partial {
+                Some(partial) => remaining_demands(&layout, &partial, &size),
+                None => disk_demands(&layout, old.as_deref(), &size, &user)?,
+            };
             let enough = || demands.iter().all(|demand| demand.shortfall() == 0);
             let removed =
                 layout.free_aside_space(count_max, &user, enough).map_err(error::directory)?;
@@ -154,6 +158,17 @@ fn disk_demands(
         first.bytes += within;
     }
     Ok(demands)
+}
+
+/// Computes the bytes that an interrupted clone has yet to write to each file system.
+fn remaining_demands(layout: &Layout, partial: &PartialCopy, size: &SourceSize) -> Vec<DiskDemand> {
+    let (new, mut demands) = (layout.new_dir(), Vec::new());
+    let tablespaces = partial.tablespaces.iter().map(|(oid, dir)| (Some(*oid), dir));
+    for (oid, dir) in [(None, &new)].into_iter().chain(tablespaces) {
+        let bytes = size.bytes.get(&oid).copied().unwrap_or(0);
+        add_demand(&mut demands, dir, bytes.saturating_sub(external_dirs::tree_bytes(dir)));
+    }
+    demands
 }
 
 fn add_demand(demands: &mut Vec<DiskDemand>, path: &Path, bytes: u64) {

@@ -119,6 +119,7 @@ impl PgDatabase {
         let Some(guard) = ScanGuard::acquire(&self.disk_scanner, |s| &s.scanning) else {
             return Err(Error::NotReady("an earlier disk space check is still blocked".to_owned()));
         };
+        self.discard_unused_copy();
         let (layout, user) = (self.settings.layout.clone(), self.user.clone());
         let found = blocking(move || {
             let _guard = guard;

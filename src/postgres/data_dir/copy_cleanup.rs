@@ -1,7 +1,7 @@
 //! Creates and cleans up the WAL and tablespace directories, outside the data directory, that a
 //! clone of another member writes to.
 //!
-//! An unfinished clone must leave nothing there, because leftovers would waste disk space and block
+//! A discarded clone must leave nothing there, because leftovers would waste disk space and block
 //! the next clone. A list of these directories, stored next to the data directory, makes cleanup
 //! possible even after a process or host crash.
 
@@ -27,7 +27,7 @@ const CLEANUP_ATTEMPTS: u32 = 20;
 const CLEANUP_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Guards the external WAL and tablespace directories that a clone of a data directory writes to.
-/// Unless the clone is finished, dropping the guard removes their contents.
+/// Unless the clone has started, dropping the guard removes their contents.
 #[derive(Debug)]
 pub struct CopyDirsGuard {
     user: OsUser,
@@ -67,7 +67,7 @@ impl CopyDirsGuard {
     }
 
     /// Disarms the cleanup guard: the external WAL and tablespace directories now belong to a
-    /// finished clone.
+    /// clone, which records them.
     pub fn finish(mut self) {
         drop(self.take_dirs());
     }

@@ -176,7 +176,8 @@ impl Layout {
     pub fn remove_new_dir(&self, user: &OsUser) -> Result<(), Error> {
         let new = self.new_dir();
         self.clear_copy_dirs(&self.used_by_others(&self.list_aside_names()?, &new)?, user)?;
-        self.remove_data(&new, user)
+        self.remove_data(&new, user)?;
+        Ok(self.forget_partial_copy()?)
     }
 
     /// `pg_wal` of the data directory.

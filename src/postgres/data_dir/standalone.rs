@@ -271,6 +271,25 @@ pub fn prepare_member_copy(data: &Path, user: &OsUser) -> Result<(), Error> {
     })
 }
 
+/// The configuration files of a member's copy, saved while a standalone server runs on it.
+pub struct SavedConfig(FileChanges);
+
+impl SavedConfig {
+    pub fn read(data: &Path, user: &OsUser) -> Result<Self, Error> {
+        let names =
+            [MAIN, BASE, SPEC, AUTO, MANAGED_FILE, FLOOR_FILE, HBA, IDENT, "recovery.signal"];
+        let read = |name| Ok((name, files::read_if_exists(&data.join(name))?));
+        files::as_user(user, data, || {
+            names.into_iter().chain(OBSOLETE).map(read).collect::<Result<_, Error>>()
+        })
+        .map(Self)
+    }
+
+    pub fn restore(self, data: &Path, user: &OsUser) -> Result<(), Error> {
+        files::as_user(user, data, || write(data, user, self.0))
+    }
+}
+
 /// Returns the `--set` values stored in a converted directory.
 pub fn read_set_overrides(data: &Path, user: &OsUser) -> Result<SetOverrides, Error> {
     let own = files::read_if_exists(&data.join(MANAGED_FILE))?;

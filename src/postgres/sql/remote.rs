@@ -120,6 +120,19 @@ impl RemoteServer {
         }
     }
 
+    /// Opens a connection for long work, which therefore never takes a reserved connection slot.
+    pub(crate) async fn connect(&self, timeout: Duration) -> Result<Connection, Error> {
+        let config = self.config(&self.login, timeout).await;
+        match Connection::dial(&config, tls::client(), timeout).await {
+            Err(Error::ConnectionLost(reason))
+                if !self.encrypted && reason.contains(TLS_FAILED) =>
+            {
+                Connection::dial(&config, NoTls, timeout).await
+            }
+            result => result,
+        }
+    }
+
     /// Queries the server's system identifier and WAL position.
     pub async fn wal_position(&self, timeout: Duration) -> Result<WalPosition, Error> {
         let row = single_row(self.query(WAL_POSITION_SQL, timeout).await?)?;

@@ -3,7 +3,8 @@
 //!
 //! An unfinished copy is never mistaken for a data directory. The copy is written to
 //! `<pgdata>.new`, and is renamed into place only after `pg_basebackup` has finished and synced it
-//! and its system identifier matches. The previous data directory is set aside.
+//! and its system identifier matches. The previous data directory is set aside. An interrupted copy
+//! is completed by [`super::resume`].
 //!
 //! A fresh copy counts in no quorum until it has flushed WAL past an LSN that the primary had after
 //! the copy finished.
@@ -14,19 +15,21 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use tokio::task::spawn_blocking;
+
 use crate::config::conf::conninfo;
 use crate::config::local_files;
 use crate::data_dir::layout::{self, Layout};
+use crate::data_dir::partial_copy::{PartialCopy, StagingLock};
 use crate::files;
 use crate::process::binaries::Binaries;
 use crate::process::os_user::{self, Command, OsUser};
+use crate::sql::remote::RemoteServer;
 use crate::tools::controldata::{self, ControlData};
+use crate::tools::resume::{self, Resume};
+use crate::tools::writeback::Writeback;
 pub use quorate_types::pg_status::COPY_APPLICATION_NAME as APPLICATION_NAME;
 use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
-
-/// Maximum number of attempts to remove a failed copy, and the delay between them.
-const CLEANUP_ATTEMPTS: u32 = 20;
-const CLEANUP_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Errors from cloning a data directory.
 #[derive(Debug, thiserror::Error)]
@@ -39,6 +42,8 @@ pub enum Error {
     /// The base backup was not installed as the data directory.
     #[error("could not install the cloned data directory: {0}")]
     Unfinished(String),
+    #[error("could not resume the clone: {0}")]
+    Resume(#[from] resume::Error),
     #[error(transparent)]
     File(#[from] files::Error),
     #[error(transparent)]
@@ -99,7 +104,7 @@ pub struct CopyProgress {
 }
 
 /// Parameters for cloning a data directory with `pg_basebackup`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct CopyJob {
     pub source: SourceServer,
     /// The cluster's system identifier.
@@ -119,6 +124,11 @@ pub struct CopyJob {
     /// A program to run instead of `pg_basebackup`. It runs as our own OS user and must print the
     /// same output.
     pub custom_command: Option<CustomCommand>,
+    /// The record with which a later attempt can resume this one. Without it, a failed copy is
+    /// removed.
+    pub partial: Option<PartialCopy>,
+    /// The source with the rewind user's login, if the files of an earlier attempt are to be used.
+    pub resume_from: Option<RemoteServer>,
     pub timeout: Duration,
     /// Timestamp for the name under which the replaced data directory is set aside.
     pub at: WallMillis,
@@ -152,8 +162,8 @@ pub struct CopyResult {
 
 /// Clones the source server and replaces `layout.pgdata` with the copy. The caller must have
 /// verified that no server runs on that directory. The copy has the source's settings, so call
-/// [`crate::process::start::install`] before starting it. A failed copy is removed, since it may
-/// have failed by filling the disk.
+/// [`crate::process::start::install`] before starting it. A failed copy is removed, unless it
+/// can be resumed.
 pub async fn copy(
     binaries: &Binaries,
     user: &OsUser,
@@ -176,17 +186,14 @@ pub async fn copy_then(
     finish: impl FnOnce() + Send + 'static,
 ) -> Result<CopyResult, Error> {
     let copied = copy_new(binaries, user, layout, job, on_progress, finish).await;
-    if copied.is_err() {
-        // The WAL streaming child is signaled when its parent exits, and may keep writing until
-        // then. Any leftovers are removed before the next copy.
-        for _ in 0..CLEANUP_ATTEMPTS {
-            let (layout, user) = (layout.clone(), user.clone());
-            let removed = tokio::task::spawn_blocking(move || layout.remove_new_dir(&user)).await;
-            if matches!(removed, Ok(Ok(()))) {
-                break;
-            }
-            tokio::time::sleep(CLEANUP_BACKOFF).await;
-        }
+    if let Err(error) = &copied {
+        let is_resumable = match error {
+            Error::Resume(error) => error.is_transient(),
+            other => matches!(other, Error::Run(_)),
+        };
+        let (layout, user) = (layout.clone(), user.clone());
+        // The next attempt deals with any leftovers.
+        let _ = spawn_blocking(move || layout.keep_partial_copy(&user, |_| is_resumable)).await;
     }
     copied
 }
@@ -199,12 +206,66 @@ async fn copy_new(
     mut on_progress: impl FnMut(CopyProgress),
     finish: impl FnOnce() + Send + 'static,
 ) -> Result<CopyResult, Error> {
-    let new = layout.make_new_dir(user)?;
+    let (task_layout, owner, task_job) = (layout.clone(), user.clone(), job.clone());
+    let lock = spawn_blocking(move || prepare(&task_layout, &task_job, &owner)).await;
+    let lock = Arc::new(lock.map_err(|e| Error::Unfinished(e.to_string()))??);
+    let new = layout.new_dir();
+    let tablespaces = job.tablespaces.iter().map(|(_, ours)| ours);
+    let mut writeback = Writeback::new(tablespaces.chain([&new]).cloned().collect());
+    let on_progress = |progress| {
+        writeback.advance(progress);
+        on_progress(progress);
+    };
+    let (start, timeline, end) = match job.partial.clone().zip(job.resume_from.clone()) {
+        Some((partial, remote)) if job.custom_command.is_none() => {
+            let (binaries, user, job) = (binaries.clone(), user.clone(), job.clone());
+            let resume = Resume { binaries, user, dir: new.clone(), job, partial, remote };
+            resume.run(lock.clone(), on_progress).await?
+        }
+        _ => run_program(binaries, user, &new, job, on_progress).await?,
+    };
+    let control = controldata::read(binaries, user, &new).await?;
+    if control.system_id != job.system_id {
+        return Err(Error::SystemIdMismatch { found: control.system_id, expected: job.system_id });
+    }
+    let (task_layout, owner, job) = (layout.clone(), user.clone(), job.clone());
+    let caller_alive = Arc::new(());
+    let caller = Arc::downgrade(&caller_alive);
+    let installed = spawn_blocking(move || {
+        let _lock = lock;
+        install(&task_layout, &job, &owner, &caller).inspect(|_| finish())
+    });
+    let installed = installed.await;
+    drop(caller_alive);
+    let old_data_dir = installed.map_err(|e| Error::Unfinished(e.to_string()))??;
+    Ok(CopyResult { timeline, start, end, control, old_data_dir })
+}
+
+/// Locks the staging directory, empties it unless the copy is resumed, and records the copy.
+fn prepare(layout: &Layout, job: &CopyJob, user: &OsUser) -> Result<StagingLock, Error> {
+    let lock = StagingLock::acquire(&layout.new_dir())?;
+    if job.resume_from.is_none() {
+        layout.make_new_dir(user)?;
+    }
     let external_dirs = job.tablespaces.iter().map(|(_, ours)| ours).chain(&job.wal_dir);
     layout.record_copy_dirs(&external_dirs.map(PathBuf::as_path).collect::<Vec<_>>(), user)?;
+    if let Some(partial) = &job.partial {
+        layout.record_partial_copy(partial, user)?;
+    }
+    Ok(lock)
+}
+
+/// Runs `pg_basebackup` or its replacement. Returns the start LSN, the timeline and the end LSN.
+async fn run_program(
+    binaries: &Binaries,
+    user: &OsUser,
+    new: &Path,
+    job: &CopyJob,
+    mut on_progress: impl FnMut(CopyProgress),
+) -> Result<(Lsn, Timeline, Lsn), Error> {
     let mut line = Vec::new();
     let command = match &job.custom_command {
-        None => basebackup_command(binaries, user, &new, job),
+        None => basebackup_command(binaries, user, new, job),
         Some(custom) => {
             // The node's configuration and the repository's credentials can depend on any variable.
             let command = Command::new(&custom.program, &OsUser::current()?, job.timeout);
@@ -212,6 +273,7 @@ async fn copy_new(
         }
     };
     let mut output = command
+        .current_dir(new)
         .run_with(|chunk| {
             for byte in chunk {
                 if !matches!(byte, b'\r' | b'\n') {
@@ -229,29 +291,16 @@ async fn copy_new(
         output.stderr = diagnostics(&output.stderr);
     }
     let output = os_user::check_exit_status("pg_basebackup", output)?;
-    let Some((start, timeline, end)) = parse_lsns(&output.stderr) else {
-        return Err(Error::MissingLsns { output: output.stderr });
-    };
-    let control = controldata::read(binaries, user, &new).await?;
-    if control.system_id != job.system_id {
-        return Err(Error::SystemIdMismatch { found: control.system_id, expected: job.system_id });
-    }
-    let (task_layout, owner, job) = (layout.clone(), user.clone(), job.clone());
-    let caller_alive = Arc::new(());
-    let caller = Arc::downgrade(&caller_alive);
-    let installed = tokio::task::spawn_blocking(move || {
-        install(&task_layout, &job, &owner, &caller).inspect(|_| finish())
-    });
-    let installed = installed.await;
-    drop(caller_alive);
-    let old_data_dir = installed.map_err(|e| Error::Unfinished(e.to_string()))??;
-    Ok(CopyResult { timeline, start, end, control, old_data_dir })
+    parse_lsns(&output.stderr).ok_or(Error::MissingLsns { output: output.stderr })
 }
 
 /// Builds the `pg_basebackup` command that copies to `new`.
 fn basebackup_command(binaries: &Binaries, user: &OsUser, new: &Path, job: &CopyJob) -> Command {
     let program = binaries.program("pg_basebackup");
+    // Its WAL streaming child would outlive a killed daemon, and keep the slot.
     let mut command = Command::new(&program, user, job.timeout)
+        .supervised()
+        .arg("--no-clean")
         .args(["--format=plain", "--wal-method=stream", "--checkpoint=fast", "--no-password"])
         .args(["--progress", "--verbose", "--no-manifest", "--label", APPLICATION_NAME, "--pgdata"])
         .arg(new)
@@ -292,6 +341,7 @@ fn install(
     // Any earlier incomplete data directory has now been set aside.
     layout.clear_incomplete()?;
     local_files::remove_saved(layout)?;
+    layout.forget_partial_copy()?;
     Ok(old_data_dir)
 }
 
@@ -361,6 +411,8 @@ mod tests {
             wal_dir: None,
             keep_settings: true,
             custom_command: None,
+            partial: None,
+            resume_from: None,
             timeout: Duration::ZERO,
             at: WallMillis(0),
             reason: "test".to_owned(),

@@ -689,3 +689,39 @@ async fn a_target_on_an_abandoned_timeline_is_refused_with_that_timeline() {
     let only_later = newest.plan(&time(on_second), Some(&later.id)).unwrap_err().to_string();
     assert!(only_later.contains("add --timeline 2,"), "{only_later}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: make test-slow"]
+async fn routine_test_restore_reads_only_a_sample_of_older_wal() {
+    let mut cluster = ArchivedCluster::start().await;
+    cluster.back_up().await;
+    for _ in 0..150 {
+        cluster.primary().psql("INSERT INTO t VALUES (1); SELECT pg_switch_wal()");
+        cluster.upload_wal().await;
+    }
+    let backup = cluster.back_up().await;
+    cluster.commit().await;
+    let repository = &cluster.repository;
+    let all = cluster.test_restore(repository).await.unwrap().report.repositories[0].objects;
+    let (range, progress) =
+        (repository.latest_wal_range().await.unwrap().unwrap(), Progress::default());
+    let routine = async || {
+        let (turn, options) = (RepositorySelection::InTurn, options(repository));
+        let source = test_restore::TestRestoreSource::check(
+            repository,
+            (&backup, &range),
+            turn,
+            options,
+            &progress,
+        );
+        source.await.unwrap().report.repositories.remove(0)
+    };
+    let sampled = routine().await;
+    assert!(sampled.is_complete() && sampled.objects < all * 3 / 4, "{sampled:?} of {all}");
+
+    eprintln!("-- damage to what the backup needs is found, and the next check reads everything");
+    let wal = cluster.dir.path().join(REPOSITORIES[0]).join(&cluster.prefix).join("wal");
+    fs::write(wal.join(read_tree(&wal).into_keys().next_back().unwrap()), "damaged").unwrap();
+    assert_eq!(routine().await.repaired, 1);
+    assert!(routine().await.objects >= all);
+}

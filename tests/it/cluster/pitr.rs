@@ -1,7 +1,7 @@
 //! Tests of in-place point-in-time recovery (PITR) of a whole cluster, including to an abandoned
 //! timeline.
 
-use quorate_harness::{Cluster, HEAL_TIMEOUT, HactlOutput, Options, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, HactlOutput, Options, restored, until};
 
 /// Restores the cluster in place from this member's node.
 async fn restore(cluster: &Cluster, member: &str, target: &[&str]) -> HactlOutput {
@@ -45,6 +45,13 @@ async fn cluster_is_restored_in_place_to_a_point_in_time() {
     cluster.must(&["backup", "now", "--fast", "--config", file]).await;
 
     eprintln!("-- a member is cloned from the backup and then streams from the primary");
+    // With this many segments, the clone replays them itself.
+    let conn = cluster.superuser(primary.index).await;
+    for _ in 0..6 {
+        conn.must("SELECT pg_logical_emit_message(false, 'test', ''), pg_switch_wal()").await;
+    }
+    drop(conn);
+    restored::wait_for_archive(&cluster).await;
     let copied = cluster.hactl(&["reinit", &other, "--yes"]).await;
     assert_eq!(copied.code, 0, "{copied:?}");
     until("the history records the clone from the backup repository", HEAL_TIMEOUT, || async {

@@ -28,6 +28,7 @@ async fn repository_damage_is_repaired_or_avoided_by_restore() {
     let [north, south] = ["site", "south"].map(|name| dir.path().join(name));
     std::fs::create_dir(&south).expect("mkdir");
     let backup = restored::backup_section(dir.path(), 0)
+        .replace("[backup]", &format!("[backup]\nverify_dir = {:?}", dir.path()))
         + &format!("\n[[backup.site]]\naddress = {south:?}");
     let options = Options { nodes: 1, member: vec![backup.clone()], ..Options::default() };
     let cluster = &Cluster::start("damage_is_found", &options).await;
@@ -59,6 +60,7 @@ async fn repository_damage_is_repaired_or_avoided_by_restore() {
         .iter()
         .all(|w| verified.stdout.contains(w));
     assert!(verified.code == 0 && has_all, "{verified:?}");
+    assert!(dir.path().join(format!("main.{}.trial/data", cluster.nodes[0].member)).exists());
     let list = on_host(&["backup", "list"]).await;
     assert!(list.stdout.contains("repaired"), "{list:?}");
     until("the alarm names the repository", HEAL_TIMEOUT, || async {

@@ -250,6 +250,8 @@ impl PgMember {
             wal_dir: None,
             keep_settings: true,
             custom_command: None,
+            partial: None,
+            resume_from: None,
             timeout: TEST_TIMEOUT,
             at: WallMillis(0),
             reason: "test".into(),

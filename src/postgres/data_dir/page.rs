@@ -3,7 +3,8 @@
 
 use quorate_types::Lsn;
 
-use super::part::BLOCK_BYTES;
+/// Size of a data page.
+pub const PAGE_BYTES: usize = 8192;
 
 /// Initial values of the 32 parallel partial sums in PostgreSQL's page checksum algorithm.
 const LANES: [u32; 32] = [
@@ -45,21 +46,21 @@ const PRIME: u32 = 16_777_619;
 const CHECKSUM: std::ops::Range<usize> = 8..10;
 
 /// Returns the LSN of the page's last change (`pd_lsn`).
-pub fn lsn(page: &[u8; BLOCK_BYTES]) -> Lsn {
+pub fn lsn(page: &[u8; PAGE_BYTES]) -> Lsn {
     let half = |at: usize| u32::from_ne_bytes([page[at], page[at + 1], page[at + 2], page[at + 3]]);
     Lsn(u64::from(half(0)) << 32 | u64::from(half(4)))
 }
 
 /// Checks the page's checksum as block `number` of its relation. A new page has none, and
 /// PostgreSQL accepts it only if it is all zeros (`PageIsVerified`).
-pub fn is_valid(page: &[u8; BLOCK_BYTES], number: u32) -> bool {
+pub fn is_valid(page: &[u8; PAGE_BYTES], number: u32) -> bool {
     match u16::from_ne_bytes([page[14], page[15]]) {
-        0 => *page == [0; BLOCK_BYTES],
+        0 => *page == [0; PAGE_BYTES],
         _ => checksum(page, number) == u16::from_ne_bytes([page[8], page[9]]),
     }
 }
 
-fn checksum(page: &[u8; BLOCK_BYTES], number: u32) -> u16 {
+fn checksum(page: &[u8; PAGE_BYTES], number: u32) -> u16 {
     let mut lanes = LANES;
     let mut mix = |row: &[u8; 128]| {
         for (lane, word) in lanes.iter_mut().zip(row.as_chunks::<4>().0) {
@@ -114,10 +115,10 @@ mod tests {
 
     #[test]
     fn a_page_is_new_only_if_all_of_it_is_zero() {
-        let mut page = [0; BLOCK_BYTES];
+        let mut page = [0; PAGE_BYTES];
         assert!(is_valid(&page, 7));
         // A disk has zeroed the first sector of a page that was in use.
-        page[BLOCK_BYTES - 1] = 1;
+        page[PAGE_BYTES - 1] = 1;
         assert!(!is_valid(&page, 7));
     }
 
