@@ -22,13 +22,14 @@ conformance=yes
 if [ "${1:-}" = --short ]; then
   shift
   conformance=
-  # Bootstrap, switchover, failover with a rewind, re-cloning, settings, and the proxy's catalog queries.
+  # Bootstrap, switchover, failover with a rewind, re-cloning, settings, WAL decoding, and the proxy's catalog queries.
   names=(
     cluster::bootstrap::new_cluster_has_expected_settings_slots_and_permissions
     cluster::switchovers::switchover_and_back_under_load
     cluster::failovers::a_diverged_primary_is_rewound
     cluster::operations::members_are_restarted_reloaded_and_reinitialized
     driver::settings::settings_that_prevent_startup_are_never_written
+    postgres::wal_decoder::decoder_agrees_with_pg_waldump
     pool_isolation::state_set_by_a_trigger_stays_with_its_client
     pool_logins::a_pooled_login_matches_a_direct_login
     reads::primary_only_state_is_read_on_the_primary

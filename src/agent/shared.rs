@@ -410,6 +410,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             about: NodeInfo {
                 hanode: quorate_types::version::get().to_owned(),
                 postgresql: self.database.version(),
+                postgresql_vendor: self.database.vendor(),
                 wall: self.clock.wall(),
                 level: FeatureLevel::KNOWN,
                 zone: self.options.zone.clone(),

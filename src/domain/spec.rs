@@ -16,6 +16,7 @@ mod secrets;
 mod settings;
 pub mod settings_catalog;
 mod stored;
+pub mod tested_builds;
 mod validation;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -34,6 +34,7 @@ pub(super) fn sql(error: connection::Error) -> Error {
 pub(super) fn start(error: start::Error) -> Error {
     match &error {
         start::Error::OtherVersion { .. }
+        | start::Error::Control(controldata::Error::Unsupported(_))
         | start::Error::Mode { .. }
         | start::Error::Owner { .. }
         | start::Error::Port { .. }

@@ -720,6 +720,10 @@ impl Monitoring for PgDatabase {
         self.binaries.version().full
     }
 
+    fn vendor(&self) -> String {
+        self.binaries.version().vendor
+    }
+
     fn commit_evidence(&self) -> CommitEvidence {
         let process = &self.state.lock_unpoisoned().process;
         CommitEvidence {

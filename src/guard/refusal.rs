@@ -114,8 +114,9 @@ pub enum GuardRefusal {
     /// retried.
     #[error(
         "no fencing method is available (PID namespace: {}; PID namespace in a user namespace: \
-         {}); in a container, use the seccomp profile /usr/share/quorate/seccomp.json; on a host, \
-         run hanode as root, or allow unprivileged user namespaces",
+         {}); in a container, use the seccomp profile /usr/share/quorate/seccomp.json, and an \
+         AppArmor profile that allows user namespaces; on a host, run hanode as root, or allow \
+         unprivileged user namespaces, which AppArmor may restrict",
         describe_errno(*pid_namespace), describe_errno(*user_namespace)
     )]
     NoFencing {

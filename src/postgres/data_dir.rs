@@ -6,6 +6,7 @@ pub mod backup_files;
 pub mod copy_cleanup;
 pub mod disk_reserve;
 pub mod external_dirs;
+pub mod format;
 pub mod layout;
 pub mod origins;
 pub mod page;

@@ -9,3 +9,4 @@ mod checks;
 mod promotion;
 mod standby;
 mod upgrade;
+mod wal_decoder;

@@ -274,6 +274,7 @@ impl SimulatedMember {
             about: NodeInfo {
                 hanode: env!("CARGO_PKG_VERSION").to_owned(),
                 postgresql: "15.0".to_owned(),
+                postgresql_vendor: String::new(),
                 wall: BootClock.wall(),
                 level: FeatureLevel::KNOWN,
                 zone: None,

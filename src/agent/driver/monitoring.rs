@@ -116,6 +116,11 @@ pub trait Monitoring: Send + Sync + 'static {
         String::new()
     }
 
+    /// Returns how a fork of PostgreSQL names itself. Empty for standard builds.
+    fn vendor(&self) -> String {
+        String::new()
+    }
+
     /// Returns what the observations of the running primary have shown about its commits.
     fn commit_evidence(&self) -> CommitEvidence {
         CommitEvidence::default()

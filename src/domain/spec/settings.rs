@@ -216,6 +216,10 @@ fn unsafe_value(
         "full_page_writes" if !["on", "true", "yes", "1"].contains(&value) => {
             refuse("must be \"on\"", "remove the parameter")
         }
+        "pg_tde.wal_encrypt" if !is_off(value) => refuse(
+            "encrypts the WAL, which failover and backups must read",
+            "remove the parameter, and encrypt the file system instead",
+        ),
         "wal_level" if value.eq_ignore_ascii_case("minimal") => refuse(
             "does not write enough WAL for standbys to replay",
             "use \"replica\" or \"logical\"",

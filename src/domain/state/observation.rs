@@ -283,6 +283,9 @@ pub struct NodeInfo {
     /// Version of the PostgreSQL binaries, such as "15.6"; empty if unknown.
     #[serde(default)]
     pub postgresql: String,
+    /// How a fork of PostgreSQL names itself after the version; empty for standard builds.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub postgresql_vendor: String,
     /// The node's wall clock at the time of the report; 0 if unknown.
     #[serde(default)]
     pub wall: WallMillis,

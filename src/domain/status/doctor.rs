@@ -154,6 +154,7 @@ const CHECKS: &[Check] = &[
     zones::cluster,
     cluster::crashes,
     cluster::versions,
+    cluster::untested_builds,
     upgrade::cluster,
     failsafe::failsafe,
     backup::coverage,

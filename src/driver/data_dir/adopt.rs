@@ -5,6 +5,7 @@ use quorate_domain::spec::{SPEC_BYTES_MAX, STORED_SPEC_FILE, StoredSpec};
 use quorate_domain::state::adoption::{AdoptableData, IMPORTED_MAX, LastRole};
 use quorate_host::fs;
 use quorate_postgres::data_dir::adopt;
+use quorate_postgres::data_dir::format;
 use quorate_postgres::data_dir::layout::Layout;
 use quorate_postgres::files;
 use quorate_postgres::process::autostart::HostServices;
@@ -36,9 +37,12 @@ impl PgDatabase {
                 "an earlier inspection of the data directory is still blocked".to_owned(),
             ));
         };
+        let (checked, major) = (control.clone(), self.binaries.major());
         let ((mut problems, steps), found, timelines, listed) = blocking(move || {
             let _mark = mark;
             let mut problems = host_problems(&dirs, &user);
+            problems
+                .extend(format::check(&dirs.pgdata, &checked, major).err().map(|e| e.to_string()));
             let steps = autostart_steps(&dirs, &agent_user, &user, &mut problems);
             // Read as the PostgreSQL user, who controls the include directives and the paths of the
             // rule files.

@@ -105,6 +105,7 @@ impl PgDatabase {
             // Only the record was not written.
             return Ok(system_id);
         }
+        self.binaries.prefer_tested(&self.user).await;
         let settings = &self.settings;
         // The initial settings determine the minimum values that its standbys must have.
         let role = ReplicationRole::Sealed { promised: Epoch(0) };

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
+use quorate_domain::spec::tested_builds::{self, TESTED_MAJOR_MAX};
 use quorate_types::lock::RwLockExt as _;
 use tracing::{info, warn};
 
@@ -88,6 +89,8 @@ pub struct Version {
     pub major: u32,
     /// Full version as printed, such as "15.8" or "18beta1".
     pub full: String,
+    /// How a fork names itself after the version; empty for standard builds.
+    pub vendor: String,
 }
 
 impl fmt::Display for Version {
@@ -100,10 +103,19 @@ impl Version {
     /// Parses what `postgres --version` prints, such as `postgres (PostgreSQL) 15.8 (Debian
     /// 15.8-1)`. `None` for anything else.
     pub fn parse(text: &str) -> Option<Self> {
-        let full = text.trim().split_once("(PostgreSQL) ")?.1.split_whitespace().next()?;
+        let line = text.split_once("(PostgreSQL) ")?.1.trim().lines().next()?;
+        let (full, suffix) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
         let end = full.bytes().position(|b| !b.is_ascii_digit()).unwrap_or(full.len());
         let major = full.get(..end)?.parse().ok()?;
-        Some(Self { major, full: full.to_owned() })
+        Some(Self {
+            major,
+            full: full.to_owned(),
+            vendor: tested_builds::vendor(suffix).to_owned(),
+        })
+    }
+
+    fn is_tested(&self) -> bool {
+        tested_builds::untested(&self.full, &self.vendor).is_none()
     }
 }
 
@@ -254,6 +266,23 @@ impl Binaries {
         Ok(())
     }
 
+    /// Switches from an untested build to the newest tested one, if there is any, for a new cluster.
+    /// A member that will be cloned keeps the newest: `pg_basebackup` refuses a newer server.
+    pub async fn prefer_tested(&self, user: &OsUser) {
+        if self.version().is_tested() || matches!(self.search, SearchPath::Fixed) {
+            return;
+        }
+        for major in (MAJOR_MIN..=TESTED_MAJOR_MAX).rev() {
+            if let Ok(found) = self.for_major(major, user).await
+                && found.version().is_tested()
+            {
+                info!(untested = %self.version(), "using PostgreSQL {major} for the new cluster");
+                *self.selected.write_unpoisoned() = found.selected();
+                return;
+            }
+        }
+    }
+
     /// Switches to the installation for the major version of `pgdata`, if there is one. A volume
     /// can be mounted late, and a copy can come from a primary of an older version.
     pub async fn match_data_version(&self, pgdata: &Path, user: &OsUser) {
@@ -336,7 +365,10 @@ mod tests {
             ("postgres (PostgreSQL) 18beta1", 18, "18beta1"),
             ("postgres (PostgreSQL) 17devel", 17, "17devel"),
         ] {
-            assert_eq!(Version::parse(text), Some(Version { major, full: full.to_owned() }));
+            assert_eq!(
+                Version::parse(text),
+                Some(Version { major, full: full.to_owned(), vendor: String::new() })
+            );
         }
         for text in ["", "postgres 15", "postgres (PostgreSQL) ", "postgres (PostgreSQL) x"] {
             assert_eq!(Version::parse(text), None, "{text}");
@@ -355,22 +387,44 @@ mod tests {
         assert!(error.to_string().contains(&server_package(14)), "{error}");
     }
 
+    fn install(root: &tempfile::TempDir, version: &str) {
+        let dir = root.path().join(&version[..2]).join("bin");
+        std::fs::create_dir_all(&dir).unwrap();
+        for program in REQUIRED_PROGRAMS {
+            let path = dir.join(program);
+            let script = format!("#!/bin/sh\necho 'postgres (PostgreSQL) {version}'\n");
+            std::fs::write(&path, script).unwrap();
+            std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn new_cluster_prefers_a_tested_build() {
+        let (root, user) = (tempfile::tempdir().unwrap(), OsUser::current().unwrap());
+        let template = root.path().join("{major}/bin");
+        for (added, preferred) in [
+            ("19.1", 19),
+            ("18beta1", 19),
+            ("17.5 - Acme Server", 19),
+            ("15.8 (Debian 15.8-1)", 15),
+            ("16.2", 16),
+        ] {
+            install(&root, added);
+            let found = Binaries::find(Some(&template), None, &user).await.unwrap();
+            assert_eq!(found.major(), 19);
+            found.prefer_tested(&user).await;
+            assert_eq!(found.major(), preferred, "{added}");
+        }
+    }
+
     /// Tests that the binaries of the data directory's major version are used after a distribution
     /// upgrade has installed a newer version next to them.
     #[tokio::test]
     async fn binaries_match_data_version() {
         let root = tempfile::tempdir().unwrap();
         std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
-        for major in ["14", "17"] {
-            let dir = root.path().join(major).join("bin");
-            std::fs::create_dir_all(&dir).unwrap();
-            for program in REQUIRED_PROGRAMS {
-                let path = dir.join(program);
-                let script = format!("#!/bin/sh\necho 'postgres (PostgreSQL) {major}.3'\n");
-                std::fs::write(&path, script).unwrap();
-                std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
-            }
-        }
+        install(&root, "14.3");
+        install(&root, "17.3");
         let (user, pgdata) = (OsUser::current().unwrap(), root.path().join("data"));
         let dirs =
             ["pgsql-{major}/bin", "{major}/bin"].map(|d| root.path().join(d).display().to_string());

@@ -331,6 +331,9 @@ pub async fn preflight(
         }
         DataDirectory::Present(control) => control,
     };
+    if let Some(build) = control.unsupported {
+        return Err(Error::Control(build.into()));
+    }
     if let Some(reason) = layout.incomplete_reason()? {
         return Err(Error::Incomplete { pgdata: pgdata(), reason });
     }

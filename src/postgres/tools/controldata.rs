@@ -11,6 +11,7 @@ use quorate_domain::state::upgrade::StopCheckpoint;
 use quorate_host::fs;
 use quorate_types::{Lsn, SystemId, Timeline};
 
+use crate::data_dir::format::{self, UnsupportedBuild};
 use crate::files;
 use crate::process::binaries::Binaries;
 use crate::process::os_user::{self, Command, OsUser};
@@ -36,6 +37,8 @@ pub enum Error {
     /// The checksum of `pg_control` is wrong.
     #[error("the control file is corrupt: pg_controldata reports {warning:?}")]
     Corrupt { warning: String },
+    #[error(transparent)]
+    Unsupported(#[from] UnsupportedBuild),
     #[error(transparent)]
     Run(#[from] os_user::Error),
     #[error(transparent)]
@@ -117,6 +120,8 @@ pub struct ControlData {
     /// Settings that a standby must not have lower than they were when this WAL was written, with
     /// their values (PostgreSQL manual, section 27.4.3).
     pub floor: BTreeMap<&'static str, u64>,
+    /// A build option with which the server must not be started.
+    pub unsupported: Option<UnsupportedBuild>,
 }
 
 /// The settings that a standby must not have lower than its primary ([`ControlData::floor`]), with
@@ -195,6 +200,7 @@ pub fn parse(text: &str) -> Result<ControlData, Error> {
         checksum_version: lines.number("Data page checksum version")?,
         segment_bytes,
         floor,
+        unsupported: format::find_in_control_data(|label| lines.get(label)),
     })
 }
 
@@ -229,6 +235,17 @@ pub async fn read(binaries: &Binaries, user: &OsUser, pgdata: &Path) -> Result<C
     let output =
         Command::new(&program, user, CONTROLDATA_TIMEOUT).arg("-D").arg(pgdata).run_ok().await?;
     parse_output(&output.stdout, &output.stderr)
+}
+
+/// Reads the control file of data that `binaries` have just created, and refuses an unsupported build.
+pub async fn read_new(
+    binaries: &Binaries,
+    user: &OsUser,
+    pgdata: &Path,
+) -> Result<ControlData, Error> {
+    let control = read(binaries, user, pgdata).await?;
+    format::check(pgdata, &control, binaries.major())?;
+    Ok(control)
 }
 
 /// Parses the output of `pg_controldata` unless it contains a warning, after which no value can be
@@ -392,6 +409,20 @@ Data page checksum version:           1
             assert!(parse(&TEXT.replace(line, "")).is_err(), "{line}");
         }
         assert!(parse(&format!("WARNING: Calculated CRC\n{TEXT}")).is_err());
+    }
+
+    #[test]
+    fn unsupported_build_options_are_named() {
+        let refusal =
+            |line| parse(&format!("{TEXT}{line}")).unwrap().unsupported.map(|e| e.to_string());
+        assert_eq!(refusal("WAL block size: 8192\nData encryption version: 0"), None);
+        for (line, named) in [
+            ("WAL block size: 16384", "\"WAL block size\" is 16384"),
+            ("Database block size: 32768", "\"Database block size\" is 32768"),
+            ("Data encryption version: 1", "encrypted"),
+        ] {
+            assert!(refusal(line).unwrap().contains(named), "{line}");
+        }
     }
 
     #[test]

@@ -107,7 +107,7 @@ pub async fn create(
         return Err(Error::Users { message: line.to_owned() });
     }
     os_user::check_exit_status("postgres --single", output)?;
-    let control = controldata::read(binaries, user, &new).await?;
+    let control = controldata::read_new(binaries, user, &new).await?;
     layout.install_new(WallMillis(0), "empty")?;
     Ok(control)
 }

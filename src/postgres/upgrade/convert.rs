@@ -264,7 +264,7 @@ async fn start_timeline(
     let action = "record the cluster's settings in the new control file";
     server::single_user(new, user, dir, &arguments, "", action).await?;
 
-    let control = controldata::read(new, user, dir).await?;
+    let control = controldata::read_new(new, user, dir).await?;
     let segment = Segment::containing(timeline, control.checkpoint, segment_bytes);
     let start = segment.start(segment_bytes);
     if (control.state, control.timeline) != (DbState::ShutDown, timeline)

@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Instant;
 
-use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Node, Options, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Node, Options, hactl_bin, run_program, until};
 use serde_json::{Value, json};
 
 /// Runs curl for `request`, such as `POST /reload`. Returns the status code and the body.
@@ -59,6 +59,37 @@ impl Script {
         })
         .await
     }
+}
+
+/// Runs the manual's example of a switchover on `node`, and returns the response.
+async fn documented_switchover(node: &Node, from: &Node, to: &Node) -> String {
+    let manual = include_str!("../../../docs/migrate.md").split_once("### REST writes").unwrap().1;
+    let script = manual.split_once("```sh\n").unwrap().1.split_once("```").unwrap().0;
+    assert!(script.contains("https://10.0.0.1:"), "the example's address must be replaced");
+    let script = script
+        .replace("10.0.0.1", &node.host)
+        .replace("hactl ", &format!("{} ", hactl_bin()))
+        .replace("leader\": \"n1", &format!("leader\": \"{}", from.member))
+        .replace("candidate\": \"n2", &format!("candidate\": \"{}", to.member));
+    let (add_token, request) = script.split_once('\n').unwrap();
+    let socket = node.state_dir().join("run").join(quorate_net::API_SOCKET);
+    let dir = tempfile::tempdir().unwrap();
+    let run = async |commands: &str| {
+        let mut shell = Command::new("sh");
+        shell.args(["-ec", commands]).current_dir(dir.path()).env("no_proxy", "*");
+        shell.env("HACTL_ENDPOINTS", format!("{}{}", quorate_net::SOCKET, socket.display()));
+        shell.env("XDG_CONFIG_HOME", "/nonexistent");
+        let output = run_program(shell).await;
+        assert_eq!(output.code, 0, "{commands}: {output:?}");
+        output.stdout
+    };
+    run(add_token).await;
+    until("the node knows the token, and the candidate is ready", HEAL_TIMEOUT, || async {
+        let is_early =
+            |text: &str| text.contains("invalid API token") || text.contains("no good candidates");
+        Some(run(request).await).filter(|text| !is_early(text))
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -155,9 +186,8 @@ async fn patroni_scripts_run_with_a_token() {
 
     eprintln!("-- switchover and failover, with the API closed");
     assert_eq!(cluster.hactl(&["access", "close"]).await.code, 0);
-    let body = json!({ "leader": primary.member, "candidate": standby.member });
     let switched = format!("Successfully switched over to \"{}\"", standby.member);
-    assert_eq!(operator.promote(other, "POST /switchover", body).await, (200, switched));
+    assert_eq!(documented_switchover(other, primary, standby).await, switched);
     assert_eq!(cluster.writes_at(&standby.host).await.as_ref(), Some(&standby.member));
     let failed = format!("Successfully failed over to \"{}\"", primary.member);
     let body = json!({ "candidate": primary.member });
@@ -173,7 +203,11 @@ async fn patroni_scripts_run_with_a_token() {
     let audit = cluster.hactl_with(&["access", "log"], &as_root).await;
     let is_switchover = |line: &&str| line.contains("switchover to");
     let entries: Vec<&str> = audit.stdout.lines().filter(is_switchover).collect();
-    assert!(entries.len() == 2 && entries.iter().all(|e| e.contains("operator")), "{audit:?}");
+    assert!(
+        entries.len() == 2
+            && ["scripts", "operator"].iter().all(|name| entries.iter().any(|e| e.contains(name))),
+        "{audit:?}"
+    );
     assert_eq!(cluster.hactl_with(&["access", "open"], &as_root).await.code, 0);
 
     eprintln!("-- reinitialize");

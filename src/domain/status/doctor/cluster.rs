@@ -9,6 +9,8 @@ use quorate_types::plural::counted;
 use super::{Diagnosis, DoctorInput, standby_hint};
 use crate::member::standby_cluster::StandbyCluster;
 use crate::protocol::candidate::crash_limit_exceeded;
+use crate::spec::MAJOR_MIN;
+use crate::spec::tested_builds::{TESTED_MAJOR_MAX, untested};
 use crate::state::alarm::bounded;
 use crate::state::cause::CauseKind;
 use crate::state::live_status::{PrimaryStatus, Reachability};
@@ -297,6 +299,26 @@ pub(super) fn crashes(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
 
 fn times(count: usize) -> String {
     if count == 1 { "once".to_owned() } else { format!("{count} times") }
+}
+
+pub(super) fn untested_builds(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
+    let mut builds: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for name in input.state.members.keys() {
+        let Some(about) = input.report_of(name).map(|seen| &seen.report.about) else { continue };
+        let Some(kind) = untested(&about.postgresql, &about.postgresql_vendor) else { continue };
+        let build = bounded(format!("{} {}", about.postgresql, about.postgresql_vendor).trim());
+        builds.entry(format!("{build}, {kind}")).or_default().push(name.as_str());
+    }
+    findings.extend(builds.iter().map(|(build, members)| {
+        Diagnosis::warning(
+            "cluster.versions",
+            format!("Quorate is not tested with PostgreSQL {build} ({})", members.join(", ")),
+            format!(
+                "use a standard release of PostgreSQL {MAJOR_MIN} to {TESTED_MAJOR_MAX}, or test a \
+                 failover and a restore before you rely on this build"
+            ),
+        )
+    }));
 }
 
 pub(super) fn versions(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {

@@ -391,6 +391,22 @@ fn reports_recent_crashes() {
 }
 
 #[test]
+fn names_untested_builds() {
+    for (version, vendor, named) in [
+        ("19.0", "", "19.0, a version newer"),
+        ("18rc1", "", "18rc1, a prerelease"),
+        ("17.5", "(Acme 2)", "17.5 (Acme 2), a fork"),
+    ] {
+        let mut case = Fixture::healthy();
+        for member in ["a", "b", "c"] {
+            case.edit_report(member, |r| r.about.postgresql = version.into());
+            case.edit_report(member, |r| r.about.postgresql_vendor = vendor.into());
+        }
+        assert!(case.finding("cluster.versions").message.contains(named), "{version}");
+    }
+}
+
+#[test]
 fn reports_version_mismatch() {
     let mut case = Fixture::healthy();
     case.edit_report("b", |r| r.about.hanode = "1.1.0".into());

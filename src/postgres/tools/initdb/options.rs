@@ -78,6 +78,7 @@ pub async fn find_host_problem(
 ) -> Result<Option<ConfigProblem>, binaries::Error> {
     let user = OsUser::resolve(run_as)?;
     let binaries = Binaries::find(bin_dir, None, &user).await?;
+    binaries.prefer_tested(&user).await;
     Ok(host_problem(&binaries, &user, options).await?)
 }
 

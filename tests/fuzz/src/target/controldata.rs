@@ -25,7 +25,7 @@ pub fn run(bytes: &[u8]) {
     assert!(is_segment_size(data.segment_bytes));
     assert!(data.newest_timeline() >= data.timeline);
     match parse(&format_output(&data)) {
-        Ok(reparsed) => assert_eq!(reparsed, data),
+        Ok(reparsed) => assert_eq!(reparsed, ControlData { unsupported: None, ..data }),
         Err(error) => panic!("could not parse the reformatted output: {error}: {data:?}"),
     }
     let damaged = format!("WARNING: Calculated CRC checksum does not match\n{text}");
