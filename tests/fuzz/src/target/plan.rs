@@ -198,6 +198,13 @@ fn check_upgrade_task(
             (is_former || is_lost) && matches!(desired_state, DesiredState::Follow(_))
         }
         Some(_) => true,
+        // An in-place restore exchanges the data, and may start data from before an upgrade.
+        None if local.record.displaced.is_some() => true,
+        None if state.pending_restore().is_some()
+            && matches!(desired_state, DesiredState::Sealed { .. }) =>
+        {
+            true
+        }
         // Without a task, `reconcile` would start the data.
         None => is_primary || !is_former || local.record.data == DataMark::Replacing,
     };
