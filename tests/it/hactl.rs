@@ -13,7 +13,7 @@ use quorate_types::WallMillis;
 use crate::fake_node::{FakeNode, FakeServer, member};
 
 /// Builds a `hactl` command with a clean environment and no terminal on stdin.
-fn hactl(args: &[&str]) -> Command {
+pub fn hactl(args: &[&str]) -> Command {
     let mut command = Command::new(quorate_harness::hactl_bin());
     command.args(args).stdin(Stdio::null()).env_clear().env("XDG_CONFIG_HOME", "/nonexistent");
     command

@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods)] // tests run on tokio, over real sockets
 
+use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,9 +18,10 @@ use quorate_domain::state::upgrade::{
 use quorate_domain::{Command, CommandReply};
 use quorate_harness::STEP_TIMEOUT;
 use quorate_types::{Epoch, Lsn, SystemId, WallMillis};
+use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::fake_node::{FakeNode, FakeServer, main_cluster, member};
-use crate::hactl::run_against;
+use crate::hactl::{hactl, run_against};
 
 fn edit_report(fake: &FakeNode, name: &str, edit: impl FnOnce(&mut MemberReport)) {
     fake.update_view(|view| {
@@ -115,9 +117,15 @@ async fn checks_refusals_and_cancellation() {
     expect(&server, "history", 0, &["upgrade to PostgreSQL 18", "no obstacles"]).await;
 
     // This upgrade never reaches its commit.
-    let unfinished = run_against(server.address, "upgrade --to 18 --yes --timeout 5s");
-    let ((_, _, notes), ()) = tokio::join!(unfinished, assess(&server.fake, &[]));
-    assert!(notes.contains("a consequence"), "{notes}");
+    let mut command = tokio::process::Command::from(hactl(&["upgrade", "--to", "18", "--yes"]));
+    command.env("HACTL_ENDPOINTS", server.address.to_string()).stderr(Stdio::piped());
+    let mut child = command.kill_on_drop(true).spawn().unwrap();
+    assess(&server.fake, &[]).await;
+    let mut notes = BufReader::new(child.stderr.take().unwrap()).lines();
+    let warned = async {
+        while !notes.next_line().await.unwrap().expect("a warning").contains("a consequence") {}
+    };
+    tokio::time::timeout(STEP_TIMEOUT, warned).await.expect("the warning precedes the commit");
 }
 
 /// Starts a leader whose cluster was upgraded with `c` kept back.

@@ -97,6 +97,7 @@ fn needs_examination(code: AlarmCode, is_primary: bool) -> bool {
         AlarmCode::WeakenedCommits
         | AlarmCode::LogicalSlots
         | AlarmCode::SlotHoldsWal
+        | AlarmCode::StaleIndexes
         | AlarmCode::UpgradeLoss
         | AlarmCode::ArchiveFailing
         | AlarmCode::ObjectsMissing => is_primary,
