@@ -163,7 +163,7 @@ impl Layout {
 
     /// Removes an unused data directory together with its external directories. Symlinks are
     /// followed only to find those.
-    pub(crate) fn remove_data(&self, path: &Path, user: &OsUser) -> Result<(), Error> {
+    pub fn remove_data(&self, path: &Path, user: &OsUser) -> Result<(), Error> {
         if !files::exists(path)? {
             return Ok(());
         }
