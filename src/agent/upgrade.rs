@@ -11,10 +11,11 @@ use quorate_domain::member::reconcile::ProcessState;
 use quorate_domain::member::upgrade::{RetainedFiles, retained_files};
 use quorate_domain::state::alarm::bounded;
 use quorate_domain::state::upgrade::{
-    FINDINGS_MAX, MemberCheck, MemberStep, UpgradeProgress, UpgradeStage,
+    FINDINGS_MAX, MemberCheck, MemberStep, Upgrade, UpgradeProgress, UpgradeStage,
 };
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Runtime};
+use quorate_types::MemberName;
 use tracing::warn;
 
 use crate::driver::{CheckScope, Database, Error};
@@ -115,16 +116,7 @@ fn next_job<D: Database, C: Clock>(
         if upgrade.stage == UpgradeStage::Converting && upgrade.primary != *name {
             return Some(Job::Flush);
         }
-        let scope = CheckScope {
-            operation: op.id,
-            to: upgrade.request.to,
-            rehearses: upgrade.rehearser == *name,
-            is_primary: upgrade.primary == *name,
-            check_only: upgrade.request.check_only,
-            accept_slot_loss: upgrade.request.accept_slot_loss,
-            accept_unlogged_loss: upgrade.request.accept_unlogged_loss,
-            accept_commit_timestamp_loss: upgrade.request.accept_commit_timestamp_loss,
-        };
+        let scope = check_scope(op.id, upgrade, name);
         let is_due = upgrade.stage == UpgradeStage::Checking && step(op.id).is_none();
         return is_due.then_some(Job::Check(scope));
     }
@@ -137,6 +129,20 @@ fn next_job<D: Database, C: Clock>(
     }
     let retained = retained_files(state, &inner.record);
     (cleaned != Some(&retained)).then_some(Job::RemoveFiles(retained))
+}
+
+pub(crate) fn check_scope(operation: u64, upgrade: &Upgrade, name: &MemberName) -> CheckScope {
+    CheckScope {
+        operation,
+        to: upgrade.request.to,
+        rehearses: upgrade.rehearser == *name,
+        is_primary: upgrade.primary == *name,
+        check_only: upgrade.request.check_only,
+        accept_slot_loss: upgrade.request.accept_slot_loss,
+        accept_unlogged_loss: upgrade.request.accept_unlogged_loss,
+        accept_commit_timestamp_loss: upgrade.request.accept_commit_timestamp_loss,
+        accept_catalog_loss: upgrade.request.accept_catalog_loss,
+    }
 }
 
 async fn perform<RT: Runtime, D: Database, C: Clock>(

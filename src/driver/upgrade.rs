@@ -67,6 +67,10 @@ impl MajorUpgrade for PgDatabase {
         Box::pin(self.check_upgrade(scope, spec, primary, options)).await
     }
 
+    async fn recheck_losses(&self, scope: CheckScope) -> Result<()> {
+        Box::pin(self.recheck_losses(scope)).await
+    }
+
     async fn convert_catalogs(
         &self,
         operation: u64,

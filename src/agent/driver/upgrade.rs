@@ -30,6 +30,7 @@ pub struct CheckScope {
     pub accept_slot_loss: bool,
     pub accept_unlogged_loss: bool,
     pub accept_commit_timestamp_loss: bool,
+    pub accept_catalog_loss: bool,
 }
 
 fn unsupported<T>() -> Result<T> {
@@ -52,6 +53,12 @@ pub trait MajorUpgrade: Send + Sync + 'static {
         _options: &UpgradeOptions,
     ) -> impl Future<Output = Result<MemberCheck>> + Send {
         async { unsupported() }
+    }
+
+    /// Fails if an object that was created since the check would be lost without consent. Called on
+    /// the primary just before its shutdown, because even a restart loses some of them.
+    fn recheck_losses(&self, _scope: CheckScope) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
     }
 
     /// Converts a copy of the catalogs of a primary that was shut down cleanly, and stores the

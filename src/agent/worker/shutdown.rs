@@ -132,6 +132,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
             Err(error) => return self.handle_outcome(Err(error)),
         }
+        if let Err(error) = self.recheck_upgrade(state).await {
+            return self.handle_outcome(Err(error));
+        }
         let work = self.with_timeout(
             "stopping PostgreSQL for the switchover",
             LONG_OP_TIMEOUT,

@@ -65,6 +65,16 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Some(self.handle_outcome(outcome))
     }
 
+    /// Keeps the primary running, and has the leader abort the upgrade, if that would now lose more
+    /// than the operator has accepted.
+    pub(super) async fn recheck_upgrade(&self, state: &ClusterState) -> Result<(), Error> {
+        let Some((op, upgrade)) = state.pending_upgrade() else { return Ok(()) };
+        let scope = crate::upgrade::check_scope(op.id, upgrade, &self.shared.member.name);
+        let work = self.shared.database.recheck_losses(scope);
+        let result = self.interruptible("repeating the upgrade check", LONG_OP_TIMEOUT, work).await;
+        result.or_else(|error| self.report_step(op.id, Err(error)))
+    }
+
     /// Reports the result of a step to the leader, unless the step was interrupted.
     fn report_step(&self, operation: u64, result: Result<MemberStep, Error>) -> Result<(), Error> {
         let step = match &result {

@@ -172,6 +172,7 @@ fn parse_upgrade(request: &v1::StartUpgradeRequest) -> Result<UpgradeRequest, Er
         accept_slot_loss,
         accept_unlogged_loss: request.accept_unlogged_loss,
         accept_commit_timestamp_loss: request.accept_commit_timestamp_loss,
+        accept_catalog_loss: request.accept_catalog_loss,
         max_pause_ms,
         options,
     })

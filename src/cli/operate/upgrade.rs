@@ -47,6 +47,9 @@ pub(crate) struct UpgradeArgs {
     /// Proceed even if the commit timestamps of existing transactions are lost
     #[arg(long, requires = "to", conflicts_with_all = ["back", "finish"])]
     accept_commit_timestamp_loss: bool,
+    /// Proceed even if objects that were created or changed in the system schemas are lost
+    #[arg(long, requires = "to", conflicts_with_all = ["back", "finish"])]
+    accept_catalog_loss: bool,
     /// Set a PostgreSQL parameter together with the upgrade. Can be repeated
     #[arg(long, value_name = "NAME=VALUE", requires = "to", conflicts_with_all = ["back", "finish"])]
     set: Vec<String>,
@@ -147,6 +150,7 @@ async fn upgrade(
         accept_slot_loss: args.accept_slot_loss,
         accept_unlogged_loss: args.accept_unlogged_loss,
         accept_commit_timestamp_loss: args.accept_commit_timestamp_loss,
+        accept_catalog_loss: args.accept_catalog_loss,
         max_pause_ms: args.max_pause.map_or(0, quorate_api::convert::millis),
         requested_by: requested_by(),
         ..Default::default()

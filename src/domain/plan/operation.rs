@@ -46,6 +46,9 @@ impl PlanPass<'_> {
         {
             return self.plan_upgrade_check(op, upgrade, findings);
         }
+        if let Some(abort) = self.abort_declined_upgrade(findings) {
+            return Some(abort);
+        }
         if let OperationKind::RollingRestart { guards, at, target: None } = &op.kind {
             return self.plan_rolling_restart(op, guards, at.as_ref(), tenure, findings);
         }

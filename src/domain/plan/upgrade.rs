@@ -44,6 +44,14 @@ impl PlanPass<'_> {
         Change::FinishOperation { operation: op.id, outcome: OperationOutcome::Failed { why } }
     }
 
+    /// Aborts an upgrade whose primary has found an obstacle instead of stopping.
+    pub(super) fn abort_declined_upgrade(&self, findings: &mut Vec<Finding>) -> Option<Change> {
+        let (op, Upgrade { primary, from, .. }) = self.state.pending_upgrade()?;
+        let MemberStep::Failed { why } = self.upgrade_step(op.id, primary)? else { return None };
+        let why = format!("{primary}: {why}; the cluster stays on PostgreSQL {from}");
+        Some(self.abort_upgrade(op, why, findings))
+    }
+
     fn upgrade_finding(&self, op: &Operation, member: &MemberName) -> Finding {
         let text = super::describe_progress(self.state, self.observed, op);
         Finding::JobRunning { member: member.clone(), operation: op.id, text }

@@ -46,6 +46,9 @@ pub struct UpgradeRequest {
     /// Whether commit timestamps may be lost. Needs `FeatureLevel::FOURTH`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub accept_commit_timestamp_loss: bool,
+    /// Whether changes to the system schemas may be lost. Needs `FeatureLevel::FOURTH`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accept_catalog_loss: bool,
     /// Time after which a write pause aborts the upgrade; 0 for the default.
     pub max_pause_ms: u64,
     #[serde(default, skip_serializing_if = "UpgradeOptions::is_default")]

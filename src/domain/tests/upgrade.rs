@@ -418,3 +418,13 @@ fn a_primary_with_unlogged_tables_is_awaited_after_the_commit_and_after_an_abort
         assert_eq!(grantee(leader.plan(&bench).proposal), "a");
     }
 }
+
+#[test]
+fn a_loss_found_just_before_the_shutdown_aborts_the_upgrade_in_the_same_epoch() {
+    let (mut bench, mut leader) = checked(to_18(None), &[]);
+    let report = (*leader.observed.members[&m("a")].report).clone();
+    leader.receive("a", at_step(report, MemberStep::Failed { why: "a loss".to_owned() }));
+    step(&mut bench, &mut leader);
+    assert_eq!(failure(&bench), "a: a loss; the cluster stays on PostgreSQL 15");
+    assert_eq!(bench.state().active_primary(), Some(&m("a")));
+}

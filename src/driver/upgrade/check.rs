@@ -107,7 +107,7 @@ impl PgDatabase {
             require(&mut check, "the primary", result);
             let result = self.check_indexes_and_extensions(&inventory, options, &mut check).await;
             require(&mut check, "indexes and extensions", result.map_err(error::sql));
-            let result = self.check_losses(&scope, spec, &inventory, &mut check).await;
+            let result = self.check_losses(&scope, spec, &mut check).await;
             require(&mut check, "what the upgrade would lose", result.map_err(error::sql));
         }
         if let Some(new) = &new {

@@ -10,7 +10,7 @@ use quorate_agent::steps::slots::SLOT_PREFIX;
 use quorate_domain::state::alarm::NoticeCode;
 use quorate_domain::status::upgrade_losses::UpgradeLosses;
 use quorate_host::fs;
-use quorate_postgres::data_dir::{slot_image, unlogged};
+use quorate_postgres::data_dir::slot_image;
 use quorate_postgres::files;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::upgrade::convert::Converted;
@@ -26,17 +26,14 @@ use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking};
 const RECORD_FILE: &str = "upgraded-slots";
 
 impl PgDatabase {
-    /// Completes the manifest from the stopped primary. Fails if an object that appeared after the
+    /// Completes the manifest from the stopped primary. Fails if a slot that appeared after the
     /// check would be lost without the operator's consent.
     pub(super) async fn list_primary_objects(
         &self,
         converted: &mut Converted,
         accept_slot_loss: bool,
     ) -> Result<()> {
-        let (checked_plugins, accept_unlogged_loss) = {
-            let state = &self.state.lock_unpoisoned().upgrade_slots;
-            (state.checked_plugins.clone(), state.accept_unlogged_loss)
-        };
+        let checked_plugins = self.state.lock_unpoisoned().upgrade_slots.checked_plugins.clone();
         let Manifest { slots, primary, .. } = &mut converted.manifest;
         for slot in slots.iter().filter(|_| !accept_slot_loss) {
             let risk = if !checked_plugins.contains(&slot.plugin) {
@@ -49,12 +46,6 @@ impl PgDatabase {
             let name = &slot.name;
             let why = format!("logical replication slot {name} {risk}; run the upgrade again");
             return Err(Error::Failed(why));
-        }
-        if !primary.unlogged.is_empty() && !accept_unlogged_loss {
-            let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
-            blocking(move || unlogged::check_keepable(&pgdata, &user)).await?.map_err(|error| {
-                Error::Failed(format!("could not keep the unlogged tables: {error}"))
-            })?;
         }
         let old_files = primary.unlogged.iter().map(|file| file.old.clone()).collect();
         primary.unlogged_bytes = self.total_bytes(old_files).await?;

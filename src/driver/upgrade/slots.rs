@@ -47,7 +47,6 @@ pub(crate) struct UpgradeSlotState {
     pending: Option<(u64, bool)>,
     /// The output plugins that the check has tested.
     pub(super) checked_plugins: BTreeSet<String>,
-    pub(super) accept_unlogged_loss: bool,
     /// The slots as last seen on the running server.
     slots: BTreeMap<String, LiveSlot>,
     /// By database OID.
@@ -90,7 +89,6 @@ impl PgDatabase {
         let state = &mut self.state.lock_unpoisoned().upgrade_slots;
         state.pending = Some((scope.operation, scope.accept_slot_loss));
         state.checked_plugins = checked.iter().map(|slot| slot.plugin.clone()).collect();
-        state.accept_unlogged_loss = scope.accept_unlogged_loss;
     }
 
     /// Before the shutdown for an upgrade, lets logical consumers catch up and records how far they

@@ -104,11 +104,6 @@ pub fn prepare_start(pgdata: &Path, control: &ControlData, user: &OsUser) -> Res
     })
 }
 
-/// Checks that the unlogged relations of a stopped primary can be kept.
-pub fn check_keepable(pgdata: &Path, user: &OsUser) -> Result<(), Error> {
-    files::as_user(user, pgdata, || find_files(pgdata).map(drop))
-}
-
 /// Checks whether the data directory has saved relations, or remains of them.
 pub fn is_saved(pgdata: &Path) -> Result<bool, files::Error> {
     files::exists(&state_dir(pgdata))

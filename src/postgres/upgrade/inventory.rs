@@ -37,6 +37,33 @@ const INVALID_INDEXES_SQL: &str = "\
 SELECT c.oid::regclass AS name FROM pg_class c JOIN pg_index ON indexrelid = c.oid
 WHERE relkind = 'i' AND NOT (indisvalid AND indisready) ORDER BY c.oid";
 
+/// `pg_dump` omits the system schemas, except for members of extensions. `initdb` imports the
+/// collations of locales again. It writes the text search catalogs before it installs PL/pgSQL, and
+/// maps 19 token types in each configuration.
+const SYSTEM_SCHEMA_CHANGES_SQL: &str = "\
+WITH object (class, id, schema) AS (
+ SELECT tableoid, oid, relnamespace FROM pg_class WHERE relkind NOT IN ('i', 'I')
+ UNION ALL SELECT tableoid, oid, pronamespace FROM pg_proc
+ UNION ALL SELECT tableoid, oid, typnamespace FROM pg_type
+ UNION ALL SELECT tableoid, oid, oprnamespace FROM pg_operator
+ UNION ALL SELECT tableoid, oid, opcnamespace FROM pg_opclass
+ UNION ALL SELECT tableoid, oid, connamespace FROM pg_conversion
+ UNION ALL SELECT tableoid, oid, cfgnamespace FROM pg_ts_config
+ UNION ALL SELECT tableoid, oid, dictnamespace FROM pg_ts_dict
+ UNION ALL SELECT tableoid, oid, collnamespace FROM pg_collation
+  WHERE collname !~ '^([a-z]{2,3}|C)([_.@-]|$)'),
+initdb (xid) AS (SELECT max(xmin::text::bigint) FROM pg_proc
+ WHERE proname = 'plpgsql_call_handler')
+SELECT format('%s %s', type, identity) AS name FROM (
+ SELECT class, id FROM object WHERE id >= 16384 AND schema IN (SELECT oid FROM pg_namespace
+   WHERE nspname IN ('pg_catalog', 'information_schema') AND oid < 16384)
+  AND NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid) = (class, id)
+   AND deptype IN ('e', 'i'))
+ UNION SELECT tableoid, oid FROM pg_ts_dict WHERE oid < 16384 AND xmin::text::bigint > (TABLE initdb)
+ UNION SELECT 'pg_ts_config'::regclass, mapcfg FROM pg_ts_config_map WHERE mapcfg < 16384
+  GROUP BY mapcfg HAVING count(*) <> 19 OR max(xmin::text::bigint) > (TABLE initdb)
+) changed, pg_identify_object(class, id, 0) ORDER BY 1";
+
 const PREPARED_SQL: &str = "\
 SELECT format('%L in database %I', gid, database) AS name FROM pg_prepared_xacts ORDER BY prepared";
 
@@ -137,6 +164,12 @@ pub async fn unlogged_gist_indexes(session: &mut SqlSession) -> Result<Vec<Strin
 /// Lists the indexes that a concurrent build or drop has left unfinished. `pg_upgrade` omits them.
 pub async fn invalid_indexes(session: &mut SqlSession) -> Result<Vec<String>, Error> {
     names(session, INVALID_INDEXES_SQL).await
+}
+
+/// Describes the objects that users have created or changed in `pg_catalog` and
+/// `information_schema`.
+pub async fn system_schema_changes(session: &mut SqlSession) -> Result<Vec<String>, Error> {
+    names(session, SYSTEM_SCHEMA_CHANGES_SQL).await
 }
 
 pub async fn origin_count(session: &mut SqlSession) -> Result<u64, Error> {

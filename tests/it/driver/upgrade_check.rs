@@ -33,6 +33,7 @@ fn scope(operation: u64, to: u32) -> CheckScope {
         accept_slot_loss: false,
         accept_unlogged_loss: false,
         accept_commit_timestamp_loss: false,
+        accept_catalog_loss: false,
     }
 }
 

@@ -9,31 +9,46 @@ use quorate_postgres::data_dir::origins;
 use quorate_postgres::sql::connection::Error;
 use quorate_postgres::upgrade::inventory::{self, summarize};
 
-use super::Inventory;
+use super::printable;
 use crate::PgDatabase;
+use crate::error;
 use crate::maintenance::quoted;
+use crate::upgrade::failed;
 
-fn report_loss(check: &mut MemberCheck, is_accepted: bool, loss: String, remedy: &str) {
+/// The remedy precedes the objects, because a long text is truncated.
+fn report_loss(
+    check: &mut MemberCheck,
+    is_accepted: bool,
+    loss: &str,
+    objects: &[String],
+    remedy: &str,
+) {
     match is_accepted {
-        true => check.warnings.push(loss),
-        false => check.obstacles.push(format!("{loss}; {remedy}")),
+        true => check.warnings.push(format!("{loss}: {}", summarize(objects))),
+        false => check.obstacles.push(format!("{loss} ({remedy}): {}", summarize(objects))),
     }
 }
 
 impl PgDatabase {
+    /// See [`quorate_agent::driver::MajorUpgrade::recheck_losses`].
+    pub(crate) async fn recheck_losses(&self, scope: CheckScope) -> error::Result<()> {
+        let mut check = MemberCheck::default();
+        self.check_database_losses(&scope, &mut check).await.map_err(error::sql)?;
+        check.obstacles.first().map_or(Ok(()), |loss| Err(failed(printable(loss))))
+    }
+
     pub(super) async fn check_losses(
         &self,
         scope: &CheckScope,
         spec: &ClusterSpec,
-        inventory: &Inventory,
         check: &mut MemberCheck,
     ) -> Result<(), Error> {
         let mut session = self.check_session(None);
         if session.setting("track_commit_timestamp").await?.is_some_and(|value| value == "on") {
-            let loss = "the commit timestamps of all existing transactions (track_commit_timestamp) \
-                        will be lost";
+            let loss = "the commit timestamps of all existing transactions will be lost";
+            let cause = ["track_commit_timestamp is on".to_owned()];
             let remedy = "save those that you need, and use --accept-commit-timestamp-loss";
-            report_loss(check, scope.accept_commit_timestamp_loss, loss.to_owned(), remedy);
+            report_loss(check, scope.accept_commit_timestamp_loss, loss, &cause, remedy);
         }
         let physical = session.slot_listing().await?.physical.into_keys();
         let foreign: Vec<_> = physical.filter(|name| !name.starts_with(SLOT_PREFIX)).collect();
@@ -63,32 +78,37 @@ impl PgDatabase {
                 count + origins::DEFAULT_LIMIT
             ));
         }
-        self.check_relation_losses(scope, inventory, check).await
+        self.check_database_losses(scope, check).await
     }
 
-    async fn check_relation_losses(
+    async fn check_database_losses(
         &self,
         scope: &CheckScope,
-        inventory: &Inventory,
         check: &mut MemberCheck,
     ) -> Result<(), Error> {
         let (mut unlogged, mut gist, mut invalid) = (Vec::new(), Vec::new(), Vec::new());
-        for database in inventory.databases.keys() {
+        let mut system = Vec::new();
+        for database in &inventory::databases(&mut self.check_session(None)).await? {
             let session = &mut self.check_session(Some(database));
-            let located = |name: String| format!("{}.{name}", quoted(database));
+            let located = |name: String| format!("{name} in database {}", quoted(database));
             unlogged.extend(inventory::unlogged_relations(session).await?.into_iter().map(located));
             gist.extend(inventory::unlogged_gist_indexes(session).await?.into_iter().map(located));
             invalid.extend(inventory::invalid_indexes(session).await?.into_iter().map(located));
+            system
+                .extend(inventory::system_schema_changes(session).await?.into_iter().map(located));
+        }
+        if !system.is_empty() {
+            let loss = "objects that were created or changed in a system schema will be lost";
+            let remedy = "move them to another schema, or use --accept-catalog-loss and repeat the \
+                          changes afterward";
+            report_loss(check, scope.accept_catalog_loss, loss, &system, remedy);
         }
         if !gist.is_empty() {
-            let loss = format!(
-                "all unlogged tables and sequences will be reset, because unlogged GiST indexes \
-                 cannot be kept: {}",
-                summarize(&gist)
-            );
+            let loss = "all unlogged tables and sequences will be reset, because unlogged GiST \
+                        indexes cannot be kept";
             let remedy = "drop these indexes, run ALTER TABLE with SET LOGGED on their tables, or \
                           use --accept-unlogged-loss";
-            report_loss(check, scope.accept_unlogged_loss, loss, remedy);
+            report_loss(check, scope.accept_unlogged_loss, loss, &gist, remedy);
         } else if !unlogged.is_empty() {
             check.keeps_unlogged = true;
             check.warnings.push(format!(

@@ -72,6 +72,7 @@ pub fn change(input: &mut FuzzInput<'_>, state: &ClusterState, expect_epoch: Epo
                 accept_slot_loss: input.flag(),
                 accept_unlogged_loss: false,
                 accept_commit_timestamp_loss: false,
+                accept_catalog_loss: false,
                 max_pause_ms: input.number(0),
                 ..UpgradeRequest::default()
             },

@@ -18,6 +18,8 @@ const OBJECTS: &str = "SET search_path = public;
     CREATE INDEX ON cache USING gin (tags);
     INSERT INTO cache (body, tags) SELECT repeat('x', n * 99), ARRAY[n] FROM generate_series(1, 40) n;
     CREATE INDEX near ON cache USING gist (place);
+    CREATE TABLE information_schema.stray (n int);
+    ALTER TEXT SEARCH DICTIONARY dutch_stem (stopwords);
     CREATE TABLE news (n int PRIMARY KEY);
     ALTER TABLE t REPLICA IDENTITY FULL, ENABLE ROW LEVEL SECURITY, ALTER m SET STATISTICS 7;
     CREATE POLICY own ON t TO clerk USING (m = 1);
@@ -121,7 +123,7 @@ async fn the_new_server_has_what_the_old_one_had() {
     run(&a, "shop", &[OBJECTS]).await;
     subscribe(&a, &publisher).await;
 
-    let mut expected = vec!["--accept-commit-timestamp-loss", "public.near"];
+    let mut expected = vec!["--accept-commit-timestamp-loss", "public.near", "schema.stray"];
     let postgres = majors::bin_dir(to).unwrap().join("postgres");
     let known = tokio::process::Command::new(postgres).arg("--describe-config").output().await;
     let found = check(&a, CheckScope { rehearses: true, ..scope(1, to) }, &spec).await;
@@ -133,8 +135,13 @@ async fn the_new_server_has_what_the_old_one_had() {
     assert_names(&found.obstacles, &expected);
     assert_eq!(found.obstacles.len(), expected.len(), "{found:#?}");
 
+    assert_names(&found.obstacles, &["dutch_stem"]);
+
+    let accepting = CheckScope { accept_catalog_loss: true, ..scope(2, to) };
+    let refusal = MajorUpgrade::recheck_losses(&a.db, accepting).await.unwrap_err().to_string();
+    assert!(refusal.contains("--accept-unlogged-loss"), "{refusal}");
     run(&a, "shop", &["DROP INDEX public.near"]).await;
-    let real = CheckScope { check_only: false, accept_commit_timestamp_loss: true, ..scope(2, to) };
+    let real = CheckScope { check_only: false, accept_commit_timestamp_loss: true, ..accepting };
     assert_eq!(check(&a, real, &spec).await.obstacles, [""; 0]);
     let before = describe(&a, to).await;
     a.stop_for_switchover(&a.name).await;
