@@ -329,7 +329,7 @@ pub async fn recover_and_pause(
         wal::usable_ancestry(&repository.repositories, &repository.cipher, job.timeline).await?;
     let timeline = history.timeline_of(Lsn(end.0.saturating_sub(1)));
     let mut required = ReplayLimits::read(job, true).await?;
-    required.include_settings(&standalone::read_set_overrides(job.data, job.user)?);
+    required.include_settings(&standalone::read_set_overrides(job.data)?);
     let mut required = required.parameters();
     required.push(("hot_standby", "on".to_owned()));
     // `pg_wal` also has the history files of later timelines.
@@ -483,7 +483,7 @@ async fn replay_once<'a, T>(
         )));
     }
     standalone::detach(job.data, job.user, None)?;
-    limits.include_settings(&standalone::read_set_overrides(job.data, job.user)?);
+    limits.include_settings(&standalone::read_set_overrides(job.data)?);
     let (listener, conf) = prepare_files(job, &spool, follows)?;
     let listener = UnixListener::from_std(listener).map_err(file_error(&spool))?;
     let (repositories, cipher) = (repository.repositories.clone(), repository.cipher.clone());

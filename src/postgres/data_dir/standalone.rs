@@ -291,7 +291,7 @@ impl SavedConfig {
 }
 
 /// Returns the `--set` values stored in a converted directory.
-pub fn read_set_overrides(data: &Path, user: &OsUser) -> Result<SetOverrides, Error> {
+pub fn read_set_overrides(data: &Path) -> Result<SetOverrides, Error> {
     let own = files::read_if_exists(&data.join(MANAGED_FILE))?;
     Ok(split_managed_file(&own.unwrap_or_default()).1)
 }

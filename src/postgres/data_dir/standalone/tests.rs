@@ -208,7 +208,7 @@ fn overrides_take_precedence_and_are_quoted() {
     let set = SetOverrides::parse(&given).unwrap();
     detach(dir.path(), &user, Some(&set)).unwrap();
     finish(dir.path(), &user, &[("max_connections", "300".into())]).unwrap();
-    assert_eq!(read_set_overrides(dir.path(), &user).unwrap(), set);
+    assert_eq!(read_set_overrides(dir.path()).unwrap(), set);
     let values = effective_settings(dir.path());
     let found = ["shared_buffers", "statement_timeout", "a.b", "max_connections"]
         .map(|name| &*values[name]);
