@@ -226,6 +226,15 @@ async fn restore_to_before_a_drop_has_the_dropped_object() {
     let target = ["--xid", &xid, "--before", "--target-action", "pause"];
     let (found, notes) = restore(&target, is_intact).await;
     assert!(found == "t" && notes.contains("are NOT restored"), "{found}: {notes}");
+
+    eprintln!("-- the node's commands ignore an earlier cluster of this name with another key");
+    let repositories = quorate_backup::Repositories::directory(&dir.path().join("site"));
+    let earlier = repositories.expect("open the repository").with_prefix("main/1");
+    quorate_backup::Keys::open(&earlier, &[b"another secret"]).await.expect("create a key");
+    for command in ["list", "key", "check", "retention", "timelines"] {
+        let output = on_primary(cluster, &["backup", command]).await;
+        assert_eq!(output.code, 0, "{command}: {output:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
