@@ -77,6 +77,10 @@ impl PgDatabase {
         if new.is_some() {
             Box::pin(self.shorten_rehearsal(&scope)).await;
         }
+        if new.is_some() && scope.rehearses && !scope.is_primary {
+            let result = self.await_current_schema(&mut check).await;
+            require(&mut check, "the replay lag", result.map_err(error::sql));
+        }
         let inventory = match self.take_inventory(primary).await {
             Ok(inventory) => Some(inventory),
             Err(error) if scope.is_primary || scope.rehearses => {

@@ -1,6 +1,7 @@
 //! Finds the indexes and extensions that need work on the new version, and rehearses that work.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use quorate_domain::state::alarm::TEXT_BYTES_MAX;
 use quorate_domain::state::upgrade::{MemberCheck, UpgradeOptions};
@@ -16,6 +17,8 @@ use super::{Inventory, QUERY_TIMEOUT};
 use crate::PgDatabase;
 use crate::maintenance::quoted;
 
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of warnings that one list of objects takes.
 const PARTS_MAX: usize = 6;
 /// Leaves space for the member's name before a warning.
@@ -60,6 +63,27 @@ fn describe(found: &AffectedObjects, database: &str, options: &UpgradeOptions) -
 }
 
 impl PgDatabase {
+    /// Waits until a standby has replayed what it has received so far. Otherwise its rehearsal
+    /// would miss the newest indexes.
+    pub(super) async fn await_current_schema(&self, check: &mut MemberCheck) -> Result<(), Error> {
+        let (mut session, started) = (self.check_session(None), Instant::now());
+        let received = "SELECT coalesce(pg_last_wal_receive_lsn(), '0/0') AS lsn";
+        let received = session.row(received).await?.lsn("lsn")?;
+        let sql = format!("SELECT pg_last_wal_replay_lsn() < '{received}' AS is_behind");
+        while session.row(&sql).await?.flag("is_behind")? {
+            if started.elapsed() >= REPLAY_TIMEOUT {
+                check.obstacles.push(format!(
+                    "the replay lag exceeds {} s, so the rehearsal would miss recent schema \
+                     changes; try again once the standby has caught up",
+                    REPLAY_TIMEOUT.as_secs()
+                ));
+                break;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
     /// Looks for obstacles among the primary's indexes and extensions.
     pub(super) async fn check_indexes_and_extensions(
         &self,
