@@ -14,12 +14,13 @@ use crate::wal::decoder::WalDecoder;
 use crate::wal::layout::{PAGE_BYTES, PageHeader, RECORD_ALIGNMENT, page_start};
 use crate::wal::segments;
 
-/// Compile-time options, by their label in the output of `pg_controldata`.
+/// Compile-time options, by their label in the output of `pg_controldata`. Those of the WAL are first.
 const REQUIRED_OPTIONS: [(&str, u64); 3] = [
-    ("Database block size", 8192),
     ("WAL block size", PAGE_BYTES),
     ("Maximum data alignment", RECORD_ALIGNMENT),
+    (DATA_PAGE_LABEL, 8192),
 ];
+const DATA_PAGE_LABEL: &str = "Database block size";
 /// Labels that forks with transparent data encryption add.
 const ENCRYPTION_LABELS: [&str; 2] = ["Data encryption", "Data encryption version"];
 
@@ -29,6 +30,13 @@ const ENCRYPTION_LABELS: [&str; 2] = ["Data encryption", "Data encryption versio
      with pg_dump or logical replication"
 )]
 pub struct UnsupportedBuild(pub FormatDifference);
+
+impl UnsupportedBuild {
+    /// Whether failover is unsafe, so that not even an existing member may start.
+    pub fn affects_wal(&self) -> bool {
+        !matches!(self.0, FormatDifference::BuildOption { label: DATA_PAGE_LABEL, .. })
+    }
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FormatDifference {

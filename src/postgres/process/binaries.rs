@@ -276,7 +276,7 @@ impl Binaries {
             if let Ok(found) = self.for_major(major, user).await
                 && found.version().is_tested()
             {
-                info!(untested = %self.version(), "using PostgreSQL {major} for the new cluster");
+                warn!(untested = %self.version(), "using PostgreSQL {major} for the new cluster");
                 *self.selected.write_unpoisoned() = found.selected();
                 return;
             }

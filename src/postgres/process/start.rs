@@ -331,7 +331,7 @@ pub async fn preflight(
         }
         DataDirectory::Present(control) => control,
     };
-    if let Some(build) = control.unsupported {
+    if let Some(build) = control.unsupported.clone().filter(|build| build.affects_wal()) {
         return Err(Error::Control(build.into()));
     }
     if let Some(reason) = layout.incomplete_reason()? {

@@ -120,7 +120,7 @@ pub struct ControlData {
     /// Settings that a standby must not have lower than they were when this WAL was written, with
     /// their values (PostgreSQL manual, section 27.4.3).
     pub floor: BTreeMap<&'static str, u64>,
-    /// A build option with which the server must not be started.
+    /// A build option that makes the files unreadable for Quorate.
     pub unsupported: Option<UnsupportedBuild>,
 }
 

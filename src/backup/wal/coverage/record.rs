@@ -40,14 +40,15 @@ impl EventDecoder {
     /// of the record before it. Only the last page of the WAL may be incomplete.
     pub(super) fn decode_page(&mut self, lsn: Lsn, page: &[u8]) -> Vec<(Lsn, WalEvent)> {
         let mut events = Vec::new();
+        let is_continued = self.0.is_some();
         let decoder = self.0.get_or_insert_with(|| WalDecoder::at_page_of(lsn, PREFIX_BYTES));
         while let Ok(record) = decoder.decode(lsn, page) {
             let Some(record) = record else { return events };
             events.extend(decode_event(&record).map(|event| (record.previous_end, event)));
         }
-        // Zeros follow a segment switch. Decoding starts again on the next page.
+        // Zeros follow a segment switch, and an abandoned record can precede a valid page.
         self.0 = None;
-        events
+        if is_continued && events.is_empty() { self.decode_page(lsn, page) } else { events }
     }
 }
 
@@ -132,6 +133,14 @@ mod tests {
         pages
             .flat_map(|(n, page)| decoder.decode_page(Lsn((n * PAGE_BYTES) as u64), page))
             .collect()
+    }
+
+    #[test]
+    fn page_after_an_abandoned_record_is_decoded() {
+        let mut wal = commits(&[9000]);
+        wal.splice(PAGE_BYTES.., commits(&[0]));
+        wal[PAGE_BYTES + 8..][..8].copy_from_slice(&layout::PAGE_BYTES.to_ne_bytes());
+        assert_eq!(decode(&wal, 0).len(), 1);
     }
 
     proptest! {
