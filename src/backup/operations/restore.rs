@@ -10,6 +10,7 @@ use quorate_postgres::data_dir::restore_swap::ExternalDirs;
 use quorate_postgres::data_dir::standalone::{self, SetOverrides};
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::scratch_space::ScratchSpace;
 use quorate_postgres::tools::controldata;
 use quorate_postgres::wal::timeline_history;
 use quorate_types::{Lsn, SystemId, Timeline, WallMillis, shell};
@@ -178,8 +179,13 @@ impl StandaloneDestination {
             replaces: None,
             settings: options.settings.clone(),
         };
-        let RestoreOutcome { binaries, incomplete } =
-            restore_and_replay(options, context, repository, selection, &to, reporter).await?;
+        let restoring =
+            Box::pin(restore_and_replay(options, context, repository, selection, &to, reporter));
+        // On a node, the directory may share its disk with a member.
+        let RestoreOutcome { binaries, incomplete } = match context.node {
+            Some(_) => ScratchSpace::urgent(&to.data).guard(restoring).await.map_err(failed)??,
+            None => restoring.await?,
+        };
         let external = external_dirs::find_all(&to.data);
         for one in external.map_err(failed)?.iter().filter(|one| one.tablespace.is_some()) {
             let dir = external_dirs::original_dir(&one.dir);

@@ -14,6 +14,7 @@ use super::OpenRepository;
 use super::intervals::TICK;
 use crate::Error;
 use crate::check::{RetainedObjects, validate};
+use crate::upgrade::{record_names, shared_packs};
 
 /// Delay before a new primary compares repositories that are not suspected to differ.
 const FIRST_COMPARE_DELAY: Duration = Duration::from_secs(3600);
@@ -127,10 +128,20 @@ async fn compare(repository: &OpenRepository) -> Result<(), Error> {
         return repository.repositories.compare(|_| false).await;
     }
     let chain = repository.upgrades().await?;
+    // After the old version was restored as another cluster, its prefix is not in the chain.
+    let first = repository.repositories.for_system(chain.systems()[0]);
+    let is_separated = record_names(&first).await?.values().any(|[_, new]| new == first.system());
     for system in chain.systems() {
         let repositories = repository.repositories.for_system(system);
         let retained = RetainedObjects::read(&repositories, &repository.cipher).await?;
         repositories.compare(|name| retained.contains(name)).await?;
+        if is_separated {
+            let shared =
+                shared_packs::needed_by(&repositories, &repository.cipher, crate::wal::now());
+            for (earlier, packs) in shared.await? {
+                repositories.for_system(&earlier).compare(|name| packs.contains(name)).await?;
+            }
+        }
     }
     Ok(())
 }

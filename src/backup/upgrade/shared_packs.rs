@@ -1,7 +1,7 @@
 //! Packs that backups share across a major version upgrade. They stay under the old prefix, whose
 //! retention finds the later backups through its upgrade records.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_postgres::upgrade::package::read_manifest;
 use quorate_types::WallMillis;
@@ -50,8 +50,10 @@ pub(crate) async fn keep_shared(
             if old != system || !seen.insert(new.clone()) {
                 continue;
             }
-            match needed_by(&repositories.for_system(&new), cipher, own, now).await {
-                Ok(needed) => unneeded.retain(|name| !needed.contains(name)),
+            match needed_by(&repositories.for_system(&new), cipher, now).await {
+                Ok(needed) => {
+                    unneeded.retain(|name| !needed.get(own).is_some_and(|all| all.contains(name)))
+                }
                 // The other cluster may have rotated its key. It can need any pack that existed at
                 // the upgrade, by a clock that may have been wrong.
                 Err(Error::Damaged { .. }) => {
@@ -68,14 +70,14 @@ pub(crate) async fn keep_shared(
     Ok(())
 }
 
-/// Returns the names of the packs of `system` that the backups under a later prefix need.
-async fn needed_by(
+/// Returns the names of the packs that the backups under a prefix need from each earlier system.
+pub(crate) async fn needed_by(
     later: &Repositories,
     cipher: &Cipher,
-    system: &str,
     now: WallMillis,
-) -> Result<BTreeSet<String>, Error> {
-    let (marks, mut needed) = (marked_for_expiry(later, cipher).await?, BTreeSet::new());
+) -> Result<BTreeMap<String, BTreeSet<String>>, Error> {
+    let marks = marked_for_expiry(later, cipher).await?;
+    let mut needed = BTreeMap::<String, BTreeSet<String>>::new();
     let copies = later.fold("backup", |names: &mut Vec<String>, object| names.push(object.name));
     let copies = copies.await?;
     let names: BTreeSet<String> = copies.iter().flatten().cloned().collect();
@@ -87,8 +89,9 @@ async fn needed_by(
         }
         let objects = base::required_objects(later, cipher, name.trim_start_matches("backup/"));
         for object in objects.await?.unwrap_or_default() {
-            let (name, holder) = pack::split_system(&object);
-            needed.extend((holder == Some(system)).then(|| name.to_owned()));
+            if let (name, Some(system)) = pack::split_system(&object) {
+                needed.entry(system.to_owned()).or_default().insert(name.to_owned());
+            }
         }
     }
     Ok(needed)

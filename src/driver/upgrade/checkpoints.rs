@@ -43,14 +43,18 @@ impl PgDatabase {
             if scope.is_primary || !scope.rehearses {
                 return Ok(());
             }
+            let mut previous = 0;
             loop {
+                session.checkpoint(CHECKPOINT_TIMEOUT).await?;
                 let (bytes, age) = backlog(&mut session).await?;
+                // Only a new checkpoint reduces the backlog, whatever the two clocks say.
+                let is_fresh = bytes < previous || age <= started.elapsed() + START_SKEW;
                 // The margin covers what the primary has written since it made its decision.
-                if bytes <= 3 * BACKLOG_BYTES_MAX || age <= started.elapsed() + START_SKEW {
+                if bytes <= 3 * BACKLOG_BYTES_MAX || is_fresh {
                     return Ok(());
                 }
+                previous = bytes;
                 sleep(POLL_INTERVAL).await;
-                session.checkpoint(CHECKPOINT_TIMEOUT).await?;
             }
         };
         let result = timeout(CHECKPOINT_TIMEOUT, work).await;
