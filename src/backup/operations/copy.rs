@@ -216,8 +216,9 @@ async fn copy_from_repository(
         segment_bytes: bytes,
     };
     let spool = config.member_state_dir(settings).join(SPOOL_DIR);
+    let (wal_space, spool_space) = (ScratchSpace::urgent(&wal), ScratchSpace::urgent(&spool));
     let download = backup_wal.download(&wal, user, spool, || print_progress(progress));
-    ScratchSpace::urgent(&wal).guard(download).await.map_err(host_error)??;
+    wal_space.guard(spool_space.guard(download)).await.flatten().map_err(host_error)??;
     eprintln!("write-ahead log start point: {} on timeline {}", chosen.start, chosen.timeline);
     eprintln!("write-ahead log end point: {}", chosen.stop);
     Ok(())

@@ -31,6 +31,10 @@ pub(super) struct WalStream<'a> {
 impl<'a> WalStream<'a> {
     /// Removes the WAL of earlier attempts, which may be torn or of an abandoned timeline.
     pub(super) async fn prepare(clone: &'a Resume, start: &'a Start) -> Result<Self, Error> {
+        // `pg_receivewal` ignores a placeholder for segment 0.
+        if start.redo.0 / start.wal_segment_bytes < 2 {
+            return Err(Error::Unsupported("the source's checkpoint is in the first WAL segment"));
+        }
         let stream = Self { clone, start };
         stream.remove_files(|_| true)?;
         let placeholder = format!("{WAL_DIR}/{}", stream.placeholder());
