@@ -255,7 +255,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     ) -> Result<(), Error> {
         let Some(upgrade) = state.upgrade_in_effect() else { return Ok(()) };
         let is_first = upgrade.first_active == Some(epoch);
-        if is_first || upgrade.finalized.is_none() {
+        // The first primary may have failed before it created the slots.
+        let is_second = upgrade.first_active.map(Epoch::next) == Some(epoch);
+        if is_first || (is_second && upgrade.finalized.is_none()) {
             let work = self.shared.database.restore_upgraded_slots(upgrade.operation, is_first);
             self.interruptible("creating replication slots", LONG_OP_TIMEOUT, work).await?;
             self.report_upgrade_losses(state, true).await;

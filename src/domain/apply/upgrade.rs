@@ -14,9 +14,9 @@ use crate::state::command::{CommandReply, Rejection};
 use crate::state::event::EventKind;
 use crate::state::feature_level::FeatureLevel;
 use crate::state::upgrade::{
-    Assessment, CommittedUpgrade, FINDINGS_MAX, FORMER_SYSTEM_IDS_MAX, PAUSE_LIMIT_MS_DEFAULT,
-    Package, Readiness, Revert, Upgrade, UpgradeChange, UpgradeEvent, UpgradeRefusal,
-    UpgradeRequest, UpgradeStage, restored_spec,
+    Assessment, CommittedUpgrade, ConversionPlan, FINDINGS_MAX, FORMER_SYSTEM_IDS_MAX,
+    PAUSE_LIMIT_MS_DEFAULT, Package, Readiness, Revert, Upgrade, UpgradeChange, UpgradeEvent,
+    UpgradeRefusal, UpgradeRequest, UpgradeStage, restored_spec,
 };
 use crate::state::{
     CloseReason, ClusterSpec, ClusterState, OperationKind, OperationOutcome, TenureStage,
@@ -152,6 +152,10 @@ fn assess(state: &mut ClusterState, at: WallMillis, assessment: &Assessment) -> 
             limit => limit,
         };
         update_running(state, |u| (u.stage, u.pause_limit_ms) = (UpgradeStage::Converting, limit));
+        if let Some(origins) = assessment.plan.origins_limit {
+            let (name, value) = (ConversionPlan::ORIGINS_PARAMETER.to_owned(), origins.to_string());
+            update_running(state, |u| _ = u.request.options.settings.entry(name).or_insert(value));
+        }
         let event = UpgradeEvent::Checked { to: upgrade.request.to, pause_ms: assessment.pause_ms };
         record_event(state, at, EventKind::Upgrade(event));
     }

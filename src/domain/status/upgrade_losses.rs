@@ -41,27 +41,21 @@ impl UpgradeLosses {
         self.subjects().take(ALARMS_MAX).map(alarm).collect()
     }
 
-    /// Finds the losses among a member's alarms, which may be those of an earlier feature level.
     pub fn from_alarms(alarms: &[Alarm]) -> Self {
-        Self::from_subjects(alarms.iter().filter_map(|alarm| match alarm.code {
-            AlarmCode::UpgradeLoss => Some(alarm.subject.as_str()),
-            _ => alarm.subject.strip_prefix(AlarmCode::UpgradeLoss.name())?.strip_prefix(' '),
-        }))
+        let losses = alarms.iter().filter(|alarm| alarm.code == AlarmCode::UpgradeLoss);
+        Self::from_subjects(losses.map(|alarm| alarm.subject.as_str()))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::feature_level::FeatureLevel;
 
     #[test]
-    fn losses_are_found_among_the_alarms_of_each_level() {
+    fn losses_are_found_among_other_alarms() {
         let losses = UpgradeLosses { slots: ["cdc".to_owned()].into(), unlogged: true };
-        for level in [FeatureLevel::THIRD, FeatureLevel::FOURTH] {
-            let mut alarms: Vec<_> = losses.alarms().iter().map(|a| a.for_level(level)).collect();
-            alarms.push(Alarm::with_subject(AlarmCode::LogicalSlots, "other", ""));
-            assert_eq!(UpgradeLosses::from_alarms(&alarms), losses);
-        }
+        let mut alarms = losses.alarms();
+        alarms.push(Alarm::with_subject(AlarmCode::LogicalSlots, "other", ""));
+        assert_eq!(UpgradeLosses::from_alarms(&alarms), losses);
     }
 }

@@ -237,7 +237,7 @@ impl PgDatabase {
         self.state.lock_unpoisoned().raised = Default::default();
         let major = self.binaries.major();
         if major >= origins::OWN_LIMIT_MAJOR {
-            // Upgraded data can have more origins than this version allows by default.
+            // Data from another cluster's upgrade comes without the limit that the upgrade set.
             let pgdata = settings.layout.pgdata.clone();
             let count = blocking(move || origins::count(&pgdata)).await?;
             if count > origins::DEFAULT_LIMIT {

@@ -30,7 +30,7 @@ use quorate_postgres::sql::session::SqlSession;
 /// Value of `max_wal_senders`. It is equal on all members, because a standby must not have a lower
 /// value than its primary (PostgreSQL manual, section 27.4.3).
 pub(crate) const WAL_SENDERS_MAX: u32 = 32;
-const REPLICATION_SLOTS_MAX: u32 = 32;
+pub(crate) const REPLICATION_SLOTS_MAX: u32 = 32;
 
 /// Free space on the WAL disk that counts as ample: more than the WAL written in the seconds until
 /// a standby has connected to its primary.

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use quorate_domain::state::upgrade::ConversionPlan;
 use quorate_host::fs;
 
 /// Size of one `ReplicationStateOnDisk`.
@@ -14,7 +15,7 @@ pub const DEFAULT_LIMIT: u64 = 10;
 /// Returns the parameter that limits the number of origins.
 pub fn limit_parameter(major: u32) -> &'static str {
     match major {
-        OWN_LIMIT_MAJOR.. => "max_active_replication_origins",
+        OWN_LIMIT_MAJOR.. => ConversionPlan::ORIGINS_PARAMETER,
         _ => "max_replication_slots",
     }
 }

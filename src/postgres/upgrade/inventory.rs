@@ -172,10 +172,6 @@ pub async fn system_schema_changes(session: &mut SqlSession) -> Result<Vec<Strin
     names(session, SYSTEM_SCHEMA_CHANGES_SQL).await
 }
 
-pub async fn origin_count(session: &mut SqlSession) -> Result<u64, Error> {
-    session.row("SELECT count(*) FROM pg_replication_origin").await?.parse("count")
-}
-
 /// Describes each prepared transaction.
 pub async fn prepared_transactions(session: &mut SqlSession) -> Result<Vec<String>, Error> {
     names(session, PREPARED_SQL).await

@@ -110,6 +110,8 @@ impl PlanPass<'_> {
                 && is_linkable(name)
                 && state.members.get(**name).is_some_and(|member| member.is_promotable())
         };
+        let mut plan = rehearsal.map(|check| check.plan.clone()).unwrap_or_default();
+        plan.origins_limit = checks.get(primary).and_then(|check| check.plan.origins_limit);
         Assessment {
             operation: op.id,
             from: upgrade.from,
@@ -119,7 +121,7 @@ impl PlanPass<'_> {
             ending_sessions: limited(by_text(checks, |check| &check.ending_sessions)),
             pause_ms: pause_ms.unwrap_or_default(),
             package_bytes: rehearsal.and_then(|check| check.package_bytes).unwrap_or_default(),
-            plan: rehearsal.map(|check| check.plan.clone()).unwrap_or_default(),
+            plan,
             recloned,
             keeps_unlogged: self.observed.level >= FeatureLevel::FOURTH
                 && (checks.get(primary).is_some_and(|check| check.keeps_unlogged)

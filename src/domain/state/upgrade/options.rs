@@ -71,9 +71,13 @@ pub struct ConversionPlan {
     /// The databases with indexes to rebuild, each with the collations whose library changes.
     pub stale_databases: BTreeMap<String, BTreeSet<String>>,
     pub extension_updates: BTreeSet<ExtensionUpdate>,
+    /// From the primary: the value of [`Self::ORIGINS_PARAMETER`] that keeps the old limit.
+    pub origins_limit: Option<u64>,
 }
 
 impl ConversionPlan {
+    pub const ORIGINS_PARAMETER: &str = "max_active_replication_origins";
+
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }

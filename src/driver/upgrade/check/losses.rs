@@ -13,7 +13,14 @@ use super::printable;
 use crate::PgDatabase;
 use crate::error;
 use crate::maintenance::quoted;
+use crate::parameters::conf::REPLICATION_SLOTS_MAX;
 use crate::upgrade::failed;
+
+const SLOTS_PARAMETER: &str = "max_replication_slots";
+const LIMITS_SQL: &str = "\
+SELECT (SELECT count(*) FROM pg_replication_slots WHERE NOT temporary) AS slots,
+ (SELECT count(*) FROM pg_replication_origin) AS origins,
+ current_setting('max_replication_slots') AS slots_max";
 
 /// The remedy precedes the objects, because a long text is truncated.
 fn report_loss(
@@ -66,19 +73,41 @@ impl PgDatabase {
                 summarize(&subscriptions)
             ));
         }
-        let count = inventory::origin_count(&mut session).await?;
-        let limit = origins::limit_parameter(scope.to);
-        if limit != origins::limit_parameter(self.binaries.major())
-            && count >= origins::DEFAULT_LIMIT
-            && !spec.parameters.contains_key(limit)
+        self.check_replication_limits(scope.to, spec, check).await?;
+        self.check_database_losses(scope, check).await
+    }
+
+    /// Checks that the new version, with the configuration `spec`, has room for all slots and origins.
+    async fn check_replication_limits(
+        &self,
+        to: u32,
+        spec: &ClusterSpec,
+        check: &mut MemberCheck,
+    ) -> Result<(), Error> {
+        let row = self.check_session(None).row(LIMITS_SQL).await?;
+        let (slots, origins): (u64, u64) = (row.parse("slots")?, row.parse("origins")?);
+        let parameter = origins::limit_parameter(to);
+        for (name, used) in [(SLOTS_PARAMETER, slots), (parameter, origins)] {
+            let minimum = if name == SLOTS_PARAMETER { REPLICATION_SLOTS_MAX.into() } else { 0 };
+            let limit = spec.parameters.get(name).and_then(|value| value.parse::<u64>().ok());
+            if limit.is_some_and(|limit| limit.max(minimum) < used) {
+                check
+                    .obstacles
+                    .push(format!("{name} must be at least {used}; raise it with --set"));
+            }
+        }
+        if parameter != origins::limit_parameter(self.binaries.major())
+            && origins > 0
+            && !spec.parameters.contains_key(parameter)
         {
+            let limit = origins.max(row.parse("slots_max")?);
+            check.plan.origins_limit = Some(limit);
             check.warnings.push(format!(
-                "{limit} will allow only the {count} existing replication origins; to subscribe \
-                 to more tables, add --set {limit}={}",
-                count + origins::DEFAULT_LIMIT
+                "{parameter} will be set to {limit}, because {SLOTS_PARAMETER} no longer sets \
+                 the limit of replication origins"
             ));
         }
-        self.check_database_losses(scope, check).await
+        Ok(())
     }
 
     async fn check_database_losses(

@@ -131,7 +131,7 @@ impl PgDatabase {
         alter_system.retain(|name, _| !conf::is_managed(name));
         let quoted_lines = alter_system.iter().filter_map(|(n, v)| Some((n, conf::quote(v)?)));
         text.extend(quoted_lines.map(|(name, value)| format!("{name} = {value}\n")));
-        // A member gets these from its managed settings, and raises the limit of origins itself.
+        // A member gets these from its managed settings. The primary checks the real limits.
         if settings.spec.parameters.get("wal_level").is_some_and(|level| level == "logical") {
             text.push_str("wal_level = logical\n");
         }

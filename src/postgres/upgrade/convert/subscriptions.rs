@@ -30,7 +30,7 @@ const READ_SHARED: &str = "jsonb_build_object(
   WHERE oid IN (SELECT subdbid FROM pg_subscription)),
  'origins', (SELECT coalesce(jsonb_object_agg(roname,
    coalesce(pg_replication_origin_progress(roname, false), '0/0')), '{}')
-  FROM pg_replication_origin WHERE roname !~ '^pg_'))";
+  FROM pg_replication_origin WHERE roname !~ '^pg_[0-9]+(_[0-9]+)?$'))";
 
 const WRITE_ORIGINS: &str = "
 SELECT pg_replication_origin_create(key) FROM jsonb_each_text($old)

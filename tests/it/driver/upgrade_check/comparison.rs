@@ -136,6 +136,7 @@ async fn the_new_server_has_what_the_old_one_had() {
     assert_eq!(found.obstacles.len(), expected.len(), "{found:#?}");
 
     assert_names(&found.obstacles, &["dutch_stem"]);
+    assert_eq!(found.plan.origins_limit, (from < 18 && to >= 18).then_some(32));
 
     let accepting = CheckScope { accept_catalog_loss: true, ..scope(2, to) };
     let refusal = MajorUpgrade::recheck_losses(&a.db, accepting).await.unwrap_err().to_string();
