@@ -192,6 +192,23 @@ impl<'a> WalIndex<'a> {
         if let Some(listed) = self.listed.get(&(timeline, end)) {
             return Ok(listed.clone());
         }
+        let mut all = self.list_once(timeline, end, begin).await?;
+        // A directory's listing can show a new chunk without the one before it. That one exists by
+        // now, so a gap is real only if a second listing has it too.
+        if all.runs.0.len() > 1 {
+            let again = self.list_once(timeline, all.end, begin).await?;
+            again.runs.0.into_iter().for_each(|(from, run)| all.runs.add(from, run));
+        }
+        self.listed.insert((timeline, end), all.clone());
+        Ok(all)
+    }
+
+    async fn list_once(
+        &self,
+        timeline: Timeline,
+        end: Lsn,
+        begin: Lsn,
+    ) -> Result<WalListing, Error> {
         let (prefix, unreadable) = (format!("{WAL_PREFIX}/{:08X}", timeline.0), &self.unreadable);
         let found = self.repositories.fold(&prefix, |listed: &mut WalListing, object| {
             let Some(last) = WalChunk::parse(&object.name).filter(|chunk| chunk.from < end) else {
@@ -207,7 +224,6 @@ impl<'a> WalIndex<'a> {
             all.end = all.end.max(listed.end);
             listed.runs.0.into_iter().for_each(|(from, run)| all.runs.add(from, run));
         }
-        self.listed.insert((timeline, end), all.clone());
         Ok(all)
     }
 

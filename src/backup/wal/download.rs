@@ -240,19 +240,19 @@ impl WalFetcher {
         };
         let was_prefetched = self.prefetches.contains_key(name);
         let listed = self.prefetch(segment).await;
-        let mut fetched = match self.prefetches.remove(name) {
-            Some(mut task) => task.join().await,
-            None => {
-                listed?;
-                self.reader.fetch(segment, &path, None).await
-            }
+        let prefetched = match self.prefetches.remove(name) {
+            Some(mut task) => Some(task.join().await),
+            None => listed.err().map(Err),
         };
-        // A failure may have passed since the segment was prefetched.
-        if was_prefetched
-            && !matches!(fetched, Ok(FetchedSegment { until: Some(_), damage: None, .. }))
-        {
-            fetched = self.reader.fetch(segment, &path, None).await;
-        }
+        let bytes = self.reader.segment_bytes;
+        let fetched = match prefetched {
+            Some(Ok(whole)) if whole.until == Some(Lsn(segment.start(bytes).0 + bytes)) => {
+                Ok(whole)
+            }
+            // An older failure may have passed.
+            Some(Err(error)) if !was_prefetched => Err(error),
+            _ => self.reader.fetch(segment, &path, None).await,
+        };
         if !matches!(fetched, Ok(FetchedSegment { until: Some(_), damage: None, .. })) {
             // Later segments may be archived by the time they are requested.
             (self.prefetches, self.listing) = Default::default();
@@ -384,7 +384,8 @@ impl SegmentReader {
     }
 
     /// Writes the archived part of a segment after `from`. A gap is distinguished from the end of
-    /// the WAL only if `detect_gaps` is set. `listed` saves a listing if it covers the segment.
+    /// the WAL only if `detect_gaps` is set. A prefetch passes the chunks that cover the segment as
+    /// `listed`, and its file is valid only if it is complete.
     async fn extend(
         &self,
         segment: Segment,
@@ -399,6 +400,8 @@ impl SegmentReader {
         let (mut fetched, mut at) = (FetchedSegment::default(), from);
         // Unreadable objects, with the reason. Others may overlap them.
         let (mut damaged, mut relists) = (Vec::<(WalChunk, Error)>::new(), 0);
+        // A write of an aborted prefetch can run late, and must not empty another fetch's file.
+        let (may_truncate, mut suspected_gap) = (listed.is_none(), None);
         'list: while at < end {
             let mut chunks = match listed.take() {
                 Some(chunks) => chunks,
@@ -436,7 +439,8 @@ impl SegmentReader {
                 match loaded {
                     Ok(Some(loaded)) => {
                         let time = loaded.uploaded;
-                        self.write(path, start, &chunk, loaded, range.clone()).await?;
+                        self.write(path, start, &chunk, loaded, range.clone(), may_truncate)
+                            .await?;
                         (at, fetched.until, fetched.time) =
                             (range.end, Some(range.end), Some(time));
                         continue;
@@ -461,6 +465,8 @@ impl SegmentReader {
                 Some(index) => damaged.swap_remove(index).1,
                 None if !detect_gaps => break,
                 None => match self.resume_lsn(segment.timeline, &chunks, at, cut).await? {
+                    // A listing is not atomic, and can show a new chunk without the one before it.
+                    Some(_) if suspected_gap.replace(at) != Some(at) => continue,
                     Some(resume_lsn) => Error::Refused(format!(
                         "the repositories have no WAL from {at} to {resume_lsn} on timeline {}: \
                          restore to a time before the gap, or from a backup taken after it",
@@ -505,9 +511,10 @@ impl SegmentReader {
         chunk: &WalChunk,
         loaded: Arc<LoadedChunk>,
         range: Range<Lsn>,
+        may_truncate: bool,
     ) -> Result<(), Error> {
         let (bytes, first) = (self.segment_bytes, chunk.from);
-        write_spooled(path, range.start == start, move |file| {
+        write_spooled(path, may_truncate && range.start == start, move |file| {
             file.set_len(bytes)?;
             let offset = |lsn: Lsn| (lsn.0 - first.0) as usize;
             file.write_all_at(

@@ -3,7 +3,7 @@
 use std::os::unix::fs::FileExt as _;
 use std::sync::{Arc, Condvar, Mutex};
 
-use quorate_backup::wal::{SLICE_BYTES, WalChunk, WalFetcher, WalSource, WalUploader};
+use quorate_backup::wal::{SLICE_BYTES, WalChunk, WalFetcher, WalRange, WalSource, WalUploader};
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::wal::Segment;
 use quorate_types::{Lsn, Timeline};
@@ -163,4 +163,25 @@ async fn a_failed_copy_leaves_no_gap() {
     assert_eq!(stored_slices(&to), [0, 1, 2, 3]);
     to.state().intercept = None;
     assert_eq!(repositories.catch_up().await.unwrap(), 8);
+}
+
+#[tokio::test]
+async fn a_chunk_that_a_listing_has_missed_is_not_a_gap() {
+    let store = MockStore::start(SECRET);
+    let repositories = open(&[s3(&store, "s3://bucket")], 1);
+    Backlog::new(&repositories, 3).await.upload().await.unwrap();
+    let hide = |slice: u64, mut listings: u32| {
+        let name = format!("/{:016X}-", slice * SLICE_BYTES);
+        store.state().rewrite = Some(Box::new(move |_, response| {
+            let body = String::from_utf8_lossy(&response.body).into_owned();
+            if listings > 0 && body.contains(&name) {
+                (listings, response.body) = (listings - 1, body.replace(&name, "/other").into());
+            }
+        }));
+    };
+    hide(1, 1);
+    assert_eq!(WalRange::all(&repositories, &cipher(), Timeline(1)).await.unwrap().len(), 1);
+    // The first listing is only for prefetching.
+    hide(0, 2);
+    fetch(repositories, SLICE_BYTES, 1).await;
 }
