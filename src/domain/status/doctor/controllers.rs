@@ -168,7 +168,8 @@ fn replication(voter: &Voter, findings: &mut Vec<Diagnosis>) {
         None => format!(
             "run `systemctl status quorate` on {name} and check that the Raft leader can reach \
              it at {address}; if that address has changed, set the new one in the configuration \
-             file of {name} and run `hactl node move`"
+             file of {name} and run `hactl node move`; if {name} runs and is reachable, `hactl logs` \
+             on the Raft leader says why it is refused"
         ),
     };
     let message = match (voter.since_last_response, voter.lag_entries) {
