@@ -29,26 +29,31 @@ impl PgDatabase {
         database: &str,
     ) -> std::result::Result<Vec<(String, String)>, connection::Error> {
         let target = self.target().with_database(database);
-        let rebuilder = IndexRebuilder::open(&target).await?;
+        let mut rebuilder = IndexRebuilder::open(&target).await?;
         let mut failed = Vec::new();
         for index in stale_indexes::list(&target, QUERY_TIMEOUT).await? {
             info!(database, index = index.name, "rebuilding an index after the upgrade");
-            let failure = match self.space_problem(&index).await {
-                None => rebuilder.rebuild(&index).await?,
-                problem => problem,
+            let Some(bytes) = rebuilder.bytes(&index).await? else { continue };
+            let mut dir = self.settings.layout.pgdata.join(&index.path);
+            dir.pop();
+            let space = ScratchSpace::urgent(dir);
+            if let Some(problem) = space_problem(space.clone(), bytes).await {
+                failed.push((index.name, problem));
+                continue;
+            }
+            let outcome = tokio::select! {
+                failure = rebuilder.rebuild(&index) => Ok(failure?),
+                error = space.exhausted() => Err(error),
             };
+            if outcome.is_err() {
+                // Disconnecting cancels the rebuild, and the next connection drops its files.
+                drop(rebuilder);
+                rebuilder = IndexRebuilder::open(&target).await?;
+            }
+            let failure = outcome.unwrap_or_else(|error| Some(error.to_string()));
             failed.extend(failure.map(|why| (index.name, why)));
         }
         Ok(failed)
-    }
-
-    async fn space_problem(&self, index: &StaleIndex) -> Option<String> {
-        let file = self.settings.layout.pgdata.join(&index.path);
-        let (space, bytes) = (ScratchSpace::urgent(file.parent()?), index.bytes);
-        match blocking(move || space.require(COPIES_PER_REBUILD * bytes)).await {
-            Ok(result) => result.err().map(|error| error.to_string()),
-            Err(error) => Some(error.to_string()),
-        }
     }
 
     /// Returns a primary's alarms for stale indexes. If it accepts writes, it forgets the databases
@@ -84,6 +89,13 @@ impl PgDatabase {
             alarms.push(Alarm::new(AlarmCode::StaleIndexes, printable(&text)));
         }
         Ok(alarms)
+    }
+}
+
+async fn space_problem(space: ScratchSpace, index_bytes: u64) -> Option<String> {
+    match blocking(move || space.require(COPIES_PER_REBUILD * index_bytes)).await {
+        Ok(result) => result.err().map(|error| error.to_string()),
+        Err(error) => Some(error.to_string()),
     }
 }
 

@@ -12,7 +12,7 @@ use quorate_pgwire::quote;
 use super::finalize::{CONNECT_TIMEOUT, connect};
 use super::version_changes::{Remedy, VersionStep};
 use crate::sql::connection::{Connection, Error, LocalTarget, Row};
-use crate::sql::session::SqlSession;
+use crate::sql::session::{SqlSession, single_row};
 
 const SETTING: &str = "quorate.stale_indexes";
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -20,8 +20,8 @@ const REBUILD_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const LEFTOVER_NAME: &str = "'_cc(new|old)[0-9]*$'";
 
 const MARKED_SQL: &str = "\
-FROM unnest(string_to_array(current_setting('quorate.stale_indexes', true), ' ')) mark
-JOIN pg_class c ON c.oid = split_part(mark, ':', 1)::oid JOIN pg_index i ON i.indexrelid = c.oid";
+FROM regexp_matches(current_setting('quorate.stale_indexes', true), '([0-9]+):([0-9]+)', 'g') mark
+JOIN pg_class c ON c.oid::text = mark[1] JOIN pg_index i ON i.indexrelid = c.oid";
 
 /// An index that has not been rebuilt since the upgrade.
 #[derive(Debug)]
@@ -32,8 +32,7 @@ pub struct StaleIndex {
     pub is_valid: bool,
     /// Its first file, relative to the data directory.
     pub path: PathBuf,
-    /// Its size at the last `ANALYZE`, which can be read without a lock.
-    pub bytes: u64,
+    pub is_unlogged: bool,
 }
 
 /// Returns one line of SQL that marks the stale indexes of `database`. An invalid index is still
@@ -80,8 +79,8 @@ pub async fn unmark(session: &mut SqlSession, database: &str) -> Result<(), Erro
 pub async fn list(target: &LocalTarget, timeout: Duration) -> Result<Vec<StaleIndex>, Error> {
     let sql = format!(
         "SELECT c.oid::regclass AS name, indisvalid, concat(pg_relation_filepath(c.oid)) AS path, \
-         relpages * current_setting('block_size')::bigint AS bytes {MARKED_SQL} \
-         WHERE relfilenode = split_part(mark, ':', 2)::oid OR NOT indisvalid \
+         relpersistence = 'u' AS is_unlogged {MARKED_SQL} \
+         WHERE relfilenode::text = mark[2] OR NOT indisvalid \
          ORDER BY NOT indisunique, indisvalid, relpages, c.oid"
     );
     let index = |row: &Row| {
@@ -89,7 +88,7 @@ pub async fn list(target: &LocalTarget, timeout: Duration) -> Result<Vec<StaleIn
             name: row.text("name")?.to_owned(),
             is_valid: row.flag("indisvalid")?,
             path: row.text("path")?.into(),
-            bytes: row.parse("bytes")?,
+            is_unlogged: row.flag("is_unlogged")?,
         })
     };
     SqlSession::new(target.clone(), timeout).query(&sql).await?.iter().map(index).collect()
@@ -106,6 +105,13 @@ impl IndexRebuilder {
         rebuilder.0.query("SET lock_timeout = 0", CONNECT_TIMEOUT).await?;
         rebuilder.drop_leftovers().await?;
         Ok(rebuilder)
+    }
+
+    /// Returns the size of the index, or `None` if it was dropped meanwhile.
+    pub async fn bytes(&self, index: &StaleIndex) -> Result<Option<u64>, Error> {
+        let name = quote::literal(&index.name);
+        let sql = format!("SELECT pg_relation_size(to_regclass({name})) AS bytes");
+        single_row(self.0.query(&sql, REBUILD_TIMEOUT).await?)?.parse_optional("bytes")
     }
 
     /// Returns PostgreSQL's message if it cannot rebuild the index.

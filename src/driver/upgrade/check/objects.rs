@@ -147,7 +147,9 @@ impl PgDatabase {
         if has_stale_indexes {
             let rebuilder = IndexRebuilder::open(target).await?;
             let mut failed = Vec::new();
-            for index in stale_indexes::list(target, QUERY_TIMEOUT).await? {
+            let stale = stale_indexes::list(target, QUERY_TIMEOUT).await?;
+            // Unlogged tables have no files here.
+            for index in stale.into_iter().filter(|index| !index.is_unlogged) {
                 let failure = rebuilder.rebuild(&index).await?;
                 failed.extend(failure.map(|why| format!("{} ({why})", index.name)));
             }
