@@ -245,8 +245,10 @@ pub fn install(
         outcome.changed = true;
     }
     outcome.overridden = overridden;
-    let main = files::read_if_exists(&path("postgresql.conf"))?;
     let base = path("postgresql.base.conf");
+    // The operator's original must not be lost.
+    let read = if files::exists(&base)? { files::read_if_permitted } else { files::read_if_exists };
+    let main = read(&path("postgresql.conf"))?;
     if let Some(text) = main
         && !text.starts_with(conf::HEADER.as_bytes())
     {

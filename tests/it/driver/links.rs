@@ -69,7 +69,7 @@ async fn replace_each_entry(starts_server: bool) {
     let (env, user) = (DriverEnv::new(), OsUser::resolve(None).unwrap());
     let (a, ..) = first_primary(&env).await;
     let (layout, duty) = (&a.settings.layout, maintenance_duty(&[]));
-    for name in ["pg_ident.conf", "pg_hba.conf", "quorate.conf", "postgresql.conf"] {
+    for name in ["pg_ident.conf", "pg_hba.conf", "quorate.spec.conf"] {
         let link = PlantedLink::new(&layout.pgdata.join(name));
         a.db.maintain(&duty).await.unwrap();
         assert!(!link.path.is_symlink(), "{name} was not repaired");
