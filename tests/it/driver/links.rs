@@ -28,8 +28,13 @@ impl PlantedLink {
     fn new(path: &Path) -> Self {
         let private = quorate_testkit::scratch::dir();
         fs::set_permissions(private.path(), fs::Permissions::from_mode(0o700)).unwrap();
-        let target = private.path().join("target");
+        let mut target = private.path().join("target");
         fs::rename(path, &target).unwrap();
+        if target.is_file() {
+            // The server may still have the original open.
+            fs::copy(&target, target.with_extension("copy")).unwrap();
+            target.set_extension("copy");
+        }
         link_as_postgres(&target, path);
         Self { path: path.to_owned(), log: AccessLog::new(&target), private }
     }
@@ -108,9 +113,13 @@ async fn replace_each_entry(starts_server: bool) {
         _ = layout.remove_new_dir(&user);
         if starts_server {
             _ = a.db.start(&StartMode::Sealed { promise: Epoch(3) }, &spec()).await;
-            a.kill_and_prove().await;
+            a.db.kill().await.unwrap();
+            _ = a.db.prove_empty().await;
         }
         link.restore();
+        if starts_server {
+            a.prove_stopped().await;
+        }
         if is_temporary {
             external_dirs::remove_any(&path).unwrap();
         }
