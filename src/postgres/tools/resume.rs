@@ -52,8 +52,8 @@ pub enum Error {
 impl Error {
     /// Whether another attempt can use the files. Otherwise the clone starts over.
     pub(super) fn is_transient(&self) -> bool {
-        /// SQLSTATE classes: transaction rollback, insufficient resources, operator intervention.
-        const TRANSIENT: [&str; 3] = ["40", "53", "57"];
+        /// SQLSTATE classes: connection, authorization, rollback, resources, object state, operator.
+        const TRANSIENT: [&str; 6] = ["08", "28", "40", "53", "55", "57"];
         match self {
             Self::Sql(connection::Error::Server { code, .. }) => {
                 TRANSIENT.iter().any(|class| code.starts_with(class))
@@ -119,11 +119,7 @@ impl Resume {
             let tree = source.list().await?;
             self.match_tree(&tree).await?;
             self.copy_files(&source, &tree, progress).await?;
-            // Replay moves a database by copying its directory, which may be incomplete here.
-            let (before, after) = (&tree.databases, source.databases().await?);
-            if !before.is_subset(&after) && !after.is_subset(before) {
-                return Err(Error::Interrupted("a database was moved or replaced meanwhile"));
-            }
+            source.check_databases().await?;
             Ok((tree, self.write_control(&source).await?))
         };
         let (tree, end) = wal.receive_during(files).await?;

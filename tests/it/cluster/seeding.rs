@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, mpsc};
 
-use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, restored, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, config, restored, until};
 use quorate_servers::mock_s3::MockStore;
 
 /// Number of WAL segments between the backup and the clone.
@@ -14,9 +14,12 @@ const SEGMENTS: usize = 30;
 #[ignore = "slow: make test-slow"]
 async fn killed_clone_resumes_and_keeps_little_wal() {
     let store = MockStore::start("secret");
+    let dir = restored::repository_dir();
+    let secret = dir.path().join("secret");
+    config::write_file(&secret, "secret", 0o600);
     let backup = format!(
         "[backup]\nevery_hours = 0\nverify_days = 0\nthreads = 1\n[[backup.site]]\naddress = \"s3://bucket/q\"\n\
-         endpoint = \"http://{}\"\naccount = \"tester\"\nsecret = \"secret\"",
+         endpoint = \"http://{}\"\naccount = \"tester\"\nsecret_file = {secret:?}",
         store.address
     );
     let parameters =

@@ -70,8 +70,8 @@ async fn load(primary: &DriverMember) -> u64 {
     let tables = "SET default_tablespace = s;
         CREATE TABLE big (n int PRIMARY KEY, pad text) WITH (fillfactor = 10, autovacuum_enabled = off);
         INSERT INTO big SELECT n, repeat(md5(n::text), 16) FROM generate_series(1, 4000) n;
-        CREATE TABLE replaced AS SELECT * FROM big LIMIT 100;
-        CREATE TABLE shrunk AS SELECT * FROM big LIMIT 100;
+        CREATE TABLE replaced AS SELECT * FROM big WHERE n <= 100;
+        CREATE TABLE shrunk AS SELECT * FROM big WHERE n <= 100;
         VACUUM FREEZE big";
     run(primary, tables).await;
     let bytes = value(primary, "SELECT sum(pg_tablespace_size(oid)) FROM pg_tablespace").await;

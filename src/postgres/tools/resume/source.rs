@@ -25,8 +25,12 @@ SELECT c.checkpoint_lsn, c.redo_lsn, c.timeline_id, pg_is_in_recovery() AS stand
  c.full_page_writes AND current_setting('full_page_writes')::bool AS full_pages,
  'PG_' || current_setting('server_version_num')::int / 10000 || '_' || s.catalog_version_no AS dir,
  current_setting('data_checksums') = 'on' AS checksums,
+ r.min_recovery_end_timeline > c.timeline_id AS has_switched,
  i.database_block_size, i.blocks_per_segment, i.bytes_per_wal_segment
-FROM pg_control_checkpoint() c, pg_control_system() s, pg_control_init() i";
+FROM pg_control_checkpoint() c, pg_control_system() s, pg_control_init() i, pg_control_recovery() r";
+
+const DATABASES_SQL: &str =
+    "SELECT string_agg(concat(oid, ':', xmin), ' ') AS versions FROM pg_database";
 
 const LIST_SQL: &str = "\
 SELECT name, s.isdir, s.size
@@ -45,6 +49,8 @@ pub(super) struct Start {
     pub(super) wal_segment_bytes: u64,
     /// This version's subdirectory in each tablespace.
     tablespace_dir: String,
+    /// The row versions of `pg_database`, from before the checkpoint was read.
+    databases: String,
 }
 
 /// The directories and files to copy, relative to the data directory.
@@ -53,8 +59,6 @@ pub(super) struct Tree {
     pub(super) dirs: BTreeSet<String>,
     /// File sizes in bytes.
     pub(super) files: BTreeMap<String, u64>,
-    /// The directories of databases.
-    pub(super) databases: BTreeSet<String>,
 }
 
 /// How a range of a source file differs from the local one.
@@ -95,10 +99,16 @@ impl Source {
             QUERY_TIMEOUT.as_millis()
         );
         connection.query(&settings, QUERY_TIMEOUT).await?;
+        let databases = connection.query(DATABASES_SQL, QUERY_TIMEOUT).await?;
+        let databases =
+            databases.first().ok_or(Error::Unsupported("the source has no database"))?;
         let rows = connection.query(START_SQL, QUERY_TIMEOUT).await?;
         let row = rows.first().ok_or(Error::Unsupported("the source has no checkpoint"))?;
         if !row.flag("full_pages")? || row.parse::<usize>("database_block_size")? != PAGE_BYTES {
             return Err(Error::Unsupported("the source needs full_page_writes and 8 kB pages"));
+        }
+        if row.flag("has_switched")? {
+            return Err(Error::Interrupted("the source has no checkpoint on its timeline yet"));
         }
         let start = Start {
             checkpoint: row.parse("checkpoint_lsn")?,
@@ -109,6 +119,7 @@ impl Source {
             segment_pages: row.parse("blocks_per_segment")?,
             wal_segment_bytes: row.parse("bytes_per_wal_segment")?,
             tablespace_dir: row.parse("dir")?,
+            databases: databases.parse("versions")?,
         };
         let (client, task) = connection.into_client();
         // `OFFSET 0` makes the server read the file once.
@@ -146,7 +157,7 @@ impl Source {
 
     /// Lists what a base backup would contain.
     pub(super) async fn list(&self) -> Result<Tree, Error> {
-        let mut tree = Tree { databases: self.databases().await?, ..Tree::default() };
+        let mut tree = Tree::default();
         let mut todo = vec![String::new()];
         while let Some(dir) = todo.pop() {
             let (entries, parent) = (self.list_dir(&dir).await?, Path::new(&dir));
@@ -172,19 +183,15 @@ impl Source {
         Ok(tree)
     }
 
-    /// Lists the directories of databases in all tablespaces.
-    pub(super) async fn databases(&self) -> Result<BTreeSet<String>, Error> {
-        let tablespaces = self.list_dir(TABLESPACE_DIR).await?.into_keys();
-        let parents =
-            tablespaces.map(|oid| format!("{TABLESPACE_DIR}/{oid}/{}", self.start.tablespace_dir));
-        let mut all = BTreeSet::new();
-        for parent in parents.chain(["base".to_owned()]) {
-            let names = self.list_dir(&parent).await?.into_keys();
-            all.extend(
-                names.filter_map(|name| Some(format!("{parent}/{}", name.parse::<u32>().ok()?))),
-            );
+    /// Checks that no database was moved or dropped since the start. Replay moves a database, and can
+    /// create one, by copying a directory, of which the clone would then have only a part.
+    pub(super) async fn check_databases(&self) -> Result<(), Error> {
+        let now: String = self.value(DATABASES_SQL).await?;
+        let now: BTreeSet<_> = now.split(' ').collect();
+        match self.start.databases.split(' ').all(|version| now.contains(version)) {
+            true => Ok(()),
+            false => Err(Error::Interrupted("a database was altered or dropped meanwhile")),
         }
-        Ok(all)
     }
 
     /// Compares a range of a file with the hashes of the local blocks.
