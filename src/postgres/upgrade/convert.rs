@@ -5,7 +5,7 @@ mod file_map;
 mod initdb;
 mod options;
 mod socket_dir;
-mod subscriptions;
+mod undumped;
 mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,7 @@ use tracing::info;
 pub use self::initdb::{InitdbProfile, prepare};
 pub use self::options::ConversionOptions;
 pub use self::socket_dir::SocketDir;
-use self::subscriptions::SubscriberState;
+use self::undumped::UndumpedState;
 pub use self::warnings::UpgradeWarning;
 use super::package::{self, Manifest, PrimaryObjects};
 use super::skeleton::{self, Skeleton, Source, blocking_as, server, write};
@@ -129,13 +129,13 @@ pub async fn run(
     }
 
     let started = Instant::now();
-    let subscriber = SubscriberState::read(skeleton).await?;
+    let undumped = UndumpedState::read(skeleton).await?;
     let superuser = initdb::take_superuser(user, &dir).await?;
     write_file(skeleton, dir.join(AUTO_CONF), server_conf(skeleton, new.major())?).await?;
     let warnings = pg_upgrade(skeleton, new, &dir, &superuser, &socket).await?;
     options::mark_stale_indexes(&skeleton.source, new, &dir).await?;
     let upgraded = Instant::now();
-    subscriber.write(&skeleton.source, new, &dir).await?;
+    undumped.write(&skeleton.source, new, &dir).await?;
     write_file(skeleton, dir.join(AUTO_CONF), String::new()).await?;
     let (new_control, start) = start_timeline(skeleton, new, &dir).await?;
     let timeline_started = Instant::now();
@@ -165,7 +165,7 @@ pub async fn run(
     };
     let (format, slots) = (package::FORMAT, Vec::new());
     let primary = PrimaryObjects { unlogged, ..PrimaryObjects::default() };
-    let subscribing_databases = subscriber.subscribing_databases();
+    let subscribing_databases = undumped.subscribing_databases();
     let manifest =
         Manifest { format, from, to, checkpoint, system_id, start, files, slots, primary };
     Ok(Converted { dir, manifest, warnings, subscribing_databases, elapsed: started.elapsed() })

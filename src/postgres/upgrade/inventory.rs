@@ -39,7 +39,7 @@ WHERE relkind = 'i' AND NOT (indisvalid AND indisready) ORDER BY c.oid";
 
 /// `pg_dump` omits the system schemas, except for members of extensions. `initdb` imports the
 /// collations of locales again. It writes the text search catalogs before it installs PL/pgSQL, and
-/// maps 19 token types in each configuration.
+/// maps 19 token types in each configuration. Built-in tablespaces and roles are listed only once.
 const SYSTEM_SCHEMA_CHANGES_SQL: &str = "\
 WITH object (class, id, schema) AS (
  SELECT tableoid, oid, relnamespace FROM pg_class WHERE relkind NOT IN ('i', 'I')
@@ -62,6 +62,11 @@ SELECT format('%s %s', type, identity) AS name FROM (
  UNION SELECT tableoid, oid FROM pg_ts_dict WHERE oid < 16384 AND xmin::text::bigint > (TABLE initdb)
  UNION SELECT 'pg_ts_config'::regclass, mapcfg FROM pg_ts_config_map WHERE mapcfg < 16384
   GROUP BY mapcfg HAVING count(*) <> 19 OR max(xmin::text::bigint) > (TABLE initdb)
+ UNION SELECT tableoid, oid FROM pg_tablespace WHERE current_database() = 'template1' AND oid < 16384
+  AND (spcoptions IS NOT NULL OR NOT spcacl <@ acldefault('t', spcowner))
+ UNION SELECT 'pg_authid'::regclass, member FROM pg_auth_members WHERE current_database() = 'template1'
+  AND pg_get_userbyid(member) ~ '^pg_' AND pg_get_userbyid(roleid) ~ '^pg_'
+  AND xmin::text::bigint > (TABLE initdb)
 ) changed, pg_identify_object(class, id, 0) ORDER BY 1";
 
 const PREPARED_SQL: &str = "\

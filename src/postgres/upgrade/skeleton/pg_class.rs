@@ -138,14 +138,20 @@ pub(in crate::upgrade) fn read(
     Ok(found)
 }
 
-/// Checks whether these shared catalogs are known to have no rows, not even dead ones.
-pub(in crate::upgrade) fn are_shared_empty(pgdata: &Path, oids: &[u32]) -> Result<bool, Error> {
+/// Checks whether each shared catalog, given by OID, is known to have no row version that starts with
+/// the given bytes.
+pub(in crate::upgrade) fn lacks_shared_rows(
+    pgdata: &Path,
+    wanted: &[(u32, &[u8])],
+) -> Result<bool, Error> {
     let global = pgdata.join("global");
     let map = files::read_if_exists(&global.join(MAP_FILE))?;
     let mapped = map.and_then(|map| parse_map(&map)).unwrap_or_default();
-    for oid in oids {
+    for (oid, prefix) in wanted {
         let Some((_, node)) = mapped.iter().find(|(own, _)| own == oid) else { return Ok(false) };
-        if files::read_if_exists(&global.join(node.to_string()))? != Some(Vec::new()) {
+        let file = files::read_if_exists(&global.join(node.to_string()))?;
+        let has_row = |page: &[u8]| rows(page).any(|row| row.starts_with(prefix));
+        if file.is_none_or(|file| file.chunks(PAGE_BYTES).any(has_row)) {
             return Ok(false);
         }
     }

@@ -20,6 +20,7 @@ const OBJECTS: &str = "SET search_path = public;
     CREATE INDEX near ON cache USING gist (place);
     CREATE TABLE information_schema.stray (n int);
     ALTER TEXT SEARCH DICTIONARY dutch_stem (stopwords);
+    ALTER TABLESPACE pg_default SET (seq_page_cost = 2); GRANT pg_signal_backend TO pg_monitor;
     CREATE TABLE news (n int PRIMARY KEY);
     ALTER TABLE t REPLICA IDENTITY FULL, ENABLE ROW LEVEL SECURITY, ALTER m SET STATISTICS 7;
     CREATE POLICY own ON t TO clerk USING (m = 1);
@@ -135,7 +136,7 @@ async fn the_new_server_has_what_the_old_one_had() {
     assert_names(&found.obstacles, &expected);
     assert_eq!(found.obstacles.len(), expected.len(), "{found:#?}");
 
-    assert_names(&found.obstacles, &["dutch_stem"]);
+    assert_names(&found.obstacles, &["dutch_stem", "pg_default", "pg_monitor"]);
     assert_eq!(found.plan.origins_limit, (from < 18 && to >= 18).then_some(32));
 
     let accepting = CheckScope { accept_catalog_loss: true, ..scope(2, to) };
