@@ -26,15 +26,18 @@ struct Results {
 }
 
 impl Results {
+    fn rate(&self, time: Duration) -> String {
+        format!("{:.1}", (self.segments * SEGMENT_BYTES) as f64 / 1e6 / time.as_secs_f64())
+    }
+
     /// Times one transfer of the backlog, which returns its peak memory in kB if that is known.
     async fn time(&mut self, name: &str, transfer: impl Future<Output = Option<u64>>) {
         self.link.take_peak_connections();
         let started = Instant::now();
         let memory = transfer.await.map_or("not measured".to_owned(), |kb| (kb >> 10).to_string());
-        let rate = (self.segments * SEGMENT_BYTES) as f64 / 1e6 / started.elapsed().as_secs_f64();
         let row = vec![
             name.to_owned(),
-            format!("{rate:.1}"),
+            self.rate(started.elapsed()),
             self.link.take_peak_connections().to_string(),
             memory,
         ];
@@ -107,7 +110,22 @@ async fn measure_quorate(results: &mut Results, data: &Path) {
     let config = restored::restore_config(&bench.cluster, bench.dir.path(), &section);
     let mut export = Command::new(hactl_bin());
     export.args(["backup", "export-wal", "--from", &from, "--to", &to, "--config", &config]);
-    results.time("Quorate, download", run(export.arg(data.join("pg_wal")))).await;
+    let (wal, started) = (data.join("pg_wal"), Instant::now());
+    let mut planning = Duration::ZERO;
+    let download = async {
+        // The directory is created once the keys and the catalog have been read.
+        let planned = async {
+            while !wal.exists() {
+                pause_for(Duration::from_millis(10)).await;
+            }
+            planning = started.elapsed();
+        };
+        tokio::join!(run(export.arg(&wal)), planned).0
+    };
+    results.time("Quorate, export-wal", download).await;
+    let name = format!("  without {:.1} s of reading the catalog", planning.as_secs_f64());
+    let rate = results.rate(started.elapsed() - planning);
+    results.table.row(vec![name, rate, String::new(), String::new()]);
 }
 
 async fn wait_until_archived(status: &Path, lsn: &str) {

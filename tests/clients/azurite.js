@@ -24,12 +24,13 @@ function createContainer() {
   return fetch(`http://127.0.0.1:${port}/${account}/bucket?restype=container`, { method: "PUT", headers });
 }
 
-// "Create an account SAS" in the same manual.
+// "Create a service SAS" in the same manual.
 function sasWithoutDelete() {
-  const [sp, ss, srt, se, sv] = ["rwlc", "b", "sco", "2999-01-01T00:00:00Z", "2019-12-12"];
+  const [sp, sr, se, sv] = ["rcwl", "c", "2999-01-01T00:00:00Z", "2019-12-12"];
+  const signed = [sp, "", se, `/blob/${account}/bucket`, "", "", "", sv, sr].join("\n") + "\n".repeat(6);
   const signed = [account, sp, ss, srt, "", se, "", "", sv, ""].join("\n");
   const sig = createHmac("sha256", key).update(signed).digest("base64");
-  return Object.entries({ sp, ss, srt, se, sv, sig })
+  return Object.entries({ sp, sr, se, sv, sig })
     .map(([name, value]) => `${name}=${encodeURIComponent(value)}`)
     .join("&");
 }

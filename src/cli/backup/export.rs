@@ -181,13 +181,18 @@ pub(super) async fn wal(
     let mut count = 0;
     while let Some((name, mut content)) = wal.next().await.map_err(failed)? {
         let path = directory.join(name);
-        let mut partial = PartialFile::create(&path)?;
-        io::copy(&mut content, &mut partial.file).map_err(write_error(&path))?;
-        if nix::unistd::geteuid().is_root() {
-            let (user, group) = (Some(owner.uid()), Some(owner.gid()));
-            std::os::unix::fs::fchown(&partial.file, user, group).map_err(write_error(&path))?;
-        }
-        partial.finish()?;
+        let (user, group) = (Some(owner.uid()), Some(owner.gid()));
+        // Downloads continue while the file is written and synced.
+        let written = tokio::task::spawn_blocking(move || {
+            let mut partial = PartialFile::create(&path)?;
+            io::copy(&mut content, &mut partial.file).map_err(write_error(&path))?;
+            if nix::unistd::geteuid().is_root() {
+                std::os::unix::fs::fchown(&partial.file, user, group)
+                    .map_err(write_error(&path))?;
+            }
+            partial.finish()
+        });
+        written.await.map_err(failed)??;
         count += 1;
     }
     let to = wal.end();
