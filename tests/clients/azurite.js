@@ -28,7 +28,6 @@ function createContainer() {
 function sasWithoutDelete() {
   const [sp, sr, se, sv] = ["rcwl", "c", "2999-01-01T00:00:00Z", "2019-12-12"];
   const signed = [sp, "", se, `/blob/${account}/bucket`, "", "", "", sv, sr].join("\n") + "\n".repeat(6);
-  const signed = [account, sp, ss, srt, "", se, "", "", sv, ""].join("\n");
   const sig = createHmac("sha256", key).update(signed).digest("base64");
   return Object.entries({ sp, sr, se, sv, sig })
     .map(([name, value]) => `${name}=${encodeURIComponent(value)}`)
