@@ -192,6 +192,15 @@ async fn clone_resumes_from_a_standby_if_the_primary_is_damaged() {
     assert!(error.to_string().contains("checksum verification failed"), "{error}");
     std::fs::write(&file, intact).unwrap();
 
+    eprintln!("-- the standby needs a restartpoint after a change of a database");
+    run(&b, "CHECKPOINT").await;
+    run(&a, "ALTER DATABASE template1 CONNECTION LIMIT 7").await;
+    eventually("replay", || value(&b, "SELECT oid FROM pg_database WHERE datconnlimit = 7")).await;
+    let clone_sources = vec![Upstream { member: b.name.clone(), address: b.address() }];
+    let from_standby = StandbyDuty { clone_sources, ..duty.clone() };
+    let error = c.db.clone_from(&from_standby, &spec(), Arc::new(|_, _| {})).await.unwrap_err();
+    assert!(error.to_string().contains("a database has changed"), "{error}");
+
     run(&a, "SELECT pg_switch_wal(); CHECKPOINT; INSERT INTO t VALUES (2)").await;
     eventually("replay", || async { b.row_count("t").await.filter(|rows| *rows == 2) }).await;
     run(&b, "CHECKPOINT").await;

@@ -26,11 +26,12 @@ SELECT c.checkpoint_lsn, c.redo_lsn, c.timeline_id, pg_is_in_recovery() AS stand
  'PG_' || current_setting('server_version_num')::int / 10000 || '_' || s.catalog_version_no AS dir,
  current_setting('data_checksums') = 'on' AS checksums,
  r.min_recovery_end_timeline > c.timeline_id AS has_switched,
+ EXISTS (SELECT FROM pg_database WHERE age(xmin) BETWEEN 0 AND age(c.oldest_active_xid)) AS altered,
  i.database_block_size, i.blocks_per_segment, i.bytes_per_wal_segment
 FROM pg_control_checkpoint() c, pg_control_system() s, pg_control_init() i, pg_control_recovery() r";
 
 const DATABASES_SQL: &str =
-    "SELECT string_agg(concat(oid, ':', xmin), ' ') AS versions FROM pg_database";
+    "SELECT string_agg(concat(oid, ':', xmin), ' ' ORDER BY oid) AS versions FROM pg_database";
 
 const LIST_SQL: &str = "\
 SELECT name, s.isdir, s.size
@@ -110,6 +111,10 @@ impl Source {
         if row.flag("has_switched")? {
             return Err(Error::Interrupted("the source has no checkpoint on its timeline yet"));
         }
+        // See `check_databases`. Only a primary checkpoints right after it has copied a database.
+        if row.flag("standby")? && row.flag("altered")? {
+            return Err(Error::Interrupted("a database has changed since the last restartpoint"));
+        }
         let start = Start {
             checkpoint: row.parse("checkpoint_lsn")?,
             redo: row.parse("redo_lsn")?,
@@ -183,14 +188,14 @@ impl Source {
         Ok(tree)
     }
 
-    /// Checks that no database was moved or dropped since the start. Replay moves a database, and can
-    /// create one, by copying a directory, of which the clone would then have only a part.
+    /// Checks that the databases are the same as at the start. Replay moves a database, and can create
+    /// one, by copying a directory, which the clone may have in a later state or not at all.
     pub(super) async fn check_databases(&self) -> Result<(), Error> {
-        let now: String = self.value(DATABASES_SQL).await?;
-        let now: BTreeSet<_> = now.split(' ').collect();
-        match self.start.databases.split(' ').all(|version| now.contains(version)) {
+        match self.value::<String>(DATABASES_SQL).await? == self.start.databases {
             true => Ok(()),
-            false => Err(Error::Interrupted("a database was altered or dropped meanwhile")),
+            false => {
+                Err(Error::Interrupted("a database was created, altered or dropped meanwhile"))
+            }
         }
     }
 
