@@ -328,7 +328,7 @@ impl PgDatabase {
                 memory.lock_unpoisoned().process.walsenders.invalidate(NAMES_CHANGED);
             }
             let edited = changed.files;
-            manual_edits::save_edited_files(&layout, &user, &edited)?;
+            let saved = manual_edits::save_edited_files(&layout, &user, &edited)?;
             let running = ServerRunState::Running;
             let done = start::install(&layout, &user, &new.settings, &new.rules, running)?;
             let mut memory = memory.lock_unpoisoned();
@@ -337,10 +337,10 @@ impl PgDatabase {
             memory.process.installed = Some(new);
             memory.process.reload_due = true;
             for name in edited {
-                let text = format!(
-                    "{name} was edited manually and has been regenerated; the edited version is \
-                     saved as {name}.edited"
-                );
+                let mut text = format!("{name} was edited manually and has been regenerated");
+                if saved.contains(&name) {
+                    text += &format!("; the edited version is saved as {name}.edited");
+                }
                 memory.queue_notice(NoticeCode::SettingsRepaired, text);
             }
             Ok(done.overridden.into_iter().collect())

@@ -111,19 +111,22 @@ pub enum ResetOverridesError {
 }
 
 /// Saves a copy next to each manually edited configuration file before it is overwritten, replacing
-/// any earlier copy. Only the PostgreSQL OS user can read the copies.
+/// any earlier copy. Only the PostgreSQL OS user can read the copies. Returns the names of the
+/// saved files, which exclude missing ones and those that the user may not read.
 pub fn save_edited_files(
     layout: &Layout,
     user: &OsUser,
     names: &[&'static str],
-) -> Result<(), Error> {
+) -> Result<Vec<&'static str>, Error> {
+    let mut saved = Vec::new();
     for name in names {
         if let Some(content) = files::read_if_permitted(&layout.pgdata.join(name))? {
             let path = layout.pgdata.join(format!("{name}{EDITED_SUFFIX}"));
             files::write_if_changed(&path, &content, 0o600, user)?;
+            saved.push(*name);
         }
     }
-    Ok(())
+    Ok(saved)
 }
 
 #[cfg(test)]
