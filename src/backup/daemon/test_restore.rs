@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use quorate_config::Config;
 use quorate_host::fs::{self, File, OpenOptions};
+use quorate_postgres::data_dir::volume;
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::{Command, OsUser, Output};
 use quorate_postgres::scratch_space::ScratchSpace;
@@ -125,7 +126,7 @@ impl TestRestoreEnv {
         let name = format!("{}.{}.trial", member.cluster, member.name);
         let chosen = backup.verify_dir.as_ref().map_or_else(|| dir(member), |top| top.join(name));
         Self {
-            former_dir: Some(dir(member)).filter(|former| *former != chosen),
+            former_dir: Some(dir(member)).filter(|former| !chosen.starts_with(former)),
             dir: chosen,
             wal_dir: config.member_state_dir(member).join("trial"),
             data_dir: member.data_dir.clone(),
@@ -300,9 +301,13 @@ impl TestRestoreEnv {
         let dir_error = |error: io::Error| format!("{}: {error}", self.dir.display());
         work_dir::create(user, &self.dir).map_err(dir_error)?;
         let lock = self.lock(user)?;
-        if let Some(former) = &self.former_dir {
-            work_dir::remove(user, former)
-                .map_err(|error| format!("{}: {error}", former.display()))?;
+        // An operator may have made it a link or a mount point, even for the same disk.
+        if let Some(former) = &self.former_dir
+            && !former.is_symlink()
+            && volume::is_mount_point(former).is_ok_and(|is_mounted| !is_mounted)
+            && let Err(error) = work_dir::remove(user, former)
+        {
+            warn!(%error, dir = %former.display(), "could not remove the files of earlier test restores");
         }
         if discard_previous {
             work_dir::clear(user, &self.dir, Some(LOCK_FILE)).map_err(dir_error)?;

@@ -79,13 +79,19 @@ impl Drop for StagingLock {
     }
 }
 
-/// Checks whether a program of an earlier attempt still runs. All of them have `dir` as their
-/// working directory.
+/// Checks whether a program of an earlier attempt still runs. PostgreSQL's programs have `dir` as
+/// their working directory. Our own runs as root, so it only has `dir` as an argument.
 fn has_writer(dir: &Path) -> bool {
     let Ok(own) = fs::metadata(dir) else { return false };
     fs::read_dir("/proc").into_iter().flatten().flatten().any(|process| {
         let name = fs::read_to_string(process.path().join("comm")).unwrap_or_default();
-        ["pg", "postgres", "hanode"].iter().any(|prefix| name.starts_with(prefix))
+        if name.starts_with("hanode") {
+            let arguments = fs::read(process.path().join("cmdline")).unwrap_or_default();
+            return arguments
+                .split(|byte| *byte == 0)
+                .any(|arg| arg == dir.as_os_str().as_encoded_bytes());
+        }
+        ["pg", "postgres"].iter().any(|prefix| name.starts_with(prefix))
             && read_as_owner(&process.path().join("cwd"), Path::metadata)
                 .is_some_and(|cwd| (cwd.dev(), cwd.ino()) == (own.dev(), own.ino()))
     })

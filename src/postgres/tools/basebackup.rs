@@ -273,7 +273,6 @@ async fn run_program(
         }
     };
     let mut output = command
-        .current_dir(new)
         .run_with(|chunk| {
             for byte in chunk {
                 if !matches!(byte, b'\r' | b'\n') {
@@ -300,6 +299,7 @@ fn basebackup_command(binaries: &Binaries, user: &OsUser, new: &Path, job: &Copy
     // Its WAL streaming child would outlive a killed daemon, and keep the slot.
     let mut command = Command::new(&program, user, job.timeout)
         .supervised()
+        .current_dir(new)
         .arg("--no-clean")
         .args(["--format=plain", "--wal-method=stream", "--checkpoint=fast", "--no-password"])
         .args(["--progress", "--verbose", "--no-manifest", "--label", APPLICATION_NAME, "--pgdata"])
