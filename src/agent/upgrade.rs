@@ -127,6 +127,11 @@ fn next_job<D: Database, C: Clock>(
         let skipped_extensions = upgrade.skipped_extensions.clone();
         return Some(Job::Finalize { operation: upgrade.operation, skipped_extensions });
     }
+    // Deleting files slows down the syncs that a promotion waits for.
+    let running = state.operation.as_ref().map(|op| op.id);
+    if state.upgrade_in_effect().is_some_and(|upgrade| Some(upgrade.operation) == running) {
+        return None;
+    }
     let retained = retained_files(state, &inner.record);
     (cleaned != Some(&retained)).then_some(Job::RemoveFiles(retained))
 }

@@ -123,6 +123,15 @@ mod tests {
     const DAY: Duration = Duration::from_secs(86_400);
 
     #[test]
+    fn the_member_with_the_last_backup_comes_first_after_an_upgrade() {
+        let members =
+            [(WorkerRole::Standby, "c"), (WorkerRole::Primary, "a"), (WorkerRole::Standby, "b")];
+        let [c, a, b] = members.map(|(role, name)| upgrade_delay(role, name, Some("c")));
+        assert!(c.is_zero() && c < a && a < b);
+        assert!(upgrade_delay(WorkerRole::Primary, "a", None).is_zero());
+    }
+
+    #[test]
     fn standbys_come_before_the_primary_and_one_at_a_time() {
         let day = millis(DAY);
         let input = |newest: Option<u64>, busy: Option<u64>| ScheduleInput {

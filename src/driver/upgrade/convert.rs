@@ -1,11 +1,13 @@
 //! Converts a copy of the member's catalogs to another major version, or rehearses that.
 
 use std::path::PathBuf;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::upgrade::Package;
+use quorate_host::clock::{BootClock, Clock as _};
 use quorate_host::fs;
 use quorate_postgres::data_dir::external_dirs;
 use quorate_postgres::files;
@@ -117,12 +119,6 @@ impl PgDatabase {
             total_ms = started.elapsed().as_millis(),
             "stored the converted catalogs"
         );
-        // Files that are deleted now are never written to disk. The upgrade need not wait for it.
-        let user = self.user.clone();
-        tokio::task::spawn_blocking(move || {
-            let removed = files::as_user(&user, &root, || external_dirs::remove_any(&root));
-            debug!(?removed, "removed the scratch directory of the conversion");
-        });
         Ok(package)
     }
 
@@ -143,8 +139,10 @@ impl PgDatabase {
         blocking(move || package::write(&dir, &manifest, &file, &user)).await?.map_err(failed)
     }
 
+    /// The directory is not synced, so its name keeps it from being used after a crash.
     fn prepared_dir(&self, operation: u64) -> PathBuf {
-        self.upgrade_paths(operation).work_dir().join("initdb")
+        static RUN: LazyLock<u64> = LazyLock::new(|| BootClock.wall().0);
+        self.upgrade_paths(operation).work_dir().join(format!("initdb-{}", *RUN))
     }
 
     /// Removes earlier attempts of this kind, and returns the path for the next. It is unique,

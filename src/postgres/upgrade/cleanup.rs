@@ -13,10 +13,14 @@ use crate::process::os_user::OsUser;
 /// tablespace directories. Without such files, it only lists one directory.
 pub fn remove_files(layout: &Layout, retained: &RetainedFiles, user: &OsUser) -> Result<(), Error> {
     for operation in paths::list_operations(layout)? {
+        let paths = UpgradePaths::new(layout, operation);
+        // The conversion of a committed upgrade is complete.
+        if retained.package == Some(operation) {
+            remove_any(&paths.work_dir())?;
+        }
         if operation >= retained.unknown_from || retained.all.contains(&operation) {
             continue;
         }
-        let paths = UpgradePaths::new(layout, operation);
         let discarded = paths.discarded_dir();
         layout.remove_data(&discarded, user)?;
         // Rename first, so that a partly deleted directory is never taken for a complete one.

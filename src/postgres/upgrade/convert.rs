@@ -125,7 +125,7 @@ pub async fn run(
     let initdb_started = Instant::now();
     if !was_prepared {
         let profile = InitdbProfile::from_skeleton(skeleton).await?;
-        initdb::run(new, user, &profile, control, &dir, false).await?;
+        initdb::run(new, user, &profile, control, &dir).await?;
     }
 
     let started = Instant::now();

@@ -189,9 +189,23 @@ async fn old_key_restores_times_before_and_after_an_upgrade() {
     assert!(list[1].is_null() && list[0]["from_unix_ms"] != *upgraded_at, "{list}");
     let gone = this.try_restore("site", "none", &[from, to], &time(&after)).expect_err("expired");
     assert!(gone.contains("cannot be restored"), "{gone}");
+
+    eprintln!("-- the new backup shares the old packs, so the check covers them");
+    let old_packs = this
+        .dir
+        .path()
+        .join("site")
+        .join(text(&old["cluster"]))
+        .join(text(&old["system"]))
+        .join("pack");
+    fs::remove_dir_all(old_packs).expect("remove the old packs");
+    let checked = this.hactl(&["backup", "check"]).await;
+    let names_pack = checked.stdout.contains(&format!(".{}", text(&old["system"])));
+    assert!(checked.code != 0 && names_pack, "{checked:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: make test-slow"]
 async fn first_backup_after_an_upgrade_reuses_the_standbys_blocks() {
     let dir = restored::repository_dir();
     let member = vec![restored::backup_section(dir.path(), 24)];

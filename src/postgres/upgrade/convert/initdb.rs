@@ -82,7 +82,8 @@ impl InitdbProfile {
 }
 
 /// Runs `initdb` before the write pause, for old data with this profile and control file. `dir`
-/// appears only once it is complete and synced. Its parent must belong to `user`.
+/// appears only once it is complete. Its parent must belong to `user`. It is not synced, because
+/// `pg_upgrade` deletes most of it, which is faster for files that were never written to disk.
 pub async fn prepare(
     new: &Binaries,
     user: &OsUser,
@@ -94,14 +95,9 @@ pub async fn prepare(
     let stale = [dir.to_owned(), partial.clone()];
     let remove = move || Ok(stale.iter().try_for_each(|path| external_dirs::remove_any(path))?);
     blocking_as::<_, Error>(user, dir, remove).await?;
-    run(new, user, profile, old, &partial, true).await?;
+    run(new, user, profile, old, &partial).await?;
     let to = dir.to_owned();
-    blocking_as(user, dir, move || {
-        files::sync_file(&partial.join(SUPERUSER_FILE))?;
-        files::sync_dir(&partial)?;
-        Ok(files::rename(&partial, &to)?)
-    })
-    .await
+    blocking_as(user, dir, move || Ok(files::rename(&partial, &to)?)).await
 }
 
 pub(super) async fn run(
@@ -110,7 +106,6 @@ pub(super) async fn run(
     profile: &InitdbProfile,
     old: &ControlData,
     dir: &Path,
-    sync: bool,
 ) -> Result<(), Error> {
     let checksums = match old.checksum_version {
         0 => (new.major() >= CHECKSUMS_BY_DEFAULT_MAJOR).then_some("--no-data-checksums"),
@@ -119,7 +114,7 @@ pub(super) async fn run(
     Command::new(&new.program("initdb"), user, INITDB_TIMEOUT)
         .args(profile.arguments())
         .args(checksums)
-        .args((!sync).then_some("--no-sync"))
+        .arg("--no-sync")
         .arg(format!("--wal-segsize={}", old.segment_bytes >> 20))
         // These rules end up in the package, so the conversion uses a file of its own.
         .args(["--auth=reject", "--lc-messages=C", "--pgdata"])

@@ -160,3 +160,20 @@ async fn primary_node_is_killed() {
 async fn all_nodes_are_killed() {
     kill_at(Victim::AllNodes, &ALL_STAGES).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: make test-majors"]
+async fn primary_without_synchronous_standbys_does_not_commit_alone() {
+    let cluster = vec!["synchronous = \"async\"".to_owned()];
+    let member = vec!["nosync = true".to_owned()];
+    let options = quorate_harness::Options { nodes: 2, cluster, member, ..Default::default() };
+    let Some(fixture) = Fixture::start("commits_alone", options).await else { return };
+    let (primary, standby) = (fixture.cluster.primary().await, fixture.cluster.standbys().await[0]);
+    let trigger = wait_for_stage(&fixture.cluster, primary, Stage::Converting);
+    let output = fixture
+        .upgrade_interrupted(trigger, async |()| standby.uninstall_postgres(fixture.to))
+        .await;
+    let text = format!("{}{}", output.stdout, output.stderr);
+    assert!(output.code != 0 && text.contains("too few standbys"), "{output:?}");
+    fixture.verify(fixture.from).await;
+}
