@@ -9,7 +9,7 @@ use super::BackupContext;
 use super::error::{Error, failed};
 use crate::member::BackupMember;
 use crate::repositories::OpenRepository;
-use crate::upgrade::UpgradeChain;
+use crate::upgrade::{UpgradeChain, replacing_system};
 
 /// A cluster's name and system identifier.
 type ClusterId = (String, String);
@@ -54,8 +54,16 @@ impl BackupContext {
                 Some(repository) => self.upgrades(repository).await?,
                 None => UpgradeChain::single(&id.1),
             };
-            let history =
-                History { is_local: local.contains(&id), cluster: id.0, chain, repository };
+            let mut is_local = local.contains(&id);
+            // A damaged record must not pass off a member's former data as the latest.
+            if let Some(repository) = &repository
+                && is_local
+                && chain == UpgradeChain::single(&id.1)
+            {
+                is_local =
+                    replacing_system(&repository.repositories).await.map_err(failed)?.is_none();
+            }
+            let history = History { is_local, cluster: id.0, chain, repository };
             listed.retain(|other| !history.includes(other));
             histories.retain(|other: &History| !history.includes(&other.current()));
             histories.push(history);
