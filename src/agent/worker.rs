@@ -429,7 +429,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if self.has_data_changed(&action, desired).await {
             return StepDelay::None;
         }
-        self.execute(action, state, snapshot).await
+        let reverted = state.for_restored_data(&self.shared.lock().record);
+        self.execute(action, reverted.as_deref().unwrap_or(state), snapshot).await
     }
 
     async fn step_without_state(&mut self, now: BootTime) -> StepDelay {

@@ -22,6 +22,7 @@ use crate::member::data_identity::DurableLsn;
 use crate::member::desired::DesiredState;
 use crate::member::member_record::{DataMark, MemberRecord};
 use crate::state::observation::{DataDirState, RestoredData, SealedState};
+use crate::state::upgrade::restored_spec;
 use crate::state::{ClusterState, Operation, OperationKind};
 
 /// The fields of a member's durable record that describe its original data, kept while that data is
@@ -136,6 +137,17 @@ impl MemberRecord {
 }
 
 impl ClusterState {
+    /// If `record` describes restored data from before the last upgrade, returns this state without
+    /// the parameters that the upgrade set. That data starts before the grant that removes them.
+    pub fn for_restored_data(&self, record: &MemberRecord) -> Option<Box<Self>> {
+        let upgrade = self.upgrade_in_effect().filter(|upgrade| {
+            record.displaced.is_some()
+                && record.system_id == Some(upgrade.package.checkpoint.system_id)
+        })?;
+        let spec = restored_spec(&self.spec, &upgrade.replaced_settings);
+        Some(Box::new(Self { spec, ..self.clone() }))
+    }
+
     /// Checks whether `sealed` is the restoring member, with data from before the last upgrade.
     pub fn restore_reverts_upgrade(&self, sealed: &SealedState) -> bool {
         self.pending_restore().is_some_and(|(_, member)| *member == sealed.member)

@@ -277,7 +277,8 @@ mod major_upgrade {
         this.must(&["backup", "now", "--fast"]).await;
         let before = this.mark("before").await;
         this.mark("old").await;
-        this.fixture.must_upgrade(&[]).await;
+        let new_parameter = if to >= 18 { "io_method=sync" } else { "work_mem=5MB" };
+        this.fixture.must_upgrade(&["--set", new_parameter]).await;
         let after = this.mark("after").await;
         this.mark("new").await;
         restored::wait_for_archive(cluster).await;
