@@ -74,6 +74,10 @@ impl PgDatabase {
         let spec = &options.new_spec(spec);
         let mut check = MemberCheck::default();
         let new = self.check_binaries(scope.to, &mut check).await?;
+        if new.is_some() && scope.is_primary {
+            let result = self.record_checked_indexes().await;
+            require(&mut check, "the indexes", result.map_err(error::sql));
+        }
         if new.is_some() {
             Box::pin(self.shorten_rehearsal(&scope)).await;
         }

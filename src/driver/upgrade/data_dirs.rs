@@ -1,5 +1,6 @@
 //! Builds, installs and removes the data directories of an upgrade.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -31,6 +32,8 @@ pub(crate) struct UpgradeState {
     pub(super) package_client: Option<PackageClient>,
     /// Held by the thread that changes an upgrade's directories, which outlives a canceled caller.
     changing: Arc<Mutex<()>>,
+    /// The primary's computed indexes at the start of the last check.
+    pub(super) checked_indexes: Mutex<Option<BTreeSet<String>>>,
 }
 
 impl PgDatabase {

@@ -177,6 +177,14 @@ pub async fn system_schema_changes(session: &mut SqlSession) -> Result<Vec<Strin
     names(session, SYSTEM_SCHEMA_CHANGES_SQL).await
 }
 
+/// Lists the indexes whose entries depend on an expression, a predicate or an extension.
+pub async fn computed_indexes(session: &mut SqlSession) -> Result<Vec<String>, Error> {
+    let sql = "SELECT c.oid::regclass AS name FROM pg_index JOIN pg_class c ON c.oid = indexrelid \
+               WHERE indisvalid AND relpersistence <> 't' AND (indexprs IS NOT NULL \
+               OR indpred IS NOT NULL OR 16384::oid <= ANY (indclass::oid[]))";
+    names(session, sql).await
+}
+
 /// Describes each prepared transaction.
 pub async fn prepared_transactions(session: &mut SqlSession) -> Result<Vec<String>, Error> {
     names(session, PREPARED_SQL).await

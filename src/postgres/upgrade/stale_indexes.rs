@@ -2,7 +2,8 @@
 //!
 //! The conversion stores their OIDs and file numbers in the database's setting
 //! `quorate.stale_indexes`. The list therefore reaches every standby and backup together with the
-//! indexes. Any way of rebuilding an index gives it another file.
+//! indexes. Any way of rebuilding an index gives it another file. So does a move to another
+//! tablespace, after which only a new OID proves a rebuild.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,7 +21,8 @@ const REBUILD_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const LEFTOVER_NAME: &str = "'_cc(new|old)[0-9]*$'";
 
 const MARKED_SQL: &str = "\
-FROM regexp_matches(current_setting('quorate.stale_indexes', true), '([0-9]+):([0-9]+)', 'g') mark
+FROM regexp_matches(current_setting('quorate.stale_indexes', true),
+ '([0-9]+):([0-9]+):([0-9]+)', 'g') mark
 JOIN pg_class c ON c.oid::text = mark[1] JOIN pg_index i ON i.indexrelid = c.oid";
 
 /// An index that has not been rebuilt since the upgrade.
@@ -42,7 +44,8 @@ pub(super) fn mark_sql(step: VersionStep<'_>, database: &str, disables: bool) ->
     let stale = step.indexes_sql(&[Remedy::Rebuild, Remedy::DisableAndRebuild]);
     let disabled = step.indexes_sql(&[Remedy::DisableAndRebuild]);
     let sql = format!(
-        "SELECT set_config('{SETTING}', concat(string_agg(oid || ':' || relfilenode, ' ')), false) \
+        "SELECT set_config('{SETTING}', \
+         concat(string_agg(concat_ws(':', oid, relfilenode, reltablespace), ' ')), false) \
          IS NULL FROM pg_class WHERE oid = ANY (ARRAY({stale})); \
          ALTER DATABASE {} SET {SETTING} FROM CURRENT; \
          UPDATE pg_index SET indisvalid = false FROM pg_class c WHERE c.oid = indexrelid \
@@ -80,7 +83,7 @@ pub async fn list(target: &LocalTarget, timeout: Duration) -> Result<Vec<StaleIn
     let sql = format!(
         "SELECT c.oid::regclass AS name, indisvalid, concat(pg_relation_filepath(c.oid)) AS path, \
          relpersistence = 'u' AS is_unlogged {MARKED_SQL} \
-         WHERE relfilenode::text = mark[2] OR NOT indisvalid \
+         WHERE relfilenode::text = mark[2] OR reltablespace::text <> mark[3] OR NOT indisvalid \
          ORDER BY NOT indisunique, indisvalid, relpages, c.oid"
     );
     let index = |row: &Row| {

@@ -41,6 +41,7 @@ impl PgDatabase {
     pub(crate) async fn recheck_losses(&self, scope: CheckScope) -> error::Result<()> {
         let mut check = MemberCheck::default();
         self.check_database_losses(&scope, &mut check).await.map_err(error::sql)?;
+        self.check_new_indexes(&mut check).await.map_err(error::sql)?;
         check.obstacles.first().map_or(Ok(()), |loss| Err(failed(printable(loss))))
     }
 

@@ -11,6 +11,7 @@ use quorate_postgres::upgrade::finalize;
 use quorate_postgres::upgrade::inventory::{self, summarize};
 use quorate_postgres::upgrade::stale_indexes::{self, IndexRebuilder};
 use quorate_postgres::upgrade::version_changes::{AffectedObjects, Remedy, VersionStep};
+use quorate_types::lock::MutexExt;
 use tracing::warn;
 
 use super::{Inventory, QUERY_TIMEOUT};
@@ -63,6 +64,40 @@ fn describe(found: &AffectedObjects, database: &str, options: &UpgradeOptions) -
 }
 
 impl PgDatabase {
+    async fn computed_indexes(&self) -> Result<BTreeSet<String>, Error> {
+        let mut all = BTreeSet::new();
+        for database in inventory::databases(&mut self.check_session(None)).await? {
+            let names =
+                inventory::computed_indexes(&mut self.check_session(Some(&database))).await?;
+            all.extend(
+                names.iter().map(|name| format!("{name} in database {}", quoted(&database))),
+            );
+        }
+        Ok(all)
+    }
+
+    /// Remembers the indexes that the rehearsal is about to examine.
+    pub(super) async fn record_checked_indexes(&self) -> Result<(), Error> {
+        let indexes = self.computed_indexes().await?;
+        *self.upgrade_state.checked_indexes.lock_unpoisoned() = Some(indexes);
+        Ok(())
+    }
+
+    /// Refuses indexes that were created during the check, because they might not be rebuilt.
+    pub(super) async fn check_new_indexes(&self, check: &mut MemberCheck) -> Result<(), Error> {
+        let checked = self.upgrade_state.checked_indexes.lock_unpoisoned().clone();
+        let Some(checked) = checked else { return Ok(()) };
+        let new: Vec<String> =
+            self.computed_indexes().await?.difference(&checked).cloned().collect();
+        if !new.is_empty() {
+            check.obstacles.push(format!(
+                "indexes were created during the check: {}; run the upgrade again",
+                summarize(&new)
+            ));
+        }
+        Ok(())
+    }
+
     /// Waits until a standby has replayed what it has received so far. Otherwise its rehearsal
     /// would miss the newest indexes.
     pub(super) async fn await_current_schema(&self, check: &mut MemberCheck) -> Result<(), Error> {

@@ -88,6 +88,11 @@ async fn stale_indexes_are_named_disabled_and_rebuilt_or_stay_an_alarm() {
     let updates = found.plan.extension_updates.iter().map(|u| (u.name.as_str(), u.is_skipped));
     assert_eq!(updates.collect::<Vec<_>>(), [("citext", false), ("hstore", true)]);
 
+    MajorUpgrade::recheck_losses(db, scope(1, to)).await.unwrap();
+    run(&a, "shop", &["CREATE INDEX late ON public.words (length(s))"]).await;
+    let refusal = MajorUpgrade::recheck_losses(db, scope(1, to)).await.unwrap_err().to_string();
+    assert!(refusal.contains("during the check: public.late"), "{refusal}");
+
     a.stop_for_switchover(&a.name).await;
     a.prove_stopped().await;
     let package = MajorUpgrade::convert_catalogs(db, 2, to, false, &spec, &options, &found.plan);
