@@ -156,7 +156,7 @@ fn every_member_must_report_its_data() {
     report_adoptable(&mut leader, "b", &blocked);
     assert_eq!(check(&leader), ["adopt.ready"]);
     leader.advance_ms(2_001);
-    assert_eq!(check(&leader).len(), 4, "stale reports are ignored");
+    assert_eq!(check(&leader), ["adopt.all-members"; 3], "stale reports are ignored");
 }
 
 fn adoption(member: &str) -> Adoption {
