@@ -21,6 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_types::{Epoch, GuardId, MemberName, WallMillis};
 
+use crate::member::restore::SUPERSEDED;
 use crate::mutant::{self, Mutant};
 use crate::protocol::candidate::{self, CandidateRefusal, GrantProof};
 use crate::protocol::failsafe::FailsafeRule;
@@ -660,8 +661,8 @@ fn apply_grant(
     let primary_end = grant.within_lag_of;
     let at_stake = loss.then_some(DataLossRisk { by, uncovered, primary_end });
     let peers = failsafe::peers(state, &grant.member);
-    if level >= FeatureLevel::FOURTH && state.pending_restore().is_some() {
-        state.restored_after = Some(epoch);
+    if let Some((restore, _)) = state.pending_restore().filter(|_| level >= FeatureLevel::FOURTH) {
+        (state.restored_after, state.restore_operation) = (Some(epoch), Some(restore.id));
     }
     if state.restore_reverts_upgrade(chosen) {
         upgrade::revert_by_restore(state, at, lsn);
@@ -703,8 +704,13 @@ fn apply_grant(
 }
 
 /// During an in-place restore, rejects making any member primary except the restoring member with
-/// its restored data.
+/// its restored data. Afterward, rejects counting the data that the restore has superseded.
 fn check_restore_grant(state: &ClusterState, grant: &Grant) -> Result<(), Rejection> {
+    let mut counted = grant.evidence.iter().filter(|s| !grant.uncounted.contains(&s.member));
+    if let Some(sealed) = counted.find(|sealed| state.is_superseded(sealed)) {
+        let (member, why) = (sealed.member.clone(), SUPERSEDED.to_owned());
+        return Err(Rejection::Candidate(CandidateRefusal::BadEvidence { member, why }));
+    }
     let Some((op, member)) = state.pending_restore() else { return Ok(()) };
     let restored = grant.member == *member
         && grant.accept_data_loss == Some(op.id)

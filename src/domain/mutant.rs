@@ -257,6 +257,12 @@ pub enum Mutant {
     /// Injected fault: old data that shares its files with the new data stays startable.
     LinkedDataIsWayBack,
 
+    // ---- in-place restores ----
+    /// Injected fault: data from before a restore counts in the failovers after its grant.
+    SupersededDataCounts,
+    /// Injected fault: a member that missed the grant to its restored data puts its own data back.
+    GrantedRestoreRollsBack,
+
     // ---- behind the agent's interface to the database ----
     /// Injected fault: the timer that kills PostgreSQL before its lease expires uses
     /// CLOCK_MONOTONIC, which stops while a machine is suspended.

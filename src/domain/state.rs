@@ -183,6 +183,9 @@ pub struct ClusterState {
     /// The last epoch before the most recent in-place restore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_after: Option<Epoch>,
+    /// ID of that restore's operation, unless the reversal of an upgrade has since discarded its data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore_operation: Option<u64>,
     /// The running cluster-wide operation.
     #[serde(default)]
     pub operation: Option<Operation>,
@@ -264,6 +267,7 @@ impl ClusterState {
             syncs: Vec::new(),
             lineage: Lineage::default(),
             restored_after: None,
+            restore_operation: None,
             operation: None,
             jobs: BTreeMap::new(),
             scheduled: BTreeMap::new(),

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
 use quorate_domain::member::logical_slots::wal_gap;
-use quorate_domain::member::member_record::DataMark;
 use quorate_domain::member::promotion::{announced_lineage, can_restart_later};
 use quorate_domain::member::reconcile::ProcessState;
 use quorate_domain::protocol::sync_config::SyncConfig;
@@ -52,16 +51,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     }
 
     pub(super) async fn accept_epoch(&mut self, epoch: Epoch) -> Result<(), Error> {
-        self.update_record(|r| {
-            r.hold(epoch);
-            r.promised = r.promised.max(epoch);
-            // If the data was not intact, the operator forced this grant, so it is authoritative
-            // now.
-            (r.data, r.offered) = (DataMark::Intact, false);
-            // The data that it displaced stays set aside.
-            r.displaced = None;
-        })
-        .await?;
+        self.update_record(|r| r.accept(epoch)).await?;
         let Some(guard) = self.guard() else {
             return Err(Error::NotReady("PostgreSQL has exited".to_owned()));
         };

@@ -9,6 +9,7 @@ use quorate_domain::state::ClusterState;
 use quorate_domain::state::observation::RestoredData;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
+use quorate_types::Epoch;
 use tracing::{info, warn};
 
 use super::{LONG_OP_TIMEOUT, SHORT_OP_TIMEOUT, StepDelay, Worker};
@@ -44,6 +45,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 }
                 installed
             }
+            RestoreTask::Keep { epoch } => self.keep_restored(epoch).await,
             RestoreTask::RollBack { operation } => self.roll_back_restore(operation).await,
         };
         Some(self.handle_outcome(outcome))
@@ -79,6 +81,12 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             "installed the restored data directory"
         );
         Ok(())
+    }
+
+    async fn keep_restored(&mut self, epoch: Epoch) -> Result<(), Error> {
+        // The next start seals the data again, as that of the epoch's holder.
+        self.stop_server().await?;
+        self.update_record(|r| r.keep_restored(epoch)).await
     }
 
     async fn roll_back_restore(&mut self, operation: u64) -> Result<(), Error> {

@@ -380,6 +380,7 @@ fn commit_revert(state: &mut ClusterState, at: WallMillis, id: u64, holder: &Mem
     let upgrade = state.upgrade_in_effect().ok_or(UpgradeRefusal::NoUpgrade)?;
     let old = upgrade.package.checkpoint;
     return_to_old_system(state, at, old.lsn);
+    state.restore_operation = None;
     // Only a member that has all WAL of the old data's last epoch covers this configuration.
     state.syncs.clear();
     push_sync(state, SyncConfig::asynchronous(old.epoch, state.next_sync));

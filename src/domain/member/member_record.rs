@@ -215,6 +215,14 @@ impl MemberRecord {
         }
     }
 
+    /// Records that the member accepts the grant of `epoch`, which makes its data authoritative even
+    /// if an operator forced the grant. Data that a restore has displaced stays set aside.
+    pub fn accept(&mut self, epoch: Epoch) {
+        self.hold(epoch);
+        self.promised = self.promised.max(epoch);
+        (self.data, self.offered, self.displaced) = (DataMark::Intact, false, None);
+    }
+
     /// Checks whether data that last ran as primary on timeline `led` was promoted outside Quorate.
     /// Returns `false` if the member was the rightful primary of that timeline before its data was
     /// replaced, because then an old data directory was merely put back.

@@ -13,6 +13,9 @@
 //! The operation can be canceled until that grant. The member then puts its own data back, because
 //! a failover may need the previous epoch's commits from it.
 //!
+//! The grant is final. It ends the synchronous configurations that protected the previous data, so
+//! that data is *superseded*: it has more WAL, but counts in no later failover.
+//!
 //! If the data is from before the last major version upgrade, the grant also reverts that upgrade.
 
 use quorate_types::{Epoch, MemberName, SystemId};
@@ -21,9 +24,13 @@ use serde::{Deserialize, Serialize};
 use crate::member::data_identity::DurableLsn;
 use crate::member::desired::DesiredState;
 use crate::member::member_record::{DataMark, MemberRecord};
+use crate::mutant::{self, Mutant};
 use crate::state::observation::{DataDirState, RestoredData, SealedState};
 use crate::state::upgrade::restored_spec;
 use crate::state::{ClusterState, Operation, OperationKind};
+
+/// Describes a member for which [`ClusterState::is_superseded`] holds.
+pub(crate) const SUPERSEDED: &str = "its data is from before the in-place restore";
 
 /// The fields of a member's durable record that describe its original data, kept while that data is
 /// set aside for a restore and may be put back.
@@ -48,6 +55,9 @@ pub enum RestoreTask {
     Inspect { operation: u64 },
     /// Set the member's data aside, and move the restored data into its place.
     Install { operation: u64 },
+    /// Stop PostgreSQL and make the restored data the member's own, because it was granted `epoch`,
+    /// which was closed before the member accepted it.
+    Keep { epoch: Epoch },
     /// Put the member's own data back.
     RollBack {
         /// ID of the restore operation that set the member's own data aside.
@@ -69,6 +79,14 @@ pub fn restore_task(
     match (wanted, displaced) {
         // Another member is primary.
         (DesiredState::Follow(_), Some(operation)) => Some(RestoreTask::RollBack { operation }),
+        (DesiredState::Sealed { .. }, Some(operation))
+            if state.restore_operation == Some(operation)
+                && state.restored_epoch() == Some(state.epoch)
+                && record.data != DataMark::Replacing
+                && !mutant::without(Mutant::GrantedRestoreRollsBack) =>
+        {
+            Some(RestoreTask::Keep { epoch: state.epoch })
+        }
         (DesiredState::Sealed { .. }, Some(operation)) => {
             let ended = state.operation.as_ref().is_none_or(|op| op.id != operation);
             let unfinished = record.data == DataMark::Replacing && own_restore.is_some();
@@ -120,6 +138,12 @@ impl MemberRecord {
         (self.data, self.offered) = (DataMark::Copied { source: Epoch(0), until: None }, true);
     }
 
+    /// Records that the restored data was granted `epoch`, which is over.
+    pub fn keep_restored(&mut self, epoch: Epoch) {
+        self.accept(epoch);
+        self.ended = self.ended.max(epoch);
+    }
+
     /// Records, after an aborted in-place restore, that the member's original data is back or, if
     /// it is lost, that the member must be cloned again.
     pub fn undo_restore(&mut self, is_back: bool) {
@@ -137,6 +161,18 @@ impl MemberRecord {
 }
 
 impl ClusterState {
+    /// Returns the epoch that was granted to the data of the last in-place restore.
+    fn restored_epoch(&self) -> Option<Epoch> {
+        self.restore_operation.and(self.restored_after).map(Epoch::next)
+    }
+
+    /// Checks whether `sealed` has neither held an epoch nor received one's WAL since the last
+    /// in-place restore. Only an operator's override can choose such data.
+    pub fn is_superseded(&self, sealed: &SealedState) -> bool {
+        self.restored_epoch().is_some_and(|epoch| sealed.held.max(sealed.wal_epoch) < epoch)
+            && !mutant::without(Mutant::SupersededDataCounts)
+    }
+
     /// If `record` describes restored data from before the last upgrade, returns this state without
     /// the parameters that the upgrade set. That data starts before the grant that removes them.
     pub fn for_restored_data(&self, record: &MemberRecord) -> Option<Box<Self>> {

@@ -24,7 +24,7 @@ impl PlanPass<'_> {
                 && sealed.member == *name
                 && report.guard.as_ref() == Some(&sealed.guard)
                 && candidate::evidence_problem(self.state, sealed).is_none()
-                && !self.has_regressed(sealed)
+                && !self.is_disqualified(sealed)
                 && !self.is_outdated(name)
                 && !self.is_excluded(name)
         })

@@ -304,7 +304,7 @@ impl PlanPass<'_> {
             let MemberCondition::Standby(view) = &report.condition else { return None };
             let sealed = self
                 .current_seal(name)
-                .filter(|sealed| !view.counts || self.has_regressed(sealed))?;
+                .filter(|sealed| !view.counts || self.is_disqualified(sealed))?;
             let valid = candidate::evidence_problem(self.state, sealed).is_none();
             let supported = report.about.level >= FeatureLevel::SECOND;
             (valid && supported)
@@ -336,7 +336,7 @@ impl PlanPass<'_> {
                 let sealed = view.sealed.as_ref()?;
                 let same_guard = report.guard.as_ref() == Some(&sealed.guard);
                 let valid = candidate::evidence_problem(self.state, sealed).is_none();
-                let eligible = view.counts && same_guard && valid && !self.has_regressed(sealed);
+                let eligible = view.counts && same_guard && valid && !self.is_disqualified(sealed);
                 (eligible && sealed.member == *name)
                     .then(|| SealedState { no_room: !self.has_space(name), ..sealed.clone() })
             })

@@ -13,6 +13,7 @@ use quorate_types::{Epoch, MemberName};
 use serde::{Deserialize, Serialize};
 
 use crate::member::desired::StandbyDuty;
+use crate::member::restore::SUPERSEDED;
 use crate::mutant::{self, Mutant};
 use crate::protocol::candidate::{CandidateRefusal, evidence_problem};
 use crate::protocol::lineage::WalRelation;
@@ -81,7 +82,10 @@ pub fn duty(state: &ClusterState, own: &SealedState) -> Option<StandbyDuty> {
 pub(crate) fn apply(state: &mut ClusterState, order: &CatchUp) -> Result<CommandReply, Rejection> {
     let own_source =
         (order.member == order.source.member).then_some("it cannot fetch WAL from itself");
-    if let Some(reason) = own_source.or_else(|| evidence_problem(state, &order.source)) {
+    let superseded = state.is_superseded(&order.source).then_some(SUPERSEDED);
+    if let Some(reason) =
+        own_source.or(superseded).or_else(|| evidence_problem(state, &order.source))
+    {
         let (member, reason) = (order.source.member.clone(), reason.to_owned());
         return Err(Rejection::Candidate(CandidateRefusal::BadEvidence { member, why: reason }));
     }

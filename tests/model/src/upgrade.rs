@@ -1,8 +1,9 @@
 //! Model of a major version upgrade, from the stop of the old primary to a primary on either
-//! version.
+//! version, and of an in-place restore to a time before it.
 //!
-//! Three members act as production's `upgrade_task` and `desired` decide, each on the last state
-//! that it received, however old. The leader may propose any command that production's `apply`
+//! Three members act as production's `upgrade_task`, `restore_task` and `desired` decide, each on
+//! the last state that it received, however old.
+//! The leader may propose any command that production's `apply`
 //! accepts, from any subset of past reports. Data directories are abstract. Time is not modeled,
 //! and neither are writes after the upgrade, which belong to the data model.
 
@@ -25,6 +26,10 @@ const CHECKPOINT: StopCheckpoint =
 const COMMIT_END: Lsn = Lsn(280);
 /// End of the old primary's WAL.
 const WAL_END: Lsn = Lsn(400);
+/// End of the WAL of restored data.
+const RESTORED_END: Lsn = Lsn(150);
+/// The member that restores.
+const RESTORER: usize = 1;
 
 /// Name of the violated property.
 type Violation = &'static str;
@@ -53,6 +58,8 @@ struct Bounds {
     crashes: u8,
     /// Whether an operator may finish or revert the upgrade.
     has_operator: bool,
+    /// Whether the operator restores old data in place instead.
+    restores: bool,
 }
 
 const EXACT: Bounds = Bounds {
@@ -62,11 +69,13 @@ const EXACT: Bounds = Bounds {
     nosync: false,
     crashes: 0,
     has_operator: true,
+    restores: false,
 };
 /// One standby lacks an acknowledged commit.
 const INEXACT: Bounds = Bounds { wal_ends: [WAL_END, WAL_END, Lsn(200)], ..EXACT };
 const CLONES: Bounds = Bounds { clones: [false, true, false], ..INEXACT };
 const KEEP_BACK: Bounds = Bounds { keep_back: true, ..EXACT };
+const RESTORE: Bounds = Bounds { restores: true, ..KEEP_BACK };
 const NOSYNC: Bounds = Bounds { nosync: true, has_operator: false, ..INEXACT };
 /// No standby has the shutdown checkpoint, so the upgrade must be aborted.
 const NONE_EXACT: Bounds = Bounds { wal_ends: [WAL_END, COMMIT_END, Lsn(200)], ..EXACT };
@@ -83,6 +92,9 @@ pub fn run(scale: Scale) -> Vec<ExplorationResult> {
         ("upgrade-clones", None, Bounds { crashes, ..CLONES }),
         ("upgrade-keep-back", None, Bounds { crashes, ..KEEP_BACK }),
         ("upgrade-nosync", None, NOSYNC),
+        ("upgrade-restore", None, Bounds { crashes, ..RESTORE }),
+        ("upgrade-restore-without-superseded-data", Some(Mutant::SupersededDataCounts), RESTORE),
+        ("upgrade-restore-without-final-grant", Some(Mutant::GrantedRestoreRollsBack), RESTORE),
         ("upgrade-without-second-node", Some(Mutant::UpgradeCommitsAlone), NOSYNC),
         ("upgrade-without-held-data", Some(Mutant::HeldDataIsUpgraded), INEXACT),
         ("upgrade-without-exactness", Some(Mutant::InexactIsLinked), INEXACT),

@@ -867,6 +867,8 @@ pub const DETECTED_ELSEWHERE: &[(Mutant, &str)] = &[
     (Mutant::UpgradeCommitsEarly, MODEL),
     (Mutant::UpgradeCommitsAlone, MODEL),
     (Mutant::HeldDataIsUpgraded, MODEL),
+    (Mutant::SupersededDataCounts, MODEL),
+    (Mutant::GrantedRestoreRollsBack, MODEL),
     (Mutant::LateReplyConfirms, "the Raft group test with slow replies"),
     (Mutant::BarrierShared, "the test of `raft::barrier`"),
     (Mutant::ChangedReportConfirmed, "the tests of `agent_rpc::reports`"),

@@ -60,3 +60,29 @@ fn a_restore_that_ends_before_its_grant_leaves_the_upgrade_in_effect() {
     local.record.undo_restore(true);
     assert_eq!((local.record.system_id, state.system_id), (Some(NEW_SYSTEM), Some(NEW_SYSTEM)));
 }
+
+#[test]
+fn data_from_before_a_granted_restore_wins_no_failover() {
+    let (mut bench, mut leader, local) = installed(FeatureLevel::FOURTH);
+    step(&mut bench, &mut leader);
+    bench.close(CloseReason::Failover, true);
+    let outcome = OperationOutcome::Failed { why: "timed out".to_owned() };
+    bench.ok(Change::FinishOperation { operation: RESTORE, outcome });
+    let kept = vec![old_seal("a", 6, END), old_seal("b", 6, END)];
+    for sealed in &kept {
+        leader.receive(sealed.member.as_str(), sealed_report(sealed));
+    }
+    let waiting = leader.plan(&bench);
+    assert_eq!(waiting.proposal, None);
+    assert!(waiting.findings.iter().any(|f| f.to_string().contains("repeat the restore")));
+    let to_kept = grant(&bench, "a", kept, any(6, 1, "b c"));
+    assert_eq!(bench.rejected(to_kept).rule().name, "takeover.evidence");
+
+    // The restored member has missed its grant.
+    let (state, member) = (bench.state(), m("c"));
+    let next = restore_task(state, &member, &desired(state, &member), &local.record);
+    assert_eq!(next, Some(RestoreTask::Keep { epoch: Epoch(5) }));
+    leader.receive("c", sealed_report(&SealedState { held: Epoch(5), ..old_seal("c", 6, 300) }));
+    step(&mut bench, &mut leader);
+    assert_eq!(bench.state().open_tenure().unwrap().member, member);
+}

@@ -63,7 +63,7 @@ struct Step<T> {
 }
 
 struct Explorer {
-    has_operator: bool,
+    bounds: Bounds,
     controls: Table<ControlState>,
     members: Table<Member>,
     reports: Table<Reports>,
@@ -110,8 +110,9 @@ impl Explorer {
         }
         let reports = key.1.map(|id| self.reports.get(id));
         let mut steps: Vec<Step<Id>> = Vec::new();
-        for decision in leader::decisions(self.controls.get(state.control), &reports) {
-            if !decision.is_automatic && !self.has_operator {
+        for decision in leader::decisions(self.controls.get(state.control), &reports, &self.bounds)
+        {
+            if !decision.is_automatic && !self.bounds.has_operator {
                 continue;
             }
             let next = decision.result.map(|control| self.controls.id(control));
@@ -191,7 +192,7 @@ impl Explorer {
 pub fn explore(name: &str, bounds: Bounds, expected: Expected) -> ExplorationResult {
     let started = Instant::now();
     let mut explorer = Explorer {
-        has_operator: bounds.has_operator,
+        bounds,
         controls: Table::new(),
         members: Table::new(),
         reports: Table::new(),

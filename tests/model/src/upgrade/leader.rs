@@ -16,7 +16,7 @@ use quorate_domain::{ClusterState, Command, CommandReply, ControlState, RaftPosi
 use quorate_types::{ClusterName, Epoch, Lsn, MemberName, NodeName, WallMillis};
 
 use super::member::{Reports, guard};
-use super::{Bounds, CHECKPOINT, NEW, OLD, Violation, name};
+use super::{Bounds, CHECKPOINT, NEW, OLD, RESTORED_END, RESTORER, Violation, name};
 
 const TERM: u64 = 1;
 
@@ -61,9 +61,9 @@ fn applied(before: &ControlState, change: Change) -> Option<Result<ControlState,
     Some(Ok(after))
 }
 
-fn grant(state: &ClusterState, evidence: Vec<SealedState>) -> Option<Grant> {
+fn grant(state: &ClusterState, evidence: Vec<SealedState>, proof: GrantProof) -> Option<Grant> {
     let preferred = candidate::preferred_candidate(state, WallMillis(0));
-    let best = candidate::choose(state, &evidence, preferred.as_ref(), GrantProof::Quorum).ok()?;
+    let best = candidate::choose(state, &evidence, preferred.as_ref(), proof).ok()?;
     let (member, guard) = (best.member.clone(), best.guard.clone());
     let is_standby = |other: &MemberName| *other != member && state.may_acknowledge(other, &member);
     let members: BTreeSet<MemberName> = (0..3).map(name).filter(is_standby).collect();
@@ -132,7 +132,8 @@ pub fn initial_state(bounds: &Bounds) -> ControlState {
         replaying: false,
         system_id: Some(OLD),
     };
-    let granted = grant(cluster(&control), vec![sealed]).expect("the first member has the data");
+    let granted = grant(cluster(&control), vec![sealed], GrantProof::Quorum)
+        .expect("the first member has the data");
     control = must(control, Change::Grant(granted));
     let lineage = first_lineage();
     control = must(control, Change::RecordPromotion { expect_epoch, guard: guard(0), lineage });
@@ -181,7 +182,8 @@ fn operation_steps(state: &ClusterState, reports: &[&Reports; 3]) -> Vec<(String
     }
     let mut steps: Vec<_> =
         steps.into_iter().map(|(label, change)| (label, Change::Upgrade(change))).collect();
-    if state.pending_upgrade().is_some() || state.pending_revert().is_some() {
+    let is_restore = state.pending_restore().is_some() || state.restore_operation.is_some();
+    if is_restore || state.pending_upgrade().is_some() || state.pending_revert().is_some() {
         // A cancellation has the same effect.
         let outcome = OperationOutcome::Failed { why: "timed out".to_owned() };
         steps.push(("aborts".to_owned(), Change::FinishOperation { operation, outcome }));
@@ -189,8 +191,28 @@ fn operation_steps(state: &ClusterState, reports: &[&Reports; 3]) -> Vec<(String
     steps
 }
 
+/// Returns the grant to restored data. The last member alone is a read quorum after it, as if the
+/// first had been unreachable.
+fn restore_grant(state: &ClusterState, reports: &Reports) -> Option<Change> {
+    let (operation, member) = state.pending_restore()?;
+    let mut granted = grant(state, vec![reports.restored.clone()?], GrantProof::Waived)?;
+    granted.accept_data_loss = Some(operation.id);
+    granted.uncounted.insert(member.clone());
+    granted.sync.members = BTreeSet::from([name(2)]);
+    Some(Change::Grant(granted))
+}
+
+/// Checks whether the WAL of `sealed` ends at the recovery target, or branches off there.
+fn is_restored(sealed: &SealedState) -> bool {
+    sealed.lsn == RESTORED_END || sealed.lineage.0.iter().any(|entry| entry.start == RESTORED_END)
+}
+
 /// Returns every command that the state accepts, given these reports.
-pub fn decisions(control: &ControlState, reports: &[&Reports; 3]) -> Vec<Decision> {
+pub fn decisions(
+    control: &ControlState,
+    reports: &[&Reports; 3],
+    bounds: &Bounds,
+) -> Vec<Decision> {
     let (state, mut found) = (cluster(control), Vec::new());
     let mut add = |label: String, result: Option<_>, is_automatic| {
         found.extend(result.map(|result| Decision { label, result, is_automatic }));
@@ -199,16 +221,26 @@ pub fn decisions(control: &ControlState, reports: &[&Reports; 3]) -> Vec<Decisio
         add(label, applied(control, change), true);
     }
     let (expect_epoch, by) = (state.epoch, || "operator".to_owned());
-    let finish = Change::Upgrade(UpgradeChange::Finish { by: by() });
-    add("finishes".to_owned(), applied(control, finish), false);
+    if !bounds.restores {
+        let finish = Change::Upgrade(UpgradeChange::Finish { by: by() });
+        add("finishes".to_owned(), applied(control, finish), false);
+    }
     if state.upgrade.as_ref().is_some_and(|upgrade| state.next_operation == upgrade.operation + 1) {
-        let revert = Change::Upgrade(UpgradeChange::StartRevert { expect_epoch, by: by() });
-        add("starts to revert".to_owned(), applied(control, revert), false);
+        let way_back = match bounds.restores {
+            true => Change::StartRestore { expect_epoch, member: name(RESTORER), by: by() },
+            false => Change::Upgrade(UpgradeChange::StartRevert { expect_epoch, by: by() }),
+        };
+        add("starts to revert".to_owned(), applied(control, way_back), false);
+    }
+    if let Some(granted) = restore_grant(state, reports[RESTORER]) {
+        add("grants an epoch to the restored data".to_owned(), applied(control, granted), true);
     }
     let is_upgraded = state.upgrade.as_ref().is_some_and(|u| u.reverted_after.is_none());
     let seals = reports.iter().filter_map(|report| report.sealed.as_ref());
     let sealed: Vec<_> = seals.clone().map(|(sealed, _)| sealed.clone()).collect();
-    for granted in subsets(&sealed).filter_map(|evidence| grant(state, evidence)) {
+    for granted in
+        subsets(&sealed).filter_map(|evidence| grant(state, evidence, GrantProof::Quorum))
+    {
         let Some((chosen, has_commit)) = seals.clone().find(|(s, _)| s.member == granted.member)
         else {
             continue;
@@ -216,7 +248,10 @@ pub fn decisions(control: &ControlState, reports: &[&Reports; 3]) -> Vec<Decisio
         let check = |after| match (chosen.system_id == Some(NEW), is_upgraded) {
             (true, false) => Err("new data gets no epoch outside the upgrade"),
             (false, true) => Err("old data gets no epoch after the commit"),
-            _ if !has_commit => Err("no acknowledged commit is lost"),
+            _ if is_restored(chosen) != state.restored_after.is_some() => {
+                Err("a restore takes effect exactly at its grant")
+            }
+            _ if !has_commit && !is_restored(chosen) => Err("no acknowledged commit is lost"),
             _ => Ok(after),
         };
         let label = format!("grants epoch {} to {}", state.epoch.next(), granted.member);
@@ -227,6 +262,13 @@ pub fn decisions(control: &ControlState, reports: &[&Reports; 3]) -> Vec<Decisio
     if reports[index].ended >= expect_epoch {
         let close = Change::Close { expect_epoch, reason: CloseReason::Switchover, stopped: true };
         add("closes the epoch".to_owned(), applied(control, close), true);
+    }
+    // A restore deposes the primary, and the restored member may be lost before it is active.
+    let is_restoring = state.pending_restore().is_some();
+    let is_first = state.restored_after.map(Epoch::next) == Some(expect_epoch);
+    if is_restoring || (is_first && state.active_primary().is_none()) {
+        let close = Change::Close { expect_epoch, reason: CloseReason::Switchover, stopped: true };
+        add("deposes the primary".to_owned(), applied(control, close), is_restoring);
     }
     if let Some(lineage) = reports[index].promoted.clone() {
         let promotion = Change::RecordPromotion { expect_epoch, guard: guard(index), lineage };

@@ -4,6 +4,7 @@ use quorate_domain::ClusterState;
 use quorate_domain::member::desired::{DesiredState, desired};
 use quorate_domain::member::member_record::{DataMark, MemberRecord};
 use quorate_domain::member::reconcile::{LocalState, ProcessState};
+use quorate_domain::member::restore::{RestoreTask, restore_task};
 use quorate_domain::member::upgrade::{
     DataSwap, OldData, SwapDirection, UpgradeTask, is_exact, upgrade_task,
 };
@@ -15,7 +16,9 @@ use quorate_domain::state::upgrade::{
 use quorate_types::{Epoch, GuardId, Lsn, SystemId};
 
 use super::leader::{cluster_name, first_lineage};
-use super::{Bounds, CHECKPOINT, COMMIT_END, NEW, OLD, Violation, WAL_END, name, package};
+use super::{
+    Bounds, CHECKPOINT, COMMIT_END, NEW, OLD, RESTORED_END, Violation, WAL_END, name, package,
+};
 
 /// WAL that each epoch writes before the next one starts, in bytes.
 const EPOCH_BYTES: u64 = 50;
@@ -57,6 +60,8 @@ impl Directory {
 pub struct Reports {
     /// The seal, and whether the sealed data had the last acknowledged commit.
     pub sealed: Option<(SealedState, bool)>,
+    /// The seal of restored data, which counts in no quorum.
+    pub restored: Option<SealedState>,
     pub converted: Option<Package>,
     pub ready: Option<Readiness>,
     pub old_data: Option<OldData>,
@@ -75,6 +80,8 @@ pub struct Member {
     pub data: Option<Directory>,
     staged: Option<Directory>,
     old: Option<Directory>,
+    /// The data that a restore has set aside.
+    displaced: Option<Directory>,
     pub reports: Reports,
 }
 
@@ -110,13 +117,18 @@ impl Member {
             data: Some(data),
             staged: None,
             old: None,
+            displaced: None,
             reports: Reports::default(),
         }
     }
 
     /// Checks whether the member could start the new version without another member.
     pub fn has_new_data(&self) -> bool {
-        self.data.iter().chain(&self.staged).any(|dir| dir.system_id == NEW && !dir.is_corrupt)
+        self.data
+            .iter()
+            .chain(&self.staged)
+            .chain(&self.displaced)
+            .any(|dir| dir.system_id == NEW && !dir.is_corrupt)
     }
 
     /// Checks whether the member has the old primary's exact data.
@@ -143,7 +155,9 @@ impl Member {
         let local = LocalState { process, ..LocalState::new(self.record.clone(), data) };
         let step = match upgrade_task(state, &member, &desired, &local, self.progress.as_ref()) {
             Some(task) => self.perform(task),
-            None => self.reconcile(state, &desired),
+            None => {
+                self.restore(state, &desired).unwrap_or_else(|| self.reconcile(state, &desired))
+            }
         };
         let held = self.reports.old_data.filter(|old| old.held_for.is_some());
         self.reports.old_data = held.or(self.record.old_data).or(self.reports.old_data);
@@ -190,6 +204,39 @@ impl Member {
                 "discards its data"
             }
             _ => "stays stopped",
+        }
+    }
+
+    fn restore(&mut self, state: &ClusterState, desired: &DesiredState) -> Option<&'static str> {
+        let task = restore_task(state, &name(self.index), desired, &self.record);
+        match task.filter(|_| !matches!(self.process, ProcessState::Primary { .. }))? {
+            RestoreTask::Inspect { .. } => None,
+            RestoreTask::Install { operation } => {
+                self.stop();
+                self.record.displace(operation);
+                self.displaced = self.data.replace(Directory {
+                    system_id: OLD,
+                    lineage: first_lineage(),
+                    lsn: RESTORED_END,
+                    has_commit: false,
+                    is_corrupt: false,
+                    is_clean: true,
+                });
+                self.record.record_restored(&DataDirState::Present { system_id: OLD });
+                Some("installs the restored data")
+            }
+            RestoreTask::Keep { epoch } => {
+                self.stop();
+                self.record.keep_restored(epoch);
+                self.displaced = None;
+                Some("keeps the restored data")
+            }
+            RestoreTask::RollBack { .. } => {
+                self.stop();
+                self.data = self.displaced.take();
+                self.record.undo_restore(true);
+                Some("puts its own data back")
+            }
         }
     }
 
@@ -266,7 +313,8 @@ impl Member {
                 "ends its epoch"
             }
             (DesiredState::Primary(duty), ProcessState::Sealed { .. })
-                if self.record.may_hold(duty.epoch) =>
+                if self.record.may_hold(duty.epoch)
+                    || (duty.waived && self.record.may_hold_by_override(duty.epoch)) =>
             {
                 self.promote(duty.epoch)
             }
@@ -274,7 +322,9 @@ impl Member {
                 (self.record.ended, self.reports.ended) = (duty.epoch, duty.epoch);
                 "disowns its epoch"
             }
-            (DesiredState::Sealed { promise }, _) if is_intact => self.seal(*promise),
+            (DesiredState::Sealed { promise }, _) if is_intact || self.record.offered => {
+                self.seal(*promise)
+            }
             (DesiredState::Follow(duty), _) => {
                 let Some(system_id) = state.system_id else { return "waits" };
                 if is_intact && own != Some(system_id) {
@@ -317,7 +367,10 @@ impl Member {
             replaying: false,
             system_id: Some(dir.system_id),
         };
-        self.reports.sealed = Some((sealed.clone(), dir.has_commit));
+        match self.record.displaced {
+            Some(_) => self.reports.restored = Some(sealed.clone()),
+            None => self.reports.sealed = Some((sealed.clone(), dir.has_commit)),
+        }
         self.process = ProcessState::Sealed { promise, position: Some(sealed) };
         "seals"
     }
@@ -325,7 +378,8 @@ impl Member {
     fn promote(&mut self, epoch: Epoch) -> &'static str {
         let Some(dir) = &self.data else { return "has no data" };
         let lineage = dir.lineage.with(epoch, dir.lsn);
-        self.record.hold(epoch);
+        self.record.accept(epoch);
+        self.displaced = None;
         self.write(lineage.clone());
         self.reports.promoted = Some(lineage);
         self.process =
