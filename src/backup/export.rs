@@ -12,6 +12,7 @@ use quorate_types::{Lsn, Timeline};
 pub use self::archive::archive;
 pub use self::files::segment_bytes;
 pub use self::wal::{ExportRange, WalExport};
+pub use crate::wal::drops::DropStart;
 
 /// The reason why an export is incomplete.
 #[derive(Debug, thiserror::Error)]

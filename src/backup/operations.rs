@@ -15,6 +15,7 @@ mod external_restore;
 pub mod fetch;
 pub(crate) mod hot_standby;
 pub mod in_place;
+mod invalid_databases;
 mod limits;
 pub(crate) mod local_data;
 mod paused;

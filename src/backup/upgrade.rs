@@ -122,7 +122,10 @@ impl UpgradeRecord {
         let Some(other) = self.counterpart(own.repositories.system()) else { return Ok(()) };
         let other = own.for_system(other);
         // A system that was never backed up gets no prefix, which would look like lost backups.
-        if other.repositories.folders("").await?.is_empty() {
+        let has_other = !other.repositories.folders("").await?.is_empty();
+        // Only the record shows which times the old version's WAL skips.
+        let is_return = self.reverted && own.repositories.system() == self.old_system;
+        if !has_other && !is_return {
             return Ok(());
         }
         let text = serde_json::to_vec(self).expect("a record has only strings and numbers");
@@ -130,7 +133,7 @@ impl UpgradeRecord {
             own.keys.copy_export_marks(&other.repositories, &own.repositories).await?;
             create(&own, &name, &text).await?;
         }
-        if !record_names(&other.repositories).await?.contains_key(&name) {
+        if has_other && !record_names(&other.repositories).await?.contains_key(&name) {
             other.repositories.share_keys().await?;
             create(&other, &name, &text).await?;
         }

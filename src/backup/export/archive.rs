@@ -12,7 +12,7 @@ use tar::{Builder, EntryType, Header};
 use tokio::runtime::Handle;
 
 use super::files::{self, PartReader};
-use super::{Error, ExportRange, WalExport};
+use super::{DropStart, Error, ExportRange, WalExport};
 use crate::base::manifest::{EntryKind, Manifest, ManifestEntry};
 use crate::base::part::PART_BYTES;
 use crate::base::scan::CONTROL_FILE;
@@ -25,7 +25,7 @@ const TABLESPACES: &str = "tablespaces";
 /// Maximum size of a file that is treated as a configuration file.
 const CONFIGURATION_BYTES_MAX: u64 = 16 << 20;
 
-/// Writes a backup to `output` as a tar file. Returns the backup's summary and `output`.
+/// Writes a backup to `output` as a tar file. Returns the drops during the backup, and `output`.
 ///
 /// # Errors
 /// The backup or its WAL cannot be read. The control file comes last, so PostgreSQL does not start
@@ -35,13 +35,14 @@ pub async fn archive<W: Write + Send + 'static>(
     backup: &str,
     output: W,
     progress: &Arc<Progress>,
-) -> Result<(BackupSummary, W), Error> {
+) -> Result<(Vec<DropStart>, W), Error> {
     let manifest = files::manifest(&repository.repositories, &repository.cipher, backup).await?;
     let BackupSummary { start, stop, stop_timeline, data_bytes, .. } = manifest.summary;
     let segment_bytes =
         files::segment_bytes_of(&repository.repositories, &repository.cipher, &manifest).await?;
     let range = ExportRange { timeline: stop_timeline, from: start, to: Some(stop), segment_bytes };
     let wal = WalExport::open(repository, range, Some(stop)).await?;
+    let mut wal = wal.finding_drops(manifest.summary.version / 10_000);
     let changes = standalone_configuration(repository, &manifest).await?;
     progress.total.store(data_bytes, Ordering::Relaxed);
     let (repository, progress, runtime) =
@@ -50,9 +51,9 @@ pub async fn archive<W: Write + Send + 'static>(
         let tar = Builder::new(output);
         let mut writer =
             TarWriter { tar, repository: &repository, manifest: &manifest, runtime, progress };
-        writer.write(wal, &changes)?;
+        writer.write(&mut wal, &changes)?;
         let output = writer.tar.into_inner()?;
-        Ok((manifest.summary, output))
+        Ok((wal.drops().to_vec(), output))
     };
     tokio::task::spawn_blocking(write).await.map_err(io::Error::other)?
 }
@@ -93,7 +94,7 @@ struct TarWriter<'a, W: Write> {
 }
 
 impl<'a, W: Write> TarWriter<'a, W> {
-    fn write(&mut self, mut wal: WalExport, changes: &FileChanges) -> Result<(), Error> {
+    fn write(&mut self, wal: &mut WalExport, changes: &FileChanges) -> Result<(), Error> {
         let list = &self.manifest.list;
         self.add(Path::new("./"), EntryType::Directory, list.mode, 0, io::empty())?;
         self.add_file(Path::new("backup_label"), list.label.as_bytes())?;

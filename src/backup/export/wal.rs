@@ -1,14 +1,19 @@
 //! Export of a WAL range as the files that an `archive_command` would have stored.
 
+use std::io;
 use std::ops::Range;
 
 use quorate_host::fs::{self, File};
 use quorate_postgres::wal::Segment;
 use quorate_types::{Lsn, Timeline};
 use tempfile::TempDir;
+use tokio::task::spawn_blocking;
 
 use super::Error;
 use crate::repositories::OpenRepository;
+use crate::restore::RecoveryTarget;
+use crate::wal::drops::reader::DropReader;
+use crate::wal::drops::{DropSearch, DropStart};
 use crate::wal::{self, WalFetcher, WalRange};
 
 /// The WAL to export.
@@ -32,6 +37,8 @@ pub struct WalExport {
     segments: Range<u64>,
     range: ExportRange,
     end: Lsn,
+    /// The search for drops, and the major version of the WAL.
+    drops: Option<(DropReader, u32)>,
     _spool: TempDir,
 }
 
@@ -79,8 +86,28 @@ impl WalExport {
             segments,
             range,
             end,
+            drops: None,
             _spool: spool,
         })
+    }
+
+    /// Searches the segments for drops, inside which PostgreSQL's own recovery can stop.
+    pub fn finding_drops(self, major: u32) -> Self {
+        let search = DropSearch::new(RecoveryTarget::Latest, true);
+        Self { drops: Some((DropReader::new(self.range.from, search), major)), ..self }
+    }
+
+    /// Returns the drops in the segments so far. See [`Self::finding_drops`].
+    pub fn drops(&self) -> &[DropStart] {
+        self.drops.as_ref().map_or(&[], |(reader, _)| reader.search.found())
+    }
+
+    async fn find_drops(&mut self, segment: &File) -> io::Result<()> {
+        let Some((reader, major)) = self.drops.take() else { return Ok(()) };
+        let (file, bytes) = (segment.try_clone()?, self.range.segment_bytes);
+        let reader = spawn_blocking(move || reader.read(&file, bytes, major)).await??;
+        self.drops = Some((reader, major));
+        Ok(())
     }
 
     /// The LSN at which the exported WAL ends.
@@ -103,7 +130,10 @@ impl WalExport {
         let segment = Segment { timeline: self.fetcher.timeline_of(number), number };
         let name = segment.file_name(self.range.segment_bytes);
         match self.take(&name).await? {
-            Some(file) => Ok(Some((name, file))),
+            Some(file) => {
+                self.find_drops(&file).await?;
+                Ok(Some((name, file)))
+            }
             None => {
                 let reason = "the segment is no longer in any repository".to_owned();
                 Err(crate::Error::Damaged { name, reason }.into())

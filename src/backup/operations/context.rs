@@ -146,8 +146,8 @@ impl BackupContext {
         Ok(catalog)
     }
 
-    /// Reads the upgrades that join these backups with others. A damaged record must not prevent a
-    /// restore, so it only separates them.
+    /// Reads the upgrades that join these backups with others. A damaged record must not prevent
+    /// every restore, so it only separates them.
     pub async fn upgrades(&self, repository: &OpenRepository) -> Result<UpgradeChain, Error> {
         match repository.upgrades().await {
             Err(error @ crate::Error::Damaged { .. }) => {

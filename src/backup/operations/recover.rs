@@ -21,7 +21,7 @@ use quorate_postgres::data_dir::{external_dirs, standalone};
 use quorate_postgres::files;
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::{Command, OsUser};
-use quorate_postgres::sql::connection::LocalTarget as Server;
+use quorate_postgres::sql::connection::{Error as SqlError, LocalTarget as Server};
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::controldata;
 use quorate_postgres::wal::wal_truncate::{truncate_ancestors, truncate_wal};
@@ -31,6 +31,7 @@ use tokio::net::UnixListener;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
+use super::invalid_databases::{self, InvalidDatabase};
 use super::limits::ReplayLimits;
 use super::paused::PausedRestore;
 use super::{fetch, spool, work_dir};
@@ -120,6 +121,8 @@ pub struct RecoveryProgress {
     pub(super) drop_scan_start: Option<Lsn>,
     /// The target with which such a replay can continue.
     pub(super) early_stop: OnceLock<EarlyStop>,
+    /// The databases that are unusable at the target of such a replay.
+    pub(super) invalid_databases: Mutex<Option<Result<Vec<InvalidDatabase>, SqlError>>>,
 }
 
 impl RecoveryProgress {
@@ -138,6 +141,14 @@ impl RecoveryProgress {
     /// Whether damage has ended the WAL.
     pub(super) fn is_damaged(&self) -> bool {
         self.damage.as_ref().is_some_and(|stop| stop.get().is_some())
+    }
+
+    /// Inspects a server that has reached its target, if the replay was to avoid drops.
+    async fn find_invalid_databases(&self, job: &RecoveryJob<'_>, socket_dir: PathBuf) {
+        if self.drop_scan_start.is_some() {
+            let found = invalid_databases::find(socket_dir, job.binaries.major()).await;
+            *self.invalid_databases.lock_unpoisoned() = Some(found);
+        }
     }
 
     /// Counts a fetched WAL segment as progress, unless a restarted replay requests it again.
@@ -201,7 +212,9 @@ pub async fn recover(
     progress: &RecoveryProgress,
 ) -> Result<(), Error> {
     let end = wal_end_for_time_target(job, repository).await?;
-    let run = |job| recover_with(job, repository, progress, None, |_| Box::pin(async {}));
+    let inspect =
+        move |spool| -> BoxFuture<'_, ()> { Box::pin(progress.find_invalid_databases(job, spool)) };
+    let run = |job| recover_with(job, repository, progress, None, inspect);
     let first = run(job).await;
     match job_to_last_record(job, progress, end).filter(|_| first.is_err()) {
         Some(retry) => run(&retry).await,
@@ -346,8 +359,12 @@ async fn replay_and_truncate(
 ) -> Result<Lsn, Error> {
     let mut limits = ReplayLimits::read(job, true).await?;
     loop {
-        let callback = move |spool| -> BoxFuture<'_, Result<Lsn, String>> {
-            Box::pin(wait_until_paused(job.data, spool))
+        let callback = move |spool: PathBuf| -> BoxFuture<'_, Result<Lsn, String>> {
+            Box::pin(async move {
+                let end = wait_until_paused(job.data, spool.clone()).await?;
+                progress.find_invalid_databases(job, spool).await;
+                Ok(end)
+            })
         };
         let replayed = replay_once(
             job,

@@ -13,16 +13,19 @@ use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::scratch_space::ScratchSpace;
 use quorate_postgres::tools::controldata;
 use quorate_postgres::wal::timeline_history;
+use quorate_types::lock::MutexExt as _;
 use quorate_types::{Lsn, SystemId, Timeline, WallMillis, shell};
 use serde::Serialize;
 
 use super::conversion::Conversion;
 use super::error::{Error, Refusal, failed};
+use super::invalid_databases::InvalidDatabase;
 use super::paused::PausedRestore;
 use super::recover::{
     Error as RecoveryError, RecoveryJob, RecoveryProgress, recover, recover_and_pause,
     recover_and_truncate,
 };
+use super::source::refuse_time_near_damaged_upgrade;
 use super::{BackupContext, ProgressReporter, Step};
 use crate::base::Progress;
 use crate::member::node_config;
@@ -134,7 +137,7 @@ pub struct StandaloneDestination {
 #[derive(Debug)]
 pub struct StandaloneOutcome {
     pub commands: ServerCommands,
-    /// Whether the restore is known to lack commits before its target, or the latest ones.
+    /// Whether the restore is known to lack a database, commits before its target, or the latest ones.
     pub incomplete: bool,
 }
 
@@ -278,6 +281,7 @@ impl RestoreSelection {
             }
             Refusal::UnreachableTarget { reason, may_be_idle }
         })?;
+        refuse_time_near_damaged_upgrade(repository, &catalog, &plan.backup, &target).await?;
         plan.notes.iter().try_for_each(|note| context.note(note))?;
         if let Some(why) = why_former {
             let major = plan.backup.version / 10_000;
@@ -501,6 +505,7 @@ pub(super) async fn restore_and_replay(
         }
         (Ok(()), _) => {}
     }
+    incomplete |= report_invalid_databases(context, &replay, &backup.id)?;
     if let Some(early) = replay.early_stop.get() {
         context.note(&describe_early_stop(early))?;
         incomplete |= early.omitted_commits > 0;
@@ -511,6 +516,33 @@ pub(super) async fn restore_and_replay(
         )?;
     }
     Ok(RestoreOutcome { binaries, incomplete })
+}
+
+/// Refuses a restore whose target is known to be inside the drop of a database. Only warns of other
+/// invalid databases, which a drop that failed long ago leaves too. Returns whether there are any.
+fn report_invalid_databases(
+    context: &BackupContext,
+    replay: &RecoveryProgress,
+    backup: &str,
+) -> Result<bool, Error> {
+    let invalid = match replay.invalid_databases.lock_unpoisoned().take().transpose() {
+        Ok(invalid) => invalid.unwrap_or_default(),
+        Err(error) => {
+            context.note(&format!("warning: could not check the restored databases: {error}"))?;
+            Vec::new()
+        }
+    };
+    for InvalidDatabase { name, xid, is_open } in &invalid {
+        let reason = format!(
+            "database \"{name}\" is NOT restored: a DROP DATABASE had already made it invalid. To \
+             get it, choose an earlier target, or add --backup with a backup older than {backup}"
+        );
+        if *is_open || replay.early_stop.get().is_some_and(|early| early.xid == *xid) {
+            return Err(Refusal::UnreachableTarget { reason, may_be_idle: false }.into());
+        }
+        context.note(&format!("warning: {reason}"))?;
+    }
+    Ok(!invalid.is_empty())
 }
 
 async fn replay_wal(

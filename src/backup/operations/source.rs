@@ -1,12 +1,15 @@
 //! Selects the backups for a restore among the system identifiers that a cluster has had through
 //! major version upgrades.
 
+use quorate_types::{WallMillis, calendar};
+
 use super::BackupContext;
-use super::error::{Error, failed};
+use super::error::{Error, Refusal, failed};
 use super::restore::RestoreOptions;
+use crate::base::BackupSummary;
 use crate::repositories::OpenRepository;
-use crate::restore::RecoveryTarget;
-use crate::upgrade::UpgradeChain;
+use crate::restore::{Catalog, RecoveryTarget};
+use crate::upgrade::{UpgradeChain, record_names};
 use crate::wal;
 
 /// The backups of one system identifier, from which a restore reaches its target.
@@ -96,4 +99,44 @@ pub(super) async fn system_with_backup(
         }
     }
     Ok(None)
+}
+
+/// Refuses a time at which the cluster may have run a later major version, if the records that would
+/// tell are damaged. Replay from `backup` would silently yield the state at that upgrade.
+pub(crate) async fn refuse_time_near_damaged_upgrade(
+    repository: &OpenRepository,
+    catalog: &Catalog,
+    backup: &BackupSummary,
+    target: &RecoveryTarget,
+) -> Result<(), Error> {
+    let RecoveryTarget::Time(at) = target else { return Ok(()) };
+    let damage = match repository.upgrades().await {
+        Err(damage @ crate::Error::Damaged { .. }) => damage,
+        chain => return chain.map(drop).map_err(failed),
+    };
+    let repositories = &repository.repositories;
+    let promoted = catalog.timelines.get(&backup.timeline).and_then(|info| info.began);
+    for [old, new] in record_names(repositories).await.map_err(failed)?.into_values() {
+        // The high half of a system identifier is the second of its `initdb`, which precedes the
+        // upgrade in the same epoch.
+        let created = WallMillis(new.parse().map_or(0, |id: u64| (id >> 32) * 1000));
+        if old != repositories.system() || *at < created {
+            continue;
+        }
+        let timelines = wal::timelines(&repositories.for_system(&new)).await.map_err(failed)?;
+        let is_after_return = match timelines.first() {
+            Some(first) => backup.timeline > *first,
+            None => promoted.is_some_and(|promoted| promoted > WallMillis(created.0 + 1000)),
+        };
+        if !is_after_return {
+            let reason = format!(
+                "the cluster may have run a later major version at the target, and the record of \
+                 that upgrade is unreadable: {damage}. Choose a time before {}, use --lsn or --xid, \
+                 or restore the later version with --system-id {new}",
+                calendar::format_timestamp(created.0)
+            );
+            return Err(Refusal::UnreachableTarget { reason, may_be_idle: false }.into());
+        }
+    }
+    Ok(())
 }

@@ -156,8 +156,10 @@ async fn sync(
     }
     let chain = repository.upgrades().await?;
     for other in chain.systems() {
-        if other != system {
-            repository.repositories.for_system(other).share_keys().await?;
+        let repositories = repository.repositories.for_system(other);
+        // The data of a reverted upgrade may never have been backed up.
+        if other != system && !repositories.folders("").await?.is_empty() {
+            repositories.share_keys().await?;
         }
     }
     // Only the control plane that ran the upgrade has the package.

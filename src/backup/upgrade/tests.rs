@@ -18,7 +18,7 @@ use crate::base::{BackupList, BackupSummary};
 use crate::member::BackupMember;
 use crate::member::upgrades::KnownUpgrades;
 use crate::operations::restore::RestoreOptions;
-use crate::operations::source::system_at_target;
+use crate::operations::source::{refuse_time_near_damaged_upgrade, system_at_target};
 use crate::repositories::RepositoryWatch;
 use crate::restore::{RangeEnd, RecoveryTarget};
 use crate::retention::{RetentionCounts, RetentionRules, expire_backups, manual};
@@ -422,4 +422,42 @@ async fn damaged_records_still_show_which_system_is_current() {
     assert_eq!((replacing(&old).await, replacing(&new).await), (Some("8".to_owned()), None));
     reverted(&first).store(&old).await.unwrap();
     assert_eq!((replacing(&old).await, replacing(&new).await), (None, Some("7".to_owned())));
+}
+
+#[tokio::test]
+async fn reversal_is_recorded_although_the_new_version_was_never_backed_up() {
+    let fixture = Fixture::new();
+    let a = fixture.member("a");
+    add_day(&fixture.open(&a, "7").await, 1, 1).await;
+    let old = fixture.follow(&a, &reverted(&upgrade("7", "8", 1, 1))).await;
+    let chain = old.upgrades().await.unwrap();
+    assert_eq!((chain.current(), chain.abandoned("7").count()), ("7", 1));
+    let rules = RetentionRules::default();
+    expire_backups(&old.repositories, &old.cipher, &rules, WallMillis(2 * DAY)).await.unwrap();
+    assert!(!fixture.path("r0/main/8").exists());
+}
+
+#[tokio::test]
+async fn damaged_records_refuse_the_times_that_may_be_discarded() {
+    let new_system = ((DAY / 1000 + 4) << 32).to_string();
+    let (fixture, first) = (Fixture::new(), upgrade("7", &new_system, 1, 1));
+    let a = fixture.member("a");
+    let old = fixture.open(&a, "7").await;
+    add_day(&old, 1, 1).await;
+    add_history(&fixture.follow(&a, &first).await, 3, &[(1, lsn(2)), (2, lsn(2))]).await;
+    add_history(&old, 4, &[(1, lsn(3))]).await;
+    add_day(&old, 4, 3).await;
+    for repository in ["r0/main", "r1/main"] {
+        for system in ["7", &new_system] {
+            fs::write(fixture.path(repository).join(system).join(first.name()), "damaged").unwrap();
+        }
+    }
+    let catalog = old.catalog(None).await.unwrap();
+    for (backup, at, is_allowed) in [(0, DAY + 500, true), (0, 2 * DAY, false), (1, 4 * DAY, true)]
+    {
+        let target = RecoveryTarget::Time(WallMillis(at).into());
+        let backup = &catalog.backups.readable[backup];
+        let checked = refuse_time_near_damaged_upgrade(&old, &catalog, backup, &target).await;
+        assert_eq!(checked.is_ok(), is_allowed, "{at}: {checked:?}");
+    }
 }

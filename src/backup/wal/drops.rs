@@ -5,6 +5,8 @@
 //! stops before the commit keeps an unusable object, so it must stop before the first of these
 //! steps. `ALTER DATABASE SET TABLESPACE` removes files only after its commit.
 
+pub(crate) mod reader;
+
 use quorate_postgres::wal::layout::{
     RM_HEAP, RM_LOGICAL_MESSAGE, RM_TBLSPC, RM_XACT, RM_XLOG, field,
 };
@@ -22,9 +24,17 @@ const RM_DBASE: u8 = 4;
 const XLOG_RESTORE_POINT: u8 = 0x70;
 const XLOG_XACT_ABORT: u8 = 0x20;
 const XLOG_XACT_ABORT_PREPARED: u8 = 0x40;
+const XLOG_XACT_HAS_INFO: u8 = 0x80;
 const XLOG_HEAP_DELETE: u8 = 0x10;
 const XLOG_HEAP_INPLACE: u8 = 0x70;
 const XLOG_TBLSPC_DROP: u8 = 0x10;
+
+const XACT_XINFO_HAS_DBINFO: u32 = 1 << 0;
+const XACT_XINFO_HAS_SUBXACTS: u32 = 1 << 1;
+const XACT_XINFO_HAS_RELFILELOCATORS: u32 = 1 << 2;
+const XACT_XINFO_HAS_INVALS: u32 = 1 << 3;
+const XACT_XINFO_HAS_TWOPHASE: u32 = 1 << 4;
+const XACT_XINFO_HAS_DROPPED_STATS: u32 = 1 << 8;
 
 /// `VACUUM` also updates `pg_database` in place. `DROP DATABASE` deletes the row after one WAL
 /// flush, so an update is forgotten after this much WAL or time.
@@ -79,6 +89,41 @@ fn effect(record: &Record, major: u32) -> Option<Effect<'_>> {
     })
 }
 
+/// Returns the prepared transaction that `record` commits or aborts. Its ID is not in the header,
+/// but follows several optional arrays (PostgreSQL's `access/xact.h`).
+fn prepared_xid(record: &Record, major: u32) -> Option<u32> {
+    let operation = record.info & XLOG_XACT_OPMASK;
+    if record.resource_manager != RM_XACT
+        || record.info & XLOG_XACT_HAS_INFO == 0
+        || ![XLOG_XACT_COMMIT_PREPARED, XLOG_XACT_ABORT_PREPARED].contains(&operation)
+    {
+        return None;
+    }
+    let data = record.main_data()?;
+    let word = |at| field(data, at).map(u32::from_ne_bytes);
+    let flags = word(8).filter(|flags| flags & XACT_XINFO_HAS_TWOPHASE != 0)?;
+    let mut at = if flags & XACT_XINFO_HAS_DBINFO == 0 { 12 } else { 20 };
+    for (flag, element_bytes) in [
+        (XACT_XINFO_HAS_SUBXACTS, 4),
+        (XACT_XINFO_HAS_RELFILELOCATORS, 12),
+        (XACT_XINFO_HAS_DROPPED_STATS, if major >= 18 { 16 } else { 12 }),
+        (XACT_XINFO_HAS_INVALS, 16),
+    ] {
+        if flags & flag != 0 {
+            at += 4 + word(at)? as usize * element_bytes;
+        }
+    }
+    word(at)
+}
+
+/// A `DROP DATABASE` or `DROP TABLESPACE` in the WAL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DropStart {
+    pub xid: u32,
+    /// The first record that damages the object.
+    pub lsn: Lsn,
+}
+
 /// A recovery target that was moved to the start of a drop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EarlyStop {
@@ -124,14 +169,20 @@ pub(crate) struct DropSearch {
     updates: Vec<RowUpdate>,
     /// The open drops, and the ended ones that overlap them.
     drops: Vec<DropTransaction>,
+    /// All drops so far.
+    found: Vec<DropStart>,
     /// The point at which PostgreSQL would stop, once it is known.
     stop: Option<Position>,
 }
 
 impl DropSearch {
     pub(crate) fn new(target: RecoveryTarget, inclusive: bool) -> Self {
-        let (updates, drops) = (Vec::new(), Vec::new());
-        Self { target, inclusive, commits: 0, probe_xid: None, updates, drops, stop: None }
+        let (updates, drops, found) = (Vec::new(), Vec::new(), Vec::new());
+        Self { target, inclusive, commits: 0, probe_xid: None, updates, drops, found, stop: None }
+    }
+
+    pub(crate) fn found(&self) -> &[DropStart] {
+        &self.found
     }
 
     /// Whether later records decide if those seen so far may be replayed.
@@ -149,7 +200,8 @@ impl DropSearch {
     }
 
     pub(crate) fn observe(&mut self, record: &Record, major: u32) {
-        self.step(record.lsn, record.length as u64, record.xid, effect(record, major));
+        let xid = prepared_xid(record, major).unwrap_or(record.xid);
+        self.step(record.lsn, record.length as u64, xid, effect(record, major));
     }
 
     /// Records the end of the WAL, which is where recovery to a time without a later commit stops.
@@ -195,6 +247,13 @@ impl DropSearch {
         }
     }
 
+    fn add_drop(&mut self, xid: u32, start: Position) {
+        if self.drops.iter().all(|one| one.xid != xid) {
+            self.found.push(DropStart { xid, lsn: start.lsn });
+        }
+        self.drops.push(DropTransaction { xid, start, end: None });
+    }
+
     fn apply(&mut self, start: Position, xid: u32, effect: Effect<'_>) {
         match effect {
             Effect::UpdateInPlace(row) => {
@@ -211,10 +270,10 @@ impl DropSearch {
             Effect::Delete(row) => {
                 if let Some(index) = self.updates.iter().position(|update| update.row == row) {
                     let start = self.updates.remove(index).start;
-                    self.drops.push(DropTransaction { xid, start, end: None });
+                    self.add_drop(xid, start);
                 }
             }
-            Effect::RemoveFiles => self.drops.push(DropTransaction { xid, start, end: None }),
+            Effect::RemoveFiles => self.add_drop(xid, start),
             Effect::TransactionEnd { at, commits } => {
                 self.commits += u64::from(commits && self.probe_xid != Some(xid));
                 for ended in self.drops.iter_mut().filter(|one| one.xid == xid) {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use quorate_backup::base::BackupSummary;
-use quorate_backup::export::{self, ExportRange, WalExport};
+use quorate_backup::export::{self, DropStart, ExportRange, WalExport};
 use quorate_backup::restore::{Catalog, RecoveryTarget, UnreachableTarget};
 use quorate_backup::wal::usable_ancestry;
 use quorate_host::fs::{self, DirBuilder, File, OpenOptions};
@@ -110,18 +110,30 @@ pub(super) async fn backup(
     if to_stdout {
         let stdout = BufWriter::with_capacity(BUFFER_BYTES, io::stdout());
         let written = export::archive(&repository, &backup.id, stdout, &progress).await;
-        written.map_err(failed)?.1.flush()?;
+        let (drops, mut stdout) = written.map_err(failed)?;
+        stdout.flush()?;
+        warn_of_drops_in_backup(&drops)?;
         return output::note(&format!("exported backup {}", backup.id));
     }
     let partial = PartialFile::create(&args.tar)?;
     let file = BufWriter::with_capacity(BUFFER_BYTES, partial.file.try_clone()?);
     let written = export::archive(&repository, &backup.id, file, &progress);
-    let (_, mut file) =
+    let (drops, mut file) =
         with_progress(written, format, || file_progress_text(&progress)).await.map_err(failed)?;
     file.flush().map_err(write_error(&args.tar))?;
     partial.finish()?;
+    warn_of_drops_in_backup(&drops)?;
     output::value(format, &ExportedBackup { backup: &backup.id, file: &args.tar }, || {
         format!("exported backup {} to {}; it is not encrypted\n", backup.id, args.tar.display())
+    })
+}
+
+fn warn_of_drops_in_backup(drops: &[DropStart]) -> Result<(), Failure> {
+    drops.iter().try_for_each(|DropStart { xid, .. }| {
+        output::note(&format!(
+            "warning: transaction {xid} drops a database or tablespace during this backup. To get \
+             it, export an older backup"
+        ))
     })
 }
 
@@ -170,7 +182,8 @@ pub(super) async fn wal(
         export::segment_bytes(&repository.repositories, &repository.cipher, &backup.id).await;
     let range =
         ExportRange { timeline, from, to: args.to, segment_bytes: segment_bytes.map_err(failed)? };
-    let mut wal = WalExport::segments(&repository, range).await.map_err(failed)?;
+    let wal = WalExport::segments(&repository, range).await.map_err(failed)?;
+    let mut wal = wal.finding_drops(backup.version / 10_000);
     let directory = args.directory.as_path();
     DirBuilder::new()
         .recursive(true)
@@ -194,6 +207,13 @@ pub(super) async fn wal(
         });
         written.await.map_err(failed)??;
         count += 1;
+    }
+    for DropStart { xid, lsn } in wal.drops() {
+        output::note(&format!(
+            "warning: transaction {xid} drops a database or tablespace, which a recovery to just \
+             before its commit leaves unusable. To keep it, set recovery_target_lsn = '{lsn}' and \
+             recovery_target_inclusive = off"
+        ))?;
     }
     let to = wal.end();
     output::value(format, &ExportedWal { directory, files: count, timeline, from, to }, || {

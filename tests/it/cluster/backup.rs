@@ -184,7 +184,9 @@ fn tablespace_dir(dir: &Path, name: &str) -> String {
 async fn restore_to_before_a_drop_has_the_dropped_object() {
     let dir = restored::repository_dir();
     let backup = restored::backup_section(dir.path(), 0);
-    let options = Options { nodes: 1, member: vec![backup.clone()], ..Options::default() };
+    let parameters = vec!["max_prepared_transactions = 1".to_owned()];
+    let options =
+        Options { nodes: 1, member: vec![backup.clone()], parameters, ..Options::default() };
     let cluster = &Cluster::start("before_a_drop", &options).await;
     let (conn, dropper) = (cluster.superuser(0).await, cluster.superuser(0).await);
     let location = tablespace_dir(dir.path(), "one");
@@ -194,6 +196,11 @@ async fn restore_to_before_a_drop_has_the_dropped_object() {
     conn.must("INSERT INTO q_rows (id) VALUES (1)").await;
     let time = conn.must("SELECT clock_timestamp()").await;
     conn.must("DROP TABLESPACE one").await;
+
+    // The commit record has every array that can precede the transaction ID.
+    conn.must("BEGIN; SAVEPOINT s; CREATE TABLE gone (); DROP TABLE gone; PREPARE TRANSACTION 'p'")
+        .await;
+    let prepared = conn.must("SELECT transaction FROM pg_prepared_xacts").await;
 
     // DROP DATABASE waits for a checkpoint. Meanwhile a client commits, in the next WAL segment.
     let pid =
@@ -208,6 +215,7 @@ async fn restore_to_before_a_drop_has_the_dropped_object() {
         .await;
         conn.must("SELECT pg_switch_wal()").await;
         conn.must("INSERT INTO q_rows (id) VALUES (2)").await;
+        conn.must("COMMIT PREPARED 'p'").await;
         conn.must(&signal("CONT")).await;
         xid
     });

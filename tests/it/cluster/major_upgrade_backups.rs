@@ -342,6 +342,17 @@ mod major_upgrade {
         );
         cluster.wait_healthy().await;
         this.must(&["backup", "check"]).await;
+
+        eprintln!("-- without readable records, the discarded time is still refused");
+        let (old, new) = (in_old[3], target[3]);
+        for system in [old, new] {
+            for kind in ["committed", "reverted"] {
+                let record = format!("site/main/{system}/upgrade/{old}-{new}/{kind}");
+                fs::write(this.dir.path().join(record), "damaged").expect("damage a record");
+            }
+        }
+        let refused = this.try_restore("site", "none", &[from, to], &in_old);
+        assert!(refused.as_ref().is_err_and(|text| text.contains("may have run")), "{refused:?}");
     }
 
     #[tokio::test(flavor = "multi_thread")]

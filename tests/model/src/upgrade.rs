@@ -75,7 +75,7 @@ const EXACT: Bounds = Bounds {
 const INEXACT: Bounds = Bounds { wal_ends: [WAL_END, WAL_END, Lsn(200)], ..EXACT };
 const CLONES: Bounds = Bounds { clones: [false, true, false], ..INEXACT };
 const KEEP_BACK: Bounds = Bounds { keep_back: true, ..EXACT };
-const RESTORE: Bounds = Bounds { restores: true, ..KEEP_BACK };
+const RESTORE: Bounds = Bounds { restores: true, ..INEXACT };
 const NOSYNC: Bounds = Bounds { nosync: true, has_operator: false, ..INEXACT };
 /// No standby has the shutdown checkpoint, so the upgrade must be aborted.
 const NONE_EXACT: Bounds = Bounds { wal_ends: [WAL_END, COMMIT_END, Lsn(200)], ..EXACT };
@@ -93,6 +93,7 @@ pub fn run(scale: Scale) -> Vec<ExplorationResult> {
         ("upgrade-keep-back", None, Bounds { crashes, ..KEEP_BACK }),
         ("upgrade-nosync", None, NOSYNC),
         ("upgrade-restore", None, Bounds { crashes, ..RESTORE }),
+        ("upgrade-restore-keep-back", None, Bounds { restores: true, ..KEEP_BACK }),
         ("upgrade-restore-without-superseded-data", Some(Mutant::SupersededDataCounts), RESTORE),
         ("upgrade-restore-without-final-grant", Some(Mutant::GrantedRestoreRollsBack), RESTORE),
         ("upgrade-without-second-node", Some(Mutant::UpgradeCommitsAlone), NOSYNC),

@@ -191,14 +191,14 @@ fn operation_steps(state: &ClusterState, reports: &[&Reports; 3]) -> Vec<(String
     steps
 }
 
-/// Returns the grant to restored data. The last member alone is a read quorum after it, as if the
-/// first had been unreachable.
+/// Returns the grant to restored data. One standby alone is a read quorum after it, as if the other
+/// had been unreachable.
 fn restore_grant(state: &ClusterState, reports: &Reports) -> Option<Change> {
     let (operation, member) = state.pending_restore()?;
     let mut granted = grant(state, vec![reports.restored.clone()?], GrantProof::Waived)?;
     granted.accept_data_loss = Some(operation.id);
     granted.uncounted.insert(member.clone());
-    granted.sync.members = BTreeSet::from([name(2)]);
+    granted.sync.members = granted.sync.members.pop_last().into_iter().collect();
     Some(Change::Grant(granted))
 }
 
