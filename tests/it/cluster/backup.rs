@@ -234,6 +234,13 @@ async fn restore_to_before_a_drop_has_the_dropped_object() {
     let target = ["--xid", &xid, "--before", "--target-action", "pause"];
     let (found, notes) = restore(&target, is_intact).await;
     assert!(found == "t" && notes.contains("are NOT restored"), "{found}: {notes}");
+    assert_eq!(restore(&["--xid", &prepared], is_intact).await.0, "t");
+
+    let (config, wal) =
+        (restored::restore_config(cluster, dir.path(), &backup), dir.path().join("wal"));
+    let export = ["backup", "export-wal", wal.to_str().expect("UTF-8"), "--config", &config];
+    let exported = restored::isolated_hactl(&export).await;
+    assert!(exported.stderr.contains(&format!("transaction {xid} drops")), "{exported:?}");
 
     eprintln!("-- the node's commands ignore an earlier cluster of this name with another key");
     let repositories = quorate_backup::Repositories::directory(&dir.path().join("site"));
@@ -242,6 +249,29 @@ async fn restore_to_before_a_drop_has_the_dropped_object() {
     for command in ["list", "key", "check", "retention", "timelines"] {
         let output = on_primary(cluster, &["backup", command]).await;
         assert_eq!(output.code, 0, "{command}: {output:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: make test-slow"]
+async fn restore_inside_a_drop_that_precedes_its_backup_is_not_silent() {
+    let dir = restored::repository_dir();
+    let backup = restored::backup_section(dir.path(), 0);
+    let options = Options { nodes: 1, member: vec![backup.clone()], ..Options::default() };
+    let cluster = &Cluster::start("inside_a_drop", &options).await;
+    let (conn, dropper) = (cluster.superuser(0).await, cluster.superuser(0).await);
+    conn.must("CREATE DATABASE shop").await;
+    // The first two steps of DROP DATABASE.
+    dropper.must("UPDATE pg_database SET datconnlimit = -2 WHERE datname = 'shop'").await;
+    dropper.must("BEGIN; DELETE FROM pg_database WHERE datname = 'shop'").await;
+    take_backup(cluster).await;
+    let xid = conn.must("INSERT INTO q_rows (id) VALUES (1) RETURNING xmin").await;
+    restored::wait_for_archive(cluster).await;
+    for (action, succeeds) in [("pause", false), ("promote", true)] {
+        let target = ["--xid", &xid, "--target-action", action];
+        let done = restore_elsewhere(cluster, dir.path(), &backup, &target).await;
+        assert!(done.stderr.contains("\"shop\" is NOT restored"), "{done:?}");
+        assert_eq!(done.code == 0, succeeds, "{done:?}");
     }
 }
 
