@@ -51,7 +51,7 @@ struct Arguments {
     #[arg(long, default_value_t = 30)]
     away: u64,
     /// Number of 16 MiB WAL segments in the backlog of `throughput`.
-    #[arg(long, default_value_t = 24)]
+    #[arg(long, default_value_t = 40)]
     segments: u64,
     /// Passed by cargo.
     #[arg(long, hide = true)]

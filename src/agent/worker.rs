@@ -18,6 +18,7 @@ mod persist;
 mod pre_shutdown;
 mod preconditions;
 mod primary;
+mod proxy_drain;
 mod reader_drain;
 mod reattach;
 mod register;

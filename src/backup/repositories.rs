@@ -110,6 +110,17 @@ pub struct Repositories {
     transfers: Arc<TransferCount>,
 }
 
+/// Checks whether a stored copy of an object is intact.
+pub(crate) type ContentCheck<'a> = dyn Fn(Bytes) -> bool + Sync + 'a;
+
+/// The arguments of [`Repositories::create_in_order`], with the object's full name.
+struct NewObject<'a> {
+    name: &'a str,
+    content: Bytes,
+    ticket: &'a WriteTicket,
+    is_intact: Option<&'a ContentCheck<'a>>,
+}
+
 /// Exponential backoff with a total timeout.
 struct Backoff {
     started: Instant,
@@ -214,6 +225,11 @@ impl Repositories {
     pub fn for_system(&self, system: &str) -> Self {
         let cluster = self.base.strip_suffix(self.system()).unwrap_or_default();
         Self { base: format!("{cluster}{system}"), ..self.clone() }
+    }
+
+    /// Number of repositories that must have an object before it counts as written.
+    pub(crate) fn write_quorum(&self) -> usize {
+        self.write_quorum
     }
 
     /// Sets the time for which failed requests are retried.
@@ -355,23 +371,26 @@ impl Repositories {
     /// # Errors
     /// Too few repositories have it, or one has different content under this name.
     pub async fn create(&self, name: &str, content: Bytes) -> Result<(), Error> {
-        self.create_in_order(name, content, &WriteTicket::default()).await
+        self.create_in_order(name, content, &WriteTicket::default(), None).await
     }
 
     /// Like [`Repositories::create`], but the object appears only after the one before `ticket`.
+    /// With `is_intact`, other content under this name is from an earlier attempt: see
+    /// [`Repository::repair`].
     pub(crate) async fn create_in_order(
         &self,
         name: &str,
         content: Bytes,
         ticket: &WriteTicket,
+        is_intact: Option<&ContentCheck<'_>>,
     ) -> Result<(), Error> {
         self.ensure_writable()?;
         let name = &self.full_name(name);
         let healthy =
             self.repositories.iter().filter(|repository| !repository.is_backing_off()).count();
         let done = &AtomicUsize::new(0);
-        let write =
-            |index| self.write(index, name, &content, ticket, healthy >= self.write_quorum, done);
+        let object = &NewObject { name, content, ticket, is_intact };
+        let write = |index| self.write(index, object, healthy >= self.write_quorum, done);
         let mut failed = None;
         let responses = self
             .fan_out(self.write_quorum, (0..self.repositories.len()).map(write).collect())
@@ -403,12 +422,11 @@ impl Repositories {
     async fn write(
         &self,
         index: usize,
-        name: &str,
-        content: &Bytes,
-        ticket: &WriteTicket,
+        object: &NewObject<'_>,
         may_skip: bool,
         done: &AtomicUsize,
     ) -> Result<(), StoreError> {
+        let NewObject { name, content, ticket, is_intact } = object;
         let repository = &self.repositories[index];
         if may_skip && repository.is_backing_off() {
             return Err(StoreError::new(
@@ -421,6 +439,12 @@ impl Repositories {
             let written = match self.admit(index).await {
                 Ok(()) => repository.create_after(name, content, &ticket.gate(index)).await,
                 Err(store_error) => Err(store_error),
+            };
+            let written = match (written, *is_intact) {
+                (Err(StoreError { kind: FailureKind::Exists, .. }), Some(is_intact)) => {
+                    Box::pin(repository.repair(name, content, is_intact)).await
+                }
+                (written, _) => written,
             };
             let store_error = match written {
                 Ok(()) => {

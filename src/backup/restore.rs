@@ -124,6 +124,7 @@ pub async fn restore(
 ) -> Result<BackupSummary, Error> {
     let manifest = Manifest::read(repositories, cipher, &job.backup).await?;
     let manifest = Arc::new(manifest.ok_or_else(|| Error::UnknownBackup(job.backup.clone()))?);
+    manifest.require_shared_packs(repositories).await?;
     progress.total.store(manifest.summary.data_bytes, Ordering::Relaxed);
     let (task_manifest, task_job, task_progress) =
         (Arc::clone(&manifest), job.clone(), Arc::clone(progress));

@@ -6,6 +6,7 @@
 //! of the lineage begins: WAL that a deposed primary still wrote lies after that point and is never
 //! read.
 
+mod archive_end;
 mod backfill;
 mod chunk;
 mod chunk_writer;
@@ -35,8 +36,9 @@ use quorate_postgres::wal::timeline_history::TimelineHistory;
 use quorate_types::{Lsn, Timeline};
 use tracing::warn;
 
+use self::archive_end::{Precision, timeline_archive_end};
 use crate::encryption::keys::signature::unsigned_digest;
-use crate::{Error, Keys, ObjectInfo, Repositories};
+use crate::{Cipher, Error, Keys, ObjectInfo, Repositories};
 
 /// Folder of a backup repository that holds the timeline history files. They are signed but not
 /// encrypted: they hold only numbers, which help in disaster recovery.
@@ -190,16 +192,21 @@ pub async fn timelines(repositories: &Repositories) -> Result<BTreeSet<Timeline>
     Ok(names.chain(wal_folders.iter().map(String::as_str)).filter_map(number).collect())
 }
 
-/// Returns the end of the archived WAL of the newest timeline; `None` if there is none. Members
-/// retain the WAL after it.
+/// Returns the end of the archived WAL of the newest timeline; `None` if there is none. The
+/// segments of `source` that end before it may be released.
 ///
 /// # Errors
-/// No repository responds.
-pub async fn archived_end(repositories: &Repositories) -> Result<Option<TimelineLsn>, Error> {
+/// No repository responds, or `source` cannot be read.
+pub async fn archived_end(
+    (repositories, cipher): (&Repositories, &Cipher),
+    source: &WalSource,
+) -> Result<Option<TimelineLsn>, Error> {
     // A lagging repository only makes members retain more WAL than needed.
     let repositories = &repositories.skip_unreachable();
     let Some(newest) = timelines(repositories).await?.pop_last() else { return Ok(None) };
-    if let Some((until, _)) = upload::timeline_archive_end(repositories, newest, Lsn(0)).await? {
+    let end =
+        timeline_archive_end((repositories, cipher), source, (newest, Lsn(0)), Precision::Segment);
+    if let Some((until, _)) = end.await? {
         return Ok(Some((newest, until)));
     }
     // A history is stored once all earlier WAL is archived, and before the timeline's own WAL.
@@ -216,7 +223,6 @@ mod tests {
     use quorate_postgres::wal::Segment;
 
     use super::*;
-    use crate::Cipher;
 
     const MIB: u64 = 1 << 20;
 
@@ -303,6 +309,12 @@ mod tests {
         write(other.path(), 1, 1, 2 * MIB, 4 * MIB + 64);
         assert!(fills().await.unwrap());
         assert_eq!(from().await, Lsn(2 * MIB));
+
+        // The remains of an aborted upload do not fill a gap.
+        let chunks = async || list_chunks(&repositories, chunk::WAL_PREFIX).await.unwrap();
+        std::fs::write(repository_dir.path().join(chunks().await[0].name()), "short").unwrap();
+        assert!(fills().await.unwrap() && fills().await.unwrap());
+        assert_eq!(chunks().await.iter().filter(|chunk| chunk.from == Lsn(2 * MIB)).count(), 2);
     }
 
     #[tokio::test(start_paused = true)]
@@ -400,7 +412,7 @@ mod tests {
         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
         uploader.upload_next(end).await.unwrap_err();
         assert_eq!(uploader.archived_lsn(), archived);
-        archived_end(&repositories).await.unwrap() != Some((Timeline(1), archived))
+        list_chunks(&repositories, chunk::WAL_PREFIX).await.unwrap().len() > 1
     }
 
     #[tokio::test(start_paused = true)]

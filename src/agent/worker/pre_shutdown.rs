@@ -3,8 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_agent_rpc::wire::{DrainRequest, TransportError};
-use quorate_agent_rpc::{RpcFailure, Transport};
+use quorate_agent_rpc::Transport;
 use quorate_domain::member::desired::desired_on;
 use quorate_domain::member::reconcile::{Action, reconcile_before_handover};
 use quorate_domain::plan::ReplayQuorum;
@@ -13,6 +12,7 @@ use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::{BootTime, Epoch, MemberName};
 
+use super::proxy_drain::{DrainLimits, DrainProgress, ProxyDrain};
 use super::{NOT_READY_DELAY, SHORT_OP_TIMEOUT, StepDelay, Worker};
 use crate::driver::{Database, Error, PendingShutdown};
 use crate::problem_topic::{PRE_SHUTDOWN, PROXY_DRAIN};
@@ -20,15 +20,8 @@ use crate::state_poll::AgentSnapshot;
 
 /// Maximum time for the checkpoints before a primary's shutdown.
 const PRE_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long the leader may hold a primary's query about proxies that are still draining, and the
-/// total timeout of that query.
-const DRAIN_WAIT_MS: u64 = 200;
-const DRAIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time without any reply about draining proxies after which the primary shuts down anyway.
-const DRAIN_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time that a newly elected control plane leader needs to learn of all running proxies, before it
-/// can tell a primary that they have drained.
-const DRAIN_NEW_LEADER_GRACE: Duration = Duration::from_secs(2);
+const DRAIN_LIMITS: DrainLimits =
+    DrainLimits { total: Duration::MAX, unreachable: Duration::from_secs(2), wait_ms: 200 };
 /// If draining proxy clients takes longer than this, the pre-shutdown checkpoint that ran before is
 /// of little use.
 const CHECKPOINT_TTL: Duration = Duration::from_secs(3);
@@ -153,12 +146,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     }
 
     async fn drain(&mut self, epoch: Epoch, started: BootTime) -> Result<(), Error> {
-        let (clock, cluster) = (self.shared.clock.clone(), self.shared.member.cluster.clone());
-        let mut request = DrainRequest { cluster, epoch, waited_ms: 0, wait_ms: DRAIN_WAIT_MS };
-        // Whether a reply listed proxies, since when requests fail, and when the leader may have
-        // changed.
-        let (mut saw_proxies, mut failing_since, mut leader_changed_at) = (false, None, None);
-        while clock.now().since(started) < self.shared.options.drain_timeout {
+        let mut drain = ProxyDrain::new(epoch, started, DRAIN_LIMITS);
+        loop {
             // The synchronous standbys can change meanwhile, and the commits being drained must not
             // block on that.
             if let Some(state) = self.shared.state()
@@ -170,47 +159,23 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                     "could not confirm the synchronous replication configuration"
                 );
             }
-            request.waited_ms = clock.now().since(started).as_millis() as u64;
-            let call = async { Ok(self.client.drain(&request, DRAIN_REQUEST_TIMEOUT).await) };
-            let answer = self.interruptible("waiting for proxies", SHORT_OP_TIMEOUT, call).await?;
-            let now = clock.now();
-            match answer {
-                Ok(reply) if !reply.proxies.is_empty() => {
-                    (saw_proxies, failing_since) = (true, None);
+            let poll = async { Ok(self.poll_drain(&mut drain).await) };
+            match self.interruptible("waiting for proxies", SHORT_OP_TIMEOUT, poll).await? {
+                DrainProgress::Waiting(proxies) => {
                     let what = format!(
                         "waiting for open transactions to finish before stopping PostgreSQL, up \
                          to drain_ms of the proxy on {}",
-                        reply.proxies.join(", ")
+                        proxies.join(", ")
                     );
                     self.report_wait(
                         PROXY_DRAIN,
                         Some(PendingShutdown { description: what, is_progressing: true }),
                     );
-                    continue;
                 }
-                // Keep waiting even if a proxy was listed since: another may not have found the new
-                // leader yet.
-                Ok(_)
-                    if leader_changed_at
-                        .is_some_and(|at| now.since(at) < DRAIN_NEW_LEADER_GRACE) =>
-                {
-                    failing_since = None
-                }
-                // A refusal comes from an older version without proxy support.
-                Ok(_) | Err(RpcFailure::Transport { error: TransportError::Refused(_), .. }) => {
-                    break;
-                }
-                Err(_)
-                    if now.since(*failing_since.get_or_insert(now))
-                        >= DRAIN_UNREACHABLE_TIMEOUT =>
-                {
-                    break;
-                }
-                Err(_) => leader_changed_at = saw_proxies.then_some(now),
+                DrainProgress::Unknown => RT::sleep(NOT_READY_DELAY).await,
+                DrainProgress::Finished => return Ok(()),
             }
-            RT::sleep(NOT_READY_DELAY).await;
         }
-        Ok(())
     }
 
     fn action_before_switchover(&self, state: &ClusterState) -> Action {

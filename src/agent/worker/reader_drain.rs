@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
-use quorate_agent_rpc::wire::DrainRequest;
 use quorate_domain::member::desired::DesiredState;
 use quorate_domain::state::ClusterState;
 use quorate_host::clock::Clock;
@@ -14,13 +13,12 @@ use quorate_host::runtime::Runtime;
 use quorate_types::{BootTime, Epoch};
 
 use super::Worker;
+use super::proxy_drain::{DrainLimits, DrainProgress, ProxyDrain};
 use crate::driver::Database;
 
-/// Upper bound on the wait, which is otherwise the proxies' `drain_ms`. It prolongs the write pause.
-const READER_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the leader may hold one query about proxies that are still draining.
-const DRAIN_WAIT_MS: u64 = 100;
-const DRAIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// The wait prolongs the write pause, and only spares clients an error.
+const DRAIN_LIMITS: DrainLimits =
+    DrainLimits { total: Duration::from_secs(5), unreachable: Duration::ZERO, wait_ms: 100 };
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Waits until no proxy has a read transaction on a standby that is about to stop. The wait
@@ -48,27 +46,15 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         true
     }
 
-    /// Asks the leader until no proxy is draining. A failed request ends the wait, because draining
-    /// only spares clients an error.
     async fn drain_readers(
         &self,
         epoch: Epoch,
         started: BootTime,
         is_needed: impl Fn(&ClusterState) -> bool + Send,
     ) {
-        let limit = self.shared.options.drain_timeout.min(READER_DRAIN_TIMEOUT);
-        loop {
-            let waited = self.shared.clock.now().since(started);
-            if waited >= limit || !self.shared.state().is_some_and(|state| is_needed(&state)) {
-                return;
-            }
-            let (cluster, waited_ms) =
-                (self.shared.member.cluster.clone(), waited.as_millis() as u64);
-            let request = DrainRequest { cluster, epoch, waited_ms, wait_ms: DRAIN_WAIT_MS };
-            let reply = self.client.drain(&request, DRAIN_REQUEST_TIMEOUT).await;
-            if !reply.is_ok_and(|reply| !reply.proxies.is_empty()) {
-                return;
-            }
-        }
+        let mut drain = ProxyDrain::new(epoch, started, DRAIN_LIMITS);
+        while self.shared.state().is_some_and(|state| is_needed(&state))
+            && matches!(self.poll_drain(&mut drain).await, DrainProgress::Waiting(_))
+        {}
     }
 }

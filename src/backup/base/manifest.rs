@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Component, Path};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
@@ -22,6 +23,13 @@ const LIST_BYTES_MAX: usize = 1 << 30;
 const SUMMARY_PREFETCH_BYTES: u64 = 16 << 10;
 /// Number of backup summaries that are read from the repositories concurrently.
 const READ_CONCURRENCY: usize = 16;
+/// Precedes the summary of a backup that shares packs across an upgrade. Versions that would miss
+/// those packs fail to parse the summary, and quote this text.
+const SHARED_PACKS_NOTICE: &[u8] =
+    b"\"This backup is intact, but needs a newer version of Quorate. Do not expire it.\"\n";
+/// Marks a prefix whose packs the backups of a later system share. Versions that would remove those
+/// packs take it for an unreadable manifest, and suspend retention.
+pub(crate) const RETENTION_LOCK: &str = "backup/RETENTION-NEEDS-A-NEWER-QUORATE-DO-NOT-EXPIRE";
 
 /// Metadata of a backup, without its file list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -247,11 +255,43 @@ impl Manifest {
         let id = &self.summary.id;
         let json =
             |value: serde_json::Result<Vec<u8>>| value.expect("the manifest is serializable");
-        let summary = cipher.encrypt(&name(id), &json(serde_json::to_vec(&self.summary)));
+        let earlier = pack::systems(&self.list.packs);
+        for system in &earlier {
+            let shared = repositories.for_system(system).skip_unreachable();
+            if shared.read(RETENTION_LOCK).await?.is_none() {
+                shared.create(RETENTION_LOCK, Bytes::from_static(b"\n")).await?;
+            }
+        }
+        let mut summary = if earlier.is_empty() { Vec::new() } else { SHARED_PACKS_NOTICE.into() };
+        summary.extend(json(serde_json::to_vec(&self.summary)));
+        let summary = cipher.encrypt(&name(id), &summary);
         let list = cipher.encrypt(&list_name(id), &json(serde_json::to_vec(&self.list)));
         let length = u32::try_from(summary.len()).expect("a summary is short");
         let object = [&length.to_le_bytes()[..], &summary, &list].concat();
         repositories.create(&name(id), Bytes::from(object)).await
+    }
+
+    /// Fails if all packs that the backup needs from an earlier system are gone, as when only its
+    /// own prefix was copied. An unreachable repository may have them, so it is no error here.
+    pub(crate) async fn require_shared_packs(
+        &self,
+        repositories: &Repositories,
+    ) -> Result<(), Error> {
+        for system in pack::systems(&self.list.packs) {
+            let earlier = repositories.for_system(&system).retry_timeout(Duration::ZERO);
+            let is_shared = |pack: &&Pack| pack::split_system(&pack.id).1 == Some(system.as_str());
+            if earlier.list("pack", "").await.is_ok_and(|found| found.is_empty())
+                && let Some(first) = self.list.packs.iter().find(is_shared)
+            {
+                let reason = format!(
+                    "the backup uses blocks from before a major version upgrade, and the \
+                     repositories have no directory {}/pack",
+                    earlier.prefix()
+                );
+                return Err(Error::Damaged { name: pack::name(&first.id), reason });
+            }
+        }
+        Ok(())
     }
 
     /// Reads a backup's manifest. Returns `None` if no repository has it.
@@ -313,7 +353,8 @@ fn split(object: &[u8]) -> Option<(&[u8], &[u8])> {
 
 fn decrypt_summary(cipher: &Cipher, id: &str, encrypted: &[u8]) -> Result<BackupSummary, Error> {
     let summary = cipher.decrypt(&name(id), encrypted, SUMMARY_BYTES_MAX)?;
-    serde_json::from_slice(&summary).map_err(|error| damaged(id, error))
+    let summary = summary.strip_prefix(SHARED_PACKS_NOTICE).unwrap_or(&summary);
+    serde_json::from_slice(summary).map_err(|error| damaged(id, error))
 }
 
 /// Returns the names of all objects that a backup needs, including its manifest, or `None` if no
@@ -356,6 +397,13 @@ pub async fn find_missing_object(
     Ok(packs.find(|(name, bytes)| stored.get(name) != Some(bytes)).map(|(name, _)| name))
 }
 
+/// Lists the manifests of all backups, readable or not.
+pub(crate) async fn list_manifests(repositories: &Repositories) -> Result<Vec<ObjectInfo>, Error> {
+    let mut objects = repositories.list("backup", "").await?;
+    objects.retain(|object| object.name != RETENTION_LOCK);
+    Ok(objects)
+}
+
 /// The backups in the repositories.
 #[derive(Debug, Default)]
 pub struct BackupList {
@@ -378,11 +426,11 @@ impl BackupList {
     /// The repositories cannot be listed or read.
     pub async fn read(repositories: &Repositories, cipher: &Cipher) -> Result<Self, Error> {
         let mut found = Self::default();
-        let objects = match repositories.list("backup", "").await {
+        let objects = match list_manifests(repositories).await {
             Ok(objects) => objects,
             // Repositories eventually have the same backups, so the reachable ones suffice.
             Err(error) => match repositories.reachable().await {
-                Ok((reachable, _)) => reachable.list("backup", "").await?,
+                Ok((reachable, _)) => list_manifests(&reachable).await?,
                 Err(_) => return Err(error),
             },
         };

@@ -48,7 +48,7 @@ pub(crate) fn validate(
             let (uploaded, wal) = wal::decrypt_chunk(cipher, &chunk, content)?;
             Ok(ValidObject::Wal { uploaded, segment_bytes: wal::segment_bytes(chunk.from, &wal) })
         }
-        ("backup", id) => {
+        ("backup", id) if name != manifest::RETENTION_LOCK => {
             let packs = manifest::decrypt_pack_list(cipher, id, content)?;
             Ok(ValidObject::Manifest(packs.iter().map(|one| pack::name(&one.id)).collect()))
         }

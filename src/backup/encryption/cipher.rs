@@ -213,11 +213,22 @@ impl Cipher {
     /// # Errors
     /// The object is corrupt or too long, or was encrypted under another name or key.
     pub fn decrypt(&self, name: &str, ciphertext: &[u8], length: usize) -> Result<Vec<u8>, Error> {
+        self.decrypt_owned(name, ciphertext.to_vec(), length)
+    }
+
+    /// Like [`Cipher::decrypt`], but saves a copy by decrypting in place.
+    pub(crate) fn decrypt_owned(
+        &self,
+        name: &str,
+        mut ciphertext: Vec<u8>,
+        length: usize,
+    ) -> Result<Vec<u8>, Error> {
         let damaged =
             |reason: &str| Error::Damaged { name: name.to_owned(), reason: reason.to_owned() };
         let short = || damaged("the object is truncated");
-        let (number, rest) = ciphertext.split_first_chunk::<KEY_ID_BYTES>().ok_or_else(short)?;
-        let (nonce, rest) = rest.split_first_chunk::<NONCE_LEN>().ok_or_else(short)?;
+        let (number, rest) =
+            ciphertext.split_first_chunk_mut::<KEY_ID_BYTES>().ok_or_else(short)?;
+        let (nonce, rest) = rest.split_first_chunk_mut::<NONCE_LEN>().ok_or_else(short)?;
         let Some(entry) = self.entry(*number) else {
             let number = hex::encode(number);
             return Err(damaged(&format!(
@@ -226,8 +237,7 @@ impl Cipher {
         };
         let key = entry.object_key(nonce, name);
         let (aead_nonce, aad) = (Nonce::assume_unique_for_key(*nonce), Aad::from(name.as_bytes()));
-        let mut rest = rest.to_vec();
-        let compressed = key.open_in_place(aead_nonce, aad, &mut rest);
+        let compressed = key.open_in_place(aead_nonce, aad, rest);
         let compressed = compressed.map_err(|_| {
             damaged("decryption failed: the object is corrupt, or was modified or renamed")
         })?;

@@ -41,7 +41,8 @@ pub async fn archive<W: Write + Send + 'static>(
     let segment_bytes =
         files::segment_bytes_of(&repository.repositories, &repository.cipher, &manifest).await?;
     let range = ExportRange { timeline: stop_timeline, from: start, to: Some(stop), segment_bytes };
-    let wal = WalExport::open(repository, range, Some(stop)).await?;
+    let archived = repository.wal_ranges(Some(stop_timeline)).await?;
+    let wal = WalExport::open(repository, range, &archived, Some(stop)).await?;
     let mut wal = wal.finding_drops(manifest.summary.version / 10_000);
     let changes = standalone_configuration(repository, &manifest).await?;
     progress.total.store(data_bytes, Ordering::Relaxed);

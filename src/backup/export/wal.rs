@@ -14,7 +14,7 @@ use crate::repositories::OpenRepository;
 use crate::restore::RecoveryTarget;
 use crate::wal::drops::reader::DropReader;
 use crate::wal::drops::{DropSearch, DropStart};
-use crate::wal::{self, WalFetcher, WalRange};
+use crate::wal::{WalFetcher, WalRange};
 
 /// The WAL to export.
 #[derive(Debug, Clone, Copy)]
@@ -43,42 +43,44 @@ pub struct WalExport {
 }
 
 impl WalExport {
-    /// Prepares the export of whole segments that cover the range.
+    /// Prepares the export of whole segments that cover the range. `archived` is the WAL of its
+    /// timeline.
     ///
     /// # Errors
     /// The repositories lack some of it.
-    pub async fn segments(repository: &OpenRepository, range: ExportRange) -> Result<Self, Error> {
+    pub async fn segments(
+        repository: &OpenRepository,
+        range: ExportRange,
+        archived: &[WalRange],
+    ) -> Result<Self, Error> {
         let end = range.to.and_then(|to| to.0.checked_next_multiple_of(range.segment_bytes));
-        Self::open(repository, range, end.map(Lsn)).await
+        Self::open(repository, range, archived, end.map(Lsn)).await
     }
 
     /// Prepares a WAL export like `segments`, but omits all WAL after the LSN `cut`.
     pub(super) async fn open(
         repository: &OpenRepository,
         range: ExportRange,
+        ranges: &[WalRange],
         cut: Option<Lsn>,
     ) -> Result<Self, Error> {
         let ExportRange { timeline, from, to, segment_bytes } = range;
         let first = from.0 / segment_bytes;
-        let ranges = repository.wal_ranges(Some(timeline)).await?;
         let covers = |archived: &&WalRange| {
             let reaches_end = to.map_or(!archived.ends_at_gap, |to| to <= archived.to);
             archived.from.0 <= first * segment_bytes && from < archived.to && reaches_end
         };
         let Some(covering) = ranges.iter().find(covers) else {
-            return Err(missing_wal_error(range, &ranges));
+            return Err(missing_wal_error(range, ranges));
         };
         let end = cut.map_or(covering.to, |cut| cut.min(covering.to));
-        let ancestors =
-            wal::usable_ancestry(&repository.repositories, &repository.cipher, timeline)
-                .await?
-                .entries;
-        let timelines = ancestors.iter().map(|entry| entry.timeline).chain([timeline]);
-        let histories = timelines.map(|timeline| format!("{:08X}.history", timeline.0)).collect();
         let spool = tempfile::Builder::new().prefix("quorate-export-").tempdir()?;
         let (repositories, cipher, dir) =
             (repository.repositories.clone(), repository.cipher.clone(), spool.path().to_owned());
         let fetcher = WalFetcher::new(repositories, cipher, timeline, segment_bytes, dir).await?;
+        let timelines =
+            fetcher.history().entries.iter().map(|entry| entry.timeline).chain([timeline]);
+        let histories = timelines.map(|timeline| format!("{:08X}.history", timeline.0)).collect();
         let segments = first..end.0.div_ceil(segment_bytes);
         Ok(Self {
             fetcher: fetcher.cut_at(Some(end)),

@@ -11,6 +11,7 @@ use quorate_types::{Lsn, Timeline};
 use super::error::{Error, failed};
 use super::source::system_with_backup;
 use crate::Repositories;
+use crate::base::manifest::list_manifests;
 use crate::member::{BackupMember, node_config};
 use crate::repositories::OpenRepository;
 use crate::restore::Catalog;
@@ -164,7 +165,7 @@ impl BackupContext {
     pub async fn is_expired(&self, repository: &OpenRepository) -> Result<bool, Error> {
         let (chain, repositories) = (self.upgrades(repository).await?, &repository.repositories);
         Ok(chain.current() != repositories.system()
-            && repositories.list("backup", "").await.map_err(failed)?.is_empty())
+            && list_manifests(repositories).await.map_err(failed)?.is_empty())
     }
 
     /// Returns the backups of the system identifier that has the base backup `backup`, among those

@@ -25,9 +25,9 @@ use quorate_types::backoff::exponential;
 use quorate_types::lock::MutexExt;
 use tokio::time::{Instant, timeout};
 
-use super::ObjectInfo;
 use super::store::StoreClient;
 use super::store_error::{FailureKind, StoreError, StoreRefusal, classify_error};
+use super::{ContentCheck, ObjectInfo};
 use deletion::DeletionState;
 use read_back::ReadBack;
 use requests::{RequestCounters, RequestKind};
@@ -397,6 +397,21 @@ impl Repository {
             }
             Err(store_error) => Err(store_error),
         }
+    }
+
+    /// Completes a write whose earlier attempt was encrypted differently. An intact copy stays,
+    /// because the store may forbid overwrites. The remains of an aborted request are replaced.
+    pub async fn repair(
+        &self,
+        name: &str,
+        content: &Bytes,
+        is_intact: &ContentCheck<'_>,
+    ) -> Result<(), StoreError> {
+        let existing = self.get(name, None).await?;
+        if existing.is_some_and(is_intact) {
+            return Ok(());
+        }
+        self.replace(name, content).await
     }
 
     async fn put_new(&self, name: &str, content: &Bytes) -> Result<(), StoreError> {

@@ -87,7 +87,13 @@ pub(super) fn classify_error(source: &object_store::Error) -> StoreError {
         return StoreError::new(kind, error.to_string());
     }
     if let Some(error) = root.downcast_ref::<ResponseError>() {
-        return StoreError::new(FailureKind::Permanent, error.to_string());
+        let store_error = StoreError::new(FailureKind::Permanent, error.to_string());
+        return match error {
+            ResponseError::DeletionDenied(status) => {
+                store_error.with_refusal(StoreRefusal::Denied(status.to_string()))
+            }
+            _ => store_error,
+        };
     }
     if let object_store::Error::Generic { store: "directory", .. } = source
         && let Some(error) = root.downcast_ref::<io::Error>()
@@ -100,7 +106,7 @@ pub(super) fn classify_error(source: &object_store::Error) -> StoreError {
             .with_refusal(StoreRefusal::Denied(error.kind().to_string()));
     }
     let text = source.to_string();
-    if let Some(store_error) = classify_token_error(&text).or_else(|| classify_batch_error(&text)) {
+    if let Some(store_error) = classify_token_error(&text) {
         return store_error;
     }
     // Only HTTP has a status. Directories fail with an OS error.
@@ -145,18 +151,6 @@ fn classify_token_error(text: &str) -> Option<StoreError> {
         "could not get an access token (HTTP status {status}{code}): check the identity and its settings"
     );
     Some(StoreError::new(FailureKind::Transient, message))
-}
-
-/// Recognizes a refusal within one of Azure's batch deletions, which itself succeeds. The status is
-/// 409 for an immutability policy, a legal hold or a snapshot.
-fn classify_batch_error(text: &str) -> Option<StoreError> {
-    let (_, status) = text.split_once("Bulk delete request failed")?.1.rsplit_once("(code: ")?;
-    let status = status.get(..3).filter(|status| matches!(*status, "403" | "409"))?;
-    let error = StoreError::new(
-        FailureKind::Permanent,
-        format!("the deletion was refused with HTTP status {status}"),
-    );
-    Some(error.with_refusal(StoreRefusal::Denied(status.to_owned())))
 }
 
 /// Classifies an object store request that failed without an HTTP response, by its root cause.

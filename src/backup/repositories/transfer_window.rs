@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::Repositories;
 
-/// Maximum number of concurrent transfers of one archiver, recovery or copy.
+/// Maximum number of concurrent transfers of one archiver or copy.
 pub(crate) const TRANSFERS_MAX: usize = 8;
 /// Number of copies between repositories that continue while WAL uploads use all their transfers.
 const COPIES_MIN: usize = 2;

@@ -161,13 +161,14 @@ impl OpenRepository {
     /// # Errors
     /// A repository does not respond.
     pub async fn catalog(&self, timeline: Option<Timeline>) -> Result<Catalog, Error> {
-        let verification = Verification::read(&self.repositories, &self.cipher).await?;
+        let reachable = self.repositories.skip_unreachable();
+        let (verification, marks) = tokio::join!(
+            Box::pin(Verification::read(&self.repositories, &self.cipher)),
+            Box::pin(retention::marked_for_expiry(&reachable, &self.cipher))
+        );
+        let (verification, marks) = (verification?, marks.unwrap_or_default());
         let known_damage = KnownDamage::from_verification(&verification);
         let mut catalog = Catalog::read(self, timeline, &known_damage).await?;
-        let marks =
-            retention::marked_for_expiry(&self.repositories.skip_unreachable(), &self.cipher)
-                .await
-                .unwrap_or_default();
         let marked = marks.keys().filter_map(|name| name.strip_prefix("backup/"));
         catalog.suspect.extend(
             marked.map(str::to_owned).chain(test_restore::failed(&verification.test_restores)),
@@ -216,8 +217,8 @@ impl Catalog {
                 probed => probed?,
             };
         }
-        let with_wal = repositories.folders(wal::WAL_FOLDER).await?;
-        let all = wal::timelines(repositories).await?;
+        let (with_wal, all) =
+            tokio::try_join!(repositories.folders(wal::WAL_FOLDER), wal::timelines(repositories))?;
         for &timeline in &all {
             let has_wal = with_wal.contains(&format!("{:08X}", timeline.0));
             if !has_wal && all.last() != Some(&timeline) {

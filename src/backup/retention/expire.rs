@@ -107,7 +107,7 @@ pub async fn evaluate(
 
 async fn read_inventory(repositories: &Repositories, cipher: &Cipher) -> Result<Inventory, Error> {
     // Every repository must respond to this listing: the next read is satisfied with one.
-    let all = repositories.list("backup", "").await?;
+    let all = base::manifest::list_manifests(repositories).await?;
     let found = BackupList::read(repositories, cipher).await?;
     if let Some(error) = found.unreadable.into_iter().next() {
         return Err(Error::Refused(format!(

@@ -34,7 +34,11 @@ pub enum HoldError {
 
 async fn require_backup(repositories: &Repositories, backup: &str) -> Result<(), HoldError> {
     let name = format!("backup/{backup}");
-    match repositories.list("backup", "").await?.iter().any(|object| object.name == name) {
+    match base::manifest::list_manifests(repositories)
+        .await?
+        .iter()
+        .any(|object| object.name == name)
+    {
         true => Ok(()),
         false => Err(HoldError::UnknownBackup(backup.to_owned())),
     }

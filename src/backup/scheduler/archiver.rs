@@ -190,11 +190,15 @@ impl Archiver {
             return false;
         }
         let (source, timeline) = (self.source.clone(), self.timeline);
-        let flushed = self.latest.lsn.max(self.uploader.archived_lsn());
-        let end = spawn_blocking(move || durable_end(&source, timeline, flushed)).await;
-        // Later the files may have been rewound or replaced, so they are trusted only if a further
-        // valid record follows.
-        let end = end.ok().flatten().filter(|end| *end > flushed).or(is_first.then_some(flushed));
+        let archived = self.uploader.archived_lsn();
+        let flushed = self.latest.lsn.max(archived);
+        let find_end = move || {
+            let end_after = |lsn| durable_end(&source, timeline, lsn).filter(|end| *end > lsn);
+            // Later the files may have been rewound or replaced, so a retry trusts them only as far
+            // as they have valid records.
+            end_after(flushed).or(is_first.then_some(flushed)).or_else(|| end_after(archived))
+        };
+        let end = spawn_blocking(find_end).await.ok().flatten();
         self.target = end.map(|lsn| (FlushPoint { lsn, ..self.latest }, true));
         self.failure = None;
         true

@@ -13,6 +13,7 @@ use tracing::warn;
 use super::OpenRepository;
 use super::intervals::TICK;
 use crate::Error;
+use crate::base::manifest::RETENTION_LOCK;
 use crate::check::{RetainedObjects, validate};
 use crate::upgrade::{record_names, shared_packs};
 
@@ -139,7 +140,10 @@ async fn compare(repository: &OpenRepository) -> Result<(), Error> {
             let shared =
                 shared_packs::needed_by(&repositories, &repository.cipher, crate::wal::now());
             for (earlier, packs) in shared.await? {
-                repositories.for_system(&earlier).compare(|name| packs.contains(name)).await?;
+                repositories
+                    .for_system(&earlier)
+                    .compare(|name| name == RETENTION_LOCK || packs.contains(name))
+                    .await?;
             }
         }
     }

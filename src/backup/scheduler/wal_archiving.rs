@@ -127,10 +127,8 @@ impl BackupScheduler {
         source: &WalSource,
         local_end: Option<TimelineLsn>,
     ) -> Result<(), Error> {
-        let Some(archive_end) = wal::archived_end(&repository.repositories).await? else {
-            return Ok(());
-        };
         let to = (&repository.repositories, &repository.cipher);
+        let Some(archive_end) = wal::archived_end(to, source).await? else { return Ok(()) };
         if wal::backfill_wal(to, source, local_end, self.status.log_until, archive_end).await? {
             self.set_archived(archive_end);
         }

@@ -7,6 +7,7 @@ use quorate_postgres::upgrade::package::read_manifest;
 use quorate_types::WallMillis;
 
 use super::{UpgradeRecord, record_names};
+use crate::base::manifest::RETENTION_LOCK;
 use crate::base::{self, Predecessor, pack};
 use crate::member::BackupMember;
 use crate::repositories::OpenRepository;
@@ -80,7 +81,8 @@ pub(crate) async fn needed_by(
     let mut needed = BTreeMap::<String, BTreeSet<String>>::new();
     let copies = later.fold("backup", |names: &mut Vec<String>, object| names.push(object.name));
     let copies = copies.await?;
-    let names: BTreeSet<String> = copies.iter().flatten().cloned().collect();
+    let mut names: BTreeSet<String> = copies.iter().flatten().cloned().collect();
+    names.remove(RETENTION_LOCK);
     for name in names {
         // A repository that may not delete keeps the manifests that the others have removed.
         let is_due = marks.get(&name).is_some_and(|since| since.0 + GRACE_MS <= now.0);

@@ -13,7 +13,7 @@ use quorate_postgres::wal::timeline_history::TimelineHistory;
 use quorate_types::{SystemId, hex};
 
 use super::*;
-use crate::base::manifest::{FileList, Manifest, Pack};
+use crate::base::manifest::{FileList, Manifest, Pack, RETENTION_LOCK, list_manifests};
 use crate::base::{BackupList, BackupSummary};
 use crate::member::BackupMember;
 use crate::member::upgrades::KnownUpgrades;
@@ -393,7 +393,8 @@ async fn packs_stay_while_a_backup_of_a_later_version_needs_them() {
                 let now = WallMillis((JANUARY + day) * DAY);
                 expire_backups(&owner.repositories, &owner.cipher, &rules, now).await.unwrap();
             }
-            (count(&old, "backup").await, count(&old, "pack").await)
+            assert!(old.repositories.read(RETENTION_LOCK).await.unwrap().is_some());
+            (list_manifests(&old.repositories).await.unwrap().len(), count(&old, "pack").await)
         };
         let own = usize::from(is_separate);
         assert_eq!(expire(10).await, (own, own + 1), "{is_separate} {has_other_key}");

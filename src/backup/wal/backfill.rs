@@ -14,11 +14,15 @@ use quorate_types::{Lsn, Timeline};
 use tracing::{info, warn};
 
 use super::WalSource;
+use super::archive_end::ListedChunk;
 use super::chunk::{FOLDER_BYTES, SLICE_BYTES, align_down, contiguous_end, folder, next_boundary};
 use super::chunk_writer::ChunkWriter;
 use crate::mutant::{Mutant, without};
 use crate::repositories::{TransferWindow, WriteTicket};
 use crate::{Cipher, Error, Repositories};
+
+/// Start of the writer ID of backfilled chunks. The WAL after them does not prove their upload.
+const WRITER_PREFIX: &str = "fill";
 
 /// A WAL position: a timeline, and an LSN on that timeline or one of its ancestors.
 pub type TimelineLsn = (Timeline, Lsn);
@@ -46,7 +50,7 @@ pub async fn backfill_wal(
     let history = super::ancestry(&repositories, reached.0).await?;
     let seen =
         seen.map_or(Lsn(0), |(timeline, until)| history.shared_until(timeline, Lsn(0)).min(until));
-    let oldest = source.segments().await?.iter().map(|segment| segment.start(bytes)).min();
+    let oldest = source.oldest_lsn().await?;
     let from = align_down(seen, bytes).max(oldest.unwrap_or(reached.1));
     let own = own.filter(|own| own.0 == reached.0).map_or(Lsn(0), |own| own.1);
     // A recovery reads the segment in which a timeline begins from that timeline.
@@ -56,10 +60,11 @@ pub async fn backfill_wal(
         (entry.epoch.timeline(), align_down(entry.start, bytes).max(from)..end)
     };
     let parts: Vec<_> = lineage.iter().zip(ends).map(part).collect();
-    let writer = ChunkWriter::new(repositories.clone(), cipher.clone(), source.clone());
+    let writer = ChunkWriter::new(repositories.clone(), cipher.clone(), source.clone())
+        .with_prefix(WRITER_PREFIX);
     let (mut window, mut is_complete) = (TransferWindow::for_uploads(&repositories, 1), true);
     for (timeline, range) in parts {
-        for gap in find_gaps(&repositories, timeline, range).await? {
+        for gap in find_gaps(&repositories, cipher, timeline, range).await? {
             if gap.end > own && !without(Mutant::BackfilledTooEarly) {
                 return Ok(false);
             }
@@ -95,13 +100,23 @@ pub async fn backfill_wal(
 /// Finds the parts of a WAL range that the repositories lack.
 async fn find_gaps(
     repositories: &Repositories,
+    cipher: &Cipher,
     timeline: Timeline,
     range: Range<Lsn>,
 ) -> Result<Vec<Range<Lsn>>, Error> {
     let (mut gaps, mut at) = (Vec::new(), range.start);
     while at < range.end {
         let end = next_boundary(at, FOLDER_BYTES).min(range.end);
-        let chunks = super::list_chunks(repositories, &folder(timeline, at)).await?;
+        let mut chunks = Vec::new();
+        for listed in ListedChunk::list(repositories, &folder(timeline, at)).await? {
+            let chunk = &listed.chunk;
+            let is_unproven = chunk.writer.starts_with(WRITER_PREFIX)
+                && chunk.from < end
+                && contiguous_end(&chunks, at.max(chunk.from)) < chunk.to;
+            if !is_unproven || listed.is_complete(repositories, cipher).await? {
+                chunks.push(listed.chunk);
+            }
+        }
         while let from = contiguous_end(&chunks, at)
             && from < end
         {

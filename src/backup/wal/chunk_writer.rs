@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorate_types::{Lsn, Timeline};
 use tokio::sync::Semaphore;
 
-use super::download::read_chunk;
+use super::download::decrypt_chunk;
 use super::upload::{blocking, file_error, read_chunk_content};
 use super::{WalChunk, WalSource};
 use crate::repositories::WriteTicket;
@@ -32,6 +32,11 @@ impl ChunkWriter {
         let id = getrandom::u64().expect("the system random number generator works");
         let (id, encoders) = (format!("{id:016x}"), Arc::new(Semaphore::new(ENCODERS)));
         Self { repositories, cipher, source, id, encoders }
+    }
+
+    /// Prefixes the writer ID, by which readers can recognize this writer's chunks.
+    pub(super) fn with_prefix(self, prefix: &str) -> Self {
+        Self { id: format!("{prefix}{}", self.id), ..self }
     }
 
     /// Names this writer's chunk for a range of WAL.
@@ -58,21 +63,8 @@ impl ChunkWriter {
         });
         let read = read.await?.map_err(|error| file_error(&self.source, &error.to_string()))?;
         let (Some(ciphertext), name) = (read, chunk.name()) else { return Ok(false) };
-        match self.repositories.create_in_order(&name, ciphertext.clone(), &ticket).await {
-            // An earlier attempt was encrypted differently. Either its response was lost, or the
-            // store has kept a part of an aborted request.
-            Err(conflict @ Error::Conflict { .. }) => {
-                match read_chunk(&self.repositories, &self.cipher, &chunk).await {
-                    Ok(Some(_)) => {}
-                    Ok(None) => return Err(conflict),
-                    Err(Error::Damaged { .. }) => {
-                        self.repositories.overwrite(&name, &ciphertext).await?
-                    }
-                    Err(error) => return Err(error),
-                }
-            }
-            created => created?,
-        }
+        let is_intact = |copy: Bytes| decrypt_chunk(&self.cipher, &chunk, copy).is_ok();
+        self.repositories.create_in_order(&name, ciphertext, &ticket, Some(&is_intact)).await?;
         ticket.complete();
         Ok(true)
     }

@@ -64,6 +64,10 @@ impl ChunkRuns {
         self.0.range(..=chunk.from).next_back().is_some_and(|(_, run)| run.to >= chunk.to)
     }
 
+    fn merge(&mut self, other: Self) {
+        other.0.into_iter().for_each(|(from, run)| self.add(from, run));
+    }
+
     fn add(&mut self, mut from: Lsn, mut run: ChunkRun) {
         while from < run.to
             && let Some((&begin, other)) = self.0.range(..=run.to).next_back()
@@ -197,7 +201,7 @@ impl<'a> WalIndex<'a> {
         // now, so a gap is real only if a second listing has it too.
         if all.runs.0.len() > 1 {
             let again = self.list_once(timeline, all.end, begin).await?;
-            again.runs.0.into_iter().for_each(|(from, run)| all.runs.add(from, run));
+            all.runs.merge(again.runs);
         }
         self.listed.insert((timeline, end), all.clone());
         Ok(all)
@@ -222,7 +226,7 @@ impl<'a> WalIndex<'a> {
         let mut all = WalListing::default();
         for listed in found.await? {
             all.end = all.end.max(listed.end);
-            listed.runs.0.into_iter().for_each(|(from, run)| all.runs.add(from, run));
+            all.runs.merge(listed.runs);
         }
         Ok(all)
     }
@@ -231,12 +235,21 @@ impl<'a> WalIndex<'a> {
     /// contiguous ranges need.
     async fn compose(&mut self, lineage: &Lineage, limit: usize) -> Result<WalListing, Error> {
         let (mut all, mut end) = (WalListing::default(), Lsn(u64::MAX));
+        let mut child = None;
         for entry in lineage.0.iter().rev() {
             // The first segment of a timeline has the end of its parent, which may be nowhere else.
             let begin = if without(Mutant::EndOfParentNeeded) { entry.start } else { Lsn(0) };
             let listed = self.list(entry.epoch.timeline(), end, begin).await?;
+            // A gap at the start of the next timeline needs a second listing too.
+            let resumes = all.runs.0.keys().next().copied().filter(|from| *from > end);
+            if let Some(((child, begin), resumes)) = child.zip(resumes)
+                && !listed.runs.0.is_empty()
+            {
+                all.runs.merge(self.list(child, resumes, begin).await?.runs);
+            }
+            child = Some((entry.epoch.timeline(), begin));
             all.end = all.end.max(listed.end);
-            listed.runs.0.into_iter().for_each(|(from, run)| all.runs.add(from, run));
+            all.runs.merge(listed.runs);
             // Ancestors end where this timeline begins, so they add nothing to ranges after a later
             // gap.
             let later = all.runs.0.keys().filter(|from| **from > entry.start).count();

@@ -18,7 +18,7 @@ use quorate_types::lock::MutexExt;
 use quorate_types::{Lsn, Timeline, WallMillis, calendar};
 use tokio::task::spawn_blocking;
 
-use self::chunk_reader::{ChunkReader, LoadedChunk};
+use self::chunk_reader::{ChunkReader, DOWNLOADS_MAX, LoadedChunk};
 use super::chunk::{
     FOLDER_BYTES, SLICE_BYTES, WAL_PREFIX, WalChunk, align_down, contiguous_end, covering_chunks,
     folder,
@@ -26,12 +26,11 @@ use super::chunk::{
 use super::task::TransferTask;
 use super::upload::TIME_BYTES;
 use crate::mutant::{Mutant, without};
-use crate::repositories::TRANSFERS_MAX;
 use crate::{Cipher, Error, Repositories};
 
 /// Amount of WAL that is fetched into the spool directory, from the requested segment on. It exceeds
 /// the concurrent downloads, so that they continue while a segment is replayed.
-const PREFETCH_BYTES: u64 = (TRANSFERS_MAX as u64 + 2) * SLICE_BYTES;
+const PREFETCH_BYTES: u64 = (DOWNLOADS_MAX as u64 + 2) * SLICE_BYTES;
 /// Maximum number of times a WAL fetch lists the archive again, because a listed chunk may since
 /// have been replaced by a larger one.
 const RELIST_MAX: usize = 3;
@@ -169,6 +168,11 @@ impl WalFetcher {
     pub fn cut_at(mut self, cut: Option<Lsn>) -> Self {
         self.reader.cut = cut.unwrap_or(Lsn(u64::MAX));
         self
+    }
+
+    /// The history of the timeline that the fetcher follows.
+    pub(crate) fn history(&self) -> &TimelineHistory {
+        &self.reader.history
     }
 
     /// The timeline under which a recovery first requests the segment with this number.
@@ -572,7 +576,7 @@ pub(super) async fn read_chunk(
     chunk: &WalChunk,
 ) -> Result<Option<(WallMillis, Vec<u8>)>, Error> {
     repositories
-        .read_as(&chunk.name(), None, |ciphertext| decrypt_chunk(cipher, chunk, &ciphertext))
+        .read_as(&chunk.name(), None, |ciphertext| decrypt_chunk(cipher, chunk, ciphertext))
         .await
 }
 
@@ -580,11 +584,11 @@ pub(super) async fn read_chunk(
 pub(crate) fn decrypt_chunk(
     cipher: &Cipher,
     chunk: &WalChunk,
-    ciphertext: &[u8],
+    ciphertext: impl Into<Vec<u8>>,
 ) -> Result<(WallMillis, Vec<u8>), Error> {
     let name = chunk.name();
     let length = TIME_BYTES + usize::try_from(chunk.bytes()).unwrap_or(usize::MAX / 2);
-    let mut content = cipher.decrypt(&name, ciphertext, length)?;
+    let mut content = cipher.decrypt_owned(&name, ciphertext.into(), length)?;
     let time = content.first_chunk::<TIME_BYTES>().map(|time| u64::from_be_bytes(*time));
     match time.filter(|_| content.len() == length) {
         Some(time) => {

@@ -106,7 +106,7 @@ impl SimMember {
             WalSource { wal: self.wal.clone(), segment_bytes: SEGMENT, user: USER.clone() };
         let (to, own) = ((&self.repositories, &cipher()), Some((timeline, end)));
         if !self.is_primary {
-            if let Some(reached) = super::archived_end(&self.repositories).await?
+            if let Some(reached) = super::archived_end(to, &source).await?
                 && (!self.backfills
                     || super::backfill_wal(to, &source, own, self.archived, reached).await?)
             {

@@ -23,7 +23,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::chunk::{SLICE_BYTES, WAL_PREFIX, WalChunk, align_down, contiguous_end, next_boundary};
+use super::archive_end::{Precision, timeline_archive_end};
+use super::chunk::{SLICE_BYTES, WalChunk, align_down, next_boundary};
 use super::chunk_writer::ChunkWriter;
 use super::task::TransferTask;
 use crate::mutant::{Mutant, without};
@@ -74,7 +75,12 @@ impl WalSource {
         read.map_err(|error| file_error(self, &error.to_string()))
     }
 
-    pub(super) async fn segments(&self) -> Result<BTreeSet<Segment>, Error> {
+    /// The start of the oldest segment of any timeline.
+    pub(super) async fn oldest_lsn(&self) -> Result<Option<Lsn>, Error> {
+        Ok(self.segments().await?.iter().map(|segment| segment.start(self.segment_bytes)).min())
+    }
+
+    async fn segments(&self) -> Result<BTreeSet<Segment>, Error> {
         let found =
             self.read_as_user(|source| wal::segments(&source.wal, source.segment_bytes)).await?;
         found.map_err(|error| file_error(self, &error.source.to_string()))
@@ -96,6 +102,7 @@ pub struct WalGap {
 #[derive(Debug)]
 pub struct WalUploader {
     repositories: Repositories,
+    cipher: Cipher,
     source: WalSource,
     timeline: Timeline,
     writer: ChunkWriter,
@@ -135,9 +142,10 @@ impl WalUploader {
         timeline: Timeline,
     ) -> Self {
         Self {
-            writer: ChunkWriter::new(repositories.clone(), cipher, source.clone()),
+            writer: ChunkWriter::new(repositories.clone(), cipher.clone(), source.clone()),
             window: TransferWindow::for_uploads(&repositories, TRANSFERS_MAX),
             repositories,
+            cipher,
             source,
             timeline,
             uploads: VecDeque::new(),
@@ -192,9 +200,18 @@ impl WalUploader {
         } else {
             uploader.segment_start(start)
         };
-        let archived = timeline_archive_end(&uploader.repositories, timeline, first).await?;
+        let archived = uploader.archive_end(timeline, first).await?;
         uploader.switch_timeline(timeline, archived, has_earlier_wal, first..flushed).await?;
         Ok(uploader)
+    }
+
+    async fn archive_end(
+        &self,
+        timeline: Timeline,
+        first: Lsn,
+    ) -> Result<Option<(Lsn, Vec<WalChunk>)>, Error> {
+        let archive = (&self.repositories, &self.cipher);
+        timeline_archive_end(archive, &self.source, (timeline, first), Precision::Byte).await
     }
 
     /// The start of the segment that holds an LSN.
@@ -364,7 +381,7 @@ impl WalUploader {
         let (mut missing, mut has_earlier_wal) = (Vec::new(), false);
         for pair in history.lineage().0.windows(2).rev() {
             let (timeline, first) = (pair[0].epoch.timeline(), self.segment_start(pair[0].start));
-            let archived = timeline_archive_end(&self.repositories, timeline, first).await?;
+            let archived = self.archive_end(timeline, first).await?;
             has_earlier_wal = archived.is_some();
             missing.push((timeline, archived, first, pair[1].start));
             if has_earlier_wal {
@@ -409,34 +426,6 @@ impl WalUploader {
         let first = all.get(gap.map_or(0, |at| at + 1));
         Ok(first.map_or(flushed, |segment| segment.start(bytes)))
     }
-}
-
-/// Returns the end LSN of a timeline's archived WAL and the chunks of its last 16 MiB slice; `None`
-/// if it has no archived WAL. Only the last repository folder is listed, because the earlier ones
-/// were complete when it was started.
-pub(super) async fn timeline_archive_end(
-    repositories: &Repositories,
-    timeline: Timeline,
-    first: Lsn,
-) -> Result<Option<(Lsn, Vec<WalChunk>)>, Error> {
-    let folders = repositories.folders(&format!("{WAL_PREFIX}/{:08X}", timeline.0)).await?;
-    let Some(last) = folders.last().and_then(|name| name.rsplit('/').next()) else {
-        return Ok(None);
-    };
-    let last = format!("{WAL_PREFIX}/{:08X}/{last}", timeline.0);
-    let chunks = super::list_chunks(repositories, &last).await?;
-    let Some(begin) = chunks.iter().map(|chunk| chunk.from).min() else { return Ok(None) };
-    // Other members backfill gaps, so the WAL after a gap counts.
-    let mut run = begin.max(first);
-    let mut until = contiguous_end(&chunks, run);
-    while let Some(next) = chunks.iter().map(|p| p.from).filter(|from| *from > until).min() {
-        (run, until) = (next, contiguous_end(&chunks, next));
-    }
-    let from = run.max(align_down(until, SLICE_BYTES));
-    let last = chunks.into_iter().filter(|p| p.from >= from && p.to <= until);
-    let mut last: Vec<_> = last.collect();
-    last.sort();
-    Ok(Some((until, last)))
 }
 
 pub(super) fn file_error(source: &WalSource, reason: &str) -> Error {

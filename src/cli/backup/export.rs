@@ -9,7 +9,6 @@ use clap::Args;
 use quorate_backup::base::BackupSummary;
 use quorate_backup::export::{self, DropStart, ExportRange, WalExport};
 use quorate_backup::restore::{Catalog, RecoveryTarget, UnreachableTarget};
-use quorate_backup::wal::usable_ancestry;
 use quorate_host::fs::{self, DirBuilder, File, OpenOptions};
 use quorate_types::{Lsn, Timeline};
 use serde::Serialize;
@@ -163,11 +162,9 @@ pub(super) async fn wal(
             "set the end LSN with --to; `hactl backup check` shows what is lost",
         ));
     }
-    let ancestry = usable_ancestry(&repository.repositories, &repository.cipher, timeline)
-        .await
-        .map_err(failed)?;
+    let archived = &catalog.timelines[&timeline];
     if args.from.is_none()
-        && ancestry.shared_until(backup.stop_timeline, Lsn(0)) < backup.stop
+        && archived.history.shared_until(backup.stop_timeline, Lsn(0)) < backup.stop
         && backup.stop_timeline != timeline
     {
         return Err(Failure::refused(
@@ -182,7 +179,8 @@ pub(super) async fn wal(
         export::segment_bytes(&repository.repositories, &repository.cipher, &backup.id).await;
     let range =
         ExportRange { timeline, from, to: args.to, segment_bytes: segment_bytes.map_err(failed)? };
-    let wal = WalExport::segments(&repository, range).await.map_err(failed)?;
+    let wal =
+        WalExport::segments(&repository, range, &archived.wal_ranges).await.map_err(failed)?;
     let mut wal = wal.finding_drops(backup.version / 10_000);
     let directory = args.directory.as_path();
     DirBuilder::new()

@@ -75,10 +75,13 @@ async fn postgresql_alone_restores_an_exported_backup_and_its_wal() {
         export::segment_bytes(&opened.repositories, &opened.cipher, &second.id).await.unwrap();
     assert_eq!(segment_bytes, SEGMENT_BYTES);
     let range = ExportRange { timeline: Timeline(1), from: second.start, to: None, segment_bytes };
+    let archived = opened.wal_ranges(None).await.unwrap();
     let beyond =
-        WalExport::segments(&opened, ExportRange { to: Some(Lsn(end.0 + 1)), ..range }).await;
+        WalExport::segments(&opened, ExportRange { to: Some(Lsn(end.0 + 1)), ..range }, &archived)
+            .await;
     assert!(beyond.unwrap_err().to_string().contains(&format!("to {end}")));
-    let (mut wal, segments) = (WalExport::segments(&opened, range).await.unwrap(), at("segments"));
+    let (mut wal, segments) =
+        (WalExport::segments(&opened, range, &archived).await.unwrap(), at("segments"));
     while let Some((name, mut file)) = wal.next().await.unwrap() {
         std::io::copy(&mut file, &mut File::create(segments.join(name)).unwrap()).unwrap();
     }

@@ -10,7 +10,7 @@ use quorate_postgres::sql::probe::{self, ProbeOutcome};
 use quorate_postgres::sql::session::SqlSession;
 use quorate_types::Lsn;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
 use super::*;
@@ -26,6 +26,7 @@ struct Schedulers {
     repositories: Repositories,
     /// Whether tokens are relayed, as they are once all nodes are upgraded.
     relay: watch::Sender<bool>,
+    probe: AbortHandle,
     _tasks: JoinSet<()>,
 }
 
@@ -89,13 +90,13 @@ impl Schedulers {
         }
         let (all, (relay, relays)) = (members.clone(), watch::channel(true));
         let mut session = SqlSession::new(members[0].server.clone(), WAIT_TIMEOUT);
-        tasks.spawn(async move {
+        let probe = tasks.spawn(async move {
             while probe::write(&mut session, WAIT_TIMEOUT).await == ProbeOutcome::Ok {
                 token.send_replace(coverage(&all).refresh_token.filter(|_| *relays.borrow()));
                 sleep(Duration::from_millis(20)).await;
             }
         });
-        let schedulers = Self { members, repositories, relay, _tasks: tasks };
+        let schedulers = Self { members, repositories, relay, probe, _tasks: tasks };
         let has_inventory = |member| read_status(member).coverage.has_builtin_backups();
         wait_for("every member has listed the backups", || {
             schedulers.members.iter().all(has_inventory)
@@ -272,6 +273,23 @@ async fn only_probe_and_checkpoint_wal_is_deferred() {
     let line = control.lines().find(|line| line.starts_with("Latest checkpoint location")).unwrap();
     let checkpoint: Lsn = line.split_whitespace().last().unwrap().parse().unwrap();
     is_archived("the shutdown checkpoint", Lsn(checkpoint.0 + 1)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_crashed_primarys_wal_is_archived_when_the_repository_returns() {
+    let a = quiet_primary();
+    let schedulers = Schedulers::start(&[&a], POLICY).await;
+    schedulers.probe.abort();
+    let [mounted, away] = ["north", "away"].map(|name| a.root.path().join(name));
+    std::fs::rename(&mounted, &away).unwrap();
+    a.psql("INSERT INTO t VALUES (7)");
+    let committed = flush_lsn(&a);
+    // The scheduler gets time to see the last flush LSN, and then to fail after the crash.
+    sleep(Duration::from_millis(1500)).await;
+    run("pg_ctl", &["stop", "-m", "immediate", "-D", path_str(&a.data)]);
+    sleep(Duration::from_millis(1500)).await;
+    std::fs::rename(away, mounted).unwrap();
+    wait_for("the commit is archived", || schedulers.archived() >= committed).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,6 +8,7 @@ mod export;
 mod idle;
 mod minio;
 mod outage;
+mod shared_packs;
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt as _;

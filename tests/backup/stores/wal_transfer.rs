@@ -3,7 +3,9 @@
 use std::os::unix::fs::FileExt as _;
 use std::sync::{Arc, Condvar, Mutex};
 
-use quorate_backup::wal::{SLICE_BYTES, WalChunk, WalFetcher, WalRange, WalSource, WalUploader};
+use quorate_backup::wal::{
+    self, SLICE_BYTES, WalChunk, WalFetcher, WalRange, WalSource, WalUploader,
+};
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::wal::Segment;
 use quorate_types::{Lsn, Timeline};
@@ -23,6 +25,7 @@ fn segment_name(number: u64, bytes: u64) -> String {
 
 struct Backlog {
     uploader: WalUploader,
+    source: WalSource,
     end: Lsn,
     _wal: tempfile::TempDir,
 }
@@ -41,8 +44,19 @@ impl Backlog {
             user: OsUser::current().unwrap(),
             segment_bytes: SLICE_BYTES,
         };
-        let uploader = WalUploader::start(repositories.clone(), cipher(), source, Timeline(1), end);
-        Self { uploader: uploader.await.unwrap(), end, _wal: wal }
+        let uploader =
+            WalUploader::start(repositories.clone(), cipher(), source.clone(), Timeline(1), end);
+        Self { uploader: uploader.await.unwrap(), source, end, _wal: wal }
+    }
+
+    /// Returns where a restarted primary continues, which must be where a standby's release ends.
+    async fn archive_end(&self, repositories: Repositories) -> Lsn {
+        let released = wal::archived_end((&repositories, &cipher()), &self.source).await.unwrap();
+        let restarted =
+            WalUploader::start(repositories, cipher(), self.source.clone(), Timeline(1), self.end);
+        let resumed = restarted.await.unwrap().archived_lsn();
+        assert_eq!(released, Some((Timeline(1), resumed)));
+        resumed
     }
 
     async fn upload(&mut self) -> Result<(), Error> {
@@ -148,6 +162,31 @@ async fn eight_transfers_run_together_and_a_failed_one_leaves_no_gap() {
 }
 
 #[tokio::test]
+async fn a_chunk_is_archived_only_with_enough_intact_copies() {
+    let stores = [(); 2].map(|()| MockStore::start(SECRET));
+    let both = || open(&stores.each_ref().map(|store| s3(store, "s3://bucket")), 2);
+    let mut backlog = Backlog::new(&both(), 2).await;
+    refuse_slice(&stores[1], 1);
+    for _ in 0..2 {
+        assert_contains(&backlog.upload().await.unwrap_err().to_string(), "SlowDown");
+    }
+    assert_eq!(stores.each_ref().map(stored_slices), [vec![0, 1], vec![0]]);
+    assert_eq!(backlog.archive_end(both()).await, Lsn(SLICE_BYTES));
+
+    let first_attempt = stores[0].state().objects.clone();
+    stores[1].state().intercept = None;
+    backlog.upload().await.unwrap();
+    assert_eq!(stored_slices(&stores[1]), [0, 1]);
+    assert_eq!(stores[0].state().objects, first_attempt);
+
+    // A store may keep the beginning of a request whose sender has crashed.
+    let first = || open(&[s3(&stores[0], "s3://bucket")], 1);
+    assert_eq!(backlog.archive_end(first()).await, backlog.end);
+    stores[0].state().objects.values_mut().next_back().unwrap().pop();
+    assert_eq!(backlog.archive_end(first()).await, Lsn(SLICE_BYTES));
+}
+
+#[tokio::test]
 async fn a_failed_copy_leaves_no_gap() {
     let [from, to] = [(); 2].map(|()| MockStore::start(SECRET));
     for slice in 0..12 {
@@ -183,5 +222,15 @@ async fn a_chunk_that_a_listing_has_missed_is_not_a_gap() {
     assert_eq!(WalRange::all(&repositories, &cipher(), Timeline(1)).await.unwrap().len(), 1);
     // The first listing is only for prefetching.
     hide(0, 2);
-    fetch(repositories, SLICE_BYTES, 1).await;
+    fetch(repositories.clone(), SLICE_BYTES, 1).await;
+
+    // The missed chunk is the first of a new timeline.
+    repositories.create("timeline/00000002", "1\t0/3000000\tfailover\n".into()).await.unwrap();
+    for from in [3 * SLICE_BYTES, 3 * SLICE_BYTES + 8] {
+        let (from, to, writer) = (Lsn(from), Lsn(from + 8), "w".to_owned());
+        let name = WalChunk { timeline: Timeline(2), from, to, writer }.name();
+        repositories.create(&name, cipher().encrypt(&name, &[0; 16]).into()).await.unwrap();
+    }
+    hide(3, 1);
+    assert_eq!(WalRange::all(&repositories, &cipher(), Timeline(2)).await.unwrap().len(), 1);
 }

@@ -43,6 +43,8 @@ pub(crate) enum ResponseError {
          byte range"
     )]
     AmbiguousRange,
+    #[error("the deletion was refused with HTTP status {0}")]
+    DeletionDenied(u16),
 }
 
 impl From<ResponseError> for HttpError {
@@ -139,7 +141,8 @@ impl HttpService for StoreConnector {
         'a: 'f,
     {
         Box::pin(async move {
-            self.requests.add(kind_of(&request), 1);
+            let kind = kind_of(&request);
+            self.requests.add(kind, 1);
             let range = header_range(request.headers(), RANGE.as_str(), "bytes=");
             let response = match request.extensions_mut().remove::<HeldBody>() {
                 Some(body) => body
@@ -150,6 +153,7 @@ impl HttpService for StoreConnector {
             };
             match (response.status().as_u16(), range) {
                 (200, Some(range)) => into_partial(response, range).await,
+                (202, _) if matches!(kind, RequestKind::Delete) => check_batch(response).await,
                 (status @ (301 | 302 | 303 | 307 | 308), _) => {
                     let region = header(response.headers(), "x-amz-bucket-region");
                     let region = region.map(|region| ResponseError::WrongRegion(region.to_owned()));
@@ -184,6 +188,19 @@ impl HeldBody {
         (*response.status_mut(), *response.headers_mut()) = (status, headers);
         Ok(response)
     }
+}
+
+/// Finds a refusal among the HTTP responses that the response to an Azure batch deletion contains.
+/// The status is 409 for an immutability policy, a legal hold or a snapshot.
+async fn check_batch(response: HttpResponse) -> Result<HttpResponse, HttpError> {
+    let (head, body) = response.into_parts();
+    let body = body.bytes().await?;
+    let status = |line: &str| line.strip_prefix("HTTP/1.1 ")?.get(..3)?.parse::<u16>().ok();
+    let text = String::from_utf8_lossy(&body);
+    if let Some(denied) = text.lines().filter_map(status).find(|code| matches!(code, 403 | 409)) {
+        return Err(ResponseError::DeletionDenied(denied).into());
+    }
+    Ok(HttpResponse::from_parts(head, body.into()))
 }
 
 fn kind_of(request: &HttpRequest) -> RequestKind {

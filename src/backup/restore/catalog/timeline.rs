@@ -49,12 +49,12 @@ impl TimelineInfo {
         let mut info =
             Self { history, wal_ranges, began: None, skipped: None, abandons_parent: false };
         let Some(parent) = info.history.parent() else { return Ok(info) };
-        if let SearchResult::Found(at) =
-            wal::first_time(repositories, cipher, (timeline, fork)).await?
-        {
+        let first_time =
+            |timeline| Box::pin(wal::first_time(repositories, cipher, (timeline, fork)));
+        let (on_own, on_parent) = tokio::try_join!(first_time(timeline), first_time(parent))?;
+        if let SearchResult::Found(at) = on_own {
             info.began = Some(at);
         }
-        let on_parent = wal::first_time(repositories, cipher, (parent, fork)).await?;
         info.abandons_parent = on_parent != SearchResult::Absent;
         let spans_fork =
             |wal_range: &&WalRange| wal_range.from <= fork && wal_range.timeline() == timeline;

@@ -8,9 +8,12 @@ use quorate_types::lock::MutexExt;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 
 use super::read_chunk;
-use crate::repositories::TRANSFERS_MAX;
 use crate::wal::WalChunk;
 use crate::{Cipher, Error, Repositories};
+
+/// Maximum number of chunks in memory. It exceeds the archiver's, so that a standby cluster can catch
+/// up, and because a chunk's connection is idle while it is decrypted and written.
+pub(super) const DOWNLOADS_MAX: usize = crate::repositories::TRANSFERS_MAX + 2;
 
 /// A decrypted chunk. It counts against the limit until it is dropped.
 #[derive(Debug)]
@@ -34,7 +37,7 @@ pub(super) struct ChunkReader {
 
 impl ChunkReader {
     pub(super) fn new(repositories: Repositories, cipher: Cipher) -> Self {
-        let permits = Arc::new(Semaphore::new(TRANSFERS_MAX));
+        let permits = Arc::new(Semaphore::new(DOWNLOADS_MAX));
         Self { repositories, cipher, permits, running: Mutex::default() }
     }
 
