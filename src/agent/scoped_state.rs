@@ -11,7 +11,7 @@ use quorate_domain::state::alarm::NoticeCode;
 use quorate_domain::state::observation::{
     AbandonedCopy, ClientAvailability, ClientSlot, Fencing, ReloadResult, RestoredData, SealedState,
 };
-use quorate_domain::state::upgrade::UpgradeProgress;
+use quorate_domain::state::upgrade::{LossRecord, UpgradeProgress};
 use quorate_types::{BootTime, Epoch, GuardId, Lsn};
 
 use crate::driver::ServerStatus;
@@ -48,6 +48,7 @@ pub(super) struct PostmasterState {
     pub unlogged_tables: Vec<String>,
     /// Whether those tables keep their rows in a clean restart in place.
     pub keeps_unlogged: bool,
+    pub upgrade_losses: Option<LossRecord>,
     /// Why the standby must restart at once: it cannot stream with the binaries that it runs.
     pub restart_due: Option<String>,
     /// Whether the primary hangs and must be demoted.

@@ -434,6 +434,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             abandoned_copy: inner.epoch_memory.abandoned_copy.clone(),
             unlogged_tables: inner.postmaster.unlogged_tables.clone(),
             keeps_unlogged: inner.postmaster.keeps_unlogged,
+            upgrade_losses: inner.postmaster.upgrade_losses.clone(),
             archived: self.database.archived(),
             backups: self.database.backups(),
             early_seal: inner.early_seal().filter(|_| participates).cloned(),

@@ -271,6 +271,11 @@ pub trait Postmaster: Sync {
     /// Returns the flag that is set while a clean shutdown of PostgreSQL is making progress.
     fn stopping(&self) -> &AtomicBool;
 
+    /// Checks whether the server has unlogged tables that a clean restart would keep.
+    fn keeps_unlogged(&self) -> bool {
+        false
+    }
+
     /// Requests a fast shutdown, which does not wait for clients.
     fn begin_stop(&self) -> impl Future<Output = Result<()>> + Send;
 

@@ -146,6 +146,7 @@ pub fn plan(
         .or_else(|| pass.start_scheduled(&mut findings))
         .or_else(|| pass.roll_back_spec(&mut findings))
         .or_else(|| pass.finish_timing_change())
+        .or_else(|| pass.record_upgrade_losses())
         .or_else(|| pass.record_finalization())
         .or_else(|| pass.record_primary_lsn())
         .or_else(|| pass.record_health())

@@ -59,7 +59,7 @@ use crate::state::observation::ReportSequence;
 use crate::state::operation::ScheduledAction;
 use crate::state::recovery::Verification;
 use crate::state::request_token::CompletedRequest;
-use crate::state::upgrade::{Assessment, CommittedUpgrade, Revert, Upgrade};
+use crate::state::upgrade::{Assessment, CommittedUpgrade, LossRecord, Revert, Upgrade};
 pub use quorate_types::Tags;
 use quorate_types::{
     ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis, ZoneName,
@@ -151,6 +151,9 @@ pub struct ClusterState {
     /// Result of the last check before an upgrade.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upgrade_check: Option<Assessment>,
+    /// The losses of the last upgrade that passed its check. Needs `FeatureLevel::FOURTH`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upgrade_losses: Option<LossRecord>,
     /// Registered members by name.
     #[serde(default)]
     pub members: BTreeMap<MemberName, Member>,
@@ -257,6 +260,7 @@ impl ClusterState {
             former_system_ids: Vec::new(),
             upgrade: None,
             upgrade_check: None,
+            upgrade_losses: None,
             members: BTreeMap::new(),
             zones: BTreeMap::new(),
             leaving: BTreeMap::new(),

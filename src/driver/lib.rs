@@ -248,6 +248,10 @@ struct ProcessCache {
     unlogged: monitoring::unlogged::Scans,
     /// Whether the removal of the unlogged tables saved before the start has begun.
     unlogged_discarded: bool,
+    /// The epoch whose unlogged rows the promotion has kept.
+    unlogged_from: Option<Epoch>,
+    /// Whether the check just before an upgrade found unlogged tables. The scans may be older.
+    upgrades_unlogged: bool,
 }
 
 impl DriverState {

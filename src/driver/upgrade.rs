@@ -17,7 +17,7 @@ use quorate_agent::driver::{CheckScope, Error, MajorUpgrade};
 use quorate_domain::member::upgrade::{DataSwap, RetainedFiles};
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::upgrade::{
-    ConversionPlan, MemberCheck, Package, StopCheckpoint, UpgradeOptions,
+    ConversionPlan, MemberCheck, Package, PrimaryContents, StopCheckpoint, UpgradeOptions,
 };
 use quorate_domain::status::upgrade_losses::UpgradeLosses;
 use quorate_postgres::process::binaries::Binaries;
@@ -67,7 +67,7 @@ impl MajorUpgrade for PgDatabase {
         Box::pin(self.check_upgrade(scope, spec, primary, options)).await
     }
 
-    async fn recheck_losses(&self, scope: CheckScope) -> Result<()> {
+    async fn recheck_losses(&self, scope: CheckScope) -> Result<UpgradeLosses> {
         Box::pin(self.recheck_losses(scope)).await
     }
 
@@ -108,12 +108,12 @@ impl MajorUpgrade for PgDatabase {
         Box::pin(self.swap_data(swap)).await
     }
 
-    async fn restore_upgraded_slots(&self, operation: u64, is_first: bool) -> Result<()> {
-        Box::pin(self.restore_upgraded_slots(operation, is_first)).await
+    async fn restore_upgraded_slots(&self, operation: u64) -> Result<()> {
+        Box::pin(self.restore_upgraded_slots(operation)).await
     }
 
-    async fn upgrade_losses(&self, system_id: SystemId) -> Result<UpgradeLosses> {
-        Box::pin(self.upgrade_losses(system_id)).await
+    async fn primary_contents(&self) -> Result<PrimaryContents> {
+        Box::pin(self.primary_contents()).await
     }
 
     async fn finalize_upgrade(&self, skipped_extensions: &BTreeSet<String>) -> Result<Vec<String>> {

@@ -7,7 +7,7 @@ use std::future::Future;
 use quorate_domain::member::upgrade::{DataSwap, RetainedFiles};
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::upgrade::{
-    ConversionPlan, MemberCheck, Package, StopCheckpoint, UpgradeOptions,
+    ConversionPlan, MemberCheck, Package, PrimaryContents, StopCheckpoint, UpgradeOptions,
 };
 use quorate_domain::status::upgrade_losses::UpgradeLosses;
 use quorate_types::SystemId;
@@ -56,9 +56,13 @@ pub trait MajorUpgrade: Send + Sync + 'static {
     }
 
     /// Fails if an object that was created since the check would be lost without consent. Called on
-    /// the primary just before its shutdown, because even a restart loses some of them.
-    fn recheck_losses(&self, _scope: CheckScope) -> impl Future<Output = Result<()>> + Send {
-        async { Ok(()) }
+    /// the primary just before its shutdown, because even a restart loses some of them. Returns
+    /// the current [`MemberCheck::at_risk`].
+    fn recheck_losses(
+        &self,
+        _scope: CheckScope,
+    ) -> impl Future<Output = Result<UpgradeLosses>> + Send {
+        async { Ok(UpgradeLosses::default()) }
     }
 
     /// Converts a copy of the catalogs of a primary that was shut down cleanly, and stores the
@@ -132,22 +136,13 @@ pub trait MajorUpgrade: Send + Sync + 'static {
         async { Ok(true) }
     }
 
-    /// Returns the losses that [`MajorUpgrade::restore_upgraded_slots`] has recorded for the upgraded
-    /// data, without the slots that the operator has created since.
-    fn upgrade_losses(
-        &self,
-        _system_id: SystemId,
-    ) -> impl Future<Output = Result<UpgradeLosses>> + Send {
-        async { Ok(UpgradeLosses::default()) }
+    /// Describes the running primary's slots and unlogged tables.
+    fn primary_contents(&self) -> impl Future<Output = Result<PrimaryContents>> + Send {
+        async { Ok(PrimaryContents::default()) }
     }
 
-    /// Creates the old primary's replication slots if this `is_first` primary of the new version,
-    /// and records what is missing. Called before the primary accepts writes.
-    fn restore_upgraded_slots(
-        &self,
-        _operation: u64,
-        _is_first: bool,
-    ) -> impl Future<Output = Result<()>> + Send {
+    /// Creates the old primary's replication slots, before the first write on the new version.
+    fn restore_upgraded_slots(&self, _operation: u64) -> impl Future<Output = Result<()>> + Send {
         async { Ok(()) }
     }
 

@@ -30,6 +30,8 @@ const SHUTDOWN_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit of the shutdown checkpoint in a switchover. Clients are waiting, and the primary has run
 /// checkpoints in advance.
 const SWITCHOVER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
+/// The same limit if a kill would empty unlogged tables, whose pages no earlier checkpoint writes.
+pub(crate) const UNLOGGED_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Interval between checks of the shutdown checkpoint's progress.
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Time that the server may wait for its standbys after the shutdown checkpoint.
@@ -104,7 +106,11 @@ pub async fn stop_for_switchover<RT: Runtime, P: Postmaster, S: Server>(
     server.close_session();
     postmaster.begin_stop().await?;
     info!(%target, "shutting down PostgreSQL for the switchover");
-    await_stop(postmaster, SWITCHOVER_SHUTDOWN_TIMEOUT).await
+    let limit = match target == postmaster.member() && postmaster.keeps_unlogged() {
+        true => UNLOGGED_SHUTDOWN_TIMEOUT,
+        false => SWITCHOVER_SHUTDOWN_TIMEOUT,
+    };
+    await_stop(postmaster, limit).await
 }
 
 /// Shuts the server down cleanly within `limit`, and kills it if that fails.

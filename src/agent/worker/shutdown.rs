@@ -21,6 +21,7 @@ use super::{
 };
 use crate::driver::{Database, Error, ExitProof, ProcessTree, StillRequested};
 use crate::shared::MemberRuntime;
+use crate::steps::stop::UNLOGGED_SHUTDOWN_TIMEOUT;
 
 /// Maximum backoff before restarting a server that keeps crashing. A change of the desired state or
 /// the spec ends it early.
@@ -135,9 +136,15 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if let Err(error) = self.recheck_upgrade(state).await {
             return self.handle_outcome(Err(error));
         }
+        let keeps_unlogged = self.shared.lock().postmaster.keeps_unlogged
+            || state.upgrade_losses.as_ref().is_some_and(|record| record.at_risk.unlogged);
+        let timeout = match keeps_unlogged && *target == self.shared.member.name {
+            true => LONG_OP_TIMEOUT + UNLOGGED_SHUTDOWN_TIMEOUT,
+            false => LONG_OP_TIMEOUT,
+        };
         let work = self.with_timeout(
             "stopping PostgreSQL for the switchover",
-            LONG_OP_TIMEOUT,
+            timeout,
             self.shared.database.stop_for_switchover(target, &still_wanted),
         );
         if let Err(error) = work.await {

@@ -72,6 +72,19 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let scope = crate::upgrade::check_scope(op.id, upgrade, &self.shared.member.name);
         let work = self.shared.database.recheck_losses(scope);
         let result = self.interruptible("repeating the upgrade check", LONG_OP_TIMEOUT, work).await;
+        let checked = state.upgrade_losses.as_ref().map(|r| r.at_risk.clone()).unwrap_or_default();
+        let result = result.and_then(|now| {
+            let objects = if now.slots != checked.slots && !scope.accept_slot_loss {
+                "replication slots"
+            } else if now.unlogged != checked.unlogged && !scope.accept_unlogged_loss {
+                "unlogged tables"
+            } else {
+                return Ok(());
+            };
+            Err(Error::Failed(format!(
+                "{objects} were created or dropped during the check; run the upgrade again"
+            )))
+        });
         result.or_else(|error| self.report_step(op.id, Err(error)))
     }
 
@@ -253,28 +266,26 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         epoch: Epoch,
         state: &ClusterState,
     ) -> Result<(), Error> {
-        let Some(upgrade) = state.upgrade_in_effect() else { return Ok(()) };
-        let is_first = upgrade.first_active == Some(epoch);
-        // The first primary may have failed before it created the slots.
-        let is_second = upgrade.first_active.map(Epoch::next) == Some(epoch);
-        if is_first || (is_second && upgrade.finalized.is_none()) {
-            let work = self.shared.database.restore_upgraded_slots(upgrade.operation, is_first);
+        if let Some(upgrade) = state.upgrade_in_effect().filter(|u| u.first_active == Some(epoch)) {
+            let work = self.shared.database.restore_upgraded_slots(upgrade.operation);
             self.interruptible("creating replication slots", LONG_OP_TIMEOUT, work).await?;
-            self.report_upgrade_losses(state, true).await;
         }
+        self.report_upgrade_losses(state, true).await;
         Ok(())
     }
 
-    /// Keeps an alarm on the primary for each object that the upgrade has lost, until it is finished.
-    pub(super) async fn report_upgrade_losses(&self, state: &ClusterState, is_primary: bool) {
-        let mut alarms = Vec::new();
-        if let Some(upgrade) = state.upgrade_in_effect().filter(|u| is_primary && !u.finished) {
-            let work = self.shared.database.upgrade_losses(upgrade.package.system_id);
-            match self.interruptible("listing lost slots", SHORT_OP_TIMEOUT, work).await {
-                Ok(losses) => alarms = losses.alarms(),
-                Err(_) => return,
-            }
+    /// Keeps an alarm on the active primary for each object that an upgrade has lost.
+    pub(super) async fn report_upgrade_losses(&self, state: &ClusterState, is_active: bool) {
+        let mut updated = None;
+        if let Some(record) = state.decided_losses().filter(|_| is_active) {
+            let work = self.shared.database.primary_contents();
+            let found = self.interruptible("listing replication slots", SHORT_OP_TIMEOUT, work);
+            // The next maintenance round tries again.
+            let Ok(found) = found.await else { return };
+            updated = Some(record.updated(state, &found, self.shared.clock.wall()));
         }
+        let alarms = updated.iter().flat_map(|record| record.lost.alarms()).collect();
+        self.shared.lock().postmaster.upgrade_losses = updated;
         self.shared.set_alarms(&[AlarmCode::UpgradeLoss], alarms);
     }
 }

@@ -60,7 +60,12 @@ pub fn last_upgrade(state: &ClusterState, live: Option<LiveStatus<'_>>) -> Optio
     let live = live.filter(|_| upgrade.reverted_after.is_none());
     let way_back = live.map(|live| way_back_members(state, live.observations, live.now));
     let primary = live.and_then(|live| live.observations.members.get(state.active_primary()?));
-    let losses = primary.map(|o| UpgradeLosses::from_alarms(&o.report.alarms)).unwrap_or_default();
+    // The alarms may be those of a later, aborted upgrade.
+    let is_own = state.upgrade_losses.as_ref().is_some_and(|r| r.operation == upgrade.operation);
+    let losses = primary
+        .filter(|_| is_own)
+        .map(|o| UpgradeLosses::from_alarms(&o.report.alarms))
+        .unwrap_or_default();
     Some(v1::Upgrade {
         operation: upgrade.operation,
         from_major: upgrade.from,

@@ -14,7 +14,7 @@ use crate::state::command::{CommandReply, Rejection};
 use crate::state::event::EventKind;
 use crate::state::feature_level::FeatureLevel;
 use crate::state::upgrade::{
-    Assessment, CommittedUpgrade, ConversionPlan, FINDINGS_MAX, FORMER_SYSTEM_IDS_MAX,
+    Assessment, CommittedUpgrade, ConversionPlan, FINDINGS_MAX, FORMER_SYSTEM_IDS_MAX, LossRecord,
     PAUSE_LIMIT_MS_DEFAULT, Package, Readiness, Revert, Upgrade, UpgradeChange, UpgradeEvent,
     UpgradeRefusal, UpgradeRequest, UpgradeStage, restored_spec,
 };
@@ -54,6 +54,11 @@ pub(super) fn change(
         }
         UpgradeChange::Commit { operation, ready } => commit(state, level, at, *operation, ready),
         UpgradeChange::Finalize { operation, remarks } => finalize(state, at, *operation, remarks),
+        UpgradeChange::RecordLosses(record) if state.is_loss_update(record) => {
+            set_losses(state, record.clone());
+            Ok(APPLIED)
+        }
+        UpgradeChange::RecordLosses(_) => Ok(CommandReply::Nothing),
         UpgradeChange::Finish { by } => release_old_data(state, at, by),
         UpgradeChange::StartRevert { expect_epoch, by } => {
             start_revert(state, at, *expect_epoch, by)
@@ -121,6 +126,10 @@ fn update_running(state: &mut ClusterState, change: impl FnOnce(&mut Upgrade)) {
     }
 }
 
+fn set_losses(state: &mut ClusterState, record: LossRecord) {
+    state.upgrade_losses = (!record.is_empty()).then_some(record);
+}
+
 fn assess(state: &mut ClusterState, at: WallMillis, assessment: &Assessment) -> Reply {
     let upgrade = expect_pending(state, assessment.operation)?.clone();
     if upgrade.stage != UpgradeStage::Checking {
@@ -156,6 +165,9 @@ fn assess(state: &mut ClusterState, at: WallMillis, assessment: &Assessment) -> 
             let (name, value) = (ConversionPlan::ORIGINS_PARAMETER.to_owned(), origins.to_string());
             update_running(state, |u| _ = u.request.options.settings.entry(name).or_insert(value));
         }
+        let (operation, epoch) = (assessment.operation, state.epoch);
+        let at_risk = assessment.at_risk.clone();
+        set_losses(state, LossRecord { operation, epoch, at_risk, lost: Default::default() });
         let event = UpgradeEvent::Checked { to: upgrade.request.to, pause_ms: assessment.pause_ms };
         record_event(state, at, EventKind::Upgrade(event));
     }
@@ -317,6 +329,12 @@ fn finalize(state: &mut ClusterState, at: WallMillis, id: u64, remarks: &[String
 
 fn release_old_data(state: &mut ClusterState, at: WallMillis, by: &str) -> Reply {
     expect_no_operation(state)?;
+    // An aborted upgrade has no old data.
+    if state.upgrade_in_effect().is_none_or(|upgrade| upgrade.finished)
+        && state.upgrade_losses.take_if(|record| !record.lost.is_empty()).is_some()
+    {
+        return Ok(APPLIED);
+    }
     let upgrade = state.upgrade_in_effect().ok_or(UpgradeRefusal::NoUpgrade)?;
     if upgrade.finished {
         return Ok(CommandReply::Nothing);
@@ -329,6 +347,9 @@ fn release_old_data(state: &mut ClusterState, at: WallMillis, by: &str) -> Reply
     }
     if let Some(upgrade) = &mut state.upgrade {
         (upgrade.finished, upgrade.keep_back) = (true, None);
+    }
+    if let Some(record) = state.upgrade_losses.take() {
+        set_losses(state, LossRecord { lost: Default::default(), ..record });
     }
     record_event(state, at, EventKind::Upgrade(UpgradeEvent::Finished { by: bounded(by) }));
     Ok(APPLIED)
@@ -408,6 +429,7 @@ fn return_to_old_system(state: &mut ClusterState, at: WallMillis, checkpoint: Ls
     let (old, to) = (upgrade.package.checkpoint, upgrade.from);
     let spec = restored_spec(&state.spec, &upgrade.replaced_settings);
     change_spec(state, at, spec);
+    state.upgrade_losses = None;
     switch_system(state, old.system_id);
     state.lineage.0.retain(|entry| entry.epoch <= old.epoch);
     if state.lineage.0.is_empty() {

@@ -215,6 +215,12 @@ impl PlanPass<'_> {
             .then(|| self.abort_upgrade(op, why, findings))
     }
 
+    pub(super) fn record_upgrade_losses(&self) -> Option<Change> {
+        let report = &self.fresh_report(self.state.active_primary()?)?.report;
+        let record = report.upgrade_losses.as_ref().filter(|r| self.state.is_loss_update(r))?;
+        Some(Change::Upgrade(UpgradeChange::RecordLosses(record.clone())))
+    }
+
     /// Records that the primary has updated statistics and extensions after an upgrade.
     pub(super) fn record_finalization(&self) -> Option<Change> {
         let operation = self.state.upgrade_in_effect().filter(|u| u.finalized.is_none())?.operation;

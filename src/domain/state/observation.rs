@@ -32,7 +32,7 @@ use crate::state::archive::ArchiveProgress;
 use crate::state::backup::BackupCoverage;
 use crate::state::cause::Cause;
 use crate::state::feature_level::FeatureLevel;
-use crate::state::upgrade::UpgradeProgress;
+use crate::state::upgrade::{LossRecord, UpgradeProgress};
 use crate::state::{CloseReason, ClusterState, TenureStage};
 
 /// Maximum age at which a member's status report still counts as current.
@@ -187,6 +187,9 @@ pub struct MemberReport {
     /// Whether those tables keep their rows in a clean restart in place.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_unlogged: bool,
+    /// On a primary: its update of [`ClusterState::upgrade_losses`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upgrade_losses: Option<LossRecord>,
     /// Backup coverage known to this member; `None` if the cluster has no backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backups: Option<BackupCoverage>,

@@ -9,6 +9,7 @@
 //! By its timeline history, old data looks like a prefix of the new data. Only the system
 //! identifier keeps it out of quorums, so every seal names it.
 
+mod losses;
 mod options;
 
 use std::collections::BTreeSet;
@@ -16,11 +17,13 @@ use std::collections::BTreeSet;
 use quorate_types::{Epoch, Lsn, MemberName, SystemId, WallMillis};
 use serde::{Deserialize, Serialize};
 
+pub use self::losses::{LossRecord, PrimaryContents};
 pub(crate) use self::options::restored_spec;
 pub use self::options::{ConversionPlan, ExtensionUpdate, ReplacedSettings, UpgradeOptions};
 use crate::mutant::{self, Mutant};
 use crate::rule::Rule;
 use crate::state::{ClusterState, Operation, OperationKind, SynchronousMode};
+use crate::status::upgrade_losses::UpgradeLosses;
 
 /// Maximum number of entries in each list of a rehearsal's result.
 pub const FINDINGS_MAX: usize = 50;
@@ -173,9 +176,9 @@ pub struct MemberCheck {
     pub warnings: Vec<String>,
     /// Whether the member's file systems can clone files, which keeps its old data intact.
     pub can_clone: bool,
-    /// From the primary: whether it has unlogged tables that it can keep.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub keeps_unlogged: bool,
+    /// From the primary: its client slots, and whether it has unlogged tables that it can keep.
+    #[serde(default, skip_serializing_if = "UpgradeLosses::is_empty")]
+    pub at_risk: UpgradeLosses,
     /// From the rehearser: the expected write pause.
     pub pause_ms: Option<u64>,
     /// From the rehearser: the size of the package.
@@ -206,10 +209,9 @@ pub struct Assessment {
     pub recloned: Vec<MemberName>,
     /// Members from whose old data the upgrade could be reverted.
     pub way_back: Vec<MemberName>,
-    /// Whether the primary has unlogged tables, which survive only if it is promoted again. Needs
-    /// `FeatureLevel::FOURTH`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub keeps_unlogged: bool,
+    /// What a failure of the primary would lose. Needs `FeatureLevel::FOURTH`.
+    #[serde(default, skip_serializing_if = "UpgradeLosses::is_empty")]
+    pub at_risk: UpgradeLosses,
     #[serde(default, skip_serializing_if = "ConversionPlan::is_empty")]
     pub plan: ConversionPlan,
 }
@@ -272,7 +274,9 @@ pub enum UpgradeChange {
     Commit { operation: u64, ready: Vec<Readiness> },
     /// Records that statistics and extensions are updated.
     Finalize { operation: u64, remarks: Vec<String> },
-    /// Releases the old data, after which the upgrade cannot be reverted.
+    /// Records what the primary has found to be lost. Needs `FeatureLevel::FOURTH`.
+    RecordLosses(LossRecord),
+    /// Forgets the losses and releases the old data, after which the upgrade cannot be reverted.
     Finish { by: String },
     /// Starts to revert the last upgrade.
     StartRevert { expect_epoch: Epoch, by: String },

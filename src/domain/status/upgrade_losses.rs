@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use serde::{Deserialize, Serialize};
+
 use crate::state::alarm::{Alarm, AlarmCode};
 
 /// Subject of the alarm about unlogged tables. No slot can have it as its name.
@@ -9,23 +11,27 @@ const UNLOGGED_SUBJECT: &str = "unlogged tables";
 /// Leaves room for the member's other alarms.
 const ALARMS_MAX: usize = 16;
 
-/// What the old primary had, and the upgraded primary lacks.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+/// Objects of the primary that an upgrade has lost, or can lose.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpgradeLosses {
     /// Names of replication slots.
     pub slots: BTreeSet<String>,
-    /// Whether the unlogged tables were emptied.
+    /// Whether they include the rows of unlogged tables.
     pub unlogged: bool,
 }
 
 impl UpgradeLosses {
+    pub fn is_empty(&self) -> bool {
+        self.slots.is_empty() && !self.unlogged
+    }
+
     /// Returns one name for each loss.
     pub fn subjects(&self) -> impl Iterator<Item = &str> {
         let unlogged = self.unlogged.then_some(UNLOGGED_SUBJECT);
         unlogged.into_iter().chain(self.slots.iter().map(String::as_str))
     }
 
-    pub fn from_subjects<'a>(subjects: impl Iterator<Item = &'a str>) -> Self {
+    fn from_subjects<'a>(subjects: impl Iterator<Item = &'a str>) -> Self {
         let mut slots: BTreeSet<String> = subjects.map(str::to_owned).collect();
         Self { unlogged: slots.remove(UNLOGGED_SUBJECT), slots }
     }

@@ -1,5 +1,6 @@
 //! Major version upgrades, from the check to the first write and back.
 
+mod losses;
 mod lost_host;
 mod restore;
 mod settings;
@@ -395,8 +396,11 @@ fn a_primary_with_unlogged_tables_is_awaited_after_the_commit_and_after_an_abort
         let (mut bench, mut leader) = healthy_cluster("a b c", 1);
         bench.control.level = FeatureLevel::THIRD;
         bench.ok(start(to_18(None)));
-        let assessment =
-            Assessment { operation: ID, keeps_unlogged: true, ..Assessment::default() };
+        let assessment = Assessment {
+            operation: ID,
+            at_risk: losses::objects("", true),
+            ..Assessment::default()
+        };
         bench.ok(Change::Upgrade(UpgradeChange::Assess(assessment)));
         bench.close(CloseReason::Switchover, true);
         bench.ok(Change::Upgrade(UpgradeChange::Package { operation: ID, package: package() }));

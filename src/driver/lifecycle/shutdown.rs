@@ -91,6 +91,10 @@ impl Postmaster for PgDatabase {
         &self.stopping
     }
 
+    fn keeps_unlogged(&self) -> bool {
+        self.keeps_unlogged_tables() || self.state.lock_unpoisoned().process.upgrades_unlogged
+    }
+
     async fn begin_stop(&self) -> Result<()> {
         self.running()?.signal(libc::SIGINT).await.map_err(error::guard)
     }

@@ -34,10 +34,13 @@ impl PgDatabase {
         }
         let status = session.standby_status().await.map_err(error::sql)?;
         let Some(replayed) = status.replay.filter(|_| status.in_recovery) else { return Ok(()) };
-        let prepare =
-            move || unlogged::prepare_promotion(&pgdata, status.control_timeline, replayed, &user);
-        if let Err(error) = blocking(prepare).await? {
-            warn!(%error, "unlogged tables may be emptied");
+        let timeline = status.control_timeline;
+        match blocking(move || unlogged::prepare_promotion(&pgdata, timeline, replayed, &user))
+            .await?
+        {
+            Ok(true) => self.state.lock_unpoisoned().process.unlogged_from = Some(timeline.epoch()),
+            Ok(false) => {}
+            Err(error) => warn!(%error, "unlogged tables may be emptied"),
         }
         Ok(())
     }

@@ -236,7 +236,7 @@ impl PgDatabase {
     }
 
     /// Creates the old primary's slots. Call it only before the first write on the new version.
-    pub(super) async fn create_carried_slots(&self, manifest: &Manifest) {
+    pub(super) async fn create_carried_slots(&self, manifest: &Manifest) -> Result<()> {
         let target = self.target();
         let mut session = SqlSession::new(target.clone(), CREATE_TIMEOUT);
         for name in &manifest.primary.physical_slots {
@@ -246,7 +246,7 @@ impl PgDatabase {
             }
         }
         if manifest.slots.is_empty() {
-            return;
+            return Ok(());
         }
         let started = Instant::now();
         for slot in &manifest.slots {
@@ -260,15 +260,9 @@ impl PgDatabase {
                 self.note_dropped_slot(&slot.name, &error.to_string());
             }
         }
-        if let Err(error) = self.drop_overtaken_slots(manifest).await {
-            let text = format!(
-                "could not verify that no change preceded the logical replication slots of the \
-                 upgrade: {error}; check their consumers"
-            );
-            warn!("{text}");
-            self.queue_notice(NoticeCode::SlotDropped, text);
-        }
+        self.drop_overtaken_slots(manifest).await?;
         info!(elapsed = ?started.elapsed(), "created the logical slots from before the upgrade");
+        Ok(())
     }
 
     /// Drops the new slots that have missed a change. Background workers, and sessions that
@@ -285,12 +279,14 @@ impl PgDatabase {
             let wal = WalSource { dir, segment_bytes, major: manifest.to };
             let mut scan = ChangeScan::new(slot.database_oid);
             let read = move || scan.advance(&wal, start, start, until).map(|()| scan);
-            let scan = blocking(read).await?.map_err(|e| Error::Failed(e.to_string()))?;
-            // A new slot also omits the transactions that are open at its `restart_lsn`.
-            if scan.has_unread(start) || scan.has_open_changes() {
-                force_drop(&mut session, &slot.name).await.map_err(error::sql)?;
-                self.note_dropped_slot(&slot.name, "a write preceded its creation");
-            }
+            let reason = match blocking(read).await? {
+                // A new slot also omits the transactions that are open at its `restart_lsn`.
+                Ok(scan) if !scan.has_unread(start) && !scan.has_open_changes() => continue,
+                Ok(_) => "a write preceded its creation".to_owned(),
+                Err(error) => format!("a write may have preceded its creation ({error})"),
+            };
+            force_drop(&mut session, &slot.name).await.map_err(error::sql)?;
+            self.note_dropped_slot(&slot.name, &reason);
         }
         Ok(())
     }

@@ -110,13 +110,13 @@ pub fn is_saved(pgdata: &Path) -> Result<bool, files::Error> {
 }
 
 /// Lets the coming promotion restore the saved relations, if the WAL of the sealed standby still
-/// ends with their shutdown checkpoint.
+/// ends with their shutdown checkpoint. Returns whether this call has enabled that.
 pub fn prepare_promotion(
     pgdata: &Path,
     timeline: Timeline,
     replayed: Lsn,
     user: &OsUser,
-) -> Result<(), files::Error> {
+) -> Result<bool, files::Error> {
     files::as_user(user, pgdata, || {
         let dir = state_dir(pgdata);
         let checkpoint = pending_checkpoint(&dir)?.unwrap_or_default();
@@ -127,8 +127,9 @@ pub fn prepare_promotion(
             && fields.next() == Some(timeline.to_string().as_str())
         {
             files::rename(&dir.join(PENDING_SCRIPT), &dir.join(ENABLED_SCRIPT))?;
+            return Ok(true);
         }
-        Ok(())
+        Ok(false)
     })
 }
 

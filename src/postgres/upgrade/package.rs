@@ -73,12 +73,8 @@ pub struct Manifest {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrimaryObjects {
     pub unlogged: Vec<FileMapping>,
-    /// Total size of the files that `unlogged` names.
-    pub unlogged_bytes: u64,
     /// The physical replication slots of other tools.
     pub physical_slots: Vec<String>,
-    /// The logical replication slots whose loss the operator has accepted.
-    pub dropped_slots: Vec<String>,
 }
 
 /// The paths of a relation's main fork, relative to the old and to the new data directory. Paths in

@@ -87,6 +87,8 @@ async fn upgrade_keeps_data_sessions_and_standbys() {
     wait_for_files_beside_data(cluster, &files).await;
 
     eprintln!("-- the upgrade");
+    let slot = "SELECT pg_create_physical_replication_slot('unused')";
+    cluster.superuser(cluster.primary().await.index).await.must(slot).await;
     fixture.must_upgrade(&[]).await;
     let upgraded = cluster.wait_healthy().await;
     assert_ne!(upgraded.system_id(), before.system_id());
@@ -116,7 +118,12 @@ async fn upgrade_keeps_data_sessions_and_standbys() {
     crash_with_unreplicated_wal(cluster, primary).await;
     cluster.wait_for_new_epoch(epoch).await;
     cluster.wait_for_rows(10).await;
+    // No standby has a copy of the slot.
+    let successor = &cluster.primary().await.member;
+    cluster.wait_for_alarm(successor, "upgrade-loss", true).await;
+    assert_eq!(fixture.run(&["--finish"]).await.code, 0);
     primary.start();
+    cluster.wait_for_alarm(successor, "upgrade-loss", false).await;
     cluster.verify_rows(vec![writer], since).await;
     assert!(primary.daemon_log().contains("action=Rewind"), "the old primary was not rewound");
     assert!(fixture.recloned().is_empty(), "{:?} were re-cloned", fixture.recloned());

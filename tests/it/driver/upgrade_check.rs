@@ -305,12 +305,8 @@ mod major_upgrade {
         promote(&a, 4, &spec).await;
         // A slot that would miss this write must not exist.
         run(&a, "jobs", &["CREATE TABLE public.job AS SELECT 1 AS n"]).await;
-        MajorUpgrade::restore_upgraded_slots(db, 2, true).await.unwrap();
+        MajorUpgrade::restore_upgraded_slots(db, 2).await.unwrap();
         assert_eq!(value(&a, SLOT_NAMES).await, "feed:test_decoding idle:pgoutput");
-        let lost = async || MajorUpgrade::upgrade_losses(db, system_id).await.unwrap().slots;
-        assert_eq!(Vec::from_iter(lost().await), ["early", "late"]);
-        run(&a, "shop", &["SELECT pg_create_physical_replication_slot('late')"]).await;
-        assert_eq!(Vec::from_iter(lost().await), ["early"]);
         open_writes(&a, 4, &spec).await;
         run(&a, "shop", &["INSERT INTO public.t VALUES (777)"]).await;
         let changes = "SELECT string_agg(data, ' ') \
@@ -319,7 +315,7 @@ mod major_upgrade {
         assert!(changes.contains(":777") && changes.matches("INSERT").count() == 1, "{changes}");
         // After the first write, a slot must not be created again.
         run(&a, "postgres", &["SELECT pg_drop_replication_slot('idle')"]).await;
-        MajorUpgrade::restore_upgraded_slots(db, 2, true).await.unwrap();
+        MajorUpgrade::restore_upgraded_slots(db, 2).await.unwrap();
         assert_eq!(value(&a, SLOT_NAMES).await, "feed:test_decoding");
 
         for _ in 0..2 {

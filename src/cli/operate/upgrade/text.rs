@@ -203,6 +203,9 @@ pub(super) fn finish_question(cluster: &str, upgrade: &v1::Upgrade) -> String {
 
 /// Reports that the old data of `upgrade`, which is its state from before, was released.
 pub(super) fn finished(upgrade: &v1::Upgrade) -> String {
+    if upgrade.to_major == 0 || upgrade.reverted {
+        return "done: the alarm of the aborted upgrade is cleared".to_owned();
+    }
     let done = format!("done: the upgrade to PostgreSQL {} is finished", upgrade.to_major);
     match upgrade.kept_back.as_str() {
         "" => done,

@@ -94,6 +94,12 @@ impl PlanPass<'_> {
                 request.to
             ));
         }
+        if let Some(record) = state.upgrade_losses.as_ref().filter(|r| !r.lost.is_empty()) {
+            warnings.push(format!(
+                "this upgrade clears the alarm for what the previous one has lost: {}",
+                Vec::from_iter(record.lost.subjects()).join(", ")
+            ));
+        }
         let mut recloned = Vec::new();
         for member in state.members.keys().filter(|member| !is_linkable(member)) {
             if !checks.contains_key(member) {
@@ -123,9 +129,11 @@ impl PlanPass<'_> {
             package_bytes: rehearsal.and_then(|check| check.package_bytes).unwrap_or_default(),
             plan,
             recloned,
-            keeps_unlogged: self.observed.level >= FeatureLevel::FOURTH
-                && (checks.get(primary).is_some_and(|check| check.keeps_unlogged)
-                    || self.fresh_report(primary).is_some_and(|o| o.report.keeps_unlogged)),
+            at_risk: checks
+                .get(primary)
+                .filter(|_| self.observed.level >= FeatureLevel::FOURTH)
+                .map(|check| check.at_risk.clone())
+                .unwrap_or_default(),
             way_back: checks
                 .iter()
                 .filter(keeps_old_data)

@@ -6,13 +6,14 @@ use std::time::Duration;
 use quorate_types::MemberName;
 
 use crate::plan::{PRIMARY_RESTART_TIMEOUT, PlanPass};
+use crate::state::CloseReason;
 
 impl PlanPass<'_> {
     /// Returns the primary that stopped for an upgrade with unlogged tables, for as long as the
     /// next grant should wait for it.
     pub(in crate::plan) fn unlogged_holder(&self) -> Option<&MemberName> {
         let state = self.state;
-        let id = state.upgrade_check.as_ref().filter(|check| check.keeps_unlogged)?.operation;
+        let id = state.upgrade_losses.as_ref().filter(|record| record.at_risk.unlogged)?.operation;
         if state.operation.as_ref().is_some_and(|op| op.id != id) {
             return None;
         }
@@ -20,8 +21,10 @@ impl PlanPass<'_> {
             Some(upgrade) => (upgrade.package.epoch() == state.epoch).then_some(upgrade.at)?,
             None => {
                 let aborted = state.finished.back().filter(|last| last.operation.id == id)?;
-                (aborted.operation.epoch == state.epoch && state.primary_stopped_for_upgrade())
-                    .then_some(aborted.at)?
+                // The abort may precede the end of a long shutdown.
+                let closed = state.tenure.as_ref().filter(|t| t.stopped)?.closed.as_ref()?;
+                (aborted.operation.epoch == state.epoch && closed.reason != CloseReason::Crashed)
+                    .then_some(aborted.at.max(closed.at))?
             }
         };
         // A clock that was set back must not prolong the wait.

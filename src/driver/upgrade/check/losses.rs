@@ -5,9 +5,11 @@ use quorate_agent::driver::CheckScope;
 use quorate_agent::steps::slots::SLOT_PREFIX;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::upgrade::MemberCheck;
+use quorate_domain::status::upgrade_losses::UpgradeLosses;
 use quorate_postgres::data_dir::origins;
 use quorate_postgres::sql::connection::Error;
 use quorate_postgres::upgrade::inventory::{self, summarize};
+use quorate_types::lock::MutexExt;
 
 use super::printable;
 use crate::PgDatabase;
@@ -17,6 +19,10 @@ use crate::parameters::conf::REPLICATION_SLOTS_MAX;
 use crate::upgrade::failed;
 
 const SLOTS_PARAMETER: &str = "max_replication_slots";
+/// An invalid logical slot was lost before the upgrade.
+const CLIENT_SLOTS_SQL: &str = "\
+SELECT slot_name FROM pg_replication_slots
+WHERE NOT temporary AND (slot_type = 'physical' OR wal_status IS DISTINCT FROM 'lost')";
 const LIMITS_SQL: &str = "\
 SELECT (SELECT count(*) FROM pg_replication_slots WHERE NOT temporary) AS slots,
  (SELECT count(*) FROM pg_replication_origin) AS origins,
@@ -38,11 +44,12 @@ fn report_loss(
 
 impl PgDatabase {
     /// See [`quorate_agent::driver::MajorUpgrade::recheck_losses`].
-    pub(crate) async fn recheck_losses(&self, scope: CheckScope) -> error::Result<()> {
+    pub(crate) async fn recheck_losses(&self, scope: CheckScope) -> error::Result<UpgradeLosses> {
         let mut check = MemberCheck::default();
         self.check_database_losses(&scope, &mut check).await.map_err(error::sql)?;
         self.check_new_indexes(&mut check).await.map_err(error::sql)?;
-        check.obstacles.first().map_or(Ok(()), |loss| Err(failed(printable(loss))))
+        self.state.lock_unpoisoned().process.upgrades_unlogged = check.at_risk.unlogged;
+        check.obstacles.first().map_or(Ok(check.at_risk), |loss| Err(failed(printable(loss))))
     }
 
     pub(super) async fn check_losses(
@@ -116,6 +123,10 @@ impl PgDatabase {
         scope: &CheckScope,
         check: &mut MemberCheck,
     ) -> Result<(), Error> {
+        for row in self.check_session(None).query(CLIENT_SLOTS_SQL).await? {
+            let name = row.text("slot_name")?;
+            check.at_risk.slots.extend((!name.starts_with(SLOT_PREFIX)).then(|| name.to_owned()));
+        }
         let (mut unlogged, mut gist, mut invalid) = (Vec::new(), Vec::new(), Vec::new());
         let mut system = Vec::new();
         for database in &inventory::databases(&mut self.check_session(None)).await? {
@@ -140,7 +151,7 @@ impl PgDatabase {
                           use --accept-unlogged-loss";
             report_loss(check, scope.accept_unlogged_loss, loss, &gist, remedy);
         } else if !unlogged.is_empty() {
-            check.keeps_unlogged = true;
+            check.at_risk.unlogged = true;
             check.warnings.push(format!(
                 "unlogged tables and sequences are kept unless the primary fails during the \
                  upgrade: {}",

@@ -3,8 +3,6 @@
 use std::collections::BTreeSet;
 use std::net::TcpListener;
 
-use quorate_domain::status::upgrade_losses::UpgradeLosses;
-
 use super::*;
 
 const OBJECTS: &str = "SET search_path = public;
@@ -159,12 +157,14 @@ async fn the_new_server_has_what_the_old_one_had() {
     assert!(MajorUpgrade::swap_data(db, swap).await.unwrap());
     db.save_record(&a.record(system_id)).await.unwrap();
     promote(&a, 4, &spec).await;
-    MajorUpgrade::restore_upgraded_slots(db, 2, true).await.unwrap();
+    MajorUpgrade::restore_upgraded_slots(db, 2).await.unwrap();
     open_writes(&a, 4, &spec).await;
 
     let after = describe(&a, to).await;
     assert_eq!(Vec::from_iter(before.difference(&after)), [""; 0], "the upgrade has lost these");
-    assert_eq!(MajorUpgrade::upgrade_losses(db, system_id).await, Ok(UpgradeLosses::default()));
+    let kept = MajorUpgrade::primary_contents(db).await.unwrap();
+    assert_eq!(Vec::from_iter(&kept.slots & &found.at_risk.slots), ["barman", "cdc", "live"]);
+    assert_eq!(kept.unlogged_from, Some(package.epoch()));
     run(&a, "postgres", &["INSERT INTO public.news VALUES (1)"]).await;
     eventually("the subscriptions continue", || async {
         let has_row = value(&a, "SELECT count(*) FROM public.news").await == "1";
