@@ -42,6 +42,10 @@ struct Arguments {
     /// Also measure the production-like cluster, at this percentage of its size. Needs root.
     #[arg(long, value_name = "PERCENT")]
     production: Option<u32>,
+    /// Measure only the pauses of the cases, with two nodes and no backups. That needs half the
+    /// disk space.
+    #[arg(long, conflicts_with = "production")]
+    pause_only: bool,
     /// Number of writing clients.
     #[arg(long, default_value_t = 32)]
     clients: usize,
@@ -169,7 +173,6 @@ async fn time_pg_upgrade(cluster: &Cluster, from: u32, to: u32) -> Duration {
     must_run(upgrade.arg("-b").arg(&old_bin).arg("-B").arg(&new_bin));
     let elapsed = started.elapsed();
     fs::remove_dir_all(&dir).expect("remove the copy");
-    must_run(&mut Command::new("sync"));
     elapsed
 }
 
@@ -199,20 +202,25 @@ async fn upload_percent(cluster: &Cluster) -> f64 {
     100.0 * uploaded(&list[0]["backups"][0]) / full
 }
 
-async fn measure_case(case: Case, clients: usize, from: u32, to: u32) -> String {
+async fn measure_case(case: Case, arguments: &Arguments, from: u32, to: u32) -> String {
     let repository = restored::repository_dir();
-    let member = vec![restored::backup_section(repository.path(), 24)];
-    let options = Options { proxies: true, major: Some(from), member, ..Options::default() };
+    let mut options = Options { proxies: true, major: Some(from), ..Options::default() };
+    match arguments.pause_only {
+        true => options.nodes = 2,
+        false => options.member = vec![restored::backup_section(repository.path(), 24)],
+    }
     let cluster = Cluster::start("upgrade", &options).await;
-    // The automatic backup comes first, so that the tables are backed up only once.
-    await_backup(&cluster, 1).await;
+    if !arguments.pause_only {
+        // The automatic backup comes first, so that the tables are backed up only once.
+        await_backup(&cluster, 1).await;
+    }
     log_progress(&format!("{case:?}: loading"));
     load(&cluster, case).await;
-    let result = measure(&cluster, clients, from, to).await;
+    let result = measure(&cluster, arguments, from, to).await;
     format!("{:>7}{:>8}{result}", case.tables, case.megabytes)
 }
 
-fn measure_production(percent: u32, clients: usize, from: u32, to: u32) -> String {
+fn measure_production(percent: u32, arguments: Arguments, from: u32, to: u32) -> String {
     let (sender, result) = std::sync::mpsc::channel();
     PrivateNetwork::run(3, move |network| async move {
         log_progress(&format!("production at {percent}%: loading"));
@@ -221,7 +229,7 @@ fn measure_production(percent: u32, clients: usize, from: u32, to: u32) -> Strin
         let cluster = &fixture.cluster;
         await_backup(cluster, 1).await;
         vacuum_and_replay(cluster).await;
-        let row = Box::pin(measure(cluster, clients, from, to)).await;
+        let row = Box::pin(measure(cluster, &arguments, from, to)).await;
         let primary = cluster.superuser(cluster.primary().await.index).await;
         fixture.verify_subscriber(&primary).await;
         sender.send(row).expect("the receiver exists");
@@ -230,13 +238,19 @@ fn measure_production(percent: u32, clients: usize, from: u32, to: u32) -> Strin
 }
 
 /// Upgrades a loaded cluster, and returns the measured columns of its row.
-async fn measure(cluster: &Cluster, clients: usize, from: u32, to: u32) -> String {
+async fn measure(cluster: &Cluster, arguments: &Arguments, from: u32, to: u32) -> String {
+    let Arguments { clients, pause_only, .. } = *arguments;
     cluster.wait_for_feature_level().await;
     cluster.install_postgres(to);
-    log_progress("  pg_upgrade --link");
-    let by_hand = time_pg_upgrade(cluster, from, to).await;
-    log_progress("  hactl backup now");
-    backup_command(cluster, "now").await.expect("the base backup succeeds");
+    // Columns that are not measured show NaN.
+    let mut by_hand = f64::NAN;
+    if !pause_only {
+        log_progress("  pg_upgrade --link");
+        by_hand = time_pg_upgrade(cluster, from, to).await.as_secs_f64();
+        log_progress("  hactl backup now");
+        backup_command(cluster, "now").await.expect("the base backup succeeds");
+    }
+    must_run(&mut Command::new("sync"));
 
     log_progress("  hactl upgrade");
     let clones = || -> usize {
@@ -255,12 +269,12 @@ async fn measure(cluster: &Cluster, clients: usize, from: u32, to: u32) -> Strin
     report.errors.iter().take(5).for_each(|error| log_progress(error));
     cluster.verify_rows(Vec::new(), Instant::now()).await;
     let package = status.cluster()["upgrade"]["package_bytes"].as_f64().expect("the package size");
-    let upload = upload_percent(cluster).await;
+    let upload = if pause_only { f64::NAN } else { upload_percent(cluster).await };
     format!(
         "{:>10.1} s{:>11.1} s{:>7.2}{:>10.1} s{:>8}{:>11.1} MB{:>11}{upload:>13.1}%",
-        by_hand.as_secs_f64(),
+        by_hand,
         report.write_pause.as_secs_f64(),
-        report.write_pause.div_duration_f64(by_hand),
+        report.write_pause.as_secs_f64() / by_hand,
         report.read_pause.as_secs_f64(),
         report.errors.len(),
         package / 1e6,
@@ -273,9 +287,9 @@ fn main() {
     let Some((from, to)) = majors::available_upgrade_pair() else {
         return log_progress(&format!("skipped: needs PostgreSQL {:?}", majors::upgrade_pair()));
     };
-    let run = |case: &Case| runtime().block_on(measure_case(*case, arguments.clients, from, to));
+    let run = |case: &Case| runtime().block_on(measure_case(*case, &arguments, from, to));
     let mut rows: Vec<String> = arguments.cases.iter().map(run).collect();
-    rows.extend(arguments.production.map(|n| measure_production(n, arguments.clients, from, to)));
+    rows.extend(arguments.production.map(|n| measure_production(n, arguments.clone(), from, to)));
     println!(
         "\n{:>7}{:>8}{:>12}{:>13}{:>7}{:>12}{:>8}{:>14}{:>11}{:>14}",
         "tables",
