@@ -13,6 +13,7 @@ pub mod link;
 pub mod member_files;
 pub mod package;
 pub mod paths;
+pub mod rehearsal;
 pub(crate) mod relation_file;
 pub mod skeleton;
 pub mod stage;

@@ -16,8 +16,8 @@ use quorate_postgres::process::start;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::controldata;
 use quorate_postgres::upgrade::convert::{self, ConversionOptions, Converted, InitdbProfile};
-use quorate_postgres::upgrade::package;
 use quorate_postgres::upgrade::skeleton::{self, LIBRARY_SETTINGS, Source};
+use quorate_postgres::upgrade::{package, rehearsal};
 use tracing::{debug, info};
 
 use super::failed;
@@ -31,7 +31,7 @@ const UNMEASURED_PAUSE: Duration = Duration::from_secs(1);
 /// The result of converting the catalogs of the running server.
 #[derive(Debug)]
 pub struct Rehearsal {
-    /// The converted directory, which stays in the operation's work directory.
+    /// The converted and linked directory, which stays in the operation's work directory.
     pub converted: Converted,
     pub package_bytes: u64,
     /// Forecast of the whole write pause.
@@ -78,9 +78,14 @@ impl PgDatabase {
             result => result.map_err(failed)?,
         };
         let started = Instant::now();
-        let package = self.write_package(&converted, root.join("package")).await?;
+        let layout = self.settings.layout.clone();
+        let file = rehearsal::paths(&layout, &skeleton).package_file();
+        let package = self.write_package(&converted, file).await?;
         let pause = skeleton.elapsed + converted.elapsed + started.elapsed() + UNMEASURED_PAUSE;
-        Ok(Rehearsal { converted, package_bytes: package.bytes, statistics_error: None, pause })
+        let (package_bytes, at) = (package.bytes, BootClock.wall());
+        let install = move || rehearsal::install(&layout, &skeleton, converted, &package, at);
+        let converted = blocking(install).await?.map_err(failed)?;
+        Ok(Rehearsal { converted, package_bytes, statistics_error: None, pause })
     }
 
     /// See [`quorate_agent::driver::MajorUpgrade::convert_catalogs`].

@@ -47,6 +47,11 @@ const MISSING_CONDITION: &str = "\
   OR EXISTS (SELECT FROM pg_statistic_ext e WHERE e.stxrelid = c.oid
    AND NOT EXISTS (SELECT FROM pg_statistic_ext_data d WHERE d.stxoid = e.oid)))";
 
+/// Of the access methods, only `heap` is known to read an empty file as an empty table.
+const REHEARSAL_CONDITION: &str = "\
+ AND c.oid >= 16384 AND NOT c.relhassubclass
+ AND c.relam = (SELECT oid FROM pg_am WHERE amname = 'heap')";
+
 /// A pass of `ANALYZE` over a database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AnalyzePass {
@@ -56,6 +61,8 @@ pub enum AnalyzePass {
     Missing,
     /// Full statistics for all tables.
     All,
+    /// The user tables of a rehearsal, without those that may have foreign tables as children.
+    Rehearsal,
 }
 
 /// Returns the passes that a cluster needs after an upgrade to `major`.
@@ -143,7 +150,11 @@ pub async fn analyze(
     if pass == AnalyzePass::Quick {
         connection.query("SET default_statistics_target = 1", CONNECT_TIMEOUT).await?;
     }
-    let condition = if pass == AnalyzePass::All { "" } else { MISSING_CONDITION };
+    let condition = match pass {
+        AnalyzePass::Quick | AnalyzePass::Missing => MISSING_CONDITION,
+        AnalyzePass::All => "",
+        AnalyzePass::Rehearsal => REHEARSAL_CONDITION,
+    };
     // The pass over a partitioned table takes longest, and matters least for simple queries.
     let sql = format!("{TABLES_SQL} {condition} ORDER BY c.relkind = 'p', c.oid");
     let has_only = target.fallback.major() >= KEEPS_STATISTICS_MAJOR;

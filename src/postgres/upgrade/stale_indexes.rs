@@ -34,7 +34,6 @@ pub struct StaleIndex {
     pub is_valid: bool,
     /// Its first file, relative to the data directory.
     pub path: PathBuf,
-    pub is_unlogged: bool,
 }
 
 /// Returns one line of SQL that marks the stale indexes of `database`. An invalid index is still
@@ -81,8 +80,8 @@ pub async fn unmark(session: &mut SqlSession, database: &str) -> Result<(), Erro
 /// Lists the stale indexes of a database, the most urgent first: a unique one can admit duplicates.
 pub async fn list(target: &LocalTarget, timeout: Duration) -> Result<Vec<StaleIndex>, Error> {
     let sql = format!(
-        "SELECT c.oid::regclass AS name, indisvalid, concat(pg_relation_filepath(c.oid)) AS path, \
-         relpersistence = 'u' AS is_unlogged {MARKED_SQL} \
+        "SELECT c.oid::regclass AS name, indisvalid, concat(pg_relation_filepath(c.oid)) AS path \
+         {MARKED_SQL} \
          WHERE relfilenode::text = mark[2] OR reltablespace::text <> mark[3] OR NOT indisvalid \
          ORDER BY NOT indisunique, indisvalid, relpages, c.oid"
     );
@@ -91,7 +90,6 @@ pub async fn list(target: &LocalTarget, timeout: Duration) -> Result<Vec<StaleIn
             name: row.text("name")?.to_owned(),
             is_valid: row.flag("indisvalid")?,
             path: row.text("path")?.into(),
-            is_unlogged: row.flag("is_unlogged")?,
         })
     };
     SqlSession::new(target.clone(), timeout).query(&sql).await?.iter().map(index).collect()

@@ -169,6 +169,12 @@ impl PgDatabase {
         if has_stale_indexes {
             stale_indexes::mark(target, step).await?;
         }
+        let failed = finalize::analyze(target, finalize::AnalyzePass::Rehearsal).await?;
+        let failed = Vec::from_iter(failed.iter().map(|(table, why)| format!("{table} ({why})")));
+        let heading = format!(
+            "in database {database}, ANALYZE failed in the rehearsal, which has no table data"
+        );
+        check.warnings.extend(list_objects(&heading, &failed));
         let skipped = &options.skipped_extensions;
         check.plan.extension_updates.extend(finalize::extension_updates(target, skipped).await?);
         for (extension, why) in finalize::update_extensions(target, skipped).await? {
@@ -183,8 +189,7 @@ impl PgDatabase {
             let rebuilder = IndexRebuilder::open(target).await?;
             let mut failed = Vec::new();
             let stale = stale_indexes::list(target, QUERY_TIMEOUT).await?;
-            // Unlogged tables have no files here.
-            for index in stale.into_iter().filter(|index| !index.is_unlogged) {
+            for index in stale {
                 let failure = rebuilder.rebuild(&index).await?;
                 failed.extend(failure.map(|why| format!("{} ({why})", index.name)));
             }

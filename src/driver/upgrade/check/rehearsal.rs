@@ -41,11 +41,14 @@ const IDENT_FILE: &str = "pg_ident.conf";
 
 /// Settings that keep the temporary server from acting on the outside, from reading user tables,
 /// which are holes, and from taking the memory of the member's own server.
-const OVERRIDES: [&str; 18] = [
+const OVERRIDES: &[&str] = &[
+    "archive_cleanup_command=",
     "archive_mode=off",
     "autovacuum=off",
     "external_pid_file=",
     "fsync=off",
+    // A hot standby would need the primary's `max_worker_processes`.
+    "hot_standby=off",
     "huge_pages=off",
     "lc_messages=C",
     "listen_addresses=",
@@ -55,6 +58,14 @@ const OVERRIDES: [&str; 18] = [
     "logging_collector=off",
     "max_logical_replication_workers=0",
     "max_worker_processes=0",
+    "recovery_end_command=",
+    "recovery_target=",
+    "recovery_target_lsn=",
+    "recovery_target_name=",
+    "recovery_target_time=",
+    "recovery_target_timeline=current",
+    "recovery_target_xid=",
+    "restore_command=false",
     "shared_buffers=32MB",
     "ssl=off",
     "synchronous_standby_names=",
@@ -139,8 +150,13 @@ impl PgDatabase {
             text.push_str(&format!("{limit} = {ORIGINS_MAX}\n"));
         }
         let trust = "local all all trust\n".to_owned();
-        let contents =
-            vec![("postgresql.conf", text), (HBA_FILE, trust), (IDENT_FILE, String::new())];
+        // Like a member, the server starts in recovery and is promoted to a new timeline.
+        let contents = vec![
+            ("recovery.signal", String::new()),
+            ("postgresql.conf", text),
+            (HBA_FILE, trust),
+            (IDENT_FILE, String::new()),
+        ];
         self.write_scratch_files(dir, contents).await?;
 
         let socket_dir = self.settings.layout.run_dir.clone();
@@ -160,7 +176,7 @@ impl PgDatabase {
             .arg(dir)
             .arg(format!("--port={PORT}"))
             .args(paths)
-            .args(OVERRIDES.map(|setting| format!("--{setting}")));
+            .args(OVERRIDES.iter().map(|setting| format!("--{setting}")));
         let fallback = LoginFallback::new(new.major());
         let target = LocalTarget { socket_dir, port: PORT, fallback, ..self.target() };
         let mut server = Box::pin(server.run());
@@ -191,8 +207,6 @@ impl PgDatabase {
         let (dir, user) = (dir.to_owned(), self.user.clone());
         let write = move || {
             files::as_user(&user, &dir, || {
-                // Extensions can be updated only on a primary.
-                files::remove_if_exists(&dir.join("standby.signal"))?;
                 contents.iter().try_for_each(|(name, text)| {
                     files::write_atomic(&dir.join(name), text.as_bytes(), 0o600, &user)
                 })

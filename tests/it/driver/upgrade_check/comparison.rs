@@ -134,6 +134,7 @@ async fn the_new_server_has_what_the_old_one_had() {
     assert_names(&found.obstacles, &expected);
     assert_eq!(found.obstacles.len(), expected.len(), "{found:#?}");
 
+    assert!(!found.warnings.concat().contains("failed in the rehearsal"), "{found:#?}");
     assert_names(&found.obstacles, &["dutch_stem", "pg_default", "pg_monitor"]);
     assert_eq!(found.plan.origins_limit, (from < 18 && to >= 18).then_some(32));
 
