@@ -3,16 +3,15 @@
 #![allow(clippy::disallowed_methods)] // talks to a real process: real time, a task of its own
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quorate_host::fs::{self, File};
 use quorate_types::lock::MutexExt;
 use quorate_types::{BootTime, GuardId};
 use tokio::io::Interest;
@@ -373,7 +372,8 @@ impl GuardClient {
 
 /// Opens the guard's log file for appending, and truncates it if it has grown too large.
 fn open_log(path: &Path) -> io::Result<File> {
-    let file = File::options().append(true).create(true).mode(0o600).open(path)?;
+    let file =
+        fs::OpenOptions::new().own_file().append(true).create(true).mode(0o600).open(path)?;
     if file.metadata()?.len() > LOG_BYTES_MAX {
         file.set_len(0)?;
     }

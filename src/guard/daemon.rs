@@ -1,11 +1,10 @@
 //! Entry point of `hanode guard`: argument parsing and daemonization.
 
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::{Flock, FlockArg};
+use quorate_host::fs::{self, File};
 use quorate_types::GuardId;
 
 use crate::server::GuardServer;
@@ -39,7 +38,7 @@ pub fn main(args: &[OsString]) -> i32 {
     };
     // `hanode` excludes its memory from core dumps, and its children inherit that setting. Restore
     // the default: these processes hold no node secret, and a PostgreSQL core dump is useful.
-    if let Err(e) = std::fs::write(crate::DUMP_FILTER, crate::DEFAULT_DUMP_FILTER) {
+    if let Err(e) = fs::write(crate::DUMP_FILTER, crate::DEFAULT_DUMP_FILTER) {
         sys::log(&format!("could not reset the core dump filter: {e}"));
     }
     // Close descriptors leaked by the parent, which would otherwise stay open for a long time.
@@ -141,7 +140,8 @@ pub fn protect_from_oom() -> Option<String> {
 /// Takes the file lock that allows only one guard per run directory. The error is a process exit
 /// code.
 pub fn lock(path: &Path) -> Result<Flock<File>, i32> {
-    let file = File::options()
+    let file = fs::OpenOptions::new()
+        .own_file()
         .write(true)
         .create(true)
         .truncate(false)

@@ -1,14 +1,14 @@
 //! Verifies that all PostgreSQL processes started by a previous guard (fencing process) have
 //! exited.
 
-use std::fs::File;
-use std::io;
+use std::io::{self, Write as _};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::fcntl::{Flock, FlockArg};
 use quorate_host::clock::boot_now;
+use quorate_host::fs;
 use quorate_types::BootTime;
 
 use crate::record::GuardRecord;
@@ -166,13 +166,17 @@ fn wait_for_exit(process: &OwnedFd, kill: bool, deadline: BootTime) -> bool {
 }
 
 fn wait_for_empty_cgroup(dir: &Path, kill: bool, deadline: BootTime) -> io::Result<bool> {
-    let events = match File::open(dir.join("cgroup.events")) {
+    let events = match fs::open_own(dir.join("cgroup.events")) {
         // The kernel only removes empty cgroups.
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(true),
         events => events?,
     };
     if kill {
-        std::fs::write(dir.join("cgroup.kill"), "1")?;
+        fs::OpenOptions::new()
+            .own_file()
+            .write(true)
+            .open(dir.join("cgroup.kill"))?
+            .write_all(b"1")?;
     }
     loop {
         if !cgroup::is_populated(&events)? {
@@ -188,7 +192,7 @@ fn wait_for_empty_cgroup(dir: &Path, kill: bool, deadline: BootTime) -> io::Resu
 }
 
 fn is_locked(path: &Path) -> io::Result<bool> {
-    let file = match File::options().write(true).open(path) {
+    let file = match fs::OpenOptions::new().own_file().write(true).open(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(false),
         file => file?,
     };

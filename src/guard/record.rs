@@ -1,11 +1,10 @@
 //! `guard.json`: identifies the guard (PostgreSQL's fencing process) and the postmaster's parent
 //! process. The agent reads it if the guard has died.
 
-use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use quorate_host::fs;
 use quorate_types::GuardId;
 use serde::{Deserialize, Serialize};
 
@@ -56,7 +55,7 @@ impl GuardRecord {
 
     /// Reads the guard's record (`guard.json`) in `run_dir`. Returns `None` if it does not exist.
     pub fn read(run_dir: &Path) -> io::Result<Option<GuardRecord>> {
-        match fs::read(run_dir.join(RECORD_FILE)) {
+        match fs::read_own(run_dir.join(RECORD_FILE)) {
             Ok(bytes) => {
                 let record: GuardRecord = serde_json::from_slice(&bytes)?;
                 record.validate()?;
@@ -85,12 +84,17 @@ impl GuardRecord {
     /// Atomically and durably replaces the guard's record (`guard.json`) in `run_dir`.
     pub fn write(&self, run_dir: &Path) -> io::Result<()> {
         let temporary = run_dir.join(format!("{RECORD_FILE}.new"));
-        let mut file =
-            File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+        let mut file = fs::OpenOptions::new()
+            .own_file()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(&temporary)?;
         file.write_all(&serde_json::to_vec_pretty(self)?)?;
         file.sync_all()?;
         fs::rename(&temporary, run_dir.join(RECORD_FILE))?;
-        File::open(run_dir)?.sync_all()
+        fs::open(run_dir)?.sync_all()
     }
 }
 

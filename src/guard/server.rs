@@ -1,7 +1,6 @@
 //! The event loop of the guard, PostgreSQL's fencing process. It locks the run directory, then
 //! serves one client and supervises one PostgreSQL process tree.
 
-use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
@@ -9,6 +8,7 @@ use std::time::Duration;
 
 use nix::fcntl::Flock;
 use quorate_host::clock::boot_now;
+use quorate_host::fs::{self, File};
 use quorate_host::priority;
 use quorate_types::{BootTime, GuardId};
 

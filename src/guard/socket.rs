@@ -35,9 +35,7 @@ pub fn accept(listener: BorrowedFd<'_>) -> io::Result<OwnedFd> {
 
 /// Connects to the socket at `path` without blocking.
 pub fn connect(path: &Path) -> io::Result<OwnedFd> {
-    let fd = new_socket()?;
-    socket::connect(fd.as_raw_fd(), &UnixAddr::new(path)?)?;
-    Ok(fd)
+    quorate_host::fs::connect(path, SockType::SeqPacket)
 }
 
 /// Creates a connected socket pair.

@@ -5,26 +5,36 @@
 //!
 //! - After a symbolic link that another user made, the operation continues as that user.
 //! - In another user's directory, a file of root or a hard link is opened as that user.
+//! - In a [data directory](declare_data_dir), so are links and directories of root, and a tree is
+//!   deleted as that user.
+//! - Another user's FIFO is never opened.
 //!
 //! A path that comes from *data* of that user looks like any other: the result of [`read_link`] or
 //! [`canonicalize`], or a path in a configuration file. Use it under an [`AssumedUser`].
 
 mod checked_path;
 mod credentials;
+mod data_dirs;
+mod exposed;
 pub mod nonblocking;
 mod open;
 
 use std::ffi::OsString;
 pub use std::fs::{File, FileType, Metadata, Permissions, TryLockError};
 use std::io::{self, Read as _, Write as _};
+use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nix::fcntl::AT_FDCWD;
+use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, UnixAddr};
 
-use self::checked_path::{Access, CheckedPath, PathState};
+use self::checked_path::{Access, CheckedPath, PathState, has_content, may_be_rearranged};
+pub use self::checked_path::{mount_id, name_of};
 pub use self::credentials::AssumedUser;
+pub use self::data_dirs::{declare_data_dir, declare_state_dir};
+pub use self::exposed::{PrivateDir, canonicalize_for_writing, is_exposed};
 pub use self::open::OpenOptions;
 
 const CONTENT: Access = Access::Content { follow: true, own: false };
@@ -34,11 +44,7 @@ fn with<T>(
     access: Access,
     operation: impl FnOnce(&Path) -> io::Result<T>,
 ) -> io::Result<T> {
-    let checked = CheckedPath::new(path.as_ref(), access)?;
-    if access != Access::Entry && checked.state == PathState::Entry {
-        return Err(io::Error::from_raw_os_error(libc::ENOENT));
-    }
-    checked.apply(operation)
+    CheckedPath::existing(path.as_ref(), access)?.apply(operation)
 }
 
 fn with_entries(
@@ -56,6 +62,24 @@ pub fn with_resolved<T>(
     operation: impl FnOnce(&Path) -> io::Result<T>,
 ) -> io::Result<T> {
     with(path, CONTENT, operation)
+}
+
+/// Connects to a Unix socket without waiting for its server. The server sees root as its peer, so
+/// another user's link must lead to a socket of that user.
+pub fn connect(path: &Path, kind: SockType) -> io::Result<OwnedFd> {
+    let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
+    let fd = socket::socket(AddressFamily::Unix, kind, flags, None)?;
+    let checked = CheckedPath::existing(path, Access::Content { follow: true, own: true })?;
+    checked.apply(|path| match checked.assumed_user() {
+        Some(uid) if uid != path.metadata()?.uid() => Err(io::ErrorKind::PermissionDenied.into()),
+        _ => Ok(socket::connect(fd.as_raw_fd(), &UnixAddr::new(path)?)?),
+    })?;
+    Ok(fd)
+}
+
+/// Like [`connect`], for a stream on the current Tokio runtime.
+pub fn connect_stream(path: &Path) -> io::Result<tokio::net::UnixStream> {
+    tokio::net::UnixStream::from_std(connect(path, SockType::Stream)?.into())
 }
 
 /// Like [`File::open`].
@@ -192,6 +216,10 @@ pub fn remove_dir(path: impl AsRef<Path>) -> io::Result<()> {
 }
 
 pub fn remove_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
+    let path = path.as_ref();
+    if nix::unistd::geteuid().is_root() && data_dirs::depth(path) > 0 {
+        return with(path, Access::Entry, |entry| data_dirs::remove_tree(path, entry));
+    }
     // The standard library descends by descriptors, and follows no link.
     with(path, Access::Entry, |path| std::fs::remove_dir_all(path))
 }
@@ -207,12 +235,23 @@ pub fn chown(path: impl AsRef<Path>, uid: u32, gid: u32) -> io::Result<()> {
     with(path, access, |path| std::os::unix::fs::chown(path, Some(uid), Some(gid)))
 }
 
-/// Sets the mode of a directory, and its user and group if given. Refuses a symbolic link.
+/// Sets the mode of a directory, and its user and group if given. Refuses a symbolic link, and to
+/// disclose the content of a directory of root that another user may have renamed to `path`.
 pub fn set_dir_access(path: &Path, mode: u32, owner: Option<(u32, u32)>) -> io::Result<()> {
     use std::os::unix::fs::OpenOptionsExt as _;
     with(path, Access::Entry, |path| {
         let flags = libc::O_DIRECTORY | libc::O_NOFOLLOW;
         let dir = File::options().read(true).custom_flags(flags).open(path)?;
+        let found = dir.metadata()?;
+        let discloses = owner.is_some_and(|(uid, _)| uid != 0) || mode & !found.mode() & 0o066 != 0;
+        if found.uid() == 0
+            && discloses
+            && may_be_rearranged(&path.with_file_name(".").metadata()?)
+            && has_content(&dir)?
+        {
+            let reason = "the directory belongs to root and is not empty";
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
+        }
         if let Some((uid, gid)) = owner {
             std::os::unix::fs::fchown(&dir, Some(uid), Some(gid))?;
         }

@@ -15,6 +15,7 @@ pub mod restore_swap;
 pub mod set_aside;
 pub mod slot_image;
 pub mod standalone;
+mod tablespace_users;
 pub mod unlogged;
 pub mod volume;
 pub mod xattr;

@@ -45,6 +45,12 @@ pub fn sync_file(path: &Path) -> Result<(), Error> {
     fs::open(path).and_then(|f| f.sync_all()).map_err(|e| Error::new("sync", path, e))
 }
 
+/// Drops a file's clean pages from the kernel's cache before it is compared. After a failed
+/// writeback they hold data that the disk lacks, and no later sync reports that.
+pub fn drop_cache(file: &File) {
+    _ = nix::fcntl::posix_fadvise(file, 0, 0, nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+}
+
 /// Syncs the directory that contains `path`.
 pub fn sync_parent(path: &Path) -> Result<(), Error> {
     sync_dir(parent(path))

@@ -4,12 +4,13 @@
 //! continue while the operator frees space. All functions here block on the disk, so call them
 //! where that delays nothing.
 
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use nix::fcntl::posix_fallocate;
 use quorate_host::disk::space;
+use quorate_host::fs;
 use quorate_types::disk_space::{DiskSpace, SpaceLevel};
 
 const MIB: u64 = 1 << 20;
@@ -104,6 +105,7 @@ impl StoreDisk {
 
     fn create_reserve(&self, bytes: u64) -> io::Result<()> {
         let file = fs::OpenOptions::new()
+            .own_file()
             .write(true)
             .create(true)
             .truncate(true)

@@ -8,6 +8,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
+use quorate_host::fs::PrivateDir;
 use quorate_raft::storage::kv::{
     Batch, Error, Keyspace, KvEngine, KvPair, RangeVisitor, WriteCallback, WriteOp,
 };
@@ -41,6 +42,8 @@ pub struct KvRocks {
     db: Arc<DB>,
     jobs: Mutex<Option<Sender<WriteJob>>>,
     writer: Option<JoinHandle<()>>,
+    /// Must outlive the database, which opens its files by this name.
+    _dir: Arc<PrivateDir>,
 }
 
 impl KvRocks {
@@ -60,20 +63,23 @@ impl KvRocks {
             ErrorKind::Corruption => Error::Corrupt { what: path.clone(), reason: e.to_string() },
             _ => Error::Open { path: path.clone(), reason: e.to_string() },
         };
-        wal_check::check_dir(dir)?;
-        let db = Arc::new(DB::open(&options(), dir).map_err(error)?);
+        let failed = |e: std::io::Error| Error::Open { path: path.clone(), reason: e.to_string() };
+        let dir = Arc::new(PrivateDir::new(dir).map_err(failed)?);
+        wal_check::check_dir(dir.path())?;
+        let db = Arc::new(DB::open(&options(), dir.path()).map_err(error)?);
         let (jobs, queue) = channel();
         let writer = {
-            let db = db.clone();
+            let (db, dir) = (db.clone(), dir.clone());
             std::thread::Builder::new()
                 .name("raft-writer".to_owned())
                 .spawn(move || {
                     quorate_host::priority::raise_daemon_thread();
-                    write_loop(&db, &queue)
+                    write_loop(&db, &queue);
+                    drop((db, dir));
                 })
-                .map_err(|e| Error::Open { path: path.clone(), reason: e.to_string() })?
+                .map_err(failed)?
         };
-        Ok(Self { db, jobs: Mutex::new(Some(jobs)), writer: Some(writer) })
+        Ok(Self { db, jobs: Mutex::new(Some(jobs)), writer: Some(writer), _dir: dir })
     }
 
     /// Flushes the memtable to a table file. For tests that corrupt table files.

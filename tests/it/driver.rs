@@ -18,6 +18,7 @@ mod rejoin;
 mod replication_timeouts;
 mod resumed_clone;
 mod settings;
+mod shared_tablespaces;
 mod slots;
 mod start_failures;
 mod unlogged;

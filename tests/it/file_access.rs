@@ -8,7 +8,9 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
+use nix::sys::socket::SockType;
 use quorate_host::fs;
+use quorate_postgres::data_dir::layout::Layout;
 use quorate_postgres::data_dir::volume;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_testkit::Capability;
@@ -194,4 +196,78 @@ fn a_linked_data_directory_must_belong_to_the_links_owner() {
     volume::resolve_data_dir(&link).unwrap();
     std::fs::rename(&target, tree.at("disk.new")).unwrap();
     volume::resolve_data_dir(&link).expect("an interrupted replacement continues");
+}
+
+#[test]
+fn a_directory_of_root_that_was_renamed_into_the_data_stays_private() {
+    let tree = Tree::new();
+    let layout = Layout::new(tree.at("home/main"), "/run".into(), "/run".into(), "/log".into());
+    let layout = layout.unwrap().for_existing_data().unwrap();
+    let user = OsUser::resolve(None).unwrap();
+    let (new, private) = (layout.make_new_dir(&user).unwrap(), tree.at("private"));
+    symlink(&private, &layout.pgdata).unwrap();
+    volume::resolve_data_dir(&layout.pgdata).unwrap_err();
+    let mut log = AccessLog::new(&private.join("dir"));
+    let mut assert_private = |dir: &Path| {
+        fs::set_dir_access(dir, 0o700, Some((user.uid(), user.gid()))).unwrap_err();
+        // These three are for files that the caller knows to be its own.
+        let is_for_data = |name: &str| !["read_own", "chmod", "chown"].contains(&name);
+        for (operation, run) in OPERATIONS.iter().filter(|(name, _)| is_for_data(name)) {
+            for name in ["dir/file", "dir/empty", "dir/missing"] {
+                assert!(run(&dir.join(name)).is_err(), "{operation} {name} in {dir:?}");
+            }
+        }
+        assert!(log.take().is_empty(), "{dir:?}");
+    };
+    symlink(&private, new.join("pg_wal")).unwrap();
+    assert_private(&new.join("pg_wal"));
+    std::fs::rename(&private, layout.restored_dir()).unwrap();
+    assert_private(&layout.restored_dir());
+    std::fs::rename(layout.restored_dir(), new.join("global")).unwrap();
+    assert_private(&new.join("global"));
+
+    fs::DirBuilder::new().mode(0o700).create(new.join("lost+found")).unwrap();
+    std::fs::write(new.join("server.key"), "of root").unwrap();
+    let kept = tree.at(&format!("home/quorate-kept-{}", new.metadata().unwrap().ino()));
+    fs::remove_dir_all(&new).unwrap();
+    assert!(!new.exists() && kept.join("global/dir/file").exists());
+    assert_eq!(kept.read_dir().unwrap().count(), 1);
+}
+
+#[test]
+fn fifos_and_links_to_foreign_sockets_are_refused() {
+    let tree = Tree::new();
+    let (fifo, socket, link) = (tree.at("home/fifo"), tree.at("socket"), tree.at("home/socket"));
+    nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    give_to_postgres(&fifo);
+    let _both_ends = File::options().read(true).write(true).open(&fifo).unwrap();
+    assert_eq!(fs::open(&fifo).unwrap_err().kind(), ErrorKind::InvalidInput);
+
+    let _server = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+    std::fs::set_permissions(&socket, Permissions::from_mode(0o777)).unwrap();
+    link_as_postgres(&socket, &link);
+    fs::connect(&socket, SockType::Stream).unwrap();
+    fs::connect(&link, SockType::Stream).unwrap_err();
+    give_to_postgres(&socket);
+    fs::connect(&link, SockType::Stream).unwrap();
+}
+
+#[test]
+fn directories_of_libraries_cannot_be_redirected() {
+    let tree = Tree::new();
+    let (raft, moved) = (tree.at("home/raft"), tree.at("home/moved"));
+    std::fs::create_dir(&raft).unwrap();
+    give_to_postgres(&raft);
+    let dir = fs::PrivateDir::new(&raft).unwrap();
+    std::fs::rename(&raft, &moved).unwrap();
+    link_as_postgres(&tree.at(""), &raft);
+    std::fs::write(dir.path().join("LOG"), "").unwrap();
+    assert!(moved.join("LOG").exists() && moved.metadata().unwrap().uid() == 0);
+    fs::PrivateDir::new(&raft).unwrap_err();
+    link_as_postgres(&tree.at("private/dir/file"), &moved.join("CURRENT"));
+    fs::PrivateDir::new(&moved).unwrap_err();
+
+    fs::canonicalize_for_writing(&raft).unwrap_err();
+    let shared = fs::canonicalize_for_writing(raft.join("shared")).unwrap();
+    assert_eq!(shared, tree.at("shared").canonicalize().unwrap());
 }

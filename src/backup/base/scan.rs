@@ -96,7 +96,7 @@ fn is_essential(path: &Path) -> bool {
 
 fn walk(data: &Path, tablespace_dir: &str) -> Result<DataDirListing, ReadError> {
     let metadata = fs::metadata(data).map_err(ReadError::at(data))?;
-    let mode = metadata.permissions().mode() & 0o7777;
+    let (mode, owner) = (metadata.permissions().mode() & 0o7777, metadata.uid());
     let (now, mut listing) =
         (SystemTime::now(), DataDirListing { mode, ..DataDirListing::default() });
     let mut todo = vec![PathBuf::new()];
@@ -153,6 +153,14 @@ fn walk(data: &Path, tablespace_dir: &str) -> Result<DataDirListing, ReadError> 
                     }
                 }
                 if let Some(number) = number {
+                    // A restore gives this location to the user, so it must be the user's already.
+                    let location = dir_path.join(&to);
+                    let is_owned =
+                        |dir: &Path| fs::metadata(dir).is_ok_and(|dir| dir.uid() == owner);
+                    if !is_owned(&location) && !is_owned(&location.join(tablespace_dir)) {
+                        let reason = "the tablespace has another owner than the data directory";
+                        return Err(ReadError::at(&at)(io::Error::other(reason)));
+                    }
                     listing.tablespaces.insert(number, FilePath::from_path(&to));
                 }
             } else if (metadata.is_dir() || metadata.is_file())

@@ -454,11 +454,7 @@ impl Repository {
             store.count(RequestKind::Get, 1);
             let options = GetOptions::new().with_range(range.clone());
             async move {
-                let found = with_timeout(
-                    RESPONSE_TIMEOUT,
-                    store.objects.get_opts(&ObjectPath::from(name), options),
-                )
-                .await??;
+                let found = with_timeout(RESPONSE_TIMEOUT, store.get(name, options)).await??;
                 let length = found.range.end - found.range.start;
                 let time_limit = transfer_timeout(length);
                 let GetResultPayload::Stream(mut body) = found.payload else {

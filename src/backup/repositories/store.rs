@@ -24,7 +24,8 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path as ObjectPath;
 use object_store::prefix::PrefixStore;
 use object_store::{
-    Attribute, Attributes, BackoffConfig, ObjectStore, PutMode, PutOptions, RetryConfig,
+    Attribute, Attributes, BackoffConfig, GetOptions, GetResult, ObjectStore, PutMode, PutOptions,
+    RetryConfig,
 };
 use quorate_config::repository::{RepositoryAddress, RepositoryConfig, RepositoryKind};
 use quorate_host::fs;
@@ -81,6 +82,8 @@ pub(super) struct StoreClient {
     without_checksum: Option<Arc<dyn ObjectStore>>,
     /// The file system client and canonical path, if the repository is a directory.
     directory: Option<(Arc<LocalFileSystem>, PathBuf)>,
+    /// Whether another user can put links into the directory, which its client would follow.
+    is_exposed: bool,
     attributes: Attributes,
     requests: Arc<RequestCounters>,
     /// When the certificates and credentials were read.
@@ -182,8 +185,10 @@ impl StoreClient {
     ) -> Result<Self, OpenError> {
         let mut attributes = Attributes::new();
         if let RepositoryKind::Directory(path) = &target.kind {
-            let root = fs::nonblocking::canonicalize(path).await;
-            let root = root.map_err(|error| OpenError::File {
+            let resolve =
+                |path| fs::canonicalize_for_writing(path).map(|root| (fs::is_exposed(&root), root));
+            let root = fs::nonblocking::run(path, resolve).await;
+            let (is_exposed, root) = root.map_err(|error| OpenError::File {
                 option: "address",
                 path: path.clone(),
                 error,
@@ -194,6 +199,7 @@ impl StoreClient {
                 objects: files,
                 without_checksum: None,
                 directory,
+                is_exposed,
                 attributes,
                 requests,
                 opened: Instant::now(),
@@ -261,6 +267,7 @@ impl StoreClient {
             objects,
             without_checksum,
             directory: None,
+            is_exposed: false,
             attributes,
             requests,
             opened: Instant::now(),
@@ -272,6 +279,22 @@ impl StoreClient {
         if self.directory.is_some() {
             self.requests.add(kind, operations as u64);
         }
+    }
+
+    /// Starts to read an object.
+    pub async fn get(&self, name: &str, options: GetOptions) -> object_store::Result<GetResult> {
+        use object_store::Error::{Generic, NotFound};
+        let object = ObjectPath::from(name);
+        let Some((files, _)) = self.directory.as_ref().filter(|_| self.is_exposed) else {
+            return self.objects.get_opts(&object, options).await;
+        };
+        let opened = fs::nonblocking::run(files.path_to_filesystem(&object)?, fs::open_own).await;
+        let file = opened.map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => NotFound { path: name.to_owned(), source: error.into() },
+            _ => Generic { store: "LocalFileSystem", source: error.into() },
+        })?;
+        let checked = ObjectPath::from_absolute_path(fs::name_of(&file))?;
+        LocalFileSystem::new().get_opts(&checked, options).await
     }
 
     /// Writes an object, which appears only once `gate` is open. `checksum` matters for S3 only.

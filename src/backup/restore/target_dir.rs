@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use quorate_host::disk::space;
 use quorate_host::fs::{self, File, OpenOptions, TryLockError};
 use quorate_postgres::data_dir::external_dirs;
-use quorate_postgres::process::proc_stats::read_as_owner;
+use quorate_postgres::process::proc_stats::{postgres_processes, read_as_owner};
 
 use super::{Error, RestoreJob};
 use crate::base::Progress;
@@ -206,18 +206,6 @@ fn check_free_space(
     Ok(())
 }
 
-/// The PostgreSQL processes on this machine, each with the link to its working directory, which is
-/// its data directory.
-fn postgres_processes() -> impl Iterator<Item = (u32, PathBuf)> {
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    processes.filter_map(|entry| {
-        let process = entry.file_name().to_str()?.parse().ok()?;
-        let program = fs::read_to_string(entry.path().join("comm")).ok()?;
-        (program.starts_with("postgres") || program.trim() == "postmaster")
-            .then(|| (process, entry.path().join("cwd")))
-    })
-}
-
 /// The data directories of the servers that run on this machine.
 pub fn running_data_dirs() -> BTreeSet<PathBuf> {
     postgres_processes().filter_map(|(_, cwd)| read_as_owner(&cwd, Path::read_link)).collect()
@@ -283,8 +271,14 @@ pub fn create_top_directories(job: &RestoreJob, manifest: &Manifest) -> Result<(
     validate_target(job, manifest)?;
     let Some(owner) = job.owner else { return Ok(()) };
     let links = external_links(job, manifest);
+    // PostgreSQL's OS user chose these. With `..`, one may have led elsewhere during the backup.
+    let is_ambiguous = |dir: &Path| {
+        dir.iter().any(|name| name == "..")
+            && manifest.list.tablespaces.values().any(|location| location.path() == dir)
+    };
     links
         .values()
+        .filter(|dir| !is_ambiguous(dir))
         .chain([&job.data])
         .try_for_each(|dir| chown_empty_dir(dir, owner).map_err(Error::at(dir)))
 }
@@ -366,6 +360,7 @@ pub fn prepare(
                     file.set_len(0).map_err(Error::at(&path))?;
                 }
                 if file.metadata().map_err(Error::at(&path))?.len() > 0 {
+                    quorate_postgres::files::drop_cache(&file);
                     target_dir.existing_files.insert(number);
                 }
                 file.set_len(*bytes).map_err(Error::at(&path))?;

@@ -283,7 +283,8 @@ impl PgDatabase {
                 wal = disk_space::wal_disk(&layout, old).map_err(error::file)?;
             }
             let at = BootClock.wall();
-            let created = CopyDirsGuard::new(old.as_deref(), wal.as_deref(), &theirs, at, &user);
+            let created =
+                CopyDirsGuard::new(&layout, old.as_deref(), wal.as_deref(), &theirs, at, &user);
             let created = created.map_err(error::file)?;
             let ours = created.tablespaces.iter().map(|(_, ours)| ours.clone());
             let own = PartialCopy {

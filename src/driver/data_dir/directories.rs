@@ -4,13 +4,13 @@
 //! own, and resolves the real location of the data directory.
 
 use std::ops::Deref;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use quorate_agent::driver::Error;
 use quorate_domain::member::data_identity::{ExternalVolume, VolumeIdentity};
-use quorate_host::fs::{self, Permissions};
+use quorate_host::fs;
 use quorate_postgres::data_dir::external_dirs::{self, ExternalDir};
 use quorate_postgres::data_dir::layout::Layout;
 use quorate_postgres::data_dir::volume::{self, Volume};
@@ -43,6 +43,7 @@ impl Deref for ResolvedSettings {
 impl ResolvedSettings {
     /// Resolves the data directory if it is a symlink.
     pub fn new(mut settings: Settings) -> Self {
+        fs::declare_state_dir(&settings.state_dir);
         let configured = settings.layout.pgdata.clone();
         match settings.layout.resolve_symlink() {
             Ok(layout) => settings.layout = layout,
@@ -93,10 +94,11 @@ impl PgDatabase {
 
     /// See [`quorate_agent::driver::DataStorage::external_dirs`].
     pub(crate) async fn external_dirs(&self) -> Result<Vec<ExternalVolume>> {
-        let pgdata = self.settings.layout.pgdata.clone();
+        let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
         let found = blocking(move || {
-            let parts =
-                external_dirs::find_all(&pgdata)?.into_iter().map(|o| describe_external_dir(&o));
+            let parts = external_dirs::find_all(&pgdata)?
+                .into_iter()
+                .map(|o| describe_external_dir(&o, &user));
             parts.collect::<std::result::Result<Vec<_>, files::Error>>()
         });
         found.await?.map_err(error::file)
@@ -161,9 +163,10 @@ impl PgDatabase {
 
 fn describe_external_dir(
     outlying: &ExternalDir,
+    user: &OsUser,
 ) -> std::result::Result<ExternalVolume, files::Error> {
     let wal = outlying.tablespace.is_none();
-    let has_data = match fs::read_dir(&outlying.dir) {
+    let has_data = match user.with_file_rights(|| fs::read_dir(&outlying.dir)).flatten() {
         Ok(mut entries) => entries.any(|entry| {
             let name = entry.map(|e| e.file_name());
             // Ignore files that PostgreSQL recreates automatically.
@@ -173,7 +176,11 @@ fn describe_external_dir(
             })
         }),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => false,
-        // A directory that only the PostgreSQL user may list is not known to be empty.
+        // Such as the bare mount point of a missing volume.
+        Err(e) if e.kind() == std::io::ErrorKind::PermissionDenied => {
+            fs::metadata(&outlying.dir).is_ok_and(|dir| dir.uid() == user.uid())
+        }
+        // A directory that cannot be listed is not known to be empty.
         Err(_) => true,
     };
     let place = volume_identity(volume::for_path(&outlying.dir)?);
@@ -195,7 +202,7 @@ fn create_parents(path: &Path) -> std::result::Result<(), files::Error> {
     let missing: Vec<_> = path.ancestors().skip(1).take_while(|dir| !dir.exists()).collect();
     for dir in missing.into_iter().rev() {
         fs::create_dir(dir).map_err(|e| files::Error::new("create", dir, e))?;
-        fs::set_permissions(dir, Permissions::from_mode(0o755))
+        fs::set_dir_access(dir, 0o755, None)
             .map_err(|e| files::Error::new("set permissions of", dir, e))?;
     }
     Ok(())

@@ -137,7 +137,7 @@ fn disk_demands(
 ) -> Result<Vec<DiskDemand>> {
     let wal = old.map(|old| wal_disk(layout, old)).transpose().map_err(error::file)?.flatten();
     let created =
-        CopyDirsGuard::new(old, wal.as_deref(), &size.tablespaces, BootClock.wall(), user);
+        CopyDirsGuard::new(layout, old, wal.as_deref(), &size.tablespaces, BootClock.wall(), user);
     let created = created.map_err(error::file)?;
     let parent_dir = layout.pgdata.parent().map_or(Path::new("/"), nearest_existing);
     let mut demands = vec![DiskDemand { path: parent_dir.to_owned(), bytes: 0 }];
@@ -152,7 +152,7 @@ fn disk_demands(
             );
         }
     }
-    created.release();
+    drop(created);
     let within = rest.values().sum::<u64>() + old.map_or(0, wal_bytes_to_move);
     if let Some(first) = demands.first_mut() {
         first.bytes += within;

@@ -123,6 +123,7 @@ impl PgDatabase {
         let (layout, user) = (self.settings.layout.clone(), self.user.clone());
         let found = blocking(move || {
             let _guard = guard;
+            layout.register_tablespaces(&user);
             let disks = disks(&layout);
             // Create the reserve file only next to data: an empty directory must stay empty.
             let has_data = layout.pgdata.join("PG_VERSION").exists();

@@ -96,6 +96,10 @@ impl PgDatabase {
         if foreign && let Some(cause) = self.foreign_timeline_problem(duty, own).await? {
             return Ok(Some(cause));
         }
+        let (layout, user) = (settings.layout.clone(), self.user.clone());
+        if let Some(pid) = blocking(move || layout.tablespace_sharer(&user)).await? {
+            return Ok(Some(format!("process {pid} of another server uses the same tablespace")));
+        }
         let diverged_at = match duty.lineage.relation(own, Lsn(u64::MAX)) {
             WalRelation::Diverged { common } => Some(common),
             WalRelation::Prefix => None,

@@ -7,7 +7,7 @@ use std::ffi::{OsStr, OsString};
 use std::fs::{File, Metadata};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd as _};
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
@@ -16,7 +16,8 @@ use nix::fcntl::{self, AT_FDCWD, OFlag, OpenHow, ResolveFlag};
 use nix::sys::stat::Mode;
 use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
 
-use super::credentials::{AssumedUser, NOBODY};
+use super::credentials::{AssumedUser, NOBODY, current_ids};
+use super::data_dirs;
 
 /// Maximum number of symbolic links in one path, as in Linux.
 const LINKS_MAX: usize = 40;
@@ -39,7 +40,7 @@ pub(super) struct CheckedPath {
     path: PathBuf,
     pub(super) state: PathState,
     _descriptor: Option<File>,
-    _user: Option<AssumedUser>,
+    user: Option<AssumedUser>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -54,7 +55,7 @@ pub(super) enum PathState {
 
 impl CheckedPath {
     /// Resolves `path`. A missing last component gives [`PathState::Entry`] for every `access`.
-    pub(super) fn new(path: &Path, access: Access) -> io::Result<Self> {
+    pub(super) fn new(path: &Path, mut access: Access) -> io::Result<Self> {
         static HAS_PROC: LazyLock<bool> = LazyLock::new(|| Path::new(DESCRIPTORS_DIR).is_dir());
         let is_root = nix::unistd::geteuid().is_root();
         if !is_root || path.as_os_str().is_empty() || path.starts_with("/proc") {
@@ -63,11 +64,30 @@ impl CheckedPath {
         if !*HAS_PROC {
             return Err(io::Error::other("/proc is not mounted"));
         }
-        PathWalk::start(path)?.finish(access)
+        if let Access::Content { own, .. } = &mut access {
+            *own |= data_dirs::is_state_file(path);
+        }
+        let is_own = matches!(access, Access::Metadata | Access::Content { own: true, .. });
+        let data_depth = if is_own || current_ids().0 != 0 { 0 } else { data_dirs::depth(path) };
+        PathWalk::start(path, data_depth.max(1))?.finish(access, data_depth)
+    }
+
+    /// Like [`Self::new`], but an `access` that follows the last component needs it to exist.
+    pub(super) fn existing(path: &Path, access: Access) -> io::Result<Self> {
+        let checked = Self::new(path, access)?;
+        if access != Access::Entry && checked.state == PathState::Entry {
+            return Err(Errno::ENOENT.into());
+        }
+        Ok(checked)
+    }
+
+    /// The user whose permissions the thread has because of this path.
+    pub(super) fn assumed_user(&self) -> Option<u32> {
+        self.user.as_ref().map(|_| current_ids().0)
     }
 
     fn unrestricted(path: PathBuf) -> Self {
-        Self { path, state: PathState::Unrestricted, _descriptor: None, _user: None }
+        Self { path, state: PathState::Unrestricted, _descriptor: None, user: None }
     }
 
     /// Calls `operation` with a name for the result, which is valid only during the call.
@@ -86,22 +106,23 @@ struct PathWalk {
 }
 
 impl PathWalk {
-    fn start(path: &Path) -> io::Result<Self> {
+    /// Starts a walk that visits at least the last `depth` components.
+    fn start(path: &Path, depth: usize) -> io::Result<Self> {
         let walk = |dir, pending| Self { dir, pending, link_author: None, user: None };
-        // Most paths contain no link, and one call then reaches the last directory.
-        if let (Some(parent), Some(name)) = (path.parent(), path.file_name()) {
+        // Most paths contain no link, and one call then skips the other components.
+        if let Some(parent) = path.file_name().and(path.ancestors().nth(depth)) {
             let how = OpenHow::new().flags(PIN | OFlag::O_DIRECTORY);
             let how = how.resolve(ResolveFlag::RESOLVE_NO_SYMLINKS);
             if let Ok(dir) = fcntl::openat2(AT_FDCWD, parent, how) {
-                return Ok(walk(dir.into(), vec![name.to_owned()]));
+                return Ok(walk(dir.into(), components(path).take(depth).collect()));
             }
         }
         let first = if path.is_absolute() { "/" } else { "." };
         Ok(walk(pin(AT_FDCWD, first.as_ref())?, components(path).collect()))
     }
 
-    fn finish(mut self, access: Access) -> io::Result<CheckedPath> {
-        let mut links = 0;
+    fn finish(mut self, access: Access, data_depth: usize) -> io::Result<CheckedPath> {
+        let (mut links, mut is_in_data) = (0, false);
         // The directory of the last component, if another user could have moved a link there.
         let mut shared_dir = None;
         while let Some(name) = self.pending.pop() {
@@ -126,6 +147,10 @@ impl PathWalk {
             if is_last && shared_dir.is_none() {
                 shared_dir = Some(self.dir.metadata()?).filter(is_shared);
             }
+            is_in_data |= self.pending.len() < data_depth;
+            if is_in_data && found.uid() == 0 && self.user.is_none() {
+                self.assume_mover(&file, &found)?;
+            }
             if found.is_symlink() {
                 links += 1;
                 let is_refused = is_last && matches!(access, Access::Content { follow: false, .. });
@@ -134,18 +159,36 @@ impl PathWalk {
                 }
                 self.follow(&file, &found)?;
             } else if is_last {
+                // Its owner could block us for as long as it likes.
+                if found.file_type().is_fifo() && found.uid() != 0 && access != Access::Metadata {
+                    return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
+                }
                 if let (Access::Content { own, .. }, Some(dir)) = (access, &shared_dir)
                     && let Some(uid) = required_user(dir, &found, own)
                 {
                     self.assume(uid)?;
                 }
                 let (path, state) = (name_of(&file), PathState::Open);
-                return Ok(CheckedPath { path, state, _descriptor: Some(file), _user: self.user });
+                return Ok(CheckedPath { path, state, _descriptor: Some(file), user: self.user });
             } else {
                 self.dir = file;
             }
         }
         Err(Errno::ENOENT.into())
+    }
+
+    /// Continues as the user who may have renamed a link or directory of root to this place. A
+    /// mount point cannot be renamed, and an empty directory has nothing to protect.
+    fn assume_mover(&mut self, file: &File, found: &Metadata) -> io::Result<()> {
+        let mover = self.dir.metadata()?.uid();
+        if mover != 0
+            && (found.is_symlink()
+                || found.is_dir() && has_content(file)? && mount_id(file)? == mount_id(&self.dir)?)
+        {
+            self.link_author.get_or_insert(mover);
+            self.assume(mover)?;
+        }
+        Ok(())
     }
 
     fn follow(&mut self, link: &File, found: &Metadata) -> io::Result<()> {
@@ -169,7 +212,7 @@ impl PathWalk {
 
     fn entry(self, name: &OsStr) -> CheckedPath {
         let (path, state) = (name_of(&self.dir).join(name), PathState::Entry);
-        CheckedPath { path, state, _descriptor: Some(self.dir), _user: self.user }
+        CheckedPath { path, state, _descriptor: Some(self.dir), user: self.user }
     }
 }
 
@@ -198,7 +241,21 @@ fn pin(dir: impl AsFd, name: &OsStr) -> nix::Result<File> {
     .map(File::from)
 }
 
-fn name_of(file: &File) -> PathBuf {
+/// Whether a directory holds more than a new file system does.
+pub(super) fn has_content(dir: &File) -> io::Result<bool> {
+    let mut entries = name_of(dir).read_dir()?;
+    Ok(!entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found")))
+}
+
+/// Returns the ID of the mount that holds a file. Unlike the device, it differs for a bind mount.
+pub fn mount_id(file: &File) -> io::Result<u64> {
+    let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()))?;
+    let id = info.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok());
+    id.ok_or_else(|| io::ErrorKind::Unsupported.into())
+}
+
+/// Returns a path that leads to this file for as long as it is open.
+pub fn name_of(file: &File) -> PathBuf {
     format!("{DESCRIPTORS_DIR}/{}", file.as_raw_fd()).into()
 }
 
@@ -209,8 +266,14 @@ fn is_in_procfs(file: &File, found: &Metadata) -> io::Result<bool> {
 }
 
 /// Whether a user other than root may add entries to a directory. An ACL shows in the group's bits.
-fn is_shared(dir: &Metadata) -> bool {
+pub(super) fn is_shared(dir: &Metadata) -> bool {
     dir.uid() != 0 || dir.mode() & 0o022 != 0
+}
+
+/// Whether a user other than root may rename root's entries in a directory.
+pub(super) fn may_be_rearranged(dir: &Metadata) -> bool {
+    let others = if dir.gid() == 0 { 0o002 } else { 0o022 };
+    dir.uid() != 0 || (dir.mode() & others != 0 && dir.mode() & libc::S_ISVTX == 0)
 }
 
 /// The user who may have put a link into `dir`, unless that is root.

@@ -73,7 +73,7 @@ impl Drop for AssumedUser {
     }
 }
 
-fn current_ids() -> (u32, u32) {
+pub(super) fn current_ids() -> (u32, u32) {
     // SAFETY: plain system calls. With an invalid ID they only return the current one.
     unsafe { (syscall(SYS_setfsuid, u32::MAX) as u32, syscall(SYS_setfsgid, u32::MAX) as u32) }
 }

@@ -35,10 +35,6 @@ pub async fn exists(path: impl AsRef<Path>) -> io::Result<bool> {
     run(path, super::exists).await
 }
 
-pub async fn canonicalize(path: impl AsRef<Path>) -> io::Result<PathBuf> {
-    run(path, super::canonicalize).await
-}
-
 pub async fn remove_file(path: impl AsRef<Path>) -> io::Result<()> {
     run(path, super::remove_file).await
 }

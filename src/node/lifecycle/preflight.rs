@@ -43,6 +43,13 @@ fn prepare_directories(config: &Config) -> Result<(), Error> {
             .mode(0o755)
             .create(dir)
             .map_err(|source| Error::Path { path: dir.clone(), source })?;
+        if fs::is_exposed(dir) {
+            warn!(
+                dir = %dir.display(),
+                "another OS user can replace the node's state; make this directory and its \
+                 parents writable only by root"
+            );
+        }
     }
     Ok(())
 }

@@ -9,27 +9,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use quorate_host::fs;
 use quorate_types::WallMillis;
 
 use crate::data_dir::external_dirs::{
-    allocate, being_cleared, find_all, is_wal_entry, remove_any, remove_if_unused,
+    allocate, find_all, is_wal_entry, list, remove_any, remove_if_unused,
 };
 use crate::data_dir::layout::Layout;
 use crate::files::{self, Error};
 use crate::process::os_user::OsUser;
 
-/// Maximum number of attempts to empty the external WAL and tablespace directories of a failed
-/// clone, and the delay before each attempt.
-const CLEANUP_ATTEMPTS: u32 = 20;
-const CLEANUP_BACKOFF: Duration = Duration::from_millis(50);
-
 /// Guards the external WAL and tablespace directories that a clone of a data directory writes to.
-/// Unless the clone has started, dropping the guard removes their contents.
+/// Unless the clone has started, dropping the guard releases them.
 #[derive(Debug)]
 pub struct CopyDirsGuard {
+    member: Layout,
     user: OsUser,
     /// WAL directory, if it is outside the data directory.
     pub wal: Option<PathBuf>,
@@ -42,6 +36,7 @@ impl CopyDirsGuard {
     /// data directory `old`, and a WAL directory to replace `wal`. A tablespace that `old` lacks
     /// gets the same path as on the source.
     pub fn new(
+        member: &Layout,
         old: Option<&Path>,
         wal: Option<&Path>,
         source_tablespaces: &BTreeMap<u32, PathBuf>,
@@ -49,13 +44,15 @@ impl CopyDirsGuard {
         user: &OsUser,
     ) -> Result<Self, Error> {
         let own = old.map(find_all).transpose()?.unwrap_or_default();
-        let mut guard = Self { user: user.clone(), wal: None, tablespaces: Vec::new() };
+        let mut guard =
+            Self { member: member.clone(), user: user.clone(), wal: None, tablespaces: Vec::new() };
         if let Some(wal) = wal {
             guard.wal = Some(allocate(wal, true, at, user)?);
         }
         for (oid, dir) in source_tablespaces {
             let existing = own.iter().find(|o| o.tablespace == Some(*oid));
-            let ours = allocate(existing.map_or(dir, |o| &o.dir), existing.is_some(), at, user)?;
+            let location = existing.map_or(dir, |o| &o.dir);
+            let ours = member.allocate_tablespace(location, existing.is_some(), at, user)?;
             guard.tablespaces.push((dir.clone(), ours));
         }
         Ok(guard)
@@ -70,14 +67,6 @@ impl CopyDirsGuard {
     /// clone, which records them.
     pub fn finish(mut self) {
         drop(self.take_dirs());
-    }
-
-    /// Releases a clone's external WAL and tablespace directories before anything was written to
-    /// them.
-    pub fn release(mut self) {
-        for dir in self.take_dirs() {
-            remove_if_unused(&dir, &self.user);
-        }
     }
 }
 
@@ -111,62 +100,51 @@ impl Layout {
         shared: &BTreeSet<PathBuf>,
         user: &OsUser,
     ) -> Result<(), Error> {
-        let Some(text) = files::read_if_exists(&self.copy_dirs_file())? else { return Ok(()) };
-        let dirs = text.split(|b| *b == 0).map(|dir| PathBuf::from(OsStr::from_bytes(dir)));
-        for dir in dirs.filter(|dir| !shared.contains(dir)) {
+        for dir in self.copy_dirs()?.into_iter().filter(|dir| !shared.contains(dir)) {
             // The disk may be unmounted, or the directory removed.
-            if files::exists(&dir)? {
-                // Unrelated files may have been added since.
-                remove_matching(&dir, is_copy_entry, user)?;
-                remove_if_unused(&dir, user);
+            if !files::exists(&dir)? {
+                continue;
             }
+            // Unrelated files may have been added since.
+            let entries = files::as_user(user, &dir, || list(&dir))?;
+            let named = |matches: fn(&OsStr) -> bool| -> Vec<_> {
+                entries
+                    .iter()
+                    .filter(|path| path.file_name().is_some_and(matches))
+                    .cloned()
+                    .collect()
+            };
+            let mut own = named(is_wal_entry);
+            let version_dirs = named(|name| name.as_bytes().starts_with(b"PG_"));
+            if self.release_tablespace(&dir, &version_dirs, &self.new_dir(), user) {
+                own.extend(version_dirs);
+            }
+            files::as_user(user, &dir, || own.iter().try_for_each(|path| remove_any(path)))?;
+            remove_if_unused(&dir, user);
         }
         self.forget_copy_dirs()
     }
-}
 
-fn is_copy_entry(name: &OsStr) -> bool {
-    is_wal_entry(name) || name.as_bytes().starts_with(b"PG_")
+    pub(super) fn copy_dirs(&self) -> Result<Vec<PathBuf>, Error> {
+        let text = files::read_if_exists(&self.copy_dirs_file())?;
+        let dirs = text.iter().flat_map(|text| text.split(|b| *b == 0));
+        Ok(dirs.map(|dir| PathBuf::from(OsStr::from_bytes(dir))).collect())
+    }
 }
 
 impl Drop for CopyDirsGuard {
     fn drop(&mut self) {
-        let (dirs, user) = (self.take_dirs(), self.user.clone());
-        if dirs.is_empty() {
-            return;
+        for dir in self.take_dirs() {
+            self.member.release_tablespace(&dir, &[], &self.member.new_dir(), &self.user);
+            remove_if_unused(&dir, &self.user);
         }
-        being_cleared().extend(dirs.iter().cloned());
-        // The writing process was just killed and may take a moment to exit.
-        std::thread::spawn(move || {
-            for _ in 0..CLEANUP_ATTEMPTS {
-                std::thread::sleep(CLEANUP_BACKOFF);
-                if dirs.iter().filter(|dir| remove_matching(dir, |_| true, &user).is_err()).count()
-                    == 0
-                {
-                    break;
-                }
-            }
-            dirs.iter().for_each(|dir| remove_if_unused(dir, &user));
-            being_cleared().retain(|dir| !dirs.contains(dir));
-        });
     }
-}
-
-/// Removes the entries of `dir` whose names match the predicate.
-fn remove_matching(
-    dir: &Path,
-    is_match: impl Fn(&OsStr) -> bool + Sync,
-    user: &OsUser,
-) -> Result<(), Error> {
-    files::as_user(user, dir, || {
-        let entries = fs::read_dir(dir).map_err(|e| Error::new("list", dir, e))?;
-        let wanted = entries.flatten().filter(|entry| is_match(&entry.file_name()));
-        wanted.map(|entry| entry.path()).try_for_each(|path| remove_any(&path))
-    })
 }
 
 #[cfg(test)]
 mod tests {
+    use quorate_host::fs;
+
     use super::*;
 
     #[test]
@@ -185,8 +163,15 @@ mod tests {
 
         // Power fails while `pg_basebackup` is writing, before the symlinks exist.
         let source_tablespaces = BTreeMap::from([(16_401, space.clone())]);
-        let guard = CopyDirsGuard::new(None, Some(&wal), &source_tablespaces, WallMillis(0), &user)
-            .unwrap();
+        let guard = CopyDirsGuard::new(
+            &layout,
+            None,
+            Some(&wal),
+            &source_tablespaces,
+            WallMillis(0),
+            &user,
+        )
+        .unwrap();
         let new = layout.make_new_dir(&user).unwrap();
         layout.record_copy_dirs(&[&wal, &space, &live], &user).unwrap();
         fs::create_dir_all(space.join("PG_15_202209061/5")).unwrap();
@@ -199,8 +184,15 @@ mod tests {
         assert!(live.join("PG_15_202209061").exists(), "a tablespace directory in use is kept");
         assert!(!space.join("PG_15_202209061").exists() && space.join("notes.txt").exists());
         fs::remove_file(space.join("notes.txt")).unwrap();
-        let again = CopyDirsGuard::new(None, Some(&wal), &source_tablespaces, WallMillis(0), &user)
-            .unwrap();
+        let again = CopyDirsGuard::new(
+            &layout,
+            None,
+            Some(&wal),
+            &source_tablespaces,
+            WallMillis(0),
+            &user,
+        )
+        .unwrap();
         assert_eq!(again.tablespaces, [(space.clone(), space)]);
         assert_eq!(again.wal, Some(wal));
     }

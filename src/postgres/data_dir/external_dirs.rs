@@ -14,12 +14,11 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard};
 
 use quorate_host::fs;
 use quorate_types::WallMillis;
-use quorate_types::lock::MutexExt as _;
 
+use crate::data_dir::layout::Layout;
 use crate::data_dir::set_aside::utc_timestamp;
 use crate::data_dir::volume;
 use crate::files::{self, Error};
@@ -94,19 +93,8 @@ pub fn original_dir(dir: &Path) -> PathBuf {
     }
 }
 
-/// External WAL and tablespace directories whose contents are being deleted. Anything written to
-/// them now would also be removed.
-static BEING_CLEARED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
-
-pub(crate) fn being_cleared() -> MutexGuard<'static, BTreeSet<PathBuf>> {
-    BEING_CLEARED.lock_unpoisoned()
-}
-
-/// Checks whether `dir` is missing or empty, and is not being cleared.
-fn is_free(dir: &Path) -> Result<bool, Error> {
-    if being_cleared().contains(dir) {
-        return Ok(false);
-    }
+/// Checks whether `dir` is missing or empty.
+pub(super) fn is_free(dir: &Path) -> Result<bool, Error> {
     match fs::read_dir(dir) {
         Ok(mut entries) => Ok(entries.next().is_none()),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(true),
@@ -144,16 +132,18 @@ pub fn allocate(dir: &Path, own: bool, at: WallMillis, user: &OsUser) -> Result<
             }
             // A sibling of a mount point is on another file system.
             if !mounted {
-                match create_dir_durably(&sibling) {
-                    Ok(()) => return Ok(sibling),
+                match create_exclusively(&sibling) {
+                    Ok(true) => return Ok(sibling),
+                    Ok(false) => continue,
                     Err(e) if !own => return Err(e),
                     Err(_) => {}
                 }
             } else if !own && is_tablespace(&origin)? {
                 return Err(Error::new("use", &origin, io::ErrorKind::AlreadyExists.into()));
             }
-            create_dir_durably(&subdir)?;
-            return Ok(subdir);
+            if create_exclusively(&subdir)? {
+                return Ok(subdir);
+            }
         }
         Err(Error::new("create", &origin, io::ErrorKind::AlreadyExists.into()))
     })
@@ -171,8 +161,7 @@ pub fn substitute_parent(dir: &Path, user: &OsUser) -> Result<PathBuf, Error> {
     Ok(if is_usable { parent } else { origin })
 }
 
-/// Creates a new WAL or tablespace directory on the file system of this member's `dir`. Unlike
-/// [`allocate`], it never returns the same directory to two members that call it at once.
+/// Creates a new WAL or tablespace directory on the file system of this member's `dir`.
 pub fn create_substitute(dir: &Path, at: WallMillis, user: &OsUser) -> Result<PathBuf, Error> {
     let (origin, parent) = (original_dir(dir), substitute_parent(dir, user)?);
     files::as_user(user, &parent, || {
@@ -184,13 +173,21 @@ pub fn create_substitute(dir: &Path, at: WallMillis, user: &OsUser) -> Result<Pa
             }
             name.push(format!("{NAME_MARKER}{}", utc_timestamp(at)));
             let path = parent.join(name);
-            match fs::DirBuilder::new().mode(0o700).create(&path) {
-                Ok(()) => return files::sync_dir(&parent).map(|()| path),
-                Err(e) if e.kind() == io::ErrorKind::AlreadyExists => at.0 += 1000,
-                Err(e) => return Err(Error::new("create", &path, e)),
+            if create_exclusively(&path)? {
+                return Ok(path);
             }
+            at.0 += 1000;
         }
     })
+}
+
+/// Creates a directory durably. Returns `false` if it exists, because another member may have it.
+fn create_exclusively(dir: &Path) -> Result<bool, Error> {
+    match fs::DirBuilder::new().mode(0o700).create(dir) {
+        Ok(()) => files::sync_parent(dir).map(|()| true),
+        Err(e) if e.kind() == io::ErrorKind::AlreadyExists => Ok(false),
+        Err(e) => Err(Error::new("create", dir, e)),
+    }
 }
 
 /// Checks whether any server has a tablespace in `dir`.
@@ -265,7 +262,7 @@ fn is_hex(text: &str, digits: usize) -> bool {
 
 /// Returns the name of this data directory's version-specific subdirectory in each tablespace, such
 /// as `PG_15_202209061`.
-fn version_dir(pgdata: &Path) -> Option<String> {
+pub(super) fn version_dir(pgdata: &Path) -> Option<String> {
     let major = fs::read_to_string(pgdata.join("PG_VERSION")).ok()?;
     let control = controldata::read_raw(pgdata).ok()??;
     let catalog = *control.get(CATALOG_OFFSET..)?.first_chunk()?;
@@ -303,19 +300,23 @@ pub fn tree_bytes(path: &Path) -> u64 {
     total
 }
 
-/// Removes the WAL and tablespace files that `pgdata` keeps outside the data directory, except in
-/// the directories in `shared`.
-pub fn remove(pgdata: &Path, shared: &BTreeSet<PathBuf>, user: &OsUser) -> Result<(), Error> {
+/// Removes the WAL and tablespace files that `pgdata`, an unused data directory of `member`, keeps
+/// outside. Spares the directories in `shared`, and the tablespaces that another server uses.
+pub(super) fn remove(
+    member: &Layout,
+    pgdata: &Path,
+    shared: &BTreeSet<PathBuf>,
+    user: &OsUser,
+) -> Result<(), Error> {
     for external in find_all(pgdata)? {
-        if shared.contains(&external.dir) {
+        let dir = &external.dir;
+        if shared.contains(dir) {
             continue;
         }
-        files::as_user(user, &external.dir, || {
-            for path in owned_entries(pgdata, &external)? {
-                remove_any(&path)?;
-            }
-            Ok::<_, Error>(())
-        })?;
+        let entries = files::as_user(user, dir, || owned_entries(pgdata, &external))?;
+        if external.tablespace.is_none() || member.release_tablespace(dir, &entries, pgdata, user) {
+            files::as_user(user, dir, || entries.iter().try_for_each(|path| remove_any(path)))?;
+        }
         // Directories that the operator created remain, empty.
         remove_if_unused(&external.dir, user);
     }
@@ -386,7 +387,7 @@ fn copy_all(paths: &[PathBuf], to: &Path, user: &OsUser) -> Result<(), Error> {
     files::sync_dir(to)
 }
 
-fn list(dir: &Path) -> Result<Vec<PathBuf>, Error> {
+pub(super) fn list(dir: &Path) -> Result<Vec<PathBuf>, Error> {
     let paths = fs::read_dir(dir).and_then(|all| all.map(|entry| Ok(entry?.path())).collect());
     paths.map_err(|e| Error::new("list", dir, e))
 }
@@ -418,6 +419,10 @@ mod tests {
         pgdata
     }
 
+    fn member(root: &Path) -> Layout {
+        Layout::new(root.join("data"), "/run".into(), "/run".into(), "/log".into()).unwrap()
+    }
+
     fn names(dir: &Path) -> Vec<String> {
         let entries = fs::read_dir(dir).unwrap().map(|e| e.unwrap().file_name());
         let mut names: Vec<_> = entries.map(|name| name.into_string().unwrap()).collect();
@@ -445,7 +450,7 @@ mod tests {
         fs::create_dir(space.join("PG_17_202406281")).unwrap();
         fs::create_dir(wal.join("quorate-19700101T000000Z")).unwrap();
         assert!(external_bytes(&old, &shared) > 0);
-        remove(&old, &shared, &user).unwrap();
+        remove(&member(&root), &old, &shared, &user).unwrap();
         assert_eq!(names(&space), ["PG_17_202406281"]);
         assert_eq!(names(&wal), ["quorate-19700101T000000Z"]);
         assert_eq!(
@@ -459,7 +464,7 @@ mod tests {
             wal,
             "the original WAL directory is reused"
         );
-        remove(&new, &BTreeSet::new(), &user).unwrap();
+        remove(&member(&root), &new, &BTreeSet::new(), &user).unwrap();
         assert!(!new_wal.exists() && wal.exists());
         symlink("nowhere", root.join("link")).unwrap();
         assert!(allocate(&root.join("link"), true, AT, &user).is_err());
@@ -492,7 +497,7 @@ mod tests {
         fs::create_dir(&again).unwrap();
         move_wal(&pgdata, Some(&again), &user).unwrap();
         fs::create_dir(again.join("archive")).unwrap();
-        remove(&pgdata, &BTreeSet::new(), &user).unwrap();
+        remove(&member(&root), &pgdata, &BTreeSet::new(), &user).unwrap();
         assert_eq!(
             (names(&wal).as_slice(), names(&again)),
             (&theirs.map(str::to_owned)[..], vec!["archive".to_owned()])

@@ -24,6 +24,9 @@ pub(super) const MOUNT_SUBDIR: &str = "pgdata";
 /// space.
 const WAL_DISK_SUFFIX: &str = ".wal-disk";
 
+/// How the names of the data directory's siblings continue, if they are directories.
+const SIBLING_DIRS: &[&str] = &[".aside-", ".new", ".own", ".restored", ".upgrade-"];
+
 /// Maximum length of the socket directory's path: Linux allows 107 bytes for the whole address, and
 /// PostgreSQL appends `/.s.PGSQL.<port>`.
 const SOCKET_DIR_BYTES_MAX: usize = 90;
@@ -108,10 +111,16 @@ impl Layout {
     /// replaced, so the new data directory is a subdirectory of it.
     pub fn for_new_data(&self) -> Result<Self, Error> {
         if self.mount.is_some() || !volume::is_mount_point(&self.pgdata)? {
-            return Ok(self.clone());
+            return Ok(self.declared());
         }
         let (pgdata, mount) = (self.pgdata.join(MOUNT_SUBDIR), Some(self.pgdata.clone()));
-        Ok(Self { pgdata, mount, ..self.clone() })
+        Ok(Self { pgdata, mount, ..self.clone() }.declared())
+    }
+
+    /// Returns a copy, and applies the stricter rules of file access to its data directories.
+    fn declared(&self) -> Self {
+        fs::declare_data_dir(&self.pgdata, SIBLING_DIRS);
+        self.clone()
     }
 
     /// Returns the directory layout of the existing data directory. If the configured path is a
@@ -120,7 +129,7 @@ impl Layout {
     pub fn for_existing_data(&self) -> Result<Self, Error> {
         let new = self.for_new_data()?;
         if new == *self || files::exists(&self.pgdata.join("PG_VERSION"))? {
-            return Ok(self.clone());
+            return Ok(self.declared());
         }
         let entries =
             fs::read_dir(&self.pgdata).map_err(|e| files::Error::new("list", &self.pgdata, e))?;

@@ -63,10 +63,13 @@ impl Layout {
         let find_dir = |all: &[ExternalDir], tablespace| {
             all.iter().find(|o| o.tablespace == tablespace).map(|o| o.dir.clone())
         };
-        let provide = |tablespace, theirs: Option<&PathBuf>| {
+        let provide = |tablespace: Option<u32>, theirs: Option<&PathBuf>| {
             let own = find_dir(&old, tablespace);
             match (find_dir(&earlier, tablespace), own.as_ref().or(theirs)) {
                 (Some(earlier), _) => Ok(Some(earlier)),
+                (None, Some(dir)) if tablespace.is_some() => {
+                    self.allocate_tablespace(dir, own.is_some(), at, user).map(Some)
+                }
                 (None, Some(dir)) => {
                     external_dirs::allocate(dir, own.is_some(), at, user).map(Some)
                 }

@@ -168,12 +168,12 @@ impl Layout {
             return Ok(());
         }
         let shared = self.used_by_others(&self.list_aside_names()?, path)?;
-        external_dirs::remove(path, &shared, user)?;
+        external_dirs::remove(self, path, &shared, user)?;
         Ok(external_dirs::remove_any(path)?)
     }
 
     /// Returns the external WAL and tablespace directories that the current, the set-aside
-    /// (replaced) and an upgrade's data directories use, ignoring the data directory `except`.
+    /// (replaced), the staged and an upgrade's data directories use, ignoring `except`.
     /// Fails if a data directory is unreadable, because it could use any external directory.
     pub(crate) fn used_by_others(
         &self,
@@ -181,10 +181,20 @@ impl Layout {
         except: &Path,
     ) -> Result<BTreeSet<PathBuf>, Error> {
         let of_upgrades = crate::upgrade::paths::list_data_dirs(self)?;
-        let aside = aside.iter().map(|a| &a.path).chain(&of_upgrades).map(PathBuf::as_path);
+        let staged = [self.new_dir(), self.restored_dir()];
+        let aside = aside
+            .iter()
+            .map(|a| &a.path)
+            .chain(&of_upgrades)
+            .chain(&staged)
+            .chain(&self.mount)
+            .map(PathBuf::as_path);
         let others =
             std::iter::once(self.pgdata.as_path()).chain(aside).filter(|path| *path != except);
         let mut used = BTreeSet::new();
+        if except != self.new_dir() {
+            used.extend(self.copy_dirs()?);
+        }
         for path in others {
             used.extend(external_dirs::find_all(path)?.into_iter().map(|o| o.dir));
         }

@@ -4,7 +4,6 @@
 //! mount ID, because a bind mount can have the same device number as the directory it covers.
 
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -54,6 +53,21 @@ pub fn resolve_data_dir(path: &Path) -> Result<PathBuf, Error> {
             || owns(&target.join(super::layout::MOUNT_SUBDIR))
             || fs::read_dir(parent).into_iter().flatten().flatten().any(owns_sibling)
     };
+    // The owner of the link's directory can also rename a link that root made for another purpose.
+    let is_roots = |dir: &Path| fs::metadata(dir).is_ok_and(|found| found.uid() == 0);
+    let is_unrelated = |entry: fs::DirEntry| {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        ![".", "lost+found", super::layout::MOUNT_SUBDIR].iter().any(|own| name.starts_with(own))
+    };
+    if target != path
+        && !is_roots(files::parent(path))
+        && is_roots(&target)
+        && !files::exists(&target.join(super::layout::MOUNT_SUBDIR))?
+        && fs::read_dir(&target).into_iter().flatten().flatten().any(is_unrelated)
+    {
+        let reason = format!("its target {} belongs to root and is not empty", target.display());
+        return Err(Error::new("follow", path, io::Error::other(reason)));
+    }
     if authors.iter().all(has_place) {
         return Ok(target);
     }
@@ -115,10 +129,7 @@ fn mount_id(path: &Path) -> Result<Option<u64>, Error> {
         }
         Err(e) => return Err(fail(e)),
     };
-    let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", opened.as_raw_fd()));
-    let info = info.map_err(fail)?;
-    let id = info.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok());
-    id.map(Some).ok_or_else(|| fail(io::ErrorKind::Unsupported.into()))
+    fs::mount_id(&opened).map(Some).map_err(fail)
 }
 
 /// Returns the volume that holds `path`, or would hold it if it does not exist.

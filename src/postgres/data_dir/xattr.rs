@@ -1,4 +1,4 @@
-//! Marks a data directory as incomplete with an extended attribute (xattr(7)).
+//! Extended attributes (xattr(7)), and the one that marks a data directory as incomplete.
 //!
 //! The attribute moves with the volume. A marker file next to a mount point would stay on the old
 //! host, and `pg_rewind` removes any file inside the directory that its source lacks. Not every
@@ -30,12 +30,14 @@ fn call(dir: &Path, system_call: impl FnOnce(&CStr) -> isize) -> io::Result<usiz
 /// The directory is missing or belongs to another user, or its file system has no extended
 /// attributes.
 pub fn set(dir: &Path, reason: &str) -> io::Result<()> {
-    let value = reason.as_bytes();
-    let len = value.len().min(BYTES_MAX);
-    // SAFETY: both strings are NUL-terminated, and `value` has at least `len` bytes.
+    write(dir, ATTRIBUTE_NAME, &reason.as_bytes()[..reason.len().min(BYTES_MAX)])
+}
+
+pub(super) fn write(dir: &Path, name: &CStr, value: &[u8]) -> io::Result<()> {
+    let len = value.len();
+    // SAFETY: both strings are NUL-terminated, and `value` has `len` bytes.
     let written = call(dir, |path| unsafe {
-        libc::setxattr(path.as_ptr(), ATTRIBUTE_NAME.as_ptr(), value.as_ptr().cast(), len, 0)
-            as isize
+        libc::setxattr(path.as_ptr(), name.as_ptr(), value.as_ptr().cast(), len, 0) as isize
     });
     written.map(drop)
 }
@@ -46,23 +48,20 @@ pub fn set(dir: &Path, reason: &str) -> io::Result<()> {
 /// # Errors
 /// The attribute cannot be read.
 pub fn get(dir: &Path) -> io::Result<Option<String>> {
-    let mut value = [0_u8; BYTES_MAX];
-    // SAFETY: both strings are NUL-terminated, and the buffer has the given length.
-    let len = call(dir, |path| unsafe {
-        libc::getxattr(
-            path.as_ptr(),
-            ATTRIBUTE_NAME.as_ptr(),
-            value.as_mut_ptr().cast(),
-            value.len(),
-        )
-    });
-    match len {
-        Ok(len) => {
-            let text = String::from_utf8_lossy(value.get(..len).unwrap_or_default());
-            Ok(Some(text.into_owned()))
-        }
+    match read(dir, ATTRIBUTE_NAME, BYTES_MAX) {
+        Ok(value) => Ok(Some(String::from_utf8_lossy(&value).into_owned())),
         Err(error) => ignore_absent(error).map(|()| None),
     }
+}
+
+pub(super) fn read(dir: &Path, name: &CStr, bytes_max: usize) -> io::Result<Vec<u8>> {
+    let mut value = vec![0_u8; bytes_max];
+    // SAFETY: both strings are NUL-terminated, and the buffer has the given length.
+    let len = call(dir, |path| unsafe {
+        libc::getxattr(path.as_ptr(), name.as_ptr(), value.as_mut_ptr().cast(), value.len())
+    });
+    value.truncate(len?);
+    Ok(value)
 }
 
 /// Removes the extended attribute that marks a data directory as incomplete, if it is set.

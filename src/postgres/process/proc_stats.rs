@@ -6,7 +6,7 @@
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use quorate_host::fs;
@@ -81,6 +81,18 @@ pub fn parse(stat: &str, status: &str) -> Option<(ProcessSample, bool)> {
 pub fn children(pid: i32) -> io::Result<Vec<i32>> {
     let text = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"))?;
     Ok(text.split_ascii_whitespace().filter_map(|pid| pid.parse().ok()).collect())
+}
+
+/// The PostgreSQL processes on this machine, each with the link to its working directory, which is
+/// its data directory.
+pub fn postgres_processes() -> impl Iterator<Item = (u32, PathBuf)> {
+    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+    processes.filter_map(|entry| {
+        let process = entry.file_name().to_str()?.parse().ok()?;
+        let program = fs::read_to_string(entry.path().join("comm")).ok()?;
+        (program.starts_with("postgres") || program.trim() == "postmaster")
+            .then(|| (process, entry.path().join("cwd")))
+    })
 }
 
 /// Reads a link of a process in `/proc`. Without `CAP_SYS_PTRACE`, as in a container, even root may

@@ -4,11 +4,10 @@
 //! namespaces that PID means nothing: PostgreSQL would take over the socket of a running server,
 //! or refuse to start because of a stale file. This module connects to the socket instead.
 
-use std::os::fd::AsRawFd as _;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use nix::errno::Errno;
-use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, socket};
+use nix::sys::socket::SockType;
 use quorate_host::fs;
 
 use crate::files;
@@ -32,12 +31,9 @@ pub(crate) fn socket_path(dir: &Path, port: u16) -> PathBuf {
 
 /// Checks whether a process listens on the socket for `port` in `dir`.
 pub fn is_listening(dir: &Path, port: u16) -> bool {
-    // A blocking socket would wait for a server whose backlog is full.
-    let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
-    let attempt = socket(AddressFamily::Unix, SockType::Stream, flags, None)
-        .and_then(|fd| connect(fd.as_raw_fd(), &UnixAddr::new(&socket_path(dir, port))?));
+    let failure = fs::connect(&socket_path(dir, port), SockType::Stream).err().map(|e| e.kind());
     // A socket that this user may not open can belong to a running server.
-    matches!(attempt, Ok(()) | Err(Errno::EAGAIN | Errno::EACCES))
+    matches!(failure, None | Some(ErrorKind::WouldBlock | ErrorKind::PermissionDenied))
 }
 
 /// Removes the socket and its lock file, unless a server listens there. Returns whether any file

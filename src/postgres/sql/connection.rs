@@ -12,9 +12,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use quorate_host::fs;
 use quorate_types::Lsn;
 use quorate_types::lock::MutexExt as _;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinHandle;
+use tokio_postgres::config::Host;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::{
@@ -25,6 +28,7 @@ use crate::auth::credentials::Login;
 use crate::auth::login_fallback::{
     self, AGENT_ROLE, LoginFallback, LoginMethod, LoginRole, RejectedPart,
 };
+use crate::process::sockets::socket_path;
 
 /// `application_name` of our own connections.
 pub const APPLICATION_NAME: &str = "quorate";
@@ -86,11 +90,6 @@ impl From<tokio_postgres::Error> for Error {
         let Some(db) = error.as_db_error() else {
             // The source error has the useful message, such as "No such file or directory".
             let cause = std::error::Error::source(&error);
-            let io = cause.and_then(|cause| cause.downcast_ref::<std::io::Error>());
-            // connect(2) returns EAGAIN for a Unix socket whose backlog is full.
-            if io.is_some_and(|io| io.kind() == std::io::ErrorKind::WouldBlock) {
-                return Self::QueueFull;
-            }
             return Self::ConnectionLost(match cause.map(ToString::to_string) {
                 Some(cause) => format!("{error}: {cause}"),
                 None => error.to_string(),
@@ -299,11 +298,29 @@ impl Connection {
     where
         T: MakeTlsConnect<Socket, Stream: Send + 'static>,
     {
-        let opening = config.connect(tls);
-        let (client, mut connection) = match tokio::time::timeout(timeout, opening).await {
-            Ok(opened) => opened?,
-            Err(_) => return Err(Error::Timeout(timeout)),
+        let opening = async {
+            let ([Host::Unix(dir)], [port]) = (config.get_hosts(), config.get_ports()) else {
+                return Ok(Self::spawn(config.connect(tls).await?));
+            };
+            let stream =
+                fs::connect_stream(&socket_path(dir, *port)).map_err(|e| match e.kind() {
+                    // connect(2) returns EAGAIN for a Unix socket whose backlog is full.
+                    std::io::ErrorKind::WouldBlock => Error::QueueFull,
+                    _ => Error::ConnectionLost(format!("error connecting to server: {e}")),
+                })?;
+            Ok(Self::spawn(config.connect_raw(stream, NoTls).await?))
         };
+        tokio::time::timeout(timeout, Box::pin(opening))
+            .await
+            .unwrap_or(Err(Error::Timeout(timeout)))
+    }
+
+    /// Starts the task that drives a new connection.
+    fn spawn<S, T>((client, mut connection): (Client, tokio_postgres::Connection<S, T>)) -> Self
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
         let notices = Arc::new(Mutex::new(VecDeque::new()));
         let sink = Arc::clone(&notices);
         // The task ends when the connection does, or when `ConnectionTask` is dropped.
@@ -322,7 +339,7 @@ impl Connection {
             }
         });
         let driver = ConnectionTask { task: Some(task), in_flight: AtomicUsize::new(0) };
-        Ok(Self { client, notices, prepared: Mutex::default(), driver })
+        Self { client, notices, prepared: Mutex::default(), driver }
     }
 
     /// Returns the underlying `tokio_postgres` client and the handle of the task that drives its

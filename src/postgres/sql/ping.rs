@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_host::resolver;
 use quorate_pgwire::protocol::ssl_response;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::TcpStream;
 
 use crate::auth::login_fallback::DEFAULT_DATABASE;
 use crate::process::sockets::socket_path;
@@ -22,7 +22,8 @@ pub async fn is_accepting(target: &LocalTarget, timeout: Duration) -> bool {
     let mut request = Default::default();
     postgres_protocol::message::frontend::ssl_request(&mut request);
     let exchange = async {
-        let mut socket = UnixStream::connect(socket_path(&target.socket_dir, target.port)).await?;
+        let mut socket =
+            quorate_host::fs::connect_stream(&socket_path(&target.socket_dir, target.port))?;
         socket.write_all(&request).await?;
         socket.read_u8().await
     };

@@ -108,7 +108,7 @@ fn protocol_error() -> Error {
 impl ReplicationConnection {
     async fn open(target: &LocalTarget, login: &Login) -> Result<Self, Error> {
         let path = socket_path(&target.socket_dir, target.port);
-        let stream = UnixStream::connect(path).await.map_err(connection_lost)?;
+        let stream = quorate_host::fs::connect_stream(&path).map_err(connection_lost)?;
         let mut connection = Self { stream };
         let mut body = PROTOCOL_VERSION.to_be_bytes().to_vec();
         for text in ["user", login.user(), "replication", "true"] {

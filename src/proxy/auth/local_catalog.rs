@@ -367,7 +367,7 @@ async fn connect(source: &VerifierSource) -> Result<MessageStream<UnixStream>, Q
     let path = source.passfile.clone();
     let password = tokio::task::spawn_blocking(move || password(&path)).await;
     let password = password.map_err(io::Error::other)?.map_err(QueryError::Login)?;
-    let mut server = MessageStream::from_stream(UnixStream::connect(&source.socket).await?);
+    let mut server = MessageStream::from_stream(fs::connect_stream(&source.socket)?);
     let identity = [("user", source.user.as_str()), ("database", "postgres")];
     server.send(&startup::encode_packet(&[&identity[..], &SETTINGS].concat())).await?;
     log_in(&mut server, &LoginSecret::Password(password)).await.map_err(failed)?;

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncBufReadExt as _, BufReader};
-use tokio::net::UnixStream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -175,7 +174,7 @@ pub(super) fn mark_cut_off(
 
 async fn receive_reports(socket: PathBuf, reports: mpsc::Sender<IsolationReport>) {
     while !reports.is_closed() {
-        if let Ok(stream) = UnixStream::connect(&socket).await {
+        if let Ok(stream) = quorate_host::fs::connect_stream(&socket) {
             let mut lines = BufReader::new(stream).lines();
             while let Ok(Some(line)) = lines.next_line().await {
                 if let Some(report) = IsolationReport::parse(&line) {

@@ -1,11 +1,10 @@
 //! Exclusive lock on a node's data directory.
 
-use std::fs::{self, File, OpenOptions};
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::{Flock, FlockArg};
+use quorate_host::fs::{self, File};
 
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
@@ -29,7 +28,8 @@ pub enum LockError {
 pub fn lock(data_dir: &Path) -> Result<Flock<File>, LockError> {
     let path = data_dir.join("hanode.pid");
     let error = |source| LockError::Path { path: path.clone(), source };
-    let file = OpenOptions::new()
+    let file = fs::OpenOptions::new()
+        .own_file()
         .read(true)
         .write(true)
         .create(true)
@@ -38,7 +38,7 @@ pub fn lock(data_dir: &Path) -> Result<Flock<File>, LockError> {
         .open(&path)
         .map_err(error)?;
     let mut lock = Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, _)| {
-        let pid = fs::read_to_string(&path).unwrap_or_default().trim().to_owned();
+        let pid = fs::read_own_to_string(&path).unwrap_or_default().trim().to_owned();
         LockError::Held { path: path.clone(), pid }
     })?;
     lock.set_len(0).and_then(|()| writeln!(lock, "{}", std::process::id())).map_err(error)?;

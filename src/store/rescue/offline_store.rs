@@ -1,11 +1,11 @@
 //! Opens the Raft store in the data directory of a stopped node.
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nix::fcntl::Flock;
 use nix::unistd::{Uid, User, geteuid};
+use quorate_host::fs::{self, File};
 use quorate_raft::storage::kv::{self, KvEngine};
 use quorate_raft::storage::offline::{self, OfflineError, StoreContents};
 
@@ -57,7 +57,7 @@ impl From<kv::Error> for OfflineStoreError {
 fn check_owner(path: &Path) -> Result<(), OfflineStoreError> {
     use std::os::unix::fs::MetadataExt as _;
     let failed = |source| OfflineStoreError::Path { path: path.to_owned(), source };
-    let owner = Uid::from_raw(std::fs::metadata(path).map_err(failed)?.uid());
+    let owner = Uid::from_raw(fs::metadata(path).map_err(failed)?.uid());
     let me = geteuid();
     if owner == me {
         return Ok(());
@@ -85,9 +85,8 @@ impl OfflineStore {
 
     /// Creates a store. Fails if the directory already has a used one.
     pub fn create(data_dir: &Path) -> Result<Self, OfflineStoreError> {
-        use std::os::unix::fs::DirBuilderExt as _;
         let make = |path: &Path, mode: u32| {
-            let created = std::fs::DirBuilder::new().recursive(true).mode(mode).create(path);
+            let created = fs::DirBuilder::new().recursive(true).mode(mode).create(path);
             created.map_err(|source| OfflineStoreError::Path { path: path.to_owned(), source })
         };
         // The last ancestor of a relative path is empty and means the working directory.

@@ -1,13 +1,13 @@
 //! Snapshot files of the committed control plane state.
 
+use std::io;
 use std::io::{Read as _, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use quorate_domain::ControlState;
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::generation::Generation;
+use quorate_host::fs;
 use serde::{Deserialize, Serialize};
 
 use super::envelope::{self, BYTES_MAX, EnvelopeError};
@@ -81,7 +81,7 @@ impl SavedSnapshot {
 pub fn read(path: &Path) -> Result<Vec<u8>, FileError> {
     let io = |source| FileError::Io { path: path.to_owned(), source };
     let mut bytes = Vec::new();
-    let mut file = fs::File::open(path).map_err(io)?.take(BYTES_MAX + 1);
+    let mut file = fs::open_own(path).map_err(io)?.take(BYTES_MAX + 1);
     file.read_to_end(&mut bytes).map_err(io)?;
     if bytes.len() as u64 > BYTES_MAX {
         return Err(io(io::Error::other(format!("the file is larger than {BYTES_MAX} bytes"))));
@@ -103,7 +103,7 @@ pub fn write(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
         // Unlike a rename, a hard link fails if the target exists.
         fs::hard_link(&part, path)?;
         let dir = path.parent().filter(|p| !p.as_os_str().is_empty());
-        fs::File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
+        fs::open_own(dir.unwrap_or(Path::new(".")))?.sync_all()
     })();
     let _ = fs::remove_file(&part);
     written.map_err(io)

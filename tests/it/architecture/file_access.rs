@@ -10,9 +10,12 @@ const EXEMPT: &[&str] = &[
     // These run at build time.
     "src/build-id/",
     "src/pb/build.rs",
-    // These use only private directories of the daemon, and the kernel's files.
-    "src/guard/",
-    "src/store/",
+    // These use only the kernel's files.
+    "src/guard/cgroup.rs",
+    "src/guard/process_tree.rs",
+    "src/guard/sys.rs",
+    // This works in a `fs::PrivateDir`.
+    "src/store/wal_check.rs",
 ];
 
 /// Single calls that are safe for a reason of their own.
@@ -26,6 +29,12 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("src/backup/export/wal.rs", "tempfile::"),
     // A constant path in /proc, after a fork.
     ("src/postgres/process/supervisor.rs", "libc::open"),
+    // After a fork: constant paths, and the server log as PostgreSQL's OS user.
+    ("src/guard/init.rs", "libc::open"),
+    // PostgreSQL runs this as its `restore_command`.
+    ("src/backup/operations/fetch.rs", "UnixStream::connect"),
+    // The daemon's own socket, to which nothing is sent.
+    ("src/cli/config/settings.rs", "UnixStream::connect"),
     // Inside `fs::with_resolved`.
     ("src/postgres/data_dir/xattr.rs", "libc::"),
 ];
@@ -41,9 +50,9 @@ const METHODS: &[&str] =
 fn is_unchecked(path: &str) -> bool {
     let parts: Vec<&str> = path.split("::").collect();
     match parts[..] {
-        [.., "File", "open" | "create" | "create_new" | "options"] | [.., "Path", "read_dir"] => {
-            true
-        }
+        [.., "File", "open" | "create" | "create_new" | "options"]
+        | [.., "Path", "read_dir"]
+        | [.., "UnixStream", "connect"] => true,
         [
             "std" | "tokio",
             "fs",
@@ -114,6 +123,7 @@ fn finds_each_kind_of_unchecked_access() {
         "use nix::fcntl::{Flock, renameat2};",
         "libc::syscall(libc::SYS_openat2)",
         "path.read_dir()",
+        "UnixStream::connect(path)",
         "#[cfg(test)]\nmod tests {\n    use std::fs;\n}\nuse std::fs;",
     ] {
         assert_eq!(unchecked_operations(code).len(), 1, "{code}");

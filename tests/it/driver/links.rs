@@ -1,15 +1,20 @@
 //! Replaces each file and directory of a member with a link to a place that only root may enter.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use quorate_agent::driver::{DataStorage, Maintenance, Monitoring, ProcessControl, StartMode};
+use quorate_domain::member::upgrade::RetainedFiles;
 use quorate_postgres::data_dir::external_dirs;
+use quorate_postgres::files;
 use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::upgrade::paths::UpgradePaths;
+use quorate_postgres::upgrade::{cleanup, package};
 use quorate_postgres::wal::archive_status;
 use quorate_testkit::Capability;
-use quorate_types::Epoch;
+use quorate_types::{Epoch, WallMillis};
 use tempfile::TempDir;
 
 use super::harness::*;
@@ -41,12 +46,7 @@ impl PlantedLink {
 
     /// Moves the entry back, and asserts that it was not accessed meanwhile.
     fn restore(mut self) {
-        let mut accesses = self.log.take();
-        if self.path.ends_with("pg_wal") || self.path.ends_with("pg_tblspc/1") {
-            // External directories are listed to recognize their volumes.
-            let listing = libc::IN_OPEN | libc::IN_ACCESS | libc::IN_CLOSE_NOWRITE;
-            accesses.retain(|mask| mask & !listing != libc::IN_ISDIR);
-        }
+        let accesses = self.log.take();
         assert!(accesses.is_empty(), "{:?} was followed: {accesses:x?}", self.path);
         external_dirs::remove_any(&self.path).unwrap();
         fs::rename(self.private.path().join("target"), &self.path).unwrap();
@@ -89,9 +89,22 @@ async fn replace_each_entry(starts_server: bool) {
     // A link to a data directory of the same user is a supported layout.
     entries.retain(|path| *path != layout.pgdata);
     assert!(entries.len() > 40, "{entries:?}");
-    let dirs = [layout.new_dir(), layout.restored_dir(), layout.pgdata.join("pg_tblspc/1")];
+    let upgrade = UpgradePaths::new(layout, 7);
+    let dirs = [
+        layout.new_dir(),
+        layout.restored_dir(),
+        layout.pgdata.join("pg_tblspc/1"),
+        upgrade.work_dir(),
+        upgrade.staged_dir(),
+        upgrade.old_dir(),
+    ];
+    let nothing = RetainedFiles { unknown_from: 8, ..RetainedFiles::default() };
     let ready = layout.wal_dir().join(format!("archive_status/{SEGMENT}.ready"));
-    entries.extend(dirs.iter().cloned().chain([layout.incomplete_marker(), ready]));
+    entries.extend(dirs.iter().cloned().chain([
+        layout.incomplete_marker(),
+        upgrade.package_file(),
+        ready,
+    ]));
     for path in entries {
         let is_temporary = !path.exists();
         match (is_temporary, dirs.contains(&path)) {
@@ -109,6 +122,12 @@ async fn replace_each_entry(starts_server: bool) {
         _ = a.db.maintain(&duty).await;
         _ = archive_status::mark_ready(&layout.wal_dir(), SEGMENT, &user);
         _ = layout.has_restored();
+        _ = layout.allocate_restore_dirs(&BTreeMap::new(), WallMillis(0), &user);
+        _ = layout.mark_restore_complete(&user);
+        _ = layout.remove_data(&layout.restored_dir(), &user);
+        _ = files::ensure_dir(&upgrade.work_dir(), 0o700, &user);
+        _ = package::read_manifest(&upgrade.package_file());
+        _ = cleanup::remove_files(layout, &nothing, &user);
         _ = layout.make_new_dir(&user);
         _ = layout.remove_new_dir(&user);
         if starts_server {
@@ -117,6 +136,9 @@ async fn replace_each_entry(starts_server: bool) {
             _ = a.db.prove_empty().await;
         }
         link.restore();
+        for dir in dirs.iter().chain([&upgrade.work_dir().with_extension("discarded")]) {
+            external_dirs::remove_any(dir).unwrap();
+        }
         if starts_server {
             a.prove_stopped().await;
         }
@@ -135,4 +157,18 @@ async fn no_link_is_followed_as_root() {
 #[ignore = "slow: make test-slow"]
 async fn no_link_is_followed_as_root_at_startup() {
     replace_each_entry(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn state_directory_works_after_it_was_given_to_postgres() {
+    Capability::Root.require();
+    let env = DriverEnv::new();
+    let a = env.member("a").await;
+    a.db.inspect().await.unwrap();
+    give_to_postgres(&a.settings.state_dir);
+    // The second write reuses the spare file that root created.
+    for id in [1, 2, 3].map(quorate_types::SystemId) {
+        a.db.save_record(&a.record(id)).await.unwrap();
+        assert_eq!(a.db.load_record().await.unwrap().unwrap().system_id, Some(id));
+    }
 }

@@ -72,6 +72,8 @@ async fn load(primary: &DriverMember) -> u64 {
         INSERT INTO big SELECT n, repeat(md5(n::text), 16) FROM generate_series(1, 4000) n;
         CREATE TABLE replaced AS SELECT * FROM big WHERE n <= 100;
         CREATE TABLE shrunk AS SELECT * FROM big WHERE n <= 100;
+        CREATE TABLE unlogged AS SELECT 1 AS n;
+        CREATE UNLOGGED TABLE logged (n int);
         VACUUM FREEZE big";
     run(primary, tables).await;
     let bytes = value(primary, "SELECT sum(pg_tablespace_size(oid)) FROM pg_tablespace").await;
@@ -112,14 +114,23 @@ async fn clone_under_load(member: &DriverMember, primary: &DriverMember, duty: &
 async fn assert_exact(member: &DriverMember, primary: &DriverMember, duty: &StandbyDuty) {
     member.start(StartMode::Following(duty.clone())).await;
     member.wait_for_streaming(duty.epoch.0).await;
-    run(primary, "CREATE EXTENSION amcheck; INSERT INTO t VALUES (0)").await;
-    for table in ["t", "big", "replaced", "shrunk"] {
-        let sql = format!("SELECT md5(string_agg(r::text, '' ORDER BY n)) FROM public.{table} r");
+    run(
+        primary,
+        "CREATE EXTENSION amcheck; CREATE EXTENSION pg_visibility; ALTER TABLE logged SET LOGGED;
+        INSERT INTO t VALUES (0)",
+    )
+    .await;
+    for table in ["t", "big", "replaced", "shrunk", "logged"] {
+        let sql =
+            format!("SELECT md5(concat(string_agg(r::text, '' ORDER BY n))) FROM public.{table} r");
         let expected = value(primary, &sql).await.unwrap();
         eventually(&sql, || async { value(member, &sql).await.filter(|sum| *sum == expected) })
             .await;
     }
     run(member, "SELECT bt_index_check('big_pkey', true)").await;
+    let wrong_bits = "SELECT count(*) FROM public.pg_visibility('public.big')
+        WHERE all_visible AND NOT pd_all_visible";
+    assert_eq!(value(member, wrong_bits).await.unwrap(), "0");
     let user = OsUser::resolve(None).unwrap();
     member.db.stop().await.unwrap();
     member.prove_stopped().await;
@@ -161,7 +172,12 @@ async fn clone_resumes_after_a_failover() {
     let (big, dropped) = (file_of(&b, "big").await, staged(&c, &file_of(&b, "replaced").await));
     assert!(dropped.exists());
     overwrite(&staged(&c, &big), 5_000_000);
+    // What a power failure leaves: a file whose length was saved but not its content.
+    let zeroed = staged(&c, &file_of(&b, "big_pkey").await);
+    std::fs::write(&zeroed, vec![0; zeroed.metadata().unwrap().len() as usize + 100]).unwrap();
     let changes = "DROP TABLE replaced; CREATE TABLE replaced AS SELECT 1 AS n;
+        INSERT INTO logged VALUES (1); ALTER TABLE logged SET LOGGED;
+        ALTER TABLE unlogged SET UNLOGGED; DELETE FROM big WHERE n = 9;
         DELETE FROM shrunk WHERE n > 5; VACUUM shrunk; SELECT pg_switch_wal(); CHECKPOINT";
     run(&b, changes).await;
 

@@ -126,7 +126,7 @@ impl Repository {
     async fn has_content(&self, name: &str, content: &Bytes) -> Result<bool, StoreError> {
         let compare = |store: Arc<StoreClient>| async move {
             store.count(RequestKind::Get, 1);
-            let found = store.objects.get_opts(&ObjectPath::from(name), GetOptions::new()).await?;
+            let found = store.get(name, GetOptions::new()).await?;
             let mut rest = content.clone();
             match found.payload {
                 GetResultPayload::File(file, _) => blocking(move || file_equals(file, &rest)).await,

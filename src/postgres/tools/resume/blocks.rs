@@ -62,7 +62,11 @@ impl Resume {
         for (name, _) in tree.files.iter().filter(|(_, size)| **size == 0) {
             self.with_path(name, |path| tree::create(path)?.set_len(0))?;
         }
-        let mut ranges = tree.files.iter().flat_map(|(name, size)| {
+        // Segment 2 must be read before segment 10. Replay of a concurrent truncation stops at the
+        // first short segment, and would leave a later one behind.
+        let mut files: Vec<_> = tree.files.iter().collect();
+        files.sort_by_key(|(name, _)| name.len());
+        let mut ranges = files.into_iter().flat_map(|(name, size)| {
             (0..size.div_ceil(RANGE_BYTES)).map(move |nth| (name.as_str(), nth * RANGE_BYTES))
         });
         let (mut requests, mut finished) = (VecDeque::new(), "");
@@ -101,6 +105,9 @@ impl Resume {
     ) -> Result<Request<'a>, Error> {
         let (file, local) = self.with_path(name, |path| {
             let file = tree::create(path)?;
+            if offset == 0 {
+                crate::files::drop_cache(&file);
+            }
             let bytes = file.metadata()?.len().saturating_sub(offset).min(RANGE_BYTES);
             let mut local = vec![0; bytes as usize];
             file.read_exact_at(&mut local, offset)?;
