@@ -119,6 +119,7 @@ impl PgDatabase {
             self.state.lock_unpoisoned().process.conf_once_streaming = None;
         }
         result.alarms.extend(self.repair_settings(&mut session, &status, duty).await?);
+        result.alarms.extend(hazards::unsupported_build(&mut session).await?);
         if !status.in_recovery {
             result.alarms.extend(self.weak_commit_alarms(&mut session, duty).await?);
             if duty.spec.synchronous != SynchronousMode::Async && !duty.peers.is_empty() {
@@ -127,7 +128,7 @@ impl PgDatabase {
             result.alarms.extend(hazards::wraparound(&mut session).await?);
             result
                 .alarms
-                .extend(Box::pin(self.stale_index_alarms(&mut session, duty.active)).await?);
+                .extend(Box::pin(self.stale_object_alarms(&mut session, duty.active)).await?);
             let major = self.binaries.major();
             result.alarms.extend(logical_slots(&mut session, &status, major, duty).await?);
             result.alarms.extend(self.impostor_alarms());

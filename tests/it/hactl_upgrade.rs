@@ -107,17 +107,22 @@ async fn checks_refusals_and_cancellation() {
     );
     expect(&server, "upgrade", 0, &["Last check (operation 3)", "about 4.2 s"]).await;
 
-    expect(&server, "upgrade --to 18 --yes --no-wait --max-pause 30s", 0, &["started"]).await;
-    assess(&server.fake, &[]).await;
+    let args = "upgrade --to 18 --yes --no-wait --max-pause 30s --accept-stale-data";
+    tokio::join!(
+        expect(&server, args, 0, &["started", "a consequence"]),
+        assess(&server.fake, &[])
+    );
     let kind = server.fake.cluster().operation.unwrap().kind;
     let OperationKind::Upgrade(upgrade) = kind else { panic!("{kind:?}") };
     assert_eq!(Duration::from_millis(upgrade.pause_limit_ms), Duration::from_secs(30));
+    assert!(upgrade.request.options.accepts_stale_data);
     expect(&server, "status", 0, &["upgrade to PostgreSQL 18, running: waiting for a"]).await;
     expect(&server, "operation cancel 4", 0, &["canceled by"]).await;
     expect(&server, "history", 0, &["upgrade to PostgreSQL 18", "no obstacles"]).await;
 
     // This upgrade never reaches its commit.
     let mut command = tokio::process::Command::from(hactl(&["upgrade", "--to", "18", "--yes"]));
+    command.args(["-o", "json"]);
     command.env("HACTL_ENDPOINTS", server.address.to_string()).stderr(Stdio::piped());
     let mut child = command.kill_on_drop(true).spawn().unwrap();
     assess(&server.fake, &[]).await;

@@ -77,6 +77,8 @@ pub struct MaintenanceResult {
 pub const MAINTENANCE_ALARMS: &[AlarmCode] = &[
     AlarmCode::Wraparound,
     AlarmCode::StaleIndexes,
+    AlarmCode::StaleData,
+    AlarmCode::UnsupportedBuild,
     AlarmCode::CopyFailing,
     AlarmCode::WeakenedCommits,
     AlarmCode::LogicalSlots,

@@ -31,6 +31,7 @@ const SLOT_COPY_INTERVAL: Duration = Duration::from_secs(1);
 const PRIMARY_ALARMS: &[AlarmCode] = &[
     AlarmCode::Wraparound,
     AlarmCode::StaleIndexes,
+    AlarmCode::StaleData,
     AlarmCode::WeakenedCommits,
     AlarmCode::LogicalSlots,
     AlarmCode::Impostor,

@@ -197,6 +197,7 @@ fn parse_options(request: &v1::StartUpgradeRequest) -> Result<UpgradeOptions, Er
     let mut options = UpgradeOptions {
         skipped_extensions: skipped.iter().cloned().collect(),
         uses_stale_indexes: request.use_stale_indexes,
+        accepts_stale_data: request.accept_stale_data,
         ..UpgradeOptions::default()
     };
     for setting in settings {

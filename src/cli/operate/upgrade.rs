@@ -50,6 +50,10 @@ pub(crate) struct UpgradeArgs {
     /// Proceed even if objects that were created or changed in the system schemas are lost
     #[arg(long, requires = "to", conflicts_with_all = ["back", "finish"])]
     accept_catalog_loss: bool,
+    /// Proceed even if stored values, such as tsvector columns, can give wrong results until
+    /// they are recomputed
+    #[arg(long, requires = "to", conflicts_with_all = ["back", "finish"])]
+    accept_stale_data: bool,
     /// Set a PostgreSQL parameter together with the upgrade. Can be repeated
     #[arg(long, value_name = "NAME=VALUE", requires = "to", conflicts_with_all = ["back", "finish"])]
     set: Vec<String>,
@@ -146,6 +150,7 @@ async fn upgrade(
         settings: args.set.clone(),
         skip_extensions: args.skip_extension.clone(),
         use_stale_indexes: args.use_stale_indexes,
+        accept_stale_data: args.accept_stale_data,
         keep_back: args.keep_back.clone().unwrap_or_default(),
         accept_slot_loss: args.accept_slot_loss,
         accept_unlogged_loss: args.accept_unlogged_loss,
@@ -208,7 +213,8 @@ fn check_losses(upgrade: &v1::Upgrade, args: &UpgradeArgs) -> Result<(), Failure
     }
 }
 
-/// Starts an upgrade or a check, and follows it to its result.
+/// Starts an upgrade or a check, and follows it to its result. Even with `--no-wait`, an upgrade is
+/// followed to the end of its check, so that the operator sees the obstacles and warnings.
 async fn run_operation(
     context: &mut CommandContext,
     request: v1::StartUpgradeRequest,
@@ -218,20 +224,28 @@ async fn run_operation(
     let started = context.client.start_upgrade(request).await?.operation;
     let id = started.as_ref().map_or(0, |operation| operation.id);
     // The result of a check alone is printed in full by the caller.
-    let mut is_shown = check_only || !context.format.is_human_readable();
+    let mut is_shown = check_only;
+    let follow_args = WaitArgs { no_wait: wait.no_wait && check_only };
     let operation = {
         let passed = await_passed_check(context.client.clone(), &cluster, id);
-        let mut follow = std::pin::pin!(follow_operation(context, started, wait));
+        let mut follow = std::pin::pin!(follow_operation(context, started.clone(), &follow_args));
         tokio::select! {
             operation = &mut follow => operation?,
             check = passed, if !is_shown => {
                 is_shown = true;
                 show_consequences(&check)?;
+                if let Some(operation) = started.filter(|_| wait.no_wait) {
+                    let check = Some(check);
+                    return Ok(UpgradeResult { operation, check, upgrade: None, paused_ms: None });
+                }
                 follow.await?
             }
         }
     };
     if operation.state() == v1::OperationState::Running {
+        if !is_shown {
+            output::note("the check is still running; `hactl upgrade` will show its warnings")?;
+        }
         return Ok(UpgradeResult::new(operation, v1::GetUpgradeResponse::default()));
     }
     let status = match context.client.upgrade_status(&cluster).await {

@@ -93,11 +93,13 @@ fn needs_examination(code: AlarmCode, is_primary: bool) -> bool {
         AlarmCode::PendingRestart
         | AlarmCode::ParametersRefused
         | AlarmCode::SettingsChanged
+        | AlarmCode::UnsupportedBuild
         | AlarmCode::NextStart => true,
         AlarmCode::WeakenedCommits
         | AlarmCode::LogicalSlots
         | AlarmCode::SlotHoldsWal
         | AlarmCode::StaleIndexes
+        | AlarmCode::StaleData
         | AlarmCode::UpgradeLoss
         | AlarmCode::ArchiveFailing
         | AlarmCode::ObjectsMissing => is_primary,

@@ -114,6 +114,10 @@ pub enum AlarmCode {
     StaleIndexes,
     /// A major version upgrade has lost a replication slot, or the contents of unlogged tables.
     UpgradeLoss,
+    /// Stored values that a major version upgrade affects are not recomputed yet.
+    StaleData,
+    /// The server writes encrypted WAL, or pages of a nonstandard size.
+    UnsupportedBuild,
 }
 
 impl AlarmCode {
@@ -161,6 +165,8 @@ impl AlarmCode {
             AlarmCode::LostCommits => "lost-commits",
             AlarmCode::StaleIndexes => "stale-indexes",
             AlarmCode::UpgradeLoss => "upgrade-loss",
+            AlarmCode::StaleData => "stale-data",
+            AlarmCode::UnsupportedBuild => "unsupported-build",
         }
     }
 }
@@ -186,6 +192,8 @@ const ALARMS_OF_THIRD: &[(AlarmCode, AlarmCode)] = &[
 /// below that level.
 const ALARMS_OF_FOURTH: &[(AlarmCode, AlarmCode)] = &[
     (AlarmCode::StaleIndexes, AlarmCode::SettingsChanged),
+    (AlarmCode::StaleData, AlarmCode::SettingsChanged),
+    (AlarmCode::UnsupportedBuild, AlarmCode::SettingsChanged),
     (AlarmCode::NodeCopy, AlarmCode::SettingsChanged),
     (AlarmCode::UpgradeLoss, AlarmCode::LogicalSlots),
     (AlarmCode::LostCommits, AlarmCode::WeakenedCommits),

@@ -33,6 +33,28 @@ SELECT s.subname, d.datname, s.subsynccommit FROM pg_subscription s JOIN pg_data
 WHERE lower(s.subsynccommit) NOT IN ('on', 'true', 'yes', '1', 'remote_apply')
 ORDER BY d.datname, s.subname LIMIT 8";
 
+/// The first setting that shows a file format other than the standard one.
+const FORMAT_SETTINGS: &str = "\
+SELECT name, value FROM (VALUES ('pg_tde.wal_encrypt', 'off'), ('data_encryption_version', '0'),
+ ('wal_block_size', '8192'), ('block_size', '8192')) AS s(name, standard),
+ current_setting(name, true) AS value
+WHERE value NOT IN (standard, '') LIMIT 1";
+
+/// Reports a format that would be refused for a new cluster. An earlier version of Quorate may have
+/// accepted it, and `ALTER SYSTEM` can enable encryption.
+pub(crate) async fn unsupported_build(session: &mut SqlSession) -> Result<Option<Alarm>> {
+    let alarm = |row: &Row| -> std::result::Result<Alarm, connection::Error> {
+        let (name, value) = (row.text("name")?, row.text("value")?);
+        let consequence = match name {
+            "wal_block_size" | "block_size" => "backups and major version upgrades need 8192",
+            _ => "encrypted WAL cannot be read, so this member cannot take part in a failover",
+        };
+        Ok(Alarm::new(AlarmCode::UnsupportedBuild, format!("{name} is {value}; {consequence}")))
+    };
+    let rows = session.query(FORMAT_SETTINGS).await.map_err(error::sql)?;
+    rows.first().map(alarm).transpose().map_err(error::sql)
+}
+
 /// Warns long before PostgreSQL stops assigning transaction IDs.
 pub(crate) async fn wraparound(session: &mut SqlSession) -> Result<Option<Alarm>> {
     let alarm = |row: &Row| -> std::result::Result<Alarm, connection::Error> {

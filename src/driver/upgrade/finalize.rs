@@ -8,6 +8,7 @@ use quorate_postgres::upgrade::finalize::{self, AnalyzePass};
 use quorate_postgres::upgrade::{inventory, stale_indexes};
 
 use super::check::{QUERY_TIMEOUT, printable};
+use super::stale_indexes::stale_data_alarms;
 use crate::PgDatabase;
 use crate::error::{self, Result};
 use crate::maintenance::quoted;
@@ -25,8 +26,9 @@ impl PgDatabase {
         let mut session = SqlSession::new(target.clone(), QUERY_TIMEOUT);
         let databases = inventory::databases(&mut session).await.map_err(error::sql)?;
         let stale = stale_indexes::marked_databases(&mut session).await.map_err(error::sql)?;
+        let stale_data = stale_data_alarms(&mut session, false).await?;
         session.close();
-        let mut remarks = Vec::new();
+        let mut remarks: Vec<String> = stale_data.into_iter().map(|alarm| alarm.text).collect();
         // Statistics come first, because clients are already running queries.
         for pass in finalize::analyze_passes(self.binaries.major()) {
             for database in &databases {

@@ -1,4 +1,4 @@
-//! Rebuilds the indexes that an upgrade left stale, and raises an alarm until all are rebuilt. See
+//! Rebuilds the indexes that an upgrade left stale, and raises alarms for all stale objects. See
 //! [`quorate_postgres::upgrade::stale_indexes`].
 
 use std::time::Duration;
@@ -8,7 +8,9 @@ use quorate_postgres::scratch_space::ScratchSpace;
 use quorate_postgres::sql::connection;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::upgrade::inventory::summarize;
-use quorate_postgres::upgrade::stale_indexes::{self, IndexRebuilder, StaleIndex};
+use quorate_postgres::upgrade::stale_indexes::{
+    self, DATA_SETTING, INDEXES_SETTING, IndexRebuilder, StaleIndex,
+};
 use tracing::info;
 
 use super::check::{QUERY_TIMEOUT, printable};
@@ -56,22 +58,23 @@ impl PgDatabase {
         Ok(failed)
     }
 
-    /// Returns a primary's alarms for stale indexes. If it accepts writes, it forgets the databases
+    /// Returns a primary's alarms for stale objects. If it accepts writes, it forgets the databases
     /// that have none left.
-    pub(crate) async fn stale_index_alarms(
+    pub(crate) async fn stale_object_alarms(
         &self,
         session: &mut SqlSession,
         is_writable: bool,
     ) -> Result<Vec<Alarm>> {
         let databases = stale_indexes::marked_databases(session).await.map_err(error::sql)?;
-        let mut alarms = Vec::new();
+        let mut alarms = stale_data_alarms(session, is_writable).await?;
+        alarms.truncate(SCANS_MAX);
         for database in databases.iter().take(SCANS_MAX) {
             let target = self.target().with_database(database);
             let names = match stale_indexes::list(&target, SCAN_TIMEOUT).await {
                 Ok(indexes) if indexes.is_empty() => {
                     if is_writable {
                         // After a failure, the next round tries again.
-                        _ = stale_indexes::unmark(session, database).await;
+                        _ = stale_indexes::unmark(session, database, INDEXES_SETTING).await;
                     }
                     continue;
                 }
@@ -92,6 +95,28 @@ impl PgDatabase {
     }
 }
 
+/// Returns an alarm for each database whose stale data the operator has yet to recompute.
+pub(super) async fn stale_data_alarms(
+    session: &mut SqlSession,
+    is_writable: bool,
+) -> Result<Vec<Alarm>> {
+    let mut alarms = Vec::new();
+    for (database, objects) in stale_indexes::stale_data(session).await.map_err(error::sql)? {
+        if !objects.is_empty() {
+            let text = format!(
+                "values from before the major version upgrade may be wrong; recompute them, then \
+                 run ALTER DATABASE {} RESET {DATA_SETTING}: {}",
+                quoted(&database),
+                summarize(&objects)
+            );
+            alarms.push(Alarm::with_subject(AlarmCode::StaleData, &database, printable(&text)));
+        } else if is_writable {
+            _ = stale_indexes::unmark(session, &database, DATA_SETTING).await;
+        }
+    }
+    Ok(alarms)
+}
+
 async fn space_problem(space: ScratchSpace, index_bytes: u64) -> Option<String> {
     match blocking(move || space.require(COPIES_PER_REBUILD * index_bytes)).await {
         Ok(result) => result.err().map(|error| error.to_string()),
@@ -100,5 +125,9 @@ async fn space_problem(space: ScratchSpace, index_bytes: u64) -> Option<String> 
 }
 
 fn describe(index: &StaleIndex) -> String {
-    format!("{} ({})", index.name, if index.is_valid { "may miss rows" } else { "disabled" })
+    format!(
+        "{} ({})",
+        index.name,
+        if index.is_valid { "may miss rows" } else { "disabled, omitted by pg_dump" }
+    )
 }

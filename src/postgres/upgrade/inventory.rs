@@ -69,6 +69,17 @@ SELECT format('%s %s', type, identity) AS name FROM (
   AND xmin::text::bigint > (TABLE initdb)
 ) changed, pg_identify_object(class, id, 0) ORDER BY 1";
 
+const COMPUTED_OBJECTS_SQL: &str = "\
+SELECT concat_ws('.', oid::regclass, quote_ident(part)) AS name FROM (
+ SELECT indexrelid, NULL::name FROM pg_index WHERE indisvalid
+  AND (indexprs IS NOT NULL OR indpred IS NOT NULL OR 16384::oid <= ANY (indclass::oid[]))
+ UNION ALL SELECT attrelid, attname FROM pg_attribute WHERE attislocal
+  AND (attgenerated = 's' OR atttypid IN ('tsvector'::regtype, 'tsquery'::regtype))
+ UNION ALL SELECT conrelid, conname FROM pg_constraint WHERE contype = 'c' AND conislocal
+ UNION ALL SELECT partrelid, NULL FROM pg_partitioned_table WHERE partexprs IS NOT NULL
+ UNION ALL SELECT oid, NULL FROM pg_class WHERE relkind = 'm'
+) object (oid, part) JOIN pg_class USING (oid) WHERE relpersistence <> 't'";
+
 const PREPARED_SQL: &str = "\
 SELECT format('%L in database %I', gid, database) AS name FROM pg_prepared_xacts ORDER BY prepared";
 
@@ -90,12 +101,15 @@ SELECT CASE WHEN s.setrole = 0 AND d.oid IS NOT NULL THEN format('DATABASE %I', 
 FROM pg_db_role_setting s LEFT JOIN pg_database d ON d.oid = s.setdatabase
 CROSS JOIN LATERAL unnest(s.setconfig) AS c(text) ORDER BY 1, 2";
 
-/// The library versions of the collations that indexes use. `{default}` is that of the database.
+/// The library versions of the collations in use. `{default}` is that of the database.
 const COLLATIONS_SQL: &str = "\
 SELECT c.oid::regcollation AS name,
  CASE WHEN c.collprovider = 'd' THEN {default} ELSE pg_collation_actual_version(c.oid) END AS value
 FROM pg_collation c WHERE c.oid IN
- (SELECT unnest(indcollation::oid[]) FROM pg_index WHERE indexrelid >= 16384)";
+ (SELECT unnest(indcollation::oid[]) FROM pg_index WHERE indexrelid >= 16384
+  UNION SELECT unnest(partcollation::oid[]) FROM pg_partitioned_table
+  UNION SELECT attcollation FROM pg_attribute WHERE attrelid >= 16384
+  UNION SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_collation'::regclass AND objid >= 16384)";
 const DEFAULT_COLLATION_VERSION: &str = "(SELECT pg_database_collation_actual_version(oid) \
     FROM pg_database WHERE datname = current_database())";
 /// The first major version that reports the version of a database's collation.
@@ -177,12 +191,9 @@ pub async fn system_schema_changes(session: &mut SqlSession) -> Result<Vec<Strin
     names(session, SYSTEM_SCHEMA_CHANGES_SQL).await
 }
 
-/// Lists the indexes whose entries depend on an expression, a predicate or an extension.
-pub async fn computed_indexes(session: &mut SqlSession) -> Result<Vec<String>, Error> {
-    let sql = "SELECT c.oid::regclass AS name FROM pg_index JOIN pg_class c ON c.oid = indexrelid \
-               WHERE indisvalid AND relpersistence <> 't' AND (indexprs IS NOT NULL \
-               OR indpred IS NOT NULL OR 16384::oid <= ANY (indclass::oid[]))";
-    names(session, sql).await
+/// Lists the objects whose contents depend on an expression, an extension or text search.
+pub async fn computed_objects(session: &mut SqlSession) -> Result<Vec<String>, Error> {
+    names(session, COMPUTED_OBJECTS_SQL).await
 }
 
 /// Describes each prepared transaction.
@@ -208,7 +219,7 @@ pub async fn role_settings(session: &mut SqlSession) -> Result<Vec<RoleSetting>,
     session.query(ROLE_SETTINGS_SQL).await?.iter().map(setting).collect()
 }
 
-/// Returns the library version of each collation that an index of the session's database uses.
+/// Returns the library version of each collation that the session's database uses.
 pub async fn collation_versions(
     session: &mut SqlSession,
 ) -> Result<BTreeMap<String, String>, Error> {

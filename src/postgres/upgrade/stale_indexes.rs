@@ -4,6 +4,9 @@
 //! `quorate.stale_indexes`. The list therefore reaches every standby and backup together with the
 //! indexes. Any way of rebuilding an index gives it another file. So does a move to another
 //! tablespace, after which only a new OID proves a rebuild.
+//!
+//! Other affected objects, such as generated columns, are named in `quorate.stale_data`. Nothing
+//! shows that their rows were recomputed, so the operator resets that setting.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,11 +14,12 @@ use std::time::Duration;
 use quorate_pgwire::quote;
 
 use super::finalize::{CONNECT_TIMEOUT, connect};
-use super::version_changes::{Remedy, VersionStep};
+use super::version_changes::VersionStep;
 use crate::sql::connection::{Connection, Error, LocalTarget, Row};
 use crate::sql::session::{SqlSession, single_row};
 
-const SETTING: &str = "quorate.stale_indexes";
+pub const INDEXES_SETTING: &str = "quorate.stale_indexes";
+pub const DATA_SETTING: &str = "quorate.stale_data";
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Matches the names of the indexes that an interrupted `REINDEX CONCURRENTLY` leaves behind.
 const LEFTOVER_NAME: &str = "'_cc(new|old)[0-9]*$'";
@@ -36,23 +40,38 @@ pub struct StaleIndex {
     pub path: PathBuf,
 }
 
-/// Returns one line of SQL that marks the stale indexes of `database`. An invalid index is still
+/// Returns one line of SQL that marks the stale objects of `database`. An invalid index is still
 /// maintained, but not used by queries. Indexes that enforce a constraint stay valid, because
 /// `ON CONFLICT` and replica identities need that.
 pub(super) fn mark_sql(step: VersionStep<'_>, database: &str, disables: bool) -> String {
-    let stale = step.indexes_sql(&[Remedy::Rebuild, Remedy::DisableAndRebuild]);
-    let disabled = step.indexes_sql(&[Remedy::DisableAndRebuild]);
+    let (stale, database) = (step.stale_objects_sql(), quote::identifier(database));
+    // The names are stored as ASCII, because databases of all encodings share the catalog. Those
+    // from an earlier upgrade stay; single-user mode does not load them as a setting.
     let sql = format!(
-        "SELECT set_config('{SETTING}', \
-         concat(string_agg(concat_ws(':', oid, relfilenode, reltablespace), ' ')), false) \
-         IS NULL FROM pg_class WHERE oid = ANY (ARRAY({stale})); \
-         ALTER DATABASE {} SET {SETTING} FROM CURRENT; \
-         UPDATE pg_index SET indisvalid = false FROM pg_class c WHERE c.oid = indexrelid \
-         AND {disables} AND NOT indisunique AND NOT indisexclusion AND relname !~ {LEFTOVER_NAME} \
-         AND indexrelid = ANY (ARRAY({disabled}))",
-        quote::identifier(database)
+        "WITH stale AS ({stale}) SELECT set_config('{INDEXES_SETTING}', concat((SELECT \
+         string_agg(concat_ws(':', oid, relfilenode, reltablespace), ' ') \
+         FROM stale JOIN pg_class USING (oid) WHERE kind ~ 'index')), false) IS NULL, \
+         set_config('{DATA_SETTING}', concat((SELECT string_agg(entry, '; ' ORDER BY entry) FROM \
+         (SELECT regexp_replace(kind || ' ' || name, '[^ -~]|;', '?', 'g') AS entry FROM stale \
+         WHERE kind !~ 'index' UNION SELECT unnest(string_to_array(value, '; ')) FROM ({}) earlier \
+         WHERE datname = current_database()) entries)), false) IS NULL; \
+         ALTER DATABASE {database} SET {INDEXES_SETTING} FROM CURRENT; \
+         ALTER DATABASE {database} SET {DATA_SETTING} FROM CURRENT; \
+         UPDATE pg_index SET indisvalid = false WHERE {disables} AND NOT indisunique \
+         AND NOT indisexclusion AND indexrelid IN (SELECT c.oid {MARKED_SQL} \
+         WHERE relname !~ {LEFTOVER_NAME})",
+        setting_sql(DATA_SETTING)
     );
     sql.replace('\n', " ")
+}
+
+/// Returns a query for the databases that have the setting `name`, with its value.
+fn setting_sql(name: &str) -> String {
+    format!(
+        "SELECT datname, substr(s, strpos(s, '=') + 1) AS value FROM pg_db_role_setting \
+         JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) s \
+         WHERE setrole = 0 AND datconnlimit <> -2 AND starts_with(s, '{name}=') ORDER BY 1"
+    )
 }
 
 /// Marks the stale indexes in a running server, as the conversion does in single-user mode.
@@ -63,17 +82,22 @@ pub async fn mark(target: &LocalTarget, step: VersionStep<'_>) -> Result<(), Err
 
 /// Lists the databases that may have stale indexes.
 pub async fn marked_databases(session: &mut SqlSession) -> Result<Vec<String>, Error> {
-    let sql = format!(
-        "SELECT datname FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase, \
-         unnest(setconfig) s WHERE setrole = 0 AND datconnlimit <> -2 \
-         AND starts_with(s, '{SETTING}=') ORDER BY 1"
-    );
+    let sql = setting_sql(INDEXES_SETTING);
     session.query(&sql).await?.iter().map(|row| row.text("datname").map(str::to_owned)).collect()
 }
 
-/// Removes the list of a database that has no stale index left.
-pub async fn unmark(session: &mut SqlSession, database: &str) -> Result<(), Error> {
-    let sql = format!("ALTER DATABASE {} RESET {SETTING}", quote::identifier(database));
+/// Lists the databases that may have stale data, each with the kinds and names of its objects.
+pub async fn stale_data(session: &mut SqlSession) -> Result<Vec<(String, Vec<String>)>, Error> {
+    let entry = |row: &Row| {
+        let objects = row.text("value")?.split_terminator("; ").map(str::to_owned).collect();
+        Ok((row.text("datname")?.to_owned(), objects))
+    };
+    session.query(&setting_sql(DATA_SETTING)).await?.iter().map(entry).collect()
+}
+
+/// Removes a database's `setting`, once that lists no stale object.
+pub async fn unmark(session: &mut SqlSession, database: &str, setting: &str) -> Result<(), Error> {
+    let sql = format!("ALTER DATABASE {} RESET {setting}", quote::identifier(database));
     session.query(&sql).await.map(drop)
 }
 

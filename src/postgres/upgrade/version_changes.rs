@@ -1,9 +1,9 @@
 //! The changes between major versions after which stored values no longer match what the server
 //! computes. `pg_upgrade` keeps such indexes and columns as they are.
 //!
-//! For a new major version, read "Migration to Version N" in its release notes, compare its
-//! stemmers and `unaccent.rules` with the previous version's, and raise [`REVIEWED_MAJOR`]. Changes
-//! that make `pg_upgrade` fail need no entry, which is true of all such notes of version 16.
+//! For a new major version, read "Migration to Version N" in its release notes, and raise
+//! [`REVIEWED_MAJOR`]. The notes omit changes of the stemmers and of `unaccent.rules`, so compare
+//! their output with the previous version's. Changes that make `pg_upgrade` fail need no entry.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,14 +17,12 @@ pub const REVIEWED_MAJOR: u32 = 18;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// What happens to an affected index. Other objects are always left to the operator.
+/// What has to be done about an affected object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Remedy {
-    /// It is rebuilt, and queries do not use it until then.
-    DisableAndRebuild,
-    /// It is rebuilt and stays in use, because only rare values are affected.
-    Rebuild,
-    /// Rebuilding does not help. The operator gets this hint.
+    /// Its stored values are wrong. An index is rebuilt; the operator recomputes other objects.
+    Recompute,
+    /// Its stored values stay right. The operator gets this hint.
     Manual(&'static str),
 }
 
@@ -43,37 +41,40 @@ static CHANGES: [VersionChange; 14] = [
     VersionChange {
         versions: &[],
         summary: "a collation library changes",
-        condition: "kind IN ('index', 'partition key') AND collations && changed_collations",
-        remedy: Remedy::DisableAndRebuild,
+        condition: r"collations && changed_collations AND (kind ~ 'index|partition key'
+            OR source ~ '\m(lower|upper|initcap|ilike|(text_|bpchar)[lg][te])\M|regex|iclike')",
+        remedy: Remedy::Recompute,
     },
     VersionChange {
         versions: &[],
         summary: "Unicode normalization covers more characters",
-        condition: r"source ~ '\m(normalize|(is_)?normalized|unicode_(assigned|version))\M'",
-        remedy: Remedy::Rebuild,
+        condition: r"source ~ '\m(normalize\W*\(|is[\s_]+(not\s+)?(nf\w+\s+)?normalized\M)'
+            OR source ~ '\municode_(assigned|version)\M'",
+        remedy: Remedy::Recompute,
     },
     VersionChange {
         versions: &[14, 15, 17, 18],
         summary: "unaccent has new rules",
-        condition: r"source ~ '\munaccent\M' OR dictionaries ~ 'unaccent'",
-        remedy: Remedy::Rebuild,
+        condition: r"source ~ '\munaccent\M' OR has_lexemes AND coalesce(dictionaries ~ 'unaccent',
+            EXISTS (SELECT FROM pg_extension WHERE extname = 'unaccent'))",
+        remedy: Remedy::Recompute,
     },
     VersionChange {
         versions: &[14],
         summary: "to_tsquery parses discarded tokens differently",
         condition: r"source ~ '\m(websearch_)?to_tsquery\M'",
-        remedy: Remedy::Rebuild,
+        remedy: Remedy::Recompute,
     },
     VersionChange {
         versions: &[14],
         summary: "regular expressions match newlines and back-references differently",
-        condition: r"source ~ 'regex|substring|~' AND source ~ '\\[dw1-9]'",
-        remedy: Remedy::Rebuild,
+        condition: r"source ~ 'regex|substring|~' AND cased_source ~ '\\[DW1-9]'",
+        remedy: Remedy::Recompute,
     },
     VersionChange {
         versions: &[14],
         summary: "queries with EXTRACT no longer match expressions with date_part",
-        condition: r"kind IN ('index', 'partition key') AND source ~ '\mdate_part\M'",
+        condition: r"kind ~ 'index|partition key' AND source ~ '\mdate_part\M'",
         remedy: Remedy::Manual("use date_part in queries, or recreate them with EXTRACT"),
     },
     VersionChange {
@@ -86,7 +87,7 @@ static CHANGES: [VersionChange; 14] = [
         versions: &[15],
         summary: "non-ASCII values of type \"char\" have another text form",
         condition: r"source ~ '\mchar_text\M'",
-        remedy: Remedy::Rebuild,
+        remedy: Remedy::Recompute,
     },
     VersionChange {
         versions: &[15],
@@ -97,32 +98,32 @@ static CHANGES: [VersionChange; 14] = [
     VersionChange {
         versions: &[17],
         summary: "ANALYZE, REINDEX and REFRESH run functions with only pg_catalog in search_path",
-        condition: "kind IN ('index', 'materialized view') AND needs_search_path",
+        condition: "kind ~ 'index|materialized view' AND needs_search_path",
         remedy: Remedy::Manual(
             "if their functions use unqualified names, first run ALTER FUNCTION with SET search_path",
         ),
     },
     VersionChange {
         versions: &[18],
-        summary: "text search, pg_trgm and ltree fold case with the database's locale provider",
-        condition: r"provider <> 'c' AND (is_stored_tsvector
-            OR classes && '{gin_trgm_ops,gist_trgm_ops,gist_ltree_ops,gist__ltree_ops}'
-            OR source ~ 'to_ts(vector|query)\M|\m(ts_lexize|show_trgm)\M|similarity\M')",
-        remedy: Remedy::DisableAndRebuild,
+        summary: "text search and pg_trgm fold case with the database's locale provider",
+        condition: r"provider <> 'c' AND (has_lexemes OR classes && '{gin_trgm_ops,gist_trgm_ops}'
+            OR source ~ '\mshow_trgm\M|similarity\M')",
+        remedy: Remedy::Recompute,
     },
+    // From the notes of 18.2, which name all access methods.
     VersionChange {
         versions: &[18],
-        summary: "ltree hashes non-ASCII labels differently",
-        condition: "provider = 'c' AND classes && '{gist_ltree_ops,gist__ltree_ops}'",
-        remedy: Remedy::Rebuild,
+        summary: "ltree folds case with the database's collation",
+        condition: "(provider <> 'c' OR is_multibyte) AND kind ~ 'index'
+            AND classes && '{ltree_ops,hash_ltree_ops,gist_ltree_ops,gist__ltree_ops}'",
+        remedy: Remedy::Recompute,
     },
-    // Without a known dictionary, the language comes from a column or from the application.
+    // In English, "added" had the stem "ad" and now has "add". Only stemmers have a language.
     VersionChange {
         versions: &[18],
-        summary: "the French, German, Italian, Romanian, Swedish and Turkish stemmers change",
-        condition: r"provider = 'c' AND (is_stored_tsvector OR source ~ 'to_ts(vector|query)\M')
-            AND coalesce(dictionaries ~ 'french|german|italian|romanian|swedish|turkish', true)",
-        remedy: Remedy::DisableAndRebuild,
+        summary: "the stemmers of text search change",
+        condition: "provider = 'c' AND has_lexemes AND coalesce(dictionaries ~ 'language', true)",
+        remedy: Remedy::Recompute,
     },
     VersionChange {
         versions: &[18],
@@ -130,17 +131,27 @@ static CHANGES: [VersionChange; 14] = [
         condition: r"(collations && builtin_collations OR source ~ 'pg_c_utf8')
             AND source ~ '\m(lower|upper|initcap|ilike)\M|regex|iclike|~\*'
             OR 100 = ANY (builtin_collations) AND classes && '{citext_ops,citext_pattern_ops}'",
-        remedy: Remedy::DisableAndRebuild,
+        remedy: Remedy::Recompute,
     },
 ];
 
 /// Defines `objects`: everything that stores or constrains computed values. `source` has an
 /// object's definition, and the names and bodies of the functions that it calls. The catalogs do
 /// not record the calls in a body, so every function that it names counts. Collation 100 is the
-/// database's default, and `to_jsonb` reads columns that only some versions have.
+/// database's default, and `to_jsonb` reads columns that only some versions have. `dictionaries` is
+/// NULL if the text search configuration comes from a column, a trigger or the application.
 const OBJECTS_SQL: &str = r#"
-WITH RECURSIVE stored (kind, oid, name, tree, definition, collations, classes, is_stored_tsvector) AS (
- SELECT 'index', indexrelid, indexrelid::regclass::text, concat(indexprs, indpred),
+WITH RECURSIVE lexeme_types (oid) AS (
+ SELECT unnest(ARRAY[oid, typarray]) FROM pg_type
+ WHERE typoutput IN ('tsvectorout'::regproc, 'tsqueryout'::regproc)
+), views (root, rule) AS (
+ SELECT c.oid, r.oid FROM pg_rewrite r JOIN pg_class c ON c.oid = ev_class WHERE relkind = 'm'
+ UNION
+ SELECT root, r.oid FROM views JOIN pg_depend ON classid = 'pg_rewrite'::regclass AND objid = rule
+ JOIN pg_rewrite r ON refclassid = 'pg_class'::regclass AND ev_class = refobjid AND ev_type = '1'
+), stored (kind, oid, name, tree, definition, collations, classes, has_lexeme_type) AS (
+ SELECT CASE WHEN indisexclusion THEN 'exclusion index' WHEN indisunique THEN 'unique index'
+  ELSE 'index' END, indexrelid, indexrelid::regclass::text, concat(indexprs, indpred),
   concat_ws(' ', pg_get_expr(indexprs, indrelid), pg_get_expr(indpred, indrelid)),
   indcollation::oid[], indclass::oid[], false
  FROM pg_index JOIN pg_class c ON c.oid = indexrelid
@@ -149,23 +160,26 @@ WITH RECURSIVE stored (kind, oid, name, tree, definition, collations, classes, i
  SELECT 'column', attrelid, format('%s.%I', attrelid::regclass, attname) || coalesce(' (under ' ||
    (SELECT string_agg(indexrelid::regclass::text, ' and ') FROM pg_index
     WHERE indrelid = attrelid AND attnum = ANY (indkey)) || ')', ''),
-  adbin::text, pg_get_expr(adbin, adrelid), '{}', '{}', atttypid = 'tsvector'::regtype
+  adbin::text, pg_get_expr(adbin, adrelid), '{}', '{}', atttypid IN (TABLE lexeme_types)
  FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
  LEFT JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum AND attgenerated = 's'
- WHERE relkind IN ('r', 'p') AND NOT relispartition
-  AND (attgenerated = 's' OR atttypid = 'tsvector'::regtype)
+ WHERE relkind IN ('r', 'p') AND (attgenerated = 's' OR atttypid IN (TABLE lexeme_types))
+  AND (NOT relispartition OR adbin IS NOT NULL AND pg_get_expr(adbin, adrelid) NOT IN
+   (SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef WHERE adrelid = pg_partition_root(c.oid)))
  UNION ALL
- SELECT 'constraint', oid, format('%I on %s', conname, conrelid::regclass), conbin::text,
-  pg_get_expr(conbin, conrelid), '{}', '{}', false
- FROM pg_constraint WHERE conrelid >= 16384 AND contype = 'c' AND conislocal
+ SELECT 'constraint', oid, format('%I on %s', conname,
+   CASE contypid WHEN 0 THEN conrelid::regclass::text ELSE contypid::regtype::text END),
+  conbin::text, pg_get_expr(conbin, conrelid), '{}', '{}', false
+ FROM pg_constraint WHERE oid >= 16384 AND contype = 'c' AND conislocal
  UNION ALL
  SELECT 'partition key', partrelid, 'of ' || partrelid::regclass, partexprs::text,
   pg_get_expr(partexprs, partrelid), partcollation::oid[], partclass::oid[], false
  FROM pg_partitioned_table
  UNION ALL
- SELECT 'materialized view', c.oid, c.oid::regclass::text, ev_action::text, pg_get_viewdef(c.oid),
-  '{}', '{}', false
- FROM pg_rewrite JOIN pg_class c ON c.oid = ev_class WHERE relkind = 'm'
+ SELECT 'materialized view', root, root::regclass::text, string_agg(ev_action::text, ' '),
+  string_agg(pg_get_viewdef(ev_class), ' '), '{}', '{}',
+  EXISTS (SELECT FROM pg_attribute WHERE attrelid = root AND atttypid IN (TABLE lexeme_types))
+ FROM views JOIN pg_rewrite r ON r.oid = rule GROUP BY root
 ), calls (kind, name, function) AS (
  SELECT kind, name, id[1]::oid FROM stored, regexp_matches(tree, 'funcid (\d+)', 'g') id
  UNION
@@ -184,6 +198,7 @@ WITH RECURSIVE stored (kind, oid, name, tree, definition, collations, classes, i
  GROUP BY 1
 ), locales AS MATERIALIZED (
  SELECT coalesce(to_jsonb(d) ->> 'datlocprovider', 'c') AS provider,
+  pg_encoding_max_length(encoding) > 1 AS is_multibyte,
   ARRAY(SELECT oid FROM pg_collation c WHERE CASE collprovider
    WHEN 'b' THEN to_jsonb(c) ->> 'colllocale' <> 'C'
    WHEN 'd' THEN to_jsonb(d) ->> 'datlocprovider' = 'b' AND to_jsonb(d) ->> 'datlocale' <> 'C' END)
@@ -192,14 +207,16 @@ WITH RECURSIVE stored (kind, oid, name, tree, definition, collations, classes, i
    FROM unnest('{$collations}'::text[]) name) AS changed_collations
  FROM pg_database d WHERE datname = current_database()
 ), objects AS MATERIALIZED (
- SELECT kind, oid, name, source, is_stored_tsvector, needs_search_path, locales.*,
+ SELECT kind, oid, name, source, cased_source, needs_search_path, locales.*,
+  has_lexeme_type OR source ~ 'to_ts(vector|query)\M|\mts_(lexize|stat)\M' AS has_lexemes,
   collations || ARRAY(SELECT id[1]::oid FROM regexp_matches(tree, 'inputcollid (\d+)', 'g') id)
    AS collations,
   ARRAY(SELECT opcname::text FROM pg_opclass c WHERE c.oid = ANY (classes)) AS classes,
   (SELECT string_agg(uses, ' ') FROM configurations c WHERE source ~ 'to_ts'
+   AND source !~ 'to_ts\w+\s*\(\s*[^''\s]'
    AND strpos(replace(source, '"', ''), c.name || '''') > 0) AS dictionaries
  FROM stored LEFT JOIN bodies USING (kind, name), locales,
-  lower(concat_ws(' ', definition, body) COLLATE "C") source
+  concat_ws(' ', definition, body COLLATE "C") cased_source, lower(cased_source) source
 )"#;
 
 /// One database's move between two major versions.
@@ -215,9 +232,9 @@ pub struct VersionStep<'a> {
 #[derive(Debug)]
 pub struct AffectedObjects {
     pub change: &'static VersionChange,
-    /// Qualified names of the indexes to rebuild.
+    /// Qualified names of the indexes that can be disabled until they are rebuilt.
     pub indexes: Vec<String>,
-    /// Kinds and names of the objects that are left to the operator.
+    /// Kinds and names of all other objects.
     pub others: Vec<String>,
 }
 
@@ -236,12 +253,12 @@ impl VersionStep<'_> {
         OBJECTS_SQL.replace("$collations", &names.join(","))
     }
 
-    /// Returns a query for the OIDs of the indexes that need one of `remedies`.
-    pub(super) fn indexes_sql(self, remedies: &[Remedy]) -> String {
-        let changes = self.changes().filter(|change| remedies.contains(&change.remedy));
+    /// Returns a query for the kind, OID and name of each object whose stored values are wrong.
+    pub(super) fn stale_objects_sql(self) -> String {
+        let changes = self.changes().filter(|change| change.remedy == Remedy::Recompute);
         let conditions: Vec<&str> = changes.map(|change| change.condition).collect();
         let (objects, any) = (self.objects_sql(), conditions.join(" OR "));
-        format!("{objects} SELECT oid FROM objects WHERE kind = 'index' AND ({any})")
+        format!("{objects} SELECT kind, oid, name FROM objects WHERE {any}")
     }
 
     /// Finds the affected objects in a database that is already converted.
@@ -264,7 +281,7 @@ impl VersionStep<'_> {
             let objects = found.get_mut(row.parse::<usize>("change")?);
             let objects = objects.ok_or_else(|| Error::InvalidColumn("change".to_owned()))?;
             match (row.text("kind")?, objects.change.remedy) {
-                ("index", Remedy::Rebuild | Remedy::DisableAndRebuild) => {
+                ("index", Remedy::Recompute) => {
                     objects.indexes.push(row.text("name")?.to_owned());
                 }
                 (kind, _) => objects.others.push(format!("{kind} {}", row.text("name")?)),

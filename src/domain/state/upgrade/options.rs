@@ -16,6 +16,8 @@ pub struct UpgradeOptions {
     pub skipped_extensions: BTreeSet<String>,
     /// Whether queries keep using indexes that may miss rows, until they are rebuilt.
     pub uses_stale_indexes: bool,
+    /// Whether objects that cannot be disabled may give wrong results until they are recomputed.
+    pub accepts_stale_data: bool,
 }
 
 /// The earlier values of the parameters that an upgrade set; `None` for one that was not set.
@@ -68,7 +70,7 @@ fn set_parameter(spec: &mut ClusterSpec, name: &str, value: Option<&String>) {
 pub struct ConversionPlan {
     /// Whether `pg_upgrade` succeeds only with `--no-statistics`.
     pub omits_statistics: bool,
-    /// The databases with indexes to rebuild, each with the collations whose library changes.
+    /// The databases with objects to recompute, each with the collations whose library changes.
     pub stale_databases: BTreeMap<String, BTreeSet<String>>,
     pub extension_updates: BTreeSet<ExtensionUpdate>,
     /// From the primary: the value of [`Self::ORIGINS_PARAMETER`] that keeps the old limit.

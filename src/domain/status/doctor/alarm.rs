@@ -117,6 +117,13 @@ fn default_hint(code: AlarmCode) -> &'static str {
             "recreate a lost slot and resynchronize its consumer, or reload unlogged tables; \
              `hactl upgrade --finish` clears the alarm"
         }
+        AlarmCode::StaleData => {
+            "run SHOW quorate.stale_data in that database for the whole list, and see \
+             docs/major-upgrade.md for how to recompute each kind of object"
+        }
+        AlarmCode::UnsupportedBuild => {
+            "turn WAL encryption off, or move the data to a standard build with logical replication"
+        }
         AlarmCode::StaleIndexes => {
             "wait while `hactl upgrade` says that indexes are being updated; otherwise fix the \
              error that it shows, and run REINDEX INDEX CONCURRENTLY for each"

@@ -45,30 +45,51 @@ pub(super) fn list_objects(heading: &str, names: &[String]) -> Vec<String> {
     parts
 }
 
-fn describe(found: &AffectedObjects, database: &str, options: &UpgradeOptions) -> Vec<String> {
+/// Records that queries may return wrong results, which is an obstacle without the operator's consent.
+pub(super) fn report_stale_data(
+    check: &mut MemberCheck,
+    options: &UpgradeOptions,
+    describe: impl FnOnce(&str) -> Vec<String>,
+) {
+    match options.accepts_stale_data {
+        true => check.warnings.extend(describe("")),
+        false => check.obstacles.extend(describe(" (to proceed, use --accept-stale-data)")),
+    }
+}
+
+fn report_affected(
+    found: &AffectedObjects,
+    database: &str,
+    options: &UpgradeOptions,
+    check: &mut MemberCheck,
+) {
     let cause = format!("in database {database}, {}", found.change.summary);
-    let meanwhile = match found.change.remedy {
-        Remedy::DisableAndRebuild if !options.uses_stale_indexes => {
-            "until then queries do without them (see --use-stale-indexes), except for those of \
-             constraints, which may miss rows"
-        }
-        _ => "until then they may miss rows",
+    if let Remedy::Manual(hint) = found.change.remedy {
+        let heading = format!("{cause}; this may affect the following objects; {hint}");
+        check.warnings.extend(list_objects(&heading, &found.others));
+        return;
+    }
+    let meanwhile = match options.uses_stale_indexes {
+        true => "they may miss rows",
+        false => "queries and pg_dump ignore them (see --use-stale-indexes)",
     };
-    let hint = match found.change.remedy {
-        Remedy::Manual(hint) => hint,
-        _ => "their rows keep the old results, so recompute or verify them after the upgrade",
-    };
-    let indexes = format!("{cause}; these indexes will be rebuilt, and {meanwhile}");
-    let others = format!("{cause}; this may affect the following objects; {hint}");
-    [list_objects(&indexes, &found.indexes), list_objects(&others, &found.others)].concat()
+    let heading = format!("{cause}; these indexes will be rebuilt, and until then {meanwhile}");
+    check.warnings.extend(list_objects(&heading, &found.indexes));
+    report_stale_data(check, options, |hint| {
+        let heading = format!(
+            "{cause}; these objects can give wrong results until they are recomputed, which is \
+             automatic only for unique indexes{hint}"
+        );
+        list_objects(&heading, &found.others)
+    });
 }
 
 impl PgDatabase {
-    async fn computed_indexes(&self) -> Result<BTreeSet<String>, Error> {
+    async fn computed_objects(&self) -> Result<BTreeSet<String>, Error> {
         let mut all = BTreeSet::new();
         for database in inventory::databases(&mut self.check_session(None)).await? {
             let names =
-                inventory::computed_indexes(&mut self.check_session(Some(&database))).await?;
+                inventory::computed_objects(&mut self.check_session(Some(&database))).await?;
             all.extend(
                 names.iter().map(|name| format!("{name} in database {}", quoted(&database))),
             );
@@ -76,22 +97,27 @@ impl PgDatabase {
         Ok(all)
     }
 
-    /// Remembers the indexes that the rehearsal is about to examine.
+    /// Remembers the indexes and other computed objects that the rehearsal is about to examine.
     pub(super) async fn record_checked_indexes(&self) -> Result<(), Error> {
-        let indexes = self.computed_indexes().await?;
+        let indexes = self.computed_objects().await?;
         *self.upgrade_state.checked_indexes.lock_unpoisoned() = Some(indexes);
         Ok(())
     }
 
-    /// Refuses indexes that were created during the check, because they might not be rebuilt.
+    /// Refuses those that were created during the check, because the rehearsal may have missed them.
     pub(super) async fn check_new_indexes(&self, check: &mut MemberCheck) -> Result<(), Error> {
         let checked = self.upgrade_state.checked_indexes.lock_unpoisoned().clone();
-        let Some(checked) = checked else { return Ok(()) };
+        let Some(checked) = checked else {
+            check
+                .obstacles
+                .push("hanode has restarted since the check; run the upgrade again".to_owned());
+            return Ok(());
+        };
         let new: Vec<String> =
-            self.computed_indexes().await?.difference(&checked).cloned().collect();
+            self.computed_objects().await?.difference(&checked).cloned().collect();
         if !new.is_empty() {
             check.obstacles.push(format!(
-                "indexes were created during the check: {}; run the upgrade again",
+                "objects with computed values were created during the check: {}; run the upgrade again",
                 summarize(&new)
             ));
         }
@@ -162,11 +188,14 @@ impl PgDatabase {
         let collations = self.changed_collations(target, to, check).await?;
         let step = VersionStep { from: self.binaries.major(), to, collations: &collations };
         let affected = step.affected_objects(target).await?;
-        check
-            .warnings
-            .extend(affected.iter().flat_map(|found| describe(found, &database, options)));
-        let has_stale_indexes = affected.iter().any(|found| !found.indexes.is_empty());
-        if has_stale_indexes {
+        affected.iter().for_each(|found| report_affected(found, &database, options, check));
+        let is_stale = |found: &AffectedObjects| {
+            found.change.remedy == Remedy::Recompute
+                && !(found.indexes.is_empty() && found.others.is_empty())
+        };
+        // A changed collation also affects the plain indexes that are created from now on.
+        let has_stale_objects = affected.iter().any(is_stale) || !collations.is_empty();
+        if has_stale_objects {
             stale_indexes::mark(target, step).await?;
         }
         let failed = finalize::analyze(target, finalize::AnalyzePass::Rehearsal).await?;
@@ -185,7 +214,7 @@ impl PgDatabase {
                 quoted(&extension)
             ));
         }
-        if has_stale_indexes {
+        if has_stale_objects {
             let rebuilder = IndexRebuilder::open(target).await?;
             let mut failed = Vec::new();
             let stale = stale_indexes::list(target, QUERY_TIMEOUT).await?;
@@ -203,7 +232,7 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// Returns the collations of indexes whose library version differs between the two servers.
+    /// Returns the collations in use whose library version differs between the two servers.
     async fn changed_collations(
         &self,
         target: &LocalTarget,

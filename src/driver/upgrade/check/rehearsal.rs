@@ -23,7 +23,7 @@ use quorate_postgres::upgrade::inventory;
 use quorate_postgres::upgrade::skeleton::ORIGINS_MAX;
 use quorate_postgres::upgrade::version_changes::REVIEWED_MAJOR;
 
-use super::objects::list_objects;
+use super::objects::{list_objects, report_stale_data};
 use super::settings::AcceptedSettings;
 use super::{QUERY_TIMEOUT, failed, require};
 use crate::error::{self, Result};
@@ -109,10 +109,12 @@ impl PgDatabase {
             Err(error) => check.obstacles.push(format!("the rehearsal failed: {error}")),
         }
         if to > REVIEWED_MAJOR {
-            check.warnings.push(format!(
-                "indexes to rebuild are known only up to PostgreSQL {REVIEWED_MAJOR}; read the \
-                 migration notes of version {to}"
-            ));
+            report_stale_data(check, &settings.options, |hint| {
+                vec![format!(
+                    "indexes to rebuild are known only up to PostgreSQL {REVIEWED_MAJOR}; read \
+                     the migration notes of version {to}{hint}"
+                )]
+            });
         }
         if to < KEEPS_STATISTICS_MAJOR {
             check.warnings.push(format!(

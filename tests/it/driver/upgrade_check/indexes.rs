@@ -7,16 +7,20 @@ use quorate_domain::state::upgrade::UpgradeOptions;
 
 use super::*;
 
-/// Version 18 gives both words the same stem. Reading a value of the domain reads a table.
+/// Version 18 gives both German words the same stem, and the English one another.
+/// Reading a value of the domain reads a table.
 const SCHEMA: &str = "
 SET search_path = public;
 CREATE TABLE words (s text, stored tsvector GENERATED ALWAYS AS (to_tsvector('german', s)) STORED);
-INSERT INTO words VALUES ('haeuser'), ('haus');
+INSERT INTO words VALUES ('haeuser'), ('haus'), ('added');
 CREATE FUNCTION stems(s text) RETURNS tsvector IMMUTABLE LANGUAGE plpgsql
  AS $$ BEGIN RETURN to_tsvector('german', s); END $$;
 CREATE INDEX words_german ON words USING gin (stems(s));
 CREATE UNIQUE INDEX words_unique ON words (strip(to_tsvector('german', s)));
 CREATE INDEX words_english ON words USING gin (to_tsvector('english', s));
+CREATE INDEX words_simple ON words USING gin (to_tsvector('simple', s));
+CREATE VIEW stemmed AS SELECT stems(s)::text FROM words;
+CREATE MATERIALIZED VIEW saved AS TABLE stemmed;
 CREATE FUNCTION is_known(x int) RETURNS bool LANGUAGE plpgsql
  AS $$ BEGIN RETURN 1 / (SELECT count(*) FROM public.t WHERE n = x) > 0; END $$;
 CREATE DOMAIN code AS int CHECK (is_known(VALUE));
@@ -27,20 +31,24 @@ CREATE EXTENSION citext VERSION '1.4';
 SET password_encryption = md5;
 CREATE ROLE legacy LOGIN PASSWORD 'x';
 ALTER DATABASE shop SET enable_seqscan = off";
-const SEARCH: &str =
-    "SELECT count(*) FROM public.words WHERE public.stems(s) @@ to_tsquery('german', 'haeuser')";
+const SEARCH: &str = "
+SELECT (SELECT count(*) FROM public.words WHERE public.stems(s) @@ to_tsquery('german', 'haeuser'))
+ + count(*) FROM public.words WHERE to_tsvector('english', s) @@ to_tsquery('english', 'added')";
+const STALE_DATA: &str = "column public.words.stored, materialized view public.saved";
 
 async fn check_with(a: &DriverMember, scope: CheckScope, options: &UpgradeOptions) -> MemberCheck {
     MajorUpgrade::check_upgrade(&a.db, scope, &logical_spec(), None, options).await.unwrap()
 }
 
-/// Waits until the alarms for stale indexes end with these lists.
+/// Waits until the alarms for stale objects end with these lists.
 async fn expect_alarms(a: &DriverMember, expected: &[&str]) {
     let (spec, sync) = (logical_spec(), Some(sync_config(4, &[])));
     let duty = MaintenanceInput { spec, sync, active: true, ..maintenance_duty(&[]) };
     eventually(&format!("the stale indexes are {expected:?}"), || async {
         let alarms = Maintenance::maintain(&a.db, &duty).await.ok()?.alarms;
-        let stale = alarms.iter().filter(|alarm| alarm.code == AlarmCode::StaleIndexes);
+        let stale = alarms
+            .iter()
+            .filter(|alarm| matches!(alarm.code, AlarmCode::StaleData | AlarmCode::StaleIndexes));
         let lists: Vec<_> = stale.filter_map(|alarm| alarm.text.rsplit(": ").next()).collect();
         (lists == expected).then_some(())
     })
@@ -65,22 +73,25 @@ async fn stale_indexes_are_named_disabled_and_rebuilt_or_stay_an_alarm() {
     let options = UpgradeOptions {
         settings: [("io_method".into(), "sync".into())].into(),
         skipped_extensions: ["hstore".into()].into(),
-        uses_stale_indexes: false,
+        ..UpgradeOptions::default()
     };
     let mut typos = options.clone();
     typos.settings.insert("io_metod".into(), "sync".into());
     typos.skipped_extensions.insert("hstor".into());
     let found = check_with(&a, CheckScope { rehearses: true, ..scope(1, to) }, &typos).await;
     assert_names(&found.obstacles, &["--set io_metod", "extension \"hstor\""]);
-    assert_eq!(found.obstacles.len(), 2, "{found:#?}");
+    assert_names(
+        &found.obstacles,
+        &["--accept-stale-data", STALE_DATA, "index public.words_unique"],
+    );
+    assert_eq!(found.obstacles.len(), 3, "{found:#?}");
     let named = [
-        "public.words_german, public.words_unique",
-        "column public.words.stored",
+        "public.words_english, public.words_german",
         "STATISTICS DATA coded: ERROR: division by zero",
         "reconnect: \"legacy\"",
     ];
     assert_names(&found.warnings, &named);
-    let is_false = |text: &String| text.contains("words_english") || text.contains("manually");
+    let is_false = |text: &String| text.contains("words_simple") || text.contains("manually");
     assert!(!found.warnings.iter().any(is_false), "{found:#?}");
     if from == 17 {
         assert_names(&found.warnings, &["unicode_dependent_rels.txt", ") public.words_upper"]);
@@ -105,23 +116,25 @@ async fn stale_indexes_are_named_disabled_and_rebuilt_or_stay_an_alarm() {
     db.save_record(&a.record(system_id)).await.unwrap();
     promote(&a, 4, &logical_spec()).await;
     open_writes(&a, 4, &logical_spec()).await;
-    assert_eq!(value(&a, SEARCH).await, "2", "a stale index must not be used");
+    assert_eq!(value(&a, SEARCH).await, "3", "a stale index must not be used");
 
     let remarks = MajorUpgrade::finalize_upgrade(db, &options.skipped_extensions).await.unwrap();
-    assert_names(&remarks, &["REINDEX INDEX public.words_unique"]);
-    assert_eq!(remarks.len(), 1, "{remarks:#?}");
+    assert_names(&remarks, &["REINDEX INDEX public.words_unique", STALE_DATA]);
+    assert_eq!(remarks.len(), 2, "{remarks:#?}");
     assert_eq!(value(&a, "SELECT count(*) FROM pg_index WHERE NOT indisvalid").await, "0");
-    assert_eq!(value(&a, SEARCH).await, "2");
+    assert_eq!(value(&a, SEARCH).await, "3");
     assert_eq!(value(&a, "SELECT count(*) FROM pg_stats WHERE tablename = 'coded'").await, "1");
     let outdated = "SELECT string_agg(name, ' ') FROM pg_available_extensions \
                     WHERE installed_version <> default_version";
     assert_eq!(value(&a, outdated).await, "hstore");
 
-    expect_alarms(&a, &["public.words_unique (may miss rows)"]).await;
+    expect_alarms(&a, &[STALE_DATA, "public.words_unique (may miss rows)"]).await;
     let next = check(&a, scope(3, 99), &spec).await;
     assert_names(&next.obstacles, &["not rebuilt since the last upgrade: public.words_unique"]);
     let fix = ["DELETE FROM public.words WHERE s = 'haus'", "REINDEX INDEX public.words_unique"];
     run(&a, "shop", &fix).await;
+    expect_alarms(&a, &[STALE_DATA]).await;
+    run(&a, "shop", &["ALTER DATABASE shop RESET quorate.stale_data"]).await;
     expect_alarms(&a, &[]).await;
     assert_eq!(value(&a, "current_setting('quorate.stale_indexes', true)").await, "");
 }
