@@ -33,6 +33,8 @@ pub enum Error {
     NoSegment { wal_dir: PathBuf, lsn: Lsn },
     #[error("found WAL of timeline {timeline}, but no history file for it")]
     NoHistory { timeline: Timeline },
+    #[error("the WAL page at LSN {lsn} in {} is encrypted, damaged or in an unknown format", path.display())]
+    UnknownFormat { path: PathBuf, lsn: Lsn },
     #[error(transparent)]
     History(#[from] timeline_history::Error),
     #[error(transparent)]
@@ -104,6 +106,16 @@ pub fn segments(wal_dir: &Path, segment_bytes: u64) -> Result<BTreeSet<Segment>,
     Ok(found)
 }
 
+/// Returns the WAL page size from the first of these segment files that has a valid header.
+fn page_bytes(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> u64 {
+    let stated = paths.into_iter().find_map(|path| {
+        let mut header = [0; FIRST_HEADER_BYTES as usize];
+        fs::open(path.as_ref()).ok()?.read_exact_at(&mut header, 0).ok()?;
+        PageHeader(&header).page_bytes()
+    });
+    stated.unwrap_or(PAGE_BYTES)
+}
+
 /// Returns the timeline that wrote the last byte before `lsn`, on a server that has replayed
 /// exactly to `lsn` and receives no more WAL.
 ///
@@ -169,14 +181,15 @@ fn ends_with_wal_switch(
             return Ok(false);
         }
     }
-    let mut page = last.0 - last.0 % PAGE_BYTES;
+    let page_bytes = page_bytes([path]);
+    let mut page = last.0 - last.0 % page_bytes;
     loop {
         let mut header = [0; PAGE_HEADER_BYTES as usize];
         if !read(page, &mut header)? {
             return Ok(false);
         }
         match PageHeader(&header).address() {
-            Some(0) if page > first => page -= PAGE_BYTES,
+            Some(0) if page > first => page -= page_bytes,
             found => return Ok(found == Some(page)),
         }
     }
@@ -184,11 +197,17 @@ fn ends_with_wal_switch(
 
 /// Checks whether the segment file contains the page for `lsn`, and not a recycled one.
 fn contains_page(path: &Path, lsn: Lsn, segment_bytes: u64) -> Result<bool, Error> {
-    let page = lsn.0 - lsn.0 % PAGE_BYTES;
+    let page = lsn.0 - lsn.0 % page_bytes([path]);
     let mut header = [0; PAGE_HEADER_BYTES as usize];
     let file = fs::open(path).map_err(|e| files::Error::new("open", path, e))?;
     match file.read_exact_at(&mut header, page % segment_bytes.max(1)) {
-        Ok(()) => Ok(PageHeader(&header).address() == Some(page)),
+        Ok(()) => match PageHeader(&header).address() {
+            // An unwritten page has zeros, or the address of the same page of an older segment.
+            Some(found) if found != 0 && !found.abs_diff(page).is_multiple_of(segment_bytes) => {
+                Err(Error::UnknownFormat { path: path.to_owned(), lsn: Lsn(page) })
+            }
+            found => Ok(found == Some(page)),
+        },
         Err(e) if e.kind() == std::io::ErrorKind::UnexpectedEof => Ok(false),
         Err(e) => Err(files::Error::new("read", path, e).into()),
     }
@@ -235,6 +254,9 @@ mod tests {
         assert!(matches!(newest_timeline_at(dir, Lsn(9 * MIB), MIB), Err(Error::NoSegment { .. })));
         // At a segment boundary, the preceding byte counts.
         assert_eq!(newest_timeline_at(dir, Lsn(4 * MIB), MIB).unwrap(), Timeline(1));
+        // An unreadable page is not taken for an unwritten one.
+        std::fs::write(dir.join("000000050000000000000003"), vec![0xA7; MIB as usize]).unwrap();
+        assert!(matches!(newest_timeline_at(dir, record, MIB), Err(Error::UnknownFormat { .. })));
         std::fs::remove_file(dir.join("00000005.history")).unwrap();
         assert!(matches!(
             newest_timeline_at(dir, record, MIB),

@@ -9,18 +9,19 @@ use std::path::Path;
 use quorate_host::fs;
 use quorate_types::Lsn;
 
+use super::adopt::end_of_checkpoint;
 use crate::tools::controldata::ControlData;
 use crate::wal::decoder::WalDecoder;
-use crate::wal::layout::{PAGE_BYTES, PageHeader, RECORD_ALIGNMENT, page_start};
+use crate::wal::layout::{PAGE_BYTES, PageHeader, RECORD_ALIGNMENT, RM_XLOG, page_start};
 use crate::wal::segments;
 
-/// Compile-time options, by their label in the output of `pg_controldata`. Those of the WAL are first.
+/// Compile-time options, by their label in the output of `pg_controldata`, the most serious first.
 const REQUIRED_OPTIONS: [(&str, u64); 3] = [
+    (ALIGNMENT_LABEL, RECORD_ALIGNMENT),
     ("WAL block size", PAGE_BYTES),
-    ("Maximum data alignment", RECORD_ALIGNMENT),
-    (DATA_PAGE_LABEL, 8192),
+    ("Database block size", 8192),
 ];
-const DATA_PAGE_LABEL: &str = "Database block size";
+const ALIGNMENT_LABEL: &str = "Maximum data alignment";
 /// Labels that forks with transparent data encryption add.
 const ENCRYPTION_LABELS: [&str; 2] = ["Data encryption", "Data encryption version"];
 
@@ -32,9 +33,9 @@ const ENCRYPTION_LABELS: [&str; 2] = ["Data encryption", "Data encryption versio
 pub struct UnsupportedBuild(pub FormatDifference);
 
 impl UnsupportedBuild {
-    /// Whether failover is unsafe, so that not even an existing member may start.
-    pub fn affects_wal(&self) -> bool {
-        !matches!(self.0, FormatDifference::BuildOption { label: DATA_PAGE_LABEL, .. })
+    /// Whether not even an existing member may start. A failover works with any page size.
+    pub fn prevents_failover(&self) -> bool {
+        !matches!(self.0, FormatDifference::BuildOption { label, .. } if label != ALIGNMENT_LABEL)
     }
 }
 
@@ -78,7 +79,7 @@ pub fn check(pgdata: &Path, control: &ControlData, major: u32) -> Result<(), Uns
                 .and_then(|file| file.read_exact_at(&mut page, address % size))
                 .is_ok();
         if is_read && page.iter().any(|byte| *byte != 0) {
-            result = check_page(&page, control.checkpoint, major);
+            result = check_page(&page, control, major);
             if result.is_ok() {
                 break;
             }
@@ -87,17 +88,23 @@ pub fn check(pgdata: &Path, control: &ControlData, major: u32) -> Result<(), Uns
     result.map_err(UnsupportedBuild)
 }
 
-fn check_page(page: &[u8], checkpoint: Lsn, major: u32) -> Result<(), FormatDifference> {
+fn check_page(page: &[u8], control: &ControlData, major: u32) -> Result<(), FormatDifference> {
+    let checkpoint = control.checkpoint;
     let (header, address) = (PageHeader(page), page_start(checkpoint.0));
     let found = header.magic().unwrap_or_default();
     if header.address() == Some(address) && !is_magic_of(major, found) {
         return Err(FormatDifference::Magic { found, major });
     }
-    let decoded = WalDecoder::at_record(checkpoint, 0).decode(Lsn(address), page);
-    decoded.map(drop).map_err(|_| FormatDifference::Undecodable(checkpoint))
+    // Adoption and backups compute where this record ends, also for untested versions and forks.
+    let end = end_of_checkpoint(checkpoint, control.segment_bytes, major);
+    match WalDecoder::at_record(checkpoint, 0).decode(Lsn(address), page) {
+        Ok(Some(record)) if (record.resource_manager, record.end) == (RM_XLOG, end) => Ok(()),
+        Ok(None) if end.0 > address + PAGE_BYTES => Ok(()),
+        _ => Err(FormatDifference::Undecodable(checkpoint)),
+    }
 }
 
-/// Compares with `XLOG_PAGE_MAGIC`. Of untested versions it is only known to increase.
+/// Compares with `XLOG_PAGE_MAGIC`. For the untested version 19, the range covers its prereleases.
 fn is_magic_of(major: u32, magic: u16) -> bool {
     matches!(
         (major, magic),
@@ -107,6 +114,6 @@ fn is_magic_of(major: u32, magic: u16) -> bool {
             | (16, 0xD113)
             | (17, 0xD116)
             | (18, 0xD118)
-            | (19.., 0xD118..=0xD1FF)
+            | (19, 0xD119..=0xD13F)
     )
 }

@@ -333,7 +333,7 @@ pub async fn preflight(
         }
         DataDirectory::Present(control) => control,
     };
-    if let Some(build) = control.unsupported.clone().filter(|build| build.affects_wal()) {
+    if let Some(build) = control.unsupported.clone().filter(|build| build.prevents_failover()) {
         return Err(Error::Control(build.into()));
     }
     if let Some(reason) = layout.incomplete_reason()? {

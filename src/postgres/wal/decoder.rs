@@ -85,6 +85,9 @@ impl WalDecoder {
             let rest = &page[page_offset(self.position)..];
             let mut partial = match (self.partial.take(), RecordHeader(rest).total_bytes()) {
                 (Some(partial), _) => partial,
+                (None, _) if !self.position.is_multiple_of(RECORD_ALIGNMENT) => {
+                    return Err(InvalidWal(self.position()));
+                }
                 (None, None) => break,
                 (None, Some(length)) if length < RECORD_HEADER_BYTES as u64 => {
                     return Err(InvalidWal(self.position()));

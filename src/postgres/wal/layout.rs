@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-/// `XLOG_BLCKSZ`. Builds with another value are refused.
+/// `XLOG_BLCKSZ` of standard builds. Only the readers that a failover needs accept other values.
 pub const PAGE_BYTES: u64 = 8192;
 /// `SizeOfXLogShortPHD`.
 pub const PAGE_HEADER_BYTES: u64 = 24;
@@ -50,22 +50,47 @@ pub fn page_offset(lsn: u64) -> usize {
     (lsn % PAGE_BYTES) as usize
 }
 
-/// Returns the size of the header of the page that contains `lsn`.
-pub fn header_len(lsn: u64, segment_bytes: u64) -> u64 {
-    if lsn % segment_bytes < PAGE_BYTES { FIRST_HEADER_BYTES } else { PAGE_HEADER_BYTES }
-}
-
 /// Returns the first LSN from `lsn` on that is not in a page header.
 pub fn skip_page_header(lsn: u64, segment_bytes: u64) -> u64 {
-    lsn.max(page_start(lsn) + header_len(lsn, segment_bytes))
+    WalSizes { page_bytes: PAGE_BYTES, segment_bytes }.skip_page_header(lsn)
 }
 
-/// Returns the number of WAL bytes before `lsn`, without page headers.
-pub fn payload_before(lsn: u64, segment_bytes: u64) -> u64 {
-    let page = page_start(lsn);
-    let headers = page / PAGE_BYTES * PAGE_HEADER_BYTES
-        + page.div_ceil(segment_bytes) * (FIRST_HEADER_BYTES - PAGE_HEADER_BYTES);
-    page - headers + (lsn - page).saturating_sub(header_len(lsn, segment_bytes))
+/// The sizes that determine where the page headers are.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct WalSizes {
+    pub page_bytes: u64,
+    pub segment_bytes: u64,
+}
+
+impl WalSizes {
+    pub fn page_start(self, lsn: u64) -> u64 {
+        lsn - lsn % self.page_bytes
+    }
+
+    pub fn page_offset(self, lsn: u64) -> usize {
+        (lsn % self.page_bytes) as usize
+    }
+
+    /// Returns the size of the header of the page that contains `lsn`.
+    pub fn header_len(self, lsn: u64) -> u64 {
+        if lsn % self.segment_bytes < self.page_bytes {
+            FIRST_HEADER_BYTES
+        } else {
+            PAGE_HEADER_BYTES
+        }
+    }
+
+    pub fn skip_page_header(self, lsn: u64) -> u64 {
+        lsn.max(self.page_start(lsn) + self.header_len(lsn))
+    }
+
+    /// Returns the number of WAL bytes before `lsn`, without page headers.
+    pub fn payload_before(self, lsn: u64) -> u64 {
+        let page = self.page_start(lsn);
+        let headers = page / self.page_bytes * PAGE_HEADER_BYTES
+            + page.div_ceil(self.segment_bytes) * (FIRST_HEADER_BYTES - PAGE_HEADER_BYTES);
+        page - headers + (lsn - page).saturating_sub(self.header_len(lsn))
+    }
 }
 
 /// Returns the part in each page of the `length` record bytes from `start` on.
@@ -112,6 +137,12 @@ impl PageHeader<'_> {
 
     pub(super) fn size(self) -> u64 {
         if self.has_flag(XLP_LONG_HEADER) { FIRST_HEADER_BYTES } else { PAGE_HEADER_BYTES }
+    }
+
+    /// `xlp_xlog_blcksz`, which only a segment's first page has. `None` for an impossible value.
+    pub(super) fn page_bytes(self) -> Option<u64> {
+        let bytes = word(self.0, 36).filter(|_| self.has_flag(XLP_LONG_HEADER))?;
+        (bytes.is_power_of_two() && (1 << 10..=1 << 16).contains(&bytes)).then_some(bytes.into())
     }
 
     /// `xlp_seg_size`, which only a segment's first page has.

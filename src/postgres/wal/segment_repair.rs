@@ -114,11 +114,13 @@ impl SegmentFile {
     /// reached the disk out of order. `start` is the LSN at which the segment begins.
     fn fill_holes(&self, parent: &Self, start: u64, shared: u64) -> Result<(), Error> {
         let failed = |e| Error::new("write", &self.path, e);
-        let mut filled = false;
+        let (mut filled, page_bytes) = (false, wal::page_bytes([&parent.path]));
         for offset in (0..shared).step_by(PAGE_BYTES as usize) {
             let (own, whole) = (self.read_page(offset)?, parent.read_page(offset)?);
             // Segments are recycled, so stale WAL follows the parent's valid pages.
-            if PageHeader(&whole).address() != Some(start + offset) {
+            if offset.is_multiple_of(page_bytes)
+                && PageHeader(&whole).address() != Some(start + offset)
+            {
                 break;
             }
             let length = (shared - offset).min(PAGE_BYTES) as usize;

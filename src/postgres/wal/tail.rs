@@ -20,8 +20,7 @@ use quorate_types::{Lsn, Timeline};
 use crate::files;
 use crate::wal;
 use crate::wal::layout::{
-    PAGE_BYTES, PageHeader, RECORD_HEADER_BYTES, RecordHeader, header_len, is_intact_record,
-    page_offset, page_start, payload_before, skip_page_header,
+    PageHeader, RECORD_HEADER_BYTES, RecordHeader, WalSizes, is_intact_record,
 };
 
 /// The unit that a disk writes atomically.
@@ -87,14 +86,15 @@ pub fn find_damage(
     tail: &WalTail,
 ) -> Result<Option<WalDamage>, files::Error> {
     let reader = TailReader::new(wal_dir, segment_bytes, tail.timeline, tail.replayed)?;
-    let start = skip_page_header(tail.replayed.0, segment_bytes);
-    let page = reader.page(page_start(start))?.unwrap_or_default();
-    let bytes = page.get(page_offset(start)..).unwrap_or_default();
+    let sizes = reader.sizes;
+    let start = sizes.skip_page_header(tail.replayed.0);
+    let page = reader.page(sizes.page_start(start))?.unwrap_or_default();
+    let bytes = page.get(sizes.page_offset(start)..).unwrap_or_default();
     let length = RecordHeader(bytes).total_bytes().unwrap_or(0);
 
     if let Some(received) = tail.received.filter(|received| received.0 > start) {
-        let is_incomplete =
-            record_end(received).is_none() && length > reader.payload_between(start, received.0);
+        let is_cut = record_end(received).is_none() || sizes.page_offset(received.0) == 0;
+        let is_incomplete = is_cut && length > reader.payload_between(start, received.0);
         if !is_incomplete {
             return Ok(Some(WalDamage::Flushed(received)));
         }
@@ -115,7 +115,8 @@ pub fn find_damage(
             && found / segment_bytes <= end / segment_bytes
             && reader.is_older_than(found / segment_bytes, tail.booted)
     };
-    let from = if tail.written_here { page_start(start) + PAGE_BYTES } else { start + 8 };
+    let from =
+        if tail.written_here { sizes.page_start(start) + sizes.page_bytes } else { start + 8 };
     if let Some(found) = reader.find_record(start, from, may_be_torn)? {
         return Ok(Some(WalDamage::LaterRecord(Lsn(found))));
     }
@@ -136,16 +137,17 @@ pub fn last_record_end(
     replayed: Lsn,
     received: Lsn,
 ) -> Result<Lsn, files::Error> {
-    if page_offset(received.0) != 0 {
+    let reader = TailReader::new(wal_dir, segment_bytes, timeline, replayed)?;
+    let sizes = reader.sizes;
+    if sizes.page_offset(received.0) != 0 {
         return Ok(received);
     }
-    let reader = TailReader::new(wal_dir, segment_bytes, timeline, replayed)?;
-    let pages = (replayed.0 / PAGE_BYTES..received.0 / PAGE_BYTES).rev();
-    for address in pages.take(INCOMPLETE_PAGES_MAX).map(|number| number * PAGE_BYTES) {
+    let pages = (replayed.0 / sizes.page_bytes..received.0 / sizes.page_bytes).rev();
+    for address in pages.take(INCOMPLETE_PAGES_MAX).map(|number| number * sizes.page_bytes) {
         let Some(page) = reader.page(address)? else { break };
-        let first = header_len(address, segment_bytes);
+        let first = sizes.header_len(address);
         let mut at = (first + PageHeader(&page).continued_bytes()).next_multiple_of(8);
-        if at > PAGE_BYTES {
+        if at > sizes.page_bytes {
             continue;
         }
         while let Some(length) = page.get(at as usize..).and_then(|b| RecordHeader(b).total_bytes())
@@ -153,7 +155,11 @@ pub fn last_record_end(
             if length > reader.payload_between(address + at, received.0) {
                 // A damaged length looks the same, but intact records follow it.
                 let start = address + at;
-                if reader.find_record(start, start + 8, |_| false)?.is_some() {
+                // So does encryption that begins in this page, but it also garbles `xl_prev`.
+                let previous = RecordHeader(&page[at as usize..]).previous();
+                if previous.is_some_and(|previous| previous >= start)
+                    || reader.find_record(start, start + 8, |_| false)?.is_some()
+                {
                     break;
                 }
                 return Ok(Lsn(if at == first { address } else { start }).max(replayed));
@@ -170,7 +176,7 @@ pub fn last_record_end(
 
 /// Reads WAL segments from the end of replay on, to look for damage.
 struct TailReader {
-    segment_bytes: u64,
+    sizes: WalSizes,
     /// WAL segment files by segment number, oldest timeline first.
     segments: BTreeMap<u64, Vec<PathBuf>>,
 }
@@ -189,21 +195,22 @@ impl TailReader {
                 segments.entry(segment.number).or_default().push(path);
             }
         }
-        Ok(Self { segment_bytes, segments })
+        let page_bytes = wal::page_bytes(segments.values().flatten());
+        Ok(Self { sizes: WalSizes { page_bytes, segment_bytes }, segments })
     }
 
     /// Number of WAL bytes in a range, without page headers.
     fn payload_between(&self, from: u64, to: u64) -> u64 {
-        payload_before(to, self.segment_bytes) - payload_before(from, self.segment_bytes)
+        self.sizes.payload_before(to) - self.sizes.payload_before(from)
     }
 
     /// Reads the WAL page at `address`, unless it is missing, unwritten or left over in a recycled
     /// segment.
     fn page(&self, address: u64) -> Result<Option<Vec<u8>>, files::Error> {
-        let paths = self.segments.get(&(address / self.segment_bytes));
-        let mut page = vec![0; PAGE_BYTES as usize];
+        let paths = self.segments.get(&(address / self.sizes.segment_bytes));
+        let mut page = vec![0; self.sizes.page_bytes as usize];
         for path in paths.into_iter().flatten().rev() {
-            let at = address % self.segment_bytes;
+            let at = address % self.sizes.segment_bytes;
             match fs::open(path).and_then(|file| file.read_exact_at(&mut page, at)) {
                 Ok(()) if PageHeader(&page).address() == Some(address) => {
                     return Ok(Some(page));
@@ -221,7 +228,7 @@ impl TailReader {
     /// one has such a file. The last record may extend into the next segment.
     fn truncated(&self, number: u64) -> Option<PathBuf> {
         let is_short =
-            |path: &&PathBuf| path.metadata().is_ok_and(|m| m.len() < self.segment_bytes);
+            |path: &&PathBuf| path.metadata().is_ok_and(|m| m.len() < self.sizes.segment_bytes);
         let mut newest =
             self.segments.range(number..=number + 1).filter_map(|(_, paths)| paths.last());
         newest.find(is_short).cloned()
@@ -241,10 +248,10 @@ impl TailReader {
         from: u64,
         skip: impl Fn(u64) -> bool,
     ) -> Result<Option<u64>, files::Error> {
-        let (mut address, mut unwritten_segments) = (page_start(from), 0);
+        let (mut address, mut unwritten_segments) = (self.sizes.page_start(from), 0);
         for number in self.segments.keys() {
-            let segment_end = (number + 1) * self.segment_bytes;
-            address = address.max(number * self.segment_bytes);
+            let segment_end = (number + 1) * self.sizes.segment_bytes;
+            address = address.max(number * self.sizes.segment_bytes);
             if address >= segment_end {
                 continue;
             }
@@ -253,24 +260,29 @@ impl TailReader {
             while address < segment_end && unwritten_pages < UNWRITTEN_PAGES_MAX {
                 let Some(page) = self.page(address)? else {
                     unwritten_pages += 1;
-                    address += PAGE_BYTES;
+                    address += self.sizes.page_bytes;
                     continue;
                 };
                 (unwritten_pages, unwritten_segments) = (0, 0);
                 let continued = PageHeader(&page).continued_bytes();
-                let first = (skip_page_header(address, self.segment_bytes) + continued).max(from);
+                let first = (self.sizes.skip_page_header(address) + continued).max(from);
                 let is_record = |at: &u64| {
-                    let bytes = page.get(page_offset(*at)..).unwrap_or_default();
+                    let bytes = page.get(self.sizes.page_offset(*at)..).unwrap_or_default();
                     RecordHeader(bytes).previous().is_some_and(|prev| (start..*at).contains(&prev))
                         && is_intact_record(bytes)
                 };
-                match (first.next_multiple_of(8)..address + PAGE_BYTES).step_by(8).find(is_record) {
+                match (first.next_multiple_of(8)..address + self.sizes.page_bytes)
+                    .step_by(8)
+                    .find(is_record)
+                {
                     Some(found) if skip(found) => break,
                     Some(found) => return Ok(Some(found)),
                     // The next segment may be of a newer timeline, in which this record does not
                     // continue.
                     None => {
-                        address = segment_end.min(address + page_start(continued).max(PAGE_BYTES))
+                        address = segment_end.min(
+                            address + self.sizes.page_start(continued).max(self.sizes.page_bytes),
+                        )
                     }
                 }
             }

@@ -26,7 +26,7 @@ pub(crate) enum SearchResult<T> {
     Found(T),
     /// The search reached the end of the timeline's archived WAL without finding a matching record.
     Absent,
-    /// The search hit a gap or a damaged WAL chunk before any match.
+    /// The search hit a gap, a damaged WAL chunk or an undecodable record before any match.
     Unknown,
 }
 
@@ -63,6 +63,9 @@ async fn search<T>(
                 decoder.decode_page(at, page).into_iter().filter(|(lsn, _)| *lsn >= from);
             if let Some(found) = events.find_map(|(lsn, event)| select(lsn, event)) {
                 return Ok(SearchResult::Found(found));
+            }
+            if decoder.has_skipped {
+                return Ok(SearchResult::Unknown);
             }
             at = Lsn(at.0 + page.len() as u64);
         }

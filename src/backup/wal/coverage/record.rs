@@ -1,6 +1,6 @@
 //! Decodes the few WAL records that say when something happened: commits and timeline switches.
 
-use quorate_postgres::wal::decoder::WalDecoder;
+use quorate_postgres::wal::decoder::{InvalidWal, WalDecoder};
 use quorate_postgres::wal::layout::{PageHeader, RM_XACT, RM_XLOG, field};
 use quorate_postgres::wal::record::Record;
 use quorate_types::{Lsn, Timeline};
@@ -33,21 +33,32 @@ pub(super) enum WalEvent {
 
 /// Finds commits and timeline switches in consecutive WAL pages.
 #[derive(Debug, Default)]
-pub(super) struct EventDecoder(Option<WalDecoder>);
+pub(super) struct EventDecoder {
+    decoder: Option<WalDecoder>,
+    /// Whether a page had content that could not be decoded, so that events may be missing.
+    pub(super) has_skipped: bool,
+}
 
 impl EventDecoder {
     /// Decodes the commit and timeline switch records that end on a WAL page, each with the end LSN
     /// of the record before it. Only the last page of the WAL may be incomplete.
     pub(super) fn decode_page(&mut self, lsn: Lsn, page: &[u8]) -> Vec<(Lsn, WalEvent)> {
         let mut events = Vec::new();
-        let is_continued = self.0.is_some();
-        let decoder = self.0.get_or_insert_with(|| WalDecoder::at_page_of(lsn, PREFIX_BYTES));
-        while let Ok(record) = decoder.decode(lsn, page) {
-            let Some(record) = record else { return events };
-            events.extend(decode_event(&record).map(|event| (record.previous_end, event)));
-        }
+        let is_continued = self.decoder.is_some();
+        let decoder = self.decoder.get_or_insert_with(|| WalDecoder::at_page_of(lsn, PREFIX_BYTES));
+        let invalid = loop {
+            match decoder.decode(lsn, page) {
+                Ok(Some(record)) => {
+                    events.extend(decode_event(&record).map(|event| (record.previous_end, event)));
+                }
+                Ok(None) => return events,
+                Err(InvalidWal(at)) => break at,
+            }
+        };
         // Zeros follow a segment switch, and an abandoned record can precede a valid page.
-        self.0 = None;
+        let mut rest = page.iter().skip(invalid.0.saturating_sub(lsn.0) as usize);
+        self.has_skipped |= invalid != lsn && rest.any(|byte| *byte != 0);
+        self.decoder = None;
         if is_continued && events.is_empty() { self.decode_page(lsn, page) } else { events }
     }
 }
@@ -141,6 +152,16 @@ mod tests {
         wal.splice(PAGE_BYTES.., commits(&[0]));
         wal[PAGE_BYTES + 8..][..8].copy_from_slice(&layout::PAGE_BYTES.to_ne_bytes());
         assert_eq!(decode(&wal, 0).len(), 1);
+    }
+
+    #[test]
+    fn undecodable_record_is_not_taken_for_padding() {
+        let mut page = commits(&[0]);
+        page.resize(PAGE_BYTES, 0);
+        let mut decoder = EventDecoder::default();
+        assert_eq!((decoder.decode_page(Lsn(0), &page).len(), decoder.has_skipped), (1, false));
+        page[55] ^= 1;
+        assert_eq!((decoder.decode_page(Lsn(0), &page).len(), decoder.has_skipped), (0, true));
     }
 
     proptest! {

@@ -1,14 +1,22 @@
 //! Tests of the end-of-WAL check on generated segment files.
 
 use super::*;
+use crate::wal::layout::{PAGE_BYTES, page_offset, page_start};
 
 const SEGMENT_BYTES: u64 = 1 << 20;
 
 /// A generated WAL stream that starts at LSN 0.
-#[derive(Default, Clone)]
+#[derive(Clone)]
 struct WalBuilder {
     bytes: Vec<u8>,
     previous: u64,
+    page_bytes: u64,
+}
+
+impl Default for WalBuilder {
+    fn default() -> Self {
+        Self { bytes: Vec::new(), previous: 0, page_bytes: PAGE_BYTES }
+    }
 }
 
 impl WalBuilder {
@@ -24,15 +32,20 @@ impl WalBuilder {
 
     fn begin_page(&mut self, remaining: usize) {
         let address = self.bytes.len() as u64;
-        if !address.is_multiple_of(PAGE_BYTES) {
+        if !address.is_multiple_of(self.page_bytes) {
             return;
         }
         self.bytes.extend([0; 2]);
-        self.bytes.extend(u16::from(remaining > 0).to_ne_bytes());
+        let is_first = address.is_multiple_of(SEGMENT_BYTES);
+        self.bytes.extend((u16::from(remaining > 0) + 2 * u16::from(is_first)).to_ne_bytes());
         self.bytes.extend(1_u32.to_ne_bytes());
         self.bytes.extend(address.to_ne_bytes());
         self.bytes.extend((remaining as u32).to_ne_bytes());
-        self.bytes.extend(vec![0; if address.is_multiple_of(SEGMENT_BYTES) { 20 } else { 4 }]);
+        self.bytes.extend([0; 4]);
+        if is_first {
+            self.bytes.extend([0; 12]);
+            self.bytes.extend((self.page_bytes as u32).to_ne_bytes());
+        }
     }
 
     /// Appends a record of `length` bytes and returns its end.
@@ -47,7 +60,8 @@ impl WalBuilder {
         let mut rest = &record[..];
         while !rest.is_empty() {
             self.begin_page(rest.len());
-            let fits = rest.len().min(PAGE_BYTES as usize - page_offset(self.bytes.len() as u64));
+            let page = self.page_bytes as usize;
+            let fits = rest.len().min(page - self.bytes.len() % page);
             self.bytes.extend(&rest[..fits]);
             rest = &rest[fits..];
         }
@@ -240,5 +254,33 @@ fn damage_does_not_lower_the_last_record_end() {
         let mut wal = whole.clone();
         wal.bytes[replayed as usize + byte] ^= 0x40;
         assert_eq!(end_before(&wal.write(), replayed, cut), cut, "{byte}");
+    }
+}
+
+#[test]
+fn encryption_within_a_page_does_not_lower_the_last_record_end() {
+    let (mut wal, replayed) = WalBuilder::replayed();
+    wal.append(40);
+    let cut = page_start(wal.append(9_000));
+    wal.bytes[replayed as usize..].iter_mut().for_each(|byte| *byte ^= 0xA7);
+    assert_eq!(end_before(&wal.write(), replayed, cut), cut);
+}
+
+#[test]
+fn other_page_sizes_are_read() {
+    for page_bytes in [1 << 10, 4 << 10, 16 << 10, 64 << 10] {
+        let mut wal = WalBuilder { page_bytes, ..WalBuilder::default() };
+        let replayed = wal.append(2 * page_bytes as usize - 400);
+        wal.append(64);
+        let end = wal.append(40);
+        wal.append(3 * page_bytes as usize);
+        let cut = 3 * page_bytes;
+        wal.bytes.truncate(cut as usize);
+        let dir = wal.write();
+        let timeline = wal::newest_timeline_at(dir.path(), Lsn(end), SEGMENT_BYTES).unwrap();
+        assert_eq!((timeline, end_before(&dir, replayed, cut)), (Timeline(1), end), "{page_bytes}");
+        assert_eq!(check(&dir, tail(end, Some(cut))), None, "{page_bytes}");
+        let later = WalDamage::LaterRecord(Lsn(replayed + 64));
+        assert_eq!(check(&dir, tail(replayed, None)), Some(later), "{page_bytes}");
     }
 }
