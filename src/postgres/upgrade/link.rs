@@ -164,7 +164,9 @@ pub fn can_clone(layout: &Layout, user: &OsUser) -> bool {
     can_clone_data_dir(layout)
         && tablespaces.all(|o| {
             let parent = external_dirs::substitute_parent(&o.dir, user);
-            parent.is_ok_and(|parent| try_clone(&o.dir, &parent).is_ok())
+            parent.is_ok_and(|parent| {
+                user.with_file_rights(|| try_clone(&o.dir, &parent)).flatten().is_ok()
+            })
         })
 }
 

@@ -317,7 +317,19 @@ async fn restore_reaches_every_target_kind_and_spares_member_files() {
     };
     restored::wait_for_archive(cluster).await;
     reaches(&["--lsn", &lsn, "--before"], &one).await;
+    // The next restore finds links to a directory of root in place of its files and directories.
+    let private = dir.path().join("private");
+    std::fs::create_dir(&private).expect("mkdir");
+    let mut log = crate::file_access::AccessLog::new(&private);
+    for name in ["base", "pg_xact", "backup_label", "postgresql.auto.conf", "recovery.signal"] {
+        let link = std::path::Path::new(into).join(name);
+        quorate_postgres::data_dir::external_dirs::remove_any(&link).expect("remove");
+        let target =
+            if ["base", "pg_xact"].contains(&name) { private.clone() } else { private.join(name) };
+        crate::file_access::link_as_postgres(&target, &link);
+    }
     reaches(&["--xid", &xid, "--before"], &two).await;
+    assert!(log.take().is_empty(), "the restore followed a link");
     reaches(&["--xid", &xid], &three).await;
 
     eprintln!("-- a restore on the node of an idle cluster triggers archiving of the latest WAL");
