@@ -445,6 +445,20 @@ async fn weakened_guarantees_raise_alarms() {
     let codes: Vec<_> = upkeep.alarms.iter().map(|a| a.code).collect();
     // Settings made with `ALTER SYSTEM` are reported regardless of other members.
     assert_eq!(codes, [AlarmCode::PendingRestart, AlarmCode::SettingsChanged], "{upkeep:?}");
+
+    // `SET` defines the parameter, as its extension would.
+    for sql in [
+        "SET pg_tde.wal_encrypt = on",
+        "ALTER SYSTEM SET pg_tde.wal_encrypt = on",
+        "SELECT pg_reload_conf()",
+    ] {
+        session.query(sql).await.unwrap();
+    }
+    eventually("WAL encryption is an alarm", || async {
+        let alarms = run_maintenance(&a, &alone).await.alarms;
+        alarms.into_iter().find(|alarm| alarm.code == AlarmCode::UnsupportedBuild)
+    })
+    .await;
 }
 
 /// A `pg_receivewal` process that is killed on drop.

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use quorate_harness::{
     Cluster, HEAL_TIMEOUT, HactlOutput, Mode, Node, Options, Proc, poll_until, process, until,
 };
+use quorate_postgres::upgrade::version_changes::REVIEWED_MAJOR;
 use quorate_testkit::majors;
 
 use super::dataset::{self, Checksums};
@@ -61,7 +62,8 @@ impl Fixture {
     /// Runs `hactl upgrade --to` with further arguments.
     pub async fn upgrade(&self, more: &[&str]) -> HactlOutput {
         let to = self.to.to_string();
-        self.run(&[&["--to", &to], more].concat()).await
+        let consent = (self.to > REVIEWED_MAJOR).then_some("--accept-stale-data");
+        self.run(&[&["--to", &to], consent.as_slice(), more].concat()).await
     }
 
     /// Starts an upgrade, and calls `interruption` with the result of `trigger`.
