@@ -7,4 +7,5 @@ pub(crate) mod seal;
 pub(crate) mod shutdown;
 pub(crate) mod stalled_start;
 pub(crate) mod start_failure;
+pub(crate) mod subscriptions;
 pub(crate) mod unlogged;

@@ -16,6 +16,7 @@ use quorate_postgres::sql::status::PrimaryStatus;
 use quorate_types::lock::MutexExt;
 
 use crate::error::{self, Result};
+use crate::lifecycle::subscriptions;
 use crate::parameters::conf::ConfigFiles;
 use crate::parameters::hazards;
 use crate::parameters::report::blocked_setting_alarms;
@@ -93,6 +94,7 @@ impl PgDatabase {
         let streams = standby.is_some_and(|s| s.receiver_status.as_deref() == Some("streaming"));
         if streams || !status.in_recovery {
             self.discard_saved_unlogged_tables();
+            self.unmark_stale_subscriptions(duty).await?;
         }
         let steady_files = {
             let memory = self.state.lock_unpoisoned();
@@ -125,6 +127,8 @@ impl PgDatabase {
             if duty.spec.synchronous != SynchronousMode::Async && !duty.peers.is_empty() {
                 result.alarms.extend(hazards::asynchronous_subscriptions(&mut session).await?);
             }
+            let stale = Box::pin(subscriptions::stale_alarms(&mut session, duty.active)).await;
+            result.alarms.extend(stale.map_err(error::sql)?);
             result.alarms.extend(hazards::wraparound(&mut session).await?);
             result
                 .alarms

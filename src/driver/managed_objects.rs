@@ -291,6 +291,7 @@ mod tests {
         let mut duty = MaintenanceInput {
             slot_source: None,
             has_outdated_nodes: false,
+            has_active_primary: true,
             obsolete_slots: Vec::new(),
             peers: vec![PeerStatus {
                 member: member("b"),

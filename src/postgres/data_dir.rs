@@ -14,6 +14,7 @@ pub mod partial_copy;
 pub mod restore_swap;
 pub mod set_aside;
 pub mod slot_image;
+pub mod stale_subscriptions;
 pub mod standalone;
 mod tablespace_users;
 pub mod unlogged;

@@ -21,5 +21,6 @@ mod settings;
 mod shared_tablespaces;
 mod slots;
 mod start_failures;
+mod subscriptions;
 mod unlogged;
 mod upgrade_check;

@@ -44,6 +44,8 @@ pub struct MaintenanceInput {
     pub revision: u64,
     /// Whether the member is the primary that is open for writes.
     pub active: bool,
+    /// Whether any member is.
+    pub has_active_primary: bool,
     /// Whether the file systems are nearly full. If so, no WAL is retained for unreachable members.
     pub out_of_space: bool,
     /// Whether a node may run a release whose standbys request no `wal_sender_timeout`.
@@ -77,6 +79,7 @@ pub struct MaintenanceResult {
 pub const MAINTENANCE_ALARMS: &[AlarmCode] = &[
     AlarmCode::Wraparound,
     AlarmCode::StaleIndexes,
+    AlarmCode::StaleSubscriptions,
     AlarmCode::StaleData,
     AlarmCode::UnsupportedBuild,
     AlarmCode::CopyFailing,

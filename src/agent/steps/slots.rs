@@ -385,6 +385,7 @@ mod tests {
             let duty = MaintenanceInput {
                 slot_source: None,
                 has_outdated_nodes: false,
+                has_active_primary: true,
                 obsolete_slots: Vec::new(),
                 peers: vec![],
                 sync: None,
@@ -421,6 +422,7 @@ mod tests {
             let duty = MaintenanceInput {
                 slot_source: None,
                 has_outdated_nodes: false,
+                has_active_primary: true,
                 obsolete_slots: Vec::new(),
                 peers: vec![],
                 sync: None,

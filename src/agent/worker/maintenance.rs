@@ -31,6 +31,7 @@ const SLOT_COPY_INTERVAL: Duration = Duration::from_secs(1);
 const PRIMARY_ALARMS: &[AlarmCode] = &[
     AlarmCode::Wraparound,
     AlarmCode::StaleIndexes,
+    AlarmCode::StaleSubscriptions,
     AlarmCode::StaleData,
     AlarmCode::WeakenedCommits,
     AlarmCode::LogicalSlots,
@@ -128,6 +129,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             spec: state.spec.clone(),
             revision,
             active: primary && state.active_primary() == Some(&self.shared.member.name),
+            has_active_primary: state.active_primary().is_some(),
             out_of_space: self.shared.lock().disks.level() == SpaceLevel::Critical,
             slot_source: slot_source(state, &self.shared.member.name).filter(|_| !primary),
         };

@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_client::Client;
 use quorate_postgres::data_dir::external_dirs;
 use quorate_postgres::data_dir::restore_swap::ExternalDirs;
+use quorate_postgres::data_dir::stale_subscriptions;
 use quorate_postgres::data_dir::standalone::{self, SetOverrides};
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::OsUser;
@@ -441,6 +442,7 @@ pub(super) async fn restore_and_replay(
             warnings.iter().try_for_each(|warning| context.note(warning))?;
         }
     }
+    stale_subscriptions::mark(&to.data, user).map_err(failed)?;
     for file in standalone::detach(&to.data, user, Some(&to.settings)).map_err(failed)? {
         context.note(&format!(
             "the configuration includes {}, which is not in the backup: its parameters are not restored",

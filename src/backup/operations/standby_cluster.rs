@@ -17,6 +17,7 @@ use quorate_client::{Client, Connection};
 use quorate_config::{Config, MemberConfig};
 use quorate_pb::v1::{self, ClusterPhase};
 use quorate_postgres::data_dir::adopt::end_of_checkpoint;
+use quorate_postgres::data_dir::stale_subscriptions;
 use quorate_postgres::data_dir::standalone::{self, SetOverrides};
 use quorate_postgres::process::binaries::{Binaries, data_major_version};
 use quorate_postgres::process::os_user::OsUser;
@@ -327,6 +328,12 @@ impl<'a> Promotion<'a> {
         } else {
             configuration.install(&local)?;
         }
+        // Only a demotion token proves that no commit is lost.
+        let marked = match options.token {
+            Some(_) => stale_subscriptions::unmark(&local.member.data_dir, &local.user),
+            None => stale_subscriptions::mark(&local.member.data_dir, &local.user),
+        };
+        marked.map_err(failed)?;
         configuration.submit(client, &cluster, false).await?;
         adopt(client, &cluster, &member, &options.requested_by).await?;
         Ok(archived.until)

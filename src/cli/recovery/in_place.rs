@@ -15,9 +15,8 @@ use crate::operate::switchover::{print_dry_run, refuse_on_problems, requested_by
 use crate::recovery::restore::RestoreArgs;
 use crate::render::output;
 
-/// Warning about unlogged tables. No backup contains their data, because PostgreSQL writes no WAL
-/// for them.
-const UNLOGGED_WARNING: &str = "Unlogged tables are emptied";
+/// No backup has the rows of unlogged tables, and a publisher does not send discarded rows again.
+const SIDE_EFFECTS: &str = "Unlogged tables are emptied, and subscriptions are disabled";
 
 /// Arguments of `hactl restore --in-place`.
 #[derive(Debug, Args)]
@@ -46,7 +45,7 @@ struct InPlacePlan {
     to_unix_ms: u64,
     /// Estimated time until the cluster switches to the restored data.
     about_ms: u64,
-    /// Whether the restore empties unlogged tables. Always true: see [`UNLOGGED_WARNING`].
+    /// Whether the restore empties unlogged tables. Always true: see [`SIDE_EFFECTS`].
     empties_unlogged_tables: bool,
     /// The major version that the cluster returns to, if the target is before its last upgrade.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -105,14 +104,14 @@ pub(crate) async fn run(mut context: CommandContext, args: &RestoreArgs) -> Resu
         let data_loss = data_loss_text(&options.target, "is discarded");
         let would = format!(
             "{member} would be restored from backup {} in about {estimate} and become the \
-             primary. {data_loss}. {UNLOGGED_WARNING}.{reversal} Recovery window: {}",
+             primary. {data_loss}. {SIDE_EFFECTS}.{reversal} Recovery window: {}",
             plan.backup,
             selection.catalog.ranges_text(),
         );
         return print_dry_run(context.format, &plan, &would, &plan.problems);
     }
     let question = format!(
-        "Restore cluster {cluster} in place? {}. {UNLOGGED_WARNING}. The cluster keeps running \
+        "Restore cluster {cluster} in place? {}. {SIDE_EFFECTS}. The cluster keeps running \
          while {member} prepares the data, for about {estimate}. Then {member} becomes the \
          primary, and the other members become its standbys. The old data directories are kept.{reversal}",
         data_loss_text(&options.target, "IS DISCARDED")

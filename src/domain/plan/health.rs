@@ -99,6 +99,7 @@ fn needs_examination(code: AlarmCode, is_primary: bool) -> bool {
         | AlarmCode::LogicalSlots
         | AlarmCode::SlotHoldsWal
         | AlarmCode::StaleIndexes
+        | AlarmCode::StaleSubscriptions
         | AlarmCode::StaleData
         | AlarmCode::UpgradeLoss
         | AlarmCode::ArchiveFailing

@@ -114,6 +114,8 @@ pub enum AlarmCode {
     StaleIndexes,
     /// A major version upgrade has lost a replication slot, or the contents of unlogged tables.
     UpgradeLoss,
+    /// Subscriptions are disabled, because the cluster has returned to older data.
+    StaleSubscriptions,
     /// Stored values that a major version upgrade affects are not recomputed yet.
     StaleData,
     /// The server writes encrypted WAL, or pages of a nonstandard size.
@@ -165,6 +167,7 @@ impl AlarmCode {
             AlarmCode::LostCommits => "lost-commits",
             AlarmCode::StaleIndexes => "stale-indexes",
             AlarmCode::UpgradeLoss => "upgrade-loss",
+            AlarmCode::StaleSubscriptions => "stale-subscriptions",
             AlarmCode::StaleData => "stale-data",
             AlarmCode::UnsupportedBuild => "unsupported-build",
         }
@@ -195,6 +198,7 @@ const ALARMS_OF_FOURTH: &[(AlarmCode, AlarmCode)] = &[
     (AlarmCode::StaleData, AlarmCode::SettingsChanged),
     (AlarmCode::UnsupportedBuild, AlarmCode::SettingsChanged),
     (AlarmCode::NodeCopy, AlarmCode::SettingsChanged),
+    (AlarmCode::StaleSubscriptions, AlarmCode::LogicalSlots),
     (AlarmCode::UpgradeLoss, AlarmCode::LogicalSlots),
     (AlarmCode::LostCommits, AlarmCode::WeakenedCommits),
 ];

@@ -39,6 +39,7 @@ impl PgDatabase {
         }
         let mut server = PgServer::for_database(&mut session, self);
         let lineage = promote::promote::<BootRuntime, _>(&driver, &mut server, epoch, sync).await?;
+        Box::pin(self.disable_stale_subscriptions(&mut session)).await?;
         self.worker_session.put(session);
         if has_copies {
             self.record_promoted_copies().await;

@@ -10,6 +10,7 @@ use quorate_domain::member::upgrade::{DataSwap, RetainedFiles, SwapDirection, is
 use quorate_domain::state::upgrade::Package;
 use quorate_host::clock::{BootClock, Clock};
 use quorate_postgres::data_dir::layout::Layout;
+use quorate_postgres::data_dir::stale_subscriptions;
 use quorate_postgres::files;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::tools::controldata;
@@ -104,7 +105,13 @@ impl PgDatabase {
                 SwapDirection::Forward { shares_files } => {
                     swap::forward(layout, operation, system_id, shares_files)
                 }
-                SwapDirection::Back => swap::back(layout, operation, system_id, at, user),
+                SwapDirection::Back => {
+                    let is_swapped = swap::back(layout, operation, system_id, at, user)?;
+                    if is_swapped {
+                        stale_subscriptions::mark(&layout.pgdata, user)?;
+                    }
+                    Ok(is_swapped)
+                }
             }
         };
         if !self.change_upgrade_dirs(exchange).await? {

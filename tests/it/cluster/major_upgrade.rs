@@ -178,6 +178,9 @@ async fn aborted_and_reverted_upgrades_return_to_the_old_version() {
     assert!(fixture.recloned().is_empty(), "{:?} were re-cloned", fixture.recloned());
 
     eprintln!("-- an upgrade with a kept-back member is reverted after writes");
+    let subscribe = "CREATE SUBSCRIPTION feed CONNECTION 'host=/nonexistent' PUBLICATION p \
+                     WITH (connect = false, synchronous_commit = on); ALTER SUBSCRIPTION feed ENABLE";
+    cluster.superuser(cluster.primary().await.index).await.must(subscribe).await;
     let kept = cluster.standbys().await[1];
     fixture.must_upgrade(&["--keep-back", &kept.member]).await;
     assert_eq!(cluster.primary().await.data_major(), Some(fixture.to));
@@ -190,6 +193,7 @@ async fn aborted_and_reverted_upgrades_return_to_the_old_version() {
     })
     .await;
     fixture.must_revert().await;
+    cluster.wait_for_alarm(&kept.member, "stale-subscriptions", true).await;
     assert_eq!(cluster.wait_healthy().await.system_id(), system_id);
     fixture.write_rows().await;
     fixture.verify(fixture.from).await;

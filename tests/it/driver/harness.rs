@@ -425,6 +425,7 @@ pub fn maintenance_duty_for(others: &[(&str, bool, u64)]) -> MaintenanceInput {
     MaintenanceInput {
         slot_source: None,
         has_outdated_nodes: false,
+        has_active_primary: true,
         obsolete_slots: Vec::new(),
         peers: others.iter().map(other).collect(),
         sync: None,

@@ -187,7 +187,8 @@ pub(super) fn revert_effects(upgrade: &v1::Upgrade, recloned: &[String]) -> Stri
     format!(
         "ALL WRITES SINCE {}, the time of the upgrade, ARE DISCARDED, and all sessions are \
          terminated. The old data is on {}. {recloned} Logical replication slots are dropped, and \
-         subscriptions must copy their tables again. Unlogged tables may be empty.",
+         subscriptions are disabled, because they must copy their tables again. \
+         Unlogged tables may be empty.",
         time(upgrade.committed_unix_ms),
         upgrade.way_back.join(", ")
     )

@@ -124,6 +124,10 @@ fn default_hint(code: AlarmCode) -> &'static str {
         AlarmCode::UnsupportedBuild => {
             "turn WAL encryption off, or move the data to a standard build with logical replication"
         }
+        AlarmCode::StaleSubscriptions => {
+            "drop each subscription, empty its tables and create it again; to accept missing rows, \
+             run ALTER SUBSCRIPTION with ENABLE"
+        }
         AlarmCode::StaleIndexes => {
             "wait while `hactl upgrade` says that indexes are being updated; otherwise fix the \
              error that it shows, and run REINDEX INDEX CONCURRENTLY for each"

@@ -1,0 +1,78 @@
+//! Disables the subscriptions of data that has gone back in time. See [`stale_subscriptions`].
+//!
+//! That happens before the barrier, so every later primary has it. A setting of each affected
+//! database keeps the alarm.
+
+use quorate_agent::driver::MaintenanceInput;
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
+use quorate_postgres::data_dir::stale_subscriptions;
+use quorate_postgres::sql::connection::Error;
+use quorate_postgres::sql::session::SqlSession;
+
+use crate::error::{self, Result};
+use crate::{PgDatabase, blocking};
+
+/// Leaves space for the member's other alarms.
+const ALARMS_MAX: usize = 8;
+
+/// Builds one transaction. Unlike `ALTER SUBSCRIPTION`, the update reaches all databases at once.
+const DISABLE_SCRIPT_SQL: &str = "\
+SELECT string_agg(format('ALTER DATABASE %I SET quorate.stale_subscriptions = on; ', datname), '')
+ || 'UPDATE pg_subscription SET subenabled = false WHERE subenabled' AS script
+FROM pg_database WHERE oid IN (SELECT subdbid FROM pg_subscription)";
+
+const MARKED_DATABASES_SQL: &str = "\
+SELECT quote_ident(datname) AS database,
+ (SELECT string_agg(quote_ident(subname), ', ' ORDER BY subname) FROM pg_subscription
+  WHERE subdbid = d.oid AND NOT subenabled) AS disabled
+FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase
+WHERE setrole = 0 AND datconnlimit <> -2 AND 'quorate.stale_subscriptions=on' = ANY (setconfig)
+ORDER BY datname";
+
+impl PgDatabase {
+    /// Disables all subscriptions of the promoted server, if its data directory is marked.
+    pub(crate) async fn disable_stale_subscriptions(&self, session: &mut SqlSession) -> Result<()> {
+        let pgdata = self.settings.layout.pgdata.clone();
+        if blocking(move || stale_subscriptions::is_marked(&pgdata)).await?.map_err(error::file)? {
+            let row = session.row(DISABLE_SCRIPT_SQL).await.map_err(error::sql)?;
+            if let Some(script) = row.optional("script").map_err(error::sql)? {
+                session.query(script).await.map_err(error::sql)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the marker once a primary has disabled the subscriptions and passed its barrier.
+    pub(crate) async fn unmark_stale_subscriptions(&self, duty: &MaintenanceInput) -> Result<()> {
+        if !duty.has_active_primary {
+            return Ok(());
+        }
+        let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
+        blocking(move || stale_subscriptions::unmark(&pgdata, &user)).await?.map_err(error::file)
+    }
+}
+
+/// Returns a primary's alarms for stale subscriptions. If it `is_active`, it forgets the databases
+/// that have none left.
+pub(crate) async fn stale_alarms(
+    session: &mut SqlSession,
+    is_active: bool,
+) -> std::result::Result<Vec<Alarm>, Error> {
+    let mut alarms = Vec::new();
+    for row in session.query(MARKED_DATABASES_SQL).await? {
+        let database = row.text("database")?;
+        if let Some(names) = row.optional("disabled")? {
+            let text = format!(
+                "subscriptions in database {database} are disabled, because the cluster has \
+                 returned to older data and they may skip rows: {names}"
+            );
+            let text = text.replace(char::is_control, " ");
+            alarms.push(Alarm::with_subject(AlarmCode::StaleSubscriptions, database, text));
+        } else if is_active {
+            let reset = format!("ALTER DATABASE {database} RESET quorate.stale_subscriptions");
+            session.query(&reset).await?;
+        }
+    }
+    alarms.truncate(ALARMS_MAX);
+    Ok(alarms)
+}

@@ -1,0 +1,40 @@
+//! Tests the subscriptions of data that has gone back in time.
+
+use quorate_agent::driver::{Maintenance, MaintenanceInput, ProcessControl};
+use quorate_domain::state::alarm::AlarmCode;
+use quorate_postgres::data_dir::stale_subscriptions;
+use quorate_postgres::process::os_user::OsUser;
+
+use super::harness::*;
+
+const CREATE: &str = "CREATE SUBSCRIPTION feed CONNECTION 'host=/nonexistent' PUBLICATION p \
+                      WITH (connect = false)";
+const ENABLE: &str = "ALTER SUBSCRIPTION feed ENABLE";
+
+/// Promotes the member again. Returns whether the subscription is enabled, and has an alarm.
+async fn restart(a: &DriverMember, epoch: u64) -> (bool, bool) {
+    a.db.stop().await.unwrap();
+    a.prove_stopped().await;
+    let (guard, sync) = (a.start_sealed(epoch).await, sync_config(epoch, &[]));
+    a.seal(epoch).await;
+    a.promote_and_open(&guard, epoch, &sync).await;
+    let row = a.session().row("SELECT subenabled FROM pg_subscription").await.unwrap();
+    let duty = MaintenanceInput { sync: Some(sync), active: true, ..maintenance_duty(&[]) };
+    let alarms = retry_until_ready("maintain", || a.db.maintain(&duty)).await.alarms;
+    let alarm = alarms.iter().find(|alarm| alarm.code == AlarmCode::StaleSubscriptions);
+    (row.flag("subenabled").unwrap(), alarm.is_some_and(|alarm| alarm.text.ends_with("feed")))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stale_subscriptions_are_disabled_once_and_keep_their_alarm() {
+    let env = DriverEnv::new();
+    let (a, ..) = first_primary(&env).await;
+    a.session().query(&format!("{CREATE}; {ENABLE}")).await.unwrap();
+    stale_subscriptions::mark(&a.settings.layout.pgdata, &OsUser::resolve(None).unwrap()).unwrap();
+    assert_eq!(restart(&a, 3).await, (false, true));
+    assert_eq!(restart(&a, 4).await, (false, true));
+    a.session().query(ENABLE).await.unwrap();
+    assert_eq!(restart(&a, 5).await, (true, false));
+    a.session().query("ALTER SUBSCRIPTION feed DISABLE").await.unwrap();
+    assert_eq!(restart(&a, 6).await, (false, false));
+}
