@@ -399,7 +399,15 @@ mod major_upgrade {
 
         eprintln!("-- without the new binaries, the standby cluster says what to do");
         first.install_postgres(to);
-        let upgrade = ["--timeout", "300s", "upgrade", "--yes", "--to", &to.to_string()];
+        let upgrade = [
+            "--timeout",
+            "300s",
+            "upgrade",
+            "--yes",
+            "--accept-stale-data",
+            "--to",
+            &to.to_string(),
+        ];
         let upgraded = first.hactl(&upgrade).await;
         assert_eq!(upgraded.code, 0, "{upgraded:?}");
         sql(&first, "INSERT INTO marks VALUES ('after', now())").await;

@@ -9,8 +9,9 @@ use quorate_agent::driver::{
 };
 use quorate_domain::member::upgrade::{DataSwap, SwapDirection};
 use quorate_domain::state::ClusterSpec;
-use quorate_domain::state::upgrade::MemberCheck;
+use quorate_domain::state::upgrade::{MemberCheck, UpgradeOptions};
 use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::upgrade::version_changes::REVIEWED_MAJOR;
 use quorate_testkit::{majors, skip, skip_version};
 use quorate_types::Epoch;
 
@@ -86,7 +87,9 @@ async fn value(a: &DriverMember, sql: &str) -> String {
 }
 
 async fn check(a: &DriverMember, scope: CheckScope, spec: &ClusterSpec) -> MemberCheck {
-    MajorUpgrade::check_upgrade(&a.db, scope, spec, None, &Default::default()).await.unwrap()
+    let options =
+        UpgradeOptions { accepts_stale_data: scope.to > REVIEWED_MAJOR, ..Default::default() };
+    MajorUpgrade::check_upgrade(&a.db, scope, spec, None, &options).await.unwrap()
 }
 
 #[track_caller]

@@ -3,7 +3,6 @@
 
 use quorate_agent::driver::{Maintenance, MaintenanceInput};
 use quorate_domain::state::alarm::AlarmCode;
-use quorate_domain::state::upgrade::UpgradeOptions;
 
 use super::*;
 
