@@ -140,7 +140,15 @@ async fn replay_of_one_long_record_counts_as_progress() {
     };
     assert!(progress_samples > 0 && sealed.replay >= created, "{progress_samples}, {sealed:?}");
     // A standby that waits for more WAL makes no progress.
-    let idle = b.session.standby_status().await.unwrap();
+    let idle = eventually("the startup process to wait for WAL", || {
+        let mut session = SqlSession::new(b.session.target().clone(), TEST_TIMEOUT);
+        async move {
+            let status = session.standby_status().await.unwrap();
+            matches!(status.startup_wait_type.as_deref(), Some("Activity" | "Timeout"))
+                .then_some(status)
+        }
+    })
+    .await;
     assert!(
         !replay_progress::is_progressing(&idle, b.pid(), None, SAMPLE_INTERVAL).await.unwrap(),
         "{idle:?}"
