@@ -7,6 +7,8 @@ use std::ops::Range;
 
 /// `XLOG_BLCKSZ` of standard builds. Only the readers that a failover needs accept other values.
 pub const PAGE_BYTES: u64 = 8192;
+/// The smallest `XLOG_BLCKSZ`, which divides all others.
+pub(super) const PAGE_BYTES_MIN: u32 = 1 << 10;
 /// `SizeOfXLogShortPHD`.
 pub const PAGE_HEADER_BYTES: u64 = 24;
 /// Size of the header of a segment's first page, `SizeOfXLogLongPHD`.
@@ -142,7 +144,8 @@ impl PageHeader<'_> {
     /// `xlp_xlog_blcksz`, which only a segment's first page has. `None` for an impossible value.
     pub(super) fn page_bytes(self) -> Option<u64> {
         let bytes = word(self.0, 36).filter(|_| self.has_flag(XLP_LONG_HEADER))?;
-        (bytes.is_power_of_two() && (1 << 10..=1 << 16).contains(&bytes)).then_some(bytes.into())
+        (bytes.is_power_of_two() && (PAGE_BYTES_MIN..=1 << 16).contains(&bytes))
+            .then_some(bytes.into())
     }
 
     /// `xlp_seg_size`, which only a segment's first page has.

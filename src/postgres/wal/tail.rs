@@ -20,7 +20,7 @@ use quorate_types::{Lsn, Timeline};
 use crate::files;
 use crate::wal;
 use crate::wal::layout::{
-    PageHeader, RECORD_HEADER_BYTES, RecordHeader, WalSizes, is_intact_record,
+    PAGE_BYTES_MIN, PageHeader, RECORD_HEADER_BYTES, RecordHeader, WalSizes, is_intact_record,
 };
 
 /// The unit that a disk writes atomically.
@@ -137,6 +137,10 @@ pub fn last_record_end(
     replayed: Lsn,
     received: Lsn,
 ) -> Result<Lsn, files::Error> {
+    // A failover waits for this, and finding the page size lists all segments.
+    if !received.0.is_multiple_of(PAGE_BYTES_MIN.into()) {
+        return Ok(received);
+    }
     let reader = TailReader::new(wal_dir, segment_bytes, timeline, replayed)?;
     let sizes = reader.sizes;
     if sizes.page_offset(received.0) != 0 {
