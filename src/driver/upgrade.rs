@@ -1,6 +1,6 @@
 //! Major version upgrades of a member's data. See [`quorate_domain::state::upgrade`].
 
-mod check;
+pub(crate) mod check;
 mod checkpoints;
 mod convert;
 mod data_dirs;

@@ -30,7 +30,7 @@ const SHUTDOWN_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit of the shutdown checkpoint in a switchover. Clients are waiting, and the primary has run
 /// checkpoints in advance.
 const SWITCHOVER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
-/// The same limit if a kill would empty unlogged tables, whose pages no earlier checkpoint writes.
+/// Shutdown timeout of a server with unlogged tables, which only the shutdown checkpoint writes.
 pub(crate) const UNLOGGED_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Interval between checks of the shutdown checkpoint's progress.
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -209,7 +209,7 @@ pub struct Assessment {
     pub recloned: Vec<MemberName>,
     /// Members from whose old data the upgrade could be reverted.
     pub way_back: Vec<MemberName>,
-    /// What a failure of the primary would lose. Needs `FeatureLevel::FOURTH`.
+    /// Objects that are lost if the primary fails. Needs `FeatureLevel::FOURTH`.
     #[serde(default, skip_serializing_if = "UpgradeLosses::is_empty")]
     pub at_risk: UpgradeLosses,
     #[serde(default, skip_serializing_if = "ConversionPlan::is_empty")]

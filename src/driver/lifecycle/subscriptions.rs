@@ -10,6 +10,7 @@ use quorate_postgres::sql::connection::Error;
 use quorate_postgres::sql::session::SqlSession;
 
 use crate::error::{self, Result};
+use crate::upgrade::check::printable;
 use crate::{PgDatabase, blocking};
 
 /// Leaves space for the member's other alarms.
@@ -66,7 +67,7 @@ pub(crate) async fn stale_alarms(
                 "subscriptions in database {database} are disabled, because the cluster has \
                  returned to older data and they may skip rows: {names}"
             );
-            let text = text.replace(char::is_control, " ");
+            let text = printable(&text);
             alarms.push(Alarm::with_subject(AlarmCode::StaleSubscriptions, database, text));
         } else if is_active {
             let reset = format!("ALTER DATABASE {database} RESET quorate.stale_subscriptions");

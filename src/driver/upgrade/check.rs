@@ -50,7 +50,7 @@ impl Inventory {
 }
 
 /// Replaces control characters, because names are printed on the operator's terminal.
-pub(super) fn printable(text: &str) -> String {
+pub(crate) fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 
@@ -75,7 +75,7 @@ impl PgDatabase {
         let mut check = MemberCheck::default();
         let new = self.check_binaries(scope.to, &mut check).await?;
         if new.is_some() && scope.is_primary {
-            let result = self.record_checked_indexes().await;
+            let result = self.record_checked_objects().await;
             require(&mut check, "the indexes", result.map_err(error::sql));
         }
         if new.is_some() {

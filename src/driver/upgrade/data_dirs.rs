@@ -33,8 +33,8 @@ pub(crate) struct UpgradeState {
     pub(super) package_client: Option<PackageClient>,
     /// Held by the thread that changes an upgrade's directories, which outlives a canceled caller.
     changing: Arc<Mutex<()>>,
-    /// The primary's computed indexes at the start of the last check.
-    pub(super) checked_indexes: Mutex<Option<BTreeSet<String>>>,
+    /// The primary's computed objects at the start of the last check.
+    pub(super) checked_objects: Mutex<Option<BTreeSet<String>>>,
 }
 
 impl PgDatabase {

@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{PoisonError, RwLock};
+use std::sync::RwLock;
+
+use quorate_types::lock::RwLockExt;
 
 use super::AssumedUser;
 
@@ -17,17 +19,17 @@ static STATE_DIRS: RwLock<BTreeSet<PathBuf>> = RwLock::new(BTreeSet::new());
 /// Declares a directory whose files are [our own](super::OpenOptions::own_file), even if an
 /// operator's `chown -R` has given it away.
 pub fn declare_state_dir(path: &Path) {
-    STATE_DIRS.write().unwrap_or_else(PoisonError::into_inner).insert(path.to_owned());
+    STATE_DIRS.write_unpoisoned().insert(path.to_owned());
 }
 
 pub(super) fn is_state_file(path: &Path) -> bool {
-    let dirs = STATE_DIRS.read().unwrap_or_else(PoisonError::into_inner);
+    let dirs = STATE_DIRS.read_unpoisoned();
     path.parent().is_some_and(|dir| dirs.contains(dir))
 }
 
 /// Declares a data directory, and its siblings whose names continue with one of `suffixes`.
 pub fn declare_data_dir(path: &Path, suffixes: &'static [&'static str]) {
-    DATA_DIRS.write().unwrap_or_else(PoisonError::into_inner).insert(path.to_owned(), suffixes);
+    DATA_DIRS.write_unpoisoned().insert(path.to_owned(), suffixes);
 }
 
 /// Returns how many of the last components of `path` are a data directory or below one.
@@ -39,11 +41,11 @@ pub(super) fn depth(path: &Path) -> usize {
         let is_sibling = suffixes.iter().any(|suffix| end.starts_with(suffix.as_bytes()));
         (end.is_empty() || is_sibling).then(|| rest.iter().count())
     };
-    DATA_DIRS.read().unwrap_or_else(PoisonError::into_inner).iter().find_map(below).unwrap_or(0)
+    DATA_DIRS.read_unpoisoned().iter().find_map(below).unwrap_or(0)
 }
 
 /// Removes a tree with the permissions of the user who controls it. `entry` is its checked name.
-/// What that user may not delete is renamed out of the way, so that it blocks nothing.
+/// A tree with files that this user may not delete is renamed, so that its path is free again.
 pub(super) fn remove_tree(path: &Path, entry: &Path) -> io::Result<()> {
     let (found, parent) = (entry.symlink_metadata()?, entry.with_file_name(".").metadata()?);
     if !found.is_dir() {

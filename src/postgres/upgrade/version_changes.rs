@@ -17,7 +17,7 @@ pub const REVIEWED_MAJOR: u32 = 18;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// What has to be done about an affected object.
+/// The action that an affected object needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Remedy {
     /// Its stored values are wrong. An index is rebuilt; the operator recomputes other objects.

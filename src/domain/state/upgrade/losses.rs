@@ -13,7 +13,7 @@ use crate::status::upgrade_losses::UpgradeLosses;
 /// standbys have to copy the slots again.
 const SLOT_WATCH_MS: u64 = 10 * 60_000;
 
-/// What a committed or aborted upgrade can still lose, and what it has lost.
+/// The slots and unlogged rows that an upgrade has lost or can still lose.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LossRecord {
     /// ID of the upgrade operation.
@@ -24,7 +24,7 @@ pub struct LossRecord {
     pub lost: UpgradeLosses,
 }
 
-/// What a running primary has of the objects that WAL does not carry.
+/// A running primary's objects that are not WAL-logged.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PrimaryContents {
     /// Names of its replication slots.

@@ -47,7 +47,7 @@ impl PgDatabase {
     pub(crate) async fn recheck_losses(&self, scope: CheckScope) -> error::Result<UpgradeLosses> {
         let mut check = MemberCheck::default();
         self.check_database_losses(&scope, &mut check).await.map_err(error::sql)?;
-        self.check_new_indexes(&mut check).await.map_err(error::sql)?;
+        self.check_new_objects(&mut check).await.map_err(error::sql)?;
         self.state.lock_unpoisoned().process.upgrades_unlogged = check.at_risk.unlogged;
         check.obstacles.first().map_or(Ok(check.at_risk), |loss| Err(failed(printable(loss))))
     }

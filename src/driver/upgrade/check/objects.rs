@@ -98,15 +98,15 @@ impl PgDatabase {
     }
 
     /// Remembers the indexes and other computed objects that the rehearsal is about to examine.
-    pub(super) async fn record_checked_indexes(&self) -> Result<(), Error> {
-        let indexes = self.computed_objects().await?;
-        *self.upgrade_state.checked_indexes.lock_unpoisoned() = Some(indexes);
+    pub(super) async fn record_checked_objects(&self) -> Result<(), Error> {
+        let objects = self.computed_objects().await?;
+        *self.upgrade_state.checked_objects.lock_unpoisoned() = Some(objects);
         Ok(())
     }
 
     /// Refuses those that were created during the check, because the rehearsal may have missed them.
-    pub(super) async fn check_new_indexes(&self, check: &mut MemberCheck) -> Result<(), Error> {
-        let checked = self.upgrade_state.checked_indexes.lock_unpoisoned().clone();
+    pub(super) async fn check_new_objects(&self, check: &mut MemberCheck) -> Result<(), Error> {
+        let checked = self.upgrade_state.checked_objects.lock_unpoisoned().clone();
         let Some(checked) = checked else {
             check
                 .obstacles
