@@ -76,6 +76,11 @@ pub enum Error {
          PostgreSQL parameters to the Raft leader yet"
     )]
     NoCatalog { cluster: ClusterName },
+    #[error(
+        "could not validate encryption_required: PostgreSQL on {members} has not reported whether \
+         it accepts TLS connections"
+    )]
+    TlsUnknown { members: String },
     #[error("the command was committed but had no effect")]
     NoEffect,
     #[error("too many watches on this node (limit {max})")]
@@ -133,6 +138,7 @@ impl Error {
             Error::Access(problem) => problem.rule(),
             Error::Spec(_) => rule!("spec.valid"),
             Error::NoCatalog { .. } => rule!("spec.catalogue"),
+            Error::TlsUnknown { .. } => rule!("spec.tls-reported"),
             Error::NoEffect => rule!("command.effect"),
             Error::TooManyWatches { .. } | Error::TooManyProxies { .. } => rule!("watch.bound"),
             Error::Busy => rule!("api.busy"),

@@ -22,6 +22,7 @@ pub const TRANSIENT_RULES: &[&str] = &[
     "operation.version",
     "reinitialise.write-quorum",
     "spec.catalogue",
+    "spec.tls-reported",
     "switchover.read-quorum",
     "switchover.target",
     "switchover.target-lag",

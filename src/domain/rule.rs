@@ -235,6 +235,7 @@ rules! {
          cross_zone_commit=off`, after which the loss of this zone can lose commits";
     "zone.version" => Refused "start all controllers and members, and install this version on every node";
     // Cluster configuration
+    "spec.tls-reported" => Refused "wait until `hactl status` shows these members as running";
     "spec.valid" => Invalid "";
     "spec.catalogue" => Unavailable "start a member and try again in a moment, or skip the check with --no-validate";
     "spec.current" =>

@@ -99,6 +99,28 @@ async fn a_change_waits_for_the_feature_level_of_a_new_control_plane() {
 }
 
 #[tokio::test]
+async fn requiring_encryption_waits_for_the_settings_of_a_starting_server() {
+    let leader = FakeServer::new(FakeNode::leader()).await;
+    let report = |revision, encrypts| {
+        update_reports(&leader.fake, |observations| {
+            for received in observations.members.values_mut() {
+                let settings = &mut Arc::make_mut(&mut received.report).settings;
+                (settings.revision, settings.encrypts) = (revision, encrypts);
+            }
+        });
+    };
+    leader.fake.update_view(|view| Arc::make_mut(&mut view.state).level = FeatureLevel::KNOWN);
+    let command = "config set -c main encryption_required=true --yes --no-wait";
+    report(1, false);
+    let (code, _, err) = run_against(leader.address, command).await;
+    assert!(code == Some(2) && err.contains("does not accept TLS"), "{code:?}: {err}");
+
+    report(0, false);
+    *leader.fake.barriers.lock().unwrap() = 0;
+    succeeds_after(&leader, command, || report(1, true)).await;
+}
+
+#[tokio::test]
 async fn a_permanent_reason_ends_the_command_at_once() {
     let leader = FakeServer::new(FakeNode::leader()).await;
     set_caught_up(&leader.fake, false);

@@ -124,7 +124,7 @@ impl Operations {
         let has_servers = cluster.phase != ClusterPhase::AwaitingMembers;
         if spec.encryption_required && !cluster.spec.encryption_required && has_servers {
             let observed = view.clusters.get(&name).map(|c| &c.observations);
-            refuse(observed.and_then(members_without_tls).into_iter().collect())?;
+            observed.map_or(Ok(()), require_tls)?;
         }
         if !request.no_validate {
             check_parameters(&name, &cluster.spec, &spec, catalog.as_deref())?;
@@ -191,19 +191,26 @@ fn check_parameters(
     refuse(changed.iter().filter_map(validate).collect())
 }
 
-/// Reports members without TLS, which could neither accept nor make connections once encryption is
-/// required.
-fn members_without_tls(observed: &Observations) -> Option<ConfigProblem> {
-    let plain = observed.members.iter().filter(|(_, observed)| !observed.report.settings.encrypts);
-    let plain: Vec<String> = plain.map(|(member, _)| member.to_string()).collect();
-    (!plain.is_empty()).then(|| {
+/// Refuses members without TLS, which could neither accept nor make connections once encryption is
+/// required. A server that has just started has not been asked yet.
+fn require_tls(observed: &Observations) -> Result<(), Error> {
+    let (mut plain, mut unknown) = (Vec::new(), Vec::new());
+    for (member, received) in &observed.members {
+        match &received.report.settings {
+            settings if settings.encrypts => {}
+            settings if settings.revision == 0 => unknown.push(member.as_str()),
+            _ => plain.push(member.as_str()),
+        }
+    }
+    if !plain.is_empty() {
         let problem = format!(
             "cannot be enforced: PostgreSQL on {} does not accept TLS connections",
             plain.join(", ")
         );
         let hint = "install a PostgreSQL build with TLS support there, and keep ssl = on";
-        ConfigProblem::new("encryption_required", true, problem, hint)
-    })
+        return refuse(vec![ConfigProblem::new("encryption_required", true, problem, hint)]);
+    }
+    if unknown.is_empty() { Ok(()) } else { Err(Error::TlsUnknown { members: unknown.join(", ") }) }
 }
 
 /// Builds the configuration problem for a missing preload library, which would make PostgreSQL's
