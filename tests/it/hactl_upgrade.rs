@@ -108,10 +108,8 @@ async fn checks_refusals_and_cancellation() {
     expect(&server, "upgrade", 0, &["Last check (operation 3)", "about 4.2 s"]).await;
 
     let args = "upgrade --to 18 --yes --no-wait --max-pause 30s --accept-stale-data";
-    tokio::join!(
-        expect(&server, args, 0, &["started", "a consequence"]),
-        assess(&server.fake, &[])
-    );
+    expect(&server, args, 0, &["started", "`hactl upgrade` will show its warnings"]).await;
+    assess(&server.fake, &[]).await;
     let kind = server.fake.cluster().operation.unwrap().kind;
     let OperationKind::Upgrade(upgrade) = kind else { panic!("{kind:?}") };
     assert_eq!(Duration::from_millis(upgrade.pause_limit_ms), Duration::from_secs(30));

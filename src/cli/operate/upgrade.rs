@@ -213,8 +213,7 @@ fn check_losses(upgrade: &v1::Upgrade, args: &UpgradeArgs) -> Result<(), Failure
     }
 }
 
-/// Starts an upgrade or a check, and follows it to its result. Even with `--no-wait`, an upgrade is
-/// followed to the end of its check, so that the operator sees the obstacles and warnings.
+/// Starts an upgrade or a check, and follows it to its result.
 async fn run_operation(
     context: &mut CommandContext,
     request: v1::StartUpgradeRequest,
@@ -225,19 +224,14 @@ async fn run_operation(
     let id = started.as_ref().map_or(0, |operation| operation.id);
     // The result of a check alone is printed in full by the caller.
     let mut is_shown = check_only;
-    let follow_args = WaitArgs { no_wait: wait.no_wait && check_only };
     let operation = {
         let passed = await_passed_check(context.client.clone(), &cluster, id);
-        let mut follow = std::pin::pin!(follow_operation(context, started.clone(), &follow_args));
+        let mut follow = std::pin::pin!(follow_operation(context, started, wait));
         tokio::select! {
             operation = &mut follow => operation?,
             check = passed, if !is_shown => {
                 is_shown = true;
                 show_consequences(&check)?;
-                if let Some(operation) = started.filter(|_| wait.no_wait) {
-                    let check = Some(check);
-                    return Ok(UpgradeResult { operation, check, upgrade: None, paused_ms: None });
-                }
                 follow.await?
             }
         }
