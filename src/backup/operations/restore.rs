@@ -507,6 +507,14 @@ pub(super) async fn restore_and_replay(
         }
         (Ok(()), _) => {}
     }
+    if let Some(build) = control.unsupported.as_ref().filter(|_| replay.drop_scan_start.is_some()) {
+        // Refusing would withhold the backup of a cluster that an earlier release accepted.
+        context.note(&format!(
+            "warning: could not check whether the target is inside the drop of a database or \
+             tablespace: {build}"
+        ))?;
+        incomplete = true;
+    }
     incomplete |= report_invalid_databases(context, &replay, &backup.id)?;
     if let Some(early) = replay.early_stop.get() {
         context.note(&describe_early_stop(early))?;
@@ -521,7 +529,8 @@ pub(super) async fn restore_and_replay(
 }
 
 /// Refuses a restore whose target is known to be inside the drop of a database. Only warns of other
-/// invalid databases, which a drop that failed long ago leaves too. Returns whether there are any.
+/// invalid databases, which a drop that failed long ago leaves too. Returns whether there may be
+/// any.
 fn report_invalid_databases(
     context: &BackupContext,
     replay: &RecoveryProgress,
@@ -531,7 +540,7 @@ fn report_invalid_databases(
         Ok(invalid) => invalid.unwrap_or_default(),
         Err(error) => {
             context.note(&format!("warning: could not check the restored databases: {error}"))?;
-            Vec::new()
+            return Ok(true);
         }
     };
     for InvalidDatabase { name, xid, is_open } in &invalid {
