@@ -74,11 +74,14 @@ SELECT concat_ws('.', oid::regclass, quote_ident(part)) AS name FROM (
  SELECT indexrelid, NULL::name FROM pg_index WHERE indisvalid
   AND (indexprs IS NOT NULL OR indpred IS NOT NULL OR 16384::oid <= ANY (indclass::oid[]))
  UNION ALL SELECT attrelid, attname FROM pg_attribute WHERE attislocal
-  AND (attgenerated = 's' OR atttypid IN ('tsvector'::regtype, 'tsquery'::regtype))
+  AND (attgenerated = 's' OR atttypid IN (SELECT unnest(ARRAY[oid, typarray]) FROM pg_type
+   WHERE typoutput IN ('tsvectorout'::regproc, 'tsqueryout'::regproc)))
+ UNION ALL SELECT tgrelid, tgname FROM pg_trigger WHERE NOT tgisinternal AND tgparentid = 0
  UNION ALL SELECT conrelid, conname FROM pg_constraint WHERE contype = 'c' AND conislocal
  UNION ALL SELECT partrelid, NULL FROM pg_partitioned_table WHERE partexprs IS NOT NULL
  UNION ALL SELECT oid, NULL FROM pg_class WHERE relkind = 'm'
-) object (oid, part) JOIN pg_class USING (oid) WHERE relpersistence <> 't'";
+) object (oid, part) JOIN pg_class USING (oid) WHERE relpersistence <> 't'
+UNION ALL SELECT format('%s.%I', contypid::regtype, conname) FROM pg_constraint WHERE contypid <> 0";
 
 const PREPARED_SQL: &str = "\
 SELECT format('%L in database %I', gid, database) AS name FROM pg_prepared_xacts ORDER BY prepared";

@@ -172,6 +172,10 @@ WITH RECURSIVE lexeme_types (oid) AS (
   conbin::text, pg_get_expr(conbin, conrelid), '{}', '{}', false
  FROM pg_constraint WHERE oid >= 16384 AND contype = 'c' AND conislocal
  UNION ALL
+ SELECT 'trigger', oid, format('%I on %s', tgname, tgrelid::regclass), 'funcid ' || tgfoid, '',
+  '{}', '{}', false
+ FROM pg_trigger WHERE NOT tgisinternal AND tgparentid = 0
+ UNION ALL
  SELECT 'partition key', partrelid, 'of ' || partrelid::regclass, partexprs::text,
   pg_get_expr(partexprs, partrelid), partcollation::oid[], partclass::oid[], false
  FROM pg_partitioned_table

@@ -20,6 +20,10 @@ CREATE INDEX words_english ON words USING gin (to_tsvector('english', s));
 CREATE INDEX words_simple ON words USING gin (to_tsvector('simple', s));
 CREATE VIEW stemmed AS SELECT stems(s)::text FROM words;
 CREATE MATERIALIZED VIEW saved AS TABLE stemmed;
+CREATE TABLE tags (s text);
+CREATE FUNCTION stem() RETURNS trigger LANGUAGE plpgsql
+ AS $$ BEGIN NEW.s := stems(NEW.s); RETURN NEW; END $$;
+CREATE TRIGGER stem BEFORE INSERT ON tags FOR EACH ROW EXECUTE FUNCTION stem();
 CREATE FUNCTION is_known(x int) RETURNS bool LANGUAGE plpgsql
  AS $$ BEGIN RETURN 1 / (SELECT count(*) FROM public.t WHERE n = x) > 0; END $$;
 CREATE DOMAIN code AS int CHECK (is_known(VALUE));
@@ -33,7 +37,8 @@ ALTER DATABASE shop SET enable_seqscan = off";
 const SEARCH: &str = "
 SELECT (SELECT count(*) FROM public.words WHERE public.stems(s) @@ to_tsquery('german', 'haeuser'))
  + count(*) FROM public.words WHERE to_tsvector('english', s) @@ to_tsquery('english', 'added')";
-const STALE_DATA: &str = "column public.words.stored, materialized view public.saved";
+const STALE_DATA: &str =
+    "column public.words.stored, materialized view public.saved, trigger stem on public.tags";
 
 async fn check_with(a: &DriverMember, scope: CheckScope, options: &UpgradeOptions) -> MemberCheck {
     MajorUpgrade::check_upgrade(&a.db, scope, &logical_spec(), None, options).await.unwrap()
@@ -99,9 +104,15 @@ async fn stale_indexes_are_named_disabled_and_rebuilt_or_stay_an_alarm() {
     assert_eq!(updates.collect::<Vec<_>>(), [("citext", false), ("hstore", true)]);
 
     MajorUpgrade::recheck_losses(db, scope(1, to)).await.unwrap();
-    run(&a, "shop", &["CREATE INDEX late ON public.words (length(s))"]).await;
+    let late = [
+        "CREATE INDEX late ON public.words (length(s))",
+        "CREATE DOMAIN public.late_domain AS text CHECK (VALUE <> '')",
+        "CREATE TABLE public.late_table (v tsvector[])",
+    ];
+    run(&a, "shop", &late).await;
     let refusal = MajorUpgrade::recheck_losses(db, scope(1, to)).await.unwrap_err().to_string();
-    assert!(refusal.contains("during the check: public.late"), "{refusal}");
+    assert_names(&[refusal], &["during the check: public.late ", "late_domain", "late_table.v"]);
+    run(&a, "shop", &["DROP TABLE public.late_table"]).await;
 
     a.stop_for_switchover(&a.name).await;
     a.prove_stopped().await;
