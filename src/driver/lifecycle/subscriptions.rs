@@ -22,6 +22,14 @@ SELECT string_agg(format('ALTER DATABASE %I SET quorate.stale_subscriptions = on
  || 'UPDATE pg_subscription SET subenabled = false WHERE subenabled' AS script
 FROM pg_database WHERE oid IN (SELECT subdbid FROM pg_subscription)";
 
+/// Selects the origins of extensions such as pglogical, which only their own commands can stop.
+const OTHER_ORIGINS_SQL: &str = "\
+SELECT string_agg(quote_ident(roname), ', ' ORDER BY roname) AS names,
+ quote_ident(current_database()) AS database,
+ EXISTS (SELECT FROM pg_db_role_setting WHERE setrole = 0 AND 'quorate.stale_origins=on' = ANY (setconfig)
+  AND setdatabase = (SELECT oid FROM pg_database WHERE datname = current_database())) AS is_marked
+FROM pg_replication_origin WHERE roname !~ '^pg_'";
+
 const MARKED_DATABASES_SQL: &str = "\
 SELECT quote_ident(datname) AS database,
  (SELECT string_agg(quote_ident(subname), ', ' ORDER BY subname) FROM pg_subscription
@@ -39,6 +47,7 @@ impl PgDatabase {
             if let Some(script) = row.optional("script").map_err(error::sql)? {
                 session.query(script).await.map_err(error::sql)?;
             }
+            mark_other_origins(session).await.map_err(error::sql)?;
         }
         Ok(())
     }
@@ -53,6 +62,15 @@ impl PgDatabase {
     }
 }
 
+async fn mark_other_origins(session: &mut SqlSession) -> std::result::Result<(), Error> {
+    let origins = session.row(OTHER_ORIGINS_SQL).await?;
+    if origins.optional("names")?.is_some() {
+        let database = origins.text("database")?;
+        session.query(&format!("ALTER DATABASE {database} SET quorate.stale_origins = on")).await?;
+    }
+    Ok(())
+}
+
 /// Returns a primary's alarms for stale subscriptions. If it `is_active`, it forgets the databases
 /// that have none left.
 pub(crate) async fn stale_alarms(
@@ -60,6 +78,16 @@ pub(crate) async fn stale_alarms(
     is_active: bool,
 ) -> std::result::Result<Vec<Alarm>, Error> {
     let mut alarms = Vec::new();
+    let origins = session.row(OTHER_ORIGINS_SQL).await?;
+    if let (true, Some(names)) = (origins.flag("is_marked")?, origins.optional("names")?) {
+        let text = format!(
+            "the cluster has returned to older data, so replication extensions may skip rows; \
+             resynchronize them, then run ALTER DATABASE {} RESET quorate.stale_origins; origins: \
+             {names}",
+            origins.text("database")?
+        );
+        alarms.push(Alarm::new(AlarmCode::StaleSubscriptions, printable(&text)));
+    }
     for row in session.query(MARKED_DATABASES_SQL).await? {
         let database = row.text("database")?;
         if let Some(names) = row.optional("disabled")? {

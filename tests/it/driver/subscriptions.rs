@@ -18,11 +18,12 @@ async fn restart(a: &DriverMember, epoch: u64) -> (bool, bool) {
     let (guard, sync) = (a.start_sealed(epoch).await, sync_config(epoch, &[]));
     a.seal(epoch).await;
     a.promote_and_open(&guard, epoch, &sync).await;
-    let row = a.session().row("SELECT subenabled FROM pg_subscription").await.unwrap();
+    let enabled =
+        a.session().query("SELECT 1 FROM pg_subscription WHERE subenabled").await.unwrap();
     let duty = MaintenanceInput { sync: Some(sync), active: true, ..maintenance_duty(&[]) };
     let alarms = retry_until_ready("maintain", || a.db.maintain(&duty)).await.alarms;
     let alarm = alarms.iter().find(|alarm| alarm.code == AlarmCode::StaleSubscriptions);
-    (row.flag("subenabled").unwrap(), alarm.is_some_and(|alarm| alarm.text.ends_with("feed")))
+    (!enabled.is_empty(), alarm.is_some_and(|alarm| alarm.text.ends_with("feed")))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -37,4 +38,15 @@ async fn stale_subscriptions_are_disabled_once_and_keep_their_alarm() {
     assert_eq!(restart(&a, 5).await, (true, false));
     a.session().query("ALTER SUBSCRIPTION feed DISABLE").await.unwrap();
     assert_eq!(restart(&a, 6).await, (false, false));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stale_origins_of_extensions_keep_an_alarm_until_it_is_reset() {
+    let env = DriverEnv::new();
+    let (a, ..) = first_primary(&env).await;
+    a.session().query("SELECT pg_replication_origin_create('pgl_feed')").await.unwrap();
+    stale_subscriptions::mark(&a.settings.layout.pgdata, &OsUser::resolve(None).unwrap()).unwrap();
+    assert_eq!(restart(&a, 3).await, (false, true));
+    a.session().query("ALTER DATABASE postgres RESET quorate.stale_origins").await.unwrap();
+    assert_eq!(restart(&a, 4).await, (false, false));
 }
