@@ -4,9 +4,10 @@
 //! Each session updates its own status when it changes. Readers use that status and never wake a
 //! session.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use quorate_types::lock::MutexExt;
@@ -14,6 +15,7 @@ use tokio::sync::watch;
 
 use crate::admin::ClientState;
 use crate::pool::Pools;
+use crate::reasons::{PinReason, UnpooledReason};
 use crate::routing::cluster::ClusterHandle;
 use crate::session::registry::SessionRegistry;
 
@@ -40,6 +42,10 @@ pub struct ClusterStats {
     pub pooled: (usize, usize),
     /// Number of sessions that cannot migrate to a new primary.
     pub unmovable: usize,
+    /// Number of pooled sessions that keep their server connection.
+    pub pinned: BTreeMap<PinReason, u64>,
+    /// Number of clients of pooled ports that have a dedicated connection.
+    pub unpooled: BTreeMap<UnpooledReason, u64>,
     /// Up to [`REPORTED_SESSIONS_MAX`] sessions that are active or cannot migrate. Those that
     /// cannot migrate come first, then the oldest.
     pub sessions: Vec<SessionInfo>,
@@ -139,6 +145,8 @@ pub(crate) struct SessionStatus {
     needs_primary: AtomicBool,
     backend: Mutex<Option<(Arc<str>, u32)>>,
     credentials_outdated: AtomicBool,
+    pinned: Mutex<Option<PinReason>>,
+    unpooled: OnceLock<UnpooledReason>,
 }
 
 fn now_ms() -> u64 {
@@ -168,6 +176,24 @@ impl SessionStatus {
         if bound.as_deref() != reason {
             *bound = reason.map(Into::into);
         }
+    }
+
+    /// Records why a pooled session keeps its server connection; `None` if it does not.
+    pub(crate) fn pinned(&self, reason: Option<PinReason>) {
+        *self.pinned.lock_unpoisoned() = reason;
+    }
+
+    /// Records why a client of a pooled port has a dedicated connection.
+    pub(crate) fn unpooled(&self, reason: UnpooledReason) {
+        self.unpooled.get_or_init(|| reason);
+    }
+
+    pub(crate) fn pin_reason(&self) -> Option<PinReason> {
+        *self.pinned.lock_unpoisoned()
+    }
+
+    pub(crate) fn unpooled_reason(&self) -> Option<UnpooledReason> {
+        self.unpooled.get().copied()
     }
 
     /// Records the server's address and the process ID of the backend that the session is attached
@@ -265,6 +291,12 @@ impl ClusterStats {
             None => self.clients.push((client.port, 1)),
         }
         self.waiting += usize::from(status.is_waiting());
+        if let Some(reason) = status.pin_reason() {
+            *self.pinned.entry(reason).or_default() += 1;
+        }
+        if let Some(reason) = status.unpooled_reason() {
+            *self.unpooled.entry(reason).or_default() += 1;
+        }
         let (open_ms, bound) = status.snapshot();
         self.unmovable += usize::from(bound.is_some());
         if open_ms.is_some() || bound.is_some() {
