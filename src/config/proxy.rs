@@ -41,6 +41,8 @@ pub struct ProxyConfig {
     pub login_ms: u64,
     /// Maximum time for which new transactions are held before a switchover, in milliseconds.
     pub drain_ms: u64,
+    /// Time after which a replaced process disconnects its clients, in milliseconds.
+    pub retire_ms: Option<u64>,
     /// Number of threads that serve clients; `None` for one per core.
     pub threads: Option<u64>,
     /// The certificate presented to TLS clients. Defaults to the one that the node generates; a
@@ -223,7 +225,7 @@ impl ProxyHostConfig {
 
 impl ProxyConfig {
     /// Returns each configured port with the name of its option.
-    pub(super) fn ports(&self) -> impl Iterator<Item = (String, u16)> {
+    pub fn ports(&self) -> impl Iterator<Item = (String, u16)> {
         self.clusters.iter().flat_map(|cluster| {
             let key = |name: &str| format!("proxy.cluster[{}].{name}", cluster.name);
             let ports = [
@@ -266,6 +268,7 @@ pub(super) fn read(
     let wait_ms = s.number_or("wait_ms", 0..=600_000, 10_000);
     let login_ms = s.number_or("login_ms", 100..=600_000, 30_000);
     let drain_ms = s.number_or("drain_ms", 0..=60_000, 1000);
+    let retire_ms = s.number("retire_ms", 0..=2_592_000_000);
     let threads = s.number("threads", 1..=256);
     let certificate = read_certificate(&mut s, base);
     let encryption_required = s.flag("encryption_required", false);
@@ -297,6 +300,7 @@ pub(super) fn read(
         wait_ms,
         login_ms,
         drain_ms,
+        retire_ms,
         threads,
         certificate,
         encryption_required,

@@ -49,6 +49,13 @@ pub(super) const PROXY: SectionInfo = SectionInfo {
             "Timeout for a client's startup packet, and for its authentication.",
         ),
         option(
+            "retire_ms",
+            Type::Duration,
+            Unset,
+            "Time after which a process that a restart or reload has replaced disconnects its \
+             clients between transactions.",
+        ),
+        option(
             "drain_ms",
             Type::Duration,
             Value("\"1s\""),
@@ -97,6 +104,13 @@ pub(super) const PROXY: SectionInfo = SectionInfo {
             Type::Integer,
             Value("20"),
             "Maximum number of pooled server connections per user and database.",
+        ),
+        option(
+            "min_pool_size",
+            Type::Integer,
+            Value("0"),
+            "Number of connections to the primary that a pool keeps open while it has \
+             clients, within `pool_size` and the other limits.",
         ),
         option(
             "pinned_max",
@@ -234,7 +248,7 @@ pub(super) const POOL: SectionInfo = SectionInfo {
     path: "proxy.pool",
     title: "[[proxy.pool]]",
     summary: "Pool limits for a user, a database or both, in every cluster. A section needs \
-              `user` or `database`, and at least one limit. For `pool_size` and `pinned_max`, \
+              `user` or `database`, and at least one limit. Except for `servers_max`, \
               the first matching section that sets the option applies.",
     options: &[
         option("user", Type::String, Derived("any"), "User whose pools this section matches."),
@@ -249,6 +263,12 @@ pub(super) const POOL: SectionInfo = SectionInfo {
             Type::Integer,
             Derived("`proxy.pool_size`"),
             "Maximum number of server connections in each matching pool.",
+        ),
+        option(
+            "min_pool_size",
+            Type::Integer,
+            Derived("`proxy.min_pool_size`"),
+            "Number of connections that each matching pool keeps open while it has clients.",
         ),
         option(
             "pinned_max",

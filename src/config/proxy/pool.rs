@@ -12,6 +12,7 @@ use crate::{ConfigProblem, PoolOverride, PoolSettings};
 const SERVERS: RangeInclusive<u64> = 1..=1_000_000;
 /// Allowed range of `pool_size`, the number of server connections in one pool.
 pub(crate) const POOL_SIZE: RangeInclusive<u64> = 1..=10_000;
+const MIN_POOL_SIZE: RangeInclusive<u64> = 0..=10_000;
 /// Allowed range of `pinned_max`, the number of pinned server connections that do not count against
 /// the pool size.
 const PINNED: RangeInclusive<u64> = 0..=10_000;
@@ -22,6 +23,7 @@ const TIMEOUT_MS: RangeInclusive<u64> = 100..=2_592_000_000;
 pub(crate) fn read(s: &mut Section, problems: &mut Vec<ConfigProblem>) -> PoolSettings {
     let default = PoolSettings::default();
     PoolSettings {
+        min_pool_size: count(s, "min_pool_size", MIN_POOL_SIZE).unwrap_or(default.min_pool_size),
         pinned_max: count(s, "pinned_max", PINNED).unwrap_or(default.pinned_max),
         database_servers_max: count(s, "database_servers_max", SERVERS),
         user_servers_max: count(s, "user_servers_max", SERVERS),
@@ -69,6 +71,7 @@ fn read_overrides(proxy: &mut Section, problems: &mut Vec<ConfigProblem>) -> Vec
             user: read_name(&mut s, "user", "\"app\""),
             database: read_name(&mut s, "database", "\"shop\""),
             pool_size: count(&mut s, "pool_size", POOL_SIZE),
+            min_pool_size: count(&mut s, "min_pool_size", MIN_POOL_SIZE),
             pinned_max: count(&mut s, "pinned_max", PINNED),
             servers_max: count(&mut s, "servers_max", SERVERS),
         };
@@ -96,16 +99,17 @@ fn check_override(s: &mut Section, entry: &PoolOverride, earlier: &[PoolOverride
         let hint = "add user, database or both; limits for all pools belong in [proxy]";
         return s.refuse("user", "", "user or database is required", hint);
     }
-    if entry.pool_size.or(entry.pinned_max).or(entry.servers_max).is_none() {
-        let problem = "one of pool_size, pinned_max and servers_max is required";
+    if entry.pool_size.or(entry.min_pool_size).or(entry.pinned_max).or(entry.servers_max).is_none()
+    {
+        let problem = "one of pool_size, min_pool_size, pinned_max and servers_max is required";
         return s.refuse("pool_size", "", problem, "add one of them, or remove the section");
     }
     let covers = |other: &PoolOverride| {
         (other.user.is_none() || other.user == entry.user)
             && (other.database.is_none() || other.database == entry.database)
     };
-    let limits = |o: &PoolOverride| [o.pool_size, o.pinned_max];
-    for (i, key) in ["pool_size", "pinned_max"].into_iter().enumerate() {
+    let limits = |o: &PoolOverride| [o.pool_size, o.min_pool_size, o.pinned_max];
+    for (i, key) in ["pool_size", "min_pool_size", "pinned_max"].into_iter().enumerate() {
         let hiding = earlier.iter().position(|other| covers(other) && limits(other)[i].is_some());
         if let Some((value, at)) = limits(entry)[i].zip(hiding) {
             let problem = format!("has no effect: proxy.pool[#{}] matches first", at + 1);
@@ -135,6 +139,7 @@ mod tests {
         assert_eq!(default.pool, PoolSettings::default());
         assert!(default.clusters[0].enforce_hba);
         let options = r#"
+            min_pool_size = 1
             pinned_max = 0
             database_servers_max = 2
             user_servers_max = 3
@@ -150,6 +155,7 @@ mod tests {
             database = "shop"
             pool_size = 10
             pinned_max = 11
+            min_pool_size = 5
             [[proxy.pool]]
             database = "shop"
             pool_size = 12
@@ -160,12 +166,18 @@ mod tests {
         let app = PoolOverride { user: Some("app".into()), ..shop.clone() };
         let ms = Duration::from_millis;
         let expected = PoolSettings {
+            min_pool_size: 1,
             pinned_max: 0,
             database_servers_max: Some(2),
             user_servers_max: Some(3),
             servers_max: Some(4),
             overrides: vec![
-                PoolOverride { pool_size: Some(10), pinned_max: Some(11), ..app },
+                PoolOverride {
+                    pool_size: Some(10),
+                    pinned_max: Some(11),
+                    min_pool_size: Some(5),
+                    ..app
+                },
                 PoolOverride { pool_size: Some(12), servers_max: Some(13), ..shop },
             ],
             server_idle_timeout: ms(500),

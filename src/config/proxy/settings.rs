@@ -6,6 +6,8 @@ use std::time::Duration;
 /// Limits and timeouts of transaction pooling. Every limit applies per member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PoolSettings {
+    /// Number of connections to the primary that a pool keeps open while it has clients.
+    pub min_pool_size: usize,
     /// Maximum number of pinned server connections per user and database that do not count against
     /// the pool size.
     pub pinned_max: usize,
@@ -37,6 +39,7 @@ pub struct PoolSettings {
 impl Default for PoolSettings {
     fn default() -> Self {
         Self {
+            min_pool_size: 0,
             pinned_max: 50,
             database_servers_max: None,
             user_servers_max: None,
@@ -61,6 +64,8 @@ pub struct PoolOverride {
     pub database: Option<String>,
     /// Replaces `pool_size` for each matching pool.
     pub pool_size: Option<usize>,
+    /// Replaces [`PoolSettings::min_pool_size`] for each matching pool.
+    pub min_pool_size: Option<usize>,
     /// Replaces [`PoolSettings::pinned_max`] for each matching pool.
     pub pinned_max: Option<usize>,
     /// Maximum number of server connections of all matching pools together.
