@@ -148,7 +148,9 @@ fn required_role(method: &str) -> Option<(Role, &'static str)> {
         "ListClients" => (Operator, "listing clients"),
         // A proxy on an application host has a viewer's token. It can answer only the commands that
         // it was sent.
-        "WatchRoutes" | "WatchProxyCommands" | "ReportProxyResult" => (Viewer, "running a proxy"),
+        "WatchRoutes" | "WatchProxyCommands" | "ReportProxyResult" | "ForwardCancel" => {
+            (Viewer, "running a proxy")
+        }
         "RunProxyCommand" => (Operator, "administering proxies"),
         // Parameters may hold passwords.
         "DescribeNode" => (Operator, "reading a node's configuration"),

@@ -499,8 +499,15 @@ impl ControlPlane for Api {
         request: Request<v1::ReportProxyResultRequest>,
     ) -> Result<Response<v1::ReportProxyResultResponse>, Status> {
         request.get_ref().result.iter().try_for_each(limits::check_result)?;
-        self.source.proxies().broker.receive(request.into_inner());
-        Ok(Response::new(v1::ReportProxyResultResponse {}))
+        let awaited = self.source.proxies().broker.receive(request.into_inner());
+        Ok(Response::new(v1::ReportProxyResultResponse { awaited }))
+    }
+
+    async fn forward_cancel(
+        &self,
+        request: Request<v1::ForwardCancelRequest>,
+    ) -> Result<Response<v1::ForwardCancelResponse>, Status> {
+        Ok(Response::new(self.operations.forward_cancel(request.into_inner()).await?))
     }
 
     async fn get_connection(

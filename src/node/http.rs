@@ -289,14 +289,23 @@ fn proxy_samples(proxies: &[v1::Proxy]) -> Vec<(&'static str, Vec<String>, u64)>
             let mut add = |name, more: &[&str], value: u64| {
                 let labels =
                     [c.cluster.as_str(), &proxy.name].into_iter().chain(more.iter().copied());
-                *all.entry((name, labels.map(str::to_owned).collect())).or_default() += value;
+                let sum = all.entry((name, labels.map(str::to_owned).collect())).or_default();
+                *sum = sum.saturating_add(value);
             };
             for port in &c.ports {
                 add("quorate_proxy_clients", &[&port.port], port.clients.into());
             }
+            for (name, counts) in [
+                ("quorate_proxy_sessions_pinned", &c.pinned),
+                ("quorate_proxy_sessions_unpooled", &c.unpooled),
+                ("quorate_proxy_servers_discarded_total", &c.discarded_total),
+            ] {
+                counts.iter().for_each(|count| add(name, &[&count.reason], count.count));
+            }
             add("quorate_proxy_servers", &["busy"], c.servers_busy.into());
             add("quorate_proxy_servers", &["free"], c.servers_free.into());
             for (name, value) in [
+                ("quorate_proxy_processes", 1),
                 ("quorate_proxy_clients_waiting", c.waiting.into()),
                 ("quorate_proxy_sessions_bound", c.bound.into()),
                 ("quorate_proxy_sessions_moved_total", c.moved_total),

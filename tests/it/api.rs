@@ -657,18 +657,23 @@ async fn oversized_lists_and_names_of_proxies_are_refused() {
         let refusal = api.watch_proxy_commands(request).await.err();
         assert_eq!(refusal.map(field).unwrap_or_default(), refused);
     }
-    for (clusters, sessions, usage, refused) in [
-        (1, 30, 1000, ""),
-        (1001, 0, 0, "proxy.clusters"),
-        (1, 51, 0, "sessions"),
-        (1, 0, 1001, "usage"),
+    for (clusters, sessions, usage, name, refused) in [
+        (1, 30, 1000, 200, ""),
+        (1001, 0, 0, 1, "proxy.clusters"),
+        (1, 51, 0, 1, "sessions"),
+        (1, 0, 1001, 1, "usage"),
+        (1, 1, 0, 201, "sessions"),
+        (1, 0, 1, 201, "usage.user"),
     ] {
-        // Released proxies pass on an application name of any length.
-        let session = v1::ProxySession { application: "a".repeat(9000), ..Default::default() };
+        let session = v1::ProxySession { application: "a".repeat(name), ..Default::default() };
         let cluster = v1::ProxyCluster { sessions: vec![session; sessions], ..Default::default() };
-        let proxy =
-            Some(v1::Proxy { name: "p".into(), process: 1, clusters: vec![cluster; clusters] });
-        let usage = vec![v1::PoolUsage::default(); usage];
+        let proxy = Some(v1::Proxy {
+            name: "p".into(),
+            process: 1,
+            clusters: vec![cluster; clusters],
+            ..Default::default()
+        });
+        let usage = vec![v1::PoolUsage { user: "u".repeat(name), ..Default::default() }; usage];
         let request = v1::ReportClientsRequest { proxy, usage, accepts_commands: true };
         assert_eq!(api.report_clients(request).await.err().map(field).unwrap_or_default(), refused);
     }
@@ -676,6 +681,12 @@ async fn oversized_lists_and_names_of_proxies_are_refused() {
         Some(v1::ProxyResult { pools: vec![Default::default(); 5001], ..Default::default() });
     let request = v1::ReportProxyResultRequest { result, ..Default::default() };
     assert_eq!(field(api.report_proxy_result(request).await.unwrap_err()), "result.pools");
+    let clients = vec![v1::ProxyClient { user: "u".repeat(201), ..Default::default() }];
+    let result = Some(v1::ProxyResult { clients, ..Default::default() });
+    let request = v1::ReportProxyResultRequest { result, ..Default::default() };
+    assert_eq!(field(api.report_proxy_result(request).await.unwrap_err()), "result.clients");
+    let request = v1::ForwardCancelRequest { cluster: "main".into(), pid: 1, secret: vec![0; 257] };
+    assert_eq!(field(api.forward_cancel(request).await.unwrap_err()), "secret");
 }
 
 #[tokio::test]

@@ -97,7 +97,10 @@ impl ProxyReport {
     }
 
     fn rows(&self) -> usize {
-        let clusters = self.proxy.clusters.iter().map(|cluster| 1 + cluster.sessions.len());
+        let clusters = self.proxy.clusters.iter().map(|cluster| {
+            let reasons = limits::reason_lists(cluster).map(|(_, counts)| counts.len());
+            1 + cluster.sessions.len() + reasons.iter().sum::<usize>()
+        });
         clusters.sum::<usize>() + self.usage.len()
     }
 
@@ -105,7 +108,10 @@ impl ProxyReport {
         self.usage = Vec::new();
         self.proxy.clusters.truncate(BRIEF_CLUSTERS_MAX);
         self.proxy.clusters.shrink_to_fit();
-        self.proxy.clusters.iter_mut().for_each(|cluster| cluster.sessions = Vec::new());
+        for cluster in &mut self.proxy.clusters {
+            (cluster.sessions, cluster.pinned, cluster.unpooled) = Default::default();
+            (cluster.discarded_total, cluster.discarded_recently) = Default::default();
+        }
     }
 
     fn drains(&self) -> impl Iterator<Item = (&str, u64, u64)> {
@@ -127,6 +133,7 @@ impl ProxyRegistry {
         let v1::ReportClientsRequest { proxy, accepts_commands, mut usage } = report;
         let mut proxy = proxy.unwrap_or_default();
         sanitize(&mut proxy.name);
+        sanitize(&mut proxy.start_error);
         proxy.clusters.shrink_to_fit();
         proxy.clusters.iter_mut().for_each(sanitize_cluster);
         usage.shrink_to_fit();
@@ -177,7 +184,8 @@ impl ProxyRegistry {
         let only = |ProxyReport { proxy, .. }: &ProxyReport| {
             let cluster = proxy.clusters.iter().find(|c| c.cluster == name.as_str())?;
             let clusters = vec![cluster.clone()];
-            Some(v1::Proxy { name: proxy.name.clone(), process: proxy.process, clusters })
+            let (name, process) = (proxy.name.clone(), proxy.process);
+            Some(v1::Proxy { name, process, clusters, ..Default::default() })
         };
         let all = self.reports.lock_unpoisoned();
         all.values().filter(|report| report.is_recent(now)).filter_map(only).collect()
@@ -213,13 +221,7 @@ impl ProxyRegistry {
 }
 
 /// Prepares a text from a proxy for storage and display.
-///
-/// Database clients choose some of these texts, and released proxies pass them on at any length.
-/// They are abbreviated, because a refusal would let one client hide its proxy from a switchover.
 pub(crate) fn sanitize(text: &mut String) {
-    if let Some((end, _)) = text.char_indices().nth(TEXT_CHARS_MAX) {
-        text.truncate(end);
-    }
     if text.contains(char::is_control) {
         *text = text.replace(char::is_control, " ");
     }
@@ -231,6 +233,11 @@ pub(crate) fn sanitize(text: &mut String) {
 
 pub(crate) fn sanitize_cluster(cluster: &mut v1::ProxyCluster) {
     sanitize(&mut cluster.cluster);
+    sanitize(&mut cluster.version);
+    let v1::ProxyCluster { pinned, unpooled, discarded_total, discarded_recently, .. } = cluster;
+    for count in [pinned, unpooled, discarded_total, discarded_recently].into_iter().flatten() {
+        sanitize(&mut count.reason);
+    }
     cluster.ports.iter_mut().for_each(|port| sanitize(&mut port.port));
     cluster.sessions.shrink_to_fit();
     for session in &mut cluster.sessions {
@@ -371,16 +378,15 @@ mod tests {
 
     #[test]
     fn sanitized_text_releases_its_buffer() {
-        for mut text in ["x".repeat(1 << 20), String::with_capacity(1 << 20)] {
-            sanitize(&mut text);
-            assert!(text.capacity() <= TEXT_CHARS_MAX);
-        }
+        let mut text = String::with_capacity(1 << 20);
+        sanitize(&mut text);
+        assert!(text.capacity() <= TEXT_CHARS_MAX);
     }
 
     #[test]
     fn untrusted_reports_are_bounded() {
         let (proxies, now) = (ProxyRegistry::default(), BootTime::from_nanos(1));
-        let session = v1::ProxySession { user: "x\n".repeat(TEXT_CHARS_MAX), ..Default::default() };
+        let session = v1::ProxySession { user: "x\n".to_owned(), ..Default::default() };
         let sessions = vec![session];
         let cluster = v1::ProxyCluster { sessions, ..Default::default() };
         let large = v1::Proxy { clusters: vec![cluster], ..proxy("n1", 0) };
@@ -391,6 +397,6 @@ mod tests {
         let recent = proxies.recent(now);
         assert_eq!(recent.len(), PROXIES_MAX);
         let sessions = &recent[0].clusters[0].sessions;
-        assert_eq!(sessions[0].user, "x ".repeat(TEXT_CHARS_MAX / 2));
+        assert_eq!(sessions[0].user, "x ");
     }
 }

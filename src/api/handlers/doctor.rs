@@ -15,6 +15,7 @@ use quorate_types::{ClusterName, MemberName};
 use crate::convert::diagnosis;
 use crate::error::Error;
 use crate::handlers::status::find_cluster;
+use crate::proxy::doctor::{self as proxy_doctor, ClusterReport};
 use crate::source::NodeSource;
 use crate::timer::with_timeout;
 
@@ -59,10 +60,11 @@ pub(crate) fn diagnose(
     let mut findings = snapshot.controller_findings();
     findings.extend(doctor::check_drained_nodes(state).iter().map(|d| diagnosis("", d)));
     findings.extend(doctor::check_controller_versions(versions).map(|d| diagnosis("", &d)));
-    let mut proxy_names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut proxy_reports: BTreeMap<&str, Vec<ClusterReport<'_>>> = BTreeMap::new();
     for proxy in proxies {
+        findings.extend(proxy_doctor::start_failure(proxy).map(|d| diagnosis("", &d)));
         for served in &proxy.clusters {
-            proxy_names.entry(&served.cluster).or_default().push(&proxy.name);
+            proxy_reports.entry(&served.cluster).or_default().push((proxy, served));
         }
     }
     let mut awaited = BTreeSet::new();
@@ -70,7 +72,9 @@ pub(crate) fn diagnose(
     for (name, state) in &clusters {
         let input = snapshot.input_for(name, state);
         findings.extend(doctor::cluster(&input).iter().map(|d| diagnosis(name.as_str(), d)));
-        let names = proxy_names.remove(name.as_str()).unwrap_or_default();
+        let reports = proxy_reports.remove(name.as_str()).unwrap_or_default();
+        findings.extend(proxy_doctor::findings(&reports).map(|d| diagnosis(name.as_str(), &d)));
+        let names: Vec<&str> = reports.iter().map(|(proxy, _)| proxy.name.as_str()).collect();
         findings
             .extend(doctor::proxies(&input, &names).iter().map(|d| diagnosis(name.as_str(), d)));
         awaited.extend(input.live_status().awaited_members());

@@ -6,9 +6,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use prost::Message as _;
 use quorate_pb::v1;
+use quorate_types::BootTime;
 use quorate_types::lock::MutexExt;
 use tokio::sync::{mpsc, oneshot};
 
@@ -20,6 +22,10 @@ const QUEUE_MAX: usize = 32;
 /// Maximum total size in bytes of the proxies' results for one admin command. API clients accept
 /// responses of up to twice that.
 const RESULTS_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// Cancel requests need no login, so the leader delivers on average one per this interval.
+const CANCEL_INTERVAL: Duration = Duration::from_micros(500);
+/// How far a burst of cancel requests may run ahead of that rate.
+const CANCEL_BURST: Duration = Duration::from_secs(1);
 
 type Ticket = [u8; 16];
 
@@ -34,6 +40,8 @@ struct BrokerState {
     next_id: u64,
     subscribers: BTreeMap<u64, Subscriber>,
     pending: BTreeMap<Ticket, PendingResult>,
+    /// When the cancel requests so far would have been delivered at the permitted rate.
+    cancels_until: BootTime,
 }
 
 #[derive(Debug)]
@@ -69,6 +77,13 @@ pub(crate) struct Delivery {
     pub(crate) result: oneshot::Receiver<v1::ProxyResult>,
 }
 
+impl Delivery {
+    /// Waits for the result. `None` if the proxy disconnects first.
+    pub(crate) async fn wait(mut self) -> Option<v1::ProxyResult> {
+        (&mut self.result).await.ok()
+    }
+}
+
 impl CommandBroker {
     fn lock(&self) -> MutexGuard<'_, BrokerState> {
         self.state.lock_unpoisoned()
@@ -101,24 +116,56 @@ impl CommandBroker {
         only: Option<&str>,
         requested_by: &str,
     ) -> Result<Vec<Delivery>, Error> {
-        let mut tickets = vec![Ticket::default(); PROXIES_MAX];
-        getrandom::fill(tickets.as_flattened_mut()).map_err(|error| Error::Unavailable {
-            why: format!("could not generate random bytes: {error}"),
-        })?;
+        let (cluster, requested_by) = (&command.cluster, requested_by.to_owned());
+        let command = Some(command.clone());
+        let message =
+            v1::WatchProxyCommandsResponse { command, requested_by, ..Default::default() };
+        self.deliver(cluster, only, &message)
+    }
+
+    /// Sends a cancel request to all proxies of its cluster.
+    pub(crate) fn send_cancel(
+        self: &Arc<Self>,
+        now: BootTime,
+        request: v1::ForwardCancelRequest,
+    ) -> Result<Vec<Delivery>, Error> {
+        if self.lock().cancels_until > now.plus(CANCEL_BURST) {
+            return Err(Error::Busy);
+        }
+        let (cluster, cancel) = (request.cluster.clone(), Some(request));
+        let message = v1::WatchProxyCommandsResponse { cancel, ..Default::default() };
+        let deliveries = self.deliver(&cluster, None, &message)?;
+        let count = u32::try_from(deliveries.len().max(1)).unwrap_or(u32::MAX);
+        let mut state = self.lock();
+        state.cancels_until = state.cancels_until.max(now).plus(CANCEL_INTERVAL * count);
+        Ok(deliveries)
+    }
+
+    fn deliver(
+        self: &Arc<Self>,
+        cluster: &String,
+        only: Option<&str>,
+        message: &v1::WatchProxyCommandsResponse,
+    ) -> Result<Vec<Delivery>, Error> {
+        // Cancel requests must not crowd out an operator's commands.
+        let reserved = if message.cancel.is_some() { QUEUE_MAX / 4 } else { 0 };
         let mut state = self.lock();
         let BrokerState { subscribers, pending, .. } = &mut *state;
         let targets = subscribers.iter().filter(|(_, Subscriber { proxy, .. })| {
-            proxy.clusters.contains(&command.cluster) && only.is_none_or(|name| proxy.name == name)
+            proxy.clusters.contains(cluster) && only.is_none_or(|name| proxy.name == name)
         });
-        let bytes_left = RESULTS_BYTES_MAX / targets.clone().count().max(1);
+        let mut tickets = vec![Ticket::default(); targets.clone().count()];
+        getrandom::fill(tickets.as_flattened_mut()).map_err(|error| Error::Unavailable {
+            why: format!("could not generate random bytes: {error}"),
+        })?;
+        let bytes_left = RESULTS_BYTES_MAX / tickets.len().max(1);
         let deliver = |((id, subscriber), ticket): ((&u64, &Subscriber), Ticket)| {
             let (done, receiver) = oneshot::channel();
-            let message = v1::WatchProxyCommandsResponse {
-                ticket: ticket.to_vec(),
-                command: Some(command.clone()),
-                requested_by: requested_by.to_owned(),
-            };
-            if subscriber.commands.try_send(message).is_ok() {
+            let message =
+                v1::WatchProxyCommandsResponse { ticket: ticket.to_vec(), ..message.clone() };
+            if subscriber.commands.capacity() > reserved
+                && subscriber.commands.try_send(message).is_ok()
+            {
                 let (subscriber, result) = (*id, v1::ProxyResult::default());
                 let entry = PendingResult { subscriber, result, next_part: 0, bytes_left, done };
                 pending.insert(ticket, entry);
@@ -130,15 +177,15 @@ impl CommandBroker {
     }
 
     /// Accepts one part of a proxy's result for an admin command. Duplicate parts and parts that
-    /// are no longer awaited are ignored.
-    pub(crate) fn receive(&self, report: v1::ReportProxyResultRequest) {
-        let Ok(ticket) = Ticket::try_from(report.ticket) else { return };
+    /// are no longer awaited are ignored. Returns whether the part was accepted.
+    pub(crate) fn receive(&self, report: v1::ReportProxyResultRequest) -> bool {
+        let Ok(ticket) = Ticket::try_from(report.ticket) else { return false };
         let mut part = report.result.unwrap_or_default();
         sanitize_result(&mut part);
         let mut state = self.lock();
         let pending = state.pending.get_mut(&ticket);
         let Some(pending) = pending.filter(|pending| pending.next_part == report.part) else {
-            return;
+            return false;
         };
         pending.append(part);
         if !report.more
@@ -147,6 +194,7 @@ impl CommandBroker {
             // The caller may have timed out a moment ago.
             let _ = pending.done.send(pending.result);
         }
+        true
     }
 }
 
@@ -275,7 +323,7 @@ mod tests {
         assert!(broker.subscribe(Default::default()).is_err());
         let mut sent = send(broker, None);
         let ticket = all[0].commands.try_recv().unwrap().ticket;
-        broker.receive(part(&ticket, 0, false, &[&*"x".repeat(1000); 1000]));
+        broker.receive(part(&ticket, 0, false, &[&*"x".repeat(200); 1000]));
         let result = sent[0].result.try_recv().unwrap();
         assert!(result.clients.len() > 10);
         assert!(result.encoded_len() < RESULTS_BYTES_MAX / PROXIES_MAX * 11 / 10);

@@ -141,7 +141,7 @@ fn validate(mut command: v1::ProxyCommand) -> Result<v1::ProxyCommand, Error> {
         ProxyAction::ListServers => &["user", "database", "backend_pid"],
         ProxyAction::Kill => &["user", "database", "client_id"],
         ProxyAction::Pause | ProxyAction::Resume => &["database"],
-        ProxyAction::Summarize => &[],
+        ProxyAction::Summarize | ProxyAction::Retire | ProxyAction::StopPredecessors => &[],
     };
     let pid = Some(command.backend_pid).filter(|pid| *pid != 0).map(|pid| pid.to_string());
     let filters = [

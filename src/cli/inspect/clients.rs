@@ -169,7 +169,12 @@ mod tests {
             sessions,
             ..Default::default()
         };
-        let proxy = v1::Proxy { name: "n1".to_owned(), process: 7, clusters: vec![cluster] };
+        let proxy = v1::Proxy {
+            name: "n1".to_owned(),
+            process: 7,
+            clusters: vec![cluster],
+            ..Default::default()
+        };
         let oldest = v1::OpenTransaction {
             user: "batch".to_owned(),
             open_ms: 300_000,

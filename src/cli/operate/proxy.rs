@@ -65,6 +65,16 @@ enum ProxyCommand {
         #[arg(value_parser = non_empty)]
         database: String,
     },
+    /// List the processes of each proxy, including those that a restart or reload has replaced
+    Processes,
+    /// Disconnect the clients of replaced processes, each between two transactions
+    Retire {
+        /// Stop the processes now, whatever their version. Open transactions may be rolled back
+        #[arg(long)]
+        immediate: bool,
+        #[command(flatten)]
+        consent: Consent,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -105,7 +115,7 @@ impl ProxyArgs {
     /// Whether this proxy command waits for transactions to finish, and so gets the longer timeout
     /// of an operation.
     pub(crate) fn is_operation(&self) -> bool {
-        matches!(self.command, ProxyCommand::Pause { .. })
+        matches!(self.command, ProxyCommand::Pause { .. } | ProxyCommand::Retire { .. })
     }
 }
 
@@ -146,6 +156,14 @@ impl ProxyCommand {
                 v1::ProxyCommand { wait_ms, ..for_database(database, ProxyAction::Pause) }
             }
             Self::Resume { database } => for_database(database, ProxyAction::Resume),
+            Self::Processes => {
+                v1::ProxyCommand { action: ProxyAction::Summarize.into(), ..Default::default() }
+            }
+            Self::Retire { immediate, .. } => {
+                let action =
+                    if *immediate { ProxyAction::StopPredecessors } else { ProxyAction::Retire };
+                v1::ProxyCommand { action: action.into(), wait_ms, ..Default::default() }
+            }
         }
     }
 
@@ -168,6 +186,9 @@ impl ProxyCommand {
                     "Pause database {database:?}? Its pooled clients wait until it is resumed."
                 ),
             )),
+            Self::Retire { consent, .. } => {
+                Some((*consent, "Disconnect all clients of replaced proxy processes?".to_owned()))
+            }
             _ => None,
         }
     }
@@ -225,10 +246,14 @@ fn problems(command: &v1::ProxyCommand, results: &[v1::ProxyResult]) -> Vec<(u8,
         };
         let rows = result.pools.len() + result.clients.len() + result.servers.len();
         match (result.outcome(), action) {
+            // Its successor reports on it.
+            (_, ProxyAction::StopPredecessors) if proxy_tables::is_predecessor(result, results) => {
+            }
+            (ProxyOutcome::Unsupported, ProxyAction::Summarize) => {}
             (ProxyOutcome::Unsupported, _) => add(
                 REFUSED,
                 "runs an older version and did not execute the command",
-                "upgrade it; a process from before an upgrade exits with its last client",
+                "upgrade it; `hactl proxy retire --immediate` stops a process from before an upgrade",
             ),
             (ProxyOutcome::NoAnswer | ProxyOutcome::Unspecified, _) => add(
                 UNKNOWN,
@@ -245,6 +270,16 @@ fn problems(command: &v1::ProxyCommand, results: &[v1::ProxyResult]) -> Vec<(u8,
                     counted(result.remaining, "open connection")
                 ),
                 "repeat the command to wait longer, or use `hactl proxy kill` or `hactl proxy resume`",
+            ),
+            (_, ProxyAction::Retire) if result.remaining > 0 => add(
+                UNKNOWN,
+                &format!("is retiring, but still has {}", counted(result.remaining, "client")),
+                "repeat the command to wait longer, or add --immediate",
+            ),
+            (_, ProxyAction::StopPredecessors) if result.remaining > 0 => add(
+                UNKNOWN,
+                &format!("still has {}", counted(result.remaining, "running predecessor")),
+                "`hactl proxy processes` lists their process IDs",
             ),
             (_, ProxyAction::Kill) if result.remaining > 0 => add(
                 UNKNOWN,
@@ -322,6 +357,7 @@ mod tests {
         assert_eq!(codes(&kill, |r| r.matched = 1), [0; 0]);
         assert_eq!(codes(&kill, |_| {}), [REFUSED]);
         assert_eq!(codes(&kill, |r| r.set_outcome(ProxyOutcome::NoAnswer)), [UNKNOWN]);
+        assert_eq!(codes(&["retire"], |r| r.remaining = 1), [UNKNOWN]);
         assert_eq!(codes(&["clients"], |r| r.matched = 5), [0]);
     }
 }

@@ -48,6 +48,35 @@ const SERVERS: [Column; 10] = [
     Column::new("REASON").prose().optional(4),
 ];
 
+const PROCESSES: [Column; 6] = [
+    Column::new("PROXY"),
+    Column::new("PID").right(),
+    Column::new("STATE"),
+    Column::new("CLIENTS").right(),
+    Column::new("SERVERS").right(),
+    Column::new("VERSION").optional(1),
+];
+
+/// Checks whether another process reports that it has replaced this one.
+pub(crate) fn is_predecessor(process: &v1::ProxyResult, all: &[v1::ProxyResult]) -> bool {
+    let siblings = all.iter().filter(|other| other.proxy == process.proxy);
+    siblings.flat_map(|other| &other.summary).any(|s| s.predecessors.contains(&process.process))
+}
+
+fn process_row(process: &v1::ProxyResult, all: &[v1::ProxyResult]) -> Vec<CellText> {
+    let summary = process.summary.as_ref();
+    let is_replaced = summary.is_some_and(|s| s.replaced) || is_predecessor(process, all);
+    let cells = [
+        Some(process.proxy.clone()),
+        Some(process.process.to_string()),
+        if is_replaced { Some("replaced") } else { summary.map(|_| "current") }.map(str::to_owned),
+        summary.map(|s| s.ports.iter().map(|p| u64::from(p.clients)).sum::<u64>().to_string()),
+        summary.map(|s| s.servers_busy.saturating_add(s.servers_free).to_string()),
+        summary.map(|s| s.version.clone()).filter(|version| !version.is_empty()),
+    ];
+    cells.map(|cell| CellText::from(cell.unwrap_or_else(|| "-".to_owned()))).into()
+}
+
 /// Renders the results of a `hactl proxy` command: a table of the returned rows, and one summary
 /// line per proxy that executed it.
 pub(crate) fn render_results(
@@ -70,6 +99,10 @@ pub(crate) fn render_results(
     }
     let table = match command.action() {
         ProxyAction::ListPools => render(&POOLS, &pools, screen),
+        ProxyAction::Summarize => {
+            let rows: Vec<_> = results.iter().map(|result| process_row(result, results)).collect();
+            render(&PROCESSES, &rows, screen)
+        }
         action if action == ProxyAction::ListClients || !clients.is_empty() => {
             render(&CLIENTS, &clients, screen)
         }
@@ -89,6 +122,8 @@ fn summary(command: &v1::ProxyCommand, result: &v1::ProxyResult) -> Option<Strin
         ProxyAction::ListPools if !paused.is_empty() => format!("paused: {}", paused.join(", ")),
         ProxyAction::Reconnect => format!("closing {}", counted(matched, "connection")),
         ProxyAction::Kill => format!("terminated {}", counted(completed, "client")),
+        ProxyAction::Retire => format!("disconnected {}", counted(completed, "client")),
+        ProxyAction::StopPredecessors => format!("stopped {}", counted(completed, "predecessor")),
         ProxyAction::Pause if paused.contains(database) => {
             format!("paused {database:?}, closed {}", counted(completed, "connection"))
         }

@@ -70,7 +70,11 @@ pub struct Diagnosis {
 }
 
 impl Diagnosis {
-    fn warning(check: &'static str, message: impl Into<String>, hint: impl Into<String>) -> Self {
+    pub fn warning(
+        check: &'static str,
+        message: impl Into<String>,
+        hint: impl Into<String>,
+    ) -> Self {
         let (message, hint) = (message.into(), hint.into());
         Self { check, severity: Severity::Warning, member: None, node: None, message, hint }
     }
@@ -184,6 +188,7 @@ pub const CHECK_NAMES: &[&str] = &[
     "control-plane.identity",
     "control-plane.drained",
     "control-plane.versions",
+    "control-plane.child-process",
     "cluster.invariants",
     "cluster.primary",
     "cluster.paused",
@@ -200,6 +205,11 @@ pub const CHECK_NAMES: &[&str] = &[
     "cluster.backups",
     "cluster.backup-key",
     "cluster.proxy-trust",
+    "cluster.proxy-processes",
+    "cluster.proxy-paused",
+    "cluster.pool-pinned",
+    "cluster.pool-unpooled",
+    "cluster.pool-discarded",
     "member.reports",
     "member.leads",
     "member.specification",

@@ -324,6 +324,22 @@ pub const METRICS: &[Metric] = &[
         "Number of sessions that were disconnected because their server connection was lost.",
     ),
     counter("quorate_proxy_clients_refused_total", X, "Number of rejected client connections."),
+    gauge("quorate_proxy_processes", X, "Number of processes, including replaced ones."),
+    gauge(
+        "quorate_proxy_sessions_pinned",
+        "cluster proxy reason",
+        "Number of pooled sessions that keep their server connection between transactions.",
+    ),
+    gauge(
+        "quorate_proxy_sessions_unpooled",
+        "cluster proxy reason",
+        "Number of clients of pooled ports that have a dedicated server connection.",
+    ),
+    counter(
+        "quorate_proxy_servers_discarded_total",
+        "cluster proxy reason",
+        "Number of pooled connections that were closed instead of passed to another client.",
+    ),
     gauge(
         "quorate_proxy_pool_clients",
         U,
