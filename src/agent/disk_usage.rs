@@ -29,6 +29,7 @@ const ALARMS: &[AlarmCode] = &[
     AlarmCode::ControllerDown,
     AlarmCode::PortTaken,
     AlarmCode::NodeCopy,
+    AlarmCode::ChildProcess,
     AlarmCode::StartsByItself,
     AlarmCode::StartStuck,
     AlarmCode::Credentials,

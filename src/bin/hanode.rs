@@ -14,6 +14,7 @@ use quorate_host::fs;
 use quorate_host::priority;
 use quorate_host::workers::WorkerPool;
 use quorate_node::{container, stop, telemetry};
+use quorate_proxy::daemon::busy_ports;
 
 /// The Quorate node daemon: high availability, connection routing and backups for PostgreSQL.
 #[derive(Debug, Parser)]
@@ -167,8 +168,8 @@ fn main() -> ExitCode {
                 Err(error) => report(Err(error)),
             }
         }
-        NodeCommand::Proxy { config } => report(proxy(&config)),
-        NodeCommand::Backup { config } => report(backup(&config)),
+        NodeCommand::Proxy { config } => report(proxy(&config).inspect_err(tell_supervisor)),
+        NodeCommand::Backup { config } => report(backup(&config).inspect_err(tell_supervisor)),
         NodeCommand::Copy { config, cluster, member, system, timeline, into, wal, tablespaces } => {
             let job = quorate_backup::operations::copy::CopyJob {
                 cluster,
@@ -289,7 +290,8 @@ fn check(file: PathBuf) -> ExitCode {
     match ProxyHostConfig::load(&file) {
         Ok(None) => {}
         Ok(Some(host)) => {
-            for warning in host.proxy.machine_warnings() {
+            for warning in host.proxy.machine_warnings().into_iter().chain(busy_ports(&host.proxy))
+            {
                 println!("warning: {warning}");
             }
             println!("{}: the proxy configuration is valid", file.display());
@@ -298,7 +300,8 @@ fn check(file: PathBuf) -> ExitCode {
         Err(error) => return report(Err(error.into())),
     }
     report(with_config(file, |config| {
-        let host_warnings = quorate_config::machine_warnings(&config);
+        let mut host_warnings = quorate_config::machine_warnings(&config);
+        host_warnings.extend(config.proxy.iter().flat_map(busy_ports));
         for warning in config.warnings.iter().chain(&host_warnings) {
             println!("warning: {warning}");
         }
@@ -326,6 +329,16 @@ fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     runtime.worker_threads(4).on_thread_start(priority::raise_daemon_thread);
     Ok(runtime.enable_all().build()?)
+}
+
+/// Passes the error of a child process to the daemon, which raises an alarm.
+fn tell_supervisor(error: &anyhow::Error) {
+    // Every viewer can read alarms, and such an error may quote a secret from the file.
+    let text = match error.is::<quorate_config::Error>() {
+        true => "the configuration file is unusable; `hanode check` shows why".to_owned(),
+        false => error.to_string(),
+    };
+    quorate_node::send_exit_error(&text);
 }
 
 fn report(outcome: anyhow::Result<()>) -> ExitCode {

@@ -16,6 +16,10 @@ impl NodeAlarms {
         (Self(Arc::new(sender)), receiver)
     }
 
+    pub(super) fn subscribe(&self) -> watch::Receiver<Vec<Alarm>> {
+        self.0.subscribe()
+    }
+
     /// Sets or clears the alarm with this code and `subject`.
     pub(super) fn set_about(&self, code: AlarmCode, subject: &str, wanted: Option<Alarm>) {
         self.replace_matching(|alarm| alarm.key() == (code, subject), wanted);

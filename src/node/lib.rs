@@ -40,6 +40,7 @@ use tracing::{info, warn};
 use crate::agent::AgentHandles;
 use crate::alarms::NodeAlarms;
 use crate::child_processes::ChildProcesses;
+pub use crate::child_processes::exit_error::send_exit_error;
 use crate::controller::ControllerRunner;
 use crate::controller::cache::ControllerCache;
 pub use crate::error::Error;
@@ -92,10 +93,10 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
         None => None,
     };
     let stop_all = stopping.clone();
-    let children = ChildProcesses::start(&config, identity.clone(), stopping.clone());
+    let (alarms, node_alarms) = NodeAlarms::new();
+    let children = ChildProcesses::start(&config, identity.clone(), &alarms, stopping.clone());
     // Start the agent first: a running primary needs lease renewals, and any controller can serve
     // them.
-    let (alarms, node_alarms) = NodeAlarms::new();
     let controller_cache = ControllerCache::new(&config);
     let (channels, cache) = ((stopping, node_alarms), controller_cache.clone());
     let AgentHandles { task: agent, handover, promises, accessors, keyrings, client, databases } =

@@ -120,6 +120,8 @@ pub enum AlarmCode {
     StaleData,
     /// The server writes encrypted WAL, or pages of a nonstandard size.
     UnsupportedBuild,
+    /// The proxy or the backup process of the member's node cannot start, or keeps exiting.
+    ChildProcess,
 }
 
 impl AlarmCode {
@@ -170,6 +172,7 @@ impl AlarmCode {
             AlarmCode::StaleSubscriptions => "stale-subscriptions",
             AlarmCode::StaleData => "stale-data",
             AlarmCode::UnsupportedBuild => "unsupported-build",
+            AlarmCode::ChildProcess => "child-process",
         }
     }
 }
@@ -197,6 +200,7 @@ const ALARMS_OF_FOURTH: &[(AlarmCode, AlarmCode)] = &[
     (AlarmCode::StaleIndexes, AlarmCode::SettingsChanged),
     (AlarmCode::StaleData, AlarmCode::SettingsChanged),
     (AlarmCode::UnsupportedBuild, AlarmCode::SettingsChanged),
+    (AlarmCode::ChildProcess, AlarmCode::SettingsChanged),
     (AlarmCode::NodeCopy, AlarmCode::SettingsChanged),
     (AlarmCode::StaleSubscriptions, AlarmCode::LogicalSlots),
     (AlarmCode::UpgradeLoss, AlarmCode::LogicalSlots),

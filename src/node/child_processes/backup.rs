@@ -7,6 +7,7 @@ use quorate_host::fs;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tracing::warn;
 
+use crate::alarms::NodeAlarms;
 use crate::child_processes::supervisor;
 
 /// The supervisor of `hanode backup`. The process outlives the members, so that it can archive the
@@ -17,9 +18,9 @@ pub(crate) struct BackupProcess {
 }
 
 impl BackupProcess {
-    pub(crate) fn start(config: Config) -> Self {
+    pub(crate) fn start(config: Config, alarms: NodeAlarms) -> Self {
         let (stop, stopping) = quorate_host::watch::channel(false);
-        Self { stop, task: tokio::spawn(run_or_clean_up(config, stopping)) }
+        Self { stop, task: tokio::spawn(run_or_clean_up(config, alarms, stopping)) }
     }
 
     /// Asks the backup process to archive the remaining WAL and exit, and waits until it has
@@ -32,12 +33,16 @@ impl BackupProcess {
 
 /// Keeps the backup process running if a repository is configured. Otherwise removes its status
 /// files, so that WAL is no longer retained for backups.
-async fn run_or_clean_up(config: Config, stopping: quorate_host::watch::Receiver<bool>) {
+async fn run_or_clean_up(
+    config: Config,
+    alarms: NodeAlarms,
+    stopping: quorate_host::watch::Receiver<bool>,
+) {
     if config.members.is_empty() {
         return;
     }
     if config.backup.is_some() {
-        return supervisor::supervise("backup", &config.file, stopping).await;
+        return supervisor::supervise("backup", &config.file, &alarms, stopping).await;
     }
     let members = config.members.clone();
     let remove_status_files = move || {

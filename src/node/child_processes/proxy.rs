@@ -6,25 +6,64 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_config::{Config, Role};
+use quorate_domain::state::alarm::AlarmCode;
 use quorate_host::atomic_file;
 use quorate_host::runtime::sleep_until_tick;
+use quorate_host::watch::Receiver;
 use quorate_net::{NodeCertificates, NodeIdentity};
 use quorate_proxy::daemon;
 use tokio::time::timeout;
 use tracing::warn;
 
-use crate::child_processes::supervisor;
+use crate::alarms::NodeAlarms;
+use crate::child_processes::{proxy_processes, supervisor};
 
 /// Interval between checks of whether the proxy's TLS certificate must be reissued because the
 /// shared secret has changed.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Runs the proxy, and stops all of its processes with the node. Those that an earlier daemon
+/// started are not children of this one.
+pub(crate) async fn run(
+    config: Config,
+    identity: NodeIdentity,
+    alarms: NodeAlarms,
+    mut stopping: Receiver<bool>,
+) {
+    let current = supervise(&config, identity, &alarms, stopping.clone());
+    let replaced = async {
+        if stopping.wait_for(|stop| *stop).await.is_ok() {
+            proxy_processes::stop_all(&config.file).await;
+        }
+    };
+    tokio::join!(current, replaced);
+}
+
+/// Reports the proxy's alarm to the leader, for a node that has no member to report it.
+async fn report_alarm(config: Config, alarms: NodeAlarms) {
+    let mut alarms = alarms.subscribe();
+    loop {
+        let current = alarms.borrow_and_update().clone();
+        let report = async {
+            if let Some(alarm) = current.iter().find(|a| a.code == AlarmCode::ChildProcess) {
+                daemon::report_start_failure(&config, &alarm.text).await;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            () = report => {}
+            () = alarms.changed_or_pending() => {}
+        }
+    }
+}
+
 /// Keeps the proxy running until the whole node is stopped. If only the daemon exits, the proxy
 /// keeps running, and the next daemon starts a new one that takes over its ports.
-pub(crate) async fn supervise(
+async fn supervise(
     config: &Config,
     identity: NodeIdentity,
-    stopping: quorate_host::watch::Receiver<bool>,
+    alarms: &NodeAlarms,
+    stopping: Receiver<bool>,
 ) {
     if !config.has_role(Role::Proxy) {
         return;
@@ -33,7 +72,10 @@ pub(crate) async fn supervise(
     let issuer = ProxyCertIssuer::new(config, identity);
     let _ = timeout(supervisor::RESTART_BACKOFF_MIN, issuer.write()).await;
     tokio::spawn(issuer.run());
-    supervisor::supervise("proxy", &config.file, stopping).await;
+    if config.members.is_empty() {
+        tokio::spawn(report_alarm(config.clone(), alarms.clone()));
+    }
+    supervisor::supervise("proxy", &config.file, alarms, stopping).await;
 }
 
 /// Issues the certificate that the proxy presents to its clients, from the same CA as the

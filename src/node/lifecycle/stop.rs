@@ -15,6 +15,8 @@ use quorate_host::clock::boot_now;
 use quorate_host::fs;
 use quorate_proxy::daemon;
 
+use crate::child_processes::proxy_processes;
+
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why the node was not stopped completely.
@@ -36,6 +38,7 @@ pub enum Error {
 pub async fn stop(config: &Config, timeout: Duration) -> Result<(), Error> {
     interrupt_and_wait(&config.node.data_dir.join("hanode.pid"), timeout).await?;
     // A proxy outlives a daemon that was terminated or killed.
+    proxy_processes::stop_all(&config.file).await;
     interrupt_and_wait(&config.node.run_dir.join(daemon::PID_FILE), timeout).await?;
     for member in &config.members {
         let dir = config.guard_dir(member);

@@ -86,6 +86,7 @@ fn severity(code: AlarmCode) -> Severity {
         | AlarmCode::CommitsWait
         | AlarmCode::ControllerDown
         | AlarmCode::PortTaken
+        | AlarmCode::ChildProcess
         | AlarmCode::AddressMissing
         | AlarmCode::Backup
         | AlarmCode::ArchiveFailing
@@ -183,6 +184,10 @@ fn default_hint(code: AlarmCode) -> &'static str {
         }
         AlarmCode::UpstreamLost => "fix the upstream member, or change the replicatefrom tag",
         AlarmCode::NodeCopy => SEE_ALARM_TEXT,
+        AlarmCode::ChildProcess => {
+            "fix the error on that node (`ss -ltnp` shows which program uses a port); the process \
+             is restarted automatically"
+        }
         AlarmCode::PortTaken => {
             "stop the program that uses the port (`ss -ltnp` shows it), or configure another \
              address in hanode.toml"

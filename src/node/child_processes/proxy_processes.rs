@@ -1,0 +1,58 @@
+//! Finds and stops all proxy processes of a node.
+//!
+//! A replaced process has released the PID file, and may have other ports and an older version. Its
+//! command line still names the node's configuration file.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::sys::stat::stat;
+use nix::unistd::Pid;
+use quorate_host::fs;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Time for a process to finish its transactions and notify its clients. Then it is killed.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Stops the proxy processes that run with this configuration file, and waits for them to exit.
+pub(crate) async fn stop_all(config: &Path) {
+    let (config, (done, finished)) = (config.to_owned(), oneshot::channel());
+    // Reading the command line of a stuck process blocks, and a runtime would wait for its own
+    // threads at exit.
+    let _ = std::thread::Builder::new().spawn(move || {
+        signal_until_gone(&config);
+        done.send(())
+    });
+    let _ = timeout(EXIT_TIMEOUT + Duration::from_secs(1), finished).await;
+}
+
+fn signal_until_gone(config: &Path) {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let mut pids: Vec<i32> = entries.filter_map(|e| e.file_name().to_str()?.parse().ok()).collect();
+    let deadline = Instant::now() + EXIT_TIMEOUT;
+    loop {
+        let signal = if Instant::now() < deadline { Signal::SIGINT } else { Signal::SIGKILL };
+        // The signal is repeated, because a starting process may still ignore it.
+        pids.retain(|pid| is_proxy_of(*pid, config) && kill(Pid::from_raw(*pid), signal).is_ok());
+        if pids.is_empty() || signal == Signal::SIGKILL {
+            return;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+fn is_proxy_of(pid: i32, config: &Path) -> bool {
+    let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let arguments: Vec<&[u8]> = command.split(|byte| *byte == 0).collect();
+    let [_, b"proxy", b"--config", file, b""] = arguments[..] else { return false };
+    // In a container, the same path is another node's file.
+    let base = if file.starts_with(b"/") { "root" } else { "cwd/" };
+    let file = [format!("/proc/{pid}/{base}").as_bytes(), file].concat();
+    let identity = |path: &OsStr| stat(path).ok().map(|file| (file.st_dev, file.st_ino));
+    identity(config.as_os_str()).is_some_and(|own| identity(OsStr::from_bytes(&file)) == Some(own))
+}
