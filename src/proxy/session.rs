@@ -2,6 +2,7 @@
 
 pub(crate) mod buffer;
 pub(crate) mod commit_guard;
+pub(crate) mod hidden_settings;
 pub(crate) mod migration;
 pub(crate) mod protocol_state;
 mod reader_move;
@@ -491,6 +492,7 @@ async fn wait_for_promotion(port: &ProxyPort, address: &str) -> Option<u64> {
 async fn run(mut session: DedicatedSession, port: &ProxyPort) {
     // Route changes during login were not signaled to this session.
     let mut signals = signals::CHECK_ROUTES;
+    let mut prepared_epoch = None;
     session.publish_mobility(port);
     loop {
         if signals & signals::CANCEL != 0 {
@@ -561,6 +563,11 @@ async fn run(mut session: DedicatedSession, port: &ProxyPort) {
             session.relay.is_held = session.relay.wants_move
                 || (snapshot.holds_statements() && session.backend.epoch.is_some());
             session.relay.offer_barrier();
+            let is_planned = session.relay.is_held && !snapshot.cluster.primary_isolated;
+            let leaving = is_planned.then_some(session.backend.epoch);
+            if std::mem::replace(&mut prepared_epoch, leaving) != leaving && is_planned {
+                Box::pin(hidden_settings::prepare_move(&mut session, port)).await;
+            }
         }
         signals = match session.next_event(port).await {
             RelayEvent::Signals(signals) => signals,
@@ -719,8 +726,10 @@ impl DedicatedSession {
     }
 
     fn query_state(&mut self) {
-        if let Some(tracker) = &self.relay.tracker {
-            self.relay.query_state(snapshot::query_messages(&tracker.names));
+        if let Some(tracker) = &mut self.relay.tracker {
+            tracker.names.add_stored();
+            let messages = snapshot::query_messages(tracker);
+            self.relay.query_state(messages);
             self.state_deadline = Some(Instant::now() + STATE_QUERY_TIMEOUT);
         }
     }
@@ -734,6 +743,14 @@ impl DedicatedSession {
             rows.map(|rows| SessionSnapshot::from_rows(&rows, &migration.startup.user));
         if let (Some(state), Some(tracker)) = (&migration.state, &mut self.relay.tracker) {
             tracker.retain_statements(|name| state.has_statement(name));
+            tracker.mark_captured();
+            // The stored code may have become known during the query.
+            self.relay.is_state_query_due = tracker.pin_reason.is_none()
+                && tracker
+                    .names
+                    .stored
+                    .as_ref()
+                    .is_some_and(|code| !tracker.names.is_captured(code));
         }
     }
 }

@@ -1,5 +1,9 @@
 //! Analysis of client SQL for its effects on session state.
 
+pub(crate) mod last_statement;
+pub(crate) mod mentions;
 pub(crate) mod prepared;
 pub(crate) mod setting_names;
+pub(crate) mod setting_use;
 pub(crate) mod statement_effects;
+pub(crate) mod stored_settings;

@@ -26,6 +26,7 @@ use crate::routing::routes::{ClusterRoutes, Routes, ServerEndpoint};
 use crate::routing::siblings::Siblings;
 use crate::routing::upgrade_pause::UpgradeHold;
 use crate::session::commit_guard::ReplyGate;
+use crate::session::hidden_settings::RecentScans;
 use crate::session::registry::{SessionRegistry, signals};
 use crate::settings::ClusterSettings;
 use crate::stats::AtomicCounters;
@@ -106,6 +107,7 @@ pub(crate) struct ClusterHandle {
     pub(crate) reader_move_permits: Semaphore,
     /// LSNs of the cluster's servers.
     pub(crate) lsns: LsnTracker,
+    pub(crate) recent_scans: RecentScans,
     pub(crate) siblings: Siblings,
     /// Holds the primary's replies while they could show a commit that a failover would lose.
     pub(crate) replies: ReplyGate,
@@ -133,6 +135,7 @@ impl ClusterHandle {
             login_permits,
             reader_move_permits: Semaphore::new(CONCURRENT_LOGINS_MAX),
             lsns,
+            recent_scans: RecentScans::default(),
             snapshot,
             session_counts,
             siblings: Siblings::default(),

@@ -22,8 +22,11 @@ use crate::routing::cluster::RouteSnapshot;
 use crate::session::registry::{SessionControl, signals};
 use crate::session::relay::{MigrationLoss, Relay, enter_failed_transaction, run_internal_query};
 use crate::session::snapshot::SessionSnapshot;
-use crate::session::{ChosenBackend, DedicatedSession, MigrationState, ProxyPort, no_server_error};
+use crate::session::{
+    ChosenBackend, DedicatedSession, MigrationState, ProxyPort, hidden_settings, no_server_error,
+};
 use crate::settings::PortKind;
+use crate::sql::setting_names::SettingNames;
 use crate::stats::increment;
 
 /// Delay before retrying a new primary.
@@ -243,7 +246,7 @@ async fn reconnect_to_primary(
     loss: MigrationLoss,
 ) -> Result<(), Option<ErrorResponse>> {
     let deadline = port.deadline();
-    let mut last_error = None;
+    let (names, mut last_error) = (session.setting_names(), None);
     loop {
         let found = tokio::select! {
             biased;
@@ -259,7 +262,7 @@ async fn reconnect_to_primary(
         let (role, is_upgraded) = (ServerRole::Primary, generation != session.backend.generation);
         let attempt = timeout(
             RESTORE_TIMEOUT,
-            restore_session(port, &server.address, migration, loss, role, is_upgraded),
+            restore_session(port, &server.address, (migration, &names), loss, role, is_upgraded),
         );
         let authenticated = tokio::select! {
             authenticated = attempt => authenticated.unwrap_or_else(|_| Err(LoginFailure::TryNextServer("timed out".to_owned()))),
@@ -310,6 +313,10 @@ pub(super) struct RestoredSession {
 }
 
 impl DedicatedSession {
+    pub(super) fn setting_names(&self) -> SettingNames {
+        self.relay.tracker.as_ref().map(|tracker| tracker.names.clone()).unwrap_or_default()
+    }
+
     /// Continues the session on the server connection that it was restored on.
     pub(super) fn adopt(
         &mut self,
@@ -333,7 +340,7 @@ impl DedicatedSession {
 pub(super) async fn restore_session(
     port: &ProxyPort,
     address: &str,
-    migration: &MigrationState,
+    (migration, names): (&MigrationState, &SettingNames),
     loss: MigrationLoss,
     role: ServerRole,
     is_upgraded: bool,
@@ -347,6 +354,7 @@ pub(super) async fn restore_session(
     }
     let (mut for_client, server) =
         (std::mem::take(&mut backend.startup_messages), &mut backend.server);
+    hidden_settings::verify(port, (address, server), migration, names).await?;
     let state = match &migration.state {
         Some(state) if is_upgraded => {
             Some(state.restore_on_new_version(server, &mut for_client).await?)

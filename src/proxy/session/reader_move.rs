@@ -96,13 +96,20 @@ async fn try_move(session: &mut DedicatedSession, port: &ProxyPort) -> Option<()
     if routes.generation != session.backend.generation {
         return None;
     }
+    let names = session.setting_names();
     let (target, restored) = loop {
         let target = port.cluster.choose_read_server(&routes, &tried)?;
         let address = &target.server.address;
         tried.push(address.clone());
         let role = if target.epoch.is_some() { ServerRole::Primary } else { ServerRole::Standby };
-        let restored =
-            restore_session(port, address, migration, MigrationLoss::Nothing, role, false);
+        let restored = restore_session(
+            port,
+            address,
+            (migration, &names),
+            MigrationLoss::Nothing,
+            role,
+            false,
+        );
         let Ok(mut restored) = restored.await else { continue };
         // If the old server's LSN is unknown, only the primary is certain to be as far.
         let is_current = match (target.epoch, seen) {

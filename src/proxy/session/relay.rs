@@ -348,6 +348,7 @@ impl Relay {
                                     | frontend::BIND
                                     | frontend::EXECUTE
                                     | frontend::CLOSE
+                                    | frontend::FUNCTION_CALL
                             )
                     };
                     match up.forward(cx, (client, server), buffer, needs_body, inspect) {
@@ -372,7 +373,7 @@ impl Relay {
             if !got_replies && !sent_requests {
                 self.control.status.open(!self.protocol.is_idle());
                 let is_dirty = self.is_state_dirty();
-                let is_captured = !is_dirty && !self.is_description_due;
+                let is_captured = !is_dirty && !self.is_state_query_due && !self.is_description_due;
                 if self.is_paused() && is_captured && !self.withholds_replies() {
                     self.control.status.needs_primary(false);
                     if self.wants_move && self.can_run_internal_query() {

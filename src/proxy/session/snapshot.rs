@@ -11,7 +11,7 @@ use quorate_pgwire::protocol::{frontend, target};
 use quorate_pgwire::quote;
 
 use crate::sql::prepared;
-use crate::sql::setting_names::SettingNames;
+use crate::sql::statement_effects::SessionTracker;
 
 pub(crate) use new_version::{result_types, unrestorable};
 
@@ -49,10 +49,10 @@ UNION ALL SELECT 'pin', 'it holds an advisory lock', '', '' FROM pg_catalog.pg_l
   WHERE locktype OPERATOR(pg_catalog.=) 'advisory' \
   AND pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid()";
 
-/// Builds the protocol messages that query a session's state, including the given custom settings.
-pub(crate) fn query_messages(names: &SettingNames) -> Vec<u8> {
+/// Builds the protocol messages that query a session's state, including its custom settings.
+pub(crate) fn query_messages(tracker: &SessionTracker) -> Vec<u8> {
     let mut sql = STATE_QUERY.to_owned();
-    for name in names.iter().map(|name| quote::literal(name)) {
+    for name in tracker.names.iter().map(|name| quote::literal(name)) {
         let value = format!("pg_catalog.current_setting({name}, true)");
         sql.push_str(&format!(" UNION ALL SELECT 'setting', {name}, {value}, ''"));
     }
@@ -69,6 +69,7 @@ pub(crate) fn query_messages(names: &SettingNames) -> Vec<u8> {
         message(frontend::EXECUTE, &execute),
         close(target::PORTAL),
         close(target::STATEMENT),
+        tracker.last_statement.messages(),
         message(frontend::SYNC, b""),
     ]
     .concat()

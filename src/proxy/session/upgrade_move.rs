@@ -19,6 +19,7 @@ use crate::session::relay::MigrationLoss;
 use crate::session::{
     ChosenBackend, DedicatedSession, MigrationState, ProxyPort, choose_backend, no_server_error,
 };
+use crate::sql::setting_names::SettingNames;
 use crate::stats::increment;
 
 /// Delay before the servers are tried again.
@@ -80,12 +81,13 @@ async fn reconnect(
     port: &ProxyPort,
     loss: MigrationLoss,
 ) -> Result<(), Option<ErrorResponse>> {
+    let names = session.setting_names();
     let DedicatedSession { relay, registration, backend, migration, .. } = &mut *session;
     let Some(migration) = migration.as_deref() else { return Err(None) };
     let (target, restored) = tokio::select! {
         biased;
         end = wait_for_interruption(relay, &registration.control) => return Err(end),
-        found = find_server(port, backend, migration, loss) => found.map_err(Some)?,
+        found = find_server(port, backend, (migration, &names), loss) => found.map_err(Some)?,
     };
     session.adopt(target, restored, loss);
     increment(&port.cluster.counters.moved);
@@ -98,7 +100,7 @@ async fn reconnect(
 async fn find_server(
     port: &ProxyPort,
     old: &ChosenBackend,
-    migration: &MigrationState,
+    (migration, names): (&MigrationState, &SettingNames),
     loss: MigrationLoss,
 ) -> Result<(ChosenBackend, RestoredSession), ErrorResponse> {
     let (deadline, mut tried, mut last_error) = (port.deadline(), Vec::new(), None);
@@ -115,7 +117,8 @@ async fn find_server(
                 if target.epoch.is_some() { ServerRole::Primary } else { ServerRole::Standby };
             let is_upgraded = target.generation != old.generation;
             let mut restored =
-                restore_session(port, &target.address, migration, loss, role, is_upgraded).await?;
+                restore_session(port, &target.address, (migration, names), loss, role, is_upgraded)
+                    .await?;
             // New data begins where the old primary stopped, so it has all that was ever read.
             let is_current = is_upgraded
                 || target.epoch.is_some()

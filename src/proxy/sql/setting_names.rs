@@ -1,12 +1,20 @@
 //! Finds the names of custom settings, such as `app.tenant`, in what a client sends.
 //!
 //! PostgreSQL does not list these settings, so their values can only be queried by name. A false
-//! match costs one lookup. A missed name loses its value when the session migrates; it never leaks,
-//! because a reset clears all settings.
+//! match costs one lookup. A session that may have changed a setting with a computed name cannot
+//! move.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use quorate_pgwire::sql::{Token, TokenKind, lexers, split_cstring};
+use quorate_pgwire::sql::{lexers, split_cstring};
+
+use super::mentions::{Key, Mentions};
+use super::setting_use::{ALL, NameParameter, SettingUse};
+use super::stored_settings::StoredSettings;
+
+/// Why a session with a setting of unknown name cannot move.
+pub(crate) const COMPUTED_NAME: &str = "it may have changed a setting whose name is computed";
 
 /// Maximum number of custom setting names, such as `app.tenant`, that are tracked per session.
 pub(crate) const NAMES_MAX: usize = 128;
@@ -15,12 +23,9 @@ pub(crate) const NAMES_MAX: usize = 128;
 const GUESSES_MAX: usize = 64;
 /// Maximum length of a custom setting's name, in bytes.
 const NAME_MAX: usize = 128;
-/// How many levels of SQL quoting are searched for custom setting names: a `DO` block, and a
-/// command that it executes.
-const DEPTH_MAX: u8 = 2;
 
 /// The custom settings that a session may have.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub(crate) struct SettingNames {
     names: BTreeSet<String>,
     /// The entries that only look like custom setting names: strings or parameters that were passed
@@ -31,6 +36,19 @@ pub(crate) struct SettingNames {
     /// Whether the client has run `SET` or `RESET` on a built-in setting, as opposed to a custom
     /// one.
     pub(crate) saw_builtin: bool,
+    /// Whether the client's own text may have changed a setting with a computed name.
+    pub(crate) computes_name: bool,
+    /// The same for a change that ended with its transaction.
+    pub(crate) computes_local_name: bool,
+    /// See [`SettingUse::may_reset`].
+    may_reset: BTreeSet<String>,
+    /// The prepared statements that pass a parameter to `set_config` as the name.
+    parameters: BTreeMap<Box<[u8]>, BTreeSet<NameParameter>>,
+    pub(crate) mentions: Mentions,
+    /// The database's stored code, once a session with a dedicated connection has prepared to move.
+    pub(crate) stored: Option<Arc<StoredSettings>>,
+    /// The names whose values the latest capture of such a session has read.
+    captured: BTreeSet<String>,
 }
 
 /// Returns the name in lower case, if it is valid for a custom setting.
@@ -57,7 +75,7 @@ impl SettingNames {
         }
     }
 
-    fn add(&mut self, text: &[u8], is_certain: bool) {
+    pub(crate) fn add(&mut self, text: &[u8], is_certain: bool) {
         let Some(name) = custom_name(text) else { return };
         if self.names.contains(&name) {
             if is_certain {
@@ -73,73 +91,109 @@ impl SettingNames {
         }
     }
 
-    /// Searches SQL text for the names of custom settings and records them.
-    pub(crate) fn scan(&mut self, text: &[u8]) {
-        self.scan_level(text, 0);
-    }
-
-    fn scan_level(&mut self, text: &[u8], depth: u8) {
-        for lexer in lexers(text) {
-            let mut tokens = lexer.peekable();
-            // The two tokens before the current one.
-            let mut before: [Option<Token<'_>>; 2] = [None; 2];
-            let mut in_block = depth > 0;
-            while let Some(token) = tokens.next() {
-                let is_first = before[1].is_none_or(|previous| previous.is(";"));
-                in_block |= is_first && token.is("do");
-                if token.is_any(&["set", "reset", "show"]) && (is_first || depth > 0) {
-                    let scope = tokens.next_if(|next| next.is_any(&["session", "local"]));
-                    let mut name = Vec::new();
-                    while let Some(part) = tokens.next_if(|next| next.name().is_some()) {
-                        name.extend_from_slice(&part.name().unwrap_or_default());
-                        match tokens.next_if(|next| next.is(".")) {
-                            Some(_) => name.push(b'.'),
-                            None => break,
-                        }
-                    }
-                    let is_lasting = !token.is("show") && !scope.is_some_and(|s| s.is("local"));
-                    self.saw_builtin |= is_lasting && !name.contains(&b'.');
-                    self.add(&name, true);
-                } else if let Some(string) = token.string() {
-                    let function = before[0].filter(|_| before[1].is_some_and(|t| t.is("(")));
-                    let function =
-                        function.filter(|t| t.kind != TokenKind::Symbol).and_then(|t| t.name());
-                    let sets = function.as_deref() == Some(b"set_config");
-                    self.saw_builtin |= sets && !string.contains(&b'.');
-                    self.add(&string, sets || function.as_deref() == Some(b"current_setting"));
-                    if in_block && depth < DEPTH_MAX {
-                        self.scan_level(&string, depth + 1);
-                    }
-                }
-                before = [before[1], Some(token)];
-            }
+    /// Records the settings of a query, or of the prepared statement of this name.
+    pub(crate) fn scan(&mut self, text: &[u8], statement: Option<&[u8]>) {
+        let mut found = SettingUse::of_statement(text);
+        let parameters = std::mem::take(&mut found.name_parameters);
+        if let Some(statement) = statement.filter(|_| !parameters.is_empty()) {
+            self.parameters.entry(statement.into()).or_default().extend(parameters);
+        }
+        self.merge(found);
+        // Dynamic SQL may take a name from an argument.
+        for string in lexers(text).flatten().filter_map(|token| token.string()) {
+            self.add(&string, false);
         }
     }
 
-    /// Searches the parameters of a Bind message, whose body may be truncated, for custom setting
-    /// names. `is_certain` is set if the statement calls `set_config` itself.
-    pub(crate) fn scan_parameters(&mut self, bind: &[u8], is_certain: bool) -> Option<()> {
-        let (formats, rest) = split_cstring(split_cstring(bind).1).1.split_first_chunk::<2>()?;
-        let rest = rest.get(2 * usize::from(u16::from_be_bytes(*formats))..)?;
-        let (count, mut rest) = rest.split_first_chunk::<2>()?;
-        for _ in 0..u16::from_be_bytes(*count) {
-            let (length, after) = rest.split_first_chunk::<4>()?;
-            let length = usize::try_from(i32::from_be_bytes(*length)).unwrap_or_default();
-            let (value, after) = after.split_at_checked(length)?;
-            // A value can look like a name too, so it stays a guess until the server confirms it.
-            let name = custom_name(value).filter(|name| is_certain && !self.names.contains(name));
-            match name {
-                Some(name) if self.names.len() < NAMES_MAX => {
-                    self.guesses.insert(name.clone());
-                    self.names.insert(name);
-                }
-                Some(_) => self.overflowed = true,
-                None => self.add(value, false),
-            }
-            rest = after;
+    fn merge(&mut self, found: SettingUse) {
+        found.custom.iter().for_each(|name| self.add(name.as_bytes(), true));
+        self.saw_builtin |= found.changed.iter().any(|name| !name.contains('.'));
+        self.computes_name |= found.computes_name || found.runs_any_sql;
+        self.computes_local_name |= found.computes_local_name;
+        if found.assembles_sql {
+            self.mentions.insert(Key::ANYTHING, false);
         }
-        Some(())
+        self.note_resets(found.may_reset);
     }
+
+    pub(crate) fn note_resets(&mut self, names: impl IntoIterator<Item = String>) {
+        for name in names {
+            let is_full = self.may_reset.len() >= NAMES_MAX;
+            self.may_reset.insert(if is_full { ALL.to_owned() } else { name });
+        }
+    }
+
+    /// Checks whether the client has sent code that may return a setting to its default.
+    pub(crate) fn may_reset(&self, name: &str) -> bool {
+        self.may_reset.contains(name) || self.may_reset.contains(ALL)
+    }
+
+    pub(crate) fn retain_statements(&mut self, exists: impl Fn(&[u8]) -> bool) {
+        self.parameters.retain(|name, _| exists(name));
+    }
+
+    /// Records a query that may run a prepared statement with SQL `EXECUTE`, whose arguments are
+    /// expressions.
+    pub(crate) fn scan_execute(&mut self, text: &[u8]) {
+        self.mentions.ran_prepared = true;
+        self.computes_name |= !self.parameters.is_empty()
+            && lexers(text).any(|lexer| {
+                let names = lexer.skip_while(|token| !token.is("execute"));
+                names.filter_map(|token| token.name()).any(|n| self.parameters.contains_key(&*n))
+            });
+    }
+
+    /// Searches the parameters of a Bind message, whose body may be truncated, for setting names.
+    pub(crate) fn scan_parameters(&mut self, bind: &[u8]) {
+        let (statement, rest) = split_cstring(split_cstring(bind).1);
+        let (mut values, mut found) = (Vec::new(), SettingUse::default());
+        read_parameters(rest, &mut values);
+        let has_null = values.contains(&None);
+        for NameParameter { number, is_local } in
+            self.parameters.get(statement).into_iter().flatten()
+        {
+            let name = values.get(number.wrapping_sub(1)).map(|name| name.unwrap_or_default());
+            let name = found.change(name, *is_local);
+            found.may_reset.extend(name.filter(|_| has_null));
+        }
+        self.merge(found);
+        values.into_iter().flatten().for_each(|value| self.add(value, false));
+    }
+
+    /// Adds the custom settings that stored code may have changed.
+    pub(crate) fn add_stored(&mut self) {
+        let Some(stored) = self.stored.clone() else { return };
+        let changed: Vec<_> = stored.changed_by(&self.mentions).cloned().collect();
+        changed.iter().for_each(|name| self.add(name.as_bytes(), true));
+        self.computes_name |= stored.computes_name(&self.mentions);
+    }
+
+    /// Records that the values of all names have been read from the server.
+    pub(crate) fn mark_captured(&mut self) {
+        self.captured.clone_from(&self.names);
+        self.mentions.captured();
+    }
+
+    /// Checks whether the latest capture includes all that stored code may have changed.
+    pub(crate) fn is_captured(&self, stored: &StoredSettings) -> bool {
+        !stored.has_changed_since_capture(&self.mentions)
+            && stored.changed_by(&self.mentions).all(|name| self.captured.contains(name))
+    }
+}
+
+/// Reads the complete parameter values from the part of a Bind message after its names.
+fn read_parameters<'a>(bind: &'a [u8], values: &mut Vec<Option<&'a [u8]>>) -> Option<()> {
+    let (formats, rest) = bind.split_first_chunk::<2>()?;
+    let rest = rest.get(2 * usize::from(u16::from_be_bytes(*formats))..)?;
+    let (count, mut rest) = rest.split_first_chunk::<2>()?;
+    for _ in 0..u16::from_be_bytes(*count) {
+        let (length, after) = rest.split_first_chunk::<4>()?;
+        let length = usize::try_from(i32::from_be_bytes(*length)).ok();
+        let (value, after) = after.split_at_checked(length.unwrap_or_default())?;
+        values.push(length.map(|_| value));
+        rest = after;
+    }
+    Some(())
 }
 
 #[cfg(test)]
@@ -148,7 +202,7 @@ mod tests {
 
     fn found(text: &str) -> Vec<String> {
         let mut names = SettingNames::default();
-        names.scan(text.as_bytes());
+        names.scan(text.as_bytes(), None);
         names.drop_unset_guesses(|_| false);
         names.iter().cloned().collect()
     }
@@ -173,9 +227,9 @@ mod tests {
     fn data_does_not_crowd_out_names() {
         let mut names = SettingNames::default();
         for i in 0..1000 {
-            names.scan(format!("CALL p('host{i}.example.org')").as_bytes());
+            names.scan(format!("CALL p('host{i}.example.org')").as_bytes(), None);
         }
-        names.scan(b"SET app.tenant = 1");
+        names.scan(b"SET app.tenant = 1", None);
         names.drop_unset_guesses(|name| name == "host1.example.org");
         assert!(!names.overflowed && names.iter().eq(["app.tenant", "host1.example.org"]));
     }

@@ -9,7 +9,14 @@ use std::collections::BTreeMap;
 use quorate_pgwire::protocol::{frontend, target};
 use quorate_pgwire::sql::{Lexer, split_cstring, whitespace_len};
 
-use crate::sql::setting_names::SettingNames;
+use crate::sql::last_statement::LastStatement;
+use crate::sql::mentions::Key;
+use crate::sql::setting_names::{COMPUTED_NAME, SettingNames};
+
+/// The OID of `set_config`.
+const SET_CONFIG: u32 = 2078;
+/// The lowest OID of a user-defined object.
+const FIRST_USER_OID: u32 = 16384;
 
 /// First keywords of statements that change at most data, never session state. Sorted.
 const STATELESS_COMMANDS: &[&str] = &[
@@ -231,8 +238,6 @@ pub(crate) struct StatementEffect {
     binds_backend: bool,
     /// Calls `current_setting`.
     reads_setting: bool,
-    /// Calls `set_config`.
-    writes_setting: bool,
     /// May refer to prepared statements by name, or list them.
     pub(crate) names_statements: bool,
 }
@@ -269,7 +274,6 @@ impl StatementEffect {
                 effect.seeds |= function.is("setseed");
                 effect.binds_backend |= function.has_prefix("pg_") && function.is_in(BINDS_BACKEND);
                 effect.reads_setting |= function.is("current_setting");
-                effect.writes_setting |= function.is("set_config");
             }
             effect.names_statements |=
                 word.is("execute") || word.unqualified().is("pg_prepared_statements");
@@ -300,6 +304,9 @@ pub(crate) struct SessionTracker {
     pub(crate) is_dirty: bool,
     /// Names of custom settings, which the server does not list.
     pub(crate) names: SettingNames,
+    pub(crate) last_statement: LastStatement,
+    /// Whether the unnamed statement was parsed before the latest capture of the session's state.
+    has_old_unnamed: bool,
     /// Reason why the session cannot migrate, for state that no query reveals.
     pub(crate) pin_reason: Option<&'static str>,
     /// The caller keeps track of prepared statements itself, so Parse and Close do not set
@@ -329,6 +336,13 @@ pub(crate) struct SessionTracker {
 impl SessionTracker {
     /// Records a client's message, of which `body` may be only the beginning.
     pub(crate) fn sent(&mut self, tag: u8, body: &[u8], is_whole: bool) {
+        match (tag, body) {
+            (frontend::QUERY | frontend::PARSE, _) if !is_whole => {
+                self.names.mentions.insert(Key::ANYTHING, tag == frontend::PARSE);
+            }
+            (frontend::CLOSE, [target::STATEMENT, name @ .., 0]) => self.last_statement.close(name),
+            _ => {}
+        }
         match tag {
             frontend::QUERY => self.query(body, StatementEffect::from_prefix(body, is_whole)),
             frontend::PARSE => {
@@ -338,7 +352,7 @@ impl SessionTracker {
             }
             frontend::BIND => self.bind(body),
             frontend::EXECUTE => self.execute(body),
-            frontend::FUNCTION_CALL => (self.is_dirty, self.may_commit) = (true, true),
+            frontend::FUNCTION_CALL => self.function_call(body),
             frontend::CLOSE if !self.ignores_statements => {
                 self.is_dirty |=
                     body.starts_with(&[target::STATEMENT]) && body != [target::STATEMENT, 0];
@@ -347,16 +361,39 @@ impl SessionTracker {
         }
     }
 
+    fn function_call(&mut self, body: &[u8]) {
+        (self.is_dirty, self.may_commit) = (true, true);
+        match body.first_chunk().copied().map(u32::from_be_bytes) {
+            Some(SET_CONFIG) => self.names.computes_name = true,
+            Some(..FIRST_USER_OID) => {}
+            _ => self.names.mentions.insert(Key::ANYTHING, false),
+        }
+        self.check_names();
+    }
+
+    /// Records that the state of a session with a dedicated connection has been read.
+    pub(crate) fn mark_captured(&mut self) {
+        self.has_old_unnamed = true;
+        self.names.mark_captured();
+        self.check_names();
+    }
+
     /// Records a simple query.
     pub(crate) fn query(&mut self, text: &[u8], effect: StatementEffect) {
-        self.scan_text(text, effect);
+        self.last_statement.query(text);
+        self.scan_text(text, effect, None);
         self.apply(effect);
         self.run(effect);
     }
 
     /// Records a Parse message.
     pub(crate) fn parse(&mut self, statement: &[u8], text: &[u8], effect: StatementEffect) {
-        self.scan_text(text, effect);
+        self.last_statement.parse(statement, text);
+        if statement.is_empty() {
+            self.has_old_unnamed = false;
+            self.names.retain_statements(|name| !name.is_empty());
+        }
+        self.scan_text(text, effect, Some(statement));
         if statement.is_empty() {
             self.unnamed = effect;
             return;
@@ -371,19 +408,24 @@ impl SessionTracker {
             recorded.reads_sequence |= effect.reads_sequence;
             recorded.advances_sequence |= effect.advances_sequence;
             recorded.seeds |= effect.seeds;
-            recorded.writes_setting |= effect.writes_setting;
         }
     }
 
     fn bind(&mut self, body: &[u8]) {
         let (portal, rest) = split_cstring(body);
-        let effect = match split_cstring(rest).0 {
+        let statement = split_cstring(rest).0;
+        self.last_statement.bind(statement);
+        self.names.mentions.ran_prepared |= !statement.is_empty();
+        if statement.is_empty() && std::mem::take(&mut self.has_old_unnamed) {
+            self.names.mentions.repeat_all();
+        }
+        let effect = match statement {
             b"" => self.unnamed,
             statement => self.named.get(statement).copied().unwrap_or_default(),
         };
         self.apply(effect);
         if effect.changes_session {
-            self.names.scan_parameters(body, effect.writes_setting);
+            self.names.scan_parameters(body);
             self.check_names();
         }
         self.portals.retain(|(name, _)| **name != *portal);
@@ -423,13 +465,20 @@ impl SessionTracker {
     /// Stops tracking the effects of named prepared statements that no longer exist on the server.
     pub(crate) fn retain_statements(&mut self, has: impl Fn(&[u8]) -> bool) {
         self.named.retain(|name, _| has(name));
+        self.names.retain_statements(|name| name.is_empty() || has(name));
+        self.last_statement.retain(has);
     }
 
     /// Scans SQL text for session state that no query reveals: custom setting names, loaded
     /// libraries, and calls of replication or backup functions.
-    fn scan_text(&mut self, text: &[u8], effect: StatementEffect) {
+    fn scan_text(&mut self, text: &[u8], effect: StatementEffect, statement: Option<&[u8]>) {
+        let is_prepared = effect.names_statements || statement.is_some_and(|name| !name.is_empty());
+        self.names.mentions.record(text, is_prepared);
+        if effect.names_statements {
+            self.names.scan_execute(text);
+        }
         if effect.changes_session || effect.reads_setting {
-            self.names.scan(text);
+            self.names.scan(text, statement);
             self.check_names();
         }
         if effect.binds_backend {
@@ -440,7 +489,10 @@ impl SessionTracker {
         }
     }
 
-    fn check_names(&mut self) {
+    pub(crate) fn check_names(&mut self) {
+        if self.names.computes_name {
+            self.pin_reason = Some(COMPUTED_NAME);
+        }
         if self.names.overflowed {
             self.pin_reason = Some("it has too many custom settings");
         }

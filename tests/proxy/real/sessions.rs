@@ -93,7 +93,7 @@ pub(super) async fn until_backends(superuser: &Client, sessions: usize, conditio
 }
 
 /// Matches sessions that are idle after the proxy's state query.
-const IDLE_AFTER_STATE_QUERY: &str = "state = 'idle' AND query LIKE 'SELECT ''setting''%'";
+const IDLE_AFTER_STATE_QUERY: &str = "state = 'idle' AND query LIKE '-- SET work_mem%'";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn statements_sent_with_a_prepare_are_not_repeated() {
