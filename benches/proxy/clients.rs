@@ -358,6 +358,8 @@ fn main() {
         wait_timeout: Duration::from_secs(10),
         login_timeout: Duration::from_secs(10),
         drain_timeout: Duration::from_secs(1),
+        retire_after: None,
+        paused: Vec::new(),
         threads: std::thread::available_parallelism().map_or(1, usize::from),
     };
     let standbys = vec![StandbyRoute {

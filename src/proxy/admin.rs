@@ -14,6 +14,11 @@ use crate::pool::{PoolInfo, ServerState};
 use crate::routing::cluster::ClusterHandle;
 use crate::stats::{ClientIdentity, StatsHandle};
 
+/// A retiring process disconnects this many clients per interval, so that their logins at the
+/// current process are spread out.
+const RETIRE_BATCH: usize = 20;
+const RETIRE_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Identifies a client connection among all proxies. It is random, so it is not reused as process
 /// IDs are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,6 +88,8 @@ pub struct ClientInfo {
     /// Whether the client's session state pins its pooled connection, so that no other client can
     /// use it.
     pub pinned: bool,
+    /// Label of the reason why a client of a pooled port is pinned or not pooled.
+    pub unshared_reason: Option<&'static str>,
     /// Why the session cannot migrate to another server.
     pub unmovable_reason: Option<String>,
     /// The `host:port` of the server and the process ID of the backend that the client is attached
@@ -170,6 +177,23 @@ impl StatsHandle {
         ids
     }
 
+    /// Gradually disconnects the clients of one cluster or of all, each between two transactions.
+    /// Returns when the process has no clients left.
+    pub async fn retire(&self, cluster: Option<&str>) {
+        // A client that is still logging in gets its session later.
+        while self.sessions.count() > 0 {
+            self.sessions.retire(cluster, RETIRE_BATCH);
+            tokio::time::sleep(RETIRE_INTERVAL).await;
+        }
+    }
+
+    /// Returns the PIDs of the running processes that this one has replaced, if it is the current
+    /// one.
+    pub(crate) fn predecessors(&self, cluster: &str) -> Vec<i32> {
+        let handle = self.cluster_handle(cluster).filter(|_| !self.processes.is_replaced());
+        handle.map(|handle| handle.siblings.predecessors()).unwrap_or_default()
+    }
+
     /// Closes the pooled connections that match the filter's user and database, each as soon as it
     /// is outside a transaction and not pinned. Returns how many there are.
     pub fn reconnect(&self, cluster: &str, filter: &ClientFilter) -> usize {
@@ -179,12 +203,12 @@ impl StatsHandle {
     /// Makes new transactions of a database's pooled clients wait, and closes its pooled
     /// connections.
     pub fn pause(&self, cluster: &str, database: &str) {
-        self.pools.pause(cluster, database);
+        self.pools.set_paused(cluster, database, true);
     }
 
     /// Resumes a paused database, so that its pooled clients can start transactions again.
     pub fn resume(&self, cluster: &str, database: &str) {
-        self.pools.resume(cluster, database);
+        self.pools.set_paused(cluster, database, false);
     }
 
     /// The paused databases of a cluster.

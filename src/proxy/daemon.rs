@@ -6,6 +6,7 @@
 
 #![allow(clippy::disallowed_methods)]
 
+mod cancel;
 mod certificate;
 mod commands;
 mod handover;
@@ -13,6 +14,8 @@ pub mod isolation;
 mod listing;
 mod node_shutdown;
 mod open_files;
+mod pause_file;
+mod port_check;
 mod reload;
 mod report_clients;
 mod translate;
@@ -35,12 +38,16 @@ use crate::{ClusterSettings, Proxy, Settings, StartError, TlsSources, VerifierSo
 use certificate::CaSource;
 
 pub use handover::{HandoverError, PID_FILE};
+pub use port_check::busy_ports;
+pub use report_clients::report_start_failure;
 
 /// Timeout for one control API request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time that a new proxy process waits for its first routes before it takes over the ports
 /// from the old one.
 const INITIAL_ROUTES_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum wait at exit for the results of commands to reach the leader.
+const RESULT_TIMEOUT: Duration = Duration::from_secs(2);
 /// File in the node's data directory with the certificate and key that the node generates for its
 /// proxy.
 pub const CERTIFICATE_FILE: &str = "proxy.pem";
@@ -182,6 +189,8 @@ fn build_settings(
         wait_timeout: Duration::from_millis(proxy.wait_ms),
         login_timeout: Duration::from_millis(proxy.login_ms),
         drain_timeout: Duration::from_millis(proxy.drain_ms),
+        retire_after: proxy.retire_ms.map(Duration::from_millis),
+        paused: Vec::new(),
         encryption_required: proxy.encryption_required,
         server_encryption: proxy.server_encryption,
         proxy_protocol_from: proxy.proxy_protocol_from.clone(),
@@ -196,7 +205,7 @@ fn build_settings(
 /// The proxy could not start.
 pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
     let ProxyProcessConfig {
-        build_settings: settings,
+        build_settings: mut settings,
         client,
         name,
         certificate,
@@ -232,8 +241,19 @@ pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
     let routes_rx =
         isolation::mark_cut_off(routes_rx, pid_file.as_deref().and_then(std::path::Path::parent));
     let (hold, routes_rx) = node_shutdown::TransactionHold::new(routes_rx);
+    let pause_file = pid_file.as_ref().map(|file| file.with_file_name(pause_file::PAUSE_FILE));
+    if let Some(file) = &pause_file {
+        settings.paused = pause_file::load(file).await;
+    }
     let proxy = Proxy::start(&settings, routes_rx, tls, shared)?;
-    let reporter = tokio::spawn(report_clients::run(name.clone(), proxy.stats(), leader.clone()));
+    tokio::spawn(cancel::forward_all(proxy.stats(), leader.clone()));
+    let running = commands::RunningCommands::default();
+    let reporter = tokio::spawn(report_clients::run(
+        name.clone(),
+        proxy.stats(),
+        leader.clone(),
+        running.clone(),
+    ));
     let lock = match &pid_file {
         Some(path) => Some(handover::acquire_ports(path).await?),
         None => {
@@ -241,6 +261,9 @@ pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
             None
         }
     };
+    if let Some(file) = pause_file {
+        tokio::spawn(pause_file::keep_current(file, settings.paused.clone(), proxy.stats()));
+    }
     for cluster in &settings.clusters {
         let [rw, ro] =
             [cluster.rw, cluster.ro].map(|a| a.map(|a| a.to_string()).unwrap_or_default());
@@ -266,9 +289,20 @@ pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
             clients = proxy.client_count(),
             "stopped accepting connections; waiting for clients to disconnect"
         );
+        if let Some(delay) = settings.retire_after {
+            let stats = proxy.stats();
+            tokio::spawn(async move {
+                tokio::time::sleep(delay).await;
+                info!("retire_ms has passed; disconnecting clients between transactions");
+                stats.retire(None).await;
+            });
+        }
         tokio::select! {
-            () = proxy.wait_until_empty() => {}
-            _ = interrupt.recv() => {}
+            // A command may have disconnected the last client.
+            () = proxy.wait_until_empty() => _ = tokio::time::timeout(RESULT_TIMEOUT, running.closed()).await,
+            _ = interrupt.recv() => if pid_file.is_some() {
+                hold.finish_transactions(&proxy, settings.drain_timeout).await;
+            }
         }
     } else if let Some(mut successor) = successor {
         let _ = successor.start_kill();

@@ -34,6 +34,7 @@ mod frontend;
 pub mod fuzz;
 mod message_stream;
 mod pool;
+mod processes;
 mod reasons;
 mod routing;
 mod session;

@@ -1,5 +1,6 @@
 //! Choosing a server for a client, including read/write splitting.
 
+pub(crate) mod cancel;
 pub(crate) mod cluster;
 pub(crate) mod lag;
 pub(crate) mod read_classifier;

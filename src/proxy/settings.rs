@@ -30,6 +30,10 @@ pub struct Settings {
     /// Maximum time for which new transactions are paused before a switchover stops the old
     /// primary.
     pub drain_timeout: Duration,
+    /// Time after which a replaced process disconnects its clients.
+    pub retire_after: Option<Duration>,
+    /// The databases that are paused at the start, each after the name of its cluster.
+    pub paused: Vec<(String, String)>,
     /// Whether clients must use TLS.
     pub encryption_required: bool,
     /// TLS mode for server connections.

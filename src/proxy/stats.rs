@@ -15,7 +15,8 @@ use tokio::sync::watch;
 
 use crate::admin::ClientState;
 use crate::pool::Pools;
-use crate::reasons::{PinReason, UnpooledReason};
+use crate::processes::ProcessGroup;
+use crate::reasons::{DiscardReason, PinReason, UnpooledReason};
 use crate::routing::cluster::ClusterHandle;
 use crate::session::registry::SessionRegistry;
 
@@ -46,6 +47,15 @@ pub struct ClusterStats {
     pub pinned: BTreeMap<PinReason, u64>,
     /// Number of clients of pooled ports that have a dedicated connection.
     pub unpooled: BTreeMap<UnpooledReason, u64>,
+    /// Number of pooled connections that were closed instead of passed to another client.
+    pub discarded: BTreeMap<DiscardReason, u64>,
+    /// Those of the last one to two minutes.
+    pub discarded_recently: BTreeMap<DiscardReason, u64>,
+    pub paused_databases: usize,
+    /// Whether this process no longer accepts clients.
+    pub is_replaced: bool,
+    /// PIDs of the running processes that this one has replaced.
+    pub predecessors: Vec<i32>,
     /// Up to [`REPORTED_SESSIONS_MAX`] sessions that are active or cannot migrate. Those that
     /// cannot migrate come first, then the oldest.
     pub sessions: Vec<SessionInfo>,
@@ -97,6 +107,7 @@ pub struct StatsHandle {
     pub(crate) sessions: Arc<SessionRegistry>,
     pub(crate) cluster_handles: Vec<Arc<ClusterHandle>>,
     pub(crate) pools: Arc<Pools>,
+    pub(crate) processes: Arc<ProcessGroup>,
     pub(crate) drain_timeout: Duration,
     pub(crate) drain_changed: watch::Receiver<()>,
 }
@@ -120,7 +131,13 @@ impl StatsHandle {
             let shared = self.pools.count_connections(&addresses);
             let tally = cluster.counters.snapshot();
             let (drain, drained) = (self.drain_timeout, *cluster.drained_epoch.lock_unpoisoned());
+            let discards = self.pools.discards(&cluster.name);
             ClusterStats {
+                discarded: discards.total(),
+                discarded_recently: discards.recent(),
+                paused_databases: self.pools.paused(&cluster.name).len(),
+                is_replaced: self.processes.is_replaced(),
+                predecessors: self.predecessors(&cluster.name),
                 pooled: shared,
                 counters: tally,
                 drain_timeout: drain,

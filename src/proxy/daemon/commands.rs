@@ -3,13 +3,16 @@
 
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use quorate_client::{Client, Connection, Error};
 use quorate_pb::v1::{self, ProxyAction, ProxyOutcome};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info};
 
 use super::listing::{self, count};
-use super::report_clients;
+use super::{cancel, report_clients};
 use crate::{ClientFilter, ClientId, StatsHandle};
 
 /// Maximum number of rows per request when the proxy returns the result of an administrative
@@ -18,11 +21,15 @@ const PART_ROWS: usize = 500;
 /// How often a pause or kill command checks whether it has completed.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Has one receiver for each command whose result has not been returned yet.
+pub(super) type RunningCommands = watch::Sender<()>;
+
 /// Executes the leader's commands until the stream ends, which it does when the leader changes.
 pub(super) async fn serve(
     mut client: Client,
     name: String,
     stats: StatsHandle,
+    running: RunningCommands,
 ) -> Result<(), Error> {
     let (process, clusters) = (std::process::id(), stats.clusters());
     let request = v1::WatchProxyCommandsRequest { name, process, clusters };
@@ -30,11 +37,16 @@ pub(super) async fn serve(
     let mut stream = client.ask(true, &request, call).await?;
     // The stream is idle between commands. HTTP/2 keepalive detects a dead leader.
     while let Ok(Some(message)) = stream.message().await {
+        if let Some(request) = message.cancel {
+            tokio::spawn(cancel::handle(client.clone(), stats.clone(), message.ticket, request));
+            continue;
+        }
         let command = message.command.unwrap_or_default();
         // Commands take effect here, in order. Only the wait for their completion is concurrent.
         let execution = CommandExecution::start(stats.clone(), command, &message.requested_by);
-        let mut client = client.clone();
+        let (mut client, running) = (client.clone(), running.subscribe());
         tokio::spawn(async move {
+            let _running = running;
             let result = match execution {
                 Some(execution) => execution.finish().await,
                 None => {
@@ -62,6 +74,8 @@ struct CommandExecution {
     affected: usize,
     /// The clients that the administrative command has disconnected, sorted by ID.
     killed: Vec<ClientId>,
+    /// The summary from before the command, which names the processes that it stops.
+    before: Option<v1::ProxyCluster>,
 }
 
 impl CommandExecution {
@@ -80,6 +94,8 @@ impl CommandExecution {
             info!(cluster, user, database, client_id, affected, requested_by, "{what}");
             affected
         };
+        let before =
+            (command.action() == ProxyAction::StopPredecessors).then(|| summary(&stats, cluster));
         let mut killed = Vec::new();
         let affected = match command.action() {
             ProxyAction::Unspecified => return None,
@@ -94,6 +110,20 @@ impl CommandExecution {
                 killed.extend(stats.kill(cluster, &filter));
                 log("terminating clients", killed.len())
             }
+            ProxyAction::Retire if stats.processes.is_replaced() => {
+                killed.extend(stats.clients(cluster, &filter).iter().map(|client| client.id));
+                killed.sort_unstable();
+                let (stats, cluster) = (stats.clone(), cluster.clone());
+                tokio::spawn(async move { stats.retire(Some(&cluster)).await });
+                log("disconnecting clients between transactions", killed.len())
+            }
+            ProxyAction::Retire => 0,
+            ProxyAction::StopPredecessors => {
+                // Every version stops at this signal.
+                let pids = stats.predecessors(cluster);
+                pids.iter().for_each(|pid| _ = kill(Pid::from_raw(*pid), Signal::SIGINT));
+                log("stopping replaced processes", pids.len())
+            }
             ProxyAction::Pause => {
                 let open = open_servers(&stats, cluster, &filter);
                 stats.pause(cluster, database);
@@ -105,12 +135,12 @@ impl CommandExecution {
                 log("database resumed", was_paused.into())
             }
         };
-        Some(Self { stats, command, filter, affected, killed })
+        Some(Self { stats, command, filter, affected, killed, before: before.flatten() })
     }
 
     /// Waits for a pause or kill command to complete, and builds the result for the leader.
     async fn finish(self) -> v1::ProxyResult {
-        let Self { stats, command, filter, affected, killed } = &self;
+        let Self { stats, command, filter, affected, killed, before } = &self;
         let cluster = &command.cluster;
         let mut result =
             v1::ProxyResult { outcome: ProxyOutcome::Done.into(), ..Default::default() };
@@ -120,7 +150,7 @@ impl CommandExecution {
                 result.clients = listing::clients(stats, cluster, &stats.clients(cluster, filter));
             }
             ProxyAction::ListServers => result.servers = listing::servers(stats, cluster, filter),
-            ProxyAction::Kill => {
+            ProxyAction::Kill | ProxyAction::Retire => {
                 let connected = || {
                     let mut clients = stats.clients(cluster, filter);
                     clients.retain(|client| killed.binary_search(&client.id).is_ok());
@@ -136,9 +166,10 @@ impl CommandExecution {
                 let clients = stats.clients(cluster, filter);
                 result.unpooled_clients = count(clients.iter().filter(|c| !c.pooled).count());
             }
-            ProxyAction::Summarize => {
-                let account = stats.cluster_stats().into_iter().find(|a| a.cluster == *cluster);
-                result.summary = account.map(report_clients::cluster_message);
+            ProxyAction::Summarize => result.summary = summary(stats, cluster),
+            ProxyAction::StopPredecessors => {
+                self.wait_until(|| stats.predecessors(cluster).is_empty()).await;
+                result.summary.clone_from(before);
             }
             ProxyAction::Reconnect | ProxyAction::Resume | ProxyAction::Unspecified => {}
         }
@@ -146,6 +177,9 @@ impl CommandExecution {
         (result.matched, result.remaining) = match command.action() {
             ProxyAction::ListPools | ProxyAction::ListClients | ProxyAction::ListServers => {
                 (rows, 0)
+            }
+            ProxyAction::StopPredecessors => {
+                (count(*affected), count(stats.predecessors(cluster).len()))
             }
             _ => (count(*affected), rows),
         };
@@ -163,6 +197,11 @@ impl CommandExecution {
             sleep(POLL_INTERVAL).await;
         }
     }
+}
+
+fn summary(stats: &StatsHandle, cluster: &str) -> Option<v1::ProxyCluster> {
+    let found = stats.cluster_stats().into_iter().find(|found| found.cluster == cluster);
+    found.map(report_clients::cluster_message)
 }
 
 fn open_servers(stats: &StatsHandle, cluster: &str, filter: &ClientFilter) -> usize {

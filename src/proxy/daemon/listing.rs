@@ -9,16 +9,15 @@ use crate::{
     ClientFilter, ClientInfo, ClientState, ServerState, StatsHandle, Usage, truncate_name,
 };
 
-/// Maximum length, in characters, of the listed reason why a client's session cannot migrate to
-/// another server.
-const REASON_CHARS_MAX: usize = 200;
-/// Reason listed for a client whose session state pins its pooled connection but can still migrate
-/// to the next primary. The pool itself gives no reason in that case.
-const PINNED_BUT_MOVABLE: &str =
-    "it depends on LISTEN, a sequence value, setseed, or the time of a Parse";
+/// Maximum length of a reported text, in characters. The leader refuses longer ones.
+const TEXT_CHARS_MAX: usize = 200;
 
 pub(super) fn count(n: usize) -> u32 {
     u32::try_from(n).unwrap_or(u32::MAX)
+}
+
+pub(super) fn abbreviate(text: &str) -> String {
+    text.chars().take(TEXT_CHARS_MAX).collect()
 }
 
 fn millis(duration: Duration) -> u64 {
@@ -34,7 +33,7 @@ struct MemberNames(BTreeMap<String, String>);
 
 impl MemberNames {
     fn name(&self, address: &str) -> String {
-        self.0.get(address).map_or(address, String::as_str).to_owned()
+        abbreviate(self.0.get(address).map_or(address, String::as_str))
     }
 }
 
@@ -106,7 +105,7 @@ fn client(info: &ClientInfo, members: &MemberNames) -> v1::ProxyClient {
     };
     let backend = info.backend.as_ref().map(|(address, pid)| (members.name(address), *pid));
     let (member, backend_pid) = backend.unwrap_or_default();
-    let reason = info.unmovable_reason.as_deref().or(info.pinned.then_some(PINNED_BUT_MOVABLE));
+    let reason = info.unmovable_reason.as_deref().or(info.unshared_reason);
     v1::ProxyClient {
         id: info.id.to_string(),
         address: info.identity.address.to_string(),
@@ -120,7 +119,7 @@ fn client(info: &ClientInfo, members: &MemberNames) -> v1::ProxyClient {
         age_ms: millis(info.age),
         pooled: info.pooled,
         pinned: info.pinned,
-        reason: reason.unwrap_or_default().chars().take(REASON_CHARS_MAX).collect(),
+        reason: abbreviate(reason.unwrap_or_default()),
         member,
         backend_pid,
     }

@@ -1,18 +1,24 @@
 //! Reports client statistics to the leader: for `hactl clients`, switchover dry runs and metrics,
 //! and for a primary that waits for open transactions to drain.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_client::{Client, Connection, Error};
+use quorate_config::Config;
 use quorate_pb::v1;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
-use super::commands;
+use super::ProxyProcessConfig;
+use super::commands::{self, RunningCommands};
 use super::listing::{self, count};
-use crate::{ClientFilter, ClusterStats, SessionInfo, StatsHandle, UsageTracker};
+use crate::{
+    ClientFilter, ClusterStats, DiscardReason, PinReason, SessionInfo, StatsHandle, UnpooledReason,
+    UsageTracker,
+};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(3);
 /// Retry delay if the control plane is too old to accept the proxy's client statistics.
@@ -31,6 +37,8 @@ const USAGE_PER_CLUSTER: usize = 100;
 /// clusters. It includes each cluster's summary entry for those not listed by name. The control
 /// plane's leader stores no more than this.
 const USAGE_MAX: usize = 1000;
+/// Maximum number of sessions in one report, which keeps it below the API's limit on requests.
+const SESSIONS_MAX: usize = 300;
 
 /// Reports client statistics to the leader periodically, and immediately when `leaders` signals a
 /// new leader, which has no earlier reports. Also subscribes to that leader's commands on the same
@@ -39,6 +47,7 @@ pub(super) async fn run(
     name: String,
     mut stats: StatsHandle,
     mut leaders: watch::Receiver<Client>,
+    running: RunningCommands,
 ) {
     // The route watch's connection is shared, so that its heartbeats replace keepalive pings.
     let _ = leaders.changed().await;
@@ -50,12 +59,17 @@ pub(super) async fn run(
     // Holds at most one task, and aborts it when this one is aborted.
     let mut subscription = JoinSet::new();
     loop {
-        let clusters = stats.cluster_stats().into_iter().map(cluster_message).collect();
+        let clusters = cluster_messages(stats.cluster_stats());
         let usage = sample_usage(&stats, &mut trackers);
         let delay = match report(&mut client, &name, clusters, usage).await {
             Ok(response) => {
                 if response.sends_commands && subscription.is_empty() {
-                    let serve = commands::serve(client.clone(), name.clone(), stats.clone());
+                    let serve = commands::serve(
+                        client.clone(),
+                        name.clone(),
+                        stats.clone(),
+                        running.clone(),
+                    );
                     subscription.spawn(async move {
                         // A subscription that is refused is not retried more often than reports are
                         // sent.
@@ -90,6 +104,23 @@ pub(super) async fn report_shutdown(mut client: Client, name: &str) {
     let _ = timeout(FINAL_REPORT_TIMEOUT, report(&mut client, name, Vec::new(), Vec::new())).await;
 }
 
+/// Keeps telling the leader why the proxy of this node cannot start.
+pub async fn report_start_failure(node: &Config, error: &str) {
+    let Ok(ProxyProcessConfig { mut client, name, .. }) = ProxyProcessConfig::from_node(node)
+    else {
+        return;
+    };
+    let proxy = Some(v1::Proxy { name, start_error: error.to_owned(), ..Default::default() });
+    let request = v1::ReportClientsRequest { proxy, ..Default::default() };
+    let call = |mut c: Connection, request| async move { c.report_clients(request).await };
+    loop {
+        if let Err(error) = client.ask(true, &request, call).await {
+            debug!(%error, "could not report the proxy's failure to the control plane");
+        }
+        sleep(REPORT_INTERVAL).await;
+    }
+}
+
 async fn report(
     client: &mut Client,
     name: &str,
@@ -97,7 +128,12 @@ async fn report(
     usage: Vec<v1::PoolUsage>,
 ) -> Result<v1::ReportClientsResponse, Error> {
     let call = |mut c: Connection, request| async move { c.report_clients(request).await };
-    let proxy = v1::Proxy { name: name.to_owned(), process: std::process::id(), clusters };
+    let proxy = v1::Proxy {
+        name: name.to_owned(),
+        process: std::process::id(),
+        clusters,
+        ..Default::default()
+    };
     let request = v1::ReportClientsRequest { proxy: Some(proxy), accepts_commands: true, usage };
     client.ask(true, &request, call).await
 }
@@ -113,6 +149,21 @@ fn sample_usage(
         entries.extend(tracker.entries().map(entry));
     }
     entries
+}
+
+fn cluster_messages(mut clusters: Vec<ClusterStats>) -> Vec<v1::ProxyCluster> {
+    let with_sessions = clusters.iter().filter(|cluster| !cluster.sessions.is_empty()).count();
+    let share = SESSIONS_MAX / with_sessions.max(1);
+    clusters.iter_mut().for_each(|cluster| cluster.sessions.truncate(share));
+    clusters.into_iter().map(cluster_message).collect()
+}
+
+fn reason_counts<R>(
+    counts: BTreeMap<R, u64>,
+    label: fn(R) -> &'static str,
+) -> Vec<v1::ReasonCount> {
+    let entry = |(reason, count)| v1::ReasonCount { reason: label(reason).to_owned(), count };
+    counts.into_iter().map(entry).collect()
 }
 
 pub(super) fn cluster_message(account: ClusterStats) -> v1::ProxyCluster {
@@ -134,6 +185,14 @@ pub(super) fn cluster_message(account: ClusterStats) -> v1::ProxyCluster {
         refused_total: account.counters.refused,
         drain_ms: u64::try_from(account.drain_timeout.as_millis()).unwrap_or(u64::MAX),
         drained_epoch: account.drained_epoch.unwrap_or_default(),
+        pinned: reason_counts(account.pinned, PinReason::label),
+        unpooled: reason_counts(account.unpooled, UnpooledReason::label),
+        discarded_total: reason_counts(account.discarded, DiscardReason::label),
+        discarded_recently: reason_counts(account.discarded_recently, DiscardReason::label),
+        replaced: account.is_replaced,
+        predecessors: account.predecessors.into_iter().map(i32::unsigned_abs).collect(),
+        version: quorate_types::version::get().to_owned(),
+        paused_databases: count(account.paused_databases),
     }
 }
 
@@ -144,6 +203,24 @@ fn session_message(info: SessionInfo) -> v1::ProxySession {
         application: info.client.application,
         address: info.client.address.to_string(),
         open_ms: info.open_ms.unwrap_or_default(),
-        bound: info.unmovable_reason.unwrap_or_default(),
+        bound: listing::abbreviate(&info.unmovable_reason.unwrap_or_default()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ClientIdentity, REPORTED_SESSIONS_MAX};
+
+    #[test]
+    fn clients_cannot_make_a_report_too_large() {
+        let (user, application) = Default::default();
+        let client = ClientIdentity { port: "rw", user, application, address: [0; 4].into() };
+        let session =
+            SessionInfo { client, open_ms: None, unmovable_reason: Some("x".repeat(2000)) };
+        let cluster =
+            ClusterStats { sessions: vec![session; REPORTED_SESSIONS_MAX], ..Default::default() };
+        let sessions = cluster_messages(vec![cluster; 100]).into_iter().flat_map(|c| c.sessions);
+        assert!(sessions.map(|session| session.bound.len()).eq([200; SESSIONS_MAX]));
     }
 }

@@ -18,7 +18,7 @@ use crate::frontend::proxy_protocol::{self, ProxyHeader};
 use crate::frontend::startup::{ReplicationMode, StartupMessage, StartupPacket};
 use crate::frontend::tls_passthrough::{self, TlsTunnel};
 use crate::message_stream::MessageStream;
-use crate::routing::siblings;
+use crate::routing::cancel::route_cancel;
 use crate::session::ProxyPort;
 use crate::session::registry::ConnectionSlot;
 use crate::stats::increment;
@@ -286,12 +286,7 @@ async fn read_startup_packets(
             Ok(StartupPacket::Startup(start)) => return Ok(HandshakeStep::Start(start)),
             // Most clients send cancel requests unencrypted, whatever their TLS settings.
             Ok(StartupPacket::Cancel(key)) => {
-                if !port.sessions.cancel(&key).await {
-                    siblings::cancel(port, &key).await;
-                    if is_tls_passthrough(port) {
-                        tls_passthrough::broadcast_cancel(port, &key).await;
-                    }
-                }
+                route_cancel(port, key).await;
                 client.close().await;
                 return Ok(HandshakeStep::Close);
             }

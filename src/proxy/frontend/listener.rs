@@ -3,6 +3,7 @@
 //! Each thread has its own runtime, and a session stays on its thread. All threads accept from the
 //! same sockets, so the first free thread takes the next client.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{SocketAddr, TcpListener as StdListener};
 use std::os::fd::AsRawFd as _;
@@ -24,6 +25,7 @@ use crate::backend::connector::{BackendConnector, CaBundle};
 use crate::frontend::certificate::Certificate;
 use crate::frontend::handshake::FrontendConfig;
 use crate::pool::Pools;
+use crate::processes::ProcessGroup;
 use crate::routing::cluster::{self, ClusterHandle};
 use crate::routing::routes::Routes;
 use crate::routing::{read_consistency, siblings};
@@ -95,9 +97,11 @@ impl Proxy {
         let connector = BackendConnector::new(settings.server_encryption, tls.authority);
         let connector = Arc::new(connector.map_err(StartError::Encryption)?);
         let pools = Arc::new(Pools::new(settings));
+        let (processes, mut joined) =
+            (ProcessGroup::new(sessions.clone(), pools.clone()), BTreeSet::new());
         let (mut clusters, mut ports) = (Vec::new(), Vec::new());
         let mut tasks: Vec<Pin<Box<dyn Future<Output = ()> + Send>>> =
-            vec![Box::pin(pools.clone().run_maintenance())];
+            vec![Box::pin(pools.clone().run_maintenance()), Box::pin(processes.clone().run())];
         for cluster in &settings.clusters {
             let (verifiers, task) = cluster.verifiers.clone().map(LocalCatalog::new).unzip();
             tasks.extend(task.map(|task| Box::pin(task) as _));
@@ -136,7 +140,8 @@ impl Proxy {
                     wait_timeout: settings.wait_timeout,
                     login_timeout: settings.login_timeout,
                 });
-                tasks.push(Box::pin(siblings::join(port.clone()).map_err(failed)?));
+                let sibling_task = siblings::join(port.clone(), processes.clone(), &mut joined);
+                tasks.push(Box::pin(sibling_task.map_err(failed)?));
                 ports.push(PortListener { listener, port });
             }
             clusters.push(handle);
@@ -146,6 +151,7 @@ impl Proxy {
             sessions: sessions.clone(),
             cluster_handles: clusters.clone(),
             pools,
+            processes,
             drain_timeout: drain,
             drain_changed: changed,
         };
@@ -187,6 +193,7 @@ impl Proxy {
     /// Stops accepting clients, after a short grace period for those that are connecting. Existing
     /// sessions continue.
     pub fn stop_accepting(&self) {
+        self.stats.processes.set_replaced();
         self.closed.send_replace(true);
     }
 

@@ -216,6 +216,9 @@ impl PooledClient {
     async fn wait_for_request(&mut self) -> Result<(), LoginFailure> {
         let mut timer = None;
         loop {
+            if self.open.control.is_retiring() && self.resume.is_none() {
+                return Err(self.open.control.termination_error().into());
+            }
             // A client with `LISTEN` channels needs a connection even without a request.
             let needs_server = self.resume.is_some() || !self.session.channels.is_empty();
             match self.peek_input() {

@@ -10,17 +10,18 @@
 //! standbys stop too, after their read sessions have left between two transactions.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
 use quorate_config::Consistency;
 use quorate_types::lock::MutexExt;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::info;
 
 use crate::auth::local_catalog::LocalCatalog;
 use crate::frontend::startup::StartupMessage;
+use crate::routing::cancel::RemoteCancel;
 use crate::routing::read_consistency::{LsnTracker, ReadWatermark};
 use crate::routing::routes::{ClusterRoutes, Routes, ServerEndpoint};
 use crate::routing::siblings::Siblings;
@@ -109,6 +110,8 @@ pub(crate) struct ClusterHandle {
     pub(crate) lsns: LsnTracker,
     pub(crate) recent_scans: RecentScans,
     pub(crate) siblings: Siblings,
+    /// Queue of cancel requests for the other proxies, if there is a control plane.
+    pub(crate) remote_cancels: OnceLock<mpsc::Sender<RemoteCancel>>,
     /// Holds the primary's replies while they could show a commit that a failover would lose.
     pub(crate) replies: ReplyGate,
     /// See [`crate::ClusterStats::drained_epoch`].
@@ -139,6 +142,7 @@ impl ClusterHandle {
             snapshot,
             session_counts,
             siblings: Siblings::default(),
+            remote_cancels: OnceLock::new(),
             replies: ReplyGate::default(),
             drained_epoch: Mutex::default(),
             watermarks: Mutex::default(),

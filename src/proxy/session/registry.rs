@@ -14,12 +14,14 @@ use std::time::{Duration, Instant};
 use futures_util::task::AtomicWaker;
 use quorate_pgwire::error_response::ErrorResponse;
 use quorate_types::lock::MutexExt;
+use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq as _;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::admin::{ClientFilter, ClientId, ClientInfo, truncate_name};
 use crate::frontend::startup::CancelKey;
+use crate::reasons::{PinReason, UnpooledReason};
 use crate::settings::Settings;
 use crate::stats::{ClientIdentity, ClusterStats, SessionStatus};
 
@@ -46,6 +48,7 @@ pub(crate) struct SessionControl {
     killed: AtomicBool,
     /// Whether the reversal of an upgrade has discarded the data that the session has used.
     reverted: AtomicBool,
+    retiring: AtomicBool,
     /// The session's published status.
     pub(crate) status: SessionStatus,
 }
@@ -81,6 +84,11 @@ impl SessionControl {
     /// Checks whether the session must not run another statement, because an upgrade was reverted.
     pub(crate) fn is_reverted(&self) -> bool {
         self.reverted.load(Ordering::SeqCst)
+    }
+
+    /// Checks whether the session must end as soon as it is between two transactions.
+    pub(crate) fn is_retiring(&self) -> bool {
+        self.retiring.load(Ordering::SeqCst)
     }
 
     /// The error with which the session ends after [`order::TERMINATE`].
@@ -134,14 +142,34 @@ impl SessionEntry {
             state_age,
             pooled: false,
             pinned: false,
+            unshared_reason: status
+                .pin_reason()
+                .map(PinReason::label)
+                .or(status.unpooled_reason().map(UnpooledReason::label)),
             unmovable_reason: status.snapshot().1,
             backend: status.attached_backend(),
         }
     }
 }
 
+/// The client connections of one process, as they count against the limits of the others.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ClientCounts {
+    total: usize,
+    /// By [`user_key`].
+    users: BTreeMap<String, usize>,
+    addresses: BTreeMap<IpAddr, usize>,
+}
+
+fn user_key(cluster: &str, user: &str) -> String {
+    format!("{cluster}/{}", truncate_name(user))
+}
+
 #[derive(Default)]
 struct RegistryState {
+    /// The clients of the proxy's other processes.
+    elsewhere: ClientCounts,
     clients: usize,
     users: BTreeMap<(String, String), usize>,
     addresses: BTreeMap<IpAddr, usize>,
@@ -191,13 +219,50 @@ impl SessionRegistry {
         })
     }
 
+    /// Counts the clients of the proxy's other processes against the limits, and returns those of
+    /// this one.
+    pub(crate) fn share_limits<'a>(
+        &self,
+        others: impl Iterator<Item = &'a ClientCounts>,
+    ) -> ClientCounts {
+        let mut sum = ClientCounts::default();
+        for ClientCounts { total, users, addresses } in others {
+            sum.total += total;
+            users.iter().for_each(|(user, n)| *sum.users.entry(user.clone()).or_default() += n);
+            addresses.iter().for_each(|(ip, n)| *sum.addresses.entry(*ip).or_default() += n);
+        }
+        let mut inner = self.lock();
+        inner.elsewhere = sum;
+        let users = inner.users.iter().map(|((cluster, user), n)| (user_key(cluster, user), *n));
+        ClientCounts {
+            total: inner.clients,
+            users: users.collect(),
+            addresses: inner.addresses.clone(),
+        }
+    }
+
+    /// Returns the session with this cancel key.
+    pub(crate) fn find(&self, key: &CancelKey) -> Option<Arc<SessionControl>> {
+        let inner = self.lock();
+        let entry = inner.open.get(&key.pid)?;
+        bool::from(entry.secret[..].ct_eq(&key.secret)).then(|| entry.control.clone())
+    }
+
+    /// Tells `count` more sessions, of one cluster or of all, to end between two transactions.
+    pub(crate) fn retire(&self, cluster: Option<&str>, count: usize) {
+        let inner = self.lock();
+        let entries =
+            inner.open.values().filter(|e| cluster.is_none_or(|name| *e.cluster == *name));
+        for entry in entries.filter(|entry| !entry.control.is_retiring()).take(count) {
+            entry.control.retiring.store(true, Ordering::SeqCst);
+            entry.control.send_signal(signals::CHECK_ROUTES);
+        }
+    }
+
     /// Cancels the query of the session with this key, and waits for that with a timeout. Returns
     /// `false` if there is no such session.
     pub(crate) async fn cancel(&self, key: &CancelKey) -> bool {
-        let control = match self.lock().open.get(&key.pid) {
-            Some(entry) if bool::from(entry.secret[..].ct_eq(&key.secret)) => entry.control.clone(),
-            _ => return false,
-        };
+        let Some(control) = self.find(key) else { return false };
         let mut done = std::pin::pin!(control.cancelled.notified());
         done.as_mut().enable();
         control.send_signal(signals::CANCEL);
@@ -342,15 +407,16 @@ impl ConnectionSlot {
         let sessions = self.sessions.clone();
         let mut inner = sessions.lock();
         let max = sessions.clients_max;
-        if inner.clients > max {
+        if inner.clients + inner.elsewhere.total > max {
             let message = format!("sorry, too many clients already: the proxy's limit is {max}");
             return Err(ErrorResponse::too_many_connections(
                 message,
                 "Raise clients_max in [proxy], or open fewer connections.",
             ));
         }
-        let (address, from_address) = (self.address, inner.addresses.get(&self.address).copied());
-        if let Some(max) = sessions.address_clients_max.filter(|max| from_address > Some(*max)) {
+        let (address, counts) = (self.address, [&inner.addresses, &inner.elsewhere.addresses]);
+        let from_address: usize = counts.iter().filter_map(|counts| counts.get(&address)).sum();
+        if let Some(max) = sessions.address_clients_max.filter(|max| from_address > *max) {
             let message =
                 format!("too many connections from {address}: the proxy's limit is {max}");
             return Err(ErrorResponse::too_many_connections(
@@ -362,9 +428,9 @@ impl ConnectionSlot {
             decrement(&mut inner.users, &previous);
         }
         let name = (cluster.to_owned(), user.to_owned());
-        let count = inner.users.entry(name.clone()).or_default();
-        if let Some(max) =
-            sessions.user_clients_max.filter(|max| *count >= *max && !user.is_empty())
+        let elsewhere = inner.elsewhere.users.get(&user_key(cluster, user));
+        let count = inner.users.get(&name).unwrap_or(&0) + elsewhere.unwrap_or(&0);
+        if let Some(max) = sessions.user_clients_max.filter(|max| count >= *max && !user.is_empty())
         {
             let message =
                 format!("too many connections for role \"{user}\": the proxy's limit is {max}");
@@ -373,7 +439,7 @@ impl ConnectionSlot {
                 "Raise user_clients_max in [proxy], or open fewer connections.",
             ));
         }
-        *count += 1;
+        *inner.users.entry(name.clone()).or_default() += 1;
         self.user = Some(name);
         Ok(())
     }

@@ -301,6 +301,12 @@ impl Relay {
                     return Poll::Ready(RelayEvent::ClientClosed);
                 }
             }
+            if self.control.is_retiring()
+                && self.can_run_internal_query()
+                && !self.guard.is_holding()
+            {
+                return Poll::Ready(RelayEvent::Signals(signals::TERMINATE));
+            }
             if self.is_state_query_due && self.can_run_internal_query() {
                 return Poll::Ready(RelayEvent::StateQueryDue);
             }

@@ -153,6 +153,8 @@ impl Cluster {
             wait_timeout: timeout() * 3 / 4,
             login_timeout: timeout(),
             drain_timeout: timeout(),
+            retire_after: None,
+            paused: Vec::new(),
             encryption_required: false,
             server_encryption: ServerEncryption::Disable,
             proxy_protocol_from: Vec::new(),

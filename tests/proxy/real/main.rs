@@ -89,6 +89,8 @@ impl TestProxy {
             wait_timeout: TEST_TIMEOUT,
             login_timeout: TEST_TIMEOUT,
             drain_timeout: TEST_TIMEOUT,
+            retire_after: None,
+            paused: Vec::new(),
             encryption_required: false,
             server_encryption: ServerEncryption::Prefer,
             proxy_protocol_from: Vec::new(),

@@ -92,6 +92,9 @@ impl Attachment<'_> {
             if self.phase == ClientPhase::Busy && self.is_settled() {
                 self.finish_batch()?;
             }
+            if self.client.open.control.is_retiring() && self.is_at_rest() {
+                return Err(ForwardEvent::Signals(signals::TERMINATE));
+            }
             let may_release = self.is_at_rest() && self.lingers_until.is_none();
             if may_release && self.server.slot.status.poll_release(cx) {
                 return Err(ForwardEvent::Release);
