@@ -1,9 +1,9 @@
 //! Transaction pooling: many clients transparently share a few server connections.
 //!
 //! A client stays attached to its connection between transactions, which costs nothing. Only when
-//! another client needs the connection is the backend asked for its session state. Then either the
-//! session is pinned, or its state is saved and the connection is reset. None of this depends on
-//! recognizing SQL.
+//! another client needs the connection is the backend asked for its session state, unless the
+//! client has provably left none. Then either the session is pinned, or its state is saved and the
+//! connection is reset. SQL that is not recognized is always followed by that inspection.
 //!
 //! ```text
 //!   login          admits a client as PostgreSQL would now
@@ -16,7 +16,7 @@
 //!   parameters     reported parameters
 //!   session_state  state that moves with a client to its next connection
 //!   inspect        queries a backend's session state
-//!   catalog        extensions and custom settings of a database
+//!   catalog        what the code in a database can leave in a session
 //!   reset          turns a backend's session into that of another client
 //!   internal       the proxy's own statements
 //!   routing        read/write splitting

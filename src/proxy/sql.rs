@@ -1,5 +1,6 @@
 //! Analysis of client SQL for its effects on session state.
 
+pub(crate) mod footprint;
 pub(crate) mod last_statement;
 pub(crate) mod mentions;
 pub(crate) mod prepared;

@@ -167,7 +167,7 @@ pub(super) const PROXY: SectionInfo = SectionInfo {
             Type::Duration,
             Value("50"),
             "How long a client that sends transactions back to back keeps its server connection \
-             while others wait.",
+             while others wait, if it needs inspections or has prepared statements.",
         ),
         option(
             "assume_stateless_extensions",

@@ -39,6 +39,8 @@ pub struct PoolStats {
     pub transactions: u64,
     /// Times that a connection was reset for another client.
     pub handoffs: u64,
+    /// Times that a session needed no inspection, because it had provably left no state.
+    pub skipped_inspections: u64,
     /// Number of server connections that the pool has opened.
     pub connects: u64,
     /// Total time that clients have waited for a connection.
@@ -79,6 +81,7 @@ pub enum ServerState {
 pub(super) struct PoolCounters {
     transactions: AtomicU64,
     handoffs: AtomicU64,
+    skipped_inspections: AtomicU64,
     connects: AtomicU64,
     wait_micros: AtomicU64,
     wait_timeouts: AtomicU64,
@@ -91,6 +94,10 @@ impl PoolCounters {
 
     pub(super) fn count_handoff(&self) {
         self.handoffs.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn count_skipped_inspection(&self) {
+        self.skipped_inspections.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(super) fn count_connect(&self) {
@@ -115,6 +122,7 @@ impl PoolCounters {
         PoolStats {
             transactions: read(&self.transactions),
             handoffs: read(&self.handoffs),
+            skipped_inspections: read(&self.skipped_inspections),
             connects: read(&self.connects),
             wait_time: Duration::from_micros(read(&self.wait_micros)),
             wait_timeouts: read(&self.wait_timeouts),

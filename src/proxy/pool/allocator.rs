@@ -17,6 +17,7 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
 use super::admin::PoolCounters;
+use super::catalog::PoolCatalog;
 use super::group::{GroupMembership, PoolGroup};
 use super::limits::{PoolLimits, SharedLimit};
 use super::server::{ConnectionClass, PooledServer};
@@ -43,6 +44,7 @@ pub(super) struct Pool {
     pub(super) address: Arc<str>,
     pub(super) limits: PoolLimits,
     pub(super) counters: PoolCounters,
+    pub(super) catalog: PoolCatalog,
     /// Whether a client is waiting for another client to release a connection of this pool.
     pub(super) is_wanted: AtomicBool,
     /// Whether a client has been waiting for a connection of this pool for at least
@@ -206,6 +208,7 @@ impl Pools {
                 address: address.into(),
                 limits: PoolLimits::new(self.size, &self.settings, group),
                 counters: PoolCounters::default(),
+                catalog: PoolCatalog::default(),
                 is_wanted: AtomicBool::new(false),
                 is_urgent: AtomicBool::new(false),
             }),

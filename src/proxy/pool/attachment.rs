@@ -18,6 +18,7 @@ use quorate_pgwire::frames::first_batch_end;
 use quorate_pgwire::protocol::transaction_status;
 use tokio::time::{Instant, Sleep, sleep_until};
 
+use super::catalog::release_after_lookup;
 use super::client::{NextInput, PooledClient, ResumeTransaction, idle_timeout_error};
 use super::exchange::Exchange;
 use super::reset::{self, PreviousClient};
@@ -108,6 +109,8 @@ pub(super) struct Attachment<'a> {
     is_broken: bool,
     /// When the backend's session was first used after the proxy last queried its state.
     uninspected_since: Option<Instant>,
+    /// When the latest transaction ended; `None` once another batch is admitted.
+    finished_at: Option<Instant>,
     /// Whether the proxy must query the backend's session state at the next transaction boundary.
     is_inspection_due: bool,
     /// End of the time slice in which the client keeps the connection through short pauses while
@@ -137,8 +140,14 @@ impl<'a> Attachment<'a> {
         load_guard: Option<LoadGuard>,
     ) -> Self {
         let now = Instant::now();
+        // Without an inspection or statements to prepare again, taking turns is cheap.
+        let session = &client.session;
+        let slice = match session.was_inspected || session.statements.names().next().is_some() {
+            true => client.connector.pools.settings.time_slice,
+            false => Duration::ZERO,
+        };
         Self {
-            slice_end: now + client.connector.pools.settings.time_slice,
+            slice_end: now + slice,
             client,
             port,
             server,
@@ -157,6 +166,7 @@ impl<'a> Attachment<'a> {
             awaits_standbys: false,
             is_broken: false,
             uninspected_since: None,
+            finished_at: None,
             is_inspection_due: false,
             lingers_until: None,
             last_activity: now,
@@ -205,7 +215,7 @@ impl<'a> Attachment<'a> {
         client.guard.attach(None);
         server.slot.pool.counters.count_transactions(transactions);
         if is_reusable {
-            client.connector.pools.release(server);
+            release_after_lookup(server);
         }
         result
     }
@@ -280,6 +290,7 @@ impl<'a> Attachment<'a> {
     /// is kept for a retry until the client gets a reply.
     fn admit_batch(&mut self, may_repeat: bool) {
         self.client.open.control.status.open(true);
+        self.finished_at = None;
         if self.phase == ClientPhase::Idle {
             self.is_movable =
                 self.server.epoch.is_none() && !self.client.has_chosen_standby(self.port);

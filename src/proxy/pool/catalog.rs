@@ -2,24 +2,42 @@
 //!
 //! One scan finds the extensions that keep state which no reset can clear, and the names of the
 //! custom settings that functions, views, policies, defaults and constraints use. It takes no lock
-//! on any user table.
+//! on any user table, and is repeated only after such an object has changed.
+
+mod changes;
+mod proof;
+mod reach;
 
 use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_pgwire::quote;
-use tokio::time::Instant;
+use quorate_types::lock::MutexExt;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout};
+use tracing::warn;
 
-use super::internal::column;
+use super::inspect::begin_catalog_query;
+use super::internal::{self, Error, InternalStatement, column};
+use super::server::PooledServer;
+use super::session_state::BackendState;
+use crate::message_stream::MessageStream;
 use crate::session::relay::Row;
 use crate::sql::setting_names::custom_name;
 
-/// The catalog scan for possible session state is repeated after this multiple of its own duration,
-/// which bounds its share of a connection's time.
-const SCAN_INTERVAL_FACTOR: u32 = 100;
-/// Maximum interval between catalog scans, and thus the longest time to notice a function that was
-/// replaced through another port.
-const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(5);
+pub(super) use changes::ChangeWatch;
+pub(super) use proof::{Claim, Proofs, release_after_lookup};
+pub(super) use reach::array;
+
+/// Under constant DDL, each kind of catalog query gets one part in this many of a connection's time.
+const BUDGET_FACTOR: u32 = 20;
+/// The time whose share can be used at once.
+const BUDGET_WINDOW: Duration = Duration::from_secs(10);
+/// Maximum age of a scan that is used because the budget is spent.
+const SCAN_AGE_MAX: Duration = Duration::from_secs(5);
+/// How long an inspection waits for a scan on another connection before it runs its own.
+const SCAN_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Maximum number of custom setting names that the pool collects from a database's catalogs.
 const NAMES_MAX: usize = 1000;
 
@@ -87,7 +105,7 @@ const STATELESS_EXTENSIONS: &[&str] = &[
 /// Query for the extensions and custom settings through which a database's sessions can hold state.
 /// Runs with `search_path = pg_catalog`. Functions 2077 and 3294 are `current_setting`, and 2078 is
 /// `set_config`.
-pub(super) const SCAN_QUERY: &str = r#"
+const SCAN_QUERY: &str = r#"
 WITH tree(nodes) AS (
   SELECT concat(polqual, polwithcheck) FROM pg_policy
   UNION ALL SELECT ev_action::text FROM pg_rewrite WHERE oid >= 16384
@@ -111,6 +129,26 @@ UNION SELECT 'constant', m[1], '' FROM tree, regexp_matches(nodes,
 UNION SELECT 'setter', '', '' FROM source WHERE code ~* $r$set_config|\mset\s+(session\s+)?"?\w+"?\.$r$
 UNION SELECT 'setter', '', '' FROM tree WHERE strpos(nodes, ':funcid 2078 ') > 0"#;
 
+/// Query for a value that changes with every object that the scan reads, except those of temporary
+/// tables. It reads no definitions.
+const FINGERPRINT_QUERY: &str = "
+SELECT concat(count(*), '/', sum(hashtext(version))) FROM (
+  SELECT concat(oid, '/', xmin) FROM pg_proc WHERE oid >= 16384
+  UNION ALL SELECT concat(oid, '/', xmin) FROM pg_operator WHERE oid >= 16384
+  UNION ALL SELECT concat(oid, '/', xmin) FROM pg_cast WHERE oid >= 16384
+  UNION ALL SELECT concat(oid, '/', xmin) FROM pg_type WHERE typtype = 'd'
+  UNION ALL SELECT concat(oid, '/', xmin) FROM pg_event_trigger
+  UNION ALL SELECT concat(relname, '/', part.version) FROM (
+    SELECT ev_class, xmin FROM pg_rewrite WHERE oid >= 16384
+    UNION ALL SELECT polrelid, xmin FROM pg_policy
+    UNION ALL SELECT adrelid, xmin FROM pg_attrdef
+    UNION ALL SELECT conrelid, xmin FROM pg_constraint WHERE conbin IS NOT NULL
+    UNION ALL SELECT indrelid, xmin FROM pg_index WHERE indexprs IS NOT NULL OR indpred IS NOT NULL
+    UNION ALL SELECT tgrelid, xmin FROM pg_trigger
+    UNION ALL SELECT inhparent, xmin FROM pg_inherits
+  ) part(relation, version) LEFT JOIN pg_class c ON c.oid = relation WHERE relpersistence IS DISTINCT FROM 't'
+) object(version)";
+
 /// The notice of [`CatalogScan::connection_check`] for a session that has a dblink connection.
 pub(super) const HAS_DBLINK: &str = "quorate_proxy: dblink";
 /// Text of the notice by which a session reports that it has, or may have, a connection to a remote
@@ -121,11 +159,6 @@ pub(super) const HAS_REMOTE: &str = "quorate_proxy: remote";
 /// by a catalog scan.
 #[derive(Debug)]
 pub(super) struct CatalogScan {
-    /// Fingerprint of the database's extensions and newest function, used to detect that the
-    /// catalog scan is outdated.
-    version: Vec<u8>,
-    scanned: Instant,
-    valid_for: Duration,
     pub(super) setting_names: BTreeSet<String>,
     /// Whether any code stored in the database changes a custom configuration parameter, which is
     /// then session state.
@@ -137,13 +170,7 @@ pub(super) struct CatalogScan {
 }
 
 impl CatalogScan {
-    pub(super) fn new(
-        rows: &[Row],
-        version: &[u8],
-        started: Instant,
-        stateless: &[String],
-    ) -> Self {
-        let valid_for = SCAN_INTERVAL_MAX.min(started.elapsed() * SCAN_INTERVAL_FACTOR);
+    fn new(rows: &[Row], stateless: &[String]) -> Self {
         let (mut setting_names, mut stateful) = (BTreeSet::new(), BTreeSet::new());
         let (mut checks, mut has_setters) = (String::new(), false);
         for row in rows {
@@ -163,24 +190,129 @@ impl CatalogScan {
         }
         let block = |checks| format!("DO {}", quote::literal(&format!("BEGIN {checks} END")));
         let connection_check = (!checks.is_empty()).then(|| block(checks));
-        Self {
-            version: version.to_vec(),
-            scanned: started,
-            valid_for,
-            setting_names,
-            has_setters,
-            stateful,
-            connection_check,
-        }
+        Self { setting_names, has_setters, stateful, connection_check }
+    }
+}
+
+/// Bounds the share of time that repeated catalog queries take.
+#[derive(Debug, Default)]
+struct TimeBudget {
+    repaid: Option<Instant>,
+}
+
+impl TimeBudget {
+    fn spend(&mut self, time: Duration) {
+        self.repaid = self.repaid.max(Some(Instant::now())).map(|at| at + time * BUDGET_FACTOR);
     }
 
-    /// Checks whether the scan is still valid for catalog `version`, given that the last known DDL
-    /// ran at `changed`.
-    pub(super) fn is_current(&self, version: &[u8], changed: Option<Instant>) -> bool {
-        self.version == version
-            && self.scanned.elapsed() < self.valid_for
-            && changed.is_none_or(|changed| changed < self.scanned)
+    fn is_spent(&self) -> bool {
+        self.repaid > Some(Instant::now() + BUDGET_WINDOW)
     }
+}
+
+#[derive(Debug, Clone)]
+struct VerifiedScan {
+    scan: Arc<CatalogScan>,
+    fingerprint: Vec<Row>,
+    /// The scan covers all DDL that was committed before this time.
+    verified: Instant,
+}
+
+/// What a pool knows about its database. Pools do not share it, because a standby can lag.
+#[derive(Debug)]
+pub(super) struct PoolCatalog {
+    pub(super) proofs: Proofs,
+    latest: Mutex<Option<VerifiedScan>>,
+    fingerprints: Mutex<TimeBudget>,
+    scanning: Semaphore,
+}
+
+impl Default for PoolCatalog {
+    fn default() -> Self {
+        let (proofs, latest, fingerprints) = Default::default();
+        Self { proofs, latest, fingerprints, scanning: Semaphore::new(1) }
+    }
+}
+
+impl PoolCatalog {
+    /// The latest scan, which may be outdated.
+    pub(super) fn latest(&self) -> Option<Arc<CatalogScan>> {
+        self.latest.lock_unpoisoned().as_ref().map(|latest| latest.scan.clone())
+    }
+
+    fn verified_since(&self, time: Instant) -> Option<Arc<CatalogScan>> {
+        let latest = self.latest.lock_unpoisoned();
+        latest.as_ref().filter(|latest| latest.verified >= time).map(|latest| latest.scan.clone())
+    }
+}
+
+/// Returns a scan that covers the DDL which a backend has seen. The backend has been idle since
+/// `idle_since`, and was checked for DDL after that if it can be. The caller sets the deadline.
+pub(super) async fn current_scan(
+    server: &mut PooledServer,
+    idle_since: Instant,
+    for_client: &mut Vec<u8>,
+) -> Result<Arc<CatalogScan>, Error> {
+    let (pool, watch) = (&server.slot.pool, server.backend.changes.as_ref());
+    let mut since = watch.map_or(idle_since, |watch| watch.quiet_since.min(idle_since));
+    // Temporary tables look like DDL. If they come and go all the time, only changed functions
+    // and the DDL of this pool's clients are looked for at once.
+    if pool.catalog.fingerprints.lock_unpoisoned().is_spent() {
+        let functions = watch.map(|watch| watch.functions_quiet_since);
+        let oldest = idle_since.checked_sub(SCAN_AGE_MAX).max(functions).max(pool.group.last_ddl());
+        since = since.min(oldest.unwrap_or(since));
+    }
+    scan_since(server, since, for_client).await
+}
+
+/// Returns a scan that covers the DDL before `since`. Concurrent callers share the work.
+async fn scan_since(
+    server: &mut PooledServer,
+    since: Instant,
+    for_client: &mut Vec<u8>,
+) -> Result<Arc<CatalogScan>, Error> {
+    let PooledServer { wire, backend, slot, .. } = server;
+    let catalog = &slot.pool.catalog;
+    if let Some(scan) = catalog.verified_since(since) {
+        return Ok(scan);
+    }
+    let _permit = timeout(SCAN_WAIT_MAX, catalog.scanning.acquire()).await;
+    if let Some(scan) = catalog.verified_since(since) {
+        return Ok(scan);
+    }
+    let (verified, previous) = (Instant::now(), catalog.latest.lock_unpoisoned().clone());
+    let fingerprint = query(wire, backend, FINGERPRINT_QUERY, for_client).await?;
+    catalog.fingerprints.lock_unpoisoned().spend(verified.elapsed());
+    let scan = match &previous {
+        Some(previous) if previous.fingerprint == fingerprint => previous.scan.clone(),
+        _ => {
+            let rows = query(wire, backend, SCAN_QUERY, for_client).await?;
+            Arc::new(CatalogScan::new(&rows, &slot.pools.settings.stateless_extensions))
+        }
+    };
+    if !scan.stateful.is_empty() && previous.is_none_or(|old| old.scan.stateful != scan.stateful) {
+        warn!(
+            database = ?slot.pool.group.database,
+            extensions = ?scan.stateful,
+            "server connections are closed instead of shared, because these extensions may keep session state; \
+             if they do not, list them in assume_stateless_extensions"
+        );
+    }
+    *catalog.latest.lock_unpoisoned() =
+        Some(VerifiedScan { scan: scan.clone(), fingerprint, verified });
+    Ok(scan)
+}
+
+async fn query(
+    wire: &mut MessageStream,
+    backend: &mut BackendState,
+    sql: &str,
+    for_client: &mut Vec<u8>,
+) -> Result<Vec<Row>, Error> {
+    let mut batch = begin_catalog_query(&mut backend.internal);
+    let command = batch.execute(&mut backend.internal, InternalStatement::Once, sql, &[]);
+    batch.commit(&mut backend.internal);
+    Ok(internal::run(wire, backend, batch, for_client).await?.rows(command).to_vec())
 }
 
 /// Returns PL/pgSQL that checks for remote connections, if the extension can list them.
@@ -222,7 +354,7 @@ mod tests {
             .map(|name| row(["library", name, "a\"'b"]))
             .to_vec();
         rows.push(row(["constant", "28 0 0 0 97 46 98", ""]));
-        let catalog = CatalogScan::new(&rows, b"{}", Instant::now(), &["mine".to_owned()]);
+        let catalog = CatalogScan::new(&rows, &["mine".to_owned()]);
         assert!(catalog.stateful.iter().eq(["plperl"]) && catalog.setting_names.iter().eq(["a.b"]));
         assert!(
             catalog.connection_check.is_some_and(|sql| sql.contains("\"a\"\"''b\".dblink_exec"))

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use quorate_pgwire::protocol::transaction_status;
 
 use super::statements::{LoadedStatement, StatementSource};
+use crate::sql::footprint::Footprint;
 
 pub(super) use replies::Interruption;
 pub(super) use requests::{SendStop, TEXT_MAX, is_complete};
@@ -148,6 +149,8 @@ pub(super) struct Exchange {
     /// this flag.
     pub(super) has_executed: bool,
     pub(super) observed: ObservedCommands,
+    /// Covers all requests since the caller last took it.
+    pub(super) footprint: Footprint,
 }
 
 impl Default for Exchange {
@@ -169,6 +172,7 @@ impl Default for Exchange {
             to_client: Remainder::default(),
             has_executed: false,
             observed: ObservedCommands::default(),
+            footprint: Footprint::default(),
         }
     }
 }

@@ -8,7 +8,6 @@ use quorate_types::lock::MutexExt;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::catalog::CatalogScan;
 use super::login::LoginTicket;
 use super::routing::RoutingCache;
 
@@ -32,7 +31,6 @@ pub(super) struct PoolGroup {
     last_lastval: Mutex<Option<Instant>>,
     pub(super) logins: Semaphore,
     pub(super) tickets: Mutex<Vec<LoginTicket>>,
-    pub(super) catalog: Mutex<Option<Arc<CatalogScan>>>,
     pub(super) routing_cache: Mutex<RoutingCache>,
 }
 
@@ -48,7 +46,6 @@ impl PoolGroup {
             last_lastval: Mutex::default(),
             logins: Semaphore::new(LOGINS_MAX),
             tickets: Mutex::default(),
-            catalog: Mutex::default(),
             routing_cache: Mutex::default(),
         }
     }

@@ -1,20 +1,17 @@
 //! Session inspection: queries a backend for its session state.
 //!
-//! No connection passes to another client without an inspection. It does not matter how the state
-//! was created: a trigger, a view or a default leaves the same traces as a statement. The usual
-//! case takes one round trip, for a summary row.
+//! No connection passes to another client without an inspection, or a proof that it would find
+//! nothing new. It does not matter how the state was created: a trigger, a view or a default leaves
+//! the same traces as a statement. The usual case takes one round trip, for a summary row.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher as _};
 use std::sync::Arc;
 
 use quorate_pgwire::quote;
-use quorate_types::lock::MutexExt;
 use tokio::time::Instant;
-use tracing::warn;
 
-use super::catalog::{self, CatalogScan};
-use super::group::PoolGroup;
+use super::catalog::{self, Claim};
 use super::internal::{
     self, BatchResults, Error, InternalBatch, InternalStatement, PreparedSet, column,
 };
@@ -35,21 +32,17 @@ const DIGESTS_MAX: usize = 4;
 const WATCHED_SETTINGS_QUERY: &str = "SELECT name FROM pg_catalog.pg_show_all_settings() \
     WHERE context OPERATOR(pg_catalog.=) 'user' OR name OPERATOR(pg_catalog.=) 'session_replication_role'";
 
-/// Query that summarizes a backend's session state (settings, temporary schema, locks, cursors,
+/// Query that summarizes a backend's session state (settings, temporary schema, cursors,
 /// prepared statements) in one row. `{watched}` stands for an array of the names of the settings to
 /// compare.
 const SUMMARY_QUERY: &str = "SELECT \
     (SELECT pg_catalog.string_agg(pg_catalog.current_setting(n, true), E'\\n') \
        FROM (SELECT pg_catalog.unnest({watched}::pg_catalog.text[])) s(n)), \
     pg_catalog.pg_my_temp_schema(), \
-    EXISTS (SELECT FROM pg_catalog.pg_lock_status() WHERE locktype OPERATOR(pg_catalog.=) 'advisory' \
-       AND pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid()), \
     (SELECT name FROM pg_catalog.pg_cursor() WHERE is_holdable LIMIT 1), \
     EXISTS (SELECT pg_catalog.pg_listening_channels()), \
     (SELECT pg_catalog.sum(CASE WHEN from_sql THEN 1000000 ELSE 1 END) FROM pg_catalog.pg_prepared_statement() \
        WHERE from_sql OR NOT pg_catalog.starts_with(name, 'quorate_proxy_')), \
-    ARRAY(SELECT oid FROM pg_catalog.pg_extension) OPERATOR(pg_catalog.||) \
-       (SELECT pg_catalog.max(oid) FROM pg_catalog.pg_proc), \
     pg_catalog.current_setting('role'), \
     pg_catalog.current_setting('default_transaction_isolation')";
 
@@ -57,18 +50,18 @@ const SUMMARY_QUERY: &str = "SELECT \
 mod summary {
     pub(super) const SETTINGS: usize = 0;
     pub(super) const TEMP_SCHEMA: usize = 1;
-    pub(super) const ADVISORY_LOCK: usize = 2;
-    pub(super) const CURSOR: usize = 3;
-    pub(super) const LISTENS: usize = 4;
+    pub(super) const CURSOR: usize = 2;
+    pub(super) const LISTENS: usize = 3;
     /// Column with the number of the client's prepared statements. A statement created by SQL
     /// `PREPARE` counts as 1,000,000, so that it is noticed.
-    pub(super) const STATEMENTS: usize = 5;
-    /// Column whose value changes when an extension or a function is created in the database.
-    pub(super) const CATALOG_VERSION: usize = 6;
-    pub(super) const ROLE: usize = 7;
-    pub(super) const ISOLATION: usize = 8;
+    pub(super) const STATEMENTS: usize = 4;
+    pub(super) const ROLE: usize = 5;
+    pub(super) const ISOLATION: usize = 6;
 }
 
+/// This copies the server's whole lock table. PostgreSQL has no other way to list a session's locks.
+const ADVISORY_LOCK_QUERY: &str = "SELECT 1 FROM pg_catalog.pg_lock_status() \
+    WHERE locktype OPERATOR(pg_catalog.=) 'advisory' AND pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid() LIMIT 1";
 const GET_SETTING_QUERY: &str = "SELECT pg_catalog.current_setting($1, true)";
 /// Query for the settings changed in the session, and for those with a dot in their name that a
 /// library defines and that are therefore not custom settings.
@@ -102,8 +95,8 @@ pub(super) fn begin_catalog_query(prepared: &mut PreparedSet) -> InternalBatch {
 pub(super) struct Inspection<'a> {
     pub(super) server: &'a mut PooledServer,
     pub(super) session: &'a mut SessionState,
-    pub(super) group: &'a PoolGroup,
-    pub(super) stateless_extensions: &'a [String],
+    /// If this holds, the session has no advisory lock.
+    pub(super) claim: Option<Claim>,
     /// Whether the client has disconnected, so that its session settings need not be saved.
     pub(super) is_final: bool,
     /// Buffer for the client's asynchronous notifications that arrive while its session state is
@@ -117,8 +110,14 @@ impl Inspection<'_> {
     /// one. The caller sets the deadline.
     pub(super) async fn run(&mut self) -> Result<(), Error> {
         let sql = self.summary_sql().await?;
-        let mut catalog = self.group.catalog.lock_unpoisoned().clone();
-        let (names, results, first) = loop {
+        let (started, pool) = (Instant::now(), self.server.slot.pool.clone());
+        let (proofs, mut catalog) = (&pool.catalog.proofs, pool.catalog.latest());
+        let is_shared =
+            !self.server.is_tainted && catalog.as_ref().is_none_or(|scan| scan.stateful.is_empty());
+        if is_shared && self.server.backend.changes.is_none() {
+            proofs.start_watch(self.server, self.for_client).await?;
+        }
+        let (names, results, first, has_lock) = loop {
             let known = catalog.iter().flat_map(|catalog| &catalog.setting_names);
             let names: BTreeSet<String> =
                 self.session.trace.names.iter().chain(known).cloned().collect();
@@ -138,20 +137,26 @@ impl Inspection<'_> {
             check
                 .iter()
                 .for_each(|check| _ = batch.execute(prepared, InternalStatement::Once, check, &[]));
+            let locks = self.claim.is_none().then(|| {
+                batch.execute(prepared, InternalStatement::AdvisoryLocks, ADVISORY_LOCK_QUERY, &[])
+            });
+            let backend = &mut self.server.backend;
+            let ddl_check = backend
+                .changes
+                .is_some()
+                .then(|| proofs.add_check(&mut batch, backend, self.claim.as_ref()));
             let results = self.commit(batch).await?;
-            let version = results.value(first, summary::CATALOG_VERSION).unwrap_or_default();
-            if catalog
-                .as_ref()
-                .is_some_and(|known| known.is_current(version, self.group.last_ddl()))
-            {
-                break (names, results, first);
+            if let Some(ddl_check) = ddl_check {
+                proofs.finish_check(ddl_check, &results, &mut self.server.backend);
             }
-            let scanned = self.scan(version).await?;
+            let has_lock = locks.is_some_and(|locks| !results.rows(locks).is_empty());
+            let knows_locks = self.claim.take_if(|claim| !proofs.holds(claim)).is_none();
+            let scanned = catalog::current_scan(self.server, started, self.for_client).await?;
             let is_covered =
                 scanned.connection_check == check && scanned.setting_names.is_subset(&names);
             catalog = Some(scanned);
-            if is_covered {
-                break (names, results, first);
+            if is_covered && knows_locks {
+                break (names, results, first, has_lock);
             }
         };
         let value = |column| results.value(first, column).unwrap_or_default();
@@ -174,7 +179,7 @@ impl Inspection<'_> {
             pin = Some(format!("it has the cursor {}", String::from_utf8_lossy(cursor)));
         }
         let reasons = [
-            (value(summary::ADVISORY_LOCK) == b"t", "it holds an advisory lock"),
+            (has_lock, "it holds an advisory lock"),
             (has_notice(catalog::HAS_DBLINK), "it has a dblink connection"),
             (
                 backend.parameters.get("session_authorization") != self.server.initial_user,
@@ -189,10 +194,7 @@ impl Inspection<'_> {
             || catalog.is_some_and(|catalog| !catalog.stateful.is_empty());
         let session = &mut *self.session;
         session.trace.retain_statements(|name| session.statements.get(name).is_some());
-        let is_sticky = !session.channels.is_empty()
-            || session.needs_sequences
-            || session.trace.is_seeded
-            || session.statements.depend_on_parse_time();
+        let is_sticky = session.is_sticky();
         session.mobility = match pin {
             Some(reason) => Mobility::Pinned(reason),
             // On a standby that would keep the client from writing.
@@ -224,31 +226,6 @@ impl Inspection<'_> {
         let sql = SUMMARY_QUERY
             .replace("{watched}", &quote::literal(&format!("{{{}}}", names.join(","))));
         Ok(self.server.summary_sql.insert(sql.into()).clone())
-    }
-
-    async fn scan(&mut self, version: &[u8]) -> Result<Arc<CatalogScan>, Error> {
-        let (started, prepared) = (Instant::now(), &mut self.server.backend.internal);
-        let mut batch = begin_catalog_query(prepared);
-        let scan = batch.execute(prepared, InternalStatement::Once, catalog::SCAN_QUERY, &[]);
-        let results = self.commit(batch).await?;
-        let scanned = Arc::new(CatalogScan::new(
-            results.rows(scan),
-            version,
-            started,
-            self.stateless_extensions,
-        ));
-        let previous = self.group.catalog.lock_unpoisoned().replace(scanned.clone());
-        if !scanned.stateful.is_empty()
-            && previous.is_none_or(|known| known.stateful != scanned.stateful)
-        {
-            warn!(
-                database = ?self.group.database,
-                extensions = ?scanned.stateful,
-                "server connections are closed instead of shared, because these extensions may keep session state; \
-                 if they do not, list them in assume_stateless_extensions"
-            );
-        }
-        Ok(scanned)
     }
 
     /// Queries the details of the session state that the summary query found present or changed.

@@ -4,6 +4,8 @@
 //! and saves planning them at every handoff. They run with the client's settings, so every name in
 //! them is qualified.
 
+use std::sync::LazyLock;
+
 use quorate_pgwire::error_response::error_field;
 use quorate_pgwire::frames::{HEADER_BYTES, message};
 use quorate_pgwire::protocol::{backend, field, frontend, target, transaction_status};
@@ -36,6 +38,10 @@ pub(super) enum InternalStatement {
     Channels,
     Statements,
     StandbyCheck,
+    SeedAndSet,
+    AdvisoryLocks,
+    ChangeCheck,
+    FunctionVersions,
     /// Any internal statement that does not stay prepared, but is parsed again for each use.
     Once,
 }
@@ -43,8 +49,10 @@ pub(super) enum InternalStatement {
 /// Name prefix of the proxy's prepared statements.
 pub(super) const NAME_PREFIX: &str = "quorate_proxy_";
 
-fn name(number: u32) -> String {
-    format!("{NAME_PREFIX}{number}")
+fn name(number: u32) -> &'static str {
+    static NAMES: LazyLock<[String; u32::BITS as usize]> =
+        LazyLock::new(|| std::array::from_fn(|number| format!("{NAME_PREFIX}{number}")));
+    &NAMES[number as usize]
 }
 
 /// Bit sets of the internal statements that are prepared on a backend.
@@ -65,7 +73,7 @@ impl PreparedSet {
 
     /// Returns the names of the proxy's internal prepared statements that may exist on the backend,
     /// so that the caller can close them.
-    pub(super) fn take_names(&mut self) -> impl Iterator<Item = String> + use<> {
+    pub(super) fn take_names(&mut self) -> impl Iterator<Item = &'static str> + use<> {
         let present = std::mem::take(self).present;
         (0..u32::BITS).filter(move |number| present & 1 << number != 0).map(name)
     }

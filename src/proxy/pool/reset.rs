@@ -1,6 +1,6 @@
 //! Resets a backend's session and restores another client's state on it.
 //!
-//! [`super::inspect`] has shown that the previous client left nothing that a reset cannot remove.
+//! An inspection or a proof has shown that the previous client left nothing that a reset cannot remove.
 //! The reset itself is unconditional: it does not depend on what the proxy believes the previous
 //! client has set.
 
@@ -22,10 +22,20 @@ pub(super) enum PreviousClient {
 }
 
 const SET_QUERY: &str = "SELECT pg_catalog.set_config($1, $2, false)";
-/// Reseeds `random()` during a session reset, and tries to change `temp_buffers`. That fails if the
-/// backend has had a temporary table, even one that a rollback hid from the session inspection.
-const SEED_QUERY: &str =
-    "SELECT pg_catalog.setseed($1), pg_catalog.set_config('temp_buffers', '101', true)";
+/// The part of a reset that functions can do. It is one statement, because each statement costs
+/// more than all of these calls.
+///
+/// Changing `temp_buffers` fails if the backend has had a temporary table, even one that a rollback
+/// hid from the session inspection.
+macro_rules! seed_query {
+    () => {
+        "SELECT pg_catalog.set_config('role', NULL, false), pg_catalog.setseed($1), \
+         pg_catalog.set_config('temp_buffers', '101', true)"
+    };
+}
+const SEED_QUERY: &str = seed_query!();
+/// Most sessions have one setting, `application_name`.
+const SEED_AND_SET_QUERY: &str = concat!(seed_query!(), ", pg_catalog.set_config($2, $3, false)");
 const RESET_ROLE_QUERY: &str = "SELECT pg_catalog.set_config('role', NULL, false)";
 
 /// The statements that reset a backend and give it a client's state; empty if there is nothing to
@@ -56,10 +66,16 @@ pub(super) fn handoff(
         is_kept
     });
     batch.close(b"");
+    // The encoding comes first, because the other values are in it.
+    let (encoding, others): (Vec<_>, Vec<_>) =
+        session.settings.iter().partition(|(name, _)| name == b"client_encoding");
+    let mut settings = encoding.into_iter().chain(others).chain(&session.custom_settings);
     let prepared = &mut backend.internal;
     batch.begin(prepared);
     if previous != PreviousClient::Unused {
         batch.execute(prepared, InternalStatement::ResetAll, "RESET ALL", &[]);
+    }
+    if previous == PreviousClient::SameClient {
         batch.execute(prepared, InternalStatement::ResetRole, RESET_ROLE_QUERY, &[]);
     }
     if previous == PreviousClient::OtherClient {
@@ -72,12 +88,18 @@ pub(super) fn handoff(
             batch.execute(prepared, InternalStatement::DiscardPlans, "DISCARD PLANS", &[]);
         }
         let seed = format!("{:e}", random_seed());
-        batch.execute(prepared, InternalStatement::Seed, SEED_QUERY, &[seed.as_bytes()]);
+        let seed = seed.as_bytes();
+        match settings.next() {
+            Some((name, value)) => batch.execute(
+                prepared,
+                InternalStatement::SeedAndSet,
+                SEED_AND_SET_QUERY,
+                &[seed, name, value],
+            ),
+            None => batch.execute(prepared, InternalStatement::Seed, SEED_QUERY, &[seed]),
+        };
     }
-    // The encoding comes first, because the other values are in it.
-    let (encoding, others): (Vec<_>, Vec<_>) =
-        session.settings.iter().partition(|(name, _)| name == b"client_encoding");
-    for (name, value) in encoding.into_iter().chain(others).chain(&session.custom_settings) {
+    for (name, value) in settings {
         batch.execute(prepared, InternalStatement::Set, SET_QUERY, &[name, value]);
     }
     // The role comes last, because it may not be allowed to change those settings.

@@ -197,15 +197,7 @@ pub(super) async fn check(
     };
     // Only ASCII reads the same in the encodings of all clients.
     names.retain(|name| name.is_ascii() || wanted.contains(name));
-    let mut array = vec![b'{'];
-    for (i, name) in names.iter().enumerate() {
-        array.extend_from_slice(if i == 0 { b"\"" } else { b",\"" });
-        for byte in name {
-            array.extend(matches!(byte, b'"' | b'\\').then_some(b'\\').into_iter().chain([*byte]));
-        }
-        array.push(b'"');
-    }
-    array.push(b'}');
+    let array = super::catalog::array(&names);
     let prepared = &mut server.backend.internal;
     let mut batch = begin_catalog_query(prepared);
     let result_index =

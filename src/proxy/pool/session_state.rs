@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::catalog::ChangeWatch;
 use super::internal::PreparedSet;
 use super::parameters::{APPLICATION_NAME, ReportedParameters};
 use super::statements::{LoadedStatement, Statements};
@@ -69,6 +70,8 @@ pub(super) struct SessionState {
     /// Whether the session has called `lastval` or `currval` for a sequence value from an earlier
     /// transaction. Only the backend that ran that transaction knows the value.
     pub(super) needs_sequences: bool,
+    /// Whether the session's latest use of a backend had to be followed by an inspection.
+    pub(super) was_inspected: bool,
 }
 
 impl SessionState {
@@ -84,6 +87,14 @@ impl SessionState {
         state
     }
 
+    /// Whether the session has state that a move would disturb, but that it can continue without.
+    pub(super) fn is_sticky(&self) -> bool {
+        !self.channels.is_empty()
+            || self.needs_sequences
+            || self.trace.is_seeded
+            || self.statements.depend_on_parse_time()
+    }
+
     pub(super) fn custom_setting(&self, name: &str) -> Option<&[u8]> {
         let found = self.custom_settings.iter().find(|(known, _)| known == name.as_bytes());
         found.map(|(_, value)| &value[..])
@@ -97,6 +108,8 @@ pub(super) struct BackendState {
     pub(super) statements: BTreeMap<Box<[u8]>, LoadedStatement>,
     /// Which of the proxy's internal SQL statements are prepared on the backend.
     pub(super) internal: PreparedSet,
+    /// `None` until the backend's first inspection, and if it cannot be checked for DDL.
+    pub(super) changes: Option<ChangeWatch>,
     pub(super) parameters: ReportedParameters,
     /// Whether the backend's ParameterStatus values (`parameters`) may differ from those last sent
     /// to the client.

@@ -16,6 +16,7 @@ use quorate_pgwire::sql::{self, Lexer, NAME_MAX, Token, is_relative_time, split_
 
 use super::parameters::ReportedParameters;
 use crate::routing::read_classifier::{self, ReadClass};
+use crate::sql::footprint::Footprint;
 use crate::sql::statement_effects::StatementEffect;
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
@@ -31,6 +32,7 @@ pub(super) struct StatementSource {
     /// The message body after the name: the text, and the declared parameter types.
     body: Box<[u8]>,
     pub(super) effect: StatementEffect,
+    pub(super) footprint: Footprint,
     /// The other prepared statements that this statement's SQL text refers to.
     pub(super) references: Vec<StatementReference>,
     routing: OnceLock<(ReadClass, Vec<Box<[u8]>>)>,
@@ -56,6 +58,7 @@ impl StatementSource {
         Self {
             body: body.into(),
             effect,
+            footprint: Footprint::of_sql(text),
             references,
             routing: OnceLock::new(),
             constants: OnceLock::new(),

@@ -14,6 +14,7 @@ use super::failure::{QUERY_CANCELED, sqlstate};
 use super::{Attachment, AttachmentEnd, ClientPhase};
 use crate::auth::login::{LoginFailure, server_lost};
 use crate::frontend::startup::CancelKey;
+use crate::pool::catalog::Claim;
 use crate::pool::client::ResumeTransaction;
 use crate::pool::inspect::Inspection;
 use crate::pool::internal::{self, Error, InternalBatch, InternalStatement};
@@ -21,12 +22,13 @@ use crate::pool::parameters::APPLICATION_NAME;
 use crate::pool::reset;
 use crate::pool::routing::{self, Route};
 use crate::pool::server::timed_out;
-use crate::pool::session_state::Mobility;
+use crate::pool::session_state::{Mobility, SessionState};
 use crate::pool::slot::SlotUsage;
 use crate::routing::read_consistency::wait_for_catch_up;
 use crate::session::registry::signals;
 use crate::session::relay::{enter_failed_transaction, transaction_lost_response};
 use crate::session::{ProxyPort, cancel, wait_for_epoch_end};
+use crate::sql::footprint::Residue;
 
 /// The proxy's own statements are canceled after this time, and the connection counts as lost after
 /// twice as long.
@@ -114,9 +116,70 @@ impl Attachment<'_> {
         }
     }
 
+    /// Brings the record of the session's state up to date.
+    pub(super) async fn inspect(&mut self, is_final: bool) -> Result<(), Error> {
+        let claim = self.take_claim();
+        let is_unchanged = match &claim {
+            Some(claim) => self.prove_unchanged(claim).await?,
+            None => false,
+        };
+        if is_unchanged {
+            self.server.slot.pool.counters.count_skipped_inspection();
+            let SessionState { trace, statements, custom_settings, .. } = &mut self.client.session;
+            trace.names.drop_unset_guesses(|name| {
+                custom_settings.iter().any(|(set, _)| set == name.as_bytes())
+            });
+            trace.retain_statements(|name| statements.get(name).is_some());
+        } else {
+            // Boxed, so that an attachment stays cheap to create.
+            Box::pin(self.query_state(is_final, claim)).await?;
+        }
+        let session = &mut self.client.session;
+        session.was_inspected = !is_unchanged;
+        (session.trace.is_dirty, self.exchange.observed) = (false, Default::default());
+        (self.uninspected_since, self.is_inspection_due) = (None, false);
+        self.server.slot.pool.counters.count_transactions(std::mem::take(&mut self.transactions));
+        Ok(())
+    }
+
+    /// Returns what the allow-list says about the requests since the session's state was recorded.
+    fn take_claim(&mut self) -> Option<Claim> {
+        let footprint = std::mem::take(&mut self.exchange.footprint);
+        // Only an inspection shows what a login has left, and that a pin has ended.
+        if self.server.backend.changes.is_none() || self.client.session.mobility != Mobility::Free {
+            return None;
+        }
+        let ended = self.finished_at.unwrap_or_else(Instant::now);
+        self.server.slot.pool.catalog.proofs.claim(footprint, self.uninspected_since?, ended)
+    }
+
+    /// Checks whether an inspection would find the session as it is recorded, and free to move.
+    async fn prove_unchanged(&mut self, claim: &Claim) -> Result<bool, Error> {
+        let (session, pool) = (&self.client.session, self.server.slot.pool.clone());
+        let (proofs, isolation) = (&pool.catalog.proofs, session.isolation);
+        if claim.residue() != Residue::Nothing
+            || session.trace.pin_reason.is_some()
+            || session.is_sticky()
+            // Its default isolation level may have changed.
+            || proofs.has_reloaded_since(self.client.inspected_at)
+        {
+            return Ok(false);
+        }
+        if proofs.holds(claim) {
+            return Ok(true);
+        }
+        let backend = self.backend();
+        let confirm = proofs.confirm(claim, &mut self.server, isolation);
+        let result = Box::pin(backend.with_timeout(self.port, confirm)).await;
+        match self.after_internal(Vec::new(), result) {
+            Err(Error::Statement(_)) => Ok(false),
+            result => result,
+        }
+    }
+
     /// Queries the backend for the session state. If that fails, the state is unknown and the
     /// session is pinned.
-    pub(super) async fn inspect(&mut self, is_final: bool) -> Result<(), Error> {
+    async fn query_state(&mut self, is_final: bool, claim: Option<Claim>) -> Result<(), Error> {
         let (client, started) = (&mut *self.client, Instant::now());
         let observed = self.exchange.observed;
         if observed.ddl {
@@ -136,8 +199,7 @@ impl Attachment<'_> {
         let mut inspection = Inspection {
             server: &mut self.server,
             session: &mut client.session,
-            group: &client.connector.group,
-            stateless_extensions: &client.connector.pools.settings.stateless_extensions,
+            claim,
             is_final,
             for_client: &mut notifications,
         };
@@ -168,11 +230,8 @@ impl Attachment<'_> {
             }
             Err(error) => return Err(error),
         }
-        (session.trace.is_dirty, self.exchange.observed) = (false, Default::default());
-        (self.uninspected_since, self.is_inspection_due) = (None, false);
         self.client.inspected_at = Instant::now();
         self.client.handoff_cost = (self.client.inspected_at - started).min(LINGER_MAX / 2);
-        self.server.slot.pool.counters.count_transactions(std::mem::take(&mut self.transactions));
         Ok(())
     }
 

@@ -7,7 +7,6 @@ use quorate_pgwire::error_response::{ErrorResponse, error_field};
 use quorate_pgwire::frames::{self, HEADER_BYTES};
 use quorate_pgwire::protocol::{field, frontend, transaction_status};
 use quorate_pgwire::sql::{Lexer, split_cstring};
-use quorate_types::lock::MutexExt;
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -160,14 +159,7 @@ impl Attachment<'_> {
         let may_be_outdated = self.uninspected_since.is_some()
             && !self.is_movable
             && session.custom_settings.iter().any(|(_, value)| !value.is_empty())
-            && self
-                .client
-                .connector
-                .group
-                .catalog
-                .lock_unpoisoned()
-                .as_ref()
-                .is_some_and(|catalog| catalog.has_setters);
+            && self.server.slot.pool.catalog.latest().is_some_and(|catalog| catalog.has_setters);
         self.exchange.observed.touched_and_committed || may_be_outdated
     }
 

@@ -146,6 +146,7 @@ impl Attachment<'_> {
         status.set_idle_since(client.idle_since);
         client.open.control.status.open(false);
         self.transactions += 1;
+        self.finished_at = Some(client.idle_since);
         if let Some(limit) = client.connector.pools.settings.client_idle_timeout {
             self.arm(self.client.idle_since + limit);
         }

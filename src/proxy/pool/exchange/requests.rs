@@ -13,6 +13,7 @@ use crate::pool::session_state::{BackendState, SessionState};
 use crate::pool::statements::{
     LoadedStatement, StatementReference, StatementSource, references, truncate_statement_name,
 };
+use crate::sql::footprint::Residue;
 use crate::sql::statement_effects::StatementEffect;
 
 /// Maximum length of a Query or Parse that is examined. A longer one is passed on as it arrives,
@@ -245,6 +246,11 @@ impl Exchange {
                 referenced.push(StatementReference::Definition(name.into()));
             }
         }
+        // Loading a statement can run code too, and may fail before the message is forwarded.
+        self.extend_footprint(message, source.as_deref(), used, session);
+        if effect.names_statements {
+            self.footprint.raise(Residue::Unknown);
+        }
         if !self.is_loading
             && !referenced.is_empty()
             && self.load(&referenced, session, backend, out)
@@ -289,6 +295,39 @@ impl Exchange {
         self.in_batch = !request.ends_batch();
         self.push(request);
         Ok(MessageAction::Forward)
+    }
+
+    /// Records what a message can run: its own text, the statement that it has `parsed`, or the
+    /// prepared statement named `used`.
+    fn extend_footprint(
+        &mut self,
+        ClientMessage { tag, body, is_whole }: ClientMessage<'_>,
+        parsed: Option<&StatementSource>,
+        used: Option<&[u8]>,
+        session: &SessionState,
+    ) {
+        let is_being_parsed = |name: &[u8]| {
+            let mut pending = self.pending.iter().rev();
+            pending
+                .any(|request| matches!(request, PendingRequest::Parse(new, _) if **new == *name))
+        };
+        // A Parse that is skipped after an error leaves the previous statement of its name, but an
+        // error in the same batch skips this message as well.
+        let mut batch = self.pending.iter().rev().take_while(|request| !request.ends_batch());
+        let is_replaced = used == Some(b"")
+            && batch
+                .any(|request| matches!(request, PendingRequest::Parse(new, _) if new.is_empty()));
+        let source = parsed.or_else(|| Some(&*session.statements.get(used?)?.source));
+        match (tag, source) {
+            _ if is_replaced || self.footprint.residue == Residue::Unknown => {}
+            (frontend::QUERY, _) if is_whole => self.footprint.add_sql(split_cstring(body).0),
+            (_, Some(source)) if source.references.is_empty() => {
+                self.footprint.merge(&source.footprint);
+            }
+            (frontend::BIND | frontend::DESCRIBE, None) if used.is_none_or(is_being_parsed) => {}
+            (frontend::EXECUTE | frontend::CLOSE | frontend::SYNC, _) => {}
+            _ => self.footprint.raise(Residue::Unknown),
+        }
     }
 
     /// Sends a Describe to record a prepared statement's types, which are needed to prepare it
