@@ -352,6 +352,7 @@ fn main() {
             time_slice: Duration::from_millis(numeric_option("--slice", 50).into()),
             ..PoolSettings::default()
         },
+        login: quorate_config::LoginSettings::default(),
         encryption_required: false,
         server_encryption: ServerEncryption::Prefer,
         proxy_protocol_from: Vec::new(),
@@ -378,7 +379,7 @@ fn main() {
     let (_routes_tx, routes_rx) = watch::channel(routes);
     let ((_certificate_tx, certificate), (_authority_tx, authority)) =
         (watch::channel(None), watch::channel(None));
-    let trust = TlsSources { certificate, authority };
+    let trust = TlsSources { login_certificate: watch::channel(None).1, certificate, authority };
     let _proxy = Proxy::start(&settings, routes_rx, trust, false).expect("start the proxy");
 
     if let Some(clients) = option("--idle").and_then(|n| n.parse().ok()) {

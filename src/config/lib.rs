@@ -55,7 +55,8 @@ pub use member::stream::StreamConfig;
 pub use network::address::Address;
 pub use network::cidr::Network;
 pub use proxy::settings::{
-    Consistency, Encryption, PoolOverride, PoolSettings, PrimaryReads, ServerEncryption,
+    Consistency, Encryption, LoginSettings, PoolOverride, PoolSettings, PrimaryReads,
+    ServerEncryption,
 };
 pub use proxy::{ApiCredentials, ProxyClusterConfig, ProxyConfig, ProxyHostConfig};
 pub use secret::rotation::{NodeSecrets, known_secrets};

@@ -14,8 +14,8 @@ use toml::Value;
 
 use crate::parse::section::{Section, describe_type};
 use crate::{
-    Address, ConfigProblem, Consistency, Encryption, Error, Network, PoolSettings, PrimaryReads,
-    ServerEncryption, TlsFiles,
+    Address, ConfigProblem, Consistency, Encryption, Error, LoginSettings, Network, PoolSettings,
+    PrimaryReads, ServerEncryption, TlsFiles,
 };
 
 /// Settings of the proxy on this host.
@@ -48,6 +48,9 @@ pub struct ProxyConfig {
     /// The certificate presented to TLS clients. Defaults to the one that the node generates; a
     /// proxy-only host has no default.
     pub certificate: Option<TlsFiles>,
+    /// The client certificate with which the proxy logs in for clients that it has authenticated.
+    pub login_certificate: Option<TlsFiles>,
+    pub login: LoginSettings,
     /// Whether only TLS connections are accepted.
     pub encryption_required: bool,
     /// TLS mode for the proxy's connections to PostgreSQL servers.
@@ -208,6 +211,11 @@ impl ProxyHostConfig {
                 &mut problems,
             );
         }
+        if proxy.as_ref().is_some_and(|p| p.login_certificate.is_some()) {
+            let problem = "requires a member on the proxy's host, to authenticate clients";
+            let hint = "remove the option, or use the proxy of a node";
+            problems.push(ConfigProblem::new("proxy.login_certificate_file", "", problem, hint));
+        }
         let cannot_verify = |p: &ProxyConfig| {
             p.server_encryption == ServerEncryption::Verify && p.certificate.is_none()
         };
@@ -240,9 +248,14 @@ impl ProxyConfig {
 
     /// Returns warnings about unusable certificate files, which do not prevent startup.
     pub fn machine_warnings(&self) -> Vec<ConfigProblem> {
-        let keys = ["proxy.certificate_file", "proxy.key_file"];
-        let certificate = self.certificate.iter();
-        certificate.flat_map(|tls| crate::validate::check_tls_files(tls, keys)).collect()
+        [
+            (&self.certificate, ["proxy.certificate_file", "proxy.key_file"]),
+            (&self.login_certificate, ["proxy.login_certificate_file", "proxy.login_key_file"]),
+        ]
+        .into_iter()
+        .filter_map(|(tls, keys)| Some(crate::validate::check_tls_files(tls.as_ref()?, keys)))
+        .flatten()
+        .collect()
     }
 
     /// Returns the socket address on which the proxy listens for `port`.
@@ -270,7 +283,10 @@ pub(super) fn read(
     let drain_ms = s.number_or("drain_ms", 0..=60_000, 1000);
     let retire_ms = s.number("retire_ms", 0..=2_592_000_000);
     let threads = s.number("threads", 1..=256);
-    let certificate = read_certificate(&mut s, base);
+    let certificate = read_certificate(&mut s, ["certificate_file", "key_file"], base);
+    let login_certificate =
+        read_certificate(&mut s, ["login_certificate_file", "login_key_file"], base);
+    let login = read_login(&mut s, base);
     let encryption_required = s.flag("encryption_required", false);
     let words = [
         ("disable", ServerEncryption::Disable),
@@ -278,6 +294,10 @@ pub(super) fn read(
         ("verify", ServerEncryption::Verify),
     ];
     let server_encryption = s.choice("server_encryption", &words, ServerEncryption::Prefer);
+    if login_certificate.is_some() && server_encryption == ServerEncryption::Disable {
+        let problem = "cannot be combined with login_certificate_file, which requires TLS";
+        s.refuse("server_encryption", "\"disable\"", problem, "remove server_encryption");
+    }
     let proxy_protocol_from = read_networks(&mut s);
     let sections = s.tables("cluster");
     if sections.is_empty() && s.is_clean() {
@@ -303,6 +323,8 @@ pub(super) fn read(
         retire_ms,
         threads,
         certificate,
+        login_certificate,
+        login,
         encryption_required,
         server_encryption,
         proxy_protocol_from,
@@ -310,16 +332,41 @@ pub(super) fn read(
     })
 }
 
-fn read_certificate(s: &mut Section, base: &Path) -> Option<TlsFiles> {
-    let cert = s.path("certificate_file", "\"/etc/quorate/proxy.crt\"", base);
-    let key = s.path("key_file", "\"/etc/quorate/proxy.key\"", base);
+fn read_login(s: &mut Section, base: &Path) -> LoginSettings {
+    const METHODS: [&str; 5] = ["password", "ldap", "radius", "pam", "bsd"];
+    /// A socket's path has at most 107 bytes, of which `/.s.PGSQL.65535` takes 15.
+    const SOCKET_DIR_BYTES_MAX: usize = 92;
+    let socket_dir = s.path("socket_dir", "\"/run/postgresql\"", base);
+    if let Some(dir) = socket_dir.as_ref().filter(|d| d.as_os_str().len() > SOCKET_DIR_BYTES_MAX) {
+        let hint = format!("use a path of at most {SOCKET_DIR_BYTES_MAX} bytes");
+        s.refuse("socket_dir", dir.display().to_string(), "is too long for a Unix socket", hint);
+    }
+    let reuse_passwords = match s.has("reuse_passwords") {
+        true => s.texts("reuse_passwords", "[\"ldap\", \"pam\"]"),
+        false => LoginSettings::default().reuse_passwords,
+    };
+    for method in reuse_passwords.iter().filter(|method| !METHODS.contains(&method.as_str())) {
+        let problem = "is not an authentication method with a cleartext password";
+        let hint = format!("choose from {}", METHODS.join(", "));
+        s.refuse("reuse_passwords", format!("{method:?}"), problem, hint);
+    }
+    LoginSettings { socket_dir, reuse_passwords }
+}
+
+fn read_certificate(
+    s: &mut Section,
+    [cert_option, key_option]: [&'static str; 2],
+    base: &Path,
+) -> Option<TlsFiles> {
+    let cert = s.path(cert_option, "\"/etc/quorate/proxy.crt\"", base);
+    let key = s.path(key_option, "\"/etc/quorate/proxy.key\"", base);
     match (cert, key) {
         (Some(cert), Some(key)) => Some(TlsFiles { cert, key }),
         (None, None) => None,
         (cert, _) => {
             let (missing, other) = match cert {
-                Some(_) => ("key_file", "certificate_file"),
-                None => ("certificate_file", "key_file"),
+                Some(_) => (key_option, cert_option),
+                None => (cert_option, key_option),
             };
             if s.is_clean() {
                 let hint = "set both options; they may name the same file";

@@ -1,8 +1,11 @@
-//! Client authentication: SCRAM, `pg_hba.conf` rules and role credentials.
+//! Client authentication: passwords, certificates, `pg_hba.conf` rules and role credentials.
 
+pub(crate) mod client_certificate;
 pub(crate) mod credentials;
+pub(crate) mod delegation;
 pub(crate) mod hba;
 pub(crate) mod local_catalog;
 pub(crate) mod login;
 pub(crate) mod login_log;
+pub(crate) mod md5;
 pub(crate) mod scram;

@@ -94,6 +94,8 @@ pub struct ProxyProcessConfig {
     name: String,
     /// Files with the TLS certificate that the proxy presents to clients, and with its private key.
     certificate: Option<TlsFiles>,
+    /// Files with the certificate that the proxy presents to servers, and with its private key.
+    login_certificate: Option<TlsFiles>,
     authority: Option<CaSource>,
     /// PID file of the proxy process that currently listens on the ports, if one is used to hand
     /// them over to a new process.
@@ -117,7 +119,16 @@ impl ProxyProcessConfig {
         let settings = build_settings(&host.proxy, |_| None);
         let name = nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned();
         let (pid_file, zone) = (None, host.proxy.zone.clone());
-        Ok(Self { build_settings: settings, client, name, certificate, authority, pid_file, zone })
+        Ok(Self {
+            build_settings: settings,
+            client,
+            name,
+            certificate,
+            login_certificate: None,
+            authority,
+            pid_file,
+            zone,
+        })
     }
 
     /// Builds the configuration for a node's proxy. It uses the node's Unix socket, which needs no
@@ -155,7 +166,16 @@ impl ProxyProcessConfig {
         let authority = Some(CaSource::File(config.node.data_dir.join(CA_FILE)));
         let name = config.node.name.to_string();
         let zone = proxy.zone.clone();
-        Ok(Self { build_settings: settings, client, name, certificate, authority, pid_file, zone })
+        Ok(Self {
+            build_settings: settings,
+            client,
+            name,
+            certificate,
+            login_certificate: proxy.login_certificate.clone(),
+            authority,
+            pid_file,
+            zone,
+        })
     }
 }
 
@@ -191,6 +211,7 @@ fn build_settings(
         drain_timeout: Duration::from_millis(proxy.drain_ms),
         retire_after: proxy.retire_ms.map(Duration::from_millis),
         paused: Vec::new(),
+        login: proxy.login.clone(),
         encryption_required: proxy.encryption_required,
         server_encryption: proxy.server_encryption,
         proxy_protocol_from: proxy.proxy_protocol_from.clone(),
@@ -209,6 +230,7 @@ pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
         client,
         name,
         certificate,
+        login_certificate,
         authority,
         pid_file,
         zone,
@@ -235,7 +257,11 @@ pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
         routes_rx.mark_changed();
     }
     let tls = TlsSources {
-        certificate: certificate::watch_certificate(certificate),
+        certificate: certificate::watch_certificate(certificate, &certificate::FOR_CLIENTS),
+        login_certificate: certificate::watch_certificate(
+            login_certificate,
+            &certificate::FOR_LOGINS,
+        ),
         authority: certificate::watch_ca(authority),
     };
     let routes_rx =

@@ -6,3 +6,4 @@ pub(crate) mod listener;
 pub(crate) mod proxy_protocol;
 pub(crate) mod startup;
 pub(crate) mod tls_passthrough;
+mod unix_socket;

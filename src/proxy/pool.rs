@@ -21,6 +21,7 @@
 //!   internal       the proxy's own statements
 //!   routing        read/write splitting
 //!   allocator      assigns connections; with slot, limits, group and server
+//!   unpooled       counts logins and dedicated sessions against the limits
 //!   admin          listings, counters, reconnect and pause
 //! ```
 
@@ -46,8 +47,11 @@ mod session_state;
 mod slot;
 mod startup;
 mod statements;
+mod unpooled;
 
 pub use admin::{PoolInfo, PoolStats, ServerInfo, ServerState};
 pub(crate) use allocator::Pools;
 pub(crate) use client::serve;
-pub(crate) use login::{AdmittedClient, adopt_authenticated, log_in_pooled};
+pub(crate) use login::{AdmittedClient, adopt_authenticated, log_in_pooled, wait_while_paused};
+pub(crate) use startup::PooledStartup;
+pub(crate) use unpooled::UnpooledSlot;

@@ -20,18 +20,19 @@ use quorate_pgwire::error_response::ErrorResponse;
 use quorate_pgwire::frames::message;
 use quorate_pgwire::protocol::{backend, transaction_status};
 use tokio::io::AsyncReadExt as _;
-use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tracing::debug;
 
-use crate::auth::login::{self, AuthenticatedBackend, LoginFailure, ServerRole};
-use crate::auth::scram::ScramKeys;
+use crate::auth::credentials::Credentials;
+use crate::auth::delegation;
+use crate::auth::login::{self, AuthenticatedBackend, ClientProof, LoginFailure, ServerRole};
 use crate::backend::connector::BackendConnector;
 use crate::frontend::handshake::{AcceptedClient, ClientRequest, FrontendConfig, accept_client};
 use crate::frontend::startup::{CancelKey, ReplicationMode, StartupMessage};
 use crate::frontend::tls_passthrough::TlsTunnel;
 use crate::message_stream::MessageStream;
-use crate::pool::{self, Pools};
+use crate::pool::{self, Pools, UnpooledSlot};
+use crate::reasons::UnpooledReason;
 use crate::routing::cluster::{ClusterHandle, LoadGuard, ReadTarget, RouteSnapshot};
 use crate::routing::routes::ServerEndpoint;
 use crate::session::commit_guard::CommitGuard;
@@ -42,9 +43,6 @@ use crate::settings::PortKind;
 use crate::sql::statement_effects::SessionTracker;
 use crate::stats::increment;
 
-/// TCP keepalive idle time. A dead client is detected after this time plus three probes within the
-/// same time again.
-const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// Delay before retrying an unavailable server.
 pub(crate) const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 /// Maximum wait for the proxy's routing table to list a newly promoted server as the primary.
@@ -127,7 +125,7 @@ pub(crate) struct DedicatedSession {
 /// Data needed to re-create a session on another server.
 pub(crate) struct MigrationState {
     pub(crate) startup: StartupMessage,
-    pub(crate) keys: ScramKeys,
+    pub(crate) keys: Credentials,
     /// Session state as last reported by the server; `None` if unknown.
     pub(crate) state: Option<SessionSnapshot>,
 }
@@ -141,6 +139,8 @@ pub(crate) struct ChosenBackend {
     /// See [`RouteSnapshot::generation`].
     pub(crate) generation: u64,
     _load: Option<LoadGuard>,
+    /// Counts the connection against the limits of a pooled port.
+    slot: Option<UnpooledSlot>,
 }
 
 impl ChosenBackend {
@@ -149,22 +149,21 @@ impl ChosenBackend {
         epoch: u64,
         generation: u64,
     ) -> Self {
-        Self { name, address, epoch: Some(epoch), generation, _load: None }
+        Self { name, address, epoch: Some(epoch), generation, _load: None, slot: None }
     }
 }
 
 impl From<ReadTarget> for ChosenBackend {
     fn from(ReadTarget { server, epoch, generation, load_guard }: ReadTarget) -> Self {
         let ServerEndpoint { name, address } = server;
-        Self { name, address, epoch, generation, _load: Some(load_guard) }
+        Self { name, address, epoch, generation, _load: Some(load_guard), slot: None }
     }
 }
 
 /// Serves one client.
-pub(crate) async fn serve(stream: TcpStream, from: SocketAddr, port: Arc<ProxyPort>) {
+pub(crate) async fn serve(client: MessageStream, from: SocketAddr, port: Arc<ProxyPort>) {
     // Far beyond the limit, the connection is dropped without an error message.
     let Some(mut connected) = port.sessions.connect(from) else { return };
-    let client = MessageStream::new(stream, CLIENT_KEEPALIVE_IDLE);
     // Boxed because the login future is larger than the session that follows.
     match Box::pin(admit_client(client, &port, &mut connected)).await {
         // Boxed so that each kind of session allocates only its own future.
@@ -201,45 +200,30 @@ async fn admit_client(
         Ok(ClientRequest::Session(startup)) => startup.user.clone(),
         _ => String::new(),
     };
-    let routed = match request {
+    let outcome = match request {
         Ok(ClientRequest::Tunnel(tunnel)) => {
             return Some(StartedSession::Tunnel(client, Box::new(tunnel)));
         }
         Ok(ClientRequest::Session(startup)) => {
-            match pool::log_in_pooled(&mut client, port, connected, &startup).await {
-                Ok(Some(welcome)) => {
-                    return Some(StartedSession::Pooled(client, Box::new(welcome)));
+            match log_in(&mut client, port, connected, &startup).await {
+                Ok(LoggedIn::Pooled(welcome)) => {
+                    return Some(StartedSession::Pooled(client, welcome));
                 }
-                Ok(None) => {
-                    let routed = connect_and_authenticate(&mut client, port, &startup).await;
-                    routed.map(|(authenticated, target)| (startup, authenticated, target))
+                Ok(LoggedIn::Dedicated(authenticated, target)) => {
+                    let established = complete_startup(
+                        &mut client,
+                        port,
+                        connected,
+                        &startup,
+                        (*authenticated, target),
+                    )
+                    .await;
+                    established.map(|established| (startup, established))
                 }
                 Err(failure) => Err(failure),
             }
         }
         Err(error) => Err(error.into()),
-    };
-    // With the client's SCRAM keys, the proxy can log it in at any server.
-    let can_pool = |startup: &StartupMessage, authenticated: &AuthenticatedBackend| {
-        let can = authenticated.keys.is_some() && startup.replication == ReplicationMode::No;
-        port.pooling.is_some() && can
-    };
-    let outcome = match routed {
-        Ok((startup, authenticated, _)) if can_pool(&startup, &authenticated) => {
-            match pool::adopt_authenticated(&mut client, port, connected, &startup, authenticated)
-                .await
-            {
-                Ok(welcome) => return Some(StartedSession::Pooled(client, Box::new(welcome))),
-                Err(failure) => Err(failure),
-            }
-        }
-        Ok((startup, authenticated, target)) => {
-            let established =
-                complete_startup(&mut client, port, connected, &startup, (authenticated, target))
-                    .await;
-            established.map(|established| (startup, established))
-        }
-        Err(failure) => Err(failure),
     };
     if let Err(failure) = &outcome {
         login::log_refusal(port, connected, &user, failure);
@@ -256,6 +240,12 @@ async fn admit_client(
             // A new session has no state.
             let state = Some(SessionSnapshot::default());
             let is_replication = startup.replication != ReplicationMode::No;
+            if port.pooling.is_some() {
+                open.control.status.unpooled(match is_replication {
+                    true => UnpooledReason::Replication,
+                    false => UnpooledReason::Authentication,
+                });
+            }
             // A replication connection cannot migrate: only its client knows where to resume.
             let keys = keys.filter(|_| !is_replication);
             if let Some(keys) = &keys {
@@ -291,20 +281,58 @@ async fn admit_client(
     None
 }
 
+/// A client whose login has succeeded.
+enum LoggedIn {
+    Pooled(Box<pool::AdmittedClient>),
+    /// The client has not been told yet.
+    Dedicated(Box<AuthenticatedBackend>, ChosenBackend),
+}
+
+async fn log_in(
+    client: &mut MessageStream,
+    port: &ProxyPort,
+    connected: &ConnectionSlot,
+    startup: &StartupMessage,
+) -> Result<LoggedIn, LoginFailure> {
+    pool::wait_while_paused(client, port, startup).await?;
+    let proved = delegation::authenticate(client, port, startup).await?;
+    if proved.is_none()
+        && let Some(welcome) = pool::log_in_pooled(client, port, connected, startup).await?
+    {
+        return Ok(LoggedIn::Pooled(Box::new(welcome)));
+    }
+    let (authenticated, mut target) =
+        connect_and_authenticate(client, port, startup, proved).await?;
+    // With the client's credentials, the proxy can log it in at any server.
+    if port.pooling.is_some()
+        && authenticated.keys.is_some()
+        && startup.replication == ReplicationMode::No
+    {
+        let welcome =
+            pool::adopt_authenticated(client, port, connected, startup, authenticated).await?;
+        return Ok(LoggedIn::Pooled(Box::new(welcome)));
+    }
+    if let Some(slot) = &mut target.slot {
+        slot.dedicate()?;
+    }
+    Ok(LoggedIn::Dedicated(Box::new(authenticated), target))
+}
+
 /// Finds a suitable server and authenticates the client there, retrying until the port's deadline.
 async fn connect_and_authenticate(
     client: &mut MessageStream,
     port: &ProxyPort,
     startup: &StartupMessage,
+    mut proved: Option<ClientProof>,
 ) -> Result<(AuthenticatedBackend, ChosenBackend), LoginFailure> {
     let deadline = port.deadline();
-    let (mut tried, mut last_error, mut proved) = (Vec::new(), None::<String>, None);
+    let (mut tried, mut last_error) = (Vec::new(), None::<String>);
     loop {
         let found = tokio::select! {
             found = choose_backend(port, deadline, &tried) => found,
             () = client.wait_for_close() => return Err(LoginFailure::ClientClosed),
         };
-        let Some(target) = found else {
+        let Some(mut target) = found else {
             if !tried.is_empty() && Instant::now() < deadline {
                 // All servers were tried. Start over after a delay.
                 tried.clear();
@@ -313,26 +341,22 @@ async fn connect_and_authenticate(
             }
             return Err(no_server_error(port, last_error).into());
         };
+        let connect = async {
+            let keys = proved.as_ref().map(|proof| proof.keys.clone());
+            target.slot =
+                UnpooledSlot::for_login(port, &target.address, startup, keys.is_some()).await?;
+            port.connector.connect_as(&target.address, startup, &keys.unwrap_or_default()).await
+        };
         let connected = tokio::select! {
-            connected = port.connector.connect_and_start(&target.address, startup) => connected,
+            connected = connect => connected,
             () = wait_for_epoch_end(&port.cluster, target.epoch) => continue,
             () = client.wait_for_close() => return Err(LoginFailure::ClientClosed),
         };
         let authenticated = match connected {
             Ok(server) => {
-                let verifiers = port.cluster.verifiers.as_ref();
-                let authentication =
-                    login::authenticate_client(client, server, startup, verifiers, &mut proved);
-                match timeout(port.login_timeout, authentication).await {
-                    Ok(authenticated) => authenticated,
-                    Err(_) => {
-                        let message = format!(
-                            "authentication timed out after {} ms",
-                            port.login_timeout.as_millis()
-                        );
-                        return Err(ErrorResponse::protocol_violation(message).into());
-                    }
-                }
+                let exchange =
+                    login::authenticate_client(client, server, startup, port, &mut proved);
+                login::within_login_timeout(port, exchange).await
             }
             Err(failure) => Err(failure),
         };
@@ -422,7 +446,7 @@ struct Established {
     registration: SessionRegistration,
     backend: ChosenBackend,
     cancel_key: Option<CancelKey>,
-    keys: Option<ScramKeys>,
+    keys: Option<Credentials>,
 }
 
 /// Completes the client's startup, if the server's role matches the port.

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use quorate_config::{
-    Consistency, Encryption, Network, PoolSettings, PrimaryReads, ServerEncryption,
+    Consistency, Encryption, LoginSettings, Network, PoolSettings, PrimaryReads, ServerEncryption,
 };
 
 use crate::auth::local_catalog::VerifierSource;
@@ -34,6 +34,7 @@ pub struct Settings {
     pub retire_after: Option<Duration>,
     /// The databases that are paused at the start, each after the name of its cluster.
     pub paused: Vec<(String, String)>,
+    pub login: LoginSettings,
     /// Whether clients must use TLS.
     pub encryption_required: bool,
     /// TLS mode for server connections.

@@ -5,21 +5,23 @@
 
 use std::future::poll_fn;
 use std::io;
+use std::mem::MaybeUninit;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use tokio::io::{AsyncBufRead as _, AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncBufRead as _, AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::{TlsConnector, TlsStream};
 
 use crate::frontend::certificate::{ALPN_PROTOCOL, Certificate, channel_binding};
 
-/// A TCP connection, with or without TLS.
+/// A TCP connection, with or without TLS, or a client's connection to a Unix socket.
 #[derive(Debug)]
 pub(crate) enum Stream {
     Plain(TcpStream),
+    Unix(UnixStream),
     /// Either side of a TLS connection. Boxed because it is large, mostly with handshake state.
     Tls(Box<TlsConnection>),
 }
@@ -86,6 +88,10 @@ impl io::Write for NonBlockingWriter<'_> {
 /// Tells whether the peer of a connection may be sent login secrets, and provides its channel
 /// binding data.
 pub(crate) trait PeerTrust {
+    fn peer_address(&self) -> Option<SocketAddr> {
+        None
+    }
+
     /// Returns the channel binding data of this connection, if any.
     fn end_point(&self) -> Option<&[u8]> {
         None
@@ -101,16 +107,20 @@ pub(crate) trait PeerTrust {
 impl PeerTrust for UnixStream {}
 
 impl PeerTrust for Stream {
+    fn peer_address(&self) -> Option<SocketAddr> {
+        self.addresses().ok().map(|(_, peer)| peer)
+    }
+
     fn end_point(&self) -> Option<&[u8]> {
         match self {
-            Self::Plain(_) => None,
+            Self::Plain(_) | Self::Unix(_) => None,
             Self::Tls(tls) => tls.end_point.as_deref(),
         }
     }
 
     fn is_trusted(&self) -> bool {
         match self {
-            Self::Plain(_) => true,
+            Self::Plain(_) | Self::Unix(_) => true,
             Self::Tls(tls) => tls.is_trusted,
         }
     }
@@ -124,10 +134,28 @@ impl Stream {
         matches!(self, Self::Tls(_))
     }
 
+    pub(crate) fn is_unix(&self) -> bool {
+        matches!(self, Self::Unix(_))
+    }
+
+    /// Whether the network cannot read this connection.
+    pub(crate) fn is_confidential(&self) -> bool {
+        self.is_encrypted() || self.is_unix()
+    }
+
+    /// The certificate chain for which the peer has the private key. It has not been verified.
+    pub(crate) fn peer_certificates(&self) -> &[CertificateDer<'static>] {
+        match self {
+            Self::Plain(_) | Self::Unix(_) => &[],
+            Self::Tls(tls) => tls.stream.get_ref().1.peer_certificates().unwrap_or_default(),
+        }
+    }
+
     /// The local and the remote address.
     pub(crate) fn addresses(&self) -> io::Result<(SocketAddr, SocketAddr)> {
         let socket = match self {
             Self::Plain(socket) => socket,
+            Self::Unix(_) => return Err(io::ErrorKind::Unsupported.into()),
             Self::Tls(tls) => tls.stream.get_ref().0,
         };
         Ok((socket.local_addr()?, socket.peer_addr()?))
@@ -153,7 +181,7 @@ impl Stream {
             Self::Plain(stream) => {
                 matches!(stream.peek(&mut first).await, Ok(1..)) && first == [TLS_HANDSHAKE_RECORD]
             }
-            Self::Tls(_) => false,
+            Self::Tls(_) | Self::Unix(_) => false,
         }
     }
 
@@ -197,6 +225,10 @@ impl Stream {
     pub(crate) async fn wait_for_close(&mut self) {
         let has_data = match self {
             Self::Plain(stream) => matches!(stream.peek(&mut [0]).await, Ok(1..)),
+            Self::Unix(stream) => {
+                let peek = || socket2::SockRef::from(&*stream).peek(&mut [MaybeUninit::uninit()]);
+                matches!(stream.async_io(Interest::READABLE, peek).await, Ok(1..))
+            }
             Self::Tls(tls) => poll_fn(|cx| tls.poll_has_data(cx)).await,
         };
         if has_data {
@@ -213,6 +245,7 @@ impl AsyncRead for Stream {
     ) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_read(cx, buffer),
+            Self::Unix(stream) => Pin::new(stream).poll_read(cx, buffer),
             Self::Tls(tls) => {
                 tls.flush_pending(cx);
                 Pin::new(&mut tls.stream).poll_read(cx, buffer)
@@ -229,6 +262,7 @@ impl AsyncWrite for Stream {
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_write(cx, bytes),
+            Self::Unix(stream) => Pin::new(stream).poll_write(cx, bytes),
             Self::Tls(tls) => Pin::new(&mut tls.stream).poll_write(cx, bytes),
         }
     }
@@ -236,6 +270,7 @@ impl AsyncWrite for Stream {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_flush(cx),
+            Self::Unix(stream) => Pin::new(stream).poll_flush(cx),
             Self::Tls(tls) => Pin::new(&mut tls.stream).poll_flush(cx),
         }
     }
@@ -243,6 +278,7 @@ impl AsyncWrite for Stream {
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
+            Self::Unix(stream) => Pin::new(stream).poll_shutdown(cx),
             Self::Tls(tls) => Pin::new(&mut tls.stream).poll_shutdown(cx),
         }
     }

@@ -81,6 +81,32 @@ pub(super) const PROXY: SectionInfo = SectionInfo {
             "PEM file with the certificate's private key, mode 0600.",
         ),
         option(
+            "login_certificate_file",
+            Type::Path,
+            Unset,
+            "PEM file with the client certificate with which the proxy of a node logs in for \
+             clients that it has authenticated. Requires `login_key_file`.",
+        ),
+        option(
+            "login_key_file",
+            Type::Path,
+            Unset,
+            "PEM file with that certificate's private key, mode 0600.",
+        ),
+        option(
+            "reuse_passwords",
+            Type::List,
+            Value("[\"password\", \"ldap\"]"),
+            "The `hba` methods whose cleartext passwords the proxy keeps in memory, to pool and \
+             migrate their sessions. Also possible: `radius`, `pam` and `bsd`.",
+        ),
+        option(
+            "socket_dir",
+            Type::Path,
+            Unset,
+            "Directory in which each port also gets a Unix socket.",
+        ),
+        option(
             "encryption_required",
             Type::Boolean,
             Value("false"),

@@ -1,7 +1,24 @@
 //! Types for the proxy and connection pool options, shared by the configuration parser and the
 //! proxy.
 
+use std::path::PathBuf;
 use std::time::Duration;
+
+/// How clients reach the proxy, and what it keeps of their logins.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LoginSettings {
+    /// Directory with a Unix socket for each port.
+    pub socket_dir: Option<PathBuf>,
+    /// The `pg_hba.conf` methods whose cleartext passwords the proxy keeps, to log in again.
+    pub reuse_passwords: Vec<String>,
+}
+
+impl Default for LoginSettings {
+    fn default() -> Self {
+        // The other methods often take one-time passwords.
+        Self { socket_dir: None, reuse_passwords: vec!["password".to_owned(), "ldap".to_owned()] }
+    }
+}
 
 /// Limits and timeouts of transaction pooling. Every limit applies per member.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,11 +1,13 @@
-//! The SCRAM keys obtained from successful client logins, shared between the sessions of each role.
+//! The secrets obtained from successful client logins, shared between the sessions of each role.
 //!
 //! The proxy logs in again for a session when the primary changes or a pool needs a connection.
-//! After a password change the session's own keys no longer work, but those of any newer login of
-//! the same role do. Roles are identified by OID, so a new role of the same name shares nothing
-//! with the old one.
+//! After a password change the session's own secret no longer works, but that of any newer login of
+//! the same role does. Only established sessions borrow a secret, never a client that is logging
+//! in. Roles are identified by OID, so a new role of the same name shares nothing with the old one.
 
 use std::collections::BTreeMap;
+use std::fmt;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -15,7 +17,8 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use crate::auth::local_catalog::LocalCatalog;
-use crate::auth::scram::{ScramKeys, ServerFirst};
+use crate::auth::md5::Md5Hash;
+use crate::auth::scram::{ScramKeys, ScramVerifier, ServerFirst};
 use crate::session::registry::SessionControl;
 
 /// How often the keys of established sessions are compared with `pg_authid`.
@@ -31,74 +34,137 @@ pub(crate) struct RoleId {
     pub(crate) name: String,
 }
 
-/// The credentials of all roles of one cluster. An entry lives as long as any [`ScramKeys`] refer
+/// A password as `pg_authid` stores it.
+#[derive(Debug, Clone)]
+pub(crate) enum Verifier {
+    Scram(ScramVerifier),
+    Md5(Md5Hash),
+}
+
+impl Verifier {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        ScramVerifier::parse(text).map(Self::Scram).or_else(|| Md5Hash::parse(text).map(Self::Md5))
+    }
+
+    pub(crate) fn accepts(&self, secret: &Secret) -> bool {
+        match (self, secret) {
+            (Self::Scram(verifier), Secret::Scram(keys)) => verifier.accepts(keys),
+            (Self::Md5(stored), Secret::Md5(hash)) => stored == hash,
+            _ => false,
+        }
+    }
+}
+
+/// What a client has proved that it knows.
+#[derive(Debug, Clone, Default)]
+pub(crate) enum Secret {
+    #[default]
+    None,
+    Scram(ScramKeys),
+    Md5(Md5Hash),
+    Cleartext(Arc<CleartextPassword>),
+}
+
+impl Secret {
+    pub(crate) fn cleartext(response: Vec<u8>) -> Self {
+        let (rejected_by, has_failed) = (Mutex::default(), AtomicBool::new(false));
+        Self::Cleartext(Arc::new(CleartextPassword { response, rejected_by, has_failed }))
+    }
+
+    /// Only a SCRAM challenge shows which password a server has, so other kinds keep the newest.
+    fn replaces(&self, older: &Self) -> bool {
+        match (self, older) {
+            (Self::Scram(new), Self::Scram(old)) => new == old,
+            _ => std::mem::discriminant(self) == std::mem::discriminant(older),
+        }
+    }
+}
+
+/// A password for a method such as `ldap`.
+pub(crate) struct CleartextPassword {
+    /// The body of the client's PasswordMessage.
+    pub(crate) response: Vec<u8>,
+    /// These servers do not get it again, because a directory locks an account after a few failures.
+    rejected_by: Mutex<Vec<Option<SocketAddr>>>,
+    /// Whether the last login with it failed.
+    has_failed: AtomicBool,
+}
+
+impl fmt::Debug for CleartextPassword {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("CleartextPassword(hidden)")
+    }
+}
+
+/// The sessions of a role that share secrets.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum SecretScope {
+    /// The server checks the password in `pg_authid`.
+    StoredPassword,
+    /// Each database can have another directory, which must not learn the passwords of the others.
+    Cleartext { database: Vec<u8> },
+    /// The server asks the proxy for no password.
+    NoPassword,
+}
+
+/// What the proxy needs to log in again for one client.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Credentials {
+    pub(crate) secret: Secret,
+    /// `None` until the role is identified.
+    role: Option<Arc<RoleCredentials>>,
+    may_borrow: bool,
+    uses_login_certificate: bool,
+}
+
+/// The credentials of all roles of one cluster. An entry lives as long as any [`Credentials`] refer
 /// to it.
 #[derive(Debug, Default)]
 pub(crate) struct CredentialRegistry {
-    roles: Mutex<BTreeMap<RoleId, Weak<RoleCredentials>>>,
+    roles: Mutex<BTreeMap<(RoleId, SecretScope), Weak<RoleCredentials>>>,
     role_added: Notify,
-}
-
-/// The server that a password was verified against.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum CheckedBy {
-    /// The password was verified by a server that may be ahead of the local member. Such SCRAM keys
-    /// are not lent to other sessions: a client could prove the old password against the lagging
-    /// member and then be logged in with the new one.
-    Server,
-    LocalMember,
 }
 
 /// Credentials shared by the sessions of one role.
 #[derive(Debug)]
-pub(crate) struct RoleCredentials {
+struct RoleCredentials {
     id: RoleId,
-    /// SCRAM keys from successful client logins as this role, newest last. These copies hold no
-    /// reference back to this struct.
-    proved: Mutex<Vec<(ScramKeys, CheckedBy)>>,
+    scope: SecretScope,
+    /// Secrets from successful client logins as this role, newest last.
+    proved: Mutex<Vec<Secret>>,
     is_outdated: AtomicBool,
     sessions: Mutex<Vec<Weak<SessionControl>>>,
 }
 
 impl CredentialRegistry {
-    /// Records the SCRAM keys from a client's successful login as a role, and links them to that
-    /// role's other keys.
+    /// Records the secret that a client has proved, and links it to the role's other secrets.
     pub(crate) fn register(
         &self,
-        id: &RoleId,
-        mut keys: ScramKeys,
-        mut by: CheckedBy,
-    ) -> ScramKeys {
-        let role = self.entry(id);
-        keys.role = None;
-        let mut proved = role.proved.lock_unpoisoned();
-        let known = proved.iter().position(|(known, _)| *known == keys);
-        let before = known.map(|index| proved.remove(index).1);
-        by = by.max(before.unwrap_or(by));
-        if proved.len() == PASSWORDS_MAX {
-            proved.remove(0);
-        }
-        proved.push((keys.clone(), by));
-        drop(proved);
-        if before != Some(by) {
-            role.set_outdated(false);
-        }
-        keys.role = Some(role);
-        keys
+        id: RoleId,
+        scope: SecretScope,
+        keys: Credentials,
+    ) -> Credentials {
+        let role = self.entry((id, scope));
+        role.add(keys.secret.clone());
+        role.set_outdated(false);
+        Credentials { role: Some(role), may_borrow: true, ..keys }
     }
 
-    fn entry(&self, id: &RoleId) -> Arc<RoleCredentials> {
+    fn entry(&self, key: (RoleId, SecretScope)) -> Arc<RoleCredentials> {
         let mut roles = self.roles.lock_unpoisoned();
-        if let Some(role) = roles.get(id).and_then(Weak::upgrade) {
+        if let Some(role) = roles.get(&key).and_then(Weak::upgrade) {
             return role;
         }
+        roles.retain(|_, role| role.strong_count() > 0);
+        let (id, scope) = key.clone();
         let role = Arc::new(RoleCredentials {
-            id: id.clone(),
+            id,
+            scope,
             proved: Mutex::default(),
             is_outdated: AtomicBool::new(false),
             sessions: Mutex::default(),
         });
-        roles.insert(id.clone(), Arc::downgrade(&role));
+        roles.insert(key, Arc::downgrade(&role));
         self.role_added.notify_one();
         role
     }
@@ -111,7 +177,7 @@ impl CredentialRegistry {
         roles.values().filter_map(Weak::upgrade).filter(|role| role.has_sessions()).collect()
     }
 
-    /// Periodically compares the SCRAM keys of each role that has sessions with `pg_authid`, and
+    /// Periodically compares the secrets of each role that has sessions with `pg_authid`, and
     /// marks the role as outdated if none match. While the local member is unreachable, the marks
     /// stay unchanged.
     pub(crate) async fn monitor(&self, member: &LocalCatalog) {
@@ -127,13 +193,8 @@ impl CredentialRegistry {
             let oids: Vec<u32> = roles.iter().map(|role| role.id.oid).collect();
             let Some(stored) = member.role_verifiers(&oids).await else { continue };
             for role in roles {
-                let verifier = stored.get(&role.id);
-                let mut is_current = false;
-                for (keys, by) in role.proved.lock_unpoisoned().iter_mut() {
-                    if verifier.is_some_and(|verifier| verifier.accepts(keys)) {
-                        (*by, is_current) = (CheckedBy::LocalMember, true);
-                    }
-                }
+                let is_current =
+                    stored.get(&role.id).is_some_and(|stored| role.refresh(stored.as_ref()));
                 role.set_outdated(!is_current);
             }
         }
@@ -141,6 +202,29 @@ impl CredentialRegistry {
 }
 
 impl RoleCredentials {
+    fn add(&self, secret: Secret) {
+        let mut proved = self.proved.lock_unpoisoned();
+        proved.retain(|older| !secret.replaces(older));
+        if proved.len() == PASSWORDS_MAX {
+            proved.remove(0);
+        }
+        proved.push(secret);
+    }
+
+    /// Follows a change of the stored password if possible. Returns whether the proxy can log in.
+    fn refresh(&self, stored: Option<&Verifier>) -> bool {
+        let mut proved = self.proved.lock_unpoisoned();
+        proved.iter_mut().any(|secret| match (secret, stored) {
+            _ if self.scope == SecretScope::NoPassword => true,
+            (Secret::Cleartext(password), _) => !password.has_failed.load(Ordering::Relaxed),
+            (Secret::Md5(hash), Some(Verifier::Md5(stored))) => {
+                hash.clone_from(stored);
+                true
+            }
+            (secret, stored) => stored.is_some_and(|stored| stored.accepts(secret)),
+        })
+    }
+
     fn has_sessions(&self) -> bool {
         let mut sessions = self.sessions.lock_unpoisoned();
         sessions.retain(|session| session.strong_count() > 0);
@@ -157,8 +241,29 @@ impl RoleCredentials {
     }
 }
 
-impl ScramKeys {
-    /// The OID of the role that a client logged in as with these SCRAM keys, if it is known.
+impl From<Secret> for Credentials {
+    fn from(secret: Secret) -> Self {
+        Self { secret, ..Self::default() }
+    }
+}
+
+impl Credentials {
+    /// The credentials for the client's first login. It may have proved an old password against a
+    /// lagging member, and must not be let in with the new one.
+    pub(crate) fn without_borrowing(&self) -> Self {
+        Self { may_borrow: false, ..self.clone() }
+    }
+
+    /// Lets the proxy present its login certificate, for a client that it has authenticated itself.
+    pub(super) fn with_login_certificate(self) -> Self {
+        Self { uses_login_certificate: true, ..self }
+    }
+
+    pub(crate) fn uses_login_certificate(&self) -> bool {
+        self.uses_login_certificate
+    }
+
+    /// The OID of the role that a client logged in as with these credentials, if it is known.
     pub(crate) fn role_oid(&self) -> Option<u32> {
         self.role.as_ref().map(|role| role.id.oid)
     }
@@ -182,19 +287,65 @@ impl ScramKeys {
         session.status.credentials_outdated(self.are_outdated());
     }
 
-    /// Returns the role's newest SCRAM keys that match the salt in a server's challenge, or else a
-    /// copy of `self`.
-    pub(crate) fn newest_for(&self, challenge: &ServerFirst) -> Self {
-        let Some(role) = &self.role else { return self.clone() };
-        let fits = |(keys, by): &&(ScramKeys, CheckedBy)| {
-            *by == CheckedBy::LocalMember && keys.matches_salt(challenge)
-        };
-        let found =
-            role.proved.lock_unpoisoned().iter().rev().find(fits).map(|(keys, _)| keys.clone());
-        if found.is_none() && !self.matches_salt(challenge) {
-            role.set_outdated(true);
+    /// Selects from the role's secrets, newest first, and then from the client's own.
+    fn newest<T>(&self, select: impl Fn(&Secret) -> Option<T>) -> Option<T> {
+        let role = self.role.as_ref().filter(|_| self.may_borrow);
+        role.and_then(|role| role.proved.lock_unpoisoned().iter().rev().find_map(&select))
+            .or_else(|| select(&self.secret))
+    }
+
+    fn set_outdated(&self, is_outdated: bool) {
+        if let Some(role) = self.role.as_ref().filter(|_| self.may_borrow) {
+            role.set_outdated(is_outdated);
         }
-        found.unwrap_or_else(|| self.clone())
+    }
+
+    /// Returns the newest SCRAM keys that match the salt in a server's challenge, or else the
+    /// client's own, so that the server reports the failure.
+    pub(super) fn scram_keys(&self, challenge: &ServerFirst) -> Option<ScramKeys> {
+        let keys = |secret: &Secret| match secret {
+            Secret::Scram(keys) => Some(keys.clone()),
+            _ => None,
+        };
+        self.newest(|secret| keys(secret).filter(|keys| keys.matches_salt(challenge))).or_else(
+            || {
+                self.set_outdated(true);
+                keys(&self.secret)
+            },
+        )
+    }
+
+    pub(super) fn md5_hash(&self) -> Option<Md5Hash> {
+        self.newest(|secret| match secret {
+            Secret::Md5(hash) => Some(hash.clone()),
+            _ => None,
+        })
+    }
+
+    /// Returns the newest cleartext password, unless `server` has rejected it.
+    pub(super) fn cleartext_password(
+        &self,
+        server: Option<SocketAddr>,
+    ) -> Option<Arc<CleartextPassword>> {
+        let newest = self.newest(|secret| match secret {
+            Secret::Cleartext(password) => Some(password.clone()),
+            _ => None,
+        });
+        newest.filter(|password| !password.rejected_by.lock_unpoisoned().contains(&server))
+    }
+
+    /// Records whether `server` has accepted a cleartext password.
+    pub(super) fn record_outcome(
+        &self,
+        password: &CleartextPassword,
+        server: Option<SocketAddr>,
+        is_accepted: bool,
+    ) {
+        if !is_accepted {
+            password.rejected_by.lock_unpoisoned().push(server);
+        }
+        password.has_failed.store(!is_accepted, Ordering::Relaxed);
+        self.set_outdated(self.cleartext_password(server).is_none());
     }
 }
 
@@ -213,18 +364,19 @@ mod tests {
     }
 
     #[test]
-    fn scram_keys_are_shared_within_a_role_once_the_local_member_has_the_verifier() {
+    fn only_established_sessions_of_the_same_role_borrow_keys() {
         let registry = CredentialRegistry::default();
-        let role = |oid| RoleId { oid, name: "app".to_owned() };
+        let register = |oid, keys: &ScramKeys| {
+            let id = RoleId { oid, name: "app".to_owned() };
+            registry.register(id, SecretScope::StoredPassword, Secret::Scram(keys.clone()).into())
+        };
         let ((old, before), (new, after)) = (password("AAAA"), password("BBBB"));
-        let session = registry.register(&role(1), old.clone(), CheckedBy::LocalMember);
-        let _namesake = registry.register(&role(2), new.clone(), CheckedBy::LocalMember);
-        assert!(session.newest_for(&after) == old && session.are_outdated());
-        let ahead = registry.register(&role(1), new.clone(), CheckedBy::Server);
-        assert!(ahead.newest_for(&after) == new && session.newest_for(&after) == old);
-        registry.register(&role(1), new.clone(), CheckedBy::LocalMember);
-        assert!(session.newest_for(&after) == new && !session.are_outdated());
+        let (session, _namesake) = (register(1, &old), register(2, &new));
+        assert!(session.scram_keys(&after).unwrap() == old && session.are_outdated());
+        let newer = register(1, &new);
+        assert!(session.without_borrowing().scram_keys(&after).unwrap() == old);
+        assert!(session.scram_keys(&after).unwrap() == new && !session.are_outdated());
         // A lagging standby still has the old password.
-        assert!(ahead.newest_for(&before) == old);
+        assert!(newer.scram_keys(&before).unwrap() == old);
     }
 }

@@ -6,11 +6,14 @@
 //! determine the authentication that it requires.
 
 mod admission;
+mod certificate;
 mod matching;
 mod network;
 mod pattern;
+mod proxy_rule;
 mod rules;
 mod source;
+mod user_map;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -18,10 +21,12 @@ use std::sync::Arc;
 pub(crate) use admission::{Admission, AuthChallenge, Authenticator};
 use admission::{authorization_error, rejection, undecidable_error};
 use matching::{CandidateRules, ConnectionOrigin, LoginAttempt, ServerHost};
+pub(crate) use proxy_rule::ProxyRule;
 use rules::{AuthMethod, HbaRules};
 pub(crate) use source::MemberRules;
 
 use quorate_pgwire::error_response::ErrorResponse;
+use rustls::pki_types::CertificateDer;
 
 use crate::frontend::startup::StartupMessage;
 use crate::routing::cluster::RouteSnapshot;
@@ -36,16 +41,18 @@ pub(crate) struct ClientAddress {
     pub(crate) peer: IpAddr,
 }
 
-/// Checks a client against `pg_hba.conf` once it has sent its startup message.
+/// Checks a client against `pg_hba.conf` once it has sent its startup message. `chain` is `None`
+/// if the proxy does not ask clients for certificates.
 pub(crate) async fn check_login(
     port: &ProxyPort,
     client: ClientAddress,
     is_encrypted: bool,
+    chain: Option<&[CertificateDer<'static>]>,
     start: &StartupMessage,
 ) -> Result<Admission, ErrorResponse> {
     let Some(rules) = rules_for(port, client).await? else { return Ok(Admission::default()) };
     let login = LoginAttempt::new(start, port.cluster.verifiers.clone());
-    Admission::decide(rules, &origin(port, client, is_encrypted), login).await
+    Admission::decide(rules, &origin(port, client, is_encrypted), login, chain).await
 }
 
 /// Checks a TLS passthrough client, whose user and database the proxy cannot see. Returns

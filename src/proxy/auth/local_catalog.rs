@@ -22,10 +22,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 
-use crate::auth::credentials::{CredentialRegistry, RoleId};
+use crate::auth::credentials::{CredentialRegistry, RoleId, Verifier};
 use crate::auth::hba::MemberRules;
 use crate::auth::login::{LoginFailure, LoginSecret, log_in, parse_data_row};
-use crate::auth::scram::ScramVerifier;
 use crate::frontend::startup;
 use crate::message_stream::MessageStream;
 use crate::session::relay::Row;
@@ -94,11 +93,12 @@ struct CatalogCache {
     hba: MemberRules,
 }
 
-/// A role's SCRAM password that has not expired.
+/// A role's password that has not expired.
 #[derive(Debug, Clone)]
 pub(crate) struct Password {
-    pub(crate) verifier: ScramVerifier,
-    can_login: bool,
+    pub(crate) role: RoleId,
+    pub(crate) verifier: Verifier,
+    pub(crate) can_login: bool,
 }
 
 /// Error for a catalog lookup that failed because the PostgreSQL server on the proxy's host is
@@ -120,7 +120,7 @@ impl LocalCatalog {
         })
     }
 
-    pub(crate) fn credentials(&self) -> &CredentialRegistry {
+    pub(crate) fn credentials(&self) -> &Arc<CredentialRegistry> {
         &self.shared.credentials
     }
 
@@ -138,13 +138,6 @@ impl LocalCatalog {
         timeout(2 * QUERY_TIMEOUT, result).await.ok()?.ok()?
     }
 
-    /// Returns the SCRAM verifier of a role that may log in; `None` if it has none or the member is
-    /// unreachable. `refresh` bypasses the cache.
-    pub(crate) async fn verifier(&self, user: &str, refresh: bool) -> Option<ScramVerifier> {
-        let password = self.password(user, refresh).await.ok()??;
-        password.can_login.then_some(password.verifier)
-    }
-
     /// Returns the password of a role, whether or not the role may log in. `refresh` bypasses the
     /// cache.
     pub(crate) async fn password(
@@ -155,8 +148,11 @@ impl LocalCatalog {
         if !refresh && let Some(cached) = self.shared.cache.lock_unpoisoned().get(user) {
             return Ok(Some(cached.clone()));
         }
-        let found = self.passwords(&format!("rolname = {}", quote::literal(user))).await;
-        let found = found.map(|mut found| found.pop().map(|(_, password)| password));
+        let found = self.roles(&format!("rolname = {}", quote::literal(user))).await;
+        let found = found.map(|mut found| {
+            let (role, verifier, can_login) = found.pop()?;
+            Some(Password { role, verifier: verifier?, can_login })
+        });
         let mut cache = self.shared.cache.lock_unpoisoned();
         match &found {
             Some(Some(password)) => {
@@ -176,43 +172,29 @@ impl LocalCatalog {
         self.shared.cache.lock_unpoisoned().remove(user);
     }
 
-    /// Returns the verifiers of those roles that can currently log in with a password.
+    /// Returns those of the roles that can log in, each with its password unless that has expired.
     pub(crate) async fn role_verifiers(
         &self,
         oids: &[u32],
-    ) -> Option<BTreeMap<RoleId, ScramVerifier>> {
+    ) -> Option<BTreeMap<RoleId, Option<Verifier>>> {
         let oids: Vec<String> = oids.iter().map(u32::to_string).collect();
         let condition = format!("rolcanlogin AND oid = ANY ('{{{}}}')", oids.join(","));
-        let found = self.passwords(&condition).await?.into_iter();
-        Some(found.map(|(id, password)| (id, password.verifier)).collect())
+        let found = self.roles(&condition).await?.into_iter();
+        Some(found.map(|(id, verifier, _)| (id, verifier)).collect())
     }
 
-    async fn passwords(&self, condition: &str) -> Option<Vec<(RoleId, Password)>> {
+    /// Reads roles, their valid passwords, and whether they have `LOGIN`.
+    async fn roles(&self, condition: &str) -> Option<Vec<(RoleId, Option<Verifier>, bool)>> {
         let sql = format!(
-            "SELECT oid, rolname, rolpassword, rolcanlogin FROM pg_authid \
-             WHERE {condition} AND (rolvaliduntil IS NULL OR rolvaliduntil > now())"
+            "SELECT oid, rolname, CASE WHEN rolvaliduntil IS NULL OR rolvaliduntil > now() \
+             THEN rolpassword END, rolcanlogin FROM pg_authid WHERE {condition}"
         );
         let read = |row: &Row| {
             let text = |column: usize| std::str::from_utf8(row.get(column)?.as_deref()?).ok();
-            let (oid, name) = (text(0)?.parse().ok()?, text(1)?);
-            let verifier = self.for_role(ScramVerifier::parse(text(2)?)?, oid, name);
-            let password = Password { verifier, can_login: text(3)? == "t" };
-            Some((RoleId { oid, name: name.to_owned() }, password))
+            let id = RoleId { oid: text(0)?.parse().ok()?, name: text(1)?.to_owned() };
+            Some((id, text(2).and_then(Verifier::parse), text(3)? == "t"))
         };
         Some(self.query(sql).await?.iter().filter_map(read).collect())
-    }
-
-    /// Links a SCRAM verifier to its role, so that the SCRAM keys of a client that authenticates
-    /// against it are shared with the role's other sessions.
-    pub(crate) fn for_role(
-        &self,
-        mut verifier: ScramVerifier,
-        oid: u32,
-        name: &str,
-    ) -> ScramVerifier {
-        let id = RoleId { oid, name: name.to_owned() };
-        verifier.role = Some((id, self.shared.credentials.clone()));
-        verifier
     }
 
     /// The role itself and all roles of which it is a member, directly or not. Being a superuser

@@ -3,8 +3,8 @@
 //! The server decides who may log in, and how. If it requests SCRAM and the user's verifier is
 //! known, the proxy authenticates the client with the verifier and logs in on its behalf, which it
 //! can repeat at the next primary. Otherwise the proxy relays the exchange between client and
-//! server. The server's reported role is checked before the client is told that the login
-//! succeeded.
+//! server, and keeps the MD5 hash or the cleartext password if it can. The server's reported role is
+//! checked before the client is told that the login succeeded.
 
 use std::fmt;
 use std::time::Duration;
@@ -15,13 +15,16 @@ use quorate_pgwire::protocol::{authentication, backend, field, frontend};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
-use crate::auth::credentials::{CheckedBy, CredentialRegistry, RoleId};
-use crate::auth::hba::{Admission, AuthChallenge, Authenticator};
-use crate::auth::local_catalog::{LocalCatalog, QueryError, Unavailable, simple_query};
+use crate::auth::credentials::{Credentials, RoleId, Secret, SecretScope, Verifier};
+use crate::auth::delegation;
+use crate::auth::hba::{Admission, AuthChallenge, Authenticator, ProxyRule};
+use crate::auth::local_catalog::{LocalCatalog, Password, QueryError, Unavailable, simple_query};
+use crate::auth::md5::Md5Hash;
 use crate::auth::scram::{self, ScramClient, ScramKeys, ScramServer, ScramVerifier, ServerFirst};
 use crate::backend::server_role::{RoleParameters, detect_role};
 use crate::frontend::startup::{CancelKey, ReplicationMode, StartupMessage};
 use crate::message_stream::MessageStream;
+use crate::session::ProxyPort;
 use crate::stream::PeerTrust;
 
 pub(crate) use crate::auth::login_log::log_refusal;
@@ -45,6 +48,20 @@ pub(crate) enum LoginFailure {
     ServerError(Vec<u8>),
     /// The proxy rejects the client with this error.
     Refused(ErrorResponse),
+}
+
+impl LoginFailure {
+    /// Whether the credentials were refused (SQLSTATE class 28), so that a retry is pointless.
+    pub(crate) fn is_unauthorized(&self) -> bool {
+        let code = match self {
+            Self::ServerError(error) => {
+                error.get(HEADER_BYTES..).and_then(|body| error_field(body, field::CODE))
+            }
+            Self::Refused(refusal) => Some(refusal.code),
+            Self::ClientClosed | Self::TryNextServer(_) => None,
+        };
+        code.is_some_and(|code| code.starts_with("28"))
+    }
 }
 
 impl fmt::Display for LoginFailure {
@@ -82,8 +99,8 @@ pub(crate) struct AuthenticatedBackend {
     pub(crate) startup_messages: Vec<u8>,
     /// Whether the server reports being a primary or a standby.
     pub(crate) role: ServerRole,
-    /// SCRAM keys with which the proxy can log in for the client at another server.
-    pub(crate) keys: Option<ScramKeys>,
+    /// Credentials with which the proxy can log in for the client at another server.
+    pub(crate) keys: Option<Credentials>,
 }
 
 /// Returns the code of an authentication request.
@@ -118,12 +135,20 @@ fn is_transient(error: &[u8]) -> bool {
     matches!(error_field(error, field::CODE), Some("57P01" | "57P02" | "57P03"))
 }
 
-/// The SCRAM keys obtained by authenticating a client, and the final SASL message to send to that
+/// The credentials obtained by authenticating a client, and the final SASL message to send to that
 /// client once the server accepts the login.
 #[derive(Debug)]
 pub(crate) struct ClientProof {
-    keys: ScramKeys,
-    sasl_final: Vec<u8>,
+    pub(crate) keys: Credentials,
+    pub(crate) sasl_final: Vec<u8>,
+    /// False for a password that the client has sent, but that nobody has checked yet.
+    is_verified: bool,
+}
+
+impl ClientProof {
+    pub(super) fn verified(keys: Credentials) -> Self {
+        Self { keys, sasl_final: Vec::new(), is_verified: true }
+    }
 }
 
 /// Authenticates a client at a server that has received its startup message. Once the client has
@@ -133,21 +158,26 @@ pub(crate) async fn authenticate_client(
     client: &mut MessageStream,
     mut server: MessageStream,
     start: &StartupMessage,
-    verifiers: Option<&LocalCatalog>,
+    port: &ProxyPort,
     proved: &mut Option<ClientProof>,
 ) -> Result<AuthenticatedBackend, LoginFailure> {
     let mut authenticated = match proved {
-        Some(ClientProof { keys, sasl_final: last }) => {
+        Some(ClientProof { keys, sasl_final: last, is_verified }) => {
             // No server has checked a cleartext password yet, so this one has to ask for it.
-            if last.is_empty() && !asks_for_password(&mut server).await? {
+            if !*is_verified && !asks_for_password(&mut server).await? {
                 return Err(Admission::unverifiable().into());
             }
-            let mut authenticated = reauthenticate(server, start, keys).await?;
+            let mut authenticated =
+                reauthenticate(server, start, &keys.without_borrowing()).await?;
+            delegation::confirm_password(&mut authenticated.server, port, start, keys).await?;
+            authenticated.keys = Some(keys.clone());
             authenticated.auth_ok.splice(..0, last.iter().copied());
             authenticated
         }
         None => {
-            let login = ClientLogin { client, start, verifiers, proved, negotiation: Vec::new() };
+            let verifiers = port.cluster.verifiers.as_ref();
+            let login =
+                ClientLogin { client, port, start, verifiers, proved, negotiation: Vec::new() };
             login.authenticate(server).await?
         }
     };
@@ -156,12 +186,15 @@ pub(crate) async fn authenticate_client(
         authenticated.keys.take_if(|_| start.replication == ReplicationMode::Physical);
         return Ok(authenticated);
     }
-    if let Some(keys) = authenticated.keys.take_if(|keys| keys.role.is_none()) {
+    if let Some(keys) = authenticated.keys.take_if(|keys| keys.role_oid().is_none()) {
         let id =
             RoleId { oid: role_oid(&mut authenticated.server).await?, name: start.user.clone() };
-        let unshared = CredentialRegistry::default();
-        let registry = verifiers.map_or(&unshared, LocalCatalog::credentials);
-        authenticated.keys = Some(registry.register(&id, keys, CheckedBy::Server));
+        let scope = match keys.secret {
+            Secret::None => SecretScope::NoPassword,
+            Secret::Scram(_) | Secret::Md5(_) => SecretScope::StoredPassword,
+            Secret::Cleartext(_) => SecretScope::Cleartext { database: start.names().1.to_vec() },
+        };
+        authenticated.keys = Some(port.cluster.credentials.register(id, scope, keys));
     }
     Ok(authenticated)
 }
@@ -183,6 +216,7 @@ async fn asks_for_password(server: &mut MessageStream) -> Result<bool, LoginFail
 /// The authentication of a client at one server.
 struct ClientLogin<'a> {
     client: &'a mut MessageStream,
+    port: &'a ProxyPort,
     start: &'a StartupMessage,
     verifiers: Option<&'a LocalCatalog>,
     proved: &'a mut Option<ClientProof>,
@@ -221,8 +255,9 @@ impl ClientLogin<'_> {
             // A relayed exchange cannot be bound to both connections, which an encrypting client
             // takes for an attack. Nor may the mechanisms offered to such a client depend on
             // whether its role exists.
-            let intercepts = self.client.stream.is_encrypted()
-                && (verifier.is_ok() || offers_mechanism(&first, scram::MECHANISM_PLUS));
+            let intercepts = self.client.stream.is_unix()
+                || (self.client.stream.is_encrypted()
+                    && (verifier.is_ok() || offers_mechanism(&first, scram::MECHANISM_PLUS)));
             let verifier = verifier.ok().flatten();
             if verifier.is_some() || intercepts {
                 return self.intercept_scram(server, &first, verifier).await;
@@ -235,17 +270,32 @@ impl ClientLogin<'_> {
         match (challenge, authenticator) {
             (_, Authenticator::Proxy) => self.demand_password(server, first).await,
             (AuthChallenge::None, _) => {
-                finish_startup(server, self.start, [self.negotiation, first].concat(), None).await
+                finish_startup(
+                    server,
+                    self.start,
+                    [self.negotiation, first].concat(),
+                    Some(Credentials::default()),
+                )
+                .await
             }
-            _ => self.relay(server, first, challenge).await,
+            (AuthChallenge::Md5, _) => self.authenticate_md5(server, first).await,
+            (AuthChallenge::Cleartext, _) => {
+                let is_reusable = ProxyRule(self.port, self.start).allows_password_reuse().await;
+                let keep = |response| is_reusable.then(|| Secret::cleartext(response));
+                self.relay(server, &first, challenge, keep).await
+            }
+            _ => self.relay(server, &first, challenge, |_| None).await,
         }
     }
 
-    async fn verifier(&self, refresh: bool) -> Result<Option<ScramVerifier>, Unavailable> {
-        // The catalog cannot be queried for a name that is not UTF-8.
-        let user = std::str::from_utf8(self.start.names().0).map_err(|_| Unavailable)?;
-        let password = self.verifiers.ok_or(Unavailable)?.password(user, refresh).await?;
-        Ok(password.map(|password| password.verifier))
+    /// Returns the role's password if it is a SCRAM verifier.
+    async fn verifier(&self, refresh: bool) -> Result<Option<Password>, Unavailable> {
+        let is_scram = |password: &Password| matches!(password.verifier, Verifier::Scram(_));
+        let mut password = stored_password(self.port, self.start, refresh).await?;
+        if !refresh && password.as_ref().is_some_and(|cached| !is_scram(cached)) {
+            password = stored_password(self.port, self.start, true).await?;
+        }
+        Ok(password.filter(is_scram))
     }
 
     async fn negotiate(&mut self) -> Result<(), LoginFailure> {
@@ -254,15 +304,16 @@ impl ClientLogin<'_> {
     }
 
     /// Verifies the client's password in the proxy. Returns the final SASL message and the client's
-    /// SCRAM keys.
+    /// credentials.
     async fn verify(
         &mut self,
-        verifier: ScramVerifier,
-    ) -> Result<(Vec<u8>, ScramKeys), LoginFailure> {
+        password: Option<Password>,
+        scope: SecretScope,
+    ) -> Result<(Vec<u8>, Credentials), LoginFailure> {
         self.negotiate().await?;
-        let (last, keys) = serve_scram(self.client, self.start, verifier).await?;
-        *self.proved = Some(ClientProof { keys: keys.clone(), sasl_final: last.clone() });
-        Ok((last, keys))
+        let proof = verify_password(self.client, self.port, self.start, password, scope).await?;
+        let proof = self.proved.insert(proof);
+        Ok((proof.sasl_final.clone(), proof.keys.clone()))
     }
 
     /// Authenticates a client in the proxy when its `pg_hba.conf` rule requires a password but
@@ -272,9 +323,9 @@ impl ClientLogin<'_> {
         server: MessageStream,
         auth_ok: Vec<u8>,
     ) -> Result<AuthenticatedBackend, LoginFailure> {
-        let verifier = self.verifier(true).await.map_err(|_| Admission::unverifiable())?;
-        let verifier = verifier.unwrap_or_else(|| ScramVerifier::mock(self.start.names().0, None));
-        let (last, keys) = self.verify(verifier).await?;
+        let password = stored_password(self.port, self.start, true).await;
+        let password = password.map_err(|_| Admission::unverifiable())?;
+        let (last, keys) = self.verify(password, SecretScope::NoPassword).await?;
         finish_startup(server, self.start, [last, auth_ok].concat(), Some(keys)).await
     }
 
@@ -283,16 +334,19 @@ impl ClientLogin<'_> {
         mut self,
         mut server: MessageStream,
         offered: &[u8],
-        cached: Option<ScramVerifier>,
+        cached: Option<Password>,
     ) -> Result<AuthenticatedBackend, LoginFailure> {
         let (scram_client, server_first) = begin_sasl(&mut server, offered).await?;
         let was_cached = cached.is_some();
         // A new password always has a new salt.
-        let mut verifier = cached.filter(|verifier| verifier.matches_salt(&server_first));
+        let is_current = |password: &Password| match &password.verifier {
+            Verifier::Scram(verifier) => verifier.matches_salt(&server_first),
+            Verifier::Md5(_) => false,
+        };
+        let mut verifier = cached.filter(is_current);
         if let Some(verifiers) = self.verifiers.filter(|_| was_cached && verifier.is_none()) {
             verifiers.forget(&String::from_utf8_lossy(self.start.names().0));
-            verifier =
-                self.verifier(true).await.ok().flatten().filter(|v| v.matches_salt(&server_first));
+            verifier = self.verifier(true).await.ok().flatten().filter(is_current);
         }
         // The local member may lag, so only the server's salt shows that a role has no password.
         let user = self.start.names().0;
@@ -300,38 +354,46 @@ impl ClientLogin<'_> {
             && let Some(verifiers) = self.verifiers
             && verifiers.control_file().await.is_some_and(|file| server_first.is_mock(user, &file))
         {
-            verifier = Some(ScramVerifier::mock(user, Some(&server_first)));
+            self.negotiate().await?;
+            return Err(refuse_password(self.client, self.start, Some(&server_first)).await);
         }
         let (last, keys) = match verifier {
-            Some(verifier) => self.verify(verifier).await?,
+            Some(_) => self.verify(verifier, SecretScope::StoredPassword).await?,
             None if was_cached => {
                 let reason = "the local member has not replayed the role's new password yet";
                 return Err(LoginFailure::TryNextServer(reason.to_owned()));
             }
-            None => (Vec::new(), self.ask_for_password(&server_first).await?),
+            None => (Vec::new(), self.derive_scram_keys(&server_first).await?),
         };
-        finish_sasl(&mut server, scram_client, &keys, &server_first).await?;
+        let own = keys.without_borrowing().scram_keys(&server_first).ok_or_else(no_password)?;
+        finish_sasl(&mut server, scram_client, &own, &server_first).await?;
         let auth_ok = [last, read_auth_ok(&mut server).await?].concat();
         finish_startup(server, self.start, auth_ok, Some(keys)).await
     }
 
-    /// Asks a TLS client for its cleartext password, and derives SCRAM keys from it.
-    async fn ask_for_password(
-        &mut self,
-        server_first: &ServerFirst,
-    ) -> Result<ScramKeys, LoginFailure> {
+    /// Asks a client on a confidential connection for its cleartext password.
+    async fn ask_for_password(&mut self) -> Result<Vec<u8>, LoginFailure> {
         self.negotiate().await?;
         let request =
             message(backend::AUTHENTICATION, &authentication::CLEARTEXT_PASSWORD.to_be_bytes());
         self.client.send(&request).await.map_err(|_| LoginFailure::ClientClosed)?;
-        let (answer, server_first) = (read_auth_response(self.client).await?, server_first.clone());
+        let answer = read_auth_response(self.client).await?;
+        Ok(answer.into_iter().take_while(|byte| *byte != 0).collect())
+    }
+
+    /// Keeps a secret that the server has yet to check, in case another server must be tried.
+    fn keep_unverified(&mut self, secret: Secret) -> Credentials {
+        let proof = ClientProof { keys: secret.into(), sasl_final: Vec::new(), is_verified: false };
+        self.proved.insert(proof).keys.clone()
+    }
+
+    async fn derive_scram_keys(
+        &mut self,
+        server_first: &ServerFirst,
+    ) -> Result<Credentials, LoginFailure> {
+        let (password, server_first) = (self.ask_for_password().await?, server_first.clone());
         // Key derivation takes milliseconds and would block other sessions.
-        let derive = move || {
-            ScramKeys::from_password(
-                answer.split(|b| *b == 0).next().unwrap_or_default(),
-                &server_first,
-            )
-        };
+        let derive = move || ScramKeys::from_password(&password, &server_first);
         let Ok(Ok(keys)) = tokio::task::spawn_blocking(derive).await else {
             let text = "the server's SCRAM iteration count is out of range";
             return Err(ErrorResponse::unsupported(
@@ -340,27 +402,51 @@ impl ClientLogin<'_> {
             )
             .into());
         };
-        *self.proved = Some(ClientProof { keys: keys.clone(), sasl_final: Vec::new() });
-        Ok(keys)
+        Ok(self.keep_unverified(Secret::Scram(keys)))
     }
 
-    /// Passes the authentication messages between client and server.
+    /// Lets the server check an MD5 password, and obtains its hash from the local member or else
+    /// from the client.
+    async fn authenticate_md5(
+        mut self,
+        mut server: MessageStream,
+        request: Vec<u8>,
+    ) -> Result<AuthenticatedBackend, LoginFailure> {
+        let salt = &request[HEADER_BYTES + 4..];
+        let stored = stored_password(self.port, self.start, true).await;
+        if stored.is_ok() || !self.client.stream.is_confidential() {
+            let keep = |response: Vec<u8>| match stored.ok()??.verifier {
+                Verifier::Md5(hash) if hash.accepts(salt, &response) => Some(Secret::Md5(hash)),
+                _ => None,
+            };
+            return self.relay(server, &request, AuthChallenge::Md5, keep).await;
+        }
+        let hash = Md5Hash::from_password(&self.ask_for_password().await?, self.start.names().0);
+        let keys = self.keep_unverified(Secret::Md5(hash.clone()));
+        let auth_ok = send_password(&mut server, &hash.response(salt)).await?;
+        finish_startup(server, self.start, auth_ok, Some(keys)).await
+    }
+
+    /// Passes the authentication messages between client and server. If the server accepts the
+    /// client after a single response, `keep` may turn that into a secret for later logins.
     async fn relay(
         mut self,
         mut server: MessageStream,
-        first: Vec<u8>,
+        first: &[u8],
         challenge: AuthChallenge,
+        keep: impl FnOnce(Vec<u8>) -> Option<Secret>,
     ) -> Result<AuthenticatedBackend, LoginFailure> {
         self.negotiate().await?;
-        self.client.send(&first).await.map_err(|_| LoginFailure::ClientClosed)?;
-        let mut awaits_answer = true;
+        self.client.send(first).await.map_err(|_| LoginFailure::ClientClosed)?;
+        let (mut awaits_answer, mut answers, mut last_answer) = (true, 0_u64, Vec::new());
         loop {
             let received = tokio::select! {
                 received = server.read_message() => received,
                 answer = read_auth_response(self.client), if awaits_answer => {
+                    (answers, last_answer) = (answers + 1, answer?);
                     // If the send fails, the server may already have sent an error that explains
                     // it.
-                    let _ = server.send(&message(frontend::PASSWORD, &answer?)).await;
+                    let _ = server.send(&message(frontend::PASSWORD, &last_answer)).await;
                     awaits_answer = false;
                     continue;
                 }
@@ -368,7 +454,9 @@ impl ClientLogin<'_> {
             let (tag, received) = received.map_err(lost_during_login(false))?;
             match auth_request_code(tag, &received) {
                 Some(authentication::OK) => {
-                    return finish_startup(server, self.start, received, None).await;
+                    let keys = keep(last_answer).filter(|_| answers == 1).map(Credentials::from);
+                    *self.proved = keys.clone().map(ClientProof::verified);
+                    return finish_startup(server, self.start, received, keys).await;
                 }
                 Some(code) => awaits_answer = code != authentication::SASL_FINAL,
                 None if tag == backend::ERROR_RESPONSE => {
@@ -389,15 +477,81 @@ impl ClientLogin<'_> {
     }
 }
 
-/// Authenticates a client against its SCRAM verifier. Returns the final SASL message, to be sent
-/// once the login succeeds, and the keys with which the proxy logs in for it.
-pub(crate) async fn auth_with_verifier(
+/// Reads the password of a client's role from the local member. `refresh` bypasses the cache.
+pub(crate) async fn stored_password(
+    port: &ProxyPort,
+    start: &StartupMessage,
+    refresh: bool,
+) -> Result<Option<Password>, Unavailable> {
+    // The catalog cannot be queried for a name that is not UTF-8.
+    let user = std::str::from_utf8(start.names().0).map_err(|_| Unavailable)?;
+    port.cluster.verifiers.as_ref().ok_or(Unavailable)?.password(user, refresh).await
+}
+
+/// Applies the port's timeout to an exchange with a client.
+pub(crate) async fn within_login_timeout<T>(
+    port: &ProxyPort,
+    exchange: impl Future<Output = Result<T, LoginFailure>>,
+) -> Result<T, LoginFailure> {
+    timeout(port.login_timeout, exchange).await.unwrap_or_else(|_| {
+        let text = format!("authentication timed out after {} ms", port.login_timeout.as_millis());
+        Err(ErrorResponse::protocol_violation(text).into())
+    })
+}
+
+/// Authenticates a client against its stored password.
+pub(crate) async fn verify_password(
+    client: &mut MessageStream,
+    port: &ProxyPort,
+    start: &StartupMessage,
+    password: Option<Password>,
+    scope: SecretScope,
+) -> Result<ClientProof, LoginFailure> {
+    let (role, sasl_final, secret) = match password {
+        Some(Password { role, verifier: Verifier::Scram(verifier), .. }) => {
+            let (last, keys) = serve_scram(client, start, verifier).await?;
+            (role, last, Secret::Scram(keys))
+        }
+        Some(Password { role, verifier: Verifier::Md5(hash), .. })
+            if start.admission.accepts_md5() =>
+        {
+            serve_md5(client, start, &hash).await?;
+            (role, Vec::new(), Secret::Md5(hash))
+        }
+        _ => return Err(refuse_password(client, start, None).await),
+    };
+    let keys = port.cluster.credentials.register(role, scope, secret.into());
+    Ok(ClientProof { keys, sasl_final, is_verified: true })
+}
+
+/// Runs a mock SCRAM exchange for a role without a usable password.
+async fn refuse_password(
     client: &mut MessageStream,
     start: &StartupMessage,
-    verifier: ScramVerifier,
-) -> Result<(Vec<u8>, ScramKeys), LoginFailure> {
-    start.admission.check_scram()?;
-    serve_scram(client, start, verifier).await
+    server: Option<&ServerFirst>,
+) -> LoginFailure {
+    let outcome = serve_scram(client, start, ScramVerifier::mock(start.names().0, server)).await;
+    outcome.err().unwrap_or_else(|| ErrorResponse::invalid_password(&start.user).into())
+}
+
+/// Runs the server's side of MD5 authentication with a client.
+async fn serve_md5(
+    client: &mut MessageStream,
+    start: &StartupMessage,
+    hash: &Md5Hash,
+) -> Result<(), LoginFailure> {
+    let mut salt = [0; 4];
+    getrandom::fill(&mut salt)
+        .map_err(|error| ErrorResponse::no_server(format!("could not generate a salt: {error}")))?;
+    let request = [authentication::MD5_PASSWORD.to_be_bytes(), salt].concat();
+    client
+        .send(&message(backend::AUTHENTICATION, &request))
+        .await
+        .map_err(|_| LoginFailure::ClientClosed)?;
+    match hash.accepts(&salt, &read_auth_response(client).await?) {
+        true => Ok(()),
+        false => Err(ErrorResponse::invalid_password(&start.user).into()),
+    }
 }
 
 /// Runs the server's side of SCRAM with a client.
@@ -463,7 +617,7 @@ async fn read_auth_response(client: &mut MessageStream) -> Result<Vec<u8>, Login
 pub(crate) async fn reauthenticate(
     mut server: MessageStream,
     start: &StartupMessage,
-    keys: &ScramKeys,
+    keys: &Credentials,
 ) -> Result<AuthenticatedBackend, LoginFailure> {
     let auth_ok = log_in(&mut server, &LoginSecret::Keys(keys.clone())).await?;
     let mut authenticated = finish_startup(server, start, auth_ok, Some(keys.clone())).await?;
@@ -504,8 +658,8 @@ async fn role_oid(server: &mut MessageStream) -> Result<u32, LoginFailure> {
 
 /// Credentials with which the proxy logs in.
 pub(crate) enum LoginSecret {
-    /// SCRAM keys obtained by authenticating a client.
-    Keys(ScramKeys),
+    /// Credentials obtained by authenticating a client.
+    Keys(Credentials),
     /// The proxy's own password.
     Password(String),
 }
@@ -524,8 +678,31 @@ fn untrusted_server() -> LoginFailure {
 
 fn unsupported_auth() -> LoginFailure {
     LoginFailure::TryNextServer(
-        "the server requested an authentication method other than SCRAM-SHA-256".to_owned(),
+        "the server requested an authentication method that the proxy cannot use".to_owned(),
     )
+}
+
+fn no_password() -> LoginFailure {
+    LoginFailure::Refused(ErrorResponse {
+        code: "28P01",
+        message: "the proxy has no valid password of the kind that the server requests".to_owned(),
+        hint: "Reconnect, and check the pg_hba.conf rule for the proxy's address.".to_owned(),
+    })
+}
+
+/// Answers a request for an MD5 or cleartext password. Returns the server's AuthenticationOk.
+async fn send_password<S>(
+    server: &mut MessageStream<S>,
+    response: &[u8],
+) -> Result<Vec<u8>, LoginFailure>
+where
+    S: AsyncRead + AsyncWrite + PeerTrust + Unpin,
+{
+    if !server.stream.is_trusted() {
+        return Err(untrusted_server());
+    }
+    server.send(&message(frontend::PASSWORD, response)).await.map_err(server_lost)?;
+    read_auth_ok(server).await
 }
 
 /// Logs in at a server that has received the startup message. Returns its AuthenticationOk.
@@ -543,10 +720,25 @@ where
         (authentication::SASL, offered) if offers_mechanism(&offered, scram::MECHANISM) => {
             begin_sasl(server, &offered).await?
         }
+        (authentication::MD5_PASSWORD, request) => {
+            let LoginSecret::Keys(keys) = secret else { return Err(unsupported_auth()) };
+            let hash = keys.md5_hash().ok_or_else(no_password)?;
+            return send_password(server, &hash.response(&request[HEADER_BYTES + 4..])).await;
+        }
+        (authentication::CLEARTEXT_PASSWORD, _) => {
+            let LoginSecret::Keys(keys) = secret else { return Err(unsupported_auth()) };
+            let address = server.stream.peer_address();
+            let password = keys.cleartext_password(address).ok_or_else(no_password)?;
+            let outcome = send_password(server, &password.response).await;
+            if outcome.as_ref().err().is_none_or(LoginFailure::is_unauthorized) {
+                keys.record_outcome(&password, address, outcome.is_ok());
+            }
+            return outcome;
+        }
         _ => return Err(unsupported_auth()),
     };
     let keys = match secret {
-        LoginSecret::Keys(keys) => keys.newest_for(&server_first),
+        LoginSecret::Keys(keys) => keys.scram_keys(&server_first).ok_or_else(no_password)?,
         LoginSecret::Password(password) => {
             ScramKeys::from_password(password.as_bytes(), &server_first)
                 .map_err(|_| unsupported_auth())?
@@ -661,7 +853,7 @@ async fn finish_startup(
     mut server: MessageStream,
     start: &StartupMessage,
     auth_ok: Vec<u8>,
-    keys: Option<ScramKeys>,
+    keys: Option<Credentials>,
 ) -> Result<AuthenticatedBackend, LoginFailure> {
     let lost = lost_during_login(keys.is_some());
     let (mut startup_messages, mut key, mut reported) =

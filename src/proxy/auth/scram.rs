@@ -13,8 +13,6 @@ use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 
-use crate::auth::credentials::{CheckedBy, CredentialRegistry, RoleCredentials, RoleId};
-
 /// SASL mechanism name.
 pub(crate) const MECHANISM: &str = "SCRAM-SHA-256";
 /// SASL mechanism name with channel binding.
@@ -73,9 +71,6 @@ pub(crate) struct ScramVerifier {
     salt: Vec<u8>,
     stored_key: Hash,
     server_key: Hash,
-    /// The verifier's role, and the registry that records the SCRAM keys of clients that
-    /// authenticate against this verifier.
-    pub(crate) role: Option<(RoleId, Arc<CredentialRegistry>)>,
 }
 
 impl PartialEq for ScramVerifier {
@@ -104,7 +99,6 @@ impl ScramVerifier {
             salt: BASE64.decode(salt).ok()?,
             stored_key: key(stored)?,
             server_key: key(server)?,
-            role: None,
         })
     }
 
@@ -120,7 +114,7 @@ impl ScramVerifier {
             }
         };
         // No preimage of this stored key is known.
-        Self { iterations, salt, stored_key: [0; 32], server_key: [0; 32], role: None }
+        Self { iterations, salt, stored_key: [0; 32], server_key: [0; 32] }
     }
 
     /// Whether these SCRAM keys match this verifier, so that a login with them succeeds.
@@ -141,9 +135,6 @@ pub(crate) struct ScramKeys {
     server_key: Hash,
     iterations: u32,
     salt: Arc<[u8]>,
-    /// Credentials shared by the sessions of the role that these SCRAM keys belong to; `None` until
-    /// the role is identified.
-    pub(crate) role: Option<Arc<RoleCredentials>>,
 }
 
 impl PartialEq for ScramKeys {
@@ -183,7 +174,6 @@ impl ScramKeys {
             server_key: key(b"Server Key"),
             iterations: first.iterations,
             salt: first.salt.as_slice().into(),
-            role: None,
         })
     }
 
@@ -247,7 +237,7 @@ impl ScramServer {
             return Err(ScramError);
         }
         let proof = BASE64.decode(proof).ok().filter(|p| p.len() == 32).ok_or(ScramError)?;
-        let ScramVerifier { stored_key, server_key, iterations, salt, role } = self.verifier;
+        let ScramVerifier { stored_key, server_key, iterations, salt } = self.verifier;
         let auth_message = format!("{},{without_proof}", self.auth_message);
         let client_key = xor(hmac_sha256(&stored_key, &[auth_message.as_bytes()]), &proof);
         if !bool::from(Sha256::digest(client_key)[..].ct_eq(&stored_key)) {
@@ -255,13 +245,8 @@ impl ScramServer {
         }
         let response =
             format!("v={}", BASE64.encode(hmac_sha256(&server_key, &[auth_message.as_bytes()])));
-        let keys = ScramKeys { client_key, server_key, iterations, salt: salt.into(), role: None };
-        Ok(match role {
-            Some((id, registry)) => {
-                (response, registry.register(&id, keys, CheckedBy::LocalMember))
-            }
-            None => (response, keys),
-        })
+        let keys = ScramKeys { client_key, server_key, iterations, salt: salt.into() };
+        Ok((response, keys))
     }
 }
 
@@ -363,7 +348,6 @@ mod tests {
             salt: salt.to_vec(),
             stored_key,
             server_key: keys.server_key,
-            role: None,
         };
         (verifier, keys)
     }

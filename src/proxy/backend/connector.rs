@@ -23,7 +23,9 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::{self, RootCertStore};
 
+use crate::auth::credentials::Credentials;
 use crate::auth::login::{LoginFailure, server_lost};
+use crate::frontend::certificate::Certificate;
 use crate::frontend::startup::{self, StartupMessage};
 use crate::message_stream::MessageStream;
 
@@ -83,6 +85,7 @@ impl CaBundle {
 pub(crate) struct BackendConnector {
     encryption: ServerEncryption,
     authority: watch::Receiver<Option<CaBundle>>,
+    login_certificate: watch::Receiver<Option<Certificate>>,
     tls: TlsConnector,
 }
 
@@ -90,14 +93,27 @@ impl BackendConnector {
     pub(crate) fn new(
         encryption: ServerEncryption,
         authority: watch::Receiver<Option<CaBundle>>,
+        login_certificate: watch::Receiver<Option<Certificate>>,
     ) -> Result<Self, rustls::Error> {
-        Ok(Self { encryption, authority, tls: tls_connector()? })
+        Ok(Self { encryption, authority, login_certificate, tls: tls_connector()? })
+    }
+
+    pub(crate) fn has_login_certificate(&self) -> bool {
+        self.login_certificate.borrow().is_some()
     }
 
     pub(crate) async fn connect(&self, address: &str) -> Result<MessageStream, String> {
+        self.connect_with(address, &self.tls).await
+    }
+
+    async fn connect_with(
+        &self,
+        address: &str,
+        tls: &TlsConnector,
+    ) -> Result<MessageStream, String> {
         let attempt = async {
             let server = connect_tcp(address).await?;
-            match self.negotiate_tls(server, address).await {
+            match self.negotiate_tls(server, address, tls).await {
                 Ok(server) => Ok(server),
                 // The server's certificate or TLS versions may be unsupported.
                 Err(_) if self.encryption == ServerEncryption::Prefer => connect_tcp(address).await,
@@ -114,7 +130,21 @@ impl BackendConnector {
         address: &str,
         start: &StartupMessage,
     ) -> Result<MessageStream, LoginFailure> {
-        let server = self.connect(address).await.map_err(LoginFailure::TryNextServer)?;
+        self.connect_as(address, start, &Credentials::default()).await
+    }
+
+    /// Like [`Self::connect_and_start`], with the proxy's login certificate if `keys` allow it.
+    pub(crate) async fn connect_as(
+        &self,
+        address: &str,
+        start: &StartupMessage,
+        keys: &Credentials,
+    ) -> Result<MessageStream, LoginFailure> {
+        let tls = match &*self.login_certificate.borrow() {
+            Some(certificate) if keys.uses_login_certificate() => certificate.connector.clone(),
+            _ => self.tls.clone(),
+        };
+        let server = self.connect_with(address, &tls).await.map_err(LoginFailure::TryNextServer)?;
         let (server, is_rejected) = send_startup(server, start).await?;
         if !is_rejected
             || self.encryption != ServerEncryption::Prefer
@@ -136,6 +166,7 @@ impl BackendConnector {
         &self,
         mut server: MessageStream,
         address: &str,
+        tls: &TlsConnector,
     ) -> io::Result<MessageStream> {
         if self.encryption == ServerEncryption::Disable {
             return Ok(server);
@@ -152,7 +183,7 @@ impl BackendConnector {
             self.encryption == ServerEncryption::Prefer
                 || authority.is_some_and(|authority| authority.verifies(chain, host))
         };
-        Ok(MessageStream::from_stream(server.stream.connect_tls(&self.tls, is_trusted).await?))
+        Ok(MessageStream::from_stream(server.stream.connect_tls(tls, is_trusted).await?))
     }
 }
 

@@ -18,21 +18,48 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// Contents of the certificate file and the key file.
 type PemFiles = (String, String);
 
+/// What a certificate is for, as the log describes it.
+pub(super) struct CertificateUse {
+    purpose: &'static str,
+    certificate_option: &'static str,
+    key_option: &'static str,
+    effect_of_absence: &'static str,
+}
+
+pub(super) const FOR_CLIENTS: CertificateUse = CertificateUse {
+    purpose: "client connections",
+    certificate_option: "proxy.certificate_file",
+    key_option: "proxy.key_file",
+    effect_of_absence: "clients cannot use TLS",
+};
+
+pub(super) const FOR_LOGINS: CertificateUse = CertificateUse {
+    purpose: "server logins",
+    certificate_option: "proxy.login_certificate_file",
+    key_option: "proxy.login_key_file",
+    effect_of_absence: "logins that need a certificate are refused",
+};
+
 /// Watches the certificate files for the life of the proxy. An unusable certificate leaves the
 /// previous one in effect. The first read completes before this returns.
-pub(super) fn watch_certificate(files: Option<TlsFiles>) -> watch::Receiver<Option<Certificate>> {
+pub(super) fn watch_certificate(
+    files: Option<TlsFiles>,
+    usage: &'static CertificateUse,
+) -> watch::Receiver<Option<Certificate>> {
     let (sender, receiver) = watch::channel(None);
     if let Some(files) = files {
         let files = Arc::new(files);
         let mut watcher =
-            CertificateWatcher { files: files.clone(), sender, loaded: None, problem: None };
-        watcher.update(read_files(&files));
+            CertificateWatcher { files: files.clone(), usage, sender, loaded: None, problem: None };
+        watcher.update(read_files(&files, usage));
         tokio::spawn(async move {
             loop {
                 tokio::time::sleep(RELOAD_INTERVAL).await;
                 let own = files.clone();
                 // A hung disk blocks only the blocking pool.
-                if let Ok(contents) = tokio::task::spawn_blocking(move || read_files(&own)).await {
+                if let Ok(contents) =
+                    tokio::task::spawn_blocking(move || read_files(&own, usage)).await
+                {
                     watcher.update(contents);
                 }
             }
@@ -94,6 +121,7 @@ pub(super) fn watch_ca(source: Option<CaSource>) -> watch::Receiver<Option<CaBun
 /// Last loaded state of the certificate files.
 struct CertificateWatcher {
     files: Arc<TlsFiles>,
+    usage: &'static CertificateUse,
     sender: watch::Sender<Option<Certificate>>,
     loaded: Option<PemFiles>,
     /// Last logged problem with the TLS certificate files.
@@ -108,11 +136,11 @@ impl CertificateWatcher {
         }
         let read = contents.and_then(|texts| match Certificate::from_pem(&texts.0, &texts.1) {
             Ok(certificate) => Ok((texts, certificate)),
-            Err(reason) => Err(certificate_problem(&self.files, reason)),
+            Err(reason) => Err(certificate_problem(&self.files, self.usage, reason)),
         });
         match read {
             Ok((texts, certificate)) => {
-                info!("loaded the TLS certificate for client connections");
+                info!("loaded the TLS certificate for {}", self.usage.purpose);
                 self.sender.send_replace(Some(certificate));
                 (self.loaded, self.problem) = (Some(texts), None);
             }
@@ -121,11 +149,11 @@ impl CertificateWatcher {
                 if self.problem.as_ref() != Some(&problem) {
                     let effect = match self.loaded {
                         Some(_) => "keeping the previous certificate",
-                        None => "clients cannot use TLS",
+                        None => self.usage.effect_of_absence,
                     };
                     warn!(
                         problem,
-                        effect, "could not load the TLS certificate for client connections"
+                        effect, "could not load the TLS certificate for {}", self.usage.purpose
                     );
                 }
                 self.problem = Some(problem);
@@ -134,16 +162,16 @@ impl CertificateWatcher {
     }
 }
 
-fn certificate_problem(files: &TlsFiles, reason: String) -> ConfigProblem {
+fn certificate_problem(files: &TlsFiles, usage: &CertificateUse, reason: String) -> ConfigProblem {
     let hint = "install a valid certificate and its private key in PEM format; both files are reloaded \
          automatically";
-    ConfigProblem::new("proxy.certificate_file", files.cert.display(), reason, hint)
+    ConfigProblem::new(usage.certificate_option, files.cert.display(), reason, hint)
 }
 
-fn read_files(files: &TlsFiles) -> Result<PemFiles, ConfigProblem> {
+fn read_files(files: &TlsFiles, usage: &CertificateUse) -> Result<PemFiles, ConfigProblem> {
     let chain = fs::read_own_to_string(&files.cert)
-        .map_err(|error| certificate_problem(files, format!("cannot be read: {error}")))?;
-    Ok((chain, read_private(&files.key, "proxy.key_file")?))
+        .map_err(|error| certificate_problem(files, usage, format!("cannot be read: {error}")))?;
+    Ok((chain, read_private(&files.key, usage.key_option)?))
 }
 
 #[cfg(test)]
@@ -163,18 +191,19 @@ mod tests {
 
     #[test]
     fn unusable_certificate_keeps_the_previous_one() {
+        let usage = &FOR_CLIENTS;
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("proxy.pem");
         let files = Arc::new(TlsFiles { cert: file.clone(), key: file.clone() });
         let (sender, mut receiver) = watch::channel(None);
         let mut watcher =
-            CertificateWatcher { files: files.clone(), sender, loaded: None, problem: None };
-        watcher.update(read_files(&files));
+            CertificateWatcher { files: files.clone(), usage, sender, loaded: None, problem: None };
+        watcher.update(read_files(&files, usage));
         assert!(receiver.borrow().is_none() && watcher.problem.is_some());
         let mut write = |text: &str, mode| {
             std::fs::write(&file, text).unwrap();
             std::fs::set_permissions(&file, Permissions::from_mode(mode)).unwrap();
-            watcher.update(read_files(&files));
+            watcher.update(read_files(&files, usage));
             (
                 receiver.has_changed().unwrap(),
                 receiver.borrow_and_update().is_some(),

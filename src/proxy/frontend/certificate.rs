@@ -1,4 +1,4 @@
-//! The proxy's TLS server certificate, and SCRAM channel binding.
+//! The proxy's TLS certificates, and SCRAM channel binding.
 //!
 //! A SCRAM login can be bound to the certificate that the client received (`tls-server-end-point`,
 //! RFC 5929, section 4). That prevents a man-in-the-middle attack even if the client does not
@@ -8,20 +8,27 @@ use std::fmt;
 use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256, Sha384, Sha512};
-use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio_rustls::rustls::server::NoServerSessionStorage;
+use tokio_rustls::rustls::server::danger::ClientCertVerifier;
+use tokio_rustls::rustls::server::{NoClientAuth, NoServerSessionStorage};
+use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{self, ServerConfig};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 use x509_cert::der::Decode as _;
+
+use crate::auth::client_certificate::DeferredVerifier;
 
 /// ALPN protocol name that direct TLS clients send (PostgreSQL manual, section 55.2.11).
 pub(crate) const ALPN_PROTOCOL: &[u8] = b"postgresql";
 
-/// The certificate and private key with which the proxy accepts TLS clients.
+/// A certificate and private key with which the proxy accepts TLS clients, or logs in at servers.
 #[derive(Clone)]
 pub struct Certificate {
     pub(crate) acceptor: TlsAcceptor,
+    /// Like `acceptor`, but asks the client for an optional certificate.
+    mutual_acceptor: TlsAcceptor,
+    pub(crate) connector: TlsConnector,
     /// The `tls-server-end-point` channel binding data.
     pub(crate) channel_binding: Option<Box<[u8]>>,
 }
@@ -45,20 +52,40 @@ impl Certificate {
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(
             |_| "has an unreadable private key: it must be in PEM format, without a passphrase",
         )?;
-        let config = ServerConfig::builder_with_provider(quorate_pgwire::tls::crypto_provider())
-            .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?
-            .with_no_client_auth()
-            .with_single_cert(chain, key);
-        let mut config = config.map_err(|error| match error {
+        let provider = quorate_pgwire::tls::crypto_provider();
+        let key = CertifiedKey::from_der(chain, key, &provider).map_err(|error| match error {
             rustls::Error::InconsistentKeys(_) => "does not match the private key".to_owned(),
             error => format!("cannot be used: {error}"),
         })?;
-        config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
-        // Like PostgreSQL, disable session resumption: every connection does a full handshake.
-        config.session_storage = Arc::new(NoServerSessionStorage {});
-        config.send_tls13_tickets = 0;
-        Ok(Self { acceptor: Arc::new(config).into(), channel_binding: end_point })
+        let resolver = Arc::new(SingleCertAndKey::from(key));
+        let acceptor = |verifier: Arc<dyn ClientCertVerifier>| {
+            let mut config = ServerConfig::builder_with_provider(provider.clone())
+                .with_safe_default_protocol_versions()
+                .map_err(|error| error.to_string())?
+                .with_client_cert_verifier(verifier)
+                .with_cert_resolver(resolver.clone());
+            config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
+            // Like PostgreSQL, disable session resumption: every connection does a full handshake.
+            config.session_storage = Arc::new(NoServerSessionStorage {});
+            config.send_tls13_tickets = 0;
+            Ok::<TlsAcceptor, String>(Arc::new(config).into())
+        };
+        let mut client =
+            quorate_pgwire::tls::unverified_tls_config().map_err(|error| error.to_string())?;
+        client.client_auth_cert_resolver = resolver.clone();
+        Ok(Self {
+            acceptor: acceptor(Arc::new(NoClientAuth))?,
+            mutual_acceptor: acceptor(Arc::new(DeferredVerifier(
+                provider.signature_verification_algorithms,
+            )))?,
+            connector: Arc::new(client).into(),
+            channel_binding: end_point,
+        })
+    }
+
+    /// Makes the handshake ask the client for a certificate.
+    pub(crate) fn request_client_certificate(&mut self) {
+        self.acceptor = self.mutual_acceptor.clone();
     }
 }
 

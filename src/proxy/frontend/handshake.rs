@@ -30,6 +30,8 @@ pub(crate) struct FrontendConfig {
     pub(crate) certificate: watch::Receiver<Option<Certificate>>,
     /// Whether unencrypted connections are rejected.
     pub(crate) encryption_required: bool,
+    /// The `pg_hba.conf` methods whose cleartext passwords the proxy keeps.
+    pub(crate) reuse_passwords: Vec<String>,
     /// Networks of load balancers that send a PROXY protocol header.
     pub(crate) balancers: Vec<Network>,
 }
@@ -127,7 +129,10 @@ pub(crate) async fn accept_client(
                     Err(_) => return None,
                 }
             }
-            Ok(HandshakeStep::TerminateTls(certificate, direct)) => {
+            Ok(HandshakeStep::TerminateTls(mut certificate, direct)) => {
+                if port.connector.has_login_certificate() {
+                    certificate.request_client_certificate();
+                }
                 requested.tls = true;
                 let handshake = timeout_at(deadline, client.accept_tls(&certificate, direct)).await;
                 client = match handshake {
@@ -161,7 +166,7 @@ async fn admit(
         let message = "replication connections are not supported on the read-only port";
         return Err(ErrorResponse::unsupported(message, hint).into());
     }
-    if config.encryption_required && !is_encrypted {
+    if config.encryption_required && !client.stream.is_confidential() {
         return Err(ErrorResponse::tls_required(
             is_tls_passthrough(port) || config.certificate.borrow().is_some(),
         )
@@ -169,9 +174,13 @@ async fn admit(
     }
     connected.admit(&port.cluster.settings.name, &start.user)?;
     let address = ClientAddress { address: connected.address, peer };
+    let chain =
+        port.connector.has_login_certificate().then(|| client.stream.peer_certificates().to_vec());
     start.admission = tokio::select! {
         biased;
-        admission = hba::check_login(port, address, is_encrypted, start) => admission?,
+        admission = hba::check_login(port, address, is_encrypted, chain.as_deref(), start) => {
+            admission?
+        }
         () = client.wait_for_close() => return Err(LoginFailure::ClientClosed),
     };
     // The primary may stand in for a standby, and a standby may be promoted. Writes must not
@@ -219,7 +228,8 @@ async fn read_preamble(
     connected: &mut ConnectionSlot,
 ) -> Result<HandshakeStep, ErrorResponse> {
     let (config, mut address) = (&port.frontend, connected.address);
-    if config.balancers.iter().any(|network| network.contains(address)) {
+    if !client.stream.is_unix() && config.balancers.iter().any(|network| network.contains(address))
+    {
         let mut header = Vec::new();
         loop {
             match proxy_protocol::parse_header(&header) {
@@ -290,7 +300,7 @@ async fn read_startup_packets(
                 client.close().await;
                 return Ok(HandshakeStep::Close);
             }
-            Ok(StartupPacket::SslRequest) => (&mut requested.tls, true),
+            Ok(StartupPacket::SslRequest) => (&mut requested.tls, !client.stream.is_unix()),
             Ok(StartupPacket::GssEncRequest) => (&mut requested.gss, false),
         };
         if std::mem::replace(requested, true) {

@@ -5,8 +5,10 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{SocketAddr, TcpListener as StdListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener as StdListener};
 use std::os::fd::AsRawFd as _;
+use std::os::unix::net::UnixListener as StdUnixListener;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
@@ -14,7 +16,7 @@ use std::time::Duration;
 
 use quorate_config::Consistency;
 use socket2::{Domain, Protocol, Socket, Type};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, UnixListener};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -24,6 +26,8 @@ use crate::auth::local_catalog::LocalCatalog;
 use crate::backend::connector::{BackendConnector, CaBundle};
 use crate::frontend::certificate::Certificate;
 use crate::frontend::handshake::FrontendConfig;
+use crate::frontend::unix_socket::UnpublishedSocket;
+use crate::message_stream::MessageStream;
 use crate::pool::Pools;
 use crate::processes::ProcessGroup;
 use crate::routing::cluster::{self, ClusterHandle};
@@ -33,7 +37,11 @@ use crate::session::registry::SessionRegistry;
 use crate::session::{PortPooling, ProxyPort, StandbyRouting, serve};
 use crate::settings::{PortKind, Settings};
 use crate::stats::StatsHandle;
+use crate::stream::Stream;
 
+/// TCP keepalive idle time. A dead client is detected after this time plus three probes within the
+/// same time again.
+const CLIENT_KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// Listen backlog: maximum number of connections waiting to be accepted.
 const BACKLOG: i32 = 1024;
 /// Delay after a failed `accept`, for example when out of file descriptors.
@@ -48,6 +56,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 pub enum StartError {
     #[error("could not listen on {address} for cluster {cluster}: {source}")]
     Listen { address: SocketAddr, cluster: String, source: io::Error },
+    #[error("could not create a Unix socket in {}: {source}", dir.display())]
+    Socket { dir: PathBuf, source: io::Error },
     #[error("could not initialize TLS: {0}")]
     Encryption(tokio_rustls::rustls::Error),
     #[error("could not start a thread: {0}")]
@@ -59,6 +69,8 @@ pub enum StartError {
 pub struct TlsSources {
     /// Certificate presented to clients. Without one, clients cannot use TLS.
     pub certificate: watch::Receiver<Option<Certificate>>,
+    /// Certificate presented to servers, for clients that the proxy has authenticated.
+    pub login_certificate: watch::Receiver<Option<Certificate>>,
     /// CA that verifies server certificates.
     pub authority: watch::Receiver<Option<CaBundle>>,
 }
@@ -73,6 +85,7 @@ pub struct Proxy {
 
 struct PortListener {
     listener: StdListener,
+    unix: Option<StdUnixListener>,
     port: Arc<ProxyPort>,
 }
 
@@ -92,9 +105,11 @@ impl Proxy {
         let frontend = Arc::new(FrontendConfig {
             certificate: tls.certificate,
             encryption_required: settings.encryption_required,
+            reuse_passwords: settings.login.reuse_passwords.clone(),
             balancers: settings.proxy_protocol_from.clone(),
         });
-        let connector = BackendConnector::new(settings.server_encryption, tls.authority);
+        let connector =
+            BackendConnector::new(settings.server_encryption, tls.authority, tls.login_certificate);
         let connector = Arc::new(connector.map_err(StartError::Encryption)?);
         let pools = Arc::new(Pools::new(settings));
         let (processes, mut joined) =
@@ -102,6 +117,8 @@ impl Proxy {
         let (mut clusters, mut ports) = (Vec::new(), Vec::new());
         let mut tasks: Vec<Pin<Box<dyn Future<Output = ()> + Send>>> =
             vec![Box::pin(pools.clone().run_maintenance()), Box::pin(processes.clone().run())];
+        let mut sockets = Vec::new();
+        let socket_failed = |dir: &Path, source| StartError::Socket { dir: dir.to_owned(), source };
         for cluster in &settings.clusters {
             let (verifiers, task) = cluster.verifiers.clone().map(LocalCatalog::new).unzip();
             tasks.extend(task.map(|task| Box::pin(task) as _));
@@ -142,7 +159,14 @@ impl Proxy {
                 });
                 let sibling_task = siblings::join(port.clone(), processes.clone(), &mut joined);
                 tasks.push(Box::pin(sibling_task.map_err(failed)?));
-                ports.push(PortListener { listener, port });
+                let mut unix = None;
+                if let Some(dir) = &settings.login.socket_dir {
+                    let (socket, listener) = UnpublishedSocket::bind(dir, address.port(), shared)
+                        .map_err(|error| socket_failed(dir, error))?;
+                    sockets.push((dir, socket));
+                    unix = Some(listener);
+                }
+                ports.push(PortListener { listener, unix, port });
             }
             clusters.push(handle);
         }
@@ -163,6 +187,10 @@ impl Proxy {
                 ports.iter().map(PortListener::try_clone).collect::<io::Result<Vec<_>>>();
             let both = runtime.and_then(|runtime| Ok((runtime, listeners?)));
             runtimes.push(both.map_err(StartError::Thread)?);
+        }
+        // Only now, so that a process that cannot start leaves the sockets to its predecessor.
+        for (dir, socket) in sockets {
+            socket.publish().map_err(|error| socket_failed(dir, error))?;
         }
         let mut route_watcher =
             Some(cluster::watch_routes(clusters, routes, sessions.clone(), drain, changed_tx));
@@ -219,7 +247,8 @@ impl Proxy {
 impl PortListener {
     /// Duplicates the listening socket for another worker thread.
     fn try_clone(&self) -> io::Result<Self> {
-        Ok(Self { listener: self.listener.try_clone()?, port: self.port.clone() })
+        let unix = self.unix.as_ref().map(StdUnixListener::try_clone).transpose()?;
+        Ok(Self { listener: self.listener.try_clone()?, unix, port: self.port.clone() })
     }
 }
 
@@ -281,10 +310,13 @@ fn run_worker(
 }
 
 async fn accept_loop(port: PortListener, mut closed: watch::Receiver<bool>) {
-    let PortListener { listener, port } = port;
-    let listener = match TcpListener::from_std(listener) {
-        Ok(listener) => listener,
-        Err(error) => {
+    let PortListener { listener, unix, port } = port;
+    let (listener, unix) = match (
+        TcpListener::from_std(listener),
+        unix.map(UnixListener::from_std).transpose(),
+    ) {
+        (Ok(listener), Ok(unix)) => (listener, unix),
+        (Err(error), _) | (_, Err(error)) => {
             return warn!(%error, "could not register the listening socket; this thread will not accept connections");
         }
     };
@@ -300,7 +332,7 @@ async fn accept_loop(port: PortListener, mut closed: watch::Receiver<bool>) {
         let accepted = tokio::select! {
             // Connections that the kernel has already established are still accepted.
             biased;
-            accepted = listener.accept() => accepted,
+            accepted = accept(&listener, unix.as_ref()) => accepted,
             () = &mut stopped => return,
         };
         match accepted {
@@ -309,6 +341,22 @@ async fn accept_loop(port: PortListener, mut closed: watch::Receiver<bool>) {
                 warn!(%error, cluster = port.cluster.settings.name, "could not accept a connection");
                 sleep(ACCEPT_BACKOFF).await;
             }
+        }
+    }
+}
+
+/// Accepts a client. One of the Unix socket counts as connecting from 127.0.0.1. Cancel safe.
+async fn accept(
+    tcp: &TcpListener,
+    unix: Option<&UnixListener>,
+) -> io::Result<(MessageStream, SocketAddr)> {
+    tokio::select! {
+        accepted = tcp.accept() => {
+            accepted.map(|(stream, from)| (MessageStream::new(stream, CLIENT_KEEPALIVE_IDLE), from))
+        }
+        Some(accepted) = async { Some(unix?.accept().await) } => {
+            let client = MessageStream::from_stream(Stream::Unix(accepted?.0));
+            Ok((client, (Ipv4Addr::LOCALHOST, 0).into()))
         }
     }
 }

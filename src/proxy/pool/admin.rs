@@ -170,7 +170,7 @@ impl Pools {
         registry
             .pools
             .values()
-            .filter(|state| state.pool.group.cluster == cluster)
+            .filter(|state| state.is_shared() && state.pool.group.cluster == cluster)
             .map(pool_info)
             .collect()
     }
@@ -179,8 +179,10 @@ impl Pools {
     /// how many another client could get.
     pub(crate) fn count_connections(&self, addresses: &[&str]) -> (usize, usize) {
         let registry = self.registry.lock_unpoisoned();
-        let pools =
-            registry.pools.values().filter(|state| addresses.contains(&&*state.pool.address));
+        let pools = registry
+            .pools
+            .values()
+            .filter(|state| state.is_shared() && addresses.contains(&&*state.pool.address));
         pools.flat_map(|state| state.slots.values()).fold((0, 0), |(busy, free), status| {
             match status.usage() {
                 SlotUsage::Active | SlotUsage::Pinned => (busy + 1, free),
@@ -201,7 +203,7 @@ impl Pools {
     ) -> usize {
         self.update(|registry, deferred| {
             let mut count = 0;
-            for state in registry.pools.values_mut() {
+            for state in registry.pools.values_mut().filter(|state| state.is_shared()) {
                 if state.pool.group.cluster == cluster && matches(user, database, &state.pool.group)
                 {
                     count += state.slots.len();

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use super::admin::PoolCounters;
 use super::catalog::PoolCatalog;
 use super::group::{GroupMembership, PoolGroup};
-use super::limits::{PoolLimits, SharedLimit};
+use super::limits::{PoolKind, PoolLimits, SharedLimit};
 use super::server::{ConnectionClass, PooledServer};
 use super::slot::{Slot, SlotStatus, SlotUsage};
 use crate::frontend::startup::StartupMessage;
@@ -102,6 +102,10 @@ pub(super) struct PoolState {
 }
 
 impl PoolState {
+    pub(super) fn is_shared(&self) -> bool {
+        self.pool.limits.kind == PoolKind::Shared
+    }
+
     fn count(&self, usage: SlotUsage) -> usize {
         self.slots.values().filter(|status| status.usage() == usage).count()
     }
@@ -144,8 +148,8 @@ impl DeferredWork {
 #[derive(Debug, Default)]
 pub(super) struct PoolRegistry {
     groups: BTreeMap<[String; 3], Arc<PoolGroup>>,
-    /// Pool IDs by cluster, user, database and server address.
-    ids: BTreeMap<[String; 4], u64>,
+    /// Pool IDs by cluster, user, database, server address and kind.
+    ids: BTreeMap<([String; 4], PoolKind), u64>,
     pub(super) pools: BTreeMap<u64, PoolState>,
     /// IDs of the pools in which clients are waiting for a connection.
     contended: BTreeSet<u64>,
@@ -198,15 +202,24 @@ impl Pools {
     /// Returns the pool of a user and database at one member. The pool exists for as long as they
     /// have clients.
     pub(super) fn pool(&self, group: &Arc<PoolGroup>, address: &str) -> Arc<Pool> {
+        self.pool_of_kind(group, address, PoolKind::Shared)
+    }
+
+    pub(super) fn pool_of_kind(
+        &self,
+        group: &Arc<PoolGroup>,
+        address: &str,
+        kind: PoolKind,
+    ) -> Arc<Pool> {
         let key = [&group.cluster, &group.user, &group.database, address].map(str::to_owned);
         let mut registry = self.registry.lock_unpoisoned();
-        let id = *registry.ids.entry(key).or_insert_with(|| self.next_id());
+        let id = *registry.ids.entry((key, kind)).or_insert_with(|| self.next_id());
         let state = registry.pools.entry(id).or_insert_with(|| PoolState {
             pool: Arc::new(Pool {
                 id,
                 group: group.clone(),
                 address: address.into(),
-                limits: PoolLimits::new(self.size, &self.settings, group),
+                limits: PoolLimits::new(self.size, &self.settings, group).for_kind(kind),
                 counters: PoolCounters::default(),
                 catalog: PoolCatalog::default(),
                 is_wanted: AtomicBool::new(false),
@@ -284,6 +297,23 @@ impl Pools {
             return None;
         }
         Some(self.new_slot(registry.pools.get_mut(&pool.id)?))
+    }
+
+    /// Reserves a slot for a connection that has one of another kind, and so is already within the
+    /// limits for all kinds. Returns the name and value of the limit that prevents it.
+    pub(super) fn transfer_to(
+        self: &Arc<Self>,
+        pool: &Pool,
+    ) -> Result<Slot, (&'static str, usize)> {
+        let mut registry = self.registry.lock_unpoisoned();
+        let is_full = ("pinned_max", pool.limits.size);
+        match registry.reached_limit(pool) {
+            Some(ReachedLimit::PoolSize) => Err(is_full),
+            Some(ReachedLimit::Shared(limit)) if limit.kind.is_some() => {
+                Err((limit.option, limit.max))
+            }
+            _ => Ok(self.new_slot(registry.pools.get_mut(&pool.id).ok_or(is_full)?)),
+        }
     }
 
     fn new_slot(self: &Arc<Self>, state: &mut PoolState) -> Slot {
@@ -486,6 +516,7 @@ impl PoolRegistry {
         self.pools
             .values()
             .filter(|state| state.pool.address == pool.address && limit.covers(&state.pool.group))
+            .filter(|state| limit.kind.is_none_or(|kind| kind == state.pool.limits.kind))
     }
 
     fn reached_limit<'a>(&self, pool: &'a Pool) -> Option<ReachedLimit<'a>> {

@@ -13,8 +13,8 @@ use super::group::PoolGroup;
 use super::server::{
     CLOSE_TIMEOUT, ConnectTarget, ConnectionClass, NewSession, PooledServer, terminate,
 };
+use crate::auth::credentials::Credentials;
 use crate::auth::login::LoginFailure;
-use crate::auth::scram::ScramKeys;
 use crate::session::{ProxyPort, no_server_error};
 
 /// Delay before retrying an unavailable primary.
@@ -52,7 +52,7 @@ pub(super) struct PoolConnector {
     pub(super) class: Arc<ConnectionClass>,
     /// The generation of the cluster's data in which `class` was read.
     generation: u64,
-    pub(super) keys: ScramKeys,
+    pub(super) keys: Credentials,
     /// The connection pools that the client has used, each with the ID of the server connection
     /// that it last had from that pool.
     used: Vec<(Arc<Pool>, Option<u64>)>,
@@ -66,7 +66,7 @@ impl PoolConnector {
         pools: Arc<Pools>,
         group: Arc<PoolGroup>,
         (class, generation): (Arc<ConnectionClass>, u64),
-        keys: ScramKeys,
+        keys: Credentials,
     ) -> Self {
         Self { pools, group, class, generation, keys, used: Vec::new(), needs_unused: false }
     }

@@ -13,7 +13,7 @@ use super::routing::RoutingCache;
 
 /// Maximum number of concurrent client logins per user and database that are verified on a server
 /// connection outside the pool.
-const LOGINS_MAX: usize = 2;
+pub(super) const LOGINS_MAX: usize = 2;
 /// How long all clients of a user and database are assumed to need `lastval` after one of them has
 /// called it.
 const LASTVAL_TTL: Duration = Duration::from_secs(600);

@@ -2,7 +2,20 @@
 
 use quorate_config::{PoolOverride, PoolSettings};
 
-use super::group::PoolGroup;
+use super::group::{LOGINS_MAX, PoolGroup};
+
+/// What the connections of a pool are for. All kinds count against the limits that pools share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum PoolKind {
+    /// Transactions of pooled clients.
+    Shared,
+    /// Logins of clients that the proxy has authenticated.
+    Login,
+    /// Logins of clients that the server has yet to authenticate.
+    Authentication,
+    /// Sessions that cannot be pooled.
+    Dedicated,
+}
 
 /// A limit on the connections of several pools together, at one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -13,6 +26,8 @@ pub(super) struct SharedLimit {
     user: Option<String>,
     /// The database that the connection limit applies to; `None` for every database.
     database: Option<String>,
+    /// The kind of connection that the limit applies to; `None` for every kind.
+    pub(super) kind: Option<PoolKind>,
     pub(super) max: usize,
 }
 
@@ -29,6 +44,7 @@ pub(super) fn matches(user: Option<&str>, database: Option<&str>, group: &PoolGr
 
 #[derive(Debug)]
 pub(super) struct PoolLimits {
+    pub(super) kind: PoolKind,
     pub(super) size: usize,
     pub(super) pinned_max: usize,
     pub(super) shared: Vec<SharedLimit>,
@@ -52,6 +68,7 @@ impl PoolLimits {
                     option,
                     user: user.cloned(),
                     database: database.cloned(),
+                    kind: None,
                     max: max?,
                 })
             });
@@ -59,6 +76,27 @@ impl PoolLimits {
             size: overrides().find_map(|o| o.pool_size).unwrap_or(pool_size),
             pinned_max: overrides().find_map(|o| o.pinned_max).unwrap_or(settings.pinned_max),
             shared: shared.collect(),
+            kind: PoolKind::Shared,
         }
+    }
+
+    /// Derives the limits for a kind of connection from those of the shared pool.
+    pub(super) fn for_kind(mut self, kind: PoolKind) -> Self {
+        self.size = match kind {
+            PoolKind::Shared => return self,
+            PoolKind::Login | PoolKind::Authentication => self.size.max(LOGINS_MAX),
+            PoolKind::Dedicated => self.size + self.pinned_max,
+        };
+        if kind != PoolKind::Login {
+            // The client decides how long these stay open, so they must leave room for the others.
+            // The halves come first: closing a shared connection does not help against them.
+            let half = |limit: &SharedLimit| SharedLimit {
+                kind: Some(kind),
+                max: limit.max.div_ceil(2),
+                ..limit.clone()
+            };
+            self.shared = self.shared.iter().map(half).chain(self.shared.clone()).collect();
+        }
+        Self { kind, ..self }
     }
 }

@@ -7,7 +7,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_pgwire::error_response::ErrorResponse;
 use quorate_pgwire::frames::message;
 use quorate_pgwire::protocol::{backend, transaction_status};
 use quorate_pgwire::quote;
@@ -25,8 +24,10 @@ use super::server::{
 };
 use super::session_state::{Isolation, SessionState};
 use super::startup::PooledStartup;
-use crate::auth::login::{self, AuthenticatedBackend, LoginFailure};
-use crate::auth::scram::{ScramKeys, ScramVerifier};
+use super::unpooled::UnpooledSlot;
+use crate::auth::credentials::{Credentials, SecretScope, Verifier};
+use crate::auth::hba::ProxyRule;
+use crate::auth::login::{self, AuthenticatedBackend, ClientProof, LoginFailure};
 use crate::frontend::startup::{ReplicationMode, StartupMessage};
 use crate::message_stream::MessageStream;
 use crate::session::registry::{ConnectionSlot, SessionRegistration};
@@ -93,14 +94,29 @@ pub(crate) struct AdmittedClient {
     pub(super) class: Arc<ConnectionClass>,
     /// The generation of the cluster's data in which `class` was read.
     pub(super) generation: u64,
-    pub(super) keys: ScramKeys,
+    pub(super) keys: Credentials,
     pub(super) open: SessionRegistration,
     pub(super) membership: GroupMembership,
     pub(super) session: SessionState,
 }
 
-/// Authenticates and admits a client. `None` if it needs a connection of its own: the proxy has no
-/// verifier for its password, or it is a replication client.
+/// Holds a new client of a pooled port while its database is paused.
+pub(crate) async fn wait_while_paused(
+    wire: &mut MessageStream,
+    port: &ProxyPort,
+    start: &StartupMessage,
+) -> Result<(), LoginFailure> {
+    let Some(sharing) = &port.pooling else { return Ok(()) };
+    let database = start.database();
+    tokio::select! {
+        biased;
+        () = sharing.pools.until_paused(&port.cluster.settings.name, &database, false) => Ok(()),
+        () = wire.wait_for_close() => Err(LoginFailure::ClientClosed),
+    }
+}
+
+/// Authenticates and admits a client. `None` if the server has to authenticate it, or if it is a
+/// replication client.
 pub(crate) async fn log_in_pooled(
     wire: &mut MessageStream,
     port: &ProxyPort,
@@ -108,30 +124,34 @@ pub(crate) async fn log_in_pooled(
     start: &StartupMessage,
 ) -> Result<Option<AdmittedClient>, LoginFailure> {
     let Some(sharing) = &port.pooling else { return Ok(None) };
-    let database = start.database();
-    tokio::select! { biased;
-      () = sharing.pools.until_paused(&port.cluster.settings.name, &database, false) => {}
-      () = wire.wait_for_close() => return Err(LoginFailure::ClientClosed),
-    }
-    let Some(verifiers) = &port.cluster.verifiers else { return Ok(None) };
-    if start.replication != ReplicationMode::No || !start.admission.accepts_scram() {
+    let (admission, rule) = (&start.admission, ProxyRule(port, start));
+    if start.replication != ReplicationMode::No
+        || !admission.accepts_scram()
+        || admission.is_certified()
+    {
         return Ok(None);
     }
-    let Some(verifier) = verifiers.verifier(&start.user, true).await else { return Ok(None) };
+    let Ok(Some(password)) = login::stored_password(port, start, true).await else {
+        return Ok(None);
+    };
+    let is_usable = match password.verifier {
+        Verifier::Scram(_) => true,
+        Verifier::Md5(_) => admission.accepts_md5() && !rule.needs_no_password().await,
+    };
+    if !password.can_login || !is_usable || rule.needs_client().await {
+        return Ok(None);
+    }
     let startup = PooledStartup::new(start);
     if !startup.negotiation.is_empty() {
         wire.send(&startup.negotiation).await.map_err(|_| LoginFailure::ClientClosed)?;
     }
-    let Ok(proved) =
-        timeout(port.login_timeout, login::auth_with_verifier(wire, start, verifier)).await
-    else {
-        let text = format!("authentication timed out after {} ms", port.login_timeout.as_millis());
-        return Err(ErrorResponse::protocol_violation(text).into());
-    };
-    let (sasl_final, keys) = proved?;
+    let exchange =
+        login::verify_password(wire, port, start, Some(password), SecretScope::StoredPassword);
+    let ClientProof { keys, sasl_final, .. } = login::within_login_timeout(port, exchange).await?;
+    let own = keys.without_borrowing();
     let membership = sharing.pools.join(&port.cluster.settings.name, start);
     let admission = tokio::select! {
-        admission = admit(port, &sharing.pools, &membership.0, &startup.start, &keys) => admission?,
+        admission = admit(port, &sharing.pools, &membership.0, &startup.start, &own) => admission?,
         () = wire.wait_for_close() => return Err(LoginFailure::ClientClosed),
     };
     let authenticated = [sasl_final, message(backend::AUTHENTICATION, &[0; 4])].concat();
@@ -141,7 +161,7 @@ pub(crate) async fn log_in_pooled(
 }
 
 /// Admits a client to a pool after it has authenticated directly with a server. Requires that this
-/// login yielded SCRAM keys, with which the proxy can open further connections for the client.
+/// login yielded credentials, with which the proxy can open further connections for the client.
 pub(crate) async fn adopt_authenticated(
     wire: &mut MessageStream,
     port: &ProxyPort,
@@ -172,7 +192,7 @@ async fn finish_login(
     connected: &ConnectionSlot,
     (startup, keys, membership, admission): (
         PooledStartup,
-        ScramKeys,
+        Credentials,
         GroupMembership,
         LoginOutcome,
     ),
@@ -219,7 +239,7 @@ async fn admit(
     pools: &Arc<Pools>,
     group: &Arc<PoolGroup>,
     start: &Arc<StartupMessage>,
-    keys: &ScramKeys,
+    keys: &Credentials,
 ) -> Result<LoginOutcome, LoginFailure> {
     let (deadline, mut last_error) = (port.deadline(), None);
     while let Some((primary, epoch, generation)) = port.cluster.wait_for_primary(deadline).await {
@@ -295,6 +315,10 @@ async fn admit_at(
             return Ok(admission);
         }
     }
+    let _counted = match slot {
+        Some(_) => None,
+        None => UnpooledSlot::for_login(port, target.address, target.start, true).await?,
+    };
     let mut opened = NewSession::open(target).await;
     if is_too_many_connections(&opened) {
         if let Some(admission) = reusable() {
@@ -378,14 +402,18 @@ struct LoginFacts {
     may_lag: bool,
 }
 
-async fn login_facts(port: &ProxyPort, group: &PoolGroup, keys: &ScramKeys) -> Option<LoginFacts> {
+async fn login_facts(
+    port: &ProxyPort,
+    group: &PoolGroup,
+    keys: &Credentials,
+) -> Option<LoginFacts> {
     let (user, database) = (quote::literal(&group.user), quote::literal(&group.database));
     let sql = format!("{LOGIN_FACTS_QUERY} AND r.rolname = {user} AND d.datname = {database}");
     let row = port.cluster.verifiers.as_ref()?.query(sql).await?.pop()?;
     // The password may have changed, or the name passed to another role, while the client was
     // authenticating.
-    let verifier = ScramVerifier::parse(str::from_utf8(column(&row, 0)).ok()?)?;
+    let verifier = Verifier::parse(str::from_utf8(column(&row, 0)).ok()?)?;
     verifier
-        .accepts(keys)
+        .accepts(&keys.secret)
         .then(|| LoginFacts { summary: column(&row, 1).to_vec(), may_lag: column(&row, 2) != b"f" })
 }

@@ -16,8 +16,8 @@ use super::internal::{self, InternalStatement};
 use super::parameters::{APPLICATION_NAME, ReportedParameters};
 use super::session_state::{BackendState, Isolation};
 use super::slot::{Slot, SlotUsage};
+use crate::auth::credentials::Credentials;
 use crate::auth::login::{self, AuthenticatedBackend, LoginFailure, ServerRole};
-use crate::auth::scram::ScramKeys;
 use crate::backend::connector::BackendConnector;
 use crate::frontend::startup::{CancelKey, StartupMessage};
 use crate::message_stream::MessageStream;
@@ -47,6 +47,13 @@ pub(super) struct ConnectionClass {
     pub(super) objects: Vec<u8>,
     /// Superuser status, and the settings of the role and the database.
     defaults: Vec<u8>,
+}
+
+impl ConnectionClass {
+    /// The class of a connection that has not logged in yet.
+    pub(super) fn unknown(start: &StartupMessage) -> Self {
+        Self { start: Arc::new(start.clone()), objects: Vec::new(), defaults: Vec::new() }
+    }
 }
 
 /// The properties of a newly opened server session that are fixed at login, as queried from that
@@ -108,7 +115,7 @@ pub(super) struct ConnectTarget<'a> {
     /// See [`crate::routing::cluster::RouteSnapshot::generation`].
     pub(super) generation: u64,
     pub(super) start: &'a Arc<StartupMessage>,
-    pub(super) keys: &'a ScramKeys,
+    pub(super) keys: &'a Credentials,
 }
 
 /// A session that has just logged in.
@@ -123,7 +130,8 @@ impl NewSession {
     /// Logs in, and checks that the member has the expected role.
     pub(super) async fn open(target: ConnectTarget<'_>) -> Result<Self, LoginFailure> {
         let open = async {
-            let wire = target.connector.connect_and_start(target.address, target.start).await?;
+            let wire =
+                target.connector.connect_as(target.address, target.start, target.keys).await?;
             let authenticated = login::reauthenticate(wire, target.start, target.keys).await?;
             let reason = match (target.epoch, authenticated.role) {
                 (Some(_), ServerRole::Primary) | (None, ServerRole::Standby) => {
@@ -181,7 +189,7 @@ pub(super) struct PooledServer {
     /// See [`crate::routing::cluster::RouteSnapshot::generation`].
     pub(super) generation: u64,
     pub(super) cancel_key: Option<CancelKey>,
-    pub(super) keys: ScramKeys,
+    pub(super) keys: Credentials,
     pub(super) initial_role: Vec<u8>,
     /// The `session_authorization` that the server reported when this connection was opened.
     pub(super) initial_user: Vec<u8>,

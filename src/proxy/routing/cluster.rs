@@ -19,6 +19,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::info;
 
+use crate::auth::credentials::CredentialRegistry;
 use crate::auth::local_catalog::LocalCatalog;
 use crate::frontend::startup::StartupMessage;
 use crate::routing::cancel::RemoteCancel;
@@ -101,6 +102,7 @@ pub(crate) struct ClusterHandle {
     pub(crate) counters: AtomicCounters,
     /// Source of the users' SCRAM verifiers.
     pub(crate) verifiers: Option<LocalCatalog>,
+    pub(crate) credentials: Arc<CredentialRegistry>,
     /// Limits concurrent logins at a new primary.
     pub(crate) login_permits: Semaphore,
     /// Limits concurrent moves of read-only sessions. These can wait for a hung standby, and must
@@ -134,6 +136,11 @@ impl ClusterHandle {
             settings,
             name,
             counters,
+            credentials: verifiers
+                .as_ref()
+                .map(LocalCatalog::credentials)
+                .cloned()
+                .unwrap_or_default(),
             verifiers,
             login_permits,
             reader_move_permits: Semaphore::new(CONCURRENT_LOGINS_MAX),

@@ -24,8 +24,8 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tracing::debug;
 
+use crate::auth::credentials::Credentials;
 use crate::auth::login;
-use crate::auth::scram::ScramKeys;
 use crate::backend::connector::BackendConnector;
 use crate::frontend::startup::StartupMessage;
 use crate::message_stream::MessageStream;
@@ -91,7 +91,7 @@ struct PollDemand {
 /// A client's credentials, which the proxy uses to connect to the servers and poll their LSNs.
 struct PollLogin {
     start: Arc<StartupMessage>,
-    keys: ScramKeys,
+    keys: Credentials,
     /// Checks whether the proxy may still connect to this client's database to poll LSNs.
     may_connect: Box<dyn Fn() -> bool + Send + Sync>,
 }
@@ -121,7 +121,7 @@ impl LsnTracker {
     pub(crate) fn request_polling(
         &self,
         start: &Arc<StartupMessage>,
-        keys: &ScramKeys,
+        keys: &Credentials,
         may_connect: impl Fn() -> bool + Send + Sync + 'static,
     ) {
         let mut demand = self.demand.lock_unpoisoned();
@@ -199,7 +199,7 @@ async fn poll_server(
     let Some(user) = user.filter(|user| (user.may_connect)()) else { return };
     let PollLogin { start, keys, may_connect } = &*user;
     let log_in = async {
-        let server = connector.connect_and_start(&address, start).await?;
+        let server = connector.connect_as(&address, start, keys).await?;
         login::reauthenticate(server, start, keys).await
     };
     let mut server = match timeout(RESPONSE_TIMEOUT, log_in).await {

@@ -50,7 +50,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::warn;
 
-use crate::auth::scram::ScramKeys;
+use crate::auth::credentials::Credentials;
 use crate::frontend::startup::{CancelKey, ReplicationMode, StartupMessage};
 use crate::session::ProxyPort;
 
@@ -140,7 +140,11 @@ struct HeldReplies {
 impl CommitGuard {
     /// Creates the commit guard of one client. `keys` let it open server connections of its own as
     /// the client's user.
-    pub(crate) fn new(port: &ProxyPort, start: &StartupMessage, keys: Option<&ScramKeys>) -> Self {
+    pub(crate) fn new(
+        port: &ProxyPort,
+        start: &StartupMessage,
+        keys: Option<&Credentials>,
+    ) -> Self {
         let connector = Arc::new(SideConnector::new(port, start, keys));
         let is_logical = start.replication == ReplicationMode::Logical;
         Self {

@@ -77,7 +77,8 @@ pub(super) async fn prepare_move(session: &mut DedicatedSession, port: &ProxyPor
     let (address, shared) =
         (&session.backend.address, shared_scan(port, &session.backend.address, migration));
     let scanned = shared.get_or_try_init(async || {
-        let server = port.connector.connect_and_start(address, &migration.startup).await?;
+        let server =
+            port.connector.connect_as(address, &migration.startup, &migration.keys).await?;
         let login = login::reauthenticate(server, &migration.startup, &migration.keys);
         let mut server = login.await?.server;
         let stored = scan(&mut server).await;

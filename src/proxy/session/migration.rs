@@ -345,7 +345,7 @@ pub(super) async fn restore_session(
     role: ServerRole,
     is_upgraded: bool,
 ) -> Result<RestoredSession, LoginFailure> {
-    let server = port.connector.connect_and_start(address, &migration.startup).await?;
+    let server = port.connector.connect_as(address, &migration.startup, &migration.keys).await?;
     let mut backend = login::reauthenticate(server, &migration.startup, &migration.keys).await?;
     if backend.role != role {
         return Err(LoginFailure::TryNextServer(

@@ -132,7 +132,8 @@ pub(super) async fn last_replayed(
     address: &str,
     migration: &MigrationState,
 ) -> Option<u64> {
-    let server = port.connector.connect_and_start(address, &migration.startup).await.ok()?;
+    let server =
+        port.connector.connect_as(address, &migration.startup, &migration.keys).await.ok()?;
     let login = login::reauthenticate(server, &migration.startup, &migration.keys);
     let mut server = login.await.ok()?.server;
     let lsn = replay_lsn(&mut server).await;

@@ -155,6 +155,7 @@ impl Cluster {
             drain_timeout: timeout(),
             retire_after: None,
             paused: Vec::new(),
+            login: quorate_config::LoginSettings::default(),
             encryption_required: false,
             server_encryption: ServerEncryption::Disable,
             proxy_protocol_from: Vec::new(),
@@ -174,8 +175,11 @@ impl Cluster {
         };
         let clusters = [("main".to_owned(), cluster)].into();
         let (routes, receiver) = watch::channel(Arc::new(Routes { clusters }));
-        let trust =
-            TlsSources { certificate: watch::channel(None).1, authority: watch::channel(None).1 };
+        let trust = TlsSources {
+            login_certificate: watch::channel(None).1,
+            certificate: watch::channel(None).1,
+            authority: watch::channel(None).1,
+        };
         let proxy = Proxy::start(&settings, receiver, trust, false).expect("start the proxy");
         Endpoint { address, proxy: Some(proxy), _routes: Some(routes) }
     }

@@ -45,6 +45,7 @@ struct TestProxy {
     inner: Proxy,
     routes: watch::Sender<Arc<Routes>>,
     certificate: watch::Sender<Option<Certificate>>,
+    login_certificate: watch::Sender<Option<Certificate>>,
     authority: watch::Sender<Option<CaBundle>>,
     rw: SocketAddr,
     ro: SocketAddr,
@@ -91,6 +92,7 @@ impl TestProxy {
             drain_timeout: TEST_TIMEOUT,
             retire_after: None,
             paused: Vec::new(),
+            login: quorate_config::LoginSettings::default(),
             encryption_required: false,
             server_encryption: ServerEncryption::Prefer,
             proxy_protocol_from: Vec::new(),
@@ -100,9 +102,14 @@ impl TestProxy {
         let (routes, routes_rx) = watch::channel(Arc::default());
         let (certificate, certificate_rx) = watch::channel(None);
         let (authority, authority_rx) = watch::channel(None);
-        let tls = TlsSources { certificate: certificate_rx, authority: authority_rx };
+        let (login_certificate, login_rx) = watch::channel(None);
+        let tls = TlsSources {
+            login_certificate: login_rx,
+            certificate: certificate_rx,
+            authority: authority_rx,
+        };
         let proxy = Proxy::start(&settings, routes_rx, tls, shared).expect("start the proxy");
-        TestProxy { inner: proxy, routes, certificate, authority, rw, ro }
+        TestProxy { inner: proxy, routes, certificate, login_certificate, authority, rw, ro }
     }
 
     /// Sets the routes and waits until the proxy has applied them. One of its threads does that,

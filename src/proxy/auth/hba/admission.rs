@@ -6,7 +6,9 @@
 use std::sync::Arc;
 
 use quorate_pgwire::error_response::ErrorResponse;
+use rustls::pki_types::CertificateDer;
 
+use super::certificate;
 use super::matching::{CandidateRules, ConnectionOrigin, LoginAttempt, ServerHost, Uncertainty};
 use super::rules::{AuthMethod, HbaRule, HbaRules};
 use crate::message_stream::MessageStream;
@@ -43,7 +45,7 @@ pub(crate) struct Admission(Option<Arc<HbaDecision>>);
 struct HbaDecision {
     /// The authentication method that the client's `pg_hba.conf` rule requires. `Err` if the proxy
     /// cannot enforce the rule: the client then gets this error, unless PostgreSQL applies the same
-    /// rule to the proxy's connection.
+    /// rule to the proxy's connection. `Cert` if its verified certificate is all that it needs.
     method: Result<AuthMethod, ErrorResponse>,
     rules: Arc<HbaRules>,
     candidates: CandidateRules,
@@ -55,6 +57,7 @@ impl Admission {
         rules: Arc<HbaRules>,
         origin: &ConnectionOrigin,
         login: LoginAttempt,
+        chain: Option<&[CertificateDer<'static>]>,
     ) -> Result<Self, ErrorResponse> {
         let candidates = CandidateRules::find(&rules, origin, Some(&login)).await;
         let possible: Vec<&HbaRule> =
@@ -81,15 +84,18 @@ impl Admission {
                 }
                 Err(refusal)
             }
-            _ if possible[0].requires_certificate() => {
-                return Err(authorization_error(
-                    "the client's pg_hba.conf rule requires a client certificate, which the proxy cannot check".into(),
-                    "Connect to the server directly, or set encryption = \"pass\" for the proxy.",
-                ));
-            }
             // The server would ask the ident service of the proxy's host.
             _ if possible[0].method == AuthMethod::Ident => {
                 return Err(unsupported(AuthMethod::Ident));
+            }
+            _ if possible[0].requires_certificate() => {
+                let chain = chain.ok_or_else(no_certificates)?;
+                certificate::check(&rules, possible[0], &login, chain).await?;
+                match possible[0].method {
+                    AuthMethod::Trust => Ok(AuthMethod::Cert),
+                    method @ AuthMethod::External(_) => Err(unsupported(method)),
+                    method => Ok(method),
+                }
             }
             _ => Err(unsupported(possible[0].method)),
         };
@@ -98,13 +104,26 @@ impl Admission {
 
     /// Whether a SCRAM exchange with the proxy satisfies the client's `pg_hba.conf` rule.
     pub(crate) fn accepts_scram(&self) -> bool {
-        self.check_scram().is_ok()
+        self.0.is_none() || self.is_enforceable()
     }
 
-    /// Checks that a SCRAM exchange with the proxy satisfies the client's `pg_hba.conf` rule, and
-    /// returns the error if not.
-    pub(crate) fn check_scram(&self) -> Result<(), ErrorResponse> {
-        self.0.as_ref().map_or(Ok(()), |verdict| verdict.method.clone().map(drop))
+    /// Whether an MD5 exchange with the proxy satisfies the client's `pg_hba.conf` rule.
+    pub(crate) fn accepts_md5(&self) -> bool {
+        self.accepts_scram() && self.method() != Some(AuthMethod::Scram)
+    }
+
+    /// Whether the proxy knows the client's rule and can apply it without the server.
+    pub(crate) fn is_enforceable(&self) -> bool {
+        self.method().is_some()
+    }
+
+    /// Whether the client has a verified certificate, and its rule requires nothing else.
+    pub(crate) fn is_certified(&self) -> bool {
+        self.method() == Some(AuthMethod::Cert)
+    }
+
+    fn method(&self) -> Option<AuthMethod> {
+        self.0.as_ref()?.method.as_ref().ok().copied()
     }
 
     /// Compares the authentication that `server` requests from the proxy with what the client's
@@ -116,7 +135,7 @@ impl Admission {
     ) -> Result<Authenticator, ErrorResponse> {
         let Some(verdict) = &self.0 else { return Ok(Authenticator::Server) };
         match (&verdict.method, challenge) {
-            (Ok(AuthMethod::Trust), _)
+            (Ok(AuthMethod::Trust | AuthMethod::Cert), _)
             | (Ok(_), AuthChallenge::Scram)
             | (Ok(AuthMethod::Password | AuthMethod::Md5), AuthChallenge::Md5) => {
                 Ok(Authenticator::Server)
@@ -153,7 +172,13 @@ impl HbaDecision {
             (Some(a), Some(b)) if a != b => {
                 let (a, b) = (rule(a), rule(b));
                 let has_options = self.rules.has_options || a.method == AuthMethod::Password;
-                a.method == b.method && has_options && a.options == b.options
+                // With no uncertain rule before it, the proxy has checked the certificate.
+                let is_open = |option: &&Vec<u8>| {
+                    !(self.candidates.uncertain.is_empty() && option.starts_with(b"clientcert="))
+                };
+                a.method == b.method
+                    && has_options
+                    && a.options.iter().filter(is_open).eq(b.options.iter().filter(is_open))
             }
             (a, b) => a == b,
         };
@@ -167,7 +192,7 @@ impl HbaDecision {
 }
 
 /// Whether a server that uses authentication `method` can send `challenge` as its first request.
-fn can_issue(method: AuthMethod, challenge: AuthChallenge) -> bool {
+pub(super) fn can_issue(method: AuthMethod, challenge: AuthChallenge) -> bool {
     match method {
         AuthMethod::Trust => challenge == AuthChallenge::None,
         AuthMethod::Md5 => matches!(challenge, AuthChallenge::Md5 | AuthChallenge::Scram),
@@ -225,4 +250,11 @@ fn unsupported(method: AuthMethod) -> ErrorResponse {
         _ => "Let the same rule cover the proxy's address, or connect to the server directly.",
     };
     authorization_error(message, hint)
+}
+
+fn no_certificates() -> ErrorResponse {
+    let message = "the client's pg_hba.conf rule requires a client certificate, which the proxy \
+                   does not check";
+    let hint = "Set login_certificate_file or encryption = \"pass\" for the proxy.";
+    authorization_error(message.to_owned(), hint)
 }

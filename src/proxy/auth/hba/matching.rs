@@ -76,7 +76,7 @@ impl LoginAttempt {
 
     /// Whether an entry in a `pg_hba.conf` list of users or databases matches the connection's
     /// name, `own`.
-    async fn is_listed(&self, list: &[NameEntry], own: &[u8]) -> MatchResult {
+    pub(super) async fn is_listed(&self, list: &[NameEntry], own: &[u8]) -> MatchResult {
         let mut found = Ok(false);
         for name in list {
             let matches = match name {

@@ -4,6 +4,7 @@
 
 use std::net::IpAddr;
 
+use super::certificate::{CertificatePolicy, NoPolicy};
 use super::pattern::Pattern;
 
 /// The `pg_hba.conf` rules for TCP connections, in file order.
@@ -13,6 +14,7 @@ pub(super) struct HbaRules {
     /// Whether the `pg_hba.conf` rules include all authentication options. The control plane omits
     /// those that may be secret.
     pub(super) has_options: bool,
+    pub(super) certificates: Result<CertificatePolicy, NoPolicy>,
 }
 
 #[derive(Debug)]
@@ -124,6 +126,11 @@ impl AuthMethod {
 }
 
 impl HbaRule {
+    /// The value of an authentication option. As in PostgreSQL, the last one counts.
+    pub(super) fn option(&self, name: &str) -> Option<&[u8]> {
+        self.options.iter().rev().find_map(|o| o.strip_prefix(name.as_bytes())?.strip_prefix(b"="))
+    }
+
     pub(super) fn requires_certificate(&self) -> bool {
         // PostgreSQL 13 and older accept these two values for "not required".
         let requires = |value: &[u8]| !matches!(value, b"0" | b"no-verify");
@@ -155,21 +162,14 @@ impl HbaRules {
     /// Parses `pg_hba.conf`. A line that cannot be parsed becomes a rule that may match anything,
     /// and is never skipped.
     pub(super) fn parse(text: &[u8], dialect: Dialect) -> Self {
-        let (mut rules, mut line) = (Vec::new(), Vec::new());
-        for part in text.split(|b| *b == b'\n').chain([&b""[..]]) {
-            let part = part.strip_suffix(b"\r").unwrap_or(part);
-            if let Some(continued) = part.strip_suffix(b"\\") {
-                line.extend(continued);
-                continue;
-            }
-            line.extend(part);
-            let fields = split_fields(&std::mem::take(&mut line));
+        let mut rules = Vec::new();
+        for fields in split_lines(text) {
             let Some([kind, ..]) = fields.first().map(Vec::as_slice) else { continue };
             if !matches!(kind.text.as_slice(), b"local" | b"hostgssenc") {
                 rules.push(parse_rule(&fields, dialect).unwrap_or_else(HbaRule::unreadable));
             }
         }
-        Self { rules, has_options: dialect.has_options }
+        Self { rules, has_options: dialect.has_options, certificates: Err(NoPolicy::NoMember) }
     }
 
     pub(super) fn is_complete(&self) -> bool {
@@ -178,10 +178,25 @@ impl HbaRules {
 }
 
 #[derive(Debug, Default)]
-struct Token {
-    text: Vec<u8>,
+pub(super) struct Token {
+    pub(super) text: Vec<u8>,
     /// Whether the `pg_hba.conf` token begins with a quote, in which case it is never a keyword.
-    is_quoted: bool,
+    pub(super) is_quoted: bool,
+}
+
+/// Splits `pg_hba.conf` or `pg_ident.conf` into the fields of each line, joining continued lines.
+pub(super) fn split_lines(text: &[u8]) -> Vec<Vec<Vec<Token>>> {
+    let (mut lines, mut line) = (Vec::new(), Vec::new());
+    for part in text.split(|b| *b == b'\n').chain([&b""[..]]) {
+        let part = part.strip_suffix(b"\r").unwrap_or(part);
+        if let Some(continued) = part.strip_suffix(b"\\") {
+            line.extend(continued);
+            continue;
+        }
+        line.extend(part);
+        lines.push(split_fields(&std::mem::take(&mut line)));
+    }
+    lines
 }
 
 /// Splits a `pg_hba.conf` line into fields, each a comma-separated list of tokens.
@@ -255,7 +270,7 @@ fn parse_database(token: &Token, dialect: Dialect) -> NameEntry {
     }
 }
 
-fn parse_user(token: &Token, dialect: Dialect) -> NameEntry {
+pub(super) fn parse_user(token: &Token, dialect: Dialect) -> NameEntry {
     match (token.is_quoted, token.text.as_slice()) {
         (false, [b'+', role @ ..]) => NameEntry::MemberOf(role.to_vec()),
         _ => name(token, dialect),

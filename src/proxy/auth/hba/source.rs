@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex};
 use quorate_types::lock::MutexExt;
 use tracing::warn;
 
-use super::rules::{Dialect, HbaRules};
+use super::certificate::{CertificatePolicy, NoPolicy};
+use super::rules::{Dialect, HbaRule, HbaRules};
 use crate::auth::local_catalog::{LocalCatalog, unhex};
 
 /// Query for the time at which PostgreSQL loaded its configuration. The result changes with every
@@ -44,7 +45,7 @@ impl MemberRules {
     /// Returns the `pg_hba.conf` rules in force on the local member; `None` if it is unreachable,
     /// or has had no valid file since the proxy started.
     pub(super) async fn current(&self, member: &LocalCatalog) -> Option<Arc<HbaRules>> {
-        let load_time = member.query(LOAD_TIME_QUERY.to_owned()).await?.pop()?.pop()?;
+        let mut load_time = member.query(LOAD_TIME_QUERY.to_owned()).await?.pop()?.pop()?;
         let cached = self.0.lock_unpoisoned().clone();
         if cached.load_time == load_time {
             return cached.rules;
@@ -59,10 +60,20 @@ impl MemberRules {
                 let rows = member.query(EXPANDED_RULES_QUERY.to_owned()).await?;
                 let lines: Vec<Vec<u8>> = rows.into_iter().flatten().flatten().collect();
                 rules = HbaRules::parse(&lines.join(&b'\n'), dialect);
+                rules.certificates = Err(NoPolicy::Includes);
+            } else if rules.rules.iter().any(HbaRule::requires_certificate) {
+                rules.certificates = CertificatePolicy::load(member, dialect).await;
+                if matches!(rules.certificates, Err(NoPolicy::Unreadable)) {
+                    // The next login tries again.
+                    load_time = None;
+                }
             }
             Some(Arc::new(rules))
         } else {
             warn!("pg_hba.conf of the local member has an error; the previous rules stay in force");
+            if let Some(Ok(policy)) = cached.rules.as_ref().map(|rules| &rules.certificates) {
+                policy.invalidate();
+            }
             cached.rules
         };
         *self.0.lock_unpoisoned() = LoadedRules { load_time, rules: rules.clone() };

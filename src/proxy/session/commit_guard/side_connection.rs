@@ -5,15 +5,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_pgwire::error_response::error_field;
 use quorate_pgwire::frames::{HEADER_BYTES, message};
-use quorate_pgwire::protocol::{backend, field, frontend};
+use quorate_pgwire::protocol::{backend, frontend};
 use quorate_types::lock::MutexExt;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::auth::login::{self, LoginFailure, LoginSecret};
-use crate::auth::scram::ScramKeys;
+use crate::auth::credentials::Credentials;
+use crate::auth::login::{self, LoginSecret};
 use crate::backend::connector::BackendConnector;
 use crate::frontend::startup::{self, StartupMessage, StartupPacket};
 use crate::message_stream::MessageStream;
@@ -50,7 +49,7 @@ pub(super) struct SideConnector {
     pub(super) wait_timeout: Duration,
     user: String,
     database: String,
-    keys: Option<ScramKeys>,
+    keys: Option<Credentials>,
     /// Whether the server has asked for credentials that the proxy does not have. Retrying the
     /// login would only fill the server log.
     is_rejected: AtomicBool,
@@ -63,7 +62,11 @@ impl fmt::Debug for SideConnector {
 }
 
 impl SideConnector {
-    pub(super) fn new(port: &ProxyPort, start: &StartupMessage, keys: Option<&ScramKeys>) -> Self {
+    pub(super) fn new(
+        port: &ProxyPort,
+        start: &StartupMessage,
+        keys: Option<&Credentials>,
+    ) -> Self {
         Self {
             cluster: port.cluster.clone(),
             backend_connector: port.connector.clone(),
@@ -81,7 +84,7 @@ impl SideConnector {
         self.is_rejected.load(Ordering::Relaxed)
     }
 
-    /// Logs in at `address` as the client's user. Without SCRAM keys that works only if the server
+    /// Logs in at `address` as the client's user. Without credentials that works only if the server
     /// asks for no password.
     pub(super) async fn connect(&self, address: &str) -> Option<MessageStream> {
         if self.is_rejected() {
@@ -94,16 +97,13 @@ impl SideConnector {
         let identity = [("user", self.user.as_str()), ("database", self.database.as_str())];
         let packet = startup::encode_packet(&[&identity[..], &SETTINGS].concat());
         let Ok(StartupPacket::Startup(start)) = startup::parse(&packet) else { return None };
-        let mut server = self.backend_connector.connect_and_start(address, &start).await.ok()?;
-        if let Some(keys) = &self.keys
-            && let Err(failure) = login::log_in(&mut server, &LoginSecret::Keys(keys.clone())).await
+        let keys = self.keys.clone().unwrap_or_default();
+        let mut server = self.backend_connector.connect_as(address, &start, &keys).await.ok()?;
+        if self.keys.is_some()
+            && let Err(failure) = login::log_in(&mut server, &LoginSecret::Keys(keys)).await
         {
-            // Class 28 is "invalid authorization". Other errors, such as too many connections, are
-            // transient.
-            if let LoginFailure::ServerError(error) = failure
-                && error_field(&error[HEADER_BYTES..], field::CODE)
-                    .is_some_and(|code| code.starts_with("28"))
-            {
+            // Other errors, such as too many connections, are transient.
+            if failure.is_unauthorized() {
                 self.is_rejected.store(true, Ordering::Relaxed);
             }
             return None;

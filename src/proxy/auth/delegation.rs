@@ -1,0 +1,124 @@
+//! Logins for which PostgreSQL accepts the proxy's certificate in place of the client's secret.
+//!
+//! The proxy then decides alone who the client is. Only this module lets a client's connections
+//! carry the certificate, and only once the client has satisfied its own `pg_hba.conf` rule.
+//! PostgreSQL still logs in the client's role, and its user name map limits the possible roles.
+
+use std::time::Duration;
+
+use quorate_pgwire::error_response::ErrorResponse;
+use quorate_pgwire::quote;
+use tokio::time::{sleep, timeout};
+
+use crate::auth::credentials::{Credentials, Secret, SecretScope};
+use crate::auth::hba::ProxyRule;
+use crate::auth::local_catalog::{Unavailable, simple_query};
+use crate::auth::login::{self, ClientProof, LoginFailure};
+use crate::frontend::startup::{ReplicationMode, StartupMessage};
+use crate::message_stream::MessageStream;
+use crate::pool::PooledStartup;
+use crate::session::{ProxyPort, no_server_error};
+
+/// Maximum wait for the local member to replay a possible password change.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The LSN up to which a server's catalogs are visible.
+const VISIBLE_LSN: &str = "CASE WHEN pg_catalog.pg_is_in_recovery() \
+    THEN pg_catalog.pg_last_wal_replay_lsn() ELSE pg_catalog.pg_current_wal_flush_lsn() END";
+
+/// Authenticates a client whose server connections need the login certificate. Returns `None`,
+/// having sent nothing, for every other client.
+pub(crate) async fn authenticate(
+    client: &mut MessageStream,
+    port: &ProxyPort,
+    start: &StartupMessage,
+) -> Result<Option<ClientProof>, LoginFailure> {
+    if !port.connector.has_login_certificate() || !start.admission.is_enforceable() {
+        return Ok(None);
+    }
+    // The proxy's address, and so its rule, depends on the server.
+    let has_server =
+        port.cluster.wait_for(port.deadline(), |now| now.cluster.servers().next().map(drop));
+    tokio::select! {
+        biased;
+        found = has_server => found.ok_or_else(|| no_server_error(port, None))?,
+        () = client.wait_for_close() => return Err(LoginFailure::ClientClosed),
+    }
+    let rule = ProxyRule(port, start);
+    // A physical replication connection cannot run the query that confirms a password.
+    let is_possible =
+        start.admission.is_certified() || start.replication != ReplicationMode::Physical;
+    if !is_possible || !rule.needs_certificate().await {
+        return Ok(None);
+    }
+    let exchange = async {
+        let negotiation = PooledStartup::new(start).negotiation;
+        client.send(&negotiation).await.map_err(|_| LoginFailure::ClientClosed)?;
+        if start.admission.is_certified() {
+            return Ok(ClientProof::verified(Credentials::default()));
+        }
+        // Also under a `trust` rule: the certificate is never lent to an unidentified client.
+        let password = login::stored_password(port, start, true).await.map_err(unverifiable)?;
+        let scope = match rule.needs_no_password().await {
+            true => SecretScope::NoPassword,
+            false => SecretScope::StoredPassword,
+        };
+        login::verify_password(client, port, start, password, scope).await
+    };
+    let mut proof = login::within_login_timeout(port, exchange).await?;
+    proof.keys = proof.keys.with_login_certificate();
+    Ok(Some(proof))
+}
+
+/// Confirms that a password which only the local member has checked is also the one on `server`.
+pub(super) async fn confirm_password(
+    server: &mut MessageStream,
+    port: &ProxyPort,
+    start: &StartupMessage,
+    keys: &Credentials,
+) -> Result<(), LoginFailure> {
+    if !keys.uses_login_certificate() || matches!(keys.secret, Secret::None) {
+        return Ok(());
+    }
+    let sql = format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SELECT {VISIBLE_LSN}");
+    let rows = simple_query(server, &sql).await.map_err(|error| {
+        LoginFailure::TryNextServer(format!("could not read the server's LSN: {error}"))
+    })?;
+    let lsn = rows.into_iter().flatten().flatten().next().unwrap_or_default();
+    let replayed = timeout(CATCH_UP_TIMEOUT, wait_for_replay(port, &lsn)).await;
+    replayed.unwrap_or(Err(Unavailable)).map_err(unverifiable)?;
+    match login::stored_password(port, start, true).await.map_err(unverifiable)? {
+        Some(password) if password.verifier.accepts(&keys.secret) => Ok(()),
+        _ => Err(ErrorResponse::invalid_password(&start.user).into()),
+    }
+}
+
+async fn wait_for_replay(port: &ProxyPort, lsn: &[u8]) -> Result<(), Unavailable> {
+    let member = port.cluster.verifiers.as_ref().ok_or(Unavailable)?;
+    let lsn = quote::literal(&String::from_utf8_lossy(lsn));
+    // A flush that ends at a page boundary can cut a record, for whose rest replay then waits.
+    let sql = format!(
+        "SELECT {VISIBLE_LSN} >= lsn, CASE WHEN (lsn - '0/0'::pg_lsn) % 8192 = 0 \
+         AND pg_last_wal_receive_lsn() >= lsn THEN EXISTS (SELECT FROM pg_stat_activity \
+         WHERE backend_type = 'startup' AND wait_event = 'RecoveryWalStream') END \
+         FROM CAST({lsn} AS pg_lsn) lsn"
+    );
+    let mut was_waiting = false;
+    loop {
+        let row = member.query(sql.clone()).await.and_then(|mut rows| rows.pop());
+        let Some([has_replayed, is_waiting]) = row.as_deref() else { return Err(Unavailable) };
+        let is_waiting = is_waiting.as_deref() == Some(b"t");
+        // The first time, replay may not have woken up yet.
+        if has_replayed.as_deref() == Some(b"t") || (is_waiting && was_waiting) {
+            return Ok(());
+        }
+        was_waiting = is_waiting;
+        sleep(CATCH_UP_POLL_INTERVAL).await;
+    }
+}
+
+/// The SQLSTATE of this error lets the client try its next host.
+fn unverifiable(_: Unavailable) -> ErrorResponse {
+    let text = "the proxy cannot verify the password: the member on its host is down or lagging";
+    ErrorResponse::no_server(text.to_owned())
+}

@@ -1,0 +1,67 @@
+//! Counts the server connections of logins and dedicated sessions against a pooled port's limits.
+//!
+//! Each kind has a pool of its own that never has a free connection, so the allocator queues these
+//! clients and makes room for them as for any other.
+
+use std::sync::Arc;
+
+use quorate_pgwire::error_response::ErrorResponse;
+use tokio::time::timeout_at;
+
+use super::allocator::{Allocation, ConnectionRequest};
+use super::group::GroupMembership;
+use super::limits::PoolKind;
+use super::server::ConnectionClass;
+use super::slot::Slot;
+use crate::frontend::startup::StartupMessage;
+use crate::session::ProxyPort;
+
+/// Counts one connection until it is dropped.
+pub(crate) struct UnpooledSlot(Slot);
+
+impl UnpooledSlot {
+    /// Waits until the limits allow a login at `address`. Returns `None` on a port without pooling.
+    pub(crate) async fn for_login(
+        port: &ProxyPort,
+        address: &str,
+        start: &StartupMessage,
+        is_authenticated: bool,
+    ) -> Result<Option<Self>, ErrorResponse> {
+        let Some(pools) = port.pooling.as_ref().map(|pooling| &pooling.pools) else {
+            return Ok(None);
+        };
+        let kind = if is_authenticated { PoolKind::Login } else { PoolKind::Authentication };
+        let membership = pools.join(&port.cluster.settings.name, start);
+        let pool = pools.pool_of_kind(&membership.0, address, kind);
+        let request = ConnectionRequest {
+            class: Arc::new(ConnectionClass::unknown(start)),
+            epoch: None,
+            previous: None,
+            can_open: true,
+            needs_unused: false,
+        };
+        if let Ok(Some(Allocation::Slot(slot))) =
+            timeout_at(port.deadline(), pools.acquire(&pool, request)).await
+        {
+            return Ok(Some(Self(slot)));
+        }
+        let ((option, limit), wait) = (pools.limit_reached(&pool), port.wait_timeout.as_millis());
+        let text =
+            format!("no server connection is free for a login (limit {limit}); waited {wait} ms");
+        Err(ErrorResponse::too_many_connections(text, &format!("Raise {option} in [proxy].")))
+    }
+
+    /// Keeps a login's connection for its whole session. Does not wait, because other dedicated
+    /// sessions may never end.
+    pub(crate) fn dedicate(&mut self) -> Result<(), ErrorResponse> {
+        let Slot { pools, pool, .. } = &self.0;
+        let membership = GroupMembership::new(pool.group.clone());
+        let dedicated = pools.pool_of_kind(&membership.0, &pool.address, PoolKind::Dedicated);
+        self.0 = pools.transfer_to(&dedicated).map_err(|(option, limit)| {
+            let text = format!("too many sessions that cannot be pooled (limit {limit})");
+            let hint = format!("Connect to rw_port, or raise {option} in [proxy].");
+            ErrorResponse::too_many_connections(text, &hint)
+        })?;
+        Ok(())
+    }
+}
