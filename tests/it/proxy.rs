@@ -8,6 +8,7 @@ mod direct_clients;
 mod drain;
 mod logical_slots;
 mod partition;
+mod service;
 
 use std::fs;
 use std::process::{Command, Stdio};

@@ -87,7 +87,7 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
     run(&cluster, &["pause", "postgres", "--yes"]).await;
     assert_eq!(rows(&run(&cluster, &["servers"]).await, "servers").len(), 0);
 
-    eprintln!("-- the pause survives a Raft leader change; a new proxy process starts unpaused");
+    eprintln!("-- the pause survives a Raft leader change and a new proxy process");
     let leader = cluster.stable_leader().await;
     let old = proxy(leader).await;
     leader.terminate_daemon().await;
@@ -97,15 +97,15 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
     })
     .await;
     cluster.stable_leader().await;
-    let unpaused = || async {
+    let paused = || async {
         let answer = cluster.hactl(&["proxy", "pools", "-o", "json"]).await;
         let results = answer.json().filter(|_| answer.code == 0)?["results"].as_array()?.clone();
-        let (unpaused, paused): (Vec<_>, Vec<_>) =
-            results.into_iter().partition(|r| r["paused_databases"][0] != "postgres");
-        let is_new = unpaused.len() == 1 && unpaused[0]["proxy"] == *leader.name;
-        (is_new && paused.len() >= 3).then_some(())
+        let new = proxy(leader).await.pid();
+        let are_paused = results.iter().all(|r| r["paused_databases"][0] == "postgres");
+        (are_paused && results.len() >= 4 && results.iter().any(|r| r["process"] == new))
+            .then_some(())
     };
-    until("all other proxies are still paused", HEAL_TIMEOUT, unpaused).await;
+    until("all proxies are still paused", HEAL_TIMEOUT, paused).await;
     run(&cluster, &["resume", "postgres"]).await;
     let before = pooled.must("SELECT pg_backend_pid()").await;
 

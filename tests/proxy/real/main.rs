@@ -17,6 +17,7 @@ mod pool_fixture;
 mod pool_isolation;
 mod pool_limits;
 mod pool_logins;
+mod processes;
 mod reads;
 mod sessions;
 mod tls;

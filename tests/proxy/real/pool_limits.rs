@@ -2,6 +2,7 @@
 
 use quorate_config::PoolOverride;
 use quorate_pgwire::protocol::frontend;
+use quorate_proxy::{ClientFilter, PinReason};
 
 use super::*;
 use crate::pool_fixture::{PoolFixture, value_or_sqlstate};
@@ -32,6 +33,8 @@ async fn pinned_sessions_do_not_starve_the_pool() {
         assert_eq!(value_or_sqlstate(&client, "SELECT 1").await, "1");
     }
     pooled.until_backends(4, "true").await;
+    let pinned = || pooled.proxy.inner.stats().cluster_stats().remove(0).pinned;
+    until("the reason is counted", async || pinned() == [(PinReason::Listen, 3)].into()).await;
     // Beyond their own limit they count against the pool size.
     listeners.push(pooled.client("LISTEN jobs").await);
     assert_eq!(value_or_sqlstate(&client, "SELECT 1").await, "53300");
@@ -161,4 +164,21 @@ async fn a_pipeline_continues_behind_a_reply_that_the_client_reads_late() {
     for _ in 0..1000 {
         assert_eq!(client.outcome().await, "");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pool_keeps_its_minimum_while_it_has_clients() {
+    let pooled = PoolFixture::start("", |settings| {
+        (settings.pool_size, settings.pool.min_pool_size) = (5, 3);
+        settings.pool.server_idle_timeout = Duration::from_millis(100);
+    })
+    .await;
+    let (client, stats) = (pooled.client("SELECT 1").await, pooled.proxy.inner.stats());
+    // Older than the idle timeout and the interval at which that is checked.
+    pooled.until_backends(3, "backend_start < now() - interval '2.5 s'").await;
+    let now = query_value(&pooled.admin, "SELECT now()::text").await;
+    stats.reconnect("main", &ClientFilter::default());
+    pooled.until_backends(3, &format!("backend_start > '{now}'")).await;
+    drop(client);
+    pooled.until_backends(0, "true").await;
 }
