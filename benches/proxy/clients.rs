@@ -3,13 +3,16 @@
 //!
 //! All targets connect to the same local PostgreSQL, with SCRAM and without TLS. `pgbench`, the
 //! proxy and the server share the CPUs, so two figures matter: transactions per second, and the
-//! proxy's own CPU time per 1,000 transactions. The targets are measured in turn, and the median of
+//! CPU time of the proxy and of PostgreSQL per 1,000 transactions. They leave out the logins.
+//! The targets are measured in turn, and the median of
 //! the rounds is shown with its range. `auto_port` reads from a standby, so `ro_port` is included
 //! for comparison.
 //!
 //! Run `cargo bench -p quorate-proxy -- --seconds 5 --rounds 5 --way pool_port --case prepared`.
 //! Without `--way` and `--case`, everything is measured. `--slice` sets `time_slice_ms`. `--idle
 //! 10000` (after `ulimit -n 20000`) instead measures the memory used by that many idle clients.
+//! `--rate` sets the reads per second of the paced clients; writers run at a fifth of it. The
+//! `orders` cases have the schema of the production-like fixture. `--pgbouncer` names that program.
 
 // The benchmark runs real processes in real time.
 #![allow(clippy::disallowed_methods)]
@@ -18,7 +21,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use quorate_config::{Consistency, Encryption, PoolSettings, PrimaryReads, ServerEncryption};
 use quorate_proxy::{
@@ -26,6 +29,10 @@ use quorate_proxy::{
 };
 use quorate_servers::proxied_postgres::{PASSWORD, Postgres, USER};
 use tokio::sync::watch;
+
+/// A SCRAM verifier of [`PASSWORD`] with one iteration, so that 500 clients log in quickly.
+const VERIFIER: &str = "SCRAM-SHA-256$1:MDEyMzQ1Njc4OWFiY2RlZg==$\
+    gMS+682sj37yWPXaxKsfp7yz/PsUgwprxGIflkdkCcc=:crfwQWAF90LF3Ptcs1MsxhbBg2RJwBES40SUWKktrdg=";
 
 /// A benchmark target: a proxy port or a direct connection to PostgreSQL.
 struct BenchTarget {
@@ -39,12 +46,14 @@ fn free_address() -> SocketAddr {
     ([127, 0, 0, 1], quorate_servers::proxied_postgres::free_port()).into()
 }
 
-/// Returns the CPU time of a process in clock ticks of 10 ms, including its running children if
+/// Returns the CPU time of a process in clock ticks of 10 ms, including its children if
 /// `children` is set.
 fn cpu_ticks(pid: u32, children: bool) -> u64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let after = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
-    let own = after.split_whitespace().skip(11).take(2).filter_map(|t| t.parse::<u64>().ok());
+    // The third and fourth fields count the children that have exited.
+    let fields = if children { 4 } else { 2 };
+    let own = after.split_whitespace().skip(11).take(fields).filter_map(|t| t.parse::<u64>().ok());
     own.chain(
         if children { children_of(pid) } else { Vec::new() }
             .into_iter()
@@ -92,7 +101,17 @@ fn wait_for_port(port: u16) {
 }
 
 fn find_program(name: &str) -> Option<PathBuf> {
-    ["/usr/sbin", "/usr/bin"].iter().map(|dir| Path::new(dir).join(name)).find(|p| p.exists())
+    let installed = ["/usr/sbin", "/usr/bin"].map(|dir| Path::new(dir).join(name));
+    option(&format!("--{name}")).map(PathBuf::from).or(installed.into_iter().find(|p| p.exists()))
+}
+
+/// Whether PgBouncer's transaction mode supports prepared statements by default, as from 1.24.
+fn pgbouncer_can_prepare() -> bool {
+    let minor = || {
+        let output = Command::new(find_program("pgbouncer")?).arg("--version").output().ok()?;
+        String::from_utf8(output.stdout).ok()?.split('.').nth(1)?.parse::<u32>().ok()
+    };
+    minor() >= Some(24)
 }
 
 fn spawn(program: &Path, arguments: &[&str]) -> ChildGuard {
@@ -129,7 +148,7 @@ fn pgbouncer(
     let (program, port) = (find_program("pgbouncer")?, free_address().port());
     let size = if mode == "session" { 64 } else { 20 };
     let (file, users) = (dir.join(format!("{mode}.ini")), dir.join("users"));
-    std::fs::write(&users, format!("\"{USER}\" \"{PASSWORD}\"\n")).expect("write the file");
+    std::fs::write(&users, format!("\"{USER}\" \"{VERIFIER}\"\n")).expect("write the file");
     let text = format!(
         "[databases]\n* = host=127.0.0.1 port={to}\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
          listen_port = {port}\nunix_socket_dir =\nauth_type = scram-sha-256\nauth_file = {}\n\
@@ -166,7 +185,7 @@ fn pgpool(dir: &Path, to: u16) -> Option<(ChildGuard, BenchTarget)> {
     Some((peer, BenchTarget { name: PGPOOL, port, pid }))
 }
 
-fn pgbench(port: u16, arguments: &[&str]) -> String {
+fn pgbench(port: u16, arguments: &[&str]) {
     let port = port.to_string();
     let to = ["-h", "127.0.0.1", "-p", &port, "-U", USER];
     let mut command = Command::new(quorate_servers::proxied_postgres::pg_binary("pgbench"));
@@ -178,7 +197,6 @@ fn pgbench(port: u16, arguments: &[&str]) -> String {
         "{arguments:?}: {text}{}",
         String::from_utf8_lossy(&output.stderr)
     );
-    text
 }
 
 /// Reads 1 GiB of generated data in one `COPY` and returns the elapsed seconds.
@@ -193,34 +211,96 @@ fn time_copy(port: u16) -> f64 {
     started.elapsed().as_secs_f64()
 }
 
-/// The number after `label` in pgbench's report.
-fn report_value(text: &str, label: &str) -> f64 {
-    let line = text.lines().find_map(|line| line.strip_prefix(label));
-    let line = line.expect("the run ended before all clients had connected: raise --seconds");
-    line.split_whitespace().next().and_then(|n| n.parse().ok()).expect("parse the number")
-}
-
 fn quantile(all: impl Iterator<Item = f64>, share: f64) -> f64 {
     let mut all: Vec<f64> = all.collect();
     all.sort_by(f64::total_cmp);
     all.get(((all.len() as f64 - 1.0) * share).round() as usize).copied().unwrap_or_default()
 }
 
-/// Transactions per second, their number, and their median and 99th percentile latency in
-/// milliseconds.
-fn run_transactions(port: u16, arguments: &[&str]) -> [f64; 4] {
+const COLUMNS: [&str; 5] =
+    ["tps", "proxy CPU ms for 1,000", "PostgreSQL CPU ms for 1,000", "p50 ms", "p99 ms"];
+
+/// Runs pgbench, and returns the [`COLUMNS`] of `seconds` seconds after a warm-up.
+fn run_transactions(
+    target: &BenchTarget,
+    postmasters: &[u32],
+    case: &str,
+    (warm_up, seconds): (u32, u32),
+) -> Vec<f64> {
     let dir = tempfile::tempdir().expect("create a directory");
-    let log = format!("--log-prefix={}/log", dir.path().display());
-    let report = pgbench(port, &[arguments, &["-l", "--sampling-rate=0.2", &log]].concat());
-    let (tps, count) = (
-        report_value(&report, "tps = "),
-        report_value(&report, "number of transactions actually processed: "),
-    );
+    let (at, duration) = (dir.path().display(), warm_up + seconds + 1);
+    let arguments = format!("-n {case} -T {duration} -l --log-prefix={at}/log");
+    let server_ticks = || postmasters.iter().map(|pid| cpu_ticks(*pid, true)).sum::<u64>();
+    let now = || UNIX_EPOCH.elapsed().expect("read the clock").as_secs_f64();
+    let (window, proxy_ms, server_ms) = std::thread::scope(|scope| {
+        scope.spawn(|| pgbench(target.port, &arguments.split(' ').collect::<Vec<_>>()));
+        std::thread::sleep(Duration::from_secs(warm_up.into()));
+        let before = server_ticks();
+        let (window, proxy_ms) = target.measure(|_| {
+            let from = now();
+            std::thread::sleep(Duration::from_secs(seconds.into()));
+            from..now()
+        });
+        (window, proxy_ms, server_ticks().saturating_sub(before) as f64 * 10.0)
+    });
     let file =
         std::fs::read_dir(&dir).expect("readdir").flatten().next().expect("find the pgbench log");
     let text = std::fs::read_to_string(file.path()).expect("read the pgbench log");
-    let times = || text.lines().filter_map(|line| line.split(' ').nth(2)?.parse::<f64>().ok());
-    [tps, count, quantile(times(), 0.5) / 1000.0, quantile(times(), 0.99) / 1000.0]
+    // The end and the latency of each transaction, without the lag of pgbench's own schedule.
+    let transactions = text.lines().map(|line| {
+        let field = |i| line.split(' ').nth(i).and_then(|n| n.parse::<f64>().ok()).unwrap_or(0.0);
+        (field(4) + field(5) / 1e6, (field(2) - field(6)) / 1e3)
+    });
+    let has_warmed_up = transactions.clone().any(|(end, _)| end < window.start);
+    assert!(has_warmed_up, "the logins took longer than the warm-up: raise --warm-up");
+    let times = transactions.filter_map(|(end, time)| window.contains(&end).then_some(time));
+    let count = times.clone().count() as f64;
+    vec![
+        count / (window.end - window.start),
+        proxy_ms * 1000.0 / count,
+        server_ms * 1000.0 / count,
+        quantile(times.clone(), 0.5),
+        quantile(times, 0.99),
+    ]
+}
+
+const ORDERS_SCRIPT: &str =
+    "\\set n random(0, 999)\nSELECT place_order_:n(ceil(random() * 100)::int)\n";
+const ORDERS_SCHEMA: &str = "DO $$BEGIN
+    CREATE TABLE orders (id bigserial PRIMARY KEY, account int NOT NULL);
+    FOR i IN 0..999 LOOP
+      EXECUTE replace($sql$
+        CREATE TABLE accounts_# AS SELECT generate_series(1, 100) AS id, 0 AS balance;
+        ALTER TABLE accounts_# ADD PRIMARY KEY (id);
+        CREATE VIEW total_# AS SELECT sum(balance) FROM accounts_#;
+        CREATE FUNCTION place_order_#(int) RETURNS void LANGUAGE plpgsql AS 'BEGIN
+          UPDATE accounts_# SET balance = balance + 1 WHERE id = $1;
+          INSERT INTO orders (account) VALUES ($1);
+        END';
+        ANALYZE accounts_#$sql$, '#', i::text);
+      COMMIT;
+    END LOOP; END$$";
+
+/// Runs SQL as the superuser, and returns its output.
+fn administer(server: &Postgres, sql: &str) -> String {
+    let mut command = Command::new(quorate_servers::proxied_postgres::pg_binary("psql"));
+    command.args([
+        "-h",
+        "127.0.0.1",
+        "-p",
+        &server.port.to_string(),
+        "-U",
+        "postgres",
+        "-XAtqc",
+        sql,
+    ]);
+    let output = command.output().expect("psql");
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8_lossy(&output.stdout).trim().to_owned()
+}
+
+fn is_selected(title: &str) -> bool {
+    option("--case").is_none_or(|only| only.split(',').any(|only| title.contains(only)))
 }
 
 /// Measures the targets in turn and prints the medians, with the range of the first figure.
@@ -230,7 +310,7 @@ fn compare(
     targets: &[&BenchTarget],
     measure: impl Fn(&BenchTarget) -> Vec<f64>,
 ) {
-    if option("--case").is_some_and(|only| !title.contains(&only)) {
+    if !is_selected(title) {
         return;
     }
     let round = |_| targets.iter().map(|target| measure(target)).collect::<Vec<_>>();
@@ -287,28 +367,30 @@ fn hold_clients(clients: u32, port: u16) {
     });
 }
 
+/// Starts a process that holds idle clients.
+fn hold(clients: u32, port: u16) -> ChildGuard {
+    let program = std::env::current_exe().expect("find the current executable");
+    let mut command = Command::new(program);
+    command.args(["--hold", &clients.to_string(), "--port", &port.to_string()]);
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("start the client process");
+    let mut line = String::new();
+    let out = child.stdout.take().expect("stdout is piped");
+    std::io::BufRead::read_line(&mut std::io::BufReader::new(out), &mut line)
+        .expect("read the client process's output");
+    assert_eq!(line.trim(), "there");
+    ChildGuard(child)
+}
+
 /// Prints the proxy's memory use per idle client.
 fn measure_idle_memory(clients: u32, port: u16) {
     // The first clients cause one-time allocations, which are excluded.
-    let hold = |clients: u32| {
-        let program = std::env::current_exe().expect("find the current executable");
-        let mut command = Command::new(program);
-        command.args(["--hold", &clients.to_string(), "--port", &port.to_string()]);
-        let mut child = command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("start the client process");
-        let mut line = String::new();
-        let out = child.stdout.take().expect("stdout is piped");
-        std::io::BufRead::read_line(&mut std::io::BufReader::new(out), &mut line)
-            .expect("read the client process's output");
-        assert_eq!(line.trim(), "there");
-        ChildGuard(child)
-    };
-    let _first = hold(50);
+    let _first = hold(50, port);
     let before = anonymous_rss();
-    let _all = hold(clients);
+    let _all = hold(clients, port);
     let each = (anonymous_rss() - before) / f64::from(clients);
     println!("{clients} idle clients: {each:.0} bytes each");
 }
@@ -322,7 +404,13 @@ fn main() {
     // Load the data before cloning the standby. Otherwise the work that WAL replay leaves to the
     // first reader would count against the standby.
     pgbench(server.port, &["-i", "-s", "10", "-q"]);
+    administer(&server, &format!("ALTER ROLE {USER} PASSWORD '{VERIFIER}'"));
     let standby = server.standby();
+    let postmasters = [&server, &standby].map(|server| {
+        let pid =
+            administer(server, "SELECT split_part(pg_read_file('postmaster.pid'), E'\\n', 1)");
+        pid.parse().expect("parse the postmaster's PID")
+    });
     let dir =
         tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").expect("create a directory");
     let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
@@ -361,7 +449,9 @@ fn main() {
         drain_timeout: Duration::from_secs(1),
         retire_after: None,
         paused: Vec::new(),
-        threads: std::thread::available_parallelism().map_or(1, usize::from),
+        threads: option("--threads")
+            .and_then(|n| n.parse().ok())
+            .unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from)),
     };
     let standbys = vec![StandbyRoute {
         server: standby.endpoint(),
@@ -385,6 +475,8 @@ fn main() {
     if let Some(clients) = option("--idle").and_then(|n| n.parse().ok()) {
         return measure_idle_memory(clients, pool.port());
     }
+    // An idle client keeps the pool's connections open between rounds, as PgBouncer's stay open.
+    let _idle_client = hold(1, pool.port());
     let own_pid = std::process::id();
     let mut targets = vec![
         BenchTarget { name: "directly", port: server.port, pid: 0 },
@@ -409,32 +501,43 @@ fn main() {
     if let Some(only) = option("--way") {
         targets.retain(|target| only.split(',').any(|only| target.name.contains(only)));
     }
-    let loads = [("select-only", "simple"), ("select-only", "prepared"), ("tpcb-like", "simple")];
-    let cases = loads.iter().flat_map(|(script, mode)| {
-        [1, 16, 64, 200].map(|clients| format!("-b {script} -M {mode} -c {clients}"))
+    let rate = numeric_option("--rate", 1500);
+    let loads = [
+        ("-b select-only -M simple", rate),
+        ("-b select-only -M prepared", rate),
+        ("-b tpcb-like -M simple", rate / 5),
+    ];
+    let cases = loads.iter().flat_map(|(load, rate)| {
+        ["1", "16", "64", "200", &format!("500 -R {rate}")]
+            .map(|clients| format!("{load} -c {clients}"))
     });
-    for case in cases.chain(["-b select-only -C -c 4".to_owned()]) {
+    let more = [
+        "-b select-only -C -c 4".to_owned(),
+        "-f orders -c 200".to_owned(),
+        format!("-f orders -c 500 -R {}", rate / 5),
+    ];
+    let orders = dir.path().join("orders");
+    for case in cases.chain(more).filter(|case| is_selected(case)) {
+        if case.contains("orders") && !orders.exists() {
+            std::fs::write(&orders, ORDERS_SCRIPT).expect("write the file");
+            quorate_servers::proxied_postgres::psql(server.port, "", ORDERS_SCHEMA)
+                .expect("create the schema");
+        }
+        let has_many = case.contains("-c 200") || case.contains("-c 500");
         let supports_case = |target: &&BenchTarget| match target.name {
-            "PgBouncer, transaction" => !case.contains("prepared"),
+            "PgBouncer, transaction" => !case.contains("prepared") || pgbouncer_can_prepare(),
+            "pool_port" | "auto_port" => true,
+            _ if case.contains("-c 500") => false,
             "ro_port" => case.contains("select-only"),
-            "PgBouncer, session" | PGPOOL => !case.ends_with("200"),
+            "PgBouncer, session" | PGPOOL => !has_many,
             _ => true,
         };
-        // pgbench's duration includes the logins.
-        let seconds = seconds + if case.ends_with("200") { 5 } else { 0 };
-        let arguments = format!("-n {case} -T {seconds}");
-        let arguments: Vec<&str> = arguments.split(' ').collect();
-        let columns = ["tps", "CPU ms for 1,000", "p50 ms", "p99 ms"];
-        compare(
-            &case,
-            &columns,
-            &targets.iter().filter(supports_case).collect::<Vec<_>>(),
-            |target| {
-                let ([tps, count, p50, p99], cpu_ms) =
-                    target.measure(|port| run_transactions(port, &arguments));
-                vec![tps, cpu_ms * 1000.0 / count, p50, p99]
-            },
-        );
+        let warm_up = numeric_option("--warm-up", if has_many { 4 } else { 2 });
+        let arguments = case.replace("orders", &orders.to_string_lossy());
+        let targets: Vec<_> = targets.iter().filter(supports_case).collect();
+        compare(&case, &COLUMNS, &targets, |target| {
+            run_transactions(target, &postmasters, &arguments, (warm_up, seconds))
+        });
     }
     compare("a copy of 1 GB", &["MB/s", "CPU ms"], &targets.iter().collect::<Vec<_>>(), |target| {
         let (seconds, cpu_ms) = target.measure(time_copy);

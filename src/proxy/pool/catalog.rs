@@ -34,7 +34,7 @@ pub(super) use reach::array;
 const BUDGET_FACTOR: u32 = 20;
 /// The time whose share can be used at once.
 const BUDGET_WINDOW: Duration = Duration::from_secs(10);
-/// Maximum age of a scan that is used because the budget is spent.
+/// The longest that a spent budget delays a query, and so the maximum age of an outdated scan.
 const SCAN_AGE_MAX: Duration = Duration::from_secs(5);
 /// How long an inspection waits for a scan on another connection before it runs its own.
 const SCAN_WAIT_MAX: Duration = Duration::from_secs(3);
@@ -202,7 +202,9 @@ struct TimeBudget {
 
 impl TimeBudget {
     fn spend(&mut self, time: Duration) {
-        self.repaid = self.repaid.max(Some(Instant::now())).map(|at| at + time * BUDGET_FACTOR);
+        let now = Instant::now();
+        let repaid = self.repaid.unwrap_or(now).max(now) + time * BUDGET_FACTOR;
+        self.repaid = Some(repaid.min(now + BUDGET_WINDOW + SCAN_AGE_MAX));
     }
 
     fn is_spent(&self) -> bool {

@@ -70,8 +70,10 @@ pub struct Cluster {
     pub monitor: Monitor,
     /// Holds a snapshot during a run, so that pruning causes no recovery conflict on the standby.
     horizon: Connection,
-    standby: Option<Postgres>,
-    primary: Postgres,
+    pub standby: Option<Postgres>,
+    pub primary: Postgres,
+    /// The total of all runs, on the primary.
+    pub skipped_inspections: u64,
 }
 
 /// The address of one run, and the proxy behind it if there is one.
@@ -107,7 +109,14 @@ impl Cluster {
         })
         .expect("the configuration is reloaded");
         let monitor = Monitor::new(superuser(&primary), standby.as_ref().map(superuser));
-        Cluster { admin, monitor, horizon: superuser(&primary), standby, primary }
+        Cluster {
+            admin,
+            monitor,
+            horizon: superuser(&primary),
+            standby,
+            primary,
+            skipped_inspections: 0,
+        }
     }
 
     /// Recreates the schema and the roles, and starts a new proxy if the port needs one.
@@ -126,7 +135,7 @@ impl Cluster {
         }
     }
 
-    fn start_proxy(&self, port: Port) -> Endpoint {
+    pub fn start_proxy(&self, port: Port) -> Endpoint {
         let address = loopback(free_port());
         let cluster = ClusterSettings {
             name: "main".to_owned(),
@@ -182,6 +191,16 @@ impl Cluster {
         };
         let proxy = Proxy::start(&settings, receiver, trust, false).expect("start the proxy");
         Endpoint { address, proxy: Some(proxy), _routes: Some(routes) }
+    }
+}
+
+impl Endpoint {
+    /// Counts the inspections that the pools of the server with this port have skipped.
+    pub fn skipped_inspections(&self, server: u16) -> u64 {
+        let pools =
+            self.proxy.iter().flat_map(|proxy| proxy.admin().pools("main", &Default::default()));
+        let of_server = pools.filter(|pool| pool.address.ends_with(&format!(":{server}")));
+        of_server.map(|pool| pool.stats.skipped_inspections).sum()
     }
 }
 

@@ -10,6 +10,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod actions;
+mod allow_list;
 mod allowed;
 mod cluster;
 mod connection;
@@ -76,6 +77,9 @@ fn compare(port: Port, default_seeds: u64) {
         "{} of {count} seeds differ on {port:?}: {differing:?}; replay one with `make differential SEED=n`",
         differing.len()
     );
+    if port == Port::Pool && count >= default_seeds {
+        assert!(cluster.skipped_inspections > 0, "every handoff had an inspection");
+    }
     if port == Port::Auto && count >= default_seeds {
         assert!(cluster.monitor.standby_was_used, "no program reached the standby");
     }

@@ -178,6 +178,7 @@ pub fn replay(
         run.replay(record, changed[record.step.client])
             .map_err(|fault| Difference { index, fault })?;
     }
+    run.cluster.skipped_inspections += run.endpoint.skipped_inspections(run.cluster.primary.port);
     if !until_drained {
         return Ok(());
     }
