@@ -22,8 +22,8 @@ impl Md5Hash {
 
     /// The body of the PasswordMessage that answers a request with this salt.
     pub(crate) fn response(&self, salt: &[u8]) -> Vec<u8> {
-        let digest = Md5::new().chain_update(hex::encode(&self.0)).chain_update(salt).finalize();
-        format!("md5{}\0", hex::encode(&digest)).into_bytes()
+        let digest = Md5::new().chain_update(hex::encode(self.0)).chain_update(salt).finalize();
+        format!("md5{}\0", hex::encode(digest)).into_bytes()
     }
 
     pub(crate) fn accepts(&self, salt: &[u8], response: &[u8]) -> bool {

@@ -85,3 +85,26 @@ fn may_replace(path: &Path, shared: bool) -> io::Result<bool> {
         Err(error) => Err(error),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_dead_socket_or_that_of_a_predecessor_is_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let listen = |port, shared| {
+            let (socket, listener) = UnpublishedSocket::bind(dir.path(), port, shared)?;
+            socket.publish().map(|()| listener)
+        };
+        let _first = listen(1, false).unwrap();
+        assert!(listen(1, false).is_err());
+        let second = listen(1, true).unwrap();
+        fs::write(dir.path().join(".s.PGSQL.1.lock"), "").unwrap();
+        assert!(listen(1, true).is_err());
+        drop(second);
+        assert!(listen(1, false).is_ok());
+        fs::write(dir.path().join(".s.PGSQL.2"), "not a socket").unwrap();
+        assert!(listen(2, true).is_err());
+    }
+}

@@ -1,5 +1,9 @@
 //! Logins through the proxy, compared with direct logins to PostgreSQL.
 
+mod certificates;
+mod passwords;
+mod unix_socket;
+
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Mutex;
 use std::time::Duration;
@@ -86,6 +90,21 @@ impl ObservedLogin {
             .await
             .expect("a message arrives in time")
             .expect("read a protocol message")
+    }
+
+    /// The only value that a query returns, or its error.
+    async fn value(&mut self, sql: &str) -> String {
+        assert_eq!(self.result, Ok(()));
+        self.send(frontend::QUERY, format!("{sql}\0").as_bytes()).await;
+        let mut value = String::new();
+        loop {
+            match self.receive().await {
+                (backend::DATA_ROW, row) => value = String::from_utf8_lossy(&row[6..]).into_owned(),
+                (backend::ERROR_RESPONSE, body) => return format!("{:?}", error(&body)),
+                (backend::READY_FOR_QUERY, _) => return value,
+                _ => {}
+            }
+        }
     }
 
     fn was_asked_for_password(&self) -> bool {
@@ -255,6 +274,28 @@ impl Fixture {
         let mut probe = connect_from(1, self.direct).await;
         probe.write_all(SSL_REQUEST).await.expect("write to the socket");
         probe.read_u8().await.expect("read the response");
+    }
+
+    async fn backends(&self, user: &str) -> usize {
+        let sql = format!("SELECT count(*)::text FROM pg_stat_activity WHERE usename = '{user}'");
+        query_value(&self.admin, &sql).await.parse().expect("parse the number")
+    }
+
+    /// Switches over to `next`, and checks that each session continues there as its user.
+    async fn switch_over(
+        &self,
+        proxy: &TestProxy,
+        next: &Postgres,
+        sessions: Vec<(&str, ObservedLogin)>,
+    ) {
+        proxy.drain(self.cluster(None)).await;
+        self.postgres.stop();
+        next.promote();
+        proxy.set_routes(routes_with_primary(2, &next.endpoint()));
+        for (user, mut session) in sessions {
+            let found = session.value("SELECT session_user || ' ' || inet_server_port()").await;
+            assert_eq!(found, format!("{user} {}", next.port));
+        }
     }
 
     /// A proxy on the host of the member.

@@ -13,6 +13,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tokio_rustls::{TlsConnector, rustls};
 
@@ -25,11 +26,14 @@ use crate::{
 pub const SSL_REQUEST: &[u8] = b"\0\0\0\x08\x04\xd2\x16\x2f";
 
 /// A self-signed certificate for 127.0.0.1.
+#[derive(Clone)]
 pub struct TestCertificate {
     pub pem: String,
     pub key: String,
     pub certificate: Certificate,
     roots: RootCertStore,
+    /// The certificate and key that a client presents, as PEM.
+    client: Option<String>,
 }
 
 impl TestCertificate {
@@ -42,7 +46,17 @@ impl TestCertificate {
             .expect("parse the certificate");
         let mut roots = RootCertStore::empty();
         roots.add(cert.der().clone()).expect("add the root certificate");
-        TestCertificate { pem: cert.pem(), key: key.serialize_pem(), certificate, roots }
+        TestCertificate {
+            pem: cert.pem(),
+            key: key.serialize_pem(),
+            certificate,
+            roots,
+            client: None,
+        }
+    }
+
+    pub fn with_client_certificate(&self, pem: String) -> TestCertificate {
+        TestCertificate { client: Some(pem), ..self.clone() }
     }
 
     /// Performs a client TLS handshake, either after an SSLRequest or directly.
@@ -55,7 +69,15 @@ impl TestCertificate {
         let provider = Arc::new(ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider);
         let config = config.with_safe_default_protocol_versions().expect("select the TLS versions");
-        let mut config = config.with_root_certificates(self.roots.clone()).with_no_client_auth();
+        let config = config.with_root_certificates(self.roots.clone());
+        let mut config = match self.client.as_ref().map(String::as_bytes) {
+            Some(pem) => {
+                let chain = vec![PemObject::from_pem_slice(pem).expect("parse the certificate")];
+                let key = PemObject::from_pem_slice(pem).expect("parse the key");
+                config.with_client_auth_cert(chain, key).expect("use the client certificate")
+            }
+            None => config.with_no_client_auth(),
+        };
         config.alpn_protocols = alpn_protocols.iter().map(|name| name.to_vec()).collect();
         let name =
             rustls::pki_types::ServerName::try_from("127.0.0.1").expect("parse the server name");

@@ -1,0 +1,137 @@
+//! Pooling and migration of logins other than SCRAM, and limits for those that cannot be pooled.
+
+use std::sync::Arc;
+
+use tokio::net::TcpListener;
+
+use super::*;
+
+/// An LDAP server that answers simple binds, with one password for all users.
+struct Directory {
+    password: &'static str,
+    failures: usize,
+}
+
+/// Returns the server's state, and the authentication method that uses it.
+async fn start_directory() -> (Arc<Mutex<Directory>>, String) {
+    const INVALID_CREDENTIALS: u8 = 49;
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("create a socket");
+    let port = listener.local_addr().expect("get the local address").port();
+    let directory = Arc::new(Mutex::new(Directory { password: PASSWORD, failures: 0 }));
+    let shared = directory.clone();
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let Ok([_, length]) = stream.read_u16().await.map(u16::to_be_bytes) else { continue };
+            let mut bind = vec![0; length.into()];
+            stream.read_exact(&mut bind).await.expect("read the BindRequest");
+            let code = {
+                let mut directory = shared.lock().expect("lock the directory");
+                let is_valid = bind.ends_with(directory.password.as_bytes());
+                directory.failures += usize::from(!is_valid);
+                if is_valid { 0 } else { INVALID_CREDENTIALS }
+            };
+            let response = [0x30, 12, 2, 1, bind[2], 0x61, 7, 10, 1, code, 4, 0, 4, 0];
+            let _ = stream.write_all(&response).await;
+            let _ = stream.read_to_end(&mut bind).await;
+        }
+    });
+    (directory, format!("ldap ldapserver=127.0.0.1 ldapport={port} ldapprefix=\"uid=\""))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn md5_and_cleartext_logins_are_pooled_and_migrate() {
+    let fixture = Fixture::new(
+        "CREATE ROLE plain LOGIN $PW; CREATE ROLE listed LOGIN; CREATE ROLE trusted LOGIN; \
+         SET password_encryption = md5; CREATE ROLE old LOGIN $PW",
+    )
+    .await;
+    let (_directory, ldap) = start_directory().await;
+    let rules = format!(
+        "host all,replication postgres,trusted all trust\nhost all plain all password\n\
+         host all listed all {ldap}\nhost all all all md5"
+    );
+    fixture.set_rules(&rules).await;
+    let next = fixture.postgres.standby();
+    let node = fixture.node(|settings| settings.pool_size = 1);
+    let host = fixture.proxy(Some(&rules), |settings| settings.pool_size = 1);
+    let mut sessions = Vec::new();
+    for user in ["old", "plain", "listed", "trusted"] {
+        let mut on_host = Vec::new();
+        for (ports, tls, open) in
+            [(&node, None, &mut sessions), (&host, Some(&fixture.certificate), &mut on_host)]
+        {
+            let (login, mut pids) = (Login { user, tls, ..LOGIN }, Vec::new());
+            for _ in 0..2 {
+                let mut session = login.attempt(ports.all[2]).await;
+                pids.push(session.value("SELECT pg_backend_pid()").await);
+                open.push((user, session));
+            }
+            assert!(pids[0] == pids[1] && pids[0].parse::<u32>().is_ok(), "{user}: {pids:?}");
+            // The secrets of the open sessions admit nobody else.
+            let wrong = Login { password: b"wrong", ..login };
+            for port in [ports.proxy.rw, ports.all[2]] {
+                assert_eq!(wrong.result(port).await, wrong.result(fixture.direct).await);
+            }
+        }
+        sessions.push((user, Login { user, ..LOGIN }.attempt(node.proxy.rw).await));
+    }
+    // The proxy follows an MD5 password without a new login. The other role shows when it has.
+    let _witness = connect_app(node.proxy.rw).await;
+    let change = "ALTER ROLE old PASSWORD 'new'; ALTER ROLE app NOLOGIN";
+    fixture.admin.batch_execute(change).await.expect("alter the roles");
+    until("the proxy sees the change", async || {
+        node.proxy.inner.stats().cluster_stats()[0].unmovable == 1
+    })
+    .await;
+    assert!(Login { user: "old", ..LOGIN }.result(node.all[2]).await.is_err());
+    fixture.switch_over(&node.proxy, &next, sessions).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rejected_ldap_password_is_not_sent_again() {
+    let (fixture, (directory, ldap)) = (Fixture::new("").await, start_directory().await);
+    fixture.set_rules(&format!("host all all all {ldap}")).await;
+    let node = fixture.node(|_| {});
+    let connect = async || LOGIN.attempt(node.all[2]).await;
+    let (early, mut late) = ([connect().await, connect().await], connect().await);
+    node.proxy.inner.stats().reconnect("main", &Default::default());
+    directory.lock().expect("lock the directory").password = "changed";
+    for mut session in early {
+        assert_ne!(session.value("SELECT 1").await, "1");
+    }
+    assert_eq!(directory.lock().expect("lock the directory").failures, 1);
+    assert_eq!(Login { password: b"changed", ..LOGIN }.result(node.all[2]).await, Ok(()));
+    assert_eq!(late.value("SELECT 1").await, "1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dedicated_sessions_and_logins_count_against_the_limits() {
+    let fixture = Fixture::new("CREATE ROLE plain LOGIN $PW").await;
+    fixture.set_rules("host all plain all password\nhost all all all scram-sha-256").await;
+    let node = fixture.node(|settings| {
+        settings.pool.servers_max = Some(2);
+        settings.login.reuse_passwords.clear();
+    });
+    let (port, plain) = (node.all[2], Login { user: "plain", ..LOGIN });
+    let (first, second) = (connect_app(port).await, connect_app(port).await);
+    for client in [&first, &second] {
+        client.batch_execute("BEGIN").await.expect("begin a transaction");
+    }
+    let (dedicated, ()) = tokio::join!(plain.attempt(port), async {
+        until("the login waits", async || node.proxy.inner.stats().cluster_stats()[0].waiting == 1)
+            .await;
+        for client in [&first, &second] {
+            client.batch_execute("COMMIT").await.expect("commit the transaction");
+        }
+    });
+    assert_eq!(dedicated.result, Ok(()));
+    assert!(fixture.backends(USER).await <= 1);
+    // The other half of the limit remains for pooled clients.
+    assert_eq!(plain.result(port).await.expect_err("the limit applies").0, "53300");
+    for client in [first, second, connect_app(port).await] {
+        assert_eq!(query_value(&client, "SELECT 'served'").await, "served");
+        assert_eq!(fixture.backends(USER).await, 1);
+    }
+    drop(dedicated);
+    until("the connection is free again", async || plain.result(port).await.is_ok()).await;
+}
