@@ -1,41 +1,26 @@
 //! Pooling and migration of logins other than SCRAM, and limits for those that cannot be pooled.
 
-use std::sync::Arc;
-
 use tokio::net::TcpListener;
 
 use super::*;
 
-/// An LDAP server that answers simple binds, with one password for all users.
-struct Directory {
-    password: &'static str,
-    failures: usize,
-}
-
-/// Returns the server's state, and the authentication method that uses it.
-async fn start_directory() -> (Arc<Mutex<Directory>>, String) {
+/// Starts an LDAP server that answers simple binds. Returns the authentication method that uses it.
+async fn start_directory() -> String {
     const INVALID_CREDENTIALS: u8 = 49;
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("create a socket");
     let port = listener.local_addr().expect("get the local address").port();
-    let directory = Arc::new(Mutex::new(Directory { password: PASSWORD, failures: 0 }));
-    let shared = directory.clone();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             let Ok([_, length]) = stream.read_u16().await.map(u16::to_be_bytes) else { continue };
             let mut bind = vec![0; length.into()];
             stream.read_exact(&mut bind).await.expect("read the BindRequest");
-            let code = {
-                let mut directory = shared.lock().expect("lock the directory");
-                let is_valid = bind.ends_with(directory.password.as_bytes());
-                directory.failures += usize::from(!is_valid);
-                if is_valid { 0 } else { INVALID_CREDENTIALS }
-            };
+            let code = if bind.ends_with(PASSWORD.as_bytes()) { 0 } else { INVALID_CREDENTIALS };
             let response = [0x30, 12, 2, 1, bind[2], 0x61, 7, 10, 1, code, 4, 0, 4, 0];
             let _ = stream.write_all(&response).await;
             let _ = stream.read_to_end(&mut bind).await;
         }
     });
-    (directory, format!("ldap ldapserver=127.0.0.1 ldapport={port} ldapprefix=\"uid=\""))
+    format!("ldap ldapserver=127.0.0.1 ldapport={port} ldapprefix=\"uid=\"")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -45,7 +30,10 @@ async fn md5_and_cleartext_logins_are_pooled_and_migrate() {
          SET password_encryption = md5; CREATE ROLE old LOGIN $PW",
     )
     .await;
-    let (_directory, ldap) = start_directory().await;
+    let build = query_value(&fixture.admin, "SELECT string_agg(setting, ' ') FROM pg_config").await;
+    // LDAP is a build option of PostgreSQL.
+    let has_ldap = build.contains("--with-ldap");
+    let ldap = if has_ldap { start_directory().await } else { "reject".to_owned() };
     let rules = format!(
         "host all,replication postgres,trusted all trust\nhost all plain all password\n\
          host all listed all {ldap}\nhost all all all md5"
@@ -55,7 +43,7 @@ async fn md5_and_cleartext_logins_are_pooled_and_migrate() {
     let node = fixture.node(|settings| settings.pool_size = 1);
     let host = fixture.proxy(Some(&rules), |settings| settings.pool_size = 1);
     let mut sessions = Vec::new();
-    for user in ["old", "plain", "listed", "trusted"] {
+    for user in ["old", "plain", "trusted"].into_iter().chain(has_ldap.then_some("listed")) {
         let mut on_host = Vec::new();
         for (ports, tls, open) in
             [(&node, None, &mut sessions), (&host, Some(&fixture.certificate), &mut on_host)]
@@ -88,18 +76,18 @@ async fn md5_and_cleartext_logins_are_pooled_and_migrate() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rejected_ldap_password_is_not_sent_again() {
-    let (fixture, (directory, ldap)) = (Fixture::new("").await, start_directory().await);
-    fixture.set_rules(&format!("host all all all {ldap}")).await;
+async fn a_rejected_cleartext_password_is_not_sent_again() {
+    let fixture = Fixture::new("").await;
+    fixture.set_rules("host all all all password").await;
     let node = fixture.node(|_| {});
     let connect = async || LOGIN.attempt(node.all[2]).await;
     let (early, mut late) = ([connect().await, connect().await], connect().await);
     node.proxy.inner.stats().reconnect("main", &Default::default());
-    directory.lock().expect("lock the directory").password = "changed";
+    fixture.admin.batch_execute("ALTER ROLE app PASSWORD 'changed'").await.expect("alter the role");
     for mut session in early {
         assert_ne!(session.value("SELECT 1").await, "1");
     }
-    assert_eq!(directory.lock().expect("lock the directory").failures, 1);
+    assert_eq!(fixture.postgres.log().matches("password authentication failed").count(), 1);
     assert_eq!(Login { password: b"changed", ..LOGIN }.result(node.all[2]).await, Ok(()));
     assert_eq!(late.value("SELECT 1").await, "1");
 }
