@@ -82,8 +82,8 @@ SELECT '', 'function', id FROM (
   UNION ALL SELECT 1247, rngtypid, unnest(ARRAY[rngcanonical, rngsubdiff]) FROM pg_range WHERE rngtypid >= 16384
   UNION ALL SELECT tableoid, oid, unnest(ARRAY[typinput, typoutput, typreceive, typsend, typmodin, typmodout])
     FROM pg_type WHERE typinput::oid >= 16384 AND typtype = 'b'
-) used(class, object, id) WHERE NOT EXISTS (SELECT FROM pg_proc p, pg_depend
-  WHERE p.oid = id AND p.oid >= 16384 AND prolang IN (12, 13) AND classid = class AND objid = object AND deptype = 'e')
+) used(class, object, id) WHERE (id >= 16384 AND (SELECT prolang IN (12, 13) FROM pg_proc WHERE oid = id)
+  AND (SELECT bool_or(deptype = 'e') FROM pg_depend WHERE classid = class AND objid = object)) IS NOT TRUE
 UNION SELECT '', 'function', m[1]::oid
   FROM pg_constraint, regexp_matches(conbin::text, ':funcid ([0-9]+)', 'g') m WHERE contypid > 0";
 
