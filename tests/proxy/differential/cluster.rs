@@ -197,7 +197,8 @@ impl Cluster {
 impl Endpoint {
     /// Counts the inspections that the pools of the server with this port have skipped.
     pub fn skipped_inspections(&self, server: u16) -> u64 {
-        let pools = self.proxy.iter().flat_map(|proxy| proxy.pools("main", &Default::default()));
+        let pools =
+            self.proxy.iter().flat_map(|proxy| proxy.stats().pools("main", &Default::default()));
         let of_server = pools.filter(|pool| pool.address.ends_with(&format!(":{server}")));
         of_server.map(|pool| pool.stats.skipped_inspections).sum()
     }
