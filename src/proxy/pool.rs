@@ -7,7 +7,7 @@
 //!
 //! ```text
 //!   login          admits a client as PostgreSQL would now
-//!   startup        the startup message that clients have in common
+//!   startup        the startup message that clients have in common; with startup_settings
 //!   client         a client without a connection
 //!   connect        obtains a connection for it
 //!   attachment     a client with a connection
@@ -17,6 +17,7 @@
 //!   session_state  state that moves with a client to its next connection
 //!   inspect        queries a backend's session state
 //!   catalog        what the code in a database can leave in a session
+//!   placeholders   custom settings that no reset removes
 //!   reset          turns a backend's session into that of another client
 //!   internal       the proxy's own statements
 //!   routing        read/write splitting
@@ -40,12 +41,14 @@ mod internal;
 mod limits;
 mod login;
 mod parameters;
+mod placeholders;
 mod reset;
 mod routing;
 mod server;
 mod session_state;
 mod slot;
 mod startup;
+mod startup_settings;
 mod statements;
 mod unpooled;
 

@@ -58,7 +58,8 @@ labeled! {
     DiscardReason {
         /// The next client needs other startup parameters, or other defaults of its role.
         StartupParameters = "startup_parameters",
-        TemporarySchema = "temporary_schema",
+        /// It has a custom setting that must be NULL for the next client.
+        CustomSetting = "custom_setting",
         /// A `postgres_fdw` connection.
         ForeignConnection = "foreign_connection",
         /// An extension that may keep session state.

@@ -64,6 +64,8 @@ pub(super) struct ConnectionRequest {
     pub(super) can_open: bool,
     /// Whether the client needs a connection that has never been used.
     pub(super) needs_unused: bool,
+    /// The custom settings that the backend may have from earlier clients; `None` for any.
+    pub(super) placeholders: Option<Arc<BTreeSet<String>>>,
 }
 
 impl ConnectionRequest {
@@ -71,6 +73,10 @@ impl ConnectionRequest {
         server.class == self.class
             && server.epoch == self.epoch
             && !(self.needs_unused && server.last_client.is_some())
+            && self
+                .placeholders
+                .as_ref()
+                .is_none_or(|own| server.backend.placeholders.created.is_subset(own))
     }
 }
 
@@ -336,7 +342,7 @@ impl Pools {
             status.client.store(0, Ordering::Relaxed);
             status.set(SlotUsage::Free);
             let is_spent =
-                status.is_retired() || (server.is_tainted && server.last_client.is_some());
+                status.is_retired() || (server.taint.is_some() && server.last_client.is_some());
             match registry.pools.get_mut(&server.slot.pool.id) {
                 Some(state) if !is_spent && state.shared() <= state.pool.limits.size => {
                     state.free.push(server)

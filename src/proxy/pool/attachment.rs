@@ -21,6 +21,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use super::catalog::release_after_lookup;
 use super::client::{NextInput, PooledClient, ResumeTransaction, idle_timeout_error};
 use super::exchange::Exchange;
+use super::placeholders;
 use super::reset::{self, PreviousClient};
 use super::routing::Route;
 use super::server::PooledServer;
@@ -211,6 +212,7 @@ impl<'a> Attachment<'a> {
         let status = &client.open.control.status;
         status.backend(None);
         status.open(false);
+        status.pinned(None);
         status.needs_primary(false);
         client.guard.attach(None);
         server.slot.pool.counters.count_transactions(transactions);
@@ -232,7 +234,11 @@ impl<'a> Attachment<'a> {
         if self.is_held || self.is_epoch_over() {
             return Err(AttachmentEnd::Release);
         }
+        if self.server.last_client.is_none() {
+            Box::pin(self.read_initial_placeholders()).await?;
+        }
         let (client, server) = (&mut *self.client, &mut self.server);
+        placeholders::record_restored(server, &client.session);
         let is_previous = client.connector.note_use(server);
         let previous = match server.last_client.replace(client.id) {
             None => PreviousClient::Unused,

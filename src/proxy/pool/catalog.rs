@@ -24,7 +24,7 @@ use super::server::PooledServer;
 use super::session_state::BackendState;
 use crate::message_stream::MessageStream;
 use crate::session::relay::Row;
-use crate::sql::setting_names::custom_name;
+use crate::sql::stored_settings::{self, PG_PROC_SUBSTITUTE, PLANNER_SETTINGS, StoredSettings};
 
 pub(super) use changes::ChangeWatch;
 pub(super) use proof::{Claim, Proofs, release_after_lookup};
@@ -38,8 +38,6 @@ const BUDGET_WINDOW: Duration = Duration::from_secs(10);
 const SCAN_AGE_MAX: Duration = Duration::from_secs(5);
 /// How long an inspection waits for a scan on another connection before it runs its own.
 const SCAN_WAIT_MAX: Duration = Duration::from_secs(3);
-/// Maximum number of custom setting names that the pool collects from a database's catalogs.
-const NAMES_MAX: usize = 1000;
 
 /// Extensions with C code whose session state is limited to settings and caches. Sorted.
 const STATELESS_EXTENSIONS: &[&str] = &[
@@ -102,32 +100,21 @@ const STATELESS_EXTENSIONS: &[&str] = &[
     "xml2",
 ];
 
-/// Query for the extensions and custom settings through which a database's sessions can hold state.
-/// Runs with `search_path = pg_catalog`. Functions 2077 and 3294 are `current_setting`, and 2078 is
-/// `set_config`.
-const SCAN_QUERY: &str = r#"
-WITH tree(nodes) AS (
-  SELECT concat(polqual, polwithcheck) FROM pg_policy
-  UNION ALL SELECT ev_action::text FROM pg_rewrite WHERE oid >= 16384
-  UNION ALL SELECT adbin::text FROM pg_attrdef
-  UNION ALL SELECT conbin::text FROM pg_constraint WHERE oid >= 16384 AND conbin IS NOT NULL
-  UNION ALL SELECT to_jsonb(p) ->> 'prosqlbody' FROM pg_proc p WHERE oid >= 16384 AND prosrc = ''
-), source(code) AS (
-  SELECT prosrc FROM pg_proc WHERE oid >= 16384 AND prolang NOT IN (12, 13)
-)
-SELECT 'library', coalesce(e.extname::text, p.probin), coalesce(n.nspname::text, '')
+/// A role that may not read `pg_proc` gets [`PG_PROC_SUBSTITUTE`] instead.
+const PG_PROC_PRIVILEGE_QUERY: &str = "SELECT WHERE has_table_privilege('pg_proc', 'SELECT')";
+/// Has the columns of `pg_proc` that [`FINGERPRINT_QUERY`] needs. Replacing a function also
+/// replaces its dependencies.
+const FUNCTION_VERSIONS: &str =
+    "pg_proc(oid, xmin) AS (SELECT objid, xmin FROM pg_depend WHERE classid = 1255)";
+
+/// Query for the extensions and libraries with C code. Runs with `search_path = pg_catalog`.
+const LIBRARIES_QUERY: &str = "
+SELECT DISTINCT coalesce(e.extname::text, p.probin), coalesce(n.nspname::text, '')
   FROM pg_proc p
   LEFT JOIN pg_depend d ON d.classid = 'pg_proc'::regclass AND d.objid = p.oid AND d.deptype = 'e'
   LEFT JOIN pg_extension e ON e.oid = d.refobjid
   LEFT JOIN pg_namespace n ON n.oid = e.extnamespace
-  WHERE p.oid >= 16384 AND p.prolang = 13
-UNION SELECT 'name', replace(coalesce(m[1], m[2]), '"', ''), '' FROM source, regexp_matches(code,
-  $r$(?:set_config|current_setting)\s*\(\s*'+([\w$]+\.[\w$.]+)|\mset\s+(?:session\s+)?("?\w+"?\.[\w."]+)$r$,
-  'gi') m
-UNION SELECT 'constant', m[1], '' FROM tree, regexp_matches(nodes,
-  $r$:funcid (?:2077|2078|3294) [^[]*\[ ([-0-9 ]*) \]$r$, 'g') m
-UNION SELECT 'setter', '', '' FROM source WHERE code ~* $r$set_config|\mset\s+(session\s+)?"?\w+"?\.$r$
-UNION SELECT 'setter', '', '' FROM tree WHERE strpos(nodes, ':funcid 2078 ') > 0"#;
+  WHERE p.oid >= 16384 AND p.prolang = 13";
 
 /// Query for a value that changes with every object that the scan reads, except those of temporary
 /// tables. It reads no definitions.
@@ -159,10 +146,7 @@ pub(super) const HAS_REMOTE: &str = "quorate_proxy: remote";
 /// by a catalog scan.
 #[derive(Debug)]
 pub(super) struct CatalogScan {
-    pub(super) setting_names: BTreeSet<String>,
-    /// Whether any code stored in the database changes a custom configuration parameter, which is
-    /// then session state.
-    pub(super) has_setters: bool,
+    pub(super) settings: Arc<StoredSettings>,
     /// Extensions and libraries that may keep state in a backend.
     pub(super) stateful: BTreeSet<String>,
     /// A `DO` block that raises a notice if the session has connections to remote servers.
@@ -170,27 +154,21 @@ pub(super) struct CatalogScan {
 }
 
 impl CatalogScan {
-    fn new(rows: &[Row], stateless: &[String]) -> Self {
-        let (mut setting_names, mut stateful) = (BTreeSet::new(), BTreeSet::new());
-        let (mut checks, mut has_setters) = (String::new(), false);
-        for row in rows {
-            let text = |index| String::from_utf8_lossy(column(row, index)).into_owned();
-            match (column(row, 0), text(1)) {
-                (b"library", name) if stateless.contains(&name) => {}
-                (b"library", name) => match remote_check(&name, &quote::identifier(&text(2))) {
-                    Some(check) => checks.push_str(&check),
-                    None if STATELESS_EXTENSIONS.binary_search(&name.as_str()).is_ok() => {}
-                    None => _ = stateful.insert(name),
-                },
-                (b"setter", _) => has_setters = true,
-                _ if setting_names.len() >= NAMES_MAX => {}
-                (b"name", name) => setting_names.extend(custom_name(name.as_bytes())),
-                (_, constant) => setting_names.extend(constant_name(&constant)),
+    fn new(libraries: &[Row], settings: StoredSettings, stateless: &[String]) -> Self {
+        let (mut checks, mut stateful) = (String::new(), BTreeSet::new());
+        for row in libraries {
+            let [name, schema] =
+                [0, 1].map(|i| String::from_utf8_lossy(column(row, i)).into_owned());
+            match remote_check(&name, &quote::identifier(&schema)) {
+                _ if stateless.contains(&name) => {}
+                Some(check) => checks.push_str(&check),
+                None if STATELESS_EXTENSIONS.binary_search(&name.as_str()).is_ok() => {}
+                None => _ = stateful.insert(name),
             }
         }
         let block = |checks| format!("DO {}", quote::literal(&format!("BEGIN {checks} END")));
         let connection_check = (!checks.is_empty()).then(|| block(checks));
-        Self { setting_names, has_setters, stateful, connection_check }
+        Self { settings: Arc::new(settings), stateful, connection_check }
     }
 }
 
@@ -273,7 +251,7 @@ async fn scan_since(
     since: Instant,
     for_client: &mut Vec<u8>,
 ) -> Result<Arc<CatalogScan>, Error> {
-    let PooledServer { wire, backend, slot, .. } = server;
+    let PooledServer { wire, backend, slot, epoch, .. } = server;
     let catalog = &slot.pool.catalog;
     if let Some(scan) = catalog.verified_since(since) {
         return Ok(scan);
@@ -283,13 +261,24 @@ async fn scan_since(
         return Ok(scan);
     }
     let (verified, previous) = (Instant::now(), catalog.latest.lock_unpoisoned().clone());
-    let fingerprint = query(wire, backend, FINGERPRINT_QUERY, for_client).await?;
+    let is_readable =
+        !query(wire, backend, &[PG_PROC_PRIVILEGE_QUERY], for_client).await?.is_empty();
+    let with = |substitute: &str, sql: &str| match is_readable {
+        true => sql.to_owned(),
+        false => format!("WITH {substitute} {sql}"),
+    };
+    let sql = with(FUNCTION_VERSIONS, FINGERPRINT_QUERY);
+    let fingerprint = query(wire, backend, &[&sql], for_client).await?;
     catalog.fingerprints.lock_unpoisoned().spend(verified.elapsed());
     let scan = match &previous {
         Some(previous) if previous.fingerprint == fingerprint => previous.scan.clone(),
         _ => {
-            let rows = query(wire, backend, SCAN_QUERY, for_client).await?;
-            Arc::new(CatalogScan::new(&rows, &slot.pools.settings.stateless_extensions))
+            let sql = stored_settings::query(is_readable);
+            let code = query(wire, backend, &[PLANNER_SETTINGS, &sql], for_client).await?;
+            let settings = StoredSettings::analyze(code).await;
+            let sql = with(PG_PROC_SUBSTITUTE, LIBRARIES_QUERY);
+            let rows = query(wire, backend, &[&sql], for_client).await?;
+            Arc::new(CatalogScan::new(&rows, settings, &slot.pools.settings.stateless_extensions))
         }
     };
     if !scan.stateful.is_empty() && previous.is_none_or(|old| old.scan.stateful != scan.stateful) {
@@ -300,19 +289,27 @@ async fn scan_since(
              if they do not, list them in assume_stateless_extensions"
         );
     }
+    let mut shared = slot.pool.group.stored_settings.lock_unpoisoned();
+    if epoch.is_some() || shared.is_none() {
+        *shared = Some(scan.settings.clone());
+    }
     *catalog.latest.lock_unpoisoned() =
         Some(VerifiedScan { scan: scan.clone(), fingerprint, verified });
     Ok(scan)
 }
 
+/// Returns the rows of the last statement.
 async fn query(
     wire: &mut MessageStream,
     backend: &mut BackendState,
-    sql: &str,
+    statements: &[&str],
     for_client: &mut Vec<u8>,
 ) -> Result<Vec<Row>, Error> {
     let mut batch = begin_catalog_query(&mut backend.internal);
-    let command = batch.execute(&mut backend.internal, InternalStatement::Once, sql, &[]);
+    let mut command = 0;
+    for sql in statements {
+        command = batch.execute(&mut backend.internal, InternalStatement::Once, sql, &[]);
+    }
     batch.commit(&mut backend.internal);
     Ok(internal::run(wire, backend, batch, for_client).await?.rows(command).to_vec())
 }
@@ -335,15 +332,6 @@ fn remote_check(extension: &str, schema: &str) -> Option<String> {
     Some(format!("BEGIN {check} WHEN OTHERS THEN RAISE INFO '{HAS_REMOTE}'; END;"))
 }
 
-/// Decodes the name of a configuration parameter from a text constant in a stored expression tree,
-/// where PostgreSQL prints it as decimal bytes.
-fn constant_name(bytes: &str) -> Option<String> {
-    let bytes: Option<Vec<u8>> =
-        bytes.split(' ').map(|n| n.parse::<i16>().ok().map(|n| n as u8)).collect();
-    // The value begins with its length.
-    custom_name(bytes?.get(4..)?)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -351,13 +339,10 @@ mod tests {
     #[test]
     fn unknown_extensions_count_as_stateful() {
         assert!(STATELESS_EXTENSIONS.is_sorted());
-        let row = |columns: [&str; 3]| columns.map(|c| Some(c.as_bytes().to_vec())).to_vec();
-        let mut rows = ["hstore", "plperl", "mine", "dblink"]
-            .map(|name| row(["library", name, "a\"'b"]))
-            .to_vec();
-        rows.push(row(["constant", "28 0 0 0 97 46 98", ""]));
-        let catalog = CatalogScan::new(&rows, &["mine".to_owned()]);
-        assert!(catalog.stateful.iter().eq(["plperl"]) && catalog.setting_names.iter().eq(["a.b"]));
+        let row = |columns: [&str; 2]| columns.map(|c| Some(c.as_bytes().to_vec())).to_vec();
+        let rows = ["hstore", "plperl", "mine", "dblink"].map(|name| row([name, "a\"'b"])).to_vec();
+        let catalog = CatalogScan::new(&rows, StoredSettings::default(), &["mine".to_owned()]);
+        assert!(catalog.stateful.iter().eq(["plperl"]));
         assert!(
             catalog.connection_check.is_some_and(|sql| sql.contains("\"a\"\"''b\".dblink_exec"))
         );

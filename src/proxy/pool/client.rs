@@ -135,6 +135,7 @@ pub(crate) async fn serve(wire: MessageStream, port: &ProxyPort, admitted: Admit
         ),
         _membership: membership,
     };
+    client.register_startup_settings();
     let failure = loop {
         if let Err(failure) = client.wait_for_request().await {
             break failure;
@@ -296,6 +297,8 @@ impl PooledClient {
     /// Obtains a pooled server connection, and serves the client on it until the connection is
     /// released.
     async fn use_server(&mut self, port: &ProxyPort) -> Result<(), LoginFailure> {
+        self.choose_connection_class();
+        self.connector.placeholders = self.session.placeholders.clone();
         let obtained = match self.acquire_standby(port).await {
             Some((server, load_guard)) => Some((server, Some(load_guard))),
             None => self.acquire_primary(port).await?.map(|server| (server, None)),

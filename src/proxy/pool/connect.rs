@@ -1,5 +1,6 @@
 //! Obtains a server connection for a client.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -59,6 +60,8 @@ pub(super) struct PoolConnector {
     /// Set when the session state could not be restored on a connection that another client had
     /// used.
     pub(super) needs_unused: bool,
+    /// The custom settings that exist in the client's session.
+    pub(super) placeholders: Arc<BTreeSet<String>>,
 }
 
 impl PoolConnector {
@@ -68,7 +71,16 @@ impl PoolConnector {
         (class, generation): (Arc<ConnectionClass>, u64),
         keys: Credentials,
     ) -> Self {
-        Self { pools, group, class, generation, keys, used: Vec::new(), needs_unused: false }
+        Self {
+            pools,
+            group,
+            class,
+            generation,
+            keys,
+            used: Vec::new(),
+            needs_unused: false,
+            placeholders: Arc::default(),
+        }
     }
 
     fn pool(&mut self, address: &str) -> (Arc<Pool>, Option<u64>) {
@@ -190,6 +202,7 @@ impl PoolConnector {
                 previous,
                 can_open,
                 needs_unused,
+                placeholders: Some(self.placeholders.clone()),
             };
             let until =
                 if can_open { deadline } else { deadline.min(Instant::now() + LOGIN_BACKOFF) };

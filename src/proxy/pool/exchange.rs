@@ -7,6 +7,7 @@
 
 mod replies;
 mod requests;
+mod resets;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -84,8 +85,6 @@ struct CopyIn {
 pub(super) struct ObservedCommands {
     /// A command may have changed functions, views or policies.
     pub(super) ddl: bool,
-    /// A `RESET` or `DISCARD ALL` command has completed.
-    pub(super) reset: bool,
     /// An `INSERT` has completed, so the session may have used a sequence.
     pub(super) insert: bool,
     /// A transaction has ended whose SQL text indicated a possible change of session state.
@@ -143,6 +142,7 @@ pub(super) struct Exchange {
     /// Whether the unnamed prepared statement on the backend is the one that the current client
     /// prepared.
     has_unnamed: bool,
+    resets: resets::Resets,
     to_server: Remainder,
     to_client: Remainder,
     /// Whether a request has been sent to the server for execution since the caller last cleared
@@ -168,6 +168,7 @@ impl Default for Exchange {
             is_loading: false,
             stale: None,
             has_unnamed: false,
+            resets: resets::Resets::default(),
             to_server: Remainder::default(),
             to_client: Remainder::default(),
             has_executed: false,

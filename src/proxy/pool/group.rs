@@ -1,5 +1,6 @@
 //! State shared by the pooled clients of one user and database, across all members of a cluster.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -10,6 +11,8 @@ use tokio::time::Instant;
 
 use super::login::LoginTicket;
 use super::routing::RoutingCache;
+use super::startup_settings::VaryingSettings;
+use crate::sql::stored_settings::StoredSettings;
 
 /// Maximum number of concurrent client logins per user and database that are verified on a server
 /// connection outside the pool.
@@ -32,6 +35,11 @@ pub(super) struct PoolGroup {
     pub(super) logins: Semaphore,
     pub(super) tickets: Mutex<Vec<LoginTicket>>,
     pub(super) routing_cache: Mutex<RoutingCache>,
+    pub(super) varying_settings: Mutex<VaryingSettings>,
+    /// The custom settings that have been found in backends.
+    pub(super) placeholders: Mutex<BTreeSet<String>>,
+    /// From the latest catalog scan, preferably of a primary.
+    pub(super) stored_settings: Mutex<Option<Arc<StoredSettings>>>,
 }
 
 impl PoolGroup {
@@ -47,6 +55,9 @@ impl PoolGroup {
             logins: Semaphore::new(LOGINS_MAX),
             tickets: Mutex::default(),
             routing_cache: Mutex::default(),
+            varying_settings: Mutex::default(),
+            placeholders: Mutex::default(),
+            stored_settings: Mutex::default(),
         }
     }
 

@@ -15,11 +15,13 @@ use super::catalog::{self, Claim};
 use super::internal::{
     self, BatchResults, Error, InternalBatch, InternalStatement, PreparedSet, column,
 };
+use super::placeholders;
 use super::server::PooledServer;
 use super::session_state::{Isolation, Mobility, SessionState, SettingValues};
 use super::statements::{
     LoadedStatement, Statement, StatementDescription, StatementSource, result_columns,
 };
+use crate::reasons::{DiscardReason, PinReason};
 use crate::session::snapshot::TRANSACTION_SETTINGS;
 use crate::sql::prepared;
 
@@ -112,13 +114,13 @@ impl Inspection<'_> {
         let sql = self.summary_sql().await?;
         let (started, pool) = (Instant::now(), self.server.slot.pool.clone());
         let (proofs, mut catalog) = (&pool.catalog.proofs, pool.catalog.latest());
-        let is_shared =
-            !self.server.is_tainted && catalog.as_ref().is_none_or(|scan| scan.stateful.is_empty());
+        let is_shared = self.server.taint.is_none()
+            && catalog.as_ref().is_none_or(|scan| scan.stateful.is_empty());
         if is_shared && self.server.backend.changes.is_none() {
             proofs.start_watch(self.server, self.for_client).await?;
         }
         let (names, results, first, has_lock) = loop {
-            let known = catalog.iter().flat_map(|catalog| &catalog.setting_names);
+            let known = catalog.iter().flat_map(|catalog| &catalog.settings.names);
             let names: BTreeSet<String> =
                 self.session.trace.names.iter().chain(known).cloned().collect();
             let (mut batch, prepared) =
@@ -153,7 +155,7 @@ impl Inspection<'_> {
             let knows_locks = self.claim.take_if(|claim| !proofs.holds(claim)).is_none();
             let scanned = catalog::current_scan(self.server, started, self.for_client).await?;
             let is_covered =
-                scanned.connection_check == check && scanned.setting_names.is_subset(&names);
+                scanned.connection_check == check && scanned.settings.names.is_subset(&names);
             catalog = Some(scanned);
             if is_covered && knows_locks {
                 break (names, results, first, has_lock);
@@ -168,6 +170,17 @@ impl Inspection<'_> {
             .trace
             .names
             .drop_unset_guesses(|name| custom.iter().any(|(set, _)| set == name.as_bytes()));
+        let (trace, mut has_computed) = (&mut self.session.trace, false);
+        if let Some(stored) = catalog.as_ref().map(|catalog| &catalog.settings) {
+            let names = &mut trace.names;
+            // Earlier statements must not pin a client to a standby, where it cannot write.
+            names.computes_name |= stored.computes_name(&names.mentions)
+                && (self.server.epoch.is_some()
+                    || stored.has_changed_since_capture(&names.mentions));
+            has_computed = names.computes_local_name || stored.computes_local_name(&names.mentions);
+            trace.check_names();
+        }
+        placeholders::record(self.server, self.session, &pool.group, &custom, has_computed);
         self.session.isolation = Isolation::parse(value(summary::ISOLATION));
         let role = value(summary::ROLE);
         self.session.role = (role != self.server.initial_role).then(|| role.to_vec());
@@ -176,30 +189,35 @@ impl Inspection<'_> {
         let has_notice = |text: &str| results.notices.iter().any(|notice| notice == text);
         let backend = &self.server.backend;
         if let Some(cursor) = results.value(first, summary::CURSOR) {
-            pin = Some(format!("it has the cursor {}", String::from_utf8_lossy(cursor)));
+            pin = Some((
+                PinReason::Cursor,
+                format!("it has the cursor {}", String::from_utf8_lossy(cursor)),
+            ));
         }
         let reasons = [
-            (has_lock, "it holds an advisory lock"),
-            (has_notice(catalog::HAS_DBLINK), "it has a dblink connection"),
+            (has_lock, (PinReason::AdvisoryLock, "it holds an advisory lock")),
+            (has_notice(catalog::HAS_DBLINK), (PinReason::Dblink, "it has a dblink connection")),
             (
                 backend.parameters.get("session_authorization") != self.server.initial_user,
-                "it has changed its SESSION AUTHORIZATION",
+                (PinReason::SessionAuthorization, "it has changed its SESSION AUTHORIZATION"),
             ),
         ];
         let reason = reasons.into_iter().find_map(|(holds, reason)| holds.then_some(reason));
-        let pin = pin.or_else(|| reason.or(self.session.trace.pin_reason).map(str::to_owned));
-        // The temporary schema and its buffers outlive the objects.
-        self.server.is_tainted |= value(summary::TEMP_SCHEMA) != b"0"
-            || has_notice(catalog::HAS_REMOTE)
-            || catalog.is_some_and(|catalog| !catalog.stateful.is_empty());
+        let pin = pin.or_else(|| {
+            reason.or(self.session.trace.pin_reason).map(|(reason, text)| (reason, text.to_owned()))
+        });
+        if has_notice(catalog::HAS_REMOTE) {
+            self.server.taint = Some(DiscardReason::ForeignConnection);
+        } else if catalog.is_some_and(|catalog| !catalog.stateful.is_empty()) {
+            self.server.taint = Some(DiscardReason::Extension);
+        }
         let session = &mut *self.session;
         session.trace.retain_statements(|name| session.statements.get(name).is_some());
-        let is_sticky = session.is_sticky();
-        session.mobility = match pin {
-            Some(reason) => Mobility::Pinned(reason),
+        session.mobility = match (pin, session.sticky_reason()) {
+            (Some((reason, text)), _) => Mobility::Pinned(reason, text),
             // On a standby that would keep the client from writing.
-            None if is_sticky && self.server.epoch.is_some() => Mobility::Sticky,
-            None => Mobility::Free,
+            (None, Some(reason)) if self.server.epoch.is_some() => Mobility::Sticky(reason),
+            (None, _) => Mobility::Free,
         };
         Ok(())
     }
@@ -235,7 +253,7 @@ impl Inspection<'_> {
         summary: &BatchResults,
         row: usize,
         custom: SettingValues,
-    ) -> Result<Option<String>, Error> {
+    ) -> Result<Option<(PinReason, String)>, Error> {
         let value = |column| summary.value(row, column).unwrap_or_default();
         let (session, backend) = (&mut *self.session, &mut self.server.backend);
         let mut hasher = DefaultHasher::new();
@@ -284,11 +302,17 @@ impl Inspection<'_> {
             pin = self.update_settings(&results, settings, custom, digest);
         }
         if let Some(object) = temporary.and_then(|temporary| results.value(temporary, 0)) {
-            pin = Some(format!("it has the temporary {}", String::from_utf8_lossy(object)));
+            pin = Some((
+                PinReason::TemporaryObject,
+                format!("it has the temporary {}", String::from_utf8_lossy(object)),
+            ));
         }
         for channel in channels.iter().flat_map(|channels| results.rows(*channels)) {
             if str::from_utf8(column(channel, 0)).is_err() {
-                pin = Some("it listens on a channel whose name is not in UTF-8".to_owned());
+                pin = Some((
+                    PinReason::Listen,
+                    "it listens on a channel whose name is not in UTF-8".to_owned(),
+                ));
             }
             self.session.channels.push(column(channel, 0).to_vec());
         }
@@ -304,7 +328,7 @@ impl Inspection<'_> {
         command: usize,
         mut custom: SettingValues,
         digest: u64,
-    ) -> Option<String> {
+    ) -> Option<(PinReason, String)> {
         let rows = results.rows(command);
         custom
             .retain(|(name, _)| !rows.iter().any(|row| column(row, 0).eq_ignore_ascii_case(name)));
@@ -327,7 +351,10 @@ impl Inspection<'_> {
             session.digests.push(digest);
         }
         privileged.map(|row| {
-            format!("it has changed the setting {}", String::from_utf8_lossy(column(row, 0)))
+            (
+                PinReason::PrivilegedSetting,
+                format!("it has changed the setting {}", String::from_utf8_lossy(column(row, 0))),
+            )
         })
     }
 
@@ -336,7 +363,7 @@ impl Inspection<'_> {
         &mut self,
         results: &BatchResults,
         command: usize,
-    ) -> Result<Option<String>, Error> {
+    ) -> Result<Option<(PinReason, String)>, Error> {
         let present: BTreeMap<_, _> =
             results.rows(command).iter().map(|row| (column(row, 0), row)).collect();
         let statements = &mut self.session.statements;
@@ -362,9 +389,12 @@ impl Inspection<'_> {
             let Some(query) = query.filter(|_| !name.starts_with(internal::NAME_PREFIX.as_bytes()))
             else {
                 let name = String::from_utf8_lossy(name);
-                return Ok(Some(format!(
-                    "its prepared statement {name} was created in a multi-statement query and \
+                return Ok(Some((
+                    PinReason::PreparedStatement,
+                    format!(
+                        "its prepared statement {name} was created in a multi-statement query and \
                      cannot be extracted: send PREPARE as a separate query"
+                    ),
                 )));
             };
             let source = Arc::new(StatementSource::new(&[query.as_bytes(), &[0; 3]].concat()));

@@ -217,6 +217,7 @@ async fn round_trip(
     for_client: &mut Vec<u8>,
 ) -> Result<(BatchResults, Option<Vec<u8>>, u8), Error> {
     let lost = |error| Error::Connection(server_lost(error));
+    batch.messages.extend_from_slice(&backend.activity);
     batch.messages.extend(message(frontend::SYNC, b""));
     wire.send(&batch.messages).await.map_err(lost)?;
     let (mut results, mut rows, mut error) = (BatchResults::default(), Vec::new(), None);

@@ -38,7 +38,7 @@ use crate::session::{ProxyPort, no_server_error};
 const TICKET_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of cached login outcomes per user and database, one for each distinct startup
 /// message.
-const TICKETS_MAX: usize = 16;
+const TICKETS_MAX: usize = 256;
 
 /// How long a login that is to be checked against the local server's catalogs waits for a pooled
 /// connection, and then for the local standby to catch up. After that, the login is checked by
@@ -364,6 +364,7 @@ async fn wait_for_local_standby(
         previous: None,
         can_open: false,
         needs_unused: false,
+        placeholders: None,
     };
     let Allocation::Server(server) =
         timeout(CATCH_UP_TIMEOUT, pools.acquire(pool, request)).await.ok()??

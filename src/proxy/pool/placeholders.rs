@@ -38,6 +38,7 @@ pub(super) fn record(
 ) {
     let Placeholders { initial, created } = &mut server.backend.placeholders;
     let names = found.iter().filter_map(|(name, _)| str::from_utf8(name).ok());
+    let names = names.filter(|name| !name.starts_with("quorate."));
     for name in names.chain(has_computed.then_some(COMPUTED)) {
         if !session.placeholders.contains(name) {
             Arc::make_mut(&mut session.placeholders).insert(name.to_owned());

@@ -24,18 +24,16 @@ pub(super) enum PreviousClient {
 const SET_QUERY: &str = "SELECT pg_catalog.set_config($1, $2, false)";
 /// The part of a reset that functions can do. It is one statement, because each statement costs
 /// more than all of these calls.
-///
-/// Changing `temp_buffers` fails if the backend has had a temporary table, even one that a rollback
-/// hid from the session inspection.
 macro_rules! seed_query {
     () => {
-        "SELECT pg_catalog.set_config('role', NULL, false), pg_catalog.setseed($1), \
-         pg_catalog.set_config('temp_buffers', '101', true)"
+        "SELECT pg_catalog.set_config('role', NULL, false), pg_catalog.setseed($1)"
     };
 }
 const SEED_QUERY: &str = seed_query!();
 /// Most sessions have one setting, `application_name`.
 const SEED_AND_SET_QUERY: &str = concat!(seed_query!(), ", pg_catalog.set_config($2, $3, false)");
+/// Fails if the backend has had a temporary table, even one that was rolled back.
+const TEMP_BUFFERS_PROBE: &str = "SET LOCAL temp_buffers = 101";
 const RESET_ROLE_QUERY: &str = "SELECT pg_catalog.set_config('role', NULL, false)";
 
 /// The statements that reset a backend and give it a client's state; empty if there is nothing to
@@ -86,6 +84,9 @@ pub(super) fn handoff(
             || backend.parameters.affecting_constants(Some(&session.parameters)).next().is_some()
         {
             batch.execute(prepared, InternalStatement::DiscardPlans, "DISCARD PLANS", &[]);
+        }
+        if session.sets_temp_buffers {
+            batch.execute(prepared, InternalStatement::Once, TEMP_BUFFERS_PROBE, &[]);
         }
         let seed = format!("{:e}", random_seed());
         let seed = seed.as_bytes();

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::inspect::begin_catalog_query;
 use super::internal::{self, InternalStatement};
-use super::parameters::{APPLICATION_NAME, ReportedParameters};
+use super::parameters::ReportedParameters;
 use super::session_state::{BackendState, Isolation};
 use super::slot::{Slot, SlotUsage};
 use crate::auth::credentials::Credentials;
@@ -21,6 +21,7 @@ use crate::auth::login::{self, AuthenticatedBackend, LoginFailure, ServerRole};
 use crate::backend::connector::BackendConnector;
 use crate::frontend::startup::{CancelKey, StartupMessage};
 use crate::message_stream::MessageStream;
+use crate::reasons::DiscardReason;
 use crate::session::buffer::poll_read_some;
 
 /// Timeout for opening a connection.
@@ -50,6 +51,10 @@ pub(super) struct ConnectionClass {
 }
 
 impl ConnectionClass {
+    pub(super) fn with_start(&self, start: Arc<StartupMessage>) -> Self {
+        Self { start, objects: self.objects.clone(), defaults: self.defaults.clone() }
+    }
+
     /// The class of a connection that has not logged in yet.
     pub(super) fn unknown(start: &StartupMessage) -> Self {
         Self { start: Arc::new(start.clone()), objects: Vec::new(), defaults: Vec::new() }
@@ -151,9 +156,7 @@ impl NewSession {
         start: &Arc<StartupMessage>,
     ) -> Result<Self, LoginFailure> {
         let parameters = ReportedParameters::from_messages(&authenticated.startup_messages);
-        let default_application = parameters.get(APPLICATION_NAME).to_vec();
-        let mut backend =
-            BackendState { parameters, default_application, ..BackendState::default() };
+        let mut backend = BackendState { parameters, ..BackendState::default() };
         let identity =
             SessionIdentity::query(&mut authenticated.server, &mut backend, start).await?;
         Ok(Self { login: authenticated, backend, identity })
@@ -196,9 +199,9 @@ pub(super) struct PooledServer {
     pub(super) is_superuser: bool,
     /// The client that last used this server connection.
     pub(super) last_client: Option<u64>,
-    /// Whether the connection, once used, may have session state that no reset removes. It is then
+    /// Why the connection, once used, may have session state that no reset removes. It is then
     /// closed instead of passed to another client.
-    pub(super) is_tainted: bool,
+    pub(super) taint: Option<DiscardReason>,
     /// SQL text of the query that summarizes the session state, built for this server's version.
     pub(super) summary_sql: Option<Arc<str>>,
     /// The thread whose runtime polls the socket.
@@ -215,7 +218,10 @@ impl PooledServer {
         Box::new(Self {
             wire: authenticated.server,
             // A session whose identity is unknown may belong to any role of that name.
-            is_tainted: identity.has_login_trigger || identity.class.objects.is_empty(),
+            taint: match identity.class.objects.is_empty() {
+                true => Some(DiscardReason::UnknownState),
+                false => identity.has_login_trigger.then_some(DiscardReason::LoginTrigger),
+            },
             class: identity.class,
             epoch: target.epoch,
             generation: target.generation,

@@ -1,13 +1,16 @@
 //! The proxy's record of a pooled client's session state, and of the backend that currently serves
 //! it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::catalog::ChangeWatch;
 use super::internal::PreparedSet;
-use super::parameters::{APPLICATION_NAME, ReportedParameters};
+use super::parameters::ReportedParameters;
+use super::placeholders::Placeholders;
+use super::startup_settings::StartupSettings;
 use super::statements::{LoadedStatement, Statements};
+use crate::reasons::PinReason;
 use crate::sql::statement_effects::SessionTracker;
 
 /// Whether a session can leave its server connection.
@@ -18,10 +21,10 @@ pub(super) enum Mobility {
     Free,
     /// The session keeps its connection, but continues on the next primary if the connection is
     /// lost.
-    Sticky,
+    Sticky(PinReason),
     /// The session cannot leave its server connection and ends if that is lost. The string gives
     /// the reason.
-    Pinned(String),
+    Pinned(PinReason, String),
 }
 
 /// The value of `default_transaction_isolation`.
@@ -53,8 +56,12 @@ pub(super) struct SessionState {
     pub(super) trace: SessionTracker,
     /// The ParameterStatus values that were last reported to the client.
     pub(super) parameters: Arc<ReportedParameters>,
-    /// The `application_name` of the login, which `RESET` returns to.
-    pub(super) login_application: Option<Vec<u8>>,
+    /// The values that `RESET` returns to.
+    pub(super) startup: StartupSettings,
+    /// The custom settings that exist in the session, even if they are empty.
+    pub(super) placeholders: Arc<BTreeSet<String>>,
+    /// Whether the client needs backends in which `temp_buffers` can still be changed.
+    pub(super) sets_temp_buffers: bool,
     /// The settings changed in this session that appear in `pg_settings`.
     pub(super) settings: SettingValues,
     /// The custom settings that have a value.
@@ -80,19 +87,22 @@ impl SessionState {
         login_application: Option<Vec<u8>>,
         isolation: Isolation,
     ) -> Self {
-        let name = login_application.clone().map(|name| (APPLICATION_NAME.into(), name));
-        let mut state = Self { parameters, login_application, isolation, ..Self::default() };
-        state.settings.extend(name);
+        let startup = StartupSettings::new(login_application.as_deref());
+        let mut state = Self { parameters, startup, isolation, ..Self::default() };
+        state.apply_startup_values();
         state.trace.ignores_statements = true;
         state
     }
 
-    /// Whether the session has state that a move would disturb, but that it can continue without.
-    pub(super) fn is_sticky(&self) -> bool {
-        !self.channels.is_empty()
-            || self.needs_sequences
-            || self.trace.is_seeded
-            || self.statements.depend_on_parse_time()
+    /// Returns the state that a move would disturb, but that the session can continue without.
+    pub(super) fn sticky_reason(&self) -> Option<PinReason> {
+        let reasons = [
+            (!self.channels.is_empty(), PinReason::Listen),
+            (self.needs_sequences, PinReason::Sequence),
+            (self.trace.is_seeded, PinReason::Seed),
+            (self.statements.depend_on_parse_time(), PinReason::PreparedStatement),
+        ];
+        reasons.into_iter().find_map(|(holds, reason)| holds.then_some(reason))
     }
 
     pub(super) fn custom_setting(&self, name: &str) -> Option<&[u8]> {
@@ -117,6 +127,7 @@ pub(super) struct BackendState {
     /// Whether the client has changed settings that affect how SQL constants are parsed. The
     /// backend's cached function plans may then reflect the old or the new settings.
     pub(super) has_mixed_plans: bool,
-    /// The `application_name` that `RESET` returns to on this backend.
-    pub(super) default_application: Vec<u8>,
+    pub(super) placeholders: Placeholders,
+    /// Messages that follow the proxy's statements, to show the client's in `pg_stat_activity`.
+    pub(super) activity: Vec<u8>,
 }

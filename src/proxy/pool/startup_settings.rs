@@ -129,8 +129,8 @@ impl PooledClient {
         (self.session.startup.message, self.session.startup.detachable) = (Some(message), values);
     }
 
-    /// Examines the first request of a transaction. Returns `true`, once for each cause, if the
-    /// request should not run on the kind of connection that the client has had so far.
+    /// Examines the first request of a transaction. Returns whether it should not run on the kind
+    /// of connection that the client has had so far.
     pub(super) fn needs_other_connection(&mut self) -> bool {
         let (input, session) = (&self.wire.unread, &mut self.session);
         let text = match frames::parse_header(input) {
@@ -140,7 +140,7 @@ impl PooledClient {
             }
             _ => None,
         };
-        let Some(text) = text else { return false };
+        let text = text.unwrap_or_default();
         // PostgreSQL refuses to change it in a backend that has used a temporary table.
         let mut is_needed = !session.sets_temp_buffers
             && text.len() <= SHORT_REQUEST_MAX
@@ -148,19 +148,26 @@ impl PooledClient {
         if is_needed {
             (session.sets_temp_buffers, self.connector.needs_unused) = (true, true);
         }
-        if !session.startup.detachable.is_empty() {
+        if !session.startup.detached.is_empty() {
             let names = &mut session.trace.names;
-            let detached = || session.startup.detached().map(|(name, _)| name);
-            let before = detached().filter(|name| names.may_reset(name)).count();
             names.note_resets(SettingUse::of_statement(text).may_reset);
-            is_needed |= detached().filter(|name| names.may_reset(name)).count() > before;
+            let stored = self.connector.group.stored_settings.lock_unpoisoned();
+            is_needed |= session.startup.detached().any(|(name, _)| {
+                names.may_reset(name) || stored.as_ref().is_some_and(|code| code.may_reset(name))
+            });
         }
         is_needed
     }
 
     /// Decides with which startup message the client's next connection has been opened.
     pub(super) fn choose_connection_class(&mut self) {
-        self.needs_other_connection();
+        self.detach_settings();
+        if self.needs_other_connection() {
+            self.detach_settings();
+        }
+    }
+
+    fn detach_settings(&mut self) {
         let (session, group) = (&mut self.session, &self.connector.group);
         let StartupSettings { message: Some(message), detachable, detached, .. } =
             &mut session.startup
@@ -171,7 +178,7 @@ impl PooledClient {
         if detachable.is_empty() || detached.is_empty() && self.connector.keys.are_outdated() {
             return;
         }
-        let Some(stored) = group.stored_settings() else { return };
+        let Some(stored) = group.stored_settings.lock_unpoisoned().clone() else { return };
         let varying = group.varying_settings.lock_unpoisoned();
         let wanted = detachable.iter().filter(|(name, _)| {
             varying.names.contains(*name)

@@ -39,6 +39,7 @@ impl UnpooledSlot {
             previous: None,
             can_open: true,
             needs_unused: false,
+            placeholders: None,
         };
         if let Ok(Some(Allocation::Slot(slot))) =
             timeout_at(port.deadline(), pools.acquire(&pool, request)).await

@@ -21,7 +21,7 @@ use crate::message_stream::MessageStream;
 use crate::session::relay::run_internal_query;
 use crate::session::{DedicatedSession, MigrationState, ProxyPort, wait_for_epoch_end};
 use crate::sql::setting_names::{COMPUTED_NAME, SettingNames};
-use crate::sql::stored_settings::{self, StoredSettings};
+use crate::sql::stored_settings::{self, PLANNER_SETTINGS, StoredSettings};
 
 /// How long one scan serves the sessions that move to or from a server.
 const SCAN_TTL: Duration = Duration::from_secs(5);
@@ -53,11 +53,14 @@ fn unmovable(reason: &str) -> LoginFailure {
 
 async fn scan(server: &mut MessageStream) -> Result<Arc<StoredSettings>, LoginFailure> {
     for can_read_pg_proc in [true, false] {
-        let sql = format!("{SCAN_SETTINGS}; {}\0", stored_settings::query(can_read_pg_proc));
+        let sql = format!(
+            "{SCAN_SETTINGS}; {PLANNER_SETTINGS}; {}\0",
+            stored_settings::query(can_read_pg_proc)
+        );
         let query = message(frontend::QUERY, sql.as_bytes());
         let rows = run_internal_query(server, &query, 1, &mut Vec::new()).await;
         if let Some(rows) = rows.map_err(login::server_lost)? {
-            return Ok(Arc::new(StoredSettings::from_rows(&rows)));
+            return Ok(Arc::new(StoredSettings::analyze(rows).await));
         }
     }
     Err(unmovable("could not read the catalogs to find the settings that functions have changed"))

@@ -192,7 +192,7 @@ pub(crate) fn unmovable_reason<'a>(
             PortKind::Rw | PortKind::Ro => "the proxy cannot log in on its behalf",
         });
     };
-    let pinned = session.relay.tracker.as_ref().and_then(|trace| trace.pin_reason);
+    let pinned = session.relay.tracker.as_ref().and_then(|trace| Some(trace.pin_reason?.1));
     match &migration.state {
         Some(state) => pinned.or(state.pin_reason.as_deref()),
         None => pinned.or(Some("the query for its session state failed")),

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use quorate_pgwire::protocol::{frontend, target};
 use quorate_pgwire::sql::{Lexer, split_cstring, whitespace_len};
 
+use crate::reasons::PinReason;
 use crate::sql::last_statement::LastStatement;
 use crate::sql::mentions::Key;
 use crate::sql::setting_names::{COMPUTED_NAME, SettingNames};
@@ -308,7 +309,7 @@ pub(crate) struct SessionTracker {
     /// Whether the unnamed statement was parsed before the latest capture of the session's state.
     has_old_unnamed: bool,
     /// Reason why the session cannot migrate, for state that no query reveals.
-    pub(crate) pin_reason: Option<&'static str>,
+    pub(crate) pin_reason: Option<(PinReason, &'static str)>,
     /// The caller keeps track of prepared statements itself, so Parse and Close do not set
     /// `is_dirty`.
     pub(crate) ignores_statements: bool,
@@ -371,7 +372,7 @@ impl SessionTracker {
         self.check_names();
     }
 
-    /// Records that the state of a session with a dedicated connection has been read.
+    /// Records that the session's state is known again.
     pub(crate) fn mark_captured(&mut self) {
         self.has_old_unnamed = true;
         self.names.mark_captured();
@@ -482,19 +483,22 @@ impl SessionTracker {
             self.check_names();
         }
         if effect.binds_backend {
-            self.pin_reason = Some("it has called a replication or backup function");
+            self.pin_reason = Some((
+                PinReason::ReplicationFunction,
+                "it has called a replication or backup function",
+            ));
         }
         if effect.changes_session && words(text).any(|w| w.is_first && w.is("load")) {
-            self.pin_reason = Some("it has loaded a library");
+            self.pin_reason = Some((PinReason::Library, "it has loaded a library"));
         }
     }
 
     pub(crate) fn check_names(&mut self) {
         if self.names.computes_name {
-            self.pin_reason = Some(COMPUTED_NAME);
+            self.pin_reason = Some((PinReason::UnknownSetting, COMPUTED_NAME));
         }
         if self.names.overflowed {
-            self.pin_reason = Some("it has too many custom settings");
+            self.pin_reason = Some((PinReason::UnknownSetting, "it has too many custom settings"));
         }
     }
 }

@@ -6,6 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tokio::task::coop::consume_budget;
+
 use super::mentions::{Key, Mentions, for_each_key};
 use super::setting_names::custom_name;
 use super::setting_use::{ALL, SettingUse};
@@ -28,7 +30,12 @@ pub(crate) const PG_PROC_SUBSTITUTE: &str = r"pg_proc(oid, xmin, proname, prolan
     pg_identify_object_as_address(1255, objid, 0) a,
     pg_get_functiondef(CASE WHEN a.type <> 'aggregate' THEN objid END) code)";
 
-/// Returns the query for [`StoredSettings::from_rows`]. It needs `search_path = pg_catalog`.
+/// Must precede [`query`] in its transaction. With the outdated statistics that follow a migration,
+/// nested loops would take quadratic time.
+pub(crate) const PLANNER_SETTINGS: &str =
+    "SELECT set_config('enable_nestloop', 'off', true), set_config('enable_hashjoin', 'on', true)";
+
+/// Returns the query for [`StoredSettings::analyze`]. It needs `search_path = pg_catalog`.
 pub(crate) fn query(can_read_pg_proc: bool) -> String {
     let rest = include_str!("stored_settings.sql");
     match can_read_pg_proc {
@@ -51,7 +58,8 @@ pub(crate) struct StoredSettings {
 }
 
 impl StoredSettings {
-    pub(crate) fn from_rows(rows: &[Row]) -> Self {
+    /// Analyzes the result of [`query`]. It yields often, because the thread serves other clients.
+    pub(crate) async fn analyze(rows: Vec<Row>) -> Self {
         let (mut stored, mut unrestricted) = (Self::default(), BTreeSet::new());
         let (mut functions, mut edges) = (Vec::new(), Vec::new());
         for row in rows {
@@ -76,6 +84,7 @@ impl StoredSettings {
             edges.extend(found.assembles_sql.then_some((Key::ANYTHING, key)));
             unrestricted.extend(found.runs_any_sql.then_some(key));
             stored.add(key, found);
+            consume_budget().await;
         }
         let mut sets: Vec<_> = stored.changed.values_mut().collect();
         sets.extend([&mut stored.computing, &mut stored.computing_locally]);
@@ -85,6 +94,7 @@ impl StoredSettings {
         }
         for (function, body) in functions {
             for_each_key(&body, 1, &mut |used| edges.push((used, function)));
+            consume_budget().await;
         }
         edges.sort_unstable();
         edges.dedup();

@@ -101,8 +101,8 @@ impl ActionChooser<'_> {
             Action::Probe(probe, chooser.random.expand(if fails { failing } else { harmless }))
         };
         if self.uses(Feature::CustomSettings, 8) || self.uses(Feature::HiddenSettings, 8) {
-            let harmless = "SELECT current_setting('app.tenant', true)";
-            return Some(probe(self, Probe::CustomSetting, harmless, "SHOW app.tenant"));
+            let sql = "{SELECT current_setting('app.tenant', true)|SHOW app.tenant}";
+            return Some(query(&self.random.expand(sql)));
         }
         if self.uses(Feature::Sequences, 20) {
             self.session.may_be_pinned = true;

@@ -1,7 +1,7 @@
 //! The complete list of differences between PostgreSQL and a pooled port. `rw_port` has none.
 //!
-//! 1. A custom setting that the session never set may read as `''` instead of NULL or error 42704.
-//!    PostgreSQL cannot remove a placeholder that another client of the connection created.
+//! 1. A custom setting that the session never set may read as `''` instead of NULL, if the session has
+//!    changed other settings locally under computed names. Programs never read such a setting.
 //! 2. `lastval()` and `currval()` may fail with 55000 in a later transaction than the `nextval()`.
 //!    They never return another client's value or an outdated one.
 //! 3. The sequence of `setseed()` may end with the transaction. No other client continues it.
@@ -15,9 +15,8 @@
 //! 7. The backend's process ID, `pg_prepared_statements`, and `pg_is_in_recovery()` in a read-only transaction
 //!    describe the current server connection.
 //! 8. After a client has moved, a function or `DO` block does not see its prepared statements until it uses them.
-//! 9. A custom setting is lost with the transaction if its name is computed.
-//! 10. After a `RESET`, queries read an empty `application_name` until the transaction or the pipeline ends. The
-//!     reported parameter is still compared.
+//! 9. A `DO` block within a transaction may fail with 0A000 if it resets a setting of the startup message.
+//! 10. Within a transaction, `temp_buffers` may be fixed by an earlier client's temporary table.
 
 use quorate_pgwire::protocol::backend;
 
@@ -29,8 +28,6 @@ pub const ROLE_DEFAULT: &str = "IntervalStyle";
 /// A query that returns one value, to which one of the differences applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Probe {
-    /// Difference 1.
-    CustomSetting,
     /// Difference 2. A function may turn the error into NULL.
     SequenceValue,
     /// Difference 3. The value is whether `random()` continues the seeded sequence.
@@ -83,8 +80,7 @@ pub fn equivalent(
     let (direct, pooled) = (comparable(direct), comparable(pooled));
     let excused = matches!(
         (probe, outcome(&direct), outcome(&pooled)),
-        (Some(Probe::CustomSetting), Some(Ok(None) | Err("42704")), Some(Ok(Some(""))))
-            | (Some(Probe::SequenceValue), Some(Ok(Some(_))), Some(Ok(None) | Err("55000")))
+        (Some(Probe::SequenceValue), Some(Ok(Some(_))), Some(Ok(None) | Err("55000")))
             | (Some(Probe::Seeded), Some(Ok(Some("t"))), Some(Ok(Some("f"))))
     );
     let is_equal =

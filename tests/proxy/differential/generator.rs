@@ -112,7 +112,7 @@ impl Generator {
             parameters.push(("application_name", format!("client {client}")));
         }
         if self.uses(Feature::StartupOptions, 40) {
-            parameters.push(("options", self.random.expand("-c {work_mem=12MB|app.tenant=a}")));
+            parameters.push(("options", self.random.expand("-c {work_mem=12MB|app.tenant=a|app.other=a|app.other=b} {|--search_path=tenant_a,\\ public}")));
         }
         if self.uses(Feature::StartupOptions, 30) {
             parameters.push(("TimeZone", "Europe/Berlin".to_owned()));

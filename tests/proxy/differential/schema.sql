@@ -92,6 +92,15 @@ CREATE VIEW sleeps AS SELECT pg_sleep(3600)::text AS slept;
 CREATE TABLE defaults_to_c (tenant text DEFAULT set_config('app.tenant', 'c', false));
 CREATE TABLE checked (tenant text CHECK (set_config('app.tenant', tenant, false) <> 'c'));
 
+-- Settings whose names appear nowhere.
+CREATE FUNCTION remember(key text, value text) RETURNS text LANGUAGE sql
+    AS $$ SELECT set_config('kept.' || key, value, false) $$;
+CREATE FUNCTION recall(key text) RETURNS text LANGUAGE sql AS $$ SELECT current_setting('kept.' || key, true) $$;
+CREATE TABLE remembered (key text, value text);
+CREATE FUNCTION remember_row() RETURNS trigger LANGUAGE plpgsql
+    AS $$ BEGIN EXECUTE format('SET kept.%I = %L', NEW.key, NEW.value); RETURN NULL; END $$;
+CREATE TRIGGER remember BEFORE INSERT ON remembered FOR EACH ROW EXECUTE FUNCTION remember_row();
+
 CREATE FUNCTION lastval_or_null() RETURNS bigint LANGUAGE plpgsql AS $$
 BEGIN
     RETURN lastval();

@@ -34,11 +34,12 @@ pub enum Feature {
     Disconnects,
     RoleChanges,
     StartupOptions,
+    ComputedNames,
 }
 
 use Feature::*;
 
-pub const OPTIONAL_FEATURES: [Feature; 24] = [
+pub const OPTIONAL_FEATURES: [Feature; 25] = [
     Settings,
     CustomSettings,
     HiddenSettings,
@@ -63,6 +64,7 @@ pub const OPTIONAL_FEATURES: [Feature; 24] = [
     Disconnects,
     RoleChanges,
     StartupOptions,
+    ComputedNames,
 ];
 
 #[derive(Clone, Copy)]
@@ -127,9 +129,7 @@ const SETTINGS: &[Template] = &[
     sql("SELECT set_config('work_mem', $1, {true|false})").with("{5MB|6MB}"),
     sql("{RESET work_mem|RESET TimeZone|RESET application_name|RESET ALL|DISCARD ALL}"),
     sql("SHOW {work_mem|TimeZone|DateStyle|statement_timeout}"),
-    sql(
-        "SELECT current_setting('work_mem'), coalesce(nullif(current_setting('application_name'), ''), 'client #')",
-    ),
+    sql("SELECT current_setting('work_mem'), current_setting('application_name')"),
     sql("SELECT to_timestamp(1780000000), chr(228), 0.1::float8 + 0.2, 'a'::bytea"),
 ];
 
@@ -139,7 +139,7 @@ const CUSTOM_SETTINGS: &[Template] = &[
     sql("SELECT set_config($1, 'of #', false)").with("app.{tenant|other}"),
     sql("{RESET app.tenant|RESET ALL|DISCARD ALL}"),
     sql("SELECT * FROM documents"),
-    sql("SELECT coalesce(current_setting('app.{tenant|other}', true), '')"),
+    sql("SELECT current_setting('app.{tenant|other}', true)"),
 ];
 
 const HIDDEN_SETTINGS: &[Template] = &[
@@ -166,7 +166,8 @@ const TEMPORARY: &[Template] = &[
     sql("INSERT INTO effects VALUES ('table', '#')").pins(),
     sql("CREATE FUNCTION pg_temp.f() RETURNS int LANGUAGE sql AS 'SELECT #'").pins(),
     sql("CREATE TEMP TABLE shadowed AS SELECT 'temporary' AS kind").pins(),
-    sql("SELECT * FROM mine"),
+    sql("CREATE TEMP TABLE brief ON COMMIT DROP AS SELECT #"),
+    sql("SELECT * FROM {mine|brief}"),
     sql("SELECT * FROM shadowed").never_prepared(),
     sql("SELECT to_regprocedure('pg_temp.f()') IS NOT NULL"),
     sql("{DROP TABLE mine|DISCARD TEMP|DISCARD ALL}"),
@@ -261,8 +262,28 @@ const IDENTITY: &[Template] = &[
     sql("SELECT * FROM restricted.secrets"),
 ];
 
-const STARTUP_OPTIONS: &[Template] =
-    &[sql("SHOW {work_mem|TimeZone}"), sql("{RESET work_mem|RESET TimeZone|DISCARD ALL}")];
+const STARTUP_OPTIONS: &[Template] = &[
+    sql("SHOW {work_mem|TimeZone|search_path}"),
+    sql("SELECT tenant, current_setting('app.other', true) FROM orders"),
+    sql("RESET {work_mem|TIME ZONE|search_path|\"app\".other|ALL -- comment}"),
+    sql(
+        "{SET search_path TO DEFAULT|SET SESSION work_mem = DEFAULT|SET TIME ZONE LOCAL|DISCARD ALL}",
+    ),
+    sql("SET {search_path = public|app.other = 'changed'|work_mem = '1MB'}"),
+];
+
+const COMPUTED_NAMES: &[Template] = &[
+    sql("SELECT remember('{x|y}', $1)").with("of #").pins(),
+    sql("INSERT INTO remembered VALUES ('{x|y}', '#')").pins(),
+    sql("SELECT set_config(n, '#', false) FROM unnest(string_to_array($1, ',')) n")
+        .with("kept.x,kept.y")
+        .pins(),
+    sql("SELECT set_config(concat('kept.', n), '#', false) FROM json_array_elements_text($1) n")
+        .with("[\"x\"]")
+        .pins(),
+    sql("SELECT recall('x'), recall('y')"),
+    sql("SELECT recall('{x|y}'), count(*) FROM remembered"),
+];
 
 fn templates(feature: Feature) -> &'static [Template] {
     match feature {
@@ -286,6 +307,7 @@ fn templates(feature: Feature) -> &'static [Template] {
         Copy => COPY_OUT,
         RoleChanges => IDENTITY,
         StartupOptions => STARTUP_OPTIONS,
+        ComputedNames => COMPUTED_NAMES,
     }
 }
 

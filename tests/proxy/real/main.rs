@@ -20,6 +20,7 @@ mod pool_logins;
 mod processes;
 mod reads;
 mod sessions;
+mod settings;
 mod tls;
 
 use std::net::SocketAddr;

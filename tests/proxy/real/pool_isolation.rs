@@ -5,10 +5,11 @@ use quorate_pgwire::protocol::{frontend, target};
 use super::*;
 use crate::pool_fixture::{PoolFixture, value_or_sqlstate};
 
-/// An INSERT into `run` executes its value, so the statement's text does not show what it does.
+/// An INSERT into `run` executes its value, so the statement's text does not show what it does. A
+/// command that came from data alone would pin the session.
 const HIDDEN: &str = "CREATE TABLE run (command bytea); CREATE SEQUENCE s; \
     CREATE FUNCTION run() RETURNS trigger LANGUAGE plpgsql AS \
-    $$BEGIN EXECUTE convert_from(new.command, 'UTF8'); RETURN NULL; END$$; \
+    $$BEGIN EXECUTE 'SELECT; ' || convert_from(new.command, 'UTF8'); RETURN NULL; END$$; \
     CREATE TRIGGER run BEFORE INSERT ON run FOR EACH ROW EXECUTE FUNCTION run()";
 
 fn hidden(command: &str) -> String {

@@ -86,7 +86,7 @@ async fn a_new_password_does_not_end_established_sessions() {
     };
     // The session outlives its backend only once the proxy has captured its state. That can take
     // several transactions, during which the connection counts as active.
-    pooled.until_backends(1, "query = 'COMMIT'").await;
+    pooled.until_backends(1, "query LIKE '-- COMMIT%'").await;
     until("the session state is captured", async || state() == Some(ServerState::Idle)).await;
     pooled.administer(&format!("SELECT pg_terminate_backend({backend})")).await;
     until("the pool drops the terminated connection", async || state().is_none()).await;

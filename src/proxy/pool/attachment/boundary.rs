@@ -18,12 +18,13 @@ use crate::pool::catalog::Claim;
 use crate::pool::client::ResumeTransaction;
 use crate::pool::inspect::Inspection;
 use crate::pool::internal::{self, Error, InternalBatch, InternalStatement};
-use crate::pool::parameters::APPLICATION_NAME;
+use crate::pool::placeholders;
 use crate::pool::reset;
 use crate::pool::routing::{self, Route};
 use crate::pool::server::timed_out;
 use crate::pool::session_state::{Mobility, SessionState};
 use crate::pool::slot::SlotUsage;
+use crate::reasons::PinReason;
 use crate::routing::read_consistency::wait_for_catch_up;
 use crate::session::registry::signals;
 use crate::session::relay::{enter_failed_transaction, transaction_lost_response};
@@ -133,13 +134,39 @@ impl Attachment<'_> {
         } else {
             // Boxed, so that an attachment stays cheap to create.
             Box::pin(self.query_state(is_final, claim)).await?;
+            if !is_final {
+                Box::pin(self.restore_startup_values()).await?;
+            }
         }
+        self.server.backend.activity.clear();
         let session = &mut self.client.session;
+        session.trace.mark_captured();
         session.was_inspected = !is_unchanged;
         (session.trace.is_dirty, self.exchange.observed) = (false, Default::default());
         (self.uninspected_since, self.is_inspection_due) = (None, false);
         self.server.slot.pool.counters.count_transactions(std::mem::take(&mut self.transactions));
         Ok(())
+    }
+
+    /// Sets the startup values again that code has reset, and keeps them in the client's startup
+    /// message from now on.
+    async fn restore_startup_values(&mut self) -> Result<(), Error> {
+        for (name, value) in self.client.session.apply_startup_values() {
+            let restore = reset::set(&mut self.server.backend, &name, value.as_bytes());
+            self.client.session.trace.names.note_resets([name]);
+            self.run_internal(restore).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn read_initial_placeholders(&mut self) -> Result<(), AttachmentEnd> {
+        let backend = self.backend();
+        let read = placeholders::read_initial(&mut self.server, &self.client.connector.group);
+        let result = backend.with_timeout(self.port, read).await;
+        match self.after_internal(Vec::new(), result) {
+            Ok(()) | Err(Error::Statement(_)) => Ok(()),
+            Err(Error::Connection(_)) => Err(AttachmentEnd::Discard),
+        }
     }
 
     /// Returns what the allow-list says about the requests since the session's state was recorded.
@@ -159,7 +186,7 @@ impl Attachment<'_> {
         let (proofs, isolation) = (&pool.catalog.proofs, session.isolation);
         if claim.residue() != Residue::Nothing
             || session.trace.pin_reason.is_some()
-            || session.is_sticky()
+            || session.sticky_reason().is_some()
             // Its default isolation level may have changed.
             || proofs.has_reloaded_since(self.client.inspected_at)
         {
@@ -167,6 +194,10 @@ impl Attachment<'_> {
         }
         if proofs.holds(claim) {
             return Ok(true);
+        }
+        // Otherwise another client's statement follows at once.
+        if self.server.slot.status.usage() != SlotUsage::Releasing {
+            self.server.backend.activity = session.trace.last_statement.messages();
         }
         let backend = self.backend();
         let confirm = proofs.confirm(claim, &mut self.server, isolation);
@@ -185,16 +216,7 @@ impl Attachment<'_> {
         if observed.ddl {
             client.connector.group.note_ddl();
         }
-        let name = self
-            .exchange
-            .application_to_restore(&client.session, &self.server.backend)
-            .map(<[u8]>::to_vec);
-        if let Some(name) = name.filter(|_| !is_final) {
-            let restore = reset::set(&mut self.server.backend, APPLICATION_NAME, &name);
-            if let Err(error @ Error::Connection(_)) = self.run_internal(restore).await {
-                return Err(error);
-            }
-        }
+        self.server.backend.activity = client.session.trace.last_statement.messages();
         let (backend, client, mut notifications) = (self.backend(), &mut *self.client, Vec::new());
         let mut inspection = Inspection {
             server: &mut self.server,
@@ -224,8 +246,10 @@ impl Attachment<'_> {
             Err(Error::Statement(error)) => {
                 let error = LoginFailure::ServerError(error);
                 debug!(%error, "could not inspect a pooled session; pinning it to its server connection");
-                session.mobility =
-                    Mobility::Pinned(format!("the query for its session state failed: {error}"));
+                session.mobility = Mobility::Pinned(
+                    PinReason::UnknownState,
+                    format!("the query for its session state failed: {error}"),
+                );
                 session.digests.clear();
             }
             Err(error) => return Err(error),
@@ -249,10 +273,14 @@ impl Attachment<'_> {
             client.connector.pools.set_pinned(slot, is_pinned);
         }
         let status = &client.open.control.status;
-        status.unmovable_reason(if let Mobility::Pinned(reason) = &client.session.mobility {
+        status.unmovable_reason(if let Mobility::Pinned(_, reason) = &client.session.mobility {
             Some(reason)
         } else {
             None
+        });
+        status.pinned(match client.session.mobility {
+            Mobility::Free => None,
+            Mobility::Sticky(reason) | Mobility::Pinned(reason, _) => Some(reason),
         });
         status.needs_primary(false);
         Ok(())
@@ -294,7 +322,7 @@ impl Attachment<'_> {
         self.update_mobility().await?;
         match self.client.session.mobility {
             Mobility::Free => Err(AttachmentEnd::Release),
-            Mobility::Sticky | Mobility::Pinned(_) => Ok(()),
+            Mobility::Sticky(_) | Mobility::Pinned(..) => Ok(()),
         }
     }
 

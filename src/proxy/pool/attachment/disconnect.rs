@@ -51,7 +51,7 @@ impl Attachment<'_> {
     /// Rolls back a disconnected client's transaction and queries its session state. Returns
     /// whether a reset can make the connection reusable.
     async fn clean_for_reuse(&mut self) -> bool {
-        let is_pinned = matches!(self.client.session.mobility, Mobility::Pinned(_));
+        let is_pinned = matches!(self.client.session.mobility, Mobility::Pinned(..));
         if self.is_broken || is_pinned || !self.exchange.is_settled() || self.exchange.resetting > 0
         {
             return false;
@@ -64,7 +64,7 @@ impl Attachment<'_> {
             return false;
         }
         let session = &self.client.session;
-        !matches!(session.mobility, Mobility::Pinned(_)) && session.channels.is_empty()
+        !matches!(session.mobility, Mobility::Pinned(..)) && session.channels.is_empty()
     }
 
     /// Cancels the backend's work and waits until it has exited, so that the connection limits

@@ -15,7 +15,6 @@ use crate::auth::login::LoginFailure;
 use crate::pool::client::ResumeTransaction;
 use crate::pool::exchange::Interruption;
 use crate::pool::internal::{Error, InternalBatch};
-use crate::pool::parameters::APPLICATION_NAME;
 use crate::pool::session_state::Mobility;
 use crate::routing::cluster::RouteSnapshot;
 use crate::session::migration::accepts_logins;
@@ -122,13 +121,13 @@ impl Attachment<'_> {
         if resets_role && session.role.take().is_some() {
             return AttachmentEnd::Discard;
         }
-        let is_kept = |(name, _): &(Vec<u8>, Vec<u8>)| name == APPLICATION_NAME.as_bytes();
-        if resets_settings
-            && !(session.custom_settings.is_empty() && session.settings.iter().all(is_kept))
-        {
-            session.settings.retain(is_kept);
-            session.custom_settings.clear();
-            return AttachmentEnd::Discard;
+        if resets_settings {
+            let settings = std::mem::take(&mut session.settings);
+            let custom = std::mem::take(&mut session.custom_settings);
+            session.apply_startup_values();
+            if settings != session.settings || custom != session.custom_settings {
+                return AttachmentEnd::Discard;
+            }
         }
         // No retry helps with a setting that the new major version lacks, or a value that it rejects.
         if self.server.generation != client.login_generation
@@ -155,11 +154,12 @@ impl Attachment<'_> {
     /// Whether the session may have state that the proxy cannot restore.
     fn has_unknown_state(&self) -> bool {
         let session = &self.client.session;
-        // A trigger may have changed a custom setting. Its previous value must not come back.
+        // A trigger may have changed a setting. Its previous value must not come back.
         let may_be_outdated = self.uninspected_since.is_some()
             && !self.is_movable
-            && session.custom_settings.iter().any(|(_, value)| !value.is_empty())
-            && self.server.slot.pool.catalog.latest().is_some_and(|catalog| catalog.has_setters);
+            && self.server.slot.pool.catalog.latest().is_some_and(|catalog| {
+                catalog.settings.has_changed_since_capture(&session.trace.names.mentions)
+            });
         self.exchange.observed.touched_and_committed || may_be_outdated
     }
 
@@ -218,7 +218,7 @@ impl Attachment<'_> {
         let is_idle =
             self.exchange.is_settled() && self.exchange.status == transaction_status::IDLE;
         let obstacle = match &self.client.session.mobility {
-            Mobility::Pinned(reason) => Some(reason.clone()),
+            Mobility::Pinned(_, reason) => Some(reason.clone()),
             _ => self
                 .has_unknown_state()
                 .then(|| "its latest session state had not been captured yet".to_owned()),

@@ -299,6 +299,11 @@ impl Attachment<'_> {
             if self.lingers_until.take().is_none() && !self.claim() {
                 return Err(ForwardEvent::Release);
             }
+            if self.client.session.mobility == Mobility::Free
+                && self.client.needs_other_connection()
+            {
+                return Err(ForwardEvent::Release);
+            }
             self.client.note_request();
             if self.uninspected_since.is_none() {
                 self.mark_uninspected();

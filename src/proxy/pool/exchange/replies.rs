@@ -8,9 +8,9 @@ use quorate_pgwire::protocol::{backend, field, transaction_status};
 use quorate_pgwire::sql::split_cstring;
 
 use super::{CopyIn, Exchange, PendingRequest, Remainder};
-use crate::pool::parameters::APPLICATION_NAME;
 use crate::pool::session_state::{BackendState, SessionState};
 use crate::pool::statements::{LoadedStatement, Statement, StatementDescription, result_columns};
+use crate::reasons::PinReason;
 use crate::session::commit_guard::needs_body;
 
 /// The fields of PostgreSQL's error for a statement whose result columns have changed. Drivers
@@ -114,6 +114,9 @@ impl Exchange {
         }
         let in_query =
             matches!(self.pending.front()?, PendingRequest::Query | PendingRequest::FunctionCall);
+        if in_query && self.resets.hides(tag, body) {
+            return Some(false);
+        }
         match tag {
             backend::COMMAND_COMPLETE => {
                 self.copy = None;
@@ -257,12 +260,14 @@ impl Exchange {
                 backend.statements.clear();
                 backend.internal = Default::default();
                 if tag == b"DISCARD ALL" {
-                    (self.observed.reset, session.needs_sequences) = (true, false);
+                    session.needs_sequences = false;
                     session.trace.names.saw_builtin = true;
                 }
             }
-            b"RESET" => (self.observed.reset, session.trace.names.saw_builtin) = (true, true),
-            b"LOAD" => session.trace.pin_reason = Some("it has loaded a library"),
+            b"RESET" => session.trace.names.saw_builtin = true,
+            b"LOAD" => {
+                session.trace.pin_reason = Some((PinReason::Library, "it has loaded a library"))
+            }
             // These could have put something else under the name of a statement of the proxy.
             b"PREPARE" | b"DO" => {
                 backend.internal.invalidate();
@@ -289,9 +294,6 @@ impl Exchange {
         backend.has_mixed_plans |=
             backend.parameters.affecting_constants(Some(&session.parameters)).next().is_some();
         let mut current = backend.parameters.clone();
-        if let Some(name) = self.application_to_restore(session, backend) {
-            current.set(APPLICATION_NAME, name);
-        }
         // Drivers would take the connection for one to a standby.
         if current.get("in_hot_standby") == b"on" {
             for name in ["in_hot_standby", "default_transaction_read_only"] {
@@ -300,18 +302,6 @@ impl Exchange {
         }
         current.encode_changes(&session.parameters, out);
         session.parameters = Arc::new(current);
-    }
-
-    /// Returns the `application_name` that the client logged in with, if it must be set again
-    /// because a `RESET` has replaced it with the pooled backend's default.
-    pub(crate) fn application_to_restore<'a>(
-        &self,
-        session: &'a SessionState,
-        backend: &BackendState,
-    ) -> Option<&'a [u8]> {
-        let is_reset = self.observed.reset
-            && backend.parameters.get(APPLICATION_NAME) == backend.default_application;
-        session.login_application.as_deref().filter(|_| is_reset)
     }
 
     /// Handles an ErrorResponse, and returns whether it is for the client.
@@ -349,6 +339,7 @@ impl Exchange {
         if self.copy.take().is_some_and(|copy| copy.has_early_sync) {
             // Only the server knows whether it has read the early Sync as part of the COPY.
             self.pending.clear();
+            self.resets = Default::default();
             (self.resync, self.resync_due) = (Some(0), true);
         } else if !ends_batch {
             let is_sync = |request: &PendingRequest| {
@@ -360,6 +351,10 @@ impl Exchange {
                 self.is_skipping = true;
                 self.in_batch |= !self.is_loading;
             }
+        }
+        if let Some(error) = self.resets.correct_position(body) {
+            out.extend(error);
+            return Ok(false);
         }
         if is_rejection {
             out.extend(message(backend::ERROR_RESPONSE, RESULT_TYPE_CHANGED));

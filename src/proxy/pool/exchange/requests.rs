@@ -13,6 +13,7 @@ use crate::pool::session_state::{BackendState, SessionState};
 use crate::pool::statements::{
     LoadedStatement, StatementReference, StatementSource, references, truncate_statement_name,
 };
+use crate::reasons::PinReason;
 use crate::sql::footprint::Residue;
 use crate::sql::statement_effects::StatementEffect;
 
@@ -43,8 +44,21 @@ pub(crate) fn is_complete(tag: u8, length: usize, available: usize) -> bool {
         }
 }
 
-fn statement_message(tag: u8, name: &[u8]) -> Vec<u8> {
+pub(super) fn statement_message(tag: u8, name: &[u8]) -> Vec<u8> {
     message(tag, &[&[target::STATEMENT], name, b"\0"].concat())
+}
+
+/// Returns the messages that run a statement under a name of the proxy, without a Sync.
+pub(super) fn internal_query(sql: &str) -> Vec<u8> {
+    const NAME: &str = "quorate_proxy_load";
+    let close = |kind: u8| message(frontend::CLOSE, &[&[kind], NAME.as_bytes(), b"\0"].concat());
+    // An error may have left the statement behind.
+    let mut out = close(target::STATEMENT);
+    out.extend(message(frontend::PARSE, format!("{NAME}\0{sql}\0\0\0").as_bytes()));
+    out.extend(message(frontend::BIND, format!("{NAME}\0{NAME}\0\0\0\0\0\0\0").as_bytes()));
+    out.extend(message(frontend::EXECUTE, format!("{NAME}\0\0\0\0\0").as_bytes()));
+    out.extend([close(target::PORTAL), close(target::STATEMENT)].concat());
+    out
 }
 
 /// Whether to forward, drop or delay a client's protocol message.
@@ -103,6 +117,9 @@ impl Exchange {
             if !is_dropped {
                 out.extend_from_slice(&input[at..at + available]);
                 self.record_types(message, out);
+                if tag == frontend::EXECUTE && message.is_whole {
+                    self.execute_reset(body, out);
+                }
             }
             self.to_server = Remainder { bytes: length - available, is_dropped };
             at += available;
@@ -122,16 +139,8 @@ impl Exchange {
 
     /// Queues an internal query of the proxy inside the client's transaction, without disturbing
     /// the client's prepared statements and portals.
-    fn push_query(&mut self, sql: &str, out: &mut Vec<u8>) {
-        const NAME: &str = "quorate_proxy_load";
-        let close =
-            |kind: u8| message(frontend::CLOSE, &[&[kind], NAME.as_bytes(), b"\0"].concat());
-        // An error may have left the statement behind.
-        out.extend(close(target::STATEMENT));
-        out.extend(message(frontend::PARSE, format!("{NAME}\0{sql}\0\0\0").as_bytes()));
-        out.extend(message(frontend::BIND, format!("{NAME}\0{NAME}\0\0\0\0\0\0\0").as_bytes()));
-        out.extend(message(frontend::EXECUTE, format!("{NAME}\0\0\0\0\0").as_bytes()));
-        out.extend([close(target::PORTAL), close(target::STATEMENT)].concat());
+    pub(super) fn push_query(&mut self, sql: &str, out: &mut Vec<u8>) {
+        out.extend(internal_query(sql));
         for request in [
             PendingRequest::Unload(None),
             PendingRequest::InternalQuery,
@@ -246,6 +255,10 @@ impl Exchange {
                 referenced.push(StatementReference::Definition(name.into()));
             }
         }
+        let resets = is_whole && effect.changes_session && Self::query_resets(first, session);
+        if resets && self.is_running() || tag == frontend::BIND && !self.bind_reset(body, session) {
+            return Ok(MessageAction::Wait);
+        }
         // Loading a statement can run code too, and may fail before the message is forwarded.
         self.extend_footprint(message, source.as_deref(), used, session);
         if effect.names_statements {
@@ -263,17 +276,28 @@ impl Exchange {
             self.push(PendingRequest::InternalSync);
         }
         if tag == frontend::PARSE && first.starts_with(NAME_PREFIX.as_bytes()) {
-            session.trace.pin_reason =
-                Some("it has used a statement name that is reserved for the proxy");
+            session.trace.pin_reason = Some((
+                PinReason::PreparedStatement,
+                "it has used a statement name that is reserved for the proxy",
+            ));
             backend.internal.invalidate();
         }
         if !is_whole && matches!(tag, frontend::QUERY | frontend::PARSE) {
-            session.trace.pin_reason = Some("it has sent a statement that is too long to examine");
+            session.trace.pin_reason = Some((
+                PinReason::UnknownState,
+                "it has sent a statement that is too long to examine",
+            ));
         }
         match (tag, &source) {
             (frontend::QUERY, _) => session.trace.query(first, effect),
             (_, Some(source)) => session.trace.parse(first, source.text(), source.effect),
             _ => session.trace.sent(tag, body, is_whole),
+        }
+        if resets {
+            self.send_resetting_query(first, session, backend, out);
+        } else if let Some(source) = source.as_ref().filter(|source| source.effect.changes_session)
+        {
+            self.parse_reset(source.text(), session, out);
         }
         let request = match tag {
             frontend::QUERY => PendingRequest::Query,
@@ -294,7 +318,7 @@ impl Exchange {
         );
         self.in_batch = !request.ends_batch();
         self.push(request);
-        Ok(MessageAction::Forward)
+        Ok(if resets { MessageAction::Drop } else { MessageAction::Forward })
     }
 
     /// Records what a message can run: its own text, the statement that it has `parsed`, or the
