@@ -23,15 +23,19 @@
 //!   routing        read/write splitting
 //!   allocator      assigns connections; with slot, limits, group and server
 //!   unpooled       counts logins and dedicated sessions against the limits
-//!   admin          listings, counters, reconnect and pause
+//!   share          divides the limits between the proxy's processes; with allowance
+//!   minimum        keeps min_pool_size connections open
+//!   admin          listings, counters and reconnect; with pause and discards
 //! ```
 
 mod admin;
 mod allocator;
+mod allowance;
 mod attachment;
 mod catalog;
 mod client;
 mod connect;
+mod discards;
 mod exchange;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzz;
@@ -40,12 +44,15 @@ mod inspect;
 mod internal;
 mod limits;
 mod login;
+mod minimum;
 mod parameters;
+mod pause;
 mod placeholders;
 mod reset;
 mod routing;
 mod server;
 mod session_state;
+mod share;
 mod slot;
 mod startup;
 mod startup_settings;
@@ -56,5 +63,7 @@ pub use admin::{PoolInfo, PoolStats, ServerInfo, ServerState};
 pub(crate) use allocator::Pools;
 pub(crate) use client::serve;
 pub(crate) use login::{AdmittedClient, adopt_authenticated, log_in_pooled, wait_while_paused};
+pub(crate) use pause::PauseChange;
+pub(crate) use share::Loads;
 pub(crate) use startup::PooledStartup;
 pub(crate) use unpooled::UnpooledSlot;

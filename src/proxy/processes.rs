@@ -24,6 +24,7 @@ use crate::session::registry::{ClientCounts, SessionRegistry};
 
 /// Interval at which a process publishes its state and applies that of the others.
 const SYNC_INTERVAL: Duration = Duration::from_millis(50);
+const SYNC_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// Time for which a starting process waits for the state of all others.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum wait for each of them, so that a stuck one does not use up the time of the next.
@@ -137,8 +138,10 @@ impl ProcessGroup {
         loop {
             self.connected.notified().await;
             while self.own.receiver_count() > 0 {
-                sleep(SYNC_INTERVAL).await;
+                let started = Instant::now();
                 self.sync();
+                // With thousands of pools, this must not keep the allocator's lock busy.
+                sleep((20 * started.elapsed()).clamp(SYNC_INTERVAL, SYNC_INTERVAL_MAX)).await;
             }
         }
     }

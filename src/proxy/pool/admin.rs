@@ -1,4 +1,4 @@
-//! Pool administration: listings, counters, reconnect, pause and resume.
+//! Pool administration: listings, counters and reconnect.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -213,30 +213,5 @@ impl Pools {
             }
             count
         })
-    }
-
-    /// Makes new transactions on a database wait, and closes its connections as [`Self::reconnect`]
-    /// does.
-    pub(crate) fn pause(self: &Arc<Self>, cluster: &str, database: &str) {
-        self.paused
-            .send_if_modified(|paused| paused.insert((cluster.to_owned(), database.to_owned())));
-        self.reconnect(cluster, None, Some(database));
-    }
-
-    /// Resumes a paused database, so that its clients can start transactions again.
-    pub(crate) fn resume(self: &Arc<Self>, cluster: &str, database: &str) {
-        self.paused
-            .send_if_modified(|paused| paused.remove(&(cluster.to_owned(), database.to_owned())));
-        self.update(|_, _| ());
-    }
-
-    /// The paused databases of a cluster.
-    pub(crate) fn paused(&self, cluster: &str) -> Vec<String> {
-        let paused = self.paused.borrow();
-        paused
-            .iter()
-            .filter(|(of, _)| of == cluster)
-            .map(|(_, database)| database.clone())
-            .collect()
     }
 }

@@ -18,9 +18,12 @@ use tokio::time::{Instant, sleep};
 
 use super::admin::PoolCounters;
 use super::catalog::PoolCatalog;
+use super::discards::Discards;
 use super::group::{GroupMembership, PoolGroup};
 use super::limits::{PoolKind, PoolLimits, SharedLimit};
+use super::pause::{self, PauseChanges};
 use super::server::{ConnectionClass, PooledServer};
+use super::share::{PoolShare, ProcessLoads};
 use super::slot::{Slot, SlotStatus, SlotUsage};
 use crate::frontend::startup::StartupMessage;
 use crate::settings::Settings;
@@ -39,11 +42,13 @@ const URGENT_WAIT_THRESHOLD: Duration = Duration::from_secs(1);
 /// The server connections of one user and database to one member.
 #[derive(Debug)]
 pub(super) struct Pool {
-    id: u64,
+    pub(super) id: u64,
     pub(super) group: Arc<PoolGroup>,
     pub(super) address: Arc<str>,
     pub(super) limits: PoolLimits,
     pub(super) counters: PoolCounters,
+    /// Connections up to this slot ID are kept for `min_pool_size`, however long they are idle.
+    pub(super) last_kept_slot: AtomicU64,
     pub(super) catalog: PoolCatalog,
     /// Whether a client is waiting for another client to release a connection of this pool.
     pub(super) is_wanted: AtomicBool,
@@ -105,6 +110,7 @@ pub(super) struct PoolState {
     #[expect(clippy::vec_box, reason = "connections are large, and change hands in their boxes")]
     pub(super) free: Vec<Box<PooledServer>>,
     pub(super) waiters: VecDeque<Waiter>,
+    pub(super) share: PoolShare,
 }
 
 impl PoolState {
@@ -112,13 +118,18 @@ impl PoolState {
         self.pool.limits.kind == PoolKind::Shared
     }
 
-    fn count(&self, usage: SlotUsage) -> usize {
+    /// The limits that apply to this process now.
+    pub(super) fn limits(&self) -> &PoolLimits {
+        self.share.limits.as_ref().unwrap_or(&self.pool.limits)
+    }
+
+    pub(super) fn count(&self, usage: SlotUsage) -> usize {
         self.slots.values().filter(|status| status.usage() == usage).count()
     }
 
     /// The number of connections that count against the pool size.
     fn shared(&self) -> usize {
-        self.slots.len() - self.count(SlotUsage::Pinned).min(self.pool.limits.pinned_max)
+        self.slots.len() - self.count(SlotUsage::Pinned).min(self.limits().pinned_max)
     }
 
     /// Takes a free server connection for a waiting client: the one that it used last, or else one
@@ -161,6 +172,7 @@ pub(super) struct PoolRegistry {
     contended: BTreeSet<u64>,
     /// The pools in which a client waits for a connection to be released (`is_wanted` is set).
     wanted: Vec<Arc<Pool>>,
+    pub(super) loads: ProcessLoads,
 }
 
 /// All pools of the proxy.
@@ -172,6 +184,10 @@ pub(crate) struct Pools {
     /// The databases in which an operator has paused new pooled transactions, each with the name of
     /// its cluster.
     pub(super) paused: watch::Sender<BTreeSet<(String, String)>>,
+    pub(super) pause_changes: Mutex<PauseChanges>,
+    /// Whether `min_pool_size` applies. A replaced process leaves that to its successor.
+    pub(crate) keeps_minimum: AtomicBool,
+    discards: BTreeMap<String, Arc<Discards>>,
     next_id: AtomicU64,
     first_group: Notify,
 }
@@ -182,10 +198,17 @@ impl Pools {
             size: settings.pool_size,
             settings: settings.pool.clone(),
             registry: Mutex::default(),
-            paused: watch::Sender::default(),
+            paused: watch::Sender::new(settings.paused.iter().cloned().collect()),
+            pause_changes: Mutex::new(pause::initial_changes(&settings.paused)),
+            keeps_minimum: AtomicBool::new(true),
+            discards: settings.clusters.iter().map(|c| (c.name.clone(), Arc::default())).collect(),
             next_id: AtomicU64::new(1),
             first_group: Notify::new(),
         }
+    }
+
+    pub(crate) fn discards(&self, cluster: &str) -> Arc<Discards> {
+        self.discards.get(cluster).cloned().unwrap_or_default()
     }
 
     /// Returns a new ID that is unique across the proxy's pools.
@@ -198,10 +221,9 @@ impl Pools {
         let key = [cluster.to_owned(), start.user.clone(), start.database()];
         let mut registry = self.registry.lock_unpoisoned();
         self.first_group.notify_one();
-        let group = registry
-            .groups
-            .entry(key)
-            .or_insert_with_key(|key| Arc::new(PoolGroup::new(key.clone())));
+        let group = registry.groups.entry(key).or_insert_with_key(|key| {
+            Arc::new(PoolGroup::new(key.clone(), self.discards(cluster)))
+        });
         GroupMembership::new(group.clone())
     }
 
@@ -220,20 +242,26 @@ impl Pools {
         let key = [&group.cluster, &group.user, &group.database, address].map(str::to_owned);
         let mut registry = self.registry.lock_unpoisoned();
         let id = *registry.ids.entry((key, kind)).or_insert_with(|| self.next_id());
-        let state = registry.pools.entry(id).or_insert_with(|| PoolState {
-            pool: Arc::new(Pool {
+        let PoolRegistry { pools, loads, .. } = &mut *registry;
+        let state = pools.entry(id).or_insert_with(|| {
+            let pool = Arc::new(Pool {
                 id,
                 group: group.clone(),
                 address: address.into(),
                 limits: PoolLimits::new(self.size, &self.settings, group).for_kind(kind),
                 counters: PoolCounters::default(),
+                last_kept_slot: AtomicU64::new(0),
                 catalog: PoolCatalog::default(),
                 is_wanted: AtomicBool::new(false),
                 is_urgent: AtomicBool::new(false),
-            }),
-            slots: BTreeMap::new(),
-            free: Vec::new(),
-            waiters: VecDeque::new(),
+            });
+            PoolState {
+                share: PoolShare::new(&pool, loads),
+                pool,
+                slots: BTreeMap::new(),
+                free: Vec::new(),
+                waiters: VecDeque::new(),
+            }
         });
         state.pool.clone()
     }
@@ -322,7 +350,7 @@ impl Pools {
         }
     }
 
-    fn new_slot(self: &Arc<Self>, state: &mut PoolState) -> Slot {
+    pub(super) fn new_slot(self: &Arc<Self>, state: &mut PoolState) -> Slot {
         let status = Arc::new(SlotStatus::new(self.next_id()));
         state.slots.insert(status.id, status.clone());
         Slot { pools: self.clone(), pool: state.pool.clone(), status }
@@ -486,7 +514,8 @@ impl Pools {
     /// replacement could be opened.
     pub(super) fn has_expired(&self, server: &PooledServer, is_idle: bool) -> bool {
         let status = &server.slot.status;
-        (is_idle && status.idle_since().elapsed() >= self.settings.server_idle_timeout
+        let is_kept = status.id <= server.slot.pool.last_kept_slot.load(Ordering::Relaxed);
+        (is_idle && !is_kept && status.idle_since().elapsed() >= self.settings.server_idle_timeout
             || status.created.elapsed() >= self.settings.server_lifetime)
             && !server.keys.are_outdated()
     }
@@ -525,14 +554,19 @@ impl PoolRegistry {
             .filter(|state| limit.kind.is_none_or(|kind| kind == state.pool.limits.kind))
     }
 
-    fn reached_limit<'a>(&self, pool: &'a Pool) -> Option<ReachedLimit<'a>> {
-        if self.pools.get(&pool.id).is_none_or(|state| state.shared() >= pool.limits.size) {
+    pub(super) fn has_room(&self, pool: &Pool) -> bool {
+        self.reached_limit(pool).is_none()
+    }
+
+    fn reached_limit(&self, pool: &Pool) -> Option<ReachedLimit<'_>> {
+        let state = self.pools.get(&pool.id);
+        let Some(state) = state.filter(|state| state.shared() < state.limits().size) else {
             return Some(ReachedLimit::PoolSize);
-        }
+        };
         let is_reached = |limit: &&SharedLimit| {
             self.covered(pool, limit).map(|state| state.slots.len()).sum::<usize>() >= limit.max
         };
-        pool.limits.shared.iter().find(is_reached).map(ReachedLimit::Shared)
+        state.limits().shared.iter().find(is_reached).map(ReachedLimit::Shared)
     }
 
     /// Releases or closes as many connections as the waiters of a pool need.

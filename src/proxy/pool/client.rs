@@ -16,6 +16,7 @@ use super::connect::PoolConnector;
 use super::exchange::is_complete;
 use super::group::GroupMembership;
 use super::login::AdmittedClient;
+use super::minimum;
 use super::routing::{self, Route};
 use super::server::PooledServer;
 use super::session_state::{Isolation, SessionState};
@@ -136,6 +137,7 @@ pub(crate) async fn serve(wire: MessageStream, port: &ProxyPort, admitted: Admit
         _membership: membership,
     };
     client.register_startup_settings();
+    minimum::keep_for(&client.connector, port);
     let failure = loop {
         if let Err(failure) = client.wait_for_request().await {
             break failure;

@@ -9,7 +9,9 @@ use quorate_types::lock::MutexExt;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use super::discards::Discards;
 use super::login::LoginTicket;
+use super::minimum::LatestLogin;
 use super::routing::RoutingCache;
 use super::startup_settings::VaryingSettings;
 use crate::sql::stored_settings::StoredSettings;
@@ -32,6 +34,9 @@ pub(super) struct PoolGroup {
     last_ddl: Mutex<Option<Instant>>,
     /// When a client has last asked for `lastval` of an earlier transaction.
     last_lastval: Mutex<Option<Instant>>,
+    pub(super) discards: Arc<Discards>,
+    /// Set while a task keeps `min_pool_size` connections open.
+    pub(super) latest_login: Mutex<Option<Arc<LatestLogin>>>,
     pub(super) logins: Semaphore,
     pub(super) tickets: Mutex<Vec<LoginTicket>>,
     pub(super) routing_cache: Mutex<RoutingCache>,
@@ -43,7 +48,7 @@ pub(super) struct PoolGroup {
 }
 
 impl PoolGroup {
-    pub(super) fn new([cluster, user, database]: [String; 3]) -> Self {
+    pub(super) fn new([cluster, user, database]: [String; 3], discards: Arc<Discards>) -> Self {
         Self {
             cluster,
             user,
@@ -52,6 +57,8 @@ impl PoolGroup {
             last_client: Mutex::new(Instant::now()),
             last_ddl: Mutex::default(),
             last_lastval: Mutex::default(),
+            discards,
+            latest_login: Mutex::default(),
             logins: Semaphore::new(LOGINS_MAX),
             tickets: Mutex::default(),
             routing_cache: Mutex::default(),

@@ -17,6 +17,18 @@ pub(super) enum PoolKind {
     Dedicated,
 }
 
+impl PoolKind {
+    /// Names the kind among the processes of a proxy, which may run different versions.
+    pub(super) fn key(self) -> &'static str {
+        match self {
+            Self::Shared => "shared",
+            Self::Login => "login",
+            Self::Authentication => "authentication",
+            Self::Dedicated => "dedicated",
+        }
+    }
+}
+
 /// A limit on the connections of several pools together, at one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SharedLimit {
@@ -32,6 +44,18 @@ pub(super) struct SharedLimit {
 }
 
 impl SharedLimit {
+    pub(super) const UNLIMITED: usize = u32::MAX as usize;
+
+    /// Names the connections that the limit covers, like [`PoolKind::key`].
+    pub(super) fn key(&self) -> String {
+        let [user, database] = [&self.user, &self.database].map(|n| n.as_deref().unwrap_or(""));
+        format!("{}\0{user}\0{database}", self.kind.map_or("all", PoolKind::key))
+    }
+
+    pub(super) fn with_max(&self, max: usize) -> Self {
+        Self { max, ..self.clone() }
+    }
+
     pub(super) fn covers(&self, group: &PoolGroup) -> bool {
         matches(self.user.as_deref(), self.database.as_deref(), group)
     }
@@ -40,6 +64,12 @@ impl SharedLimit {
 /// Whether a group of connection pools is for this user and this database. `None` matches any.
 pub(super) fn matches(user: Option<&str>, database: Option<&str>, group: &PoolGroup) -> bool {
     user.is_none_or(|user| user == group.user) && database.is_none_or(|name| name == group.database)
+}
+
+pub(super) fn min_pool_size(settings: &PoolSettings, group: &PoolGroup) -> usize {
+    let applies = |o: &&PoolOverride| matches(o.user.as_deref(), o.database.as_deref(), group);
+    let particular = settings.overrides.iter().filter(applies).find_map(|o| o.min_pool_size);
+    particular.unwrap_or(settings.min_pool_size)
 }
 
 #[derive(Debug)]
@@ -78,6 +108,29 @@ impl PoolLimits {
             shared: shared.collect(),
             kind: PoolKind::Shared,
         }
+    }
+
+    /// Returns the lowest limit for each set of pools that includes this one. Sets without a limit
+    /// are included, because a newer process may have one.
+    pub(super) fn scopes(&self, group: &PoolGroup) -> Vec<SharedLimit> {
+        let (user, database) = (Some(&group.user), Some(&group.database));
+        let unlimited = [(None, None), (user, None), (None, database), (user, database)];
+        let unlimited = unlimited.map(|(user, database)| SharedLimit {
+            option: "servers_max",
+            user: user.cloned(),
+            database: database.cloned(),
+            kind: None,
+            max: SharedLimit::UNLIMITED,
+        });
+        let mut scopes: Vec<SharedLimit> = Vec::new();
+        for limit in self.shared.iter().cloned().chain(unlimited) {
+            match scopes.iter_mut().find(|known| known.key() == limit.key()) {
+                Some(known) if limit.max < known.max => *known = limit,
+                Some(_) => {}
+                None => scopes.push(limit),
+            }
+        }
+        scopes
     }
 
     /// Derives the limits for a kind of connection from those of the shared pool.
