@@ -21,20 +21,26 @@ pub(crate) struct ClientAuthority {
     verifiers: Vec<Arc<dyn ClientCertVerifier>>,
     /// As in OpenSSL, these only complete a chain, and so can be revoked.
     intermediates: Vec<CertificateDer<'static>>,
+    /// Unix time at which the first root expires. A verifier ignores the dates of its roots.
+    valid_until: u64,
+    authorities: Vec<u8>,
+    revocations: Option<Vec<u8>>,
 }
 
 impl ClientAuthority {
     /// Returns `None` unless both files are usable in full.
     pub(crate) fn from_pem(authorities: &[u8], revocations: Option<&[u8]>) -> Option<Self> {
         let (mut roots, mut intermediates) = (RootCertStore::empty(), Vec::new());
+        let (now, mut valid_until) = (UnixTime::now().as_secs(), u64::MAX);
         for certificate in CertificateDer::pem_slice_iter(authorities) {
             let certificate = certificate.ok()?;
             let parsed = x509_cert::Certificate::from_der(&certificate).ok()?.tbs_certificate;
-            let has_expired =
-                parsed.validity.not_after.to_unix_duration().as_secs() < UnixTime::now().as_secs();
+            let validity = [parsed.validity.not_before, parsed.validity.not_after];
+            let [from, until] = validity.map(|time| time.to_unix_duration().as_secs());
             if parsed.subject != parsed.issuer {
                 intermediates.push(certificate);
-            } else if !has_expired {
+            } else if (from..=until).contains(&now) {
+                valid_until = valid_until.min(until);
                 roots.add(certificate).ok()?;
             }
         }
@@ -52,7 +58,8 @@ impl ClientAuthority {
             let one = builder.clone().with_crls([list]).allow_unknown_revocation_status();
             verifiers.push(one.build().ok()?);
         }
-        Some(Self { verifiers, intermediates })
+        let (authorities, revocations) = (authorities.to_vec(), revocations.map(<[u8]>::to_vec));
+        Some(Self { verifiers, intermediates, valid_until, authorities, revocations })
     }
 
     /// Verifies a client's chain, and returns the common name in its certificate, if there is one.
@@ -60,6 +67,10 @@ impl ClientAuthority {
         &self,
         chain: &[CertificateDer<'static>],
     ) -> Result<Option<Vec<u8>>, rustls::Error> {
+        if UnixTime::now().as_secs() > self.valid_until {
+            let remaining = Self::from_pem(&self.authorities, self.revocations.as_deref());
+            return remaining.ok_or(rustls::CertificateError::Expired)?.verify(chain);
+        }
         let (leaf, sent) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
         let intermediates = [sent, &self.intermediates].concat();
         for verifier in &self.verifiers {
