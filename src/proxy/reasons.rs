@@ -68,3 +68,19 @@ labeled! {
         UnknownState = "unknown_state",
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_manual_explains_every_label() {
+        let manual = include_str!("../../docs/pooling.md");
+        let pinned = PinReason::ALL.iter().map(|reason| reason.label());
+        let unpooled = UnpooledReason::ALL.iter().map(|reason| reason.label());
+        let discarded = DiscardReason::ALL.iter().map(|reason| reason.label());
+        for label in pinned.chain(unpooled).chain(discarded) {
+            assert!(manual.contains(&format!("`{label}`")), "{label}");
+        }
+    }
+}

@@ -26,6 +26,7 @@ use super::server::{ConnectionClass, PooledServer};
 use super::share::{PoolShare, ProcessLoads};
 use super::slot::{Slot, SlotStatus, SlotUsage};
 use crate::frontend::startup::StartupMessage;
+use crate::reasons::DiscardReason;
 use crate::settings::Settings;
 
 /// Interval at which free connections are checked for expiry, while there are pools.
@@ -74,6 +75,17 @@ pub(super) struct ConnectionRequest {
 }
 
 impl ConnectionRequest {
+    /// Returns why a connection that is not accepted has to be replaced. `None` after a failover,
+    /// when that is expected.
+    fn mismatch(&self, server: &PooledServer) -> Option<DiscardReason> {
+        let reason = match (server.class == self.class, self.needs_unused) {
+            (false, _) => DiscardReason::StartupParameters,
+            (true, true) => DiscardReason::UnknownState,
+            (true, false) => DiscardReason::CustomSetting,
+        };
+        (server.epoch == self.epoch).then_some(reason)
+    }
+
     fn accepts(&self, server: &PooledServer) -> bool {
         server.class == self.class
             && server.epoch == self.epoch
@@ -369,8 +381,11 @@ impl Pools {
             let status = &server.slot.status;
             status.client.store(0, Ordering::Relaxed);
             status.set(SlotUsage::Free);
-            let is_spent =
-                status.is_retired() || (server.taint.is_some() && server.last_client.is_some());
+            let taint = server.taint.filter(|_| server.last_client.is_some());
+            if let Some(reason) = taint {
+                server.slot.pool.group.discards.count(reason);
+            }
+            let is_spent = status.is_retired() || taint.is_some();
             match registry.pools.get_mut(&server.slot.pool.id) {
                 Some(state) if !is_spent && state.shared() <= state.pool.limits.size => {
                     state.free.push(server)
@@ -478,7 +493,11 @@ impl Pools {
                 None => {
                     passed += usize::from(can_open);
                     if passed > state.count(SlotUsage::Closing) && !state.free.is_empty() {
-                        deferred.close(state.free.remove(0));
+                        let server = state.free.remove(0);
+                        if let Some(reason) = state.waiters[index].request.mismatch(&server) {
+                            pool.group.discards.count(reason);
+                        }
+                        deferred.close(server);
                     }
                     index += 1;
                     continue;

@@ -2,7 +2,7 @@
 
 use quorate_config::PoolOverride;
 use quorate_pgwire::protocol::frontend;
-use quorate_proxy::{ClientFilter, PinReason};
+use quorate_proxy::{ClientFilter, DiscardReason, PinReason};
 
 use super::*;
 use crate::pool_fixture::{PoolFixture, value_or_sqlstate};
@@ -181,4 +181,15 @@ async fn a_pool_keeps_its_minimum_while_it_has_clients() {
     pooled.until_backends(3, &format!("backend_start > '{now}'")).await;
     drop(client);
     pooled.until_backends(0, "true").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replaced_connection_is_counted_with_its_reason() {
+    let pooled = PoolFixture::start("", |_| {}).await;
+    let _first = pooled.client("SELECT 1").await;
+    pooled.administer("ALTER ROLE app SET work_mem = '3MB'").await;
+    pooled.interpose().await;
+    let stats = pooled.proxy.inner.stats().cluster_stats().remove(0);
+    assert!(stats.discarded.keys().eq([&DiscardReason::StartupParameters]), "{stats:?}");
+    assert_eq!(stats.discarded_recently, stats.discarded);
 }
