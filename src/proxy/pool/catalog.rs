@@ -30,12 +30,6 @@ pub(super) use changes::ChangeWatch;
 pub(super) use proof::{Claim, Proofs, release_after_lookup};
 pub(super) use reach::array;
 
-/// Under constant DDL, each kind of catalog query gets one part in this many of a connection's time.
-const BUDGET_FACTOR: u32 = 20;
-/// The time whose share can be used at once.
-const BUDGET_WINDOW: Duration = Duration::from_secs(10);
-/// The longest that a spent budget delays a query, and so the maximum age of an outdated scan.
-const SCAN_AGE_MAX: Duration = Duration::from_secs(5);
 /// How long an inspection waits for a scan on another connection before it runs its own.
 const SCAN_WAIT_MAX: Duration = Duration::from_secs(3);
 
@@ -172,24 +166,6 @@ impl CatalogScan {
     }
 }
 
-/// Bounds the share of time that repeated catalog queries take.
-#[derive(Debug, Default)]
-struct TimeBudget {
-    repaid: Option<Instant>,
-}
-
-impl TimeBudget {
-    fn spend(&mut self, time: Duration) {
-        let now = Instant::now();
-        let repaid = self.repaid.unwrap_or(now).max(now) + time * BUDGET_FACTOR;
-        self.repaid = Some(repaid.min(now + BUDGET_WINDOW + SCAN_AGE_MAX));
-    }
-
-    fn is_spent(&self) -> bool {
-        self.repaid > Some(Instant::now() + BUDGET_WINDOW)
-    }
-}
-
 #[derive(Debug, Clone)]
 struct VerifiedScan {
     scan: Arc<CatalogScan>,
@@ -203,14 +179,13 @@ struct VerifiedScan {
 pub(super) struct PoolCatalog {
     pub(super) proofs: Proofs,
     latest: Mutex<Option<VerifiedScan>>,
-    fingerprints: Mutex<TimeBudget>,
     scanning: Semaphore,
 }
 
 impl Default for PoolCatalog {
     fn default() -> Self {
-        let (proofs, latest, fingerprints) = Default::default();
-        Self { proofs, latest, fingerprints, scanning: Semaphore::new(1) }
+        let (proofs, latest) = Default::default();
+        Self { proofs, latest, scanning: Semaphore::new(1) }
     }
 }
 
@@ -233,15 +208,8 @@ pub(super) async fn current_scan(
     idle_since: Instant,
     for_client: &mut Vec<u8>,
 ) -> Result<Arc<CatalogScan>, Error> {
-    let (pool, watch) = (&server.slot.pool, server.backend.changes.as_ref());
-    let mut since = watch.map_or(idle_since, |watch| watch.quiet_since.min(idle_since));
-    // Temporary tables look like DDL. If they come and go all the time, only changed functions
-    // and the DDL of this pool's clients are looked for at once.
-    if pool.catalog.fingerprints.lock_unpoisoned().is_spent() {
-        let functions = watch.map(|watch| watch.functions_quiet_since);
-        let oldest = idle_since.checked_sub(SCAN_AGE_MAX).max(functions).max(pool.group.last_ddl());
-        since = since.min(oldest.unwrap_or(since));
-    }
+    let watch = server.backend.changes.as_ref();
+    let since = watch.map_or(idle_since, |watch| watch.quiet_since.min(idle_since));
     scan_since(server, since, for_client).await
 }
 
@@ -269,7 +237,6 @@ async fn scan_since(
     };
     let sql = with(FUNCTION_VERSIONS, FINGERPRINT_QUERY);
     let fingerprint = query(wire, backend, &[&sql], for_client).await?;
-    catalog.fingerprints.lock_unpoisoned().spend(verified.elapsed());
     let scan = match &previous {
         Some(previous) if previous.fingerprint == fingerprint => previous.scan.clone(),
         _ => {

@@ -99,6 +99,8 @@ pub(super) struct Inspection<'a> {
     pub(super) session: &'a mut SessionState,
     /// If this holds, the session has no advisory lock.
     pub(super) claim: Option<Claim>,
+    /// The client has run nothing since this time.
+    pub(super) idle_since: Instant,
     /// Whether the client has disconnected, so that its session settings need not be saved.
     pub(super) is_final: bool,
     /// Buffer for the client's asynchronous notifications that arrive while its session state is
@@ -112,7 +114,7 @@ impl Inspection<'_> {
     /// one. The caller sets the deadline.
     pub(super) async fn run(&mut self) -> Result<(), Error> {
         let sql = self.summary_sql().await?;
-        let (started, pool) = (Instant::now(), self.server.slot.pool.clone());
+        let pool = self.server.slot.pool.clone();
         let (proofs, mut catalog) = (&pool.catalog.proofs, pool.catalog.latest());
         let is_shared = self.server.taint.is_none()
             && catalog.as_ref().is_none_or(|scan| scan.stateful.is_empty());
@@ -153,7 +155,8 @@ impl Inspection<'_> {
             }
             let has_lock = locks.is_some_and(|locks| !results.rows(locks).is_empty());
             let knows_locks = self.claim.take_if(|claim| !proofs.holds(claim)).is_none();
-            let scanned = catalog::current_scan(self.server, started, self.for_client).await?;
+            let scanned =
+                catalog::current_scan(self.server, self.idle_since, self.for_client).await?;
             let is_covered =
                 scanned.connection_check == check && scanned.settings.names.is_subset(&names);
             catalog = Some(scanned);

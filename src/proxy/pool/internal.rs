@@ -39,6 +39,8 @@ pub(super) enum InternalStatement {
     Statements,
     StandbyCheck,
     SeedAndSet,
+    CloseAll,
+    UnlistenAll,
     AdvisoryLocks,
     ChangeCheck,
     FunctionVersions,

@@ -26,7 +26,8 @@ const SET_QUERY: &str = "SELECT pg_catalog.set_config($1, $2, false)";
 /// more than all of these calls.
 macro_rules! seed_query {
     () => {
-        "SELECT pg_catalog.set_config('role', NULL, false), pg_catalog.setseed($1)"
+        "SELECT pg_catalog.set_config('role', NULL, false), pg_catalog.setseed($1), \
+         pg_catalog.pg_advisory_unlock_all()"
     };
 }
 const SEED_QUERY: &str = seed_query!();
@@ -78,6 +79,11 @@ pub(super) fn handoff(
     }
     if previous == PreviousClient::OtherClient {
         batch.execute(prepared, InternalStatement::DiscardSequences, "DISCARD SEQUENCES", &[]);
+        // Isolation does not depend on the allow-list.
+        if backend.is_uninspected {
+            batch.execute(prepared, InternalStatement::CloseAll, "CLOSE ALL", &[]);
+            batch.execute(prepared, InternalStatement::UnlistenAll, "UNLISTEN *", &[]);
+        }
         // Cached PL/pgSQL plans contain constants that were parsed under the previous client's
         // settings.
         if std::mem::take(&mut backend.has_mixed_plans)

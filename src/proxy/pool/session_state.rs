@@ -120,6 +120,8 @@ pub(super) struct BackendState {
     pub(super) internal: PreparedSet,
     /// `None` until the backend's first inspection, and if it cannot be checked for DDL.
     pub(super) changes: Option<ChangeWatch>,
+    /// Whether the inspection was skipped after the backend's latest use.
+    pub(super) is_uninspected: bool,
     pub(super) parameters: ReportedParameters,
     /// Whether the backend's ParameterStatus values (`parameters`) may differ from those last sent
     /// to the client.

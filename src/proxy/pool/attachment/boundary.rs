@@ -139,6 +139,7 @@ impl Attachment<'_> {
             }
         }
         self.server.backend.activity.clear();
+        self.server.backend.is_uninspected = is_unchanged;
         let session = &mut self.client.session;
         session.trace.mark_captured();
         session.was_inspected = !is_unchanged;
@@ -222,6 +223,7 @@ impl Attachment<'_> {
             server: &mut self.server,
             session: &mut client.session,
             claim,
+            idle_since: self.finished_at.unwrap_or(started),
             is_final,
             for_client: &mut notifications,
         };

@@ -42,8 +42,7 @@ const CHECK_QUERY: &str = "SELECT \
 
 /// Columns of [`CHECK_QUERY`]. A lookup has three: a count, its result, and the count again.
 mod column {
-    pub(super) const LOOKUPS: [usize; 4] = [0, 3, 6, FUNCTION_LOOKUP];
-    pub(super) const FUNCTION_LOOKUP: usize = 9;
+    pub(super) const LOOKUPS: [usize; 4] = [0, 3, 6, 9];
     pub(super) const NEWEST_OBJECTS: usize = 12;
     pub(super) const TRACK_COUNTS: usize = 13;
     pub(super) const IGNORE_INDEXES: usize = 14;
@@ -55,8 +54,6 @@ mod column {
 pub(in crate::pool) struct ChangeWatch {
     /// No DDL was committed between this time and the latest check.
     pub(super) quiet_since: Instant,
-    /// The same for functions alone, which temporary tables and `VACUUM` do not disturb.
-    pub(super) functions_quiet_since: Instant,
     answered: Instant,
     newest_objects: Vec<u8>,
     configuration: Vec<u8>,
@@ -110,7 +107,6 @@ impl PendingCheck {
         let answered = Instant::now();
         let mut watch = ChangeWatch {
             quiet_since: answered,
-            functions_quiet_since: answered,
             answered,
             newest_objects: value(column::NEWEST_OBJECTS).to_vec(),
             configuration: value(column::CONFIGURATION).to_vec(),
@@ -119,9 +115,6 @@ impl PendingCheck {
         if let Some(previous) = self.previous {
             has_reloaded = previous.configuration != watch.configuration;
             let has_same_objects = previous.newest_objects == watch.newest_objects;
-            if has_same_objects && !has_scanned(column::FUNCTION_LOOKUP) {
-                watch.functions_quiet_since = previous.functions_quiet_since;
-            }
             finding = if has_same_objects && !column::LOOKUPS.into_iter().any(has_scanned) {
                 watch.quiet_since = previous.quiet_since;
                 Finding::QuietSince(previous.quiet_since)

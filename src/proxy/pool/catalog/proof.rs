@@ -17,7 +17,6 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::debug;
 
-use super::TimeBudget;
 use super::changes::{CheckResult, Finding, KNOWN_VERSIONS, PendingCheck};
 use super::reach::{self, FunctionVersion, Node, Verdict};
 use crate::pool::internal::{self, BatchResults, Error, InternalBatch, InternalStatement, column};
@@ -47,6 +46,30 @@ const RECENT_FUNCTIONS: usize = 16;
 /// The subquery keeps the plan generic.
 const VERSIONS_QUERY: &str = "SELECT oid, xmin FROM pg_catalog.pg_proc \
     WHERE oid OPERATOR(pg_catalog.=) ANY ((SELECT $1::pg_catalog.oid[])::pg_catalog.oid[])";
+
+/// Bounds the share of a connection's time that lookups take under constant DDL.
+#[derive(Debug, Default)]
+struct TimeBudget {
+    repaid: Option<Instant>,
+}
+
+impl TimeBudget {
+    /// The share is one part in this many.
+    const FACTOR: u32 = 20;
+    /// The time whose share can be used at once.
+    const WINDOW: Duration = Duration::from_secs(10);
+    const DELAY_MAX: Duration = Duration::from_secs(5);
+
+    fn spend(&mut self, time: Duration) {
+        let now = Instant::now();
+        let repaid = self.repaid.unwrap_or(now).max(now) + time * Self::FACTOR;
+        self.repaid = Some(repaid.min(now + Self::WINDOW + Self::DELAY_MAX));
+    }
+
+    fn is_spent(&self) -> bool {
+        self.repaid > Some(Instant::now() + Self::WINDOW)
+    }
+}
 
 /// A time without DDL, and the verdicts that hold in it.
 #[derive(Debug)]
