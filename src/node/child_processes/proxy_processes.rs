@@ -50,9 +50,15 @@ fn is_proxy_of(pid: i32, config: &Path) -> bool {
     let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let arguments: Vec<&[u8]> = command.split(|byte| *byte == 0).collect();
     let [_, b"proxy", b"--config", file, b""] = arguments[..] else { return false };
+    let file = Path::new(OsStr::from_bytes(file));
     // In a container, the same path is another node's file.
-    let base = if file.starts_with(b"/") { "root" } else { "cwd/" };
-    let file = [format!("/proc/{pid}/{base}").as_bytes(), file].concat();
-    let identity = |path: &OsStr| stat(path).ok().map(|file| (file.st_dev, file.st_ino));
-    identity(config.as_os_str()).is_some_and(|own| identity(OsStr::from_bytes(&file)) == Some(own))
+    let seen = match file.strip_prefix("/") {
+        Ok(relative) => Path::new(&format!("/proc/{pid}/root")).join(relative),
+        Err(_) => Path::new(&format!("/proc/{pid}/cwd")).join(file),
+    };
+    let identity = |path: &Path| stat(path).ok().map(|file| (file.st_dev, file.st_ino));
+    // The file may have been deleted under the running daemon.
+    let pairs = config.ancestors().zip(seen.ancestors());
+    let mut pairs = pairs.take(if file == config { 2 } else { 1 });
+    pairs.find_map(|(own, seen)| Some(Some(identity(own)?) == identity(seen))) == Some(true)
 }
