@@ -12,6 +12,17 @@ const KEYS_MAX: usize = 8192;
 /// Levels of quoting that are searched.
 const DEPTH_MAX: u8 = 3;
 const WRITES: &[&str] = &["insert", "update", "delete", "merge", "copy", "truncate"];
+/// Functions that take a query or a table as a value.
+const INDIRECT: &[&str] = &[
+    "connectby",
+    "crosstab",
+    "database_to_xml",
+    "query_to_xml",
+    "schema_to_xml",
+    "table_to_xml",
+    "ts_rewrite",
+    "ts_stat",
+];
 
 /// A name, and the way in which it is used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,7 +31,7 @@ pub(crate) struct Key(u32);
 impl Key {
     /// Text that was not seen.
     pub(crate) const ANYTHING: Self = Self::new(b'?', b"");
-    /// What a statement can use without a name: operators and casts.
+    /// What a statement can use without a name: operators, casts and domains.
     pub(crate) const IMPLICIT: Self = Self::new(b'*', b"");
 
     /// The kind is `r` for any use, `w` for a write and `f` for a call. The hash is FNV-1a. It skips
@@ -43,7 +54,7 @@ pub(super) fn for_each_key(text: &[u8], depth: u8, found: &mut dyn FnMut(Key)) {
     let executes = depth > 0 && lexers(text).flatten().any(|token| is_executor(&token));
     for lexer in lexers(text) {
         // A fragment of dynamic SQL may belong to a write.
-        let (mut writes, mut has_code, mut is_first) = (depth > 1, executes, true);
+        let (mut writes, mut has_code, mut previous) = (depth > 1, executes, b';');
         let mut tokens = lexer.peekable();
         while let Some(token) = tokens.next() {
             match token.kind {
@@ -55,18 +66,24 @@ pub(super) fn for_each_key(text: &[u8], depth: u8, found: &mut dyn FnMut(Key)) {
                     if writes {
                         found(Key::new(b'w', &name));
                     }
-                    if tokens.peek().is_some_and(|next| next.is("(")) {
+                    let is_called = tokens.peek().is_some_and(|next| next.is("("));
+                    // `row.name` can call a function too.
+                    if is_called || previous == b'.' {
                         found(Key::new(b'f', &name));
                     }
+                    // `U&"..."` can spell any name.
+                    if is_called && token.is_any(INDIRECT) || previous == b'&' && !is_plain {
+                        found(Key::ANYTHING);
+                    }
                     writes |= token.is_any(WRITES);
-                    has_code |= is_first && token.is("do") || token.is("query_to_xml");
+                    has_code |= previous == b';' && token.is("do");
                 }
                 TokenKind::String if has_code && depth < DEPTH_MAX => {
                     for_each_key(&code_in(&token).unwrap_or_default(), depth + 1, found);
                 }
                 TokenKind::String | TokenKind::Symbol => {}
             }
-            is_first = token.is(";");
+            previous = token.text[0];
         }
     }
 }

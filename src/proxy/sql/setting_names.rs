@@ -23,6 +23,8 @@ pub(crate) const NAMES_MAX: usize = 128;
 const GUESSES_MAX: usize = 64;
 /// Maximum length of a custom setting's name, in bytes.
 const NAME_MAX: usize = 128;
+/// Number of bytes of an argument that are searched for a command.
+const COMMAND_MAX: usize = 1024;
 
 /// The custom settings that a session may have.
 #[derive(Debug, Default, Clone)]
@@ -99,10 +101,19 @@ impl SettingNames {
             self.parameters.entry(statement.into()).or_default().extend(parameters);
         }
         self.merge(found);
-        // Dynamic SQL may take a name from an argument.
         for string in lexers(text).flatten().filter_map(|token| token.string()) {
-            self.add(&string, false);
+            self.guess(&string);
         }
+    }
+
+    /// Dynamic SQL may take a name or a command from an argument.
+    fn guess(&mut self, value: &[u8]) {
+        self.add(value, false);
+        let start = &value[..value.len().min(COMMAND_MAX)];
+        SettingUse::of_statement(start)
+            .custom
+            .iter()
+            .for_each(|name| self.add(name.as_bytes(), false));
     }
 
     fn merge(&mut self, found: SettingUse) {
@@ -157,7 +168,7 @@ impl SettingNames {
             found.may_reset.extend(name.filter(|_| has_null));
         }
         self.merge(found);
-        values.into_iter().flatten().for_each(|value| self.add(value, false));
+        values.into_iter().flatten().for_each(|value| self.guess(value));
     }
 
     /// Adds the custom settings that stored code may have changed.

@@ -20,12 +20,12 @@ const NAMES_MAX: usize = 1000;
 
 /// A common table expression with the user-defined functions, for a role that may not read
 /// `pg_proc`. Languages other than `internal` (12) and C (13) appear as SQL (14).
-pub(crate) const PG_PROC_SUBSTITUTE: &str = r"pg_proc(oid, xmin, proname, prolang, prosrc, probin, proconfig) AS (
+pub(crate) const PG_PROC_SUBSTITUTE: &str = r"pg_proc(oid, xmin, proname, prolang, prosrc, probin, proconfig, proargdefaults) AS (
   SELECT objid, d.xmin, a.object_names[2],
     CASE substring(code FROM $r$\n LANGUAGE (\w+)$r$) WHEN 'internal' THEN 12 WHEN 'c' THEN 13 ELSE 14 END::oid,
     coalesce(split_part(code, substring(code FROM $r$\nAS (\$\w+\$)$r$), 2), code, ''),
     substring(code FROM $r$\nAS '([^']*)'$r$),
-    ARRAY(SELECT m[1] || '=' FROM regexp_matches(code, $r$\n SET \W?([\w.$]+)$r$, 'g') m)
+    ARRAY(SELECT m[1] || '=' FROM regexp_matches(code, $r$\n SET \W?([\w.$]+)$r$, 'g') m), NULL::text
   FROM (SELECT objid, xmin FROM pg_depend WHERE classid = 1255 AND objid >= 16384 AND refclassid = 2615) d,
     pg_identify_object_as_address(1255, objid, 0) a,
     pg_get_functiondef(CASE WHEN a.type <> 'aggregate' THEN objid END) code)";

@@ -1,8 +1,11 @@
 rel AS (SELECT oid, relname FROM pg_class WHERE oid >= 16384 AND relkind IN ('r', 'p', 'v', 'm', 'f')),
-object(class, id, key, tree) AS (
-  SELECT 'pg_proc'::regclass, oid, 'f' || proname, CASE WHEN prosrc = '' THEN to_jsonb(p) ->> 'prosqlbody' END
+part(class, id, key, tree) AS (
+  SELECT 'pg_proc'::regclass, oid, 'f' || proname,
+    concat(proargdefaults, CASE WHEN prosrc = '' THEN to_jsonb(p) ->> 'prosqlbody' END)
     FROM pg_proc p WHERE oid >= 16384
   UNION ALL SELECT 'pg_class', oid, 'r' || relname, NULL FROM rel
+  UNION ALL SELECT 'pg_class', indexrelid, 'w' || relname, NULL
+    FROM pg_index JOIN rel r ON r.oid = indrelid WHERE indexprs IS NOT NULL OR indpred IS NOT NULL
   UNION ALL SELECT 'pg_rewrite', w.oid, CASE ev_type WHEN '1' THEN 'r' ELSE 'w' END || relname, concat(ev_qual, ev_action)
     FROM pg_rewrite w JOIN rel r ON r.oid = ev_class
   UNION ALL SELECT 'pg_policy', p.oid, 'r' || relname, concat(polqual, polwithcheck)
@@ -10,20 +13,26 @@ object(class, id, key, tree) AS (
   UNION ALL SELECT 'pg_trigger', t.oid, 'w' || relname, tgqual::text
     FROM pg_trigger t JOIN rel r ON r.oid = tgrelid WHERE tgfoid >= 16384
   UNION ALL SELECT 'pg_attrdef', d.oid, 'w' || relname, adbin::text FROM pg_attrdef d JOIN rel r ON r.oid = adrelid
-  UNION ALL SELECT 'pg_constraint', c.oid, coalesce('w' || relname, 'r' || typname), conbin::text
-    FROM pg_constraint c LEFT JOIN rel r ON r.oid = conrelid LEFT JOIN pg_type t ON t.oid = contypid
+  UNION ALL SELECT 'pg_constraint', c.oid, coalesce('w' || relname, '*'), conbin::text
+    FROM pg_constraint c LEFT JOIN rel r ON r.oid = conrelid
     WHERE c.oid >= 16384 AND contype = 'c'
-  UNION ALL SELECT 'pg_type', unnest(ARRAY[oid, typarray]), 'r' || typname, typdefaultbin::text
+  UNION ALL SELECT 'pg_type', oid, '*', typdefaultbin::text
     FROM pg_type WHERE oid >= 16384 AND typtype = 'd'
   UNION ALL SELECT classid, objid, '*', NULL FROM pg_depend
     WHERE classid IN ('pg_operator'::regclass, 'pg_cast'::regclass) AND refclassid = 'pg_proc'::regclass
   UNION ALL SELECT 'pg_event_trigger', oid, unnest('{rcreate,ralter,rdrop,rgrant,rrevoke,rcomment}'::text[]), NULL
     FROM pg_event_trigger
+  OFFSET 0
+), object(class, id, key, tree) AS (
+  SELECT class, id, key, CASE WHEN strpos(tree, ':funcid 207') > 0 OR strpos(tree, ':funcid 3294 ') > 0 THEN tree END FROM part
+), dependency AS (
+  SELECT DISTINCT classid, objid, refclassid, refobjid FROM pg_depend
+    WHERE objid >= 16384 AND refclassid IN ('pg_proc'::regclass, 'pg_class'::regclass)
 ), edge(source, target) AS (
-  SELECT a.key, b.key FROM object a JOIN pg_depend d ON (d.classid, d.objid) = (a.class, a.id)
+  SELECT a.key, b.key FROM object a JOIN dependency d ON (d.classid, d.objid) = (a.class, a.id)
     JOIN object b ON (b.class, b.id) = (d.refclassid, d.refobjid) WHERE a.key <> b.key
   UNION SELECT CASE a.class WHEN 'pg_proc'::regclass THEN a.key ELSE 'w' || substr(a.key, 2) END, 'w' || relname
-    FROM object a JOIN pg_depend d ON (d.classid, d.objid) = (a.class, a.id) JOIN rel r ON r.oid = refobjid
+    FROM object a JOIN dependency d ON (d.classid, d.objid) = (a.class, a.id) JOIN rel r ON r.oid = refobjid
     WHERE a.class IN ('pg_proc'::regclass, 'pg_rewrite'::regclass)
   UNION SELECT 'w' || a.relname, 'w' || b.relname FROM rel a, rel b, (
       SELECT inhparent, inhrelid FROM pg_inherits
@@ -34,7 +43,7 @@ object(class, id, key, tree) AS (
   SELECT 'code', 'f' || proname, prosrc FROM pg_proc WHERE oid >= 16384 AND prolang NOT IN (12, 13)
   UNION ALL SELECT 'code', 'f' || proname, 'set_config(' FROM pg_proc WHERE oid >= 16384 AND prosrc = 'set_config_by_name'
   UNION ALL SELECT 'clause', '', unnest(proconfig) FROM pg_proc WHERE oid >= 16384
-  UNION ALL SELECT 'tree', key, tree FROM object WHERE strpos(tree, ':funcid 207') > 0 OR strpos(tree, ':funcid 3294 ') > 0
+  UNION ALL SELECT 'tree', key, tree FROM object WHERE tree IS NOT NULL
   UNION ALL SELECT 'edge', source, target FROM edge
 )
 SELECT kind, encode(convert_to(key, 'SQL_ASCII'), 'hex'), encode(convert_to(content, 'SQL_ASCII'), 'hex') FROM found
