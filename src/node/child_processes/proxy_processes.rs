@@ -34,6 +34,11 @@ pub(crate) async fn stop_all(config: &Path) {
 fn signal_until_gone(config: &Path) {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let mut pids: Vec<i32> = entries.filter_map(|e| e.file_name().to_str()?.parse().ok()).collect();
+    // Unlike its command line, the name of an unrelated stuck process can be read.
+    let name = |pid: i32| fs::read(format!("/proc/{pid}/comm")).unwrap_or_default();
+    let own = name(Pid::this().as_raw());
+    let is_hanode = |name: Vec<u8>| name == own || name.starts_with(b"hanode");
+    pids.retain(|pid| is_hanode(name(*pid)));
     let deadline = Instant::now() + EXIT_TIMEOUT;
     loop {
         let signal = if Instant::now() < deadline { Signal::SIGINT } else { Signal::SIGKILL };
