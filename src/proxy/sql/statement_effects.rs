@@ -232,7 +232,7 @@ pub(crate) struct StatementEffect {
     reads_sequence: bool,
     /// Calls `nextval`, or inserts rows.
     advances_sequence: bool,
-    /// Calls `setseed`.
+    /// Calls `setseed`, or runs `SET seed`.
     seeds: bool,
     /// Calls a replication or backup function whose state belongs to the backend and cannot be
     /// listed.
@@ -250,6 +250,7 @@ impl StatementEffect {
         // Whether the next word is a table name or an alias, which a column list may follow.
         let (mut expects_name, mut is_name) = (false, false);
         let (mut updates, mut inserts) = (false, false);
+        let mut names_setting = false;
         for word in words(text) {
             // Between the quoted parts of one name.
             if word.text == b"." {
@@ -257,6 +258,9 @@ impl StatementEffect {
                 continue;
             }
             is_name = expects_name && word.is_adjacent;
+            effect.seeds |= names_setting && word.is("seed");
+            names_setting = word.is_first && word.is("set")
+                || names_setting && (word.is("local") || word.is("session"));
             if word.is_first {
                 let commits = ["commit", "end", "prepare"].iter().any(|first| word.is(first));
                 effect.commits |= commits || effect.rolls_back;
