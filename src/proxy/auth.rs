@@ -1,5 +1,6 @@
 //! Client authentication: passwords, certificates, `pg_hba.conf` rules and role credentials.
 
+pub(crate) mod cleartext;
 pub(crate) mod client_certificate;
 pub(crate) mod credentials;
 pub(crate) mod delegation;

@@ -356,7 +356,12 @@ async fn connect_and_authenticate(
             Ok(server) => {
                 let exchange =
                     login::authenticate_client(client, server, startup, port, &mut proved);
-                login::within_login_timeout(port, exchange).await
+                let evicted = async { Some(target.slot.as_ref()?.wait_for_eviction().await) };
+                tokio::select! {
+                    biased;
+                    authenticated = login::within_login_timeout(port, exchange) => authenticated,
+                    Some(error) = evicted => Err(error.into()),
+                }
             }
             Err(failure) => Err(failure),
         };

@@ -6,8 +6,6 @@
 //! in. Roles are identified by OID, so a new role of the same name shares nothing with the old one.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -16,6 +14,7 @@ use quorate_types::lock::MutexExt;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
+use crate::auth::cleartext::CleartextPassword;
 use crate::auth::local_catalog::LocalCatalog;
 use crate::auth::md5::Md5Hash;
 use crate::auth::scram::{ScramKeys, ScramVerifier, ServerFirst};
@@ -66,33 +65,12 @@ pub(crate) enum Secret {
 }
 
 impl Secret {
-    pub(crate) fn cleartext(response: Vec<u8>) -> Self {
-        let (rejected_by, has_failed) = (Mutex::default(), AtomicBool::new(false));
-        Self::Cleartext(Arc::new(CleartextPassword { response, rejected_by, has_failed }))
-    }
-
     /// Only a SCRAM challenge shows which password a server has, so other kinds keep the newest.
     fn replaces(&self, older: &Self) -> bool {
         match (self, older) {
             (Self::Scram(new), Self::Scram(old)) => new == old,
             _ => std::mem::discriminant(self) == std::mem::discriminant(older),
         }
-    }
-}
-
-/// A password for a method such as `ldap`.
-pub(crate) struct CleartextPassword {
-    /// The body of the client's PasswordMessage.
-    pub(crate) response: Vec<u8>,
-    /// These servers do not get it again, because a directory locks an account after a few failures.
-    rejected_by: Mutex<Vec<Option<SocketAddr>>>,
-    /// Whether the last login with it failed.
-    has_failed: AtomicBool,
-}
-
-impl fmt::Debug for CleartextPassword {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("CleartextPassword(hidden)")
     }
 }
 
@@ -216,7 +194,7 @@ impl RoleCredentials {
         let mut proved = self.proved.lock_unpoisoned();
         proved.iter_mut().any(|secret| match (secret, stored) {
             _ if self.scope == SecretScope::NoPassword => true,
-            (Secret::Cleartext(password), _) => !password.has_failed.load(Ordering::Relaxed),
+            (Secret::Cleartext(password), _) => !password.has_failed(),
             (Secret::Md5(hash), Some(Verifier::Md5(stored))) => {
                 hash.clone_from(stored);
                 true
@@ -322,30 +300,16 @@ impl Credentials {
         })
     }
 
-    /// Returns the newest cleartext password, unless `server` has rejected it.
-    pub(super) fn cleartext_password(
-        &self,
-        server: Option<SocketAddr>,
-    ) -> Option<Arc<CleartextPassword>> {
-        let newest = self.newest(|secret| match secret {
+    pub(super) fn cleartext_password(&self) -> Option<Arc<CleartextPassword>> {
+        self.newest(|secret| match secret {
             Secret::Cleartext(password) => Some(password.clone()),
             _ => None,
-        });
-        newest.filter(|password| !password.rejected_by.lock_unpoisoned().contains(&server))
+        })
     }
 
-    /// Records whether `server` has accepted a cleartext password.
-    pub(super) fn record_outcome(
-        &self,
-        password: &CleartextPassword,
-        server: Option<SocketAddr>,
-        is_accepted: bool,
-    ) {
-        if !is_accepted {
-            password.rejected_by.lock_unpoisoned().push(server);
-        }
-        password.has_failed.store(!is_accepted, Ordering::Relaxed);
-        self.set_outdated(self.cleartext_password(server).is_none());
+    /// Tells the role's sessions whether the newest cleartext password still works.
+    pub(super) fn publish_cleartext_outcome(&self) {
+        self.set_outdated(self.cleartext_password().is_some_and(|newest| newest.has_failed()));
     }
 }
 

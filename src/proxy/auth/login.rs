@@ -15,6 +15,7 @@ use quorate_pgwire::protocol::{authentication, backend, field, frontend};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
+use crate::auth::cleartext::CleartextPassword;
 use crate::auth::credentials::{Credentials, RoleId, Secret, SecretScope, Verifier};
 use crate::auth::delegation;
 use crate::auth::hba::{Admission, AuthChallenge, Authenticator, ProxyRule};
@@ -281,7 +282,9 @@ impl ClientLogin<'_> {
             (AuthChallenge::Md5, _) => self.authenticate_md5(server, first).await,
             (AuthChallenge::Cleartext, _) => {
                 let is_reusable = ProxyRule(self.port, self.start).allows_password_reuse().await;
-                let keep = |response| is_reusable.then(|| Secret::cleartext(response));
+                let keep = |response| {
+                    is_reusable.then(|| Secret::Cleartext(CleartextPassword::new(response).into()))
+                };
                 self.relay(server, &first, challenge, keep).await
             }
             _ => self.relay(server, &first, challenge, |_| None).await,
@@ -728,12 +731,11 @@ where
         (authentication::CLEARTEXT_PASSWORD, _) => {
             let LoginSecret::Keys(keys) = secret else { return Err(unsupported_auth()) };
             let address = server.stream.peer_address();
-            let password = keys.cleartext_password(address).ok_or_else(no_password)?;
-            let outcome = send_password(server, &password.response).await;
-            if outcome.as_ref().err().is_none_or(LoginFailure::is_unauthorized) {
-                keys.record_outcome(&password, address, outcome.is_ok());
-            }
-            return outcome;
+            let password = keys.cleartext_password().ok_or_else(no_password)?;
+            let outcome =
+                password.attempt(address, send_password(server, &password.response)).await;
+            keys.publish_cleartext_outcome();
+            return outcome.ok_or_else(no_password)?;
         }
         _ => return Err(unsupported_auth()),
     };

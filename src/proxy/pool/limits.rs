@@ -145,7 +145,8 @@ impl PoolLimits {
             // The halves come first: closing a shared connection does not help against them.
             let half = |limit: &SharedLimit| SharedLimit {
                 kind: Some(kind),
-                max: limit.max.div_ceil(2),
+                max: (limit.max.saturating_sub(usize::from(kind == PoolKind::Authentication)) / 2)
+                    .max(1),
                 ..limit.clone()
             };
             self.shared = self.shared.iter().map(half).chain(self.shared.clone()).collect();

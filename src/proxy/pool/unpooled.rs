@@ -4,17 +4,23 @@
 //! clients and makes room for them as for any other.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_pgwire::error_response::ErrorResponse;
-use tokio::time::timeout_at;
+use quorate_types::lock::MutexExt;
+use tokio::time::{sleep, timeout_at};
 
-use super::allocator::{Allocation, ConnectionRequest};
+use super::allocator::{Allocation, ConnectionRequest, Pool};
 use super::group::GroupMembership;
 use super::limits::PoolKind;
 use super::server::ConnectionClass;
 use super::slot::Slot;
 use crate::frontend::startup::StartupMessage;
 use crate::session::ProxyPort;
+
+/// Time after which an unauthenticated client loses its connection to a login that waits for one.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+const STALL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Counts one connection until it is dropped.
 pub(crate) struct UnpooledSlot(Slot);
@@ -41,15 +47,40 @@ impl UnpooledSlot {
             needs_unused: false,
             placeholders: None,
         };
-        if let Ok(Some(Allocation::Slot(slot))) =
-            timeout_at(port.deadline(), pools.acquire(&pool, request)).await
-        {
-            return Ok(Some(Self(slot)));
+        loop {
+            let granted = timeout_at(port.deadline(), pools.acquire(&pool, request.clone())).await;
+            if let Ok(Some(Allocation::Slot(slot))) = granted {
+                return Ok(Some(Self(slot)));
+            }
+            if !pools.is_paused(&pool.group) {
+                break;
+            }
+            pools.until_paused(&pool.group.cluster, &pool.group.database, false).await;
         }
         let ((option, limit), wait) = (pools.limit_reached(&pool), port.wait_timeout.as_millis());
         let text =
             format!("no server connection is free for a login (limit {limit}); waited {wait} ms");
         Err(ErrorResponse::too_many_connections(text, &format!("Raise {option} in [proxy].")))
+    }
+
+    /// Returns the error for a client that takes long to authenticate while other logins wait.
+    pub(crate) async fn wait_for_eviction(&self) -> ErrorResponse {
+        let Slot { pools, pool, .. } = &self.0;
+        let blocks = |other: &Pool| {
+            [pool.limits.kind, other.limits.kind] == [PoolKind::Authentication; 2]
+                && other.address == pool.address
+                && (Arc::ptr_eq(&other.group, &pool.group)
+                    || other.limits.shared.iter().any(|limit| limit.covers(&pool.group)))
+        };
+        let is_wanted = || {
+            let registry = pools.registry.lock_unpoisoned();
+            registry.pools.values().any(|state| !state.waiters.is_empty() && blocks(&state.pool))
+        };
+        sleep(STALL_TIMEOUT).await;
+        while !is_wanted() {
+            sleep(STALL_POLL_INTERVAL).await;
+        }
+        ErrorResponse::protocol_violation("authentication timed out while other logins waited")
     }
 
     /// Keeps a login's connection for its whole session. Does not wait, because other dedicated

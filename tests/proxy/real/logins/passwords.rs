@@ -98,6 +98,7 @@ async fn dedicated_sessions_and_logins_count_against_the_limits() {
     fixture.set_rules("host all plain all password\nhost all all all scram-sha-256").await;
     let node = fixture.node(|settings| {
         settings.pool.servers_max = Some(2);
+        settings.login_timeout = Duration::from_secs(600);
         settings.login.reuse_passwords.clear();
     });
     let (port, plain) = (node.all[2], Login { user: "plain", ..LOGIN });
@@ -121,5 +122,12 @@ async fn dedicated_sessions_and_logins_count_against_the_limits() {
         assert_eq!(fixture.backends(USER).await, 1);
     }
     drop(dedicated);
+    // A client that never sends its password does not keep other logins out.
+    let mut stalled = connect_from(1, port).await;
+    stalled
+        .write_all(&crate::startup_packet(b"user\0nobody\0\0"))
+        .await
+        .expect("write to the socket");
+    assert_eq!(stalled.read_u8().await.expect("read the response"), backend::AUTHENTICATION);
     until("the connection is free again", async || plain.result(port).await.is_ok()).await;
 }
