@@ -85,7 +85,7 @@ pub(crate) enum Access {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Footprint {
     pub(crate) residue: Residue,
-    /// ASCII only. Incomplete if the residue is unknown.
+    /// ASCII only. May be incomplete if the residue is unknown.
     pub(crate) names: BTreeMap<Box<[u8]>, Access>,
 }
 
@@ -142,7 +142,7 @@ impl Footprint {
         } else if !name.is_ascii() || self.names.len() >= NAMES_MAX {
             // Other names depend on the client's encoding.
             self.raise(Residue::Unknown);
-        } else if self.residue != Residue::Unknown {
+        } else {
             self.names.insert(name.into(), access);
         }
     }

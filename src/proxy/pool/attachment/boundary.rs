@@ -173,6 +173,10 @@ impl Attachment<'_> {
     /// Returns what the allow-list says about the requests since the session's state was recorded.
     fn take_claim(&mut self) -> Option<Claim> {
         let footprint = std::mem::take(&mut self.exchange.footprint);
+        // Its views can refill a cache entry that the check for DDL relies on.
+        if footprint.names.contains_key(&b"information_schema"[..]) {
+            self.server.backend.changes = None;
+        }
         // Only an inspection shows what a login has left, and that a pin has ended.
         if self.server.backend.changes.is_none() || self.client.session.mobility != Mobility::Free {
             return None;

@@ -343,7 +343,7 @@ impl Exchange {
                 .any(|request| matches!(request, PendingRequest::Parse(new, _) if new.is_empty()));
         let source = parsed.or_else(|| Some(&*session.statements.get(used?)?.source));
         match (tag, source) {
-            _ if is_replaced || self.footprint.residue == Residue::Unknown => {}
+            _ if is_replaced => {}
             (frontend::QUERY, _) if is_whole => self.footprint.add_sql(split_cstring(body).0),
             (_, Some(source)) if source.references.is_empty() => {
                 self.footprint.merge(&source.footprint);
