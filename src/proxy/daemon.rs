@@ -325,7 +325,9 @@ pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
         }
         tokio::select! {
             // A command may have disconnected the last client.
-            () = proxy.wait_until_empty() => _ = tokio::time::timeout(RESULT_TIMEOUT, running.closed()).await,
+            () = proxy.wait_until_empty() => {
+                let _ = tokio::time::timeout(RESULT_TIMEOUT, running.closed()).await;
+            }
             _ = interrupt.recv() => if pid_file.is_some() {
                 hold.finish_transactions(&proxy, settings.drain_timeout).await;
             }
