@@ -103,7 +103,7 @@ impl Footprint {
     fn of(text: &[u8], read: fn(&mut Self, &mut Lexer<'_>)) -> Self {
         let unknown = Self { residue: Residue::Unknown, ..Self::default() };
         // In encodings such as SJIS, this backslash may be the second byte of a character.
-        if !text.is_ascii() && text.windows(2).any(|pair| matches!(pair, [0x80.., b'\\'])) {
+        if !text.is_ascii() && text.windows(2).any(|pair| matches!(pair, [0x80..=0xff, b'\\'])) {
             return unknown;
         }
         // The server runs no part of a text that it cannot tokenize.
