@@ -20,7 +20,7 @@ pub fn send_exit_error(error: &str) {
     if std::env::var_os(SUPERVISED_ENV).is_some() {
         let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
         // The daemon may have exited.
-        let _ = send(libc::STDIN_FILENO, error.as_bytes(), flags);
+        let _ = send(nix::libc::STDIN_FILENO, error.as_bytes(), flags);
     }
 }
 
