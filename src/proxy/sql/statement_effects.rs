@@ -344,6 +344,16 @@ impl SessionTracker {
         match (tag, body) {
             (frontend::QUERY | frontend::PARSE, _) if !is_whole => {
                 self.names.mentions.insert(Key::ANYTHING, tag == frontend::PARSE);
+                let text = if tag == frontend::PARSE { split_cstring(body).1 } else { body };
+                // The rest of such a text is likely to name more settings.
+                if words(text).any(|word| {
+                    word.without_schema().is("set_config")
+                        || word.is_first && (word.is("set") || word.is("do"))
+                }) {
+                    let reason =
+                        "it has changed settings in a statement that is too long to examine";
+                    self.pin_reason = Some((PinReason::UnknownSetting, reason));
+                }
             }
             (frontend::CLOSE, [target::STATEMENT, name @ .., 0]) => self.last_statement.close(name),
             _ => {}
@@ -696,6 +706,15 @@ mod tests {
         tracker.sent(frontend::QUERY, b"SELECT own(u.id) FROM u\0", true);
         assert!(tracker.is_dirty && tracker.names.iter().count() == 0, "{tracker:?}");
         tracker.sent(frontend::QUERY, b"LOAD 'auto_explain'\0", true);
+        assert!(tracker.pin_reason.is_some());
+    }
+
+    #[test]
+    fn a_truncated_change_of_settings_pins_the_session() {
+        let mut tracker = SessionTracker::default();
+        tracker.sent(frontend::QUERY, b"UPDATE t SET a = 'x", false);
+        assert_eq!(tracker.pin_reason, None);
+        tracker.sent(frontend::QUERY, b"SET app.token = 'x", false);
         assert!(tracker.pin_reason.is_some());
     }
 

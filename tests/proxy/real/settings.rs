@@ -87,7 +87,8 @@ async fn a_setting_from_stored_code_migrates_or_ends_its_session() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_custom_setting_is_null_until_its_own_session_sets_it() {
-    let pooled = PoolFixture::start("ALTER ROLE app SET app.default = ''", |_| {}).await;
+    let pooled = PoolFixture::start("", |_| {}).await;
+    pooled.administer("ALTER ROLE app SET app.common = ''").await;
     let other = connect_app(pooled.port).await;
     for sql in [
         "SELECT set_config('app.' || 'x', '1', true)",
@@ -99,7 +100,7 @@ async fn a_custom_setting_is_null_until_its_own_session_sets_it() {
         let is_null = "SELECT current_setting('app.x', true) IS NULL";
         assert_eq!(value_or_sqlstate(&other, is_null).await, "t", "{sql}");
     }
-    let client = pooled.client("SET app.default = 1").await;
+    let client = pooled.client("SET app.common = 1").await;
     pooled.interpose().await;
     assert!(share_a_backend(&client, &other).await, "every session has this setting");
 }
