@@ -190,8 +190,9 @@ impl Sessions {
 fn compare_brief_change(cluster: &mut Cluster, [sql, change, revert]: Change) -> Option<String> {
     let mut sessions = Sessions::start(cluster);
     sessions.repeat_until_skipped(sql);
-    // The rivals' inspections must be over, or they would see the change.
+    // The rivals' inspections and the handoff must be over, or they would see the change.
     sessions.rivals.iter_mut().for_each(|rival| _ = rival.query(""));
+    sessions.pooled.query(sql);
     cluster.admin.query(change);
     sessions.compare(sql, false, || _ = cluster.admin.query(revert))
 }

@@ -1,6 +1,9 @@
 -- Every way in which a statement reaches bump(), which counts its calls in a setting.
 SET ROLE app;
 
+-- These would pin a session whose statement could reach anything.
+DROP FUNCTION remember, remember_row CASCADE;
+
 -- It is declared immutable, so that indexes and partition keys accept it.
 CREATE FUNCTION bump(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$
 BEGIN
