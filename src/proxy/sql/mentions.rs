@@ -84,6 +84,7 @@ pub(super) fn for_each_key(text: &[u8], depth: u8, found: &mut dyn FnMut(Key)) {
                 TokenKind::String | TokenKind::Symbol => {}
             }
             previous = token.text[0];
+            writes &= previous != b';' || depth > 1;
         }
     }
 }
