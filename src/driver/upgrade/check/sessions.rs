@@ -26,14 +26,12 @@ SELECT a.usename, coalesce(a.datname, '') AS datname, a.application_name,
  host(a.client_addr) AS address, a.backend_type = 'walsender' AS is_replication,
  a.pid IN (SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND granted)
   AND a.xact_start IS NULL AS has_lock,
- a.usesysid IN (SELECT oid FROM pg_authid WHERE rolpassword LIKE 'md5%') AS has_md5_password,
  coalesce(a.client_addr IN (SELECT client_addr FROM pg_stat_activity WHERE usename = '{members}')
   OR host(a.client_addr) IN (SELECT sender_host FROM pg_stat_wal_receiver), false) AS from_member
 FROM pg_stat_activity a
 WHERE a.backend_type IN ('client backend', 'walsender') AND a.usename NOT IN ('{members}', '{rewind}')
  AND a.application_name NOT IN ('quorate', 'hanode proxy') AND a.pid <> pg_backend_pid()";
 
-/// The proxy can log in again for a client only with SCRAM.
 const MD5_ROLES_SQL: &str = "\
 SELECT rolname FROM pg_authid WHERE rolcanlogin AND rolpassword LIKE 'md5%' ORDER BY 1";
 
@@ -52,7 +50,6 @@ fn reason(row: &Row) -> std::result::Result<Option<String>, connection::Error> {
         _ if row.flag("is_replication")? => "replication connection".to_owned(),
         None => "connected directly through the Unix socket".to_owned(),
         _ if row.flag("has_lock")? => "holds a session-level advisory lock".to_owned(),
-        _ if row.flag("has_md5_password")? => "has an md5 password".to_owned(),
         Some(address) if row.flag("from_member")? || is_own_address(address) => return Ok(None),
         Some(address) => format!("connected directly, unless a proxy runs on {address}"),
     }))
@@ -110,15 +107,15 @@ impl PgDatabase {
             let rows = self.check_session(None).query(MD5_ROLES_SQL).await?;
             let roles = rows.iter().map(|row| row.text("rolname").map(quoted));
             let roles = roles.collect::<std::result::Result<Vec<_>, _>>()?;
-            let heading = "sessions of roles with an md5 password will be terminated, even through \
-                           the proxy; set these roles' passwords again with password_encryption = \
-                           scram-sha-256, and let their clients reconnect";
+            let heading = "md5 passwords are deprecated since PostgreSQL 18; set these roles' \
+                           passwords again with password_encryption = scram-sha-256, and \
+                           let their clients reconnect";
             check.warnings.extend(list_objects(heading, &roles));
         }
         if others > 0 {
             check.warnings.push(format!(
-                "{} from the hosts of members will continue only if connected through the proxy \
-                 with SCRAM, and without WITH HOLD cursors",
+                "{} from the hosts of members will continue only if connected through the proxy, \
+                 and if `hactl switchover --dry-run` does not list them",
                 count(others)
             ));
         }
