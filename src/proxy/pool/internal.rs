@@ -121,12 +121,13 @@ impl InternalBatch {
             prepared.present |= bit;
             prepared.usable |= bit;
         }
-        let mut values = (parameters.len() as u16).to_be_bytes().to_vec();
+        let count = (parameters.len() as u16).to_be_bytes();
+        let mut values = Vec::with_capacity(parameters.iter().map(|value| 4 + value.len()).sum());
         for value in parameters {
             values.extend((value.len() as u32).to_be_bytes());
             values.extend_from_slice(value);
         }
-        self.push(frontend::BIND, &[b"\0", name.as_bytes(), b"\0\0\0", &values, b"\0\0"]);
+        self.push(frontend::BIND, &[b"\0", name.as_bytes(), b"\0\0\0", &count, &values, b"\0\0"]);
         self.push(frontend::EXECUTE, &[&[0; 5]]);
         self.commands += 1;
         self.commands - 1

@@ -21,6 +21,9 @@ pub(super) enum PreviousClient {
     OtherClient,
 }
 
+/// Buffer size for a reset and a short request after it.
+const USUAL_BYTES: usize = 1000;
+
 const SET_QUERY: &str = "SELECT pg_catalog.set_config($1, $2, false)";
 /// The part of a reset that functions can do. It is one statement, because each statement costs
 /// more than all of these calls.
@@ -55,6 +58,7 @@ pub(super) fn handoff(
     if previous == PreviousClient::Unused && !has_state {
         return batch;
     }
+    batch.messages.reserve(USUAL_BYTES);
     backend.statements.retain(|name, loaded| {
         let own =
             session.statements.get(name).map(|statement| LoadedStatement::Statement(statement.id));
