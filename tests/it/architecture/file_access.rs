@@ -35,6 +35,8 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("src/backup/operations/fetch.rs", "UnixStream::connect"),
     // The daemon's own socket, to which nothing is sent.
     ("src/cli/config/settings.rs", "UnixStream::connect"),
+    // The descriptor of a socket that was opened without following links.
+    ("src/proxy/frontend/unix_socket.rs", "nix::sys::stat::fchmodat"),
     // Inside `fs::with_resolved`.
     ("src/postgres/data_dir/xattr.rs", "libc::"),
 ];
