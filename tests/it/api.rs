@@ -662,7 +662,8 @@ async fn oversized_lists_and_names_of_proxies_are_refused() {
         (1001, 0, 0, 1, "proxy.clusters"),
         (1, 51, 0, 1, "sessions"),
         (1, 0, 1001, 1, "usage"),
-        (1, 1, 0, 201, "sessions"),
+        (1, 1, 0, 9000, ""),
+        (1, 1, 0, 10_001, "sessions"),
         (1, 0, 1, 201, "usage.user"),
     ] {
         let session = v1::ProxySession { application: "a".repeat(name), ..Default::default() };

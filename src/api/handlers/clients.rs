@@ -241,6 +241,10 @@ pub(crate) fn sanitize_cluster(cluster: &mut v1::ProxyCluster) {
     cluster.ports.iter_mut().for_each(|port| sanitize(&mut port.port));
     cluster.sessions.shrink_to_fit();
     for session in &mut cluster.sessions {
+        // Current proxies abbreviate these themselves.
+        for name in [&mut session.user, &mut session.application] {
+            *name = name.chars().take(TEXT_CHARS_MAX).collect();
+        }
         let v1::ProxySession { port, user, application, address, bound, .. } = session;
         [port, user, application, address, bound].into_iter().for_each(sanitize);
     }

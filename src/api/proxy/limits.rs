@@ -1,6 +1,6 @@
 //! Limits on what proxies send. The leader keeps it in memory, and any viewer can pose as a proxy.
 //!
-//! A request above a limit is refused. Proxies abbreviate the texts that their clients choose.
+//! A request above a limit is refused. No released proxy exceeds one.
 
 use quorate_domain::status::view::NodeView;
 use quorate_pb::v1;
@@ -18,6 +18,9 @@ const PART_ROWS_MAX: usize = 5000;
 pub(crate) const TEXT_CHARS_MAX: usize = 200;
 /// Maximum length of a reason or an error, which can quote names.
 const MESSAGE_CHARS_MAX: usize = 1000;
+/// Maximum length of a session's user or application name. Older proxies pass on whatever a startup
+/// message holds, and a refusal would let one client hide its proxy from a switchover.
+const STARTUP_CHARS_MAX: usize = 10_000;
 /// Maximum number of entries in a list of counts by reason.
 const REASONS_MAX: usize = 32;
 const PREDECESSORS_MAX: usize = 256;
@@ -60,7 +63,9 @@ fn check_cluster(cluster: &v1::ProxyCluster) -> Result<(), Error> {
     check_count("ports", &cluster.ports, PORTS_MAX)?;
     check_count("sessions", &cluster.sessions, SESSIONS_MAX)?;
     for v1::ProxySession { port, user, application, address, bound, .. } in &cluster.sessions {
-        check_texts("sessions", [port, user, application, address])?;
+        check_texts("sessions", [port, address])?;
+        check_length("sessions", user, STARTUP_CHARS_MAX)?;
+        check_length("sessions", application, STARTUP_CHARS_MAX)?;
         check_length("sessions.bound", bound, MESSAGE_CHARS_MAX)?;
     }
     check_text("version", &cluster.version)?;
