@@ -220,7 +220,10 @@ impl Postgres {
     /// Returns the proxy's source of SCRAM verifiers.
     pub fn verifier_source(&self) -> VerifierSource {
         let passfile = self._root.path().join("passfile");
-        std::fs::write(&passfile, "*:*:*:postgres:whatever\n").expect("write the file");
+        // A running proxy that found the file empty would stop pooling new clients.
+        if !passfile.exists() {
+            std::fs::write(&passfile, "*:*:*:postgres:whatever\n").expect("write the file");
+        }
         let socket = self._root.path().join(format!(".s.PGSQL.{}", self.port));
         VerifierSource { socket, user: "postgres".to_owned(), passfile }
     }
