@@ -23,7 +23,7 @@ use quorate_host::fs;
 use quorate_host::mounts;
 use quorate_types::backoff::exponential;
 use quorate_types::lock::MutexExt;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::store::StoreClient;
 use super::store_error::{FailureKind, StoreError, StoreRefusal, classify_error};
@@ -43,6 +43,10 @@ const PREALLOCATION_MAX: u64 = 64 << 20;
 /// Number of consecutive failures after which a repository is avoided for a while, if the others
 /// suffice.
 const FAILURES_MAX: u32 = 3;
+/// Delays before the retries of a request to a healthy object store. Such a store still resets a
+/// connection or answers 503 now and then, and not every caller has a retry loop.
+const QUICK_RETRY_DELAYS: [Duration; 3] =
+    [Duration::ZERO, Duration::from_millis(20), Duration::from_millis(100)];
 /// Maximum time for which a failing repository is avoided.
 const FAILURE_BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// Minimum age of a client that is replaced after a single failure. Opening one loads the system's
@@ -273,17 +277,22 @@ impl Repository {
         response
     }
 
-    /// Sends a request within a timeout. With `reload`, a refused request is repeated once with
-    /// credentials and certificates read again.
+    /// Sends a request within a timeout. With `may_retry`, a refused request is repeated once with
+    /// credentials and certificates read again, and a transient failure after each of
+    /// [`QUICK_RETRY_DELAYS`].
     async fn request<T, F>(
         &self,
         time_limit: Duration,
-        mut reload: bool,
+        may_retry: bool,
         send: impl Fn(Arc<StoreClient>) -> F,
     ) -> Result<T, StoreError>
     where
         F: Future<Output = object_store::Result<T>>,
     {
+        let is_remote = !matches!(self.target.kind, RepositoryKind::Directory(_));
+        let is_healthy = self.health.lock_unpoisoned().failures == 0;
+        let (started, mut reload, mut delays) =
+            (Instant::now(), may_retry, QUICK_RETRY_DELAYS.iter());
         loop {
             let attempt = async {
                 let store = self.store().await?;
@@ -297,6 +306,15 @@ impl Repository {
                 Err(store_error) if store_error.kind == FailureKind::Permanent && reload => {
                     reload = false;
                     *self.store.lock_unpoisoned() = None;
+                }
+                Err(StoreError { kind: FailureKind::Transient, .. })
+                    if may_retry
+                        && is_remote
+                        && is_healthy
+                        && started.elapsed() < RESPONSE_TIMEOUT =>
+                {
+                    let Some(delay) = delays.next() else { return response };
+                    sleep(*delay).await;
                 }
                 _ => return response,
             }

@@ -193,6 +193,32 @@ async fn write_survives_store_faults() {
 }
 
 #[tokio::test]
+async fn changes_of_ownership_survive_store_faults() {
+    let owner = |control_plane: &str| RepositoryOwner {
+        cluster: "main".to_owned(),
+        system: "7".to_owned(),
+        control_plane: control_plane.to_owned(),
+    };
+    let change_owner = async |server: &MockStore| {
+        let repositories = open(&[s3(server, "s3://bucket")], 1).with_prefix("main/7");
+        repositories.claim(owner("east")).await.unwrap();
+        repositories.take_ownership(owner("west"), 1).await.unwrap();
+    };
+    for fault in [Fault::Down, Fault::AnswerLost] {
+        let server = MockStore::start(SECRET);
+        server.state().next_fault = Some((fault, 2));
+        change_owner(&server).await;
+    }
+    // Every request fails at its first attempt.
+    let (server, mut fails) = (MockStore::start(SECRET), false);
+    server.intercept(move |_| {
+        fails = !fails;
+        fails.then(|| error_response(503, "SlowDown", ""))
+    });
+    change_owner(&server).await;
+}
+
+#[tokio::test]
 async fn store_errors_include_hints() {
     let server = MockStore::start(SECRET);
     let repositories = open(&[s3(&server, "s3://bucket")], 1);
