@@ -390,7 +390,7 @@ mod tests {
     #[test]
     fn untrusted_reports_are_bounded() {
         let (proxies, now) = (ProxyRegistry::default(), BootTime::from_nanos(1));
-        let session = v1::ProxySession { user: "x\n".to_owned(), ..Default::default() };
+        let session = v1::ProxySession { user: "x\n".repeat(TEXT_CHARS_MAX), ..Default::default() };
         let sessions = vec![session];
         let cluster = v1::ProxyCluster { sessions, ..Default::default() };
         let large = v1::Proxy { clusters: vec![cluster], ..proxy("n1", 0) };
@@ -401,6 +401,6 @@ mod tests {
         let recent = proxies.recent(now);
         assert_eq!(recent.len(), PROXIES_MAX);
         let sessions = &recent[0].clusters[0].sessions;
-        assert_eq!(sessions[0].user, "x ");
+        assert_eq!(sessions[0].user, "x ".repeat(TEXT_CHARS_MAX / 2));
     }
 }
