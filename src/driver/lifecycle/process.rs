@@ -263,7 +263,8 @@ impl PgDatabase {
             }
             self.state.lock_unpoisoned().raised = raised;
         }
-        let arguments = self.save_unlogged_tables(&control).await?;
+        let mut arguments = self.save_unlogged_tables(&control).await?;
+        arguments.extend(Box::pin(self.stale_subscription_arguments()).await?);
 
         self.reset_process_cache();
         self.record_log_offsets().await?;

@@ -33,13 +33,16 @@ impl PgDatabase {
         let driver = StepDriver { database: self, spec };
         let mut session = self.take_worker_session();
         Box::pin(self.prepare_unlogged_tables(&mut session)).await?;
+        let is_stale = Box::pin(self.block_stale_subscriptions()).await?;
         let has_copies = spec.failover_slots || !self.managed_logical_slots().is_empty();
         if has_copies {
             Box::pin(self.prepare_copies_for_promotion(&mut session)).await;
         }
         let mut server = PgServer::for_database(&mut session, self);
         let lineage = promote::promote::<BootRuntime, _>(&driver, &mut server, epoch, sync).await?;
-        Box::pin(self.disable_stale_subscriptions(&mut session)).await?;
+        if is_stale {
+            Box::pin(self.disable_stale_subscriptions(&mut session)).await?;
+        }
         self.worker_session.put(session);
         if has_copies {
             self.record_promoted_copies().await;

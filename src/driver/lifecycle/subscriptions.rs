@@ -3,9 +3,10 @@
 //! That happens before the barrier, so every later primary has it. A setting of each affected
 //! database keeps the alarm.
 
-use quorate_agent::driver::MaintenanceInput;
+use quorate_agent::driver::{self, MaintenanceInput};
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_postgres::data_dir::stale_subscriptions;
+use quorate_postgres::process::start;
 use quorate_postgres::sql::connection::Error;
 use quorate_postgres::sql::session::SqlSession;
 
@@ -15,6 +16,7 @@ use crate::{PgDatabase, blocking};
 
 /// Leaves space for the member's other alarms.
 const ALARMS_MAX: usize = 8;
+const LIBRARY_PATH: &str = "dynamic_library_path";
 
 /// Builds one transaction. Unlike `ALTER SUBSCRIPTION`, the update reaches all databases at once.
 const DISABLE_SCRIPT_SQL: &str = "\
@@ -39,17 +41,47 @@ WHERE setrole = 0 AND datconnlimit <> -2 AND 'quorate.stale_subscriptions=on' = 
 ORDER BY datname";
 
 impl PgDatabase {
-    /// Disables all subscriptions of the promoted server, if its data directory is marked.
-    pub(crate) async fn disable_stale_subscriptions(&self, session: &mut SqlSession) -> Result<()> {
-        let pgdata = self.settings.layout.pgdata.clone();
-        if blocking(move || stale_subscriptions::is_marked(&pgdata)).await?.map_err(error::file)? {
-            let row = session.row(DISABLE_SCRIPT_SQL).await.map_err(error::sql)?;
-            if let Some(script) = row.optional("script").map_err(error::sql)? {
-                session.query(script).await.map_err(error::sql)?;
-            }
-            mark_other_origins(session).await.map_err(error::sql)?;
+    /// Returns the server arguments that [`Self::block_stale_subscriptions`] needs.
+    pub(crate) async fn stale_subscription_arguments(&self) -> Result<Vec<String>> {
+        let layout = &self.settings.layout;
+        let (pgdata, user) = (layout.pgdata.clone(), self.user.clone());
+        let prepare = move || stale_subscriptions::prepare_start(&pgdata, &user);
+        let Some(dir) = self.settings_writes.write(prepare).await?.map_err(error::file)? else {
+            return Ok(Vec::new());
+        };
+        let dir = dir.display().to_string();
+        if dir.contains(':') {
+            return Err(driver::Error::Host(format!(
+                "cannot disable the subscriptions in {}: move it to a `data_dir` without a colon",
+                layout.pgdata.display()
+            )));
         }
-        Ok(())
+        let path = start::configured_value(&self.binaries, &self.user, layout, LIBRARY_PATH);
+        let setting = format!("{LIBRARY_PATH}={dir}:{}", path.await.map_err(error::start)?);
+        Ok(vec!["-c".to_owned(), setting.trim_end_matches(':').to_owned()])
+    }
+
+    /// Keeps the subscriptions from starting at the promotion, if the data directory is marked.
+    /// Returns whether it is.
+    pub(crate) async fn block_stale_subscriptions(&self) -> Result<bool> {
+        let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
+        let block = move || match stale_subscriptions::is_marked(&pgdata)? {
+            true => stale_subscriptions::block_workers(&pgdata, &user).map(|()| true),
+            false => Ok(false),
+        };
+        self.settings_writes.write(block).await?.map_err(error::file)
+    }
+
+    /// Disables all subscriptions of the promoted server, and lets new ones start.
+    pub(crate) async fn disable_stale_subscriptions(&self, session: &mut SqlSession) -> Result<()> {
+        let row = session.row(DISABLE_SCRIPT_SQL).await.map_err(error::sql)?;
+        if let Some(script) = row.optional("script").map_err(error::sql)? {
+            session.query(script).await.map_err(error::sql)?;
+        }
+        mark_other_origins(session).await.map_err(error::sql)?;
+        let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
+        let unblock = move || stale_subscriptions::unblock_workers(&pgdata, &user);
+        self.settings_writes.write(unblock).await?.map_err(error::file)
     }
 
     /// Removes the marker once a primary has disabled the subscriptions and passed its barrier.

@@ -270,6 +270,24 @@ pub fn install(
     Ok(outcome)
 }
 
+/// Returns the value that the configuration files give a parameter.
+pub async fn configured_value(
+    binaries: &Binaries,
+    user: &OsUser,
+    layout: &Layout,
+    name: &str,
+) -> Result<String, Error> {
+    let output = Command::new(&binaries.program("postgres"), user, CHECK_TIMEOUT)
+        .args(path_arguments(layout))
+        .args(["-C", name])
+        .run()
+        .await?;
+    match output.success {
+        true => Ok(output.stdout.trim().to_owned()),
+        false => Err(Error::Settings { message: output.stderr.trim().to_owned() }),
+    }
+}
+
 /// Raises settings that are below the minimum that this data directory's WAL requires of a standby.
 /// Quorate always starts a server as a standby, and PostgreSQL would refuse to start. As a result,
 /// such a setting cannot be lowered on a cluster that has run with a higher value.
@@ -287,17 +305,9 @@ pub async fn raise_to_floor(
     let mut raised = BTreeMap::new();
     let mut text = conf::HEADER.to_owned();
     for (name, minimum) in &control.floor {
-        let output = Command::new(&binaries.program("postgres"), user, CHECK_TIMEOUT)
-            .args(path_arguments(layout))
-            .args(["-C", *name])
-            .run()
-            .await?;
-        if !output.success {
-            return Err(Error::Settings { message: output.stderr.trim().to_owned() });
-        }
         // Raise a value that cannot be parsed: too high only costs memory, but too low prevents the
         // start.
-        let found = output.stdout.trim().parse().unwrap_or(0);
+        let found = configured_value(binaries, user, layout, name).await?.parse().unwrap_or(0);
         if minimum > &found {
             text.push_str(&format!("{name} = {minimum}\n"));
             raised.insert((*name).to_owned(), *minimum);

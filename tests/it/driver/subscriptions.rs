@@ -1,9 +1,12 @@
 //! Tests the subscriptions of data that has gone back in time.
 
-use quorate_agent::driver::{Maintenance, MaintenanceInput, ProcessControl};
+use std::net::TcpListener;
+
+use quorate_agent::driver::{Maintenance, MaintenanceInput, PrimaryRole, ProcessControl};
 use quorate_domain::state::alarm::AlarmCode;
 use quorate_postgres::data_dir::stale_subscriptions;
 use quorate_postgres::process::os_user::OsUser;
+use quorate_types::Epoch;
 
 use super::harness::*;
 
@@ -49,4 +52,37 @@ async fn stale_origins_of_extensions_keep_an_alarm_until_it_is_reset() {
     assert_eq!(restart(&a, 3).await, (false, true));
     a.session().query("ALTER DATABASE postgres RESET quorate.stale_origins").await.unwrap();
     assert_eq!(restart(&a, 4).await, (false, false));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stale_subscription_never_reaches_its_publisher() {
+    let env = DriverEnv::new();
+    let (a, ..) = first_primary(&env).await;
+    let run = async |sql: &str| a.session().query(sql).await.unwrap();
+    run("ALTER SYSTEM SET max_prepared_transactions = 1").await;
+    restart(&a, 3).await;
+    let publisher = TcpListener::bind("127.0.0.1:0").unwrap();
+    publisher.set_nonblocking(true).unwrap();
+    let address = format!("127.0.0.1 port={}", publisher.local_addr().unwrap().port());
+    run(&format!("{}; {ENABLE}", CREATE.replace("/nonexistent", &address))).await;
+    // The row lock survives the restart, and keeps the subscription enabled after the promotion.
+    run("BEGIN; SELECT FROM pg_subscription FOR UPDATE; PREPARE TRANSACTION 'lock'").await;
+    a.db.stop().await.unwrap();
+    a.prove_stopped().await;
+    while publisher.accept().is_ok() {}
+
+    stale_subscriptions::mark(&a.settings.layout.pgdata, &OsUser::resolve(None).unwrap()).unwrap();
+    let (guard, sync) = (a.start_sealed(4).await, sync_config(4, &[]));
+    a.seal(4).await;
+    a.arm(&guard).await;
+    a.db.promote(Epoch(4), &sync, &spec()).await.unwrap_err();
+    eventually("the lock is released", || async {
+        a.session().query("ROLLBACK PREPARED 'lock'").await.ok()
+    })
+    .await;
+    a.promote_and_open(&guard, 4, &sync).await;
+    assert!(publisher.accept().is_err(), "the subscription has connected");
+
+    run(ENABLE).await;
+    eventually("the enabled subscription connects", || async { publisher.accept().ok() }).await;
 }
