@@ -276,6 +276,11 @@ pub trait Postmaster: Sync {
         false
     }
 
+    /// Checks whether the server stops for an upgrade that has no consent to empty those tables.
+    fn must_keep_unlogged(&self) -> bool {
+        false
+    }
+
     /// Requests a fast shutdown, which does not wait for clients.
     fn begin_stop(&self) -> impl Future<Output = Result<()>> + Send;
 

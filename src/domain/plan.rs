@@ -79,6 +79,9 @@ pub const FAILED_PROMOTION_TTL: Duration = Duration::from_secs(10);
 pub const TARGET_SEAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a failover waits for a primary that restarts in place.
 pub const PRIMARY_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an upgrade waits for a stalled shutdown or a slow start of the only member that has the
+/// rows of unlogged tables. After that, the member counts as failed.
+pub const UNLOGGED_HOLDER_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long the first grant after an upgrade waits for the former primary to start.
 pub const UPGRADED_PRIMARY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a switchover waits for the primary to stop.

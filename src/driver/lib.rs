@@ -250,7 +250,7 @@ struct ProcessCache {
     unlogged_discarded: bool,
     /// The epoch whose unlogged rows the promotion has kept.
     unlogged_from: Option<Epoch>,
-    /// Whether the check just before an upgrade found unlogged tables. The scans may be older.
+    /// Whether the check just before an upgrade found unlogged tables whose loss is not accepted.
     upgrades_unlogged: bool,
 }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use quorate_domain::plan::ReplayQuorum;
+use quorate_domain::plan::{ReplayQuorum, UNLOGGED_HOLDER_TIMEOUT};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::pg_status::PrimaryStatus;
@@ -106,17 +106,20 @@ pub async fn stop_for_switchover<RT: Runtime, P: Postmaster, S: Server>(
     server.close_session();
     postmaster.begin_stop().await?;
     info!(%target, "shutting down PostgreSQL for the switchover");
-    let limit = match target == postmaster.member() && postmaster.keeps_unlogged() {
-        true => UNLOGGED_SHUTDOWN_TIMEOUT,
-        false => SWITCHOVER_SHUTDOWN_TIMEOUT,
+    let (limit, stall_limit) = match target == postmaster.member() {
+        true if postmaster.must_keep_unlogged() => {
+            (UNLOGGED_SHUTDOWN_TIMEOUT, UNLOGGED_HOLDER_TIMEOUT)
+        }
+        true if postmaster.keeps_unlogged() => (UNLOGGED_SHUTDOWN_TIMEOUT, SHUTDOWN_STALL_TIMEOUT),
+        _ => (SWITCHOVER_SHUTDOWN_TIMEOUT, SHUTDOWN_STALL_TIMEOUT),
     };
-    await_stop(postmaster, limit).await
+    await_stop(postmaster, limit, stall_limit).await
 }
 
 /// Shuts the server down cleanly within `limit`, and kills it if that fails.
 pub async fn stop(postmaster: &impl Postmaster, limit: Duration) -> Result<()> {
     match postmaster.begin_stop().await {
-        Ok(()) => await_stop(postmaster, limit).await,
+        Ok(()) => await_stop(postmaster, limit, SHUTDOWN_STALL_TIMEOUT).await,
         Err(_) => postmaster.kill_and_wait().await,
     }
 }
@@ -173,11 +176,15 @@ fn lagging_walsenders(status: &PrimaryStatus, lsn: Lsn) -> Vec<i32> {
 }
 
 /// Waits for the postmaster to exit after a stop request. Kills the process tree if the shutdown
-/// stalls or exceeds `limit`.
-async fn await_stop(postmaster: &impl Postmaster, limit: Duration) -> Result<()> {
+/// exceeds `limit`, or makes no progress for `stall_limit`.
+async fn await_stop(
+    postmaster: &impl Postmaster,
+    limit: Duration,
+    stall_limit: Duration,
+) -> Result<()> {
     let stopped = {
         let _stopping = StoppingGuard::new(postmaster.stopping());
-        await_exit(postmaster, limit).await?
+        await_exit(postmaster, limit, stall_limit).await?
     };
     if stopped {
         return Ok(());
@@ -190,7 +197,11 @@ async fn await_stop(postmaster: &impl Postmaster, limit: Duration) -> Result<()>
 }
 
 /// Returns `true` when the postmaster exits, or `false` if the shutdown stalls.
-async fn await_exit(postmaster: &impl Postmaster, limit: Duration) -> Result<bool> {
+async fn await_exit(
+    postmaster: &impl Postmaster,
+    limit: Duration,
+    stall_limit: Duration,
+) -> Result<bool> {
     let clock = postmaster.clock();
     let started = clock.now();
     let (mut shut_down_at, mut progressed_at, mut checked_at) = (None, started, started);
@@ -212,9 +223,7 @@ async fn await_exit(postmaster: &impl Postmaster, limit: Duration) -> Result<boo
         let now = clock.now();
         let stuck = match shut_down_at {
             Some(at) => now.since(at) >= STANDBY_DRAIN_TIMEOUT,
-            None => {
-                now.since(progressed_at) >= SHUTDOWN_STALL_TIMEOUT || now.since(started) >= limit
-            }
+            None => now.since(progressed_at) >= stall_limit || now.since(started) >= limit,
         };
         if stuck {
             return Ok(false);

@@ -418,6 +418,12 @@ fn a_primary_with_unlogged_tables_is_awaited_after_the_commit_and_after_an_abort
         let mut later = bench.clone();
         later.wall.0 += 30_000;
         assert_eq!(grantee(leader.plan(&later).proposal), "b");
+        let mut starting = ended_report("a", 2, false);
+        starting.condition = MemberCondition::Starting;
+        leader.receive("a", starting);
+        assert_eq!(leader.plan(&later).proposal, None, "a is slow, but has not failed");
+        later.wall.0 += 600_000;
+        assert_eq!(grantee(leader.plan(&later).proposal), "b");
         leader.receive("a", sealed_report(&seal("a")));
         assert_eq!(grantee(leader.plan(&bench).proposal), "a");
     }

@@ -92,7 +92,11 @@ impl Postmaster for PgDatabase {
     }
 
     fn keeps_unlogged(&self) -> bool {
-        self.keeps_unlogged_tables() || self.state.lock_unpoisoned().process.upgrades_unlogged
+        self.keeps_unlogged_tables()
+    }
+
+    fn must_keep_unlogged(&self) -> bool {
+        self.state.lock_unpoisoned().process.upgrades_unlogged
     }
 
     async fn begin_stop(&self) -> Result<()> {

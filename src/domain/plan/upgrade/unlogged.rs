@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use quorate_types::MemberName;
 
-use crate::plan::{PRIMARY_RESTART_TIMEOUT, PlanPass};
+use crate::plan::{PRIMARY_RESTART_TIMEOUT, PlanPass, UNLOGGED_HOLDER_TIMEOUT};
 use crate::state::CloseReason;
+use crate::state::observation::MemberCondition;
 
 impl PlanPass<'_> {
     /// Returns the primary that stopped for an upgrade with unlogged tables, for as long as the
@@ -30,6 +31,12 @@ impl PlanPass<'_> {
         // A clock that was set back must not prolong the wait.
         let waited = Duration::from_millis(self.wall.0.abs_diff(since.0));
         let holder = &state.tenure.as_ref()?.member;
-        (waited < PRIMARY_RESTART_TIMEOUT && self.fresh_report(holder).is_some()).then_some(holder)
+        let timeout = match self.fresh_report(holder)?.report.condition {
+            MemberCondition::Starting | MemberCondition::Standby(_) | MemberCondition::Unknown => {
+                UNLOGGED_HOLDER_TIMEOUT
+            }
+            _ => PRIMARY_RESTART_TIMEOUT,
+        };
+        (waited < timeout).then_some(holder)
     }
 }

@@ -48,7 +48,8 @@ impl PgDatabase {
         let mut check = MemberCheck::default();
         self.check_database_losses(&scope, &mut check).await.map_err(error::sql)?;
         self.check_new_objects(&mut check).await.map_err(error::sql)?;
-        self.state.lock_unpoisoned().process.upgrades_unlogged = check.at_risk.unlogged;
+        self.state.lock_unpoisoned().process.upgrades_unlogged =
+            check.at_risk.unlogged && !scope.accept_unlogged_loss;
         check.obstacles.first().map_or(Ok(check.at_risk), |loss| Err(failed(printable(loss))))
     }
 

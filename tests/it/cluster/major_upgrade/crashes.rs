@@ -177,3 +177,25 @@ async fn primary_without_synchronous_standbys_does_not_commit_alone() {
     assert!(output.code != 0 && text.contains("too few standbys"), "{output:?}");
     fixture.verify(fixture.from).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: make test-majors"]
+async fn a_stalled_shutdown_keeps_unlogged_tables() {
+    let Some(fixture) = Fixture::start("upgrade_stall", options()).await else { return };
+    let cluster = &fixture.cluster;
+    let primary = cluster.primary().await;
+    let conn = cluster.superuser(primary.index).await;
+    conn.must(super::CREATE_UNLOGGED).await;
+    let pid = conn.must("SELECT pg_backend_pid()").await.parse().expect("a PID");
+    let backend = primary.tree().find_by_inner_pid(pid).expect("find the backend");
+    backend.freeze().await;
+    let stopping = wait_for_log(cluster, "shutting down PostgreSQL for the switchover");
+    let stall = async |()| {
+        // Longer than the deadlines of a switchover and of the health checks.
+        tokio::time::sleep(Duration::from_secs(45)).await;
+        backend.thaw();
+    };
+    fixture.upgrade_interrupted(stopping, stall).await;
+    cluster.wait_healthy().await;
+    super::expect_unlogged_rows(cluster).await;
+}
