@@ -419,7 +419,7 @@ fn a_primary_with_unlogged_tables_is_awaited_after_the_commit_and_after_an_abort
         later.wall.0 += 30_000;
         assert_eq!(grantee(leader.plan(&later).proposal), "b");
         let mut starting = ended_report("a", 2, false);
-        starting.condition = MemberCondition::Starting;
+        starting.condition = crate::state::observation::MemberCondition::Starting;
         leader.receive("a", starting);
         assert_eq!(leader.plan(&later).proposal, None, "a is slow, but has not failed");
         later.wall.0 += 600_000;
