@@ -6,7 +6,7 @@ use quorate_types::{BootTime, Epoch, MemberName, SystemId};
 
 use super::{Finding, PlanPass, fresh_report};
 use crate::state::ClusterState;
-use crate::state::adoption::{self, AdoptableData, Adoption, AdoptionRefusal};
+use crate::state::adoption::{self, AdoptableData, Adoption, AdoptionRefusal, LastRole};
 use crate::state::command::Change;
 use crate::state::observation::{DataDirState, MemberCondition, Observations};
 
@@ -97,8 +97,18 @@ pub fn check_adoption(
     let chosen = adoption::choose_primary_data(&found, named);
     // A member that has not reported may have the data that seems to be missing.
     let is_incomplete = problems.iter().any(|p| matches!(p, AdoptionRefusal::Silent { .. }));
+    // The end of a running server's WAL is unknown, and stopping it is already asked for.
+    let is_premature = !problems.is_empty()
+        && matches!(
+            chosen,
+            Err(AdoptionRefusal::Primaries { .. } | AdoptionRefusal::NotTheNewest { .. })
+        )
+        && found.values().filter(|data| !data.standby).count() == 1
+        && found.values().any(|data| data.source.is_running)
+        && found.values().all(|data| data.source.is_running || data.was != LastRole::Unclear);
     if let Err(refusal) = &chosen
         && !is_incomplete
+        && !is_premature
     {
         problems.push(refusal.clone());
     }
@@ -112,6 +122,40 @@ pub fn check_adoption(
     if !problems.is_empty() {
         return Err(problems);
     }
+    Ok(Adoption { named: named.is_some(), by, ..adoption_of(state, observed, member, data, now) })
+}
+
+/// Returns the data directories that members last reported for adoption.
+pub fn adoptable_data(
+    observed: &Observations,
+) -> impl Iterator<Item = (&MemberName, &AdoptableData)> {
+    observed.members.iter().filter_map(|(member, received)| match &received.report.condition {
+        MemberCondition::Adoptable(data) => Some((member, data)),
+        _ => None,
+    })
+}
+
+/// Returns the adoption to expect once the objections of [`check_adoption`] are resolved. It is
+/// only for display, and must not be proposed.
+pub fn preview_adoption(
+    state: &ClusterState,
+    observed: &Observations,
+    named: Option<&MemberName>,
+    now: BootTime,
+) -> Option<Adoption> {
+    let mut primaries = adoptable_data(observed)
+        .filter(|(member, data)| !data.standby && named.is_none_or(|named| named == *member));
+    let (member, data) = primaries.next()?;
+    primaries.next().is_none().then(|| adoption_of(state, observed, member, data, now))
+}
+
+fn adoption_of(
+    state: &ClusterState,
+    observed: &Observations,
+    member: &MemberName,
+    data: &AdoptableData,
+    now: BootTime,
+) -> Adoption {
     // Consider every reporting member, listed or not: epochs promised or held in an earlier
     // incarnation must not be mistaken for promises in this one.
     let (mut base, mut life) = (data.epoch, 0);
@@ -123,7 +167,7 @@ pub fn check_adoption(
             life = life.max(own.life);
         }
     }
-    Ok(Adoption {
+    Adoption {
         end: data.end,
         base,
         life,
@@ -134,7 +178,7 @@ pub fn check_adoption(
         parameters: data.parameters.clone(),
         hba: data.hba.clone(),
         ident: data.ident.clone(),
-        named: named.is_some(),
-        by,
-    })
+        named: false,
+        by: String::new(),
+    }
 }

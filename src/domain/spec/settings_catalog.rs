@@ -182,7 +182,7 @@ fn in_range(number: f64, min: f64, max: f64, unit: &str) -> Result<(), InvalidSe
 }
 
 /// Parses a Boolean: any unambiguous prefix, case-insensitive (PostgreSQL manual, section 20.1.1).
-pub(super) fn parse_bool(value: &str) -> Option<bool> {
+pub fn parse_bool(value: &str) -> Option<bool> {
     let value = value.to_ascii_lowercase();
     let begins = |word: &str, least: usize| value.len() >= least && word.starts_with(&value);
     if value == "1" || value == "on" || begins("true", 1) || begins("yes", 1) {

@@ -16,6 +16,8 @@ use serde::{Deserialize, Serialize};
 use crate::protocol::lineage::Lineage;
 use crate::rule::Rule;
 
+pub mod import;
+
 /// Maximum number of parameters, and of `pg_hba.conf` lines, imported into a cluster spec.
 pub const IMPORTED_MAX: usize = 500;
 
@@ -78,6 +80,35 @@ pub struct AdoptableData {
     /// [`crate::spec::StoredSpec`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored: Option<String>,
+    #[serde(default, skip_serializing_if = "SourceServer::is_default")]
+    pub source: Box<SourceServer>,
+}
+
+/// Facts about the server that last ran on an adoptable data directory.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SourceServer {
+    /// Whether it still runs. Exactly one of the data's problems then says so.
+    pub is_running: bool,
+    /// Whether it ran with a configuration that Quorate did not generate.
+    pub is_foreign: bool,
+    /// Parameters that only some clusters accept. They are apart from the others because the Raft
+    /// leader of an earlier release imports those without validating them.
+    pub conditional_parameters: BTreeMap<String, String>,
+    /// Number of standbys that acknowledged its commits.
+    pub write_quorum: u32,
+    /// Number of standbys without which its commits waited.
+    pub write_quorum_min: u32,
+    /// Whether `recovery_min_apply_delay` is set.
+    pub delays_replay: bool,
+    /// Data that an adoption loses, and behavior that it changes.
+    pub warnings: Vec<String>,
+}
+
+impl SourceServer {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 impl AdoptableData {

@@ -144,6 +144,7 @@ impl PgDatabase {
             known: Epoch(0),
             life: 0,
             stored,
+            source: Box::default(),
         })
     }
 

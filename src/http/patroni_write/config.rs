@@ -41,7 +41,8 @@ pub fn config_response(spec: &ClusterSpec, is_paused: bool) -> HttpResponse {
 }
 
 impl ConfigPatch {
-    pub(super) fn merge(fields: Map<String, Value>) -> Self {
+    /// Creates a patch that changes only the given keys.
+    pub fn merge(fields: Map<String, Value>) -> Self {
         Self { fields, replaces: false }
     }
 

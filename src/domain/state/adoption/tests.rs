@@ -11,8 +11,8 @@ use crate::fixture::{
 };
 use crate::member::desired::{DesiredState, desired};
 use crate::member::member_record::{DataMark, MemberRecord};
-use crate::plan::check_adoption;
 use crate::plan::tests::ended_report;
+use crate::plan::{check_adoption, preview_adoption};
 use crate::protocol::lineage::Lineage;
 use crate::state::command::Change;
 use crate::state::observation::{DataDirState, MemberCondition};
@@ -23,7 +23,7 @@ fn lineage() -> Lineage {
     Lineage::root(Epoch(1)).with(Epoch(2), Lsn(100)).with(Epoch(3), Lsn(200))
 }
 
-fn data(last_role: LastRole, end: u64) -> AdoptableData {
+pub(super) fn data(last_role: LastRole, end: u64) -> AdoptableData {
     AdoptableData {
         system_id: SYSTEM,
         epoch: Epoch(3),
@@ -41,6 +41,7 @@ fn data(last_role: LastRole, end: u64) -> AdoptableData {
         known: Epoch(0),
         life: 0,
         stored: None,
+        source: Box::default(),
     }
 }
 
@@ -157,6 +158,25 @@ fn every_member_must_report_its_data() {
     assert_eq!(check(&leader), ["adopt.ready"]);
     leader.advance_ms(2_001);
     assert_eq!(check(&leader), ["adopt.all-members"; 3], "stale reports are ignored");
+}
+
+#[test]
+fn running_servers_are_previewed_but_not_adopted() {
+    let bench = Bench::registered("a b", SynchronousMode::Quorum, 1);
+    let mut leader = TestLeader::new();
+    let mut running = data(LastRole::Unclear, 500);
+    (running.problems, running.source.is_running) = (vec!["it runs".to_owned()], true);
+    report_adoptable(&mut leader, "b", &running);
+    for (standby, previewed, expected) in [
+        (true, Some(m("b")), &["adopt.ready"; 2][..]),
+        (false, None, &["adopt.ready", "adopt.ready", "adopt.one-primary"]),
+    ] {
+        report_adoptable(&mut leader, "a", &AdoptableData { standby, ..running.clone() });
+        let (state, observed, now) = (bench.state(), &leader.observed, leader.now);
+        let problems = check_adoption(state, observed, None, "t".into(), now, false).unwrap_err();
+        assert_eq!(problems.iter().map(|p| p.rule().name).collect::<Vec<_>>(), expected);
+        assert_eq!(preview_adoption(state, observed, None, now).map(|a| a.member), previewed);
+    }
 }
 
 fn adoption(member: &str) -> Adoption {

@@ -1,0 +1,265 @@
+//! The API call that adopts existing servers, or previews that while they still run.
+
+use quorate_domain::spec::{MergeDestination, StoredSpec, without_auth_options};
+use quorate_domain::state::adoption::{AdoptableData, Adoption, AdoptionRefusal, import};
+use quorate_domain::state::command::Change;
+use quorate_domain::state::observation::Observations;
+use quorate_domain::state::{ClusterPhase, ClusterSpec, ClusterState};
+use quorate_domain::{Command, CommandReply, ControlState, Rejection, apply, plan};
+use quorate_pb::v1;
+use quorate_types::{ClusterName, MemberName};
+
+use super::{DRY_RUN_POSITION, check, observations};
+use crate::error::Error;
+use crate::handlers::access::AccessError;
+use crate::handlers::operations::Operations;
+use crate::handlers::status::find_cluster;
+use crate::request;
+
+impl Operations {
+    pub(crate) async fn adopt_cluster(
+        &self,
+        request: v1::AdoptClusterRequest,
+    ) -> Result<v1::AdoptClusterResponse, Error> {
+        let cluster = request::cluster(&request.cluster)?;
+        let named = match request.primary.as_str() {
+            "" => None,
+            name => Some(request::member(name)?),
+        };
+        let (named, by) = (named.as_ref(), request::requested_by(&request.requested_by)?);
+        let state = self.confirmed_state().await?;
+        let committed = find_cluster(&state, &cluster)?;
+        if committed.phase != ClusterPhase::AwaitingMembers {
+            let phase = format!(
+                "already initialized; to adopt again after a rollback, run `hactl cluster remove \
+                 {cluster} --force` and `hactl cluster create {cluster} --file \
+                 /etc/quorate/hanode.toml`"
+            );
+            return Err(Rejection::WrongPhase { phase }.into());
+        }
+        self.await_reports(&cluster, None).await;
+        let view = self.source.view();
+        let observed = observations(&view, &cluster);
+        let (adoption, refusals) =
+            match plan::check_adoption(committed, &observed, named, by, view.now, request.alone) {
+                Ok(adoption) => (Some(adoption), Vec::new()),
+                Err(refusals) if request.dry_run => {
+                    (plan::preview_adoption(committed, &observed, named, view.now), refusals)
+                }
+                Err(refusals) => {
+                    let first = refusals.into_iter().next().unwrap_or(AdoptionRefusal::NoData);
+                    return Err(Rejection::from(first).into());
+                }
+            };
+        let running = plan::adoptable_data(&observed).filter(|(_, data)| data.source.is_running);
+        let running: Vec<_> = running.map(|(member, _)| member).collect();
+        let is_running = |refusal: &AdoptionRefusal| matches!(refusal, AdoptionRefusal::Problem { member, .. } if running.contains(&member));
+        let awaits_stop = !running.is_empty() && refusals.iter().all(is_running);
+        let mut rejections: Vec<Rejection> = refusals.into_iter().map(Rejection::from).collect();
+        let chosen = adoption.and_then(|adoption| {
+            let (_, data) =
+                plan::adoptable_data(&observed).find(|(m, _)| **m == adoption.member)?;
+            Some((Adoption { named: named.is_some(), ..adoption }, data))
+        });
+        let Some((mut adoption, data)) = chosen else {
+            let problems = rejections.iter().map(check).collect();
+            return Ok(v1::AdoptClusterResponse { problems, ..Default::default() });
+        };
+
+        let mut response = describe(&adoption, data, &observed);
+        let spec = merge_stored_spec(&state, &cluster, committed, data, &mut response);
+        let imported = import::plan_import(&spec, member_count(committed), state.level, data);
+        if imported.needs_higher_level && data.source.is_foreign {
+            return Err(AccessError::OutdatedNodes.into());
+        }
+        rejections
+            .extend(imported.problems.into_iter().map(|text| problem(&adoption.member, text)));
+        rejections.extend(compare_standbys(committed, &observed, &adoption, data, &mut response));
+        response.left_out.extend(imported.left_out);
+        response.left_out.extend(hba_precedence_warning(&cluster, &spec.hba, &adoption.hba));
+        response.parameters = imported.parameters.clone().into_iter().collect();
+        adoption.parameters = imported.parameters;
+
+        let (expect_revision, by) = (committed.spec_revision, adoption.by.clone());
+        let update =
+            (spec != committed.spec).then_some(Change::UpdateSpec { expect_revision, spec, by });
+        let at = self.source.wall();
+        let changes = update.into_iter().chain([Change::Adopt(adoption)]);
+        let commands: Vec<_> =
+            changes.map(|change| Command { cluster: cluster.clone(), at, change }).collect();
+        // Both are tried first, so a refused adoption leaves the configuration as it was.
+        if rejections.is_empty() || awaits_stop {
+            let mut scratch = ControlState::clone(&state);
+            rejections.extend(commands.iter().find_map(|command| {
+                match apply(&mut scratch, DRY_RUN_POSITION, command) {
+                    CommandReply::Rejected(rejection) => Some(rejection),
+                    CommandReply::Applied { .. } | CommandReply::Nothing => None,
+                }
+            }));
+        }
+        if request.dry_run {
+            response.awaits_stop = awaits_stop && rejections.len() == running.len();
+            response.problems = rejections.iter().map(check).collect();
+            return Ok(response);
+        }
+        if let Some(rejection) = rejections.into_iter().next() {
+            return Err(rejection.into());
+        }
+        for command in commands {
+            self.apply(command.cluster, command.change, None).await?;
+        }
+        Ok(response)
+    }
+}
+
+fn problem(member: &MemberName, problem: String) -> Rejection {
+    AdoptionRefusal::Problem { member: member.clone(), problem }.into()
+}
+
+fn member_count(cluster: &ClusterState) -> usize {
+    cluster.members.len().max(cluster.spec.bootstrap_members.len())
+}
+
+/// Returns the parts of the response that do not depend on the cluster configuration.
+fn describe(
+    adoption: &Adoption,
+    data: &AdoptableData,
+    observed: &Observations,
+) -> v1::AdoptClusterResponse {
+    let steps = plan::adoptable_data(observed)
+        .flat_map(|(member, data)| data.steps.iter().map(move |step| format!("{member}: {step}")));
+    v1::AdoptClusterResponse {
+        member: adoption.member.to_string(),
+        system_id: adoption.system_id.to_string(),
+        timeline: adoption.epoch.0,
+        hba: adoption.hba.clone(),
+        ident: adoption.ident.clone(),
+        left_out: data.left_out.clone(),
+        warnings: data.source.warnings.clone(),
+        steps: steps.collect(),
+        first_epoch: adoption.base.max(adoption.epoch).next().0,
+        ..Default::default()
+    }
+}
+
+/// Returns the cluster configuration, merged with the one that restored data brings with it.
+fn merge_stored_spec(
+    state: &ControlState,
+    cluster: &ClusterName,
+    committed: &ClusterState,
+    data: &AdoptableData,
+    response: &mut v1::AdoptClusterResponse,
+) -> ClusterSpec {
+    let stored = data.stored.as_deref().map(serde_json::from_str::<StoredSpec>);
+    let Some(Ok(mut stored)) = stored else { return committed.spec.clone() };
+    // The files were generated from the stored spec, and the operator may have edited them since.
+    stored.spec.parameters.extend(data.parameters.clone());
+    (stored.spec.hba, stored.spec.ident) = (data.hba.clone(), data.ident.clone());
+    let merged = stored.merge_into(MergeDestination {
+        spec: &committed.spec,
+        ran_before: state.removed_clusters.iter().any(|r| r.name == *cluster && r.epoch.0 > 0),
+        members: member_count(committed),
+        level: state.level,
+    });
+    // The import lists the omitted parameters.
+    let is_parameter =
+        |line: &String| data.parameters.keys().any(|name| line.starts_with(&format!("{name} = ")));
+    response.left_out.extend(merged.left_out.into_iter().filter(|line| !is_parameter(line)));
+    response.stored_configuration = stored.describe();
+    merged.spec
+}
+
+/// Reports what the standbys lose by getting the primary's configuration. An operator who names the
+/// primary has chosen to discard their access rules.
+fn compare_standbys(
+    cluster: &ClusterState,
+    observed: &Observations,
+    adoption: &Adoption,
+    primary: &AdoptableData,
+    response: &mut v1::AdoptClusterResponse,
+) -> Vec<Rejection> {
+    let mut rejections = Vec::new();
+    for (member, data) in plan::adoptable_data(observed) {
+        if !(data.standby && data.source.is_foreign && primary.source.is_foreign) {
+            continue;
+        }
+        match import::access_difference(primary, data) {
+            Some(text) if adoption.named => response.warnings.push(format!("{member}: {text}")),
+            Some(text) => rejections.push(problem(member, text + "; make the files equal")),
+            None => {}
+        }
+        let has_delay = cluster.members.get(member).is_some_and(|m| m.tags.delay_ms > 0);
+        if data.source.delays_replay && !has_delay {
+            let text = "this standby would lose its recovery_min_apply_delay; set delay_ms in its \
+                        [[member]] section and restart hanode, or remove the parameter";
+            rejections.push(problem(member, text.to_owned()));
+        }
+        let names = import::differing_parameters(primary, data).join(", ");
+        if !names.is_empty() {
+            response.warnings.push(format!("{member} gets the primary's values of {names}"));
+        }
+    }
+    rejections
+}
+
+/// Returns a warning if an adoption would let `pg_hba.conf` rules of the cluster configuration
+/// (`configured`) match before rules `imported` from the existing server, which they do not precede
+/// there. The text becomes an entry of the response field `left_out`, which every version of
+/// `hactl` prints.
+fn hba_precedence_warning(
+    cluster: &ClusterName,
+    configured: &[String],
+    imported: &[String],
+) -> Option<String> {
+    // Authentication options can contain a password.
+    let quote = |(rule, _): (&String, &String)| format!("\"{}\"", without_auth_options(rule));
+    let mut shadowing: Vec<_> =
+        import::reordered_rules(configured, imported).into_iter().map(quote).collect();
+    shadowing.dedup();
+    if shadowing.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "the precedence of the server's pg_hba.conf rules. WARNING: the cluster configuration puts \
+         {} before imported rules. The first matching rule wins, so it may admit clients that \
+         the server refuses. Hint: to keep exactly the server's rules, run `hactl \
+         config set --cluster {cluster} --unset hba --allow-empty-hba --no-wait` before the \
+         adoption. After it, correct hba with `hactl config edit --cluster {cluster}`.",
+        shadowing.join(", ")
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::hba_precedence_warning;
+    use crate::request;
+
+    const GENERATED: &str = "host all all samenet scram-sha-256";
+    const REJECT: &str = "host all guest all reject";
+
+    fn warning(configured: &[&str], imported: &[&str]) -> Option<String> {
+        let owned = |rules: &[&str]| rules.iter().map(|r| (*r).to_owned()).collect::<Vec<_>>();
+        let cluster = request::cluster("main").unwrap();
+        hba_precedence_warning(&cluster, &owned(configured), &owned(imported))
+    }
+
+    #[test]
+    fn warns_of_configured_rules_that_precede_imported_rules() {
+        let text = warning(&[GENERATED], &[REJECT]).unwrap();
+        for part in [GENERATED, "first matching rule wins", "--cluster main --unset hba"] {
+            assert!(text.contains(part), "{part}: {text}");
+        }
+        // The server has the rule too, but after its reject rule.
+        assert!(warning(&[GENERATED], &[REJECT, GENERATED]).is_some());
+        let text = warning(&["host all all all ldap ldapbindpasswd=hunter2"], &[REJECT]).unwrap();
+        assert!(text.contains("all ldap") && !text.contains("hunter2"), "{text}");
+    }
+
+    #[test]
+    fn does_not_warn_if_imported_rules_keep_their_precedence() {
+        assert_eq!(warning(&[], &[REJECT]), None);
+        assert_eq!(warning(&[GENERATED], &[]), None);
+        assert_eq!(warning(&[REJECT, GENERATED], &[REJECT]), None);
+        assert_eq!(warning(&["host  all guest all  reject"], &[REJECT, GENERATED]), None);
+    }
+}

@@ -1,0 +1,317 @@
+//! Fits the configuration of an adopted server into a cluster configuration.
+//!
+//! Parameters pass the validation of `hactl config set`. An import that would weaken an access rule
+//! or a durability setting is refused.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::AdoptableData;
+use crate::spec::hba::split_fields;
+use crate::spec::settings_catalog::parse_bool;
+use crate::spec::{ConfigProblem, redacted_value, validate_entries, without_auth_options};
+use crate::state::feature_level::FeatureLevel;
+use crate::state::{ClusterSpec, SynchronousMode};
+
+/// The outcome of fitting a server's configuration into a cluster's.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct ConfigImport {
+    pub parameters: BTreeMap<String, String>,
+    /// Parameters that are not imported, each with the reason.
+    pub left_out: Vec<String>,
+    /// Reasons to refuse the adoption, with hints.
+    pub problems: Vec<String>,
+    /// Whether a parameter was left out because some node does not support it.
+    pub needs_higher_level: bool,
+}
+
+/// Returns the feature level that `spec` needs with one more parameter.
+///
+/// # Errors
+/// The reason why `hactl config set` would refuse that parameter.
+pub fn check_parameter(
+    spec: &ClusterSpec,
+    members: usize,
+    name: &str,
+    value: &str,
+) -> Result<FeatureLevel, ConfigProblem> {
+    let mut changed = spec.clone();
+    changed.parameters.insert(name.to_owned(), value.to_owned());
+    let mut found = validate_entries(&changed, members).into_iter();
+    let new = found.find(|problem| !validate_entries(spec, members).contains(problem));
+    new.map_or_else(|| Ok(changed.required_level()), Err)
+}
+
+/// Whether the value that members use without this parameter is at least as safe as any that the
+/// validation refuses.
+pub fn has_safe_default(name: &str) -> bool {
+    matches!(
+        name,
+        "fsync"
+            | "full_page_writes"
+            | "hot_standby_feedback"
+            | "ssl"
+            | "synchronous_commit"
+            | "wal_level"
+    )
+}
+
+/// Decides what a cluster with `spec` imports from the primary's data. Restored data is never
+/// refused, because its configuration was a cluster's and the operator may override it.
+pub fn plan_import(
+    spec: &ClusterSpec,
+    members: usize,
+    level: FeatureLevel,
+    data: &AdoptableData,
+) -> ConfigImport {
+    let (mut import, mut merged) = (ConfigImport::default(), spec.clone());
+    let is_foreign = data.source.is_foreign;
+    for (name, value) in data.parameters.iter().chain(&data.source.conditional_parameters) {
+        let setting = format!("{name} = {}", redacted_value(name, value));
+        let configured = spec.parameters.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
+        if let Some((key, own)) = configured {
+            let shown = redacted_value(name, own);
+            let conflict = format!("{setting}: the cluster configuration has {shown}");
+            if (key, own) == (name, value) {
+                import.parameters.insert(name.clone(), value.clone());
+            } else if is_foreign && strength(name, own) < strength(name, value) {
+                import.problems.push(format!(
+                    "{conflict}, which is weaker; run `hactl config set --unset {key} --no-wait`, \
+                     or change it on the server"
+                ));
+            } else {
+                import.left_out.push(conflict);
+            }
+            continue;
+        }
+        match check_parameter(&merged, members, name, value) {
+            Ok(needed) if needed > level.max(spec.required_level()) => {
+                import.needs_higher_level = true;
+                import.left_out.push(format!("{setting}: not all nodes support it yet"));
+            }
+            Ok(_) => {
+                merged.parameters.insert(name.clone(), value.clone());
+                import.parameters.insert(name.clone(), value.clone());
+            }
+            // The agent has dropped an insufficient `wal_level`, and slots may need this one.
+            Err(problem) if is_foreign && (!has_safe_default(name) || name == "wal_level") => {
+                import.problems.push(format!("cannot import {setting}: {problem}"));
+            }
+            Err(problem) => import.left_out.push(format!("{setting}: {}", problem.problem)),
+        }
+    }
+    if is_foreign {
+        import.problems.extend(quorum_problem(spec, data));
+        import.problems.extend(overridden_rule_problem(&spec.hba, &data.hba));
+    }
+    import
+}
+
+/// Ranks the values of a parameter that protects data. All values of other parameters rank equal.
+fn strength(name: &str, value: &str) -> usize {
+    let order: &[&str] = match name {
+        "synchronous_commit" => &["off", "local", "remote_write", "on", "remote_apply"],
+        "archive_mode" | "ssl" => &["off", "on", "always"],
+        "wal_level" => &["replica", "logical"],
+        "ssl_min_protocol_version" => &["TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3"],
+        "archive_command" | "archive_library" | "ssl_crl_file" | "ssl_crl_dir" => {
+            return usize::from(!value.is_empty());
+        }
+        _ => &[],
+    };
+    let word = parse_bool(value).map_or(value, |on| if on { "on" } else { "off" });
+    order.iter().position(|known| known.eq_ignore_ascii_case(word)).unwrap_or(0)
+}
+
+fn quorum_problem(spec: &ClusterSpec, data: &AdoptableData) -> Option<String> {
+    let (mode, quorum, minimum) = match spec.synchronous {
+        SynchronousMode::Async => ("synchronous=quorum ", 0, 0),
+        _ => ("", spec.write_quorum, spec.write_quorum_min),
+    };
+    let needed = (quorum.max(data.source.write_quorum), minimum.max(data.source.write_quorum_min));
+    (needed != (quorum, minimum)).then(|| {
+        format!(
+            "synchronous_standby_names makes commits wait for more standbys than the cluster would \
+             (write_quorum = {quorum}, write_quorum_min = {minimum}); run `hactl config set \
+             {mode}write_quorum={} write_quorum_min={} --no-wait`, or change it on the server",
+            needed.0, needed.1
+        )
+    })
+}
+
+/// Returns the connection type, the address (empty for `local`) and the method of a valid
+/// `pg_hba.conf` rule.
+pub fn rule_parts(rule: &str) -> [String; 3] {
+    let fields = fields(rule);
+    let field = |at: usize| fields.get(at).cloned().unwrap_or_default();
+    if field(0) == "local" {
+        return [field(0), String::new(), field(3)];
+    }
+    let has_mask = field(3).parse::<core::net::IpAddr>().is_ok();
+    [field(0), field(3), field(4 + usize::from(has_mask))]
+}
+
+fn fields(line: &str) -> Vec<String> {
+    split_fields(line).unwrap_or_default()
+}
+
+/// Returns the pairs of a configured rule and an imported rule that it would precede, although it
+/// does not on the server. Imported rules are appended to the configured ones.
+pub fn reordered_rules<'a>(
+    configured: &'a [String],
+    imported: &'a [String],
+) -> Vec<(&'a String, &'a String)> {
+    let mut remaining: Vec<_> = imported.iter().map(|rule| (fields(rule), rule)).collect();
+    let (mut pairs, mut placed) = (Vec::new(), BTreeSet::new());
+    for rule in configured {
+        let own = fields(rule);
+        if placed.insert(own.clone()) {
+            let overtaken = remaining.iter().take_while(|(other, _)| *other != own);
+            pairs.extend(overtaken.map(|(_, other)| (rule, *other)));
+            remaining.retain(|(other, _)| *other != own);
+        }
+    }
+    pairs
+}
+
+/// Finds a configured rule that may admit clients of whom an imported rule demands more. Databases,
+/// users and addresses are assumed to overlap, because groups and host names can make them.
+fn overridden_rule_problem(configured: &[String], imported: &[String]) -> Option<String> {
+    let weakens = |(first, second): &(&String, &String)| {
+        let ([kind, _, method], [old_kind, _, old_method]) =
+            (rule_parts(first), rule_parts(second));
+        let keeps_transport = kind == old_kind || old_kind == "host";
+        let has_options = fields(second).last() != Some(&old_method);
+        let keeps_method = match old_method.as_str() {
+            "trust" => true,
+            "password" | "md5" | "scram-sha-256" => {
+                method == old_method || method == "scram-sha-256"
+            }
+            _ => false,
+        };
+        let can_overlap = (kind == "local") == (old_kind == "local");
+        can_overlap && method != "reject" && (!keeps_transport || !keeps_method || has_options)
+    };
+    let (first, second) = reordered_rules(configured, imported).into_iter().find(weakens)?;
+    Some(format!(
+        "the cluster's hba rule \"{}\" would match before the server's pg_hba.conf rule \"{}\"; \
+         run `hactl config set --unset hba --allow-empty-hba --no-wait`",
+        without_auth_options(first),
+        without_auth_options(second)
+    ))
+}
+
+/// Describes the first access rule in which a standby differs from the primary.
+pub fn access_difference(primary: &AdoptableData, standby: &AdoptableData) -> Option<String> {
+    let files = [
+        ("pg_hba.conf", &primary.hba, &standby.hba),
+        ("pg_ident.conf", &primary.ident, &standby.ident),
+    ];
+    files.into_iter().find_map(|(file, theirs, own)| {
+        let line = |lines: &[String], at: usize| lines.get(at).map(|line| fields(line));
+        let at = (0..own.len().max(theirs.len())).find(|at| line(own, *at) != line(theirs, *at))?;
+        let [own, theirs] = [own, theirs].map(|lines| match lines.get(at) {
+            Some(line) => format!("\"{}\"", without_auth_options(line)),
+            None => "none".to_owned(),
+        });
+        Some(format!(
+            "entry {} of {file} differs from the primary's ({own} instead of {theirs}), and all \
+             members get the primary's",
+            at + 1
+        ))
+    })
+}
+
+/// Returns the names of the parameters in which two servers differ.
+pub fn differing_parameters<'a>(one: &'a AdoptableData, other: &'a AdoptableData) -> Vec<&'a str> {
+    let [one, other] = [one, other].map(|data| {
+        data.parameters.iter().chain(&data.source.conditional_parameters).collect::<BTreeSet<_>>()
+    });
+    let mut names: Vec<_> = one.symmetric_difference(&other).map(|&(name, _)| &**name).collect();
+    names.dedup();
+    names
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::LastRole;
+    use super::*;
+
+    fn spec(members: &[&str]) -> ClusterSpec {
+        ClusterSpec::new(members.iter().map(|name| name.parse().unwrap()).collect())
+    }
+
+    fn server() -> AdoptableData {
+        let mut data = super::super::tests::data(LastRole::Primary, 500);
+        data.source.is_foreign = true;
+        data
+    }
+
+    fn plan(spec: &ClusterSpec, data: &AdoptableData) -> ConfigImport {
+        plan_import(spec, spec.bootstrap_members.len(), FeatureLevel::THIRD, data)
+    }
+
+    #[test]
+    fn parameters_are_validated_for_this_cluster() {
+        for (members, name, value, is_imported) in [
+            (&["a"][..], "synchronous_commit", "off", true),
+            (&["a", "b"], "synchronous_commit", "off", false),
+            (&["a", "b"], "synchronous_commit", "remote_apply", true),
+            (&["a", "b"], "hot_standby_feedback", "off", true),
+            (&["a", "b"], "wal_sender_timeout", "5min", false),
+        ] {
+            let mut data = server();
+            data.source.conditional_parameters.insert(name.into(), value.into());
+            let import = plan(&spec(members), &data);
+            assert_eq!(import.parameters.contains_key(name), is_imported, "{import:?}");
+            assert_eq!(import.left_out.is_empty(), is_imported, "{import:?}");
+            assert_eq!(import.needs_higher_level, name == "wal_sender_timeout");
+            assert!(import.problems.is_empty(), "{import:?}");
+        }
+    }
+
+    #[test]
+    fn weaker_durability_is_refused() {
+        let mut data = server();
+        (data.source.write_quorum, data.source.write_quorum_min) = (1, 1);
+        for members in [&["a"][..], &["a", "b"]] {
+            assert!(plan(&spec(members), &data).problems[0].contains("write_quorum_min=1"));
+        }
+        let mut three = spec(&["a", "b", "c"]);
+        three.parameters.insert("Synchronous_Commit".into(), "true".into());
+        assert!(plan(&three, &data).problems.is_empty());
+        data.parameters.insert("synchronous_commit".into(), "remote_apply".into());
+        assert!(plan(&three, &data).problems[0].contains("remote_apply"));
+        data.source.is_foreign = false;
+        assert!(plan(&three, &data).problems.is_empty());
+    }
+
+    #[test]
+    fn configured_rules_do_not_override_stricter_ones() {
+        let configured = ["host all all samenet scram-sha-256".to_owned()];
+        for (rule, is_refused) in [
+            ("host all guest 10.0.0.0 255.0.0.0 reject", true),
+            ("hostssl all all all scram-sha-256", true),
+            ("host all all all ldap ldapbindpasswd=hunter2", true),
+            ("host all all all md5 # comment", false),
+            ("local all all peer", false),
+        ] {
+            let mut imported = [rule.to_owned(), configured[0].clone()];
+            let problem = overridden_rule_problem(&configured, &imported);
+            assert_eq!(problem.is_some(), is_refused, "{rule}");
+            assert!(!problem.unwrap_or_default().contains("hunter2"));
+            imported.reverse();
+            assert_eq!(overridden_rule_problem(&configured, &imported), None, "{rule}");
+        }
+    }
+
+    #[test]
+    fn differences_of_a_standby_are_named() {
+        let mut standby = server();
+        standby.hba[0].push_str("  # same rule");
+        assert_eq!(access_difference(&server(), &standby), None);
+        standby.hba.insert(0, "host all app all reject".to_owned());
+        assert!(access_difference(&server(), &standby).unwrap().contains("app all reject"));
+        standby.parameters.insert("work_mem".into(), "1GB".into());
+        assert_eq!(differing_parameters(&server(), &standby), ["work_mem"]);
+    }
+}
