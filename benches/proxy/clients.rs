@@ -13,6 +13,7 @@
 //! 10000` (after `ulimit -n 20000`) instead measures the memory used by that many idle clients.
 //! `--rate` sets the reads per second of the paced clients; writers run at a fifth of it. The
 //! `orders` cases have the schema of the production-like fixture. `--pgbouncer` names that program.
+//! `--library off` measures the pool without its server library.
 
 // The benchmark runs real processes in real time.
 #![allow(clippy::disallowed_methods)]
@@ -401,6 +402,9 @@ fn main() {
     }
     let seconds = numeric_option("--seconds", 3);
     let server = Postgres::primary();
+    if option("--library").is_none_or(|value| value != "off") && !server.enable_pool_library() {
+        println!("The pool's server library is not installed. Run `make pool-library`.");
+    }
     // Load the data before cloning the standby. Otherwise the work that WAL replay leaves to the
     // first reader would count against the standby.
     pgbench(server.port, &["-i", "-s", "10", "-q"]);

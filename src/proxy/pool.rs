@@ -16,6 +16,7 @@
 //!   parameters     reported parameters
 //!   session_state  state that moves with a client to its next connection
 //!   inspect        queries a backend's session state
+//!   library        reads the reports of the optional server library, which make most of that unnecessary
 //!   catalog        what the code in a database can leave in a session
 //!   placeholders   custom settings that no reset removes
 //!   reset          turns a backend's session into that of another client
@@ -42,6 +43,7 @@ pub(crate) mod fuzz;
 mod group;
 mod inspect;
 mod internal;
+mod library;
 mod limits;
 mod login;
 mod minimum;

@@ -109,9 +109,11 @@ impl Postgres {
         let hba = "local all all trust\nhost all app all scram-sha-256\nhost all postgres all trust\n\
                    host replication all all trust\n";
         std::fs::write(dir.join("pg_hba.conf"), hba).expect("pg_hba.conf");
+        let library = std::env::var("QUORATE_TEST_POOL_LIBRARY").unwrap_or("off".to_owned());
         // Before PostgreSQL 14 the default is MD5.
-        let encryption = "password_encryption = 'scram-sha-256'\n";
-        std::fs::write(dir.join("postgresql.auto.conf"), encryption)
+        let settings =
+            format!("password_encryption = 'scram-sha-256'\nquorate_pool.enabled = {library}\n");
+        std::fs::write(dir.join("postgresql.auto.conf"), settings)
             .expect("write postgresql.auto.conf");
         let primary = Postgres { port, name: "a", bin, dir, _root: root };
         primary.start();
@@ -122,6 +124,16 @@ impl Postgres {
         let to = ["-h", path_str(primary._root.path()), "-p", &port, "-U", "postgres", "-X", "-q"];
         run(&primary.bin, "psql", &[&to[..], &["-v", "ON_ERROR_STOP=1", "-c", &make]].concat());
         primary
+    }
+
+    /// Lets pools use the server library. Returns `false` if it is not installed.
+    pub fn enable_pool_library(&self) -> bool {
+        let sql =
+            "LOAD '$libdir/plugins/quorate_pool_1'; ALTER ROLE ALL SET quorate_pool.enabled = on";
+        match psql(self.port, "user=postgres", sql) {
+            Err(error) if error.contains("No such file") => false,
+            result => result.map(|_| true).expect("load the library"),
+        }
     }
 
     /// Starts a standby of this server, and waits until it streams. Before that, even a clean

@@ -51,6 +51,8 @@ pub(super) struct Pool {
     /// Connections up to this slot ID are kept for `min_pool_size`, however long they are idle.
     pub(super) last_kept_slot: AtomicU64,
     pub(super) catalog: PoolCatalog,
+    /// Whether the newest connection has the server library.
+    pub(super) has_library: Mutex<Option<bool>>,
     /// Whether a client is waiting for another client to release a connection of this pool.
     pub(super) is_wanted: AtomicBool,
     /// Whether a client has been waiting for a connection of this pool for at least
@@ -63,8 +65,8 @@ pub(super) struct Pool {
 pub(super) struct ConnectionRequest {
     pub(super) class: Arc<ConnectionClass>,
     pub(super) epoch: Option<u64>,
-    /// ID of the connection slot that the client last used in this pool.
-    pub(super) previous: Option<u64>,
+    /// The IDs of the connection slot that the client last used in this pool, and of the client.
+    pub(super) previous: Option<(u64, u64)>,
     /// Whether the proxy is able to open a new server connection for this client. If not, the
     /// client waits for an existing one.
     pub(super) can_open: bool,
@@ -144,13 +146,14 @@ impl PoolState {
         self.slots.len() - self.count(SlotUsage::Pinned).min(self.limits().pinned_max)
     }
 
-    /// Takes a free server connection for a waiting client: the one that it used last, or else one
-    /// on its thread.
+    /// Takes a free server connection for a waiting client: the one that still has its session, or
+    /// else the most recently used one on its thread.
     fn take_free(&mut self, waiter: usize) -> Option<Box<PooledServer>> {
         let Waiter { request, thread, .. } = &self.waiters[waiter];
         let suitable = self.free.iter().enumerate().filter(|(_, server)| request.accepts(server));
         let rank = |server: &PooledServer| {
-            (Some(server.slot.status.id) == request.previous, server.home_thread == *thread)
+            let last_use = server.last_client.map(|client| (server.slot.status.id, client));
+            (last_use.is_some() && last_use == request.previous, server.home_thread == *thread)
         };
         let (index, _) = suitable.max_by_key(|(_, server)| rank(server))?;
         let server = self.free.remove(index);
@@ -264,6 +267,7 @@ impl Pools {
                 counters: PoolCounters::default(),
                 last_kept_slot: AtomicU64::new(0),
                 catalog: PoolCatalog::default(),
+                has_library: Mutex::default(),
                 is_wanted: AtomicBool::new(false),
                 is_urgent: AtomicBool::new(false),
             });

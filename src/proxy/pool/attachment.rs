@@ -22,7 +22,7 @@ use super::catalog::release_after_lookup;
 use super::client::{NextInput, PooledClient, ResumeTransaction, idle_timeout_error};
 use super::exchange::Exchange;
 use super::placeholders;
-use super::reset::{self, PreviousClient};
+use super::reset::{self, Handoff, PreviousClient};
 use super::routing::Route;
 use super::server::PooledServer;
 use super::session_state::Mobility;
@@ -141,14 +141,8 @@ impl<'a> Attachment<'a> {
         load_guard: Option<LoadGuard>,
     ) -> Self {
         let now = Instant::now();
-        // Without an inspection or statements to prepare again, taking turns is cheap.
-        let session = &client.session;
-        let slice = match session.was_inspected || session.statements.names().next().is_some() {
-            true => client.connector.pools.settings.time_slice,
-            false => Duration::ZERO,
-        };
         Self {
-            slice_end: now + slice,
+            slice_end: now + client.connector.pools.settings.time_slice,
             client,
             port,
             server,
@@ -235,11 +229,11 @@ impl<'a> Attachment<'a> {
             return Err(AttachmentEnd::Release);
         }
         if self.server.last_client.is_none() {
-            Box::pin(self.read_initial_placeholders()).await?;
+            Box::pin(self.prepare_unused_backend()).await?;
         }
         let (client, server) = (&mut *self.client, &mut self.server);
         placeholders::record_restored(server, &client.session);
-        let is_previous = client.connector.note_use(server);
+        let is_previous = client.connector.note_use(server, client.id);
         let previous = match server.last_client.replace(client.id) {
             None => PreviousClient::Unused,
             Some(id) if id == client.id && is_previous => PreviousClient::SameClient,
@@ -256,7 +250,9 @@ impl<'a> Attachment<'a> {
         // The next inspection determines the session's mobility on this connection.
         client.session.mobility = Mobility::Free;
         server.backend.parameters_changed = true;
-        let handoff = reset::handoff(&client.session, &mut server.backend, previous);
+        let Handoff { batch: handoff, restores_settings } =
+            reset::handoff(&client.session, &mut server.backend, previous, server.epoch.is_some());
+        self.exchange.has_restored = restores_settings;
 
         let is_ready = client.peek_input() == NextInput::Request
             && client.resume.is_none()
@@ -265,12 +261,12 @@ impl<'a> Attachment<'a> {
         let is_routed = server.epoch.is_some()
             || matches!(client.route(self.port, false), Route::Standby(unchecked) if unchecked.is_empty());
         if is_ready && is_routed {
-            self.exchange.resetting = handoff.commands;
+            self.exchange.resetting = handoff.commands + handoff.closes;
             self.to_server = WriteBuffer::new(handoff.messages);
             self.admit_batch(true);
             return Ok(());
         }
-        if handoff.commands > 0 {
+        if !handoff.messages.is_empty() {
             self.reset_now(handoff).await?;
         }
         (self.client.reset_failures, self.client.connector.needs_unused) = (0, false);
@@ -363,6 +359,24 @@ impl<'a> Attachment<'a> {
     /// Whether the proxy can run statements of its own on the client's server connection now.
     fn is_at_rest(&self) -> bool {
         self.phase == ClientPhase::Idle && self.is_settled()
+    }
+
+    /// Whether the server library shows that the session is as it is recorded.
+    fn is_reported_unchanged(&self) -> bool {
+        let backend = &self.server.backend;
+        backend.library.is_uneventful() && backend.has_settings_of(&self.client.session)
+    }
+
+    /// Whether the client's handoffs cost so little that it gains nothing by keeping a connection.
+    fn is_cheap_to_move(&self) -> bool {
+        self.server.backend.library.is_uneventful()
+            && !self.exchange.has_restored
+            && !self.client.session.was_inspected
+    }
+
+    /// Whether the client may keep its connection while others wait.
+    fn is_in_slice(&self, now: Instant) -> bool {
+        now < self.slice_end && !self.is_cheap_to_move()
     }
 
     /// Whether the outstanding requests could commit a transaction.

@@ -34,7 +34,7 @@ pub(super) use reach::array;
 const SCAN_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// Extensions with C code whose session state is limited to settings and caches. Sorted.
-const STATELESS_EXTENSIONS: &[&str] = &[
+pub(super) const STATELESS_EXTENSIONS: &[&str] = &[
     "address_standardizer",
     "amcheck",
     "autoinc",

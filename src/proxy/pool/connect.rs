@@ -32,6 +32,9 @@ const STANDBY_TIMEOUT: Duration = Duration::from_millis(500);
 /// it used last.
 const POOLS_MAX: usize = 8;
 
+/// See [`ConnectionRequest::previous`].
+type LastUse = (u64, u64);
+
 /// Whether a login was refused for `max_connections` or a `CONNECTION LIMIT`.
 pub(super) fn is_too_many_connections<T>(result: &Result<T, LoginFailure>) -> bool {
     matches!(result, Err(LoginFailure::ServerError(error)) if error.get(HEADER_BYTES..).and_then(|body| error_field(body, field::CODE)) == Some("53300"))
@@ -56,7 +59,7 @@ pub(super) struct PoolConnector {
     pub(super) keys: Credentials,
     /// The connection pools that the client has used, each with the ID of the server connection
     /// that it last had from that pool.
-    used: Vec<(Arc<Pool>, Option<u64>)>,
+    used: Vec<(Arc<Pool>, Option<LastUse>)>,
     /// Set when the session state could not be restored on a connection that another client had
     /// used.
     pub(super) needs_unused: bool,
@@ -83,7 +86,7 @@ impl PoolConnector {
         }
     }
 
-    fn pool(&mut self, address: &str) -> (Arc<Pool>, Option<u64>) {
+    fn pool(&mut self, address: &str) -> (Arc<Pool>, Option<LastUse>) {
         if let Some(known) = self.used.iter().find(|(pool, _)| *pool.address == *address) {
             return known.clone();
         }
@@ -97,8 +100,8 @@ impl PoolConnector {
 
     /// Records that the client uses a connection, and returns whether that is the one it had last
     /// in this pool.
-    pub(super) fn note_use(&mut self, server: &PooledServer) -> bool {
-        let (slot, id) = (&server.slot, Some(server.slot.status.id));
+    pub(super) fn note_use(&mut self, server: &PooledServer, client: u64) -> bool {
+        let (slot, id) = (&server.slot, Some((server.slot.status.id, client)));
         let known = self.used.iter_mut().find(|(pool, _)| Arc::ptr_eq(pool, &slot.pool));
         known.is_some_and(|(_, previous)| std::mem::replace(previous, id) == id)
     }

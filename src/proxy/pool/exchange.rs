@@ -130,8 +130,8 @@ pub(super) struct Exchange {
     /// The Close message that resynchronizes the protocol after a failed COPY is still to be sent.
     /// It has to wait for the end of the current CopyData message.
     resync_due: bool,
-    /// Number of unfinished commands of the session reset that is pipelined ahead of the client's
-    /// messages.
+    /// Number of unanswered commands and Close messages of the session reset that is pipelined
+    /// ahead of the client's messages.
     pub(super) resetting: usize,
     /// The client's next message is delayed while the statements that it uses are prepared on this
     /// backend.
@@ -148,6 +148,8 @@ pub(super) struct Exchange {
     /// Whether a request has been sent to the server for execution since the caller last cleared
     /// this flag.
     pub(super) has_executed: bool,
+    /// Whether settings or prepared statements of the client had to be restored on this backend.
+    pub(super) has_restored: bool,
     pub(super) observed: ObservedCommands,
     /// Covers all requests since the caller last took it.
     pub(super) footprint: Footprint,
@@ -172,6 +174,7 @@ impl Default for Exchange {
             to_server: Remainder::default(),
             to_client: Remainder::default(),
             has_executed: false,
+            has_restored: false,
             observed: ObservedCommands::default(),
             footprint: Footprint::default(),
         }

@@ -15,6 +15,7 @@ use super::catalog::{self, Claim};
 use super::internal::{
     self, BatchResults, Error, InternalBatch, InternalStatement, PreparedSet, column,
 };
+use super::library::flag;
 use super::placeholders;
 use super::server::PooledServer;
 use super::session_state::{Isolation, Mobility, SessionState, SettingValues};
@@ -121,10 +122,14 @@ impl Inspection<'_> {
         if is_shared && self.server.backend.changes.is_none() {
             proofs.start_watch(self.server, self.for_client).await?;
         }
+        let listed = self.listed_names();
+        // The check itself would count as unknown code.
+        let may_be_connected = self.server.backend.library.may_have(flag::RAN_UNKNOWN_CODE);
         let (names, results, first, has_lock) = loop {
             let known = catalog.iter().flat_map(|catalog| &catalog.settings.names);
-            let names: BTreeSet<String> =
-                self.session.trace.names.iter().chain(known).cloned().collect();
+            let names: BTreeSet<String> = listed
+                .clone()
+                .unwrap_or_else(|| self.session.trace.names.iter().chain(known).cloned().collect());
             let (mut batch, prepared) =
                 (InternalBatch::default(), &mut self.server.backend.internal);
             batch.begin(prepared);
@@ -140,6 +145,7 @@ impl Inspection<'_> {
             let check = catalog.as_ref().and_then(|catalog| catalog.connection_check.clone());
             check
                 .iter()
+                .filter(|_| may_be_connected)
                 .for_each(|check| _ = batch.execute(prepared, InternalStatement::Once, check, &[]));
             let locks = self.claim.is_none().then(|| {
                 batch.execute(prepared, InternalStatement::AdvisoryLocks, ADVISORY_LOCK_QUERY, &[])
@@ -157,8 +163,8 @@ impl Inspection<'_> {
             let knows_locks = self.claim.take_if(|claim| !proofs.holds(claim)).is_none();
             let scanned =
                 catalog::current_scan(self.server, self.idle_since, self.for_client).await?;
-            let is_covered =
-                scanned.connection_check == check && scanned.settings.names.is_subset(&names);
+            let is_covered = scanned.connection_check == check
+                && (listed.is_some() || scanned.settings.names.is_subset(&names));
             catalog = Some(scanned);
             if is_covered && knows_locks {
                 break (names, results, first, has_lock);
@@ -174,7 +180,9 @@ impl Inspection<'_> {
             .names
             .drop_unset_guesses(|name| custom.iter().any(|(set, _)| set == name.as_bytes()));
         let (trace, mut has_computed) = (&mut self.session.trace, false);
-        if let Some(stored) = catalog.as_ref().map(|catalog| &catalog.settings) {
+        if let Some(stored) =
+            catalog.as_ref().filter(|_| listed.is_none()).map(|catalog| &catalog.settings)
+        {
             let names = &mut trace.names;
             // Earlier statements must not pin a client to a standby, where it cannot write.
             names.computes_name |= stored.computes_name(&names.mentions)
@@ -223,6 +231,21 @@ impl Inspection<'_> {
             (None, _) => Mobility::Free,
         };
         Ok(())
+    }
+
+    /// Returns the custom settings to read, if the server library has listed them.
+    fn listed_names(&mut self) -> Option<BTreeSet<String>> {
+        let (backend, session) = (&self.server.backend, &mut *self.session);
+        if backend.library.is_active() && !backend.has_settings_of(session) {
+            session.digests.clear();
+        }
+        let mut listed = backend.custom_names()?;
+        // The session's next server may lack the library.
+        listed.iter().for_each(|name| session.trace.names.add(name.as_bytes(), true));
+        session.forget_unknown_names();
+        // The proxy's own settings also count if their values are defaults.
+        listed.extend(session.trace.names.iter().filter(|it| it.starts_with("quorate.")).cloned());
+        Some(listed)
     }
 
     async fn commit(&mut self, mut batch: InternalBatch) -> Result<BatchResults, Error> {

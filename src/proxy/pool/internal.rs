@@ -29,6 +29,7 @@ pub(super) enum InternalStatement {
     ResetRole,
     DiscardSequences,
     DiscardPlans,
+    DiscardTraces,
     Seed,
     Set,
     Get,
@@ -87,6 +88,8 @@ pub(super) struct InternalBatch {
     pub(super) messages: Vec<u8>,
     /// The number of CommandComplete messages that the server will send.
     pub(super) commands: usize,
+    /// The number of CloseComplete messages.
+    pub(super) closes: usize,
 }
 
 impl InternalBatch {
@@ -135,6 +138,7 @@ impl InternalBatch {
 
     /// Adds a Close message for a prepared statement, which need not exist.
     pub(super) fn close(&mut self, name: &[u8]) {
+        self.closes += 1;
         self.push(frontend::CLOSE, &[&[target::STATEMENT], name, b"\0"]);
     }
 
@@ -260,10 +264,7 @@ async fn round_trip(
                 results.notices.extend(error_field(body, field::MESSAGE).map(str::to_owned))
             }
             backend::NOTIFICATION_RESPONSE => for_client.extend(whole),
-            backend::PARAMETER_STATUS => {
-                backend.parameters.update(body);
-                backend.parameters_changed = true;
-            }
+            backend::PARAMETER_STATUS => backend.update_parameter(body),
             _ => {}
         }
     }

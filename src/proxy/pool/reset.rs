@@ -1,12 +1,13 @@
 //! Resets a backend's session and restores another client's state on it.
 //!
 //! An inspection or a proof has shown that the previous client left nothing that a reset cannot remove.
-//! The reset itself is unconditional: it does not depend on what the proxy believes the previous
-//! client has set.
+//! The reset does not depend on what the proxy believes the previous client has set. It leaves out
+//! only what the backend itself, through the server library, reports to be unnecessary.
 
 use quorate_pgwire::quote;
 
 use super::internal::{InternalBatch, InternalStatement};
+use super::library::{DISCARD_TRACES, flag};
 use super::session_state::{BackendState, SessionState};
 use super::statements::LoadedStatement;
 
@@ -40,35 +41,88 @@ const SEED_AND_SET_QUERY: &str = concat!(seed_query!(), ", pg_catalog.set_config
 const TEMP_BUFFERS_PROBE: &str = "SET LOCAL temp_buffers = 101";
 const RESET_ROLE_QUERY: &str = "SELECT pg_catalog.set_config('role', NULL, false)";
 
-/// The statements that reset a backend and give it a client's state; empty if there is nothing to
-/// do.
+/// The messages that reset a backend and give it a client's state.
 ///
 /// They commit before the client's first statement runs, so its failure cannot undo them. They have
 /// no Sync, so that the server skips the client's first batch if they fail.
+#[derive(Debug, Default)]
+pub(super) struct Handoff {
+    pub(super) batch: InternalBatch,
+    pub(super) restores_settings: bool,
+}
+
 pub(super) fn handoff(
     session: &SessionState,
     backend: &mut BackendState,
     previous: PreviousClient,
-) -> InternalBatch {
+    is_primary: bool,
+) -> Handoff {
     let mut batch = InternalBatch::default();
     let has_state = !session.settings.is_empty()
         || !session.custom_settings.is_empty()
         || session.role.is_some()
         || !session.channels.is_empty();
     if previous == PreviousClient::Unused && !has_state {
-        return batch;
+        return Handoff::default();
     }
     batch.messages.reserve(USUAL_BYTES);
+    let is_other = previous == PreviousClient::OtherClient;
+    // Cached PL/pgSQL plans contain constants that were parsed under the previous client's settings.
+    let discards_plans = is_other
+        && (std::mem::take(&mut backend.has_mixed_plans)
+            || backend.parameters.affecting_constants(Some(&session.parameters)).next().is_some());
+    // A role is set again, because its name may have passed to another role.
+    let keeps_settings = backend.library.is_uneventful()
+        && backend.has_settings_of(session)
+        && session.role.is_none()
+        && session.channels.is_empty()
+        && !session.sets_temp_buffers
+        && !discards_plans;
+    // A standby may not have had the objects yet that the client's own Parse has seen.
+    if !keeps_settings || !is_primary || backend.library.may_have(flag::TOUCHED_SETTINGS) {
+        backend.library.shared.clear();
+    }
+    close_statements(&mut batch, session, backend, previous);
+    if !keeps_settings {
+        restore_state(&mut batch, session, backend, previous, discards_plans);
+    }
+    let library = &backend.library;
+    if is_other && library.is_uneventful() && (!keeps_settings || library.may_have(flag::TRACES)) {
+        batch.execute(&mut backend.internal, InternalStatement::DiscardTraces, DISCARD_TRACES, &[]);
+    }
+    Handoff { batch, restores_settings: !keeps_settings }
+}
+
+/// Closes the prepared statements that the client cannot use.
+fn close_statements(
+    batch: &mut InternalBatch,
+    session: &SessionState,
+    backend: &mut BackendState,
+    previous: PreviousClient,
+) {
+    let shared = &mut backend.library.shared;
     backend.statements.retain(|name, loaded| {
-        let own =
-            session.statements.get(name).map(|statement| LoadedStatement::Statement(statement.id));
-        let is_kept = previous == PreviousClient::SameClient && own == Some(*loaded);
+        let is_kept = session.statements.get(name).is_some_and(|own| {
+            previous == PreviousClient::SameClient && *loaded == LoadedStatement::Statement(own.id)
+                || shared.get_mut(name).is_some_and(|copy| copy.pass_to(own, loaded))
+        });
         if !is_kept {
             batch.close(name);
         }
         is_kept
     });
+    shared.retain(|name, _| backend.statements.contains_key(name));
+    // Its reply also tells whether a terminated backend can have run the client's first batch.
     batch.close(b"");
+}
+
+fn restore_state(
+    batch: &mut InternalBatch,
+    session: &SessionState,
+    backend: &mut BackendState,
+    previous: PreviousClient,
+    discards_plans: bool,
+) {
     // The encoding comes first, because the other values are in it.
     let (encoding, others): (Vec<_>, Vec<_>) =
         session.settings.iter().partition(|(name, _)| name == b"client_encoding");
@@ -78,25 +132,18 @@ pub(super) fn handoff(
     if previous != PreviousClient::Unused {
         batch.execute(prepared, InternalStatement::ResetAll, "RESET ALL", &[]);
     }
-    if previous == PreviousClient::SameClient {
-        batch.execute(prepared, InternalStatement::ResetRole, RESET_ROLE_QUERY, &[]);
+    if discards_plans {
+        batch.execute(prepared, InternalStatement::DiscardPlans, "DISCARD PLANS", &[]);
     }
-    if previous == PreviousClient::OtherClient {
+    if previous == PreviousClient::OtherClient && session.sets_temp_buffers {
+        batch.execute(prepared, InternalStatement::Once, TEMP_BUFFERS_PROBE, &[]);
+    }
+    if previous == PreviousClient::OtherClient && !backend.library.is_uneventful() {
         batch.execute(prepared, InternalStatement::DiscardSequences, "DISCARD SEQUENCES", &[]);
         // Isolation does not depend on the allow-list.
         if backend.is_uninspected {
             batch.execute(prepared, InternalStatement::CloseAll, "CLOSE ALL", &[]);
             batch.execute(prepared, InternalStatement::UnlistenAll, "UNLISTEN *", &[]);
-        }
-        // Cached PL/pgSQL plans contain constants that were parsed under the previous client's
-        // settings.
-        if std::mem::take(&mut backend.has_mixed_plans)
-            || backend.parameters.affecting_constants(Some(&session.parameters)).next().is_some()
-        {
-            batch.execute(prepared, InternalStatement::DiscardPlans, "DISCARD PLANS", &[]);
-        }
-        if session.sets_temp_buffers {
-            batch.execute(prepared, InternalStatement::Once, TEMP_BUFFERS_PROBE, &[]);
         }
         let seed = format!("{:e}", random_seed());
         let seed = seed.as_bytes();
@@ -109,6 +156,8 @@ pub(super) fn handoff(
             ),
             None => batch.execute(prepared, InternalStatement::Seed, SEED_QUERY, &[seed]),
         };
+    } else if previous != PreviousClient::Unused && !backend.library.has_initial_role() {
+        batch.execute(prepared, InternalStatement::ResetRole, RESET_ROLE_QUERY, &[]);
     }
     for (name, value) in settings {
         batch.execute(prepared, InternalStatement::Set, SET_QUERY, &[name, value]);
@@ -122,7 +171,6 @@ pub(super) fn handoff(
         batch.execute(prepared, InternalStatement::Once, &listen, &[]);
     }
     batch.commit(prepared);
-    batch
 }
 
 /// The statement that changes one setting.

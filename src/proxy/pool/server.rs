@@ -255,7 +255,7 @@ impl PooledServer {
         while !self.wire.unread.is_empty() {
             let (tag, length) = frames::parse_header(&self.wire.unread).ok()??;
             match (tag, self.wire.unread.get(HEADER_BYTES..length)?) {
-                (backend::PARAMETER_STATUS, body) => self.backend.parameters.update(body),
+                (backend::PARAMETER_STATUS, body) => self.backend.update_parameter(body),
                 (backend::NOTICE_RESPONSE, _) => {}
                 _ => return None,
             }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::catalog::ChangeWatch;
 use super::internal::PreparedSet;
+use super::library::ServerLibrary;
 use super::parameters::ReportedParameters;
 use super::placeholders::Placeholders;
 use super::startup_settings::StartupSettings;
@@ -105,6 +106,14 @@ impl SessionState {
         reasons.into_iter().find_map(|(holds, reason)| holds.then_some(reason))
     }
 
+    /// Withdraws the pin for settings of unknown names, because the server library has listed all.
+    pub(super) fn forget_unknown_names(&mut self) {
+        let trace = &mut self.trace;
+        trace.names.computes_name = false;
+        trace.pin_reason.take_if(|(reason, _)| *reason == PinReason::UnknownSetting);
+        trace.check_names();
+    }
+
     pub(super) fn custom_setting(&self, name: &str) -> Option<&[u8]> {
         let found = self.custom_settings.iter().find(|(known, _)| known == name.as_bytes());
         found.map(|(_, value)| &value[..])
@@ -122,6 +131,7 @@ pub(super) struct BackendState {
     pub(super) changes: Option<ChangeWatch>,
     /// Whether the inspection was skipped after the backend's latest use.
     pub(super) is_uninspected: bool,
+    pub(super) library: ServerLibrary,
     pub(super) parameters: ReportedParameters,
     /// Whether the backend's ParameterStatus values (`parameters`) may differ from those last sent
     /// to the client.

@@ -1,9 +1,9 @@
 //! A client's prepared statements.
 //!
-//! Statements are never shared. Each Parse reaches a server under the client's own name, so it
-//! means what it would mean on a direct connection. After the client has moved, a statement is
-//! prepared again when it is first used, with its original parameter types, under its original time
-//! zone and date style, and with a check of its result columns.
+//! Each Parse reaches a server under the client's own name, so it means what it would mean on a
+//! direct connection. After the client has moved, a statement is prepared again when it is first
+//! used, with its original parameter types, under its original time zone and date style, and with a
+//! check of its result columns. With the server library, an equal statement can take its place.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -179,6 +179,18 @@ impl Statement {
         Self { id, source, description: None, parsed_under, prepare_time: None }
     }
 
+    /// Describes the copy that is about to be prepared, unless it cannot serve other clients.
+    pub(super) fn share(&self) -> Option<SharedStatement> {
+        let source = &self.source;
+        let is_shareable = self.description.is_some()
+            && self.prepare_time.is_none()
+            && source.references.is_empty()
+            && source.constants() != ConstantKind::RelativeTime
+            && source.has_fixed_result();
+        let next_id = NEXT_ID.load(Ordering::Relaxed);
+        is_shareable.then(|| SharedStatement { statement: self.clone(), next_id })
+    }
+
     /// Encodes the Parse message that prepares this statement again on another backend.
     pub(super) fn encode_parse(&self, name: &[u8]) -> Vec<u8> {
         let (text, declared) = split_cstring(&self.source.body);
@@ -216,6 +228,33 @@ impl Statement {
     pub(super) fn conflicts_with(&self, columns: &[u8]) -> bool {
         self.description.as_ref().is_some_and(|d| *d.columns != *columns)
             && self.source.has_fixed_result()
+    }
+}
+
+/// A statement that the proxy has prepared again on a backend.
+#[derive(Debug)]
+pub(super) struct SharedStatement {
+    /// Has the ID of the statement that it currently stands for.
+    statement: Statement,
+    /// Statements from this ID on are newer than the copy. Their names may mean newer objects.
+    next_id: u64,
+}
+
+impl SharedStatement {
+    /// Makes the copy stand for `wanted`, if it is still `loaded` and preparing `wanted` instead
+    /// would have given the same statement. The settings must not have changed since then.
+    pub(super) fn pass_to(&mut self, wanted: &Statement, loaded: &mut LoadedStatement) -> bool {
+        let copy = &mut self.statement;
+        let is_equal = *loaded == LoadedStatement::Statement(copy.id)
+            && wanted.id < self.next_id
+            && wanted.prepare_time.is_none()
+            && wanted.source.body == copy.source.body
+            && wanted.description == copy.description
+            && wanted.parsed_under.affecting_constants(Some(&copy.parsed_under)).next().is_none();
+        if is_equal {
+            (copy.id, *loaded) = (wanted.id, LoadedStatement::Statement(wanted.id));
+        }
+        is_equal
     }
 }
 

@@ -352,7 +352,7 @@ impl SessionTracker {
                 }) {
                     let reason =
                         "it has changed settings in a statement that is too long to examine";
-                    self.pin_reason = Some((PinReason::UnknownSetting, reason));
+                    self.pin_reason.get_or_insert((PinReason::UnknownSetting, reason));
                 }
             }
             (frontend::CLOSE, [target::STATEMENT, name @ .., 0]) => self.last_statement.close(name),
@@ -507,12 +507,14 @@ impl SessionTracker {
         }
     }
 
+    /// Pins the session for its settings. That pin can be withdrawn, so it must replace no other.
     pub(crate) fn check_names(&mut self) {
         if self.names.computes_name {
-            self.pin_reason = Some((PinReason::UnknownSetting, COMPUTED_NAME));
+            self.pin_reason.get_or_insert((PinReason::UnknownSetting, COMPUTED_NAME));
         }
         if self.names.overflowed {
-            self.pin_reason = Some((PinReason::UnknownSetting, "it has too many custom settings"));
+            self.pin_reason
+                .get_or_insert((PinReason::UnknownSetting, "it has too many custom settings"));
         }
     }
 }

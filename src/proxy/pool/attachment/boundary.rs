@@ -18,6 +18,7 @@ use crate::pool::catalog::Claim;
 use crate::pool::client::ResumeTransaction;
 use crate::pool::inspect::Inspection;
 use crate::pool::internal::{self, Error, InternalBatch, InternalStatement};
+use crate::pool::library::{self, flag};
 use crate::pool::placeholders;
 use crate::pool::reset;
 use crate::pool::routing::{self, Route};
@@ -120,9 +121,18 @@ impl Attachment<'_> {
     /// Brings the record of the session's state up to date.
     pub(super) async fn inspect(&mut self, is_final: bool) -> Result<(), Error> {
         let claim = self.take_claim();
+        let session = &mut self.client.session;
+        if session.trace.pin_reason.is_some() && self.server.backend.custom_names().is_some() {
+            session.forget_unknown_names();
+        }
         let is_unchanged = match &claim {
             Some(claim) => self.prove_unchanged(claim).await?,
-            None => false,
+            None => {
+                session.mobility == Mobility::Free
+                    && session.trace.pin_reason.is_none()
+                    && session.sticky_reason().is_none()
+                    && self.is_reported_unchanged()
+            }
         };
         if is_unchanged {
             self.server.slot.pool.counters.count_skipped_inspection();
@@ -160,9 +170,12 @@ impl Attachment<'_> {
         Ok(())
     }
 
-    pub(super) async fn read_initial_placeholders(&mut self) -> Result<(), AttachmentEnd> {
+    pub(super) async fn prepare_unused_backend(&mut self) -> Result<(), AttachmentEnd> {
         let backend = self.backend();
-        let read = placeholders::read_initial(&mut self.server, &self.client.connector.group);
+        let read = async {
+            library::load(&mut self.server).await?;
+            placeholders::read_initial(&mut self.server, &self.client.connector.group).await
+        };
         let result = backend.with_timeout(self.port, read).await;
         match self.after_internal(Vec::new(), result) {
             Ok(()) | Err(Error::Statement(_)) => Ok(()),
@@ -173,6 +186,9 @@ impl Attachment<'_> {
     /// Returns what the allow-list says about the requests since the session's state was recorded.
     fn take_claim(&mut self) -> Option<Claim> {
         let footprint = std::mem::take(&mut self.exchange.footprint);
+        if self.server.backend.library.is_active() {
+            return None;
+        }
         // Its views can refill a cache entry that the check for DDL relies on.
         if footprint.names.contains_key(&b"information_schema"[..]) {
             self.server.backend.changes = None;
@@ -244,7 +260,7 @@ impl Attachment<'_> {
         let result = self.after_internal(notifications, result);
         let session = &mut self.client.session;
         match result {
-            Ok(()) => {}
+            Ok(()) => self.server.backend.library.mark_inspected(),
             // Only plain reads have run there, and a pinned client could not write.
             Err(Error::Statement(_)) if self.is_movable => {
                 return Err(Error::Connection(LoginFailure::ClientClosed));
@@ -341,7 +357,7 @@ impl Attachment<'_> {
             return;
         }
         let is_in_slice = client.is_eager
-            && now < self.slice_end
+            && self.is_in_slice(now)
             && slot.pool.is_wanted.load(Ordering::Relaxed)
             && !slot.pool.is_urgent.load(Ordering::Relaxed);
         let pause = match has_inserted
@@ -355,10 +371,26 @@ impl Attachment<'_> {
                 LASTVAL_LINGER
             }
             _ if is_in_slice => 2 * client.handoff_cost,
+            _ if self.releases_at_once() => {
+                slot.status.change(SlotUsage::Active, SlotUsage::Releasing);
+                return;
+            }
             _ => return self.offer(),
         };
         self.lingers_until = Some(now + pause);
         self.arm(now + pause);
+    }
+
+    /// Whether the connection should return to the pool before anyone asks for it. The next client
+    /// then gets a backend whose memory is still in the CPU's caches.
+    fn releases_at_once(&self) -> bool {
+        let (server, pool) = (&self.server, &self.server.slot.pool);
+        self.is_cheap_to_move()
+            && server.epoch.is_some()
+            // Otherwise a Bind or a call of `lastval` may follow.
+            && self.exchange.has_executed
+            && !server.backend.library.may_have(flag::USED_SEQUENCE)
+            && pool.group.clients() > pool.limits.size
     }
 
     /// Marks the connection as idle, so that the allocator may reclaim it.
@@ -387,6 +419,7 @@ impl Attachment<'_> {
         let Some(barrier) = is_spare.then(|| self.client.guard.take_barrier()).flatten() else {
             return Ok(());
         };
+        self.server.backend.library.forget_report();
         let is_done = tokio::select! {
             done = timeout(self.port.wait_timeout, barrier.run(&mut self.server.wire)) => matches!(done, Ok(Ok(()))),
             () = wait_for_epoch_end(&self.port.cluster, self.server.epoch) => false,

@@ -15,6 +15,7 @@ use super::{Attachment, ClientPhase, RETRY_BYTES_MAX};
 use crate::auth::login::LoginFailure;
 use crate::pool::client::{DISCONNECT_GRACE, NextInput, READ_AHEAD};
 use crate::pool::exchange::{Interruption, SendStop};
+use crate::pool::library::flag;
 use crate::pool::session_state::Mobility;
 use crate::pool::slot::SlotUsage;
 use crate::session::StandbyRouting;
@@ -149,6 +150,13 @@ impl Attachment<'_> {
         self.finished_at = Some(client.idle_since);
         if let Some(limit) = client.connector.pools.settings.client_idle_timeout {
             self.arm(self.client.idle_since + limit);
+        }
+        let backend = &mut self.server.backend;
+        if std::mem::take(&mut backend.library.has_changed)
+            && (backend.library.may_have(!flag::TRACES)
+                || !backend.has_settings_of(&self.client.session))
+        {
+            (self.is_inspection_due, self.exchange.observed.touched_and_committed) = (true, true);
         }
         if self.client.session.trace.is_dirty
             || self.is_inspection_due
@@ -342,7 +350,7 @@ impl Attachment<'_> {
     fn wants_boundary(&self) -> bool {
         let slot = &self.server.slot;
         let is_wanted =
-            slot.pool.is_wanted.load(Ordering::Relaxed) && Instant::now() >= self.slice_end;
+            slot.pool.is_wanted.load(Ordering::Relaxed) && !self.is_in_slice(Instant::now());
         self.exchange.resetting > 0
             || self.server.epoch.is_none()
             || self.is_held

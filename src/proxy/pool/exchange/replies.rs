@@ -67,13 +67,15 @@ impl Exchange {
             let is_forwarded = match tag {
                 backend::DATA_ROW | backend::COPY_DATA => self.resetting == 0 && !self.is_loading,
                 backend::PARAMETER_STATUS => {
-                    backend.parameters.update(body);
-                    backend.parameters_changed = true;
+                    backend.update_parameter(body);
                     false
                 }
                 backend::ERROR_RESPONSE => self.handle_error(body, session, refusals, out)?,
                 _ if self.resetting > 0 => {
-                    self.resetting -= usize::from(tag == backend::COMMAND_COMPLETE);
+                    self.resetting -= usize::from(matches!(
+                        tag,
+                        backend::COMMAND_COMPLETE | backend::CLOSE_COMPLETE
+                    ));
                     false
                 }
                 backend::NOTICE_RESPONSE => {

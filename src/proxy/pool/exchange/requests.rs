@@ -405,6 +405,7 @@ impl Exchange {
             }
         }
         self.is_loading = !missing.is_empty();
+        self.has_restored |= self.is_loading;
         // A statement that executes another one is described by that one, which has to come first.
         missing.sort_by_key(|(_, _, statement)| !statement.source.references.is_empty());
         for (name, name_only, statement) in missing {
@@ -423,6 +424,9 @@ impl Exchange {
             let is_known = !(self.in_batch && session.trace.is_dirty);
             let swap = statement.settings_swap(is_known.then_some(&session.parameters));
             swap.iter().for_each(|[apply, _]| self.push_query(apply, out));
+            if backend.library.is_active() && !name.is_empty() {
+                backend.library.shared.extend(statement.share().map(|copy| (name.clone(), copy)));
+            }
             out.extend(statement.encode_parse(&name));
             out.extend(statement_message(frontend::DESCRIBE, &name));
             self.push(PendingRequest::Load(name.clone(), LoadedStatement::Statement(statement.id)));

@@ -1,0 +1,600 @@
+/*
+ * The pool's server library: tells the proxy what a session holds, so that a
+ * backend can pass to another client without an inspection or a reset.
+ *
+ * The proxy loads it with LOAD. Any role may do that, so it must not reveal or
+ * change anything outside the session. It has no SQL objects and no shared
+ * memory of its own.
+ *
+ * Before a ReadyForQuery outside a transaction, it sends a report if that
+ * differs from the previous one. The report is no setting: SQL cannot change
+ * it, and a rollback does not undo it. It is a ParameterStatus message with
+ * these strings, which pool/library.rs reads:
+ *
+ *     "quorate_pool", event count, flags, role, { source, name, value }...
+ *
+ * An event is any command or function that is not known to leave the session
+ * alone. The count never decreases, so there is nothing for a client to clear.
+ *
+ * An incompatible change of the report needs a new number in the file name.
+ */
+#include "postgres.h"
+
+#if PG_VERSION_NUM < 130000 || PG_VERSION_NUM >= 190000
+#error "review the commands and functions of this PostgreSQL version first"
+#endif
+
+/* Only struct Port, which is not used here, needs these libraries' headers. */
+#undef USE_OPENSSL
+#undef ENABLE_GSS
+
+#include "access/htup_details.h"
+#include "access/transam.h"
+#include "access/xact.h"
+#include "catalog/dependency.h"
+#include "catalog/objectaccess.h"
+#include "catalog/pg_language.h"
+#include "catalog/pg_proc.h"
+#include "catalog/pg_type.h"
+#include "commands/extension.h"
+#include "commands/sequence.h"
+#include "executor/executor.h"
+#include "libpq/libpq.h"
+#include "miscadmin.h"
+#include "storage/proc.h"
+#include "tcop/pquery.h"
+#include "tcop/utility.h"
+#include "utils/array.h"
+#include "utils/builtins.h"
+#include "utils/guc_tables.h"
+#include "utils/inval.h"
+#include "utils/memutils.h"
+#include "utils/rel.h"
+#include "utils/syscache.h"
+#include "utils/timestamp.h"
+
+PG_MODULE_MAGIC;
+
+PGDLLEXPORT void _PG_init(void);
+
+/* The flags of a report. RESET quorate_pool.traces clears the first three. */
+enum
+{
+	USED_SEQUENCE = 1,
+	USED_RANDOM = 2,
+	TOUCHED_SETTINGS = 4,
+	HOLDS_LOCK = 8,
+	/* Permanent, because such code can run again without being noticed. */
+	RAN_UNKNOWN_CODE = 16,
+	SETTINGS_INCOMPLETE = 32,
+};
+
+#define SETTINGS_BYTES_MAX (64 * 1024)
+
+/* The volatile built-in functions that are no event, by name prefix. */
+static const struct
+{
+	const char *prefix;
+	int			flags;
+}			known_functions[] = {
+	{"nextval", USED_SEQUENCE},
+	{"setval", USED_SEQUENCE},
+	{"set_config", TOUCHED_SETTINGS},
+	{"random", USED_RANDOM},
+	{"setseed", USED_RANDOM},
+	{"clock_timestamp", 0},
+	{"currval", 0},
+	{"gen_random_uuid", 0},
+	{"lastval", 0},
+	{"pg_is_in_recovery", 0},
+	{"pg_notify", 0},
+	{"pg_sleep", 0},
+	{"timeofday", 0},
+	{"uuidv", 0},
+	/* holds_lock() sees what these leave. */
+	{"pg_advisory_", 0},
+	{"pg_try_advisory_", 0},
+};
+
+static uint64 events;
+static int	flags;
+/* Whether the settings may differ from the list in "settings". */
+static bool settings_outdated = true;
+static StringInfoData settings;
+static TimestampTz reload_time;
+/* Extension names, each between commas. */
+static char *stateless_extensions;
+/* A cache of the C functions that belong to these. */
+static Oid	stateless_functions[256];
+static bool is_active = true;
+
+static PQcommMethods comm_methods;
+static const PQcommMethods *next_comm_methods;
+static ProcessUtility_hook_type next_utility;
+static ExecutorStart_hook_type next_executor_start;
+static object_access_hook_type next_object_access;
+static needs_fmgr_hook_type next_needs_fmgr;
+static fmgr_hook_type next_fmgr;
+
+static bool
+starts_with(const char *text, const char *prefix)
+{
+	return strncmp(text, prefix, strlen(prefix)) == 0;
+}
+
+static void
+raise_flags(int raised)
+{
+	flags |= raised;
+	if (raised & TOUCHED_SETTINGS)
+	{
+		settings_outdated = true;
+		/* The seed is a setting too. */
+		flags |= USED_RANDOM;
+	}
+}
+
+static void
+count_event(void)
+{
+	events++;
+	raise_flags(USED_SEQUENCE | TOUCHED_SETTINGS);
+}
+
+static void
+note_volatile_builtin(const char *name)
+{
+	for (size_t i = 0; i < lengthof(known_functions); i++)
+	{
+		if (starts_with(name, known_functions[i].prefix))
+		{
+			raise_flags(known_functions[i].flags);
+			return;
+		}
+	}
+	count_event();
+}
+
+static bool
+is_of_stateless_extension(Oid function)
+{
+	Oid		   *cached = &stateless_functions[function % lengthof(stateless_functions)];
+
+	if (*cached != function)
+	{
+		char	   *name = get_extension_name(getExtensionOfObject(ProcedureRelationId, function));
+
+		if (name == NULL || strstr(stateless_extensions, psprintf(",%s,", name)) == NULL)
+			return false;
+		*cached = function;
+	}
+	return true;
+}
+
+/* A SET clause is undone, but can leave a placeholder or a seed. */
+static void
+note_set_clauses(HeapTuple function)
+{
+	bool		is_null;
+	Datum		clauses = SysCacheGetAttr(PROCOID, function, Anum_pg_proc_proconfig, &is_null);
+	ArrayType  *array;
+
+	if (is_null)
+		return;
+	array = DatumGetArrayTypePCopy(clauses);
+	if (ARR_NDIM(array) == 1 && ARR_DIMS(array)[0] == 1 && !ARR_HASNULL(array))
+	{
+		char	   *clause = text_to_cstring((text *) ARR_DATA_PTR(array));
+
+		if (!starts_with(clause, "search_path="))
+			raise_flags(TOUCHED_SETTINGS);
+		pfree(clause);
+	}
+	else
+		raise_flags(TOUCHED_SETTINGS);
+	pfree(array);
+}
+
+static Oid
+language_handler(Oid language)
+{
+	HeapTuple	row = SearchSysCache1(LANGOID, ObjectIdGetDatum(language));
+	Oid			handler = InvalidOid;
+
+	if (HeapTupleIsValid(row))
+	{
+		handler = ((Form_pg_language) GETSTRUCT(row))->lanplcallfoid;
+		ReleaseSysCache(row);
+	}
+	return handler;
+}
+
+/*
+ * Records that a function may run in this transaction. The body of an SQL or
+ * PL/pgSQL function passes through the hooks itself.
+ */
+static void
+note_function(Oid id)
+{
+	HeapTuple	row;
+	Form_pg_proc function;
+
+	if (flags & RAN_UNKNOWN_CODE)
+		return;
+	check_stack_depth();
+	row = SearchSysCache1(PROCOID, ObjectIdGetDatum(id));
+	if (!HeapTupleIsValid(row))
+	{
+		raise_flags(RAN_UNKNOWN_CODE);
+		return;
+	}
+	function = (Form_pg_proc) GETSTRUCT(row);
+	if (id < FirstNormalObjectId)
+	{
+		if (function->prolang == INTERNALlanguageId && function->provolatile == PROVOLATILE_VOLATILE)
+			note_volatile_builtin(NameStr(function->proname));
+	}
+	else if (function->prolang == ClanguageId)
+	{
+		if (!is_of_stateless_extension(id))
+			raise_flags(RAN_UNKNOWN_CODE);
+		else if (function->provolatile != PROVOLATILE_IMMUTABLE)
+			raise_flags(USED_SEQUENCE | TOUCHED_SETTINGS);
+	}
+	else if (function->prolang == INTERNALlanguageId)
+	{
+		bool		is_null;
+		Datum		symbol = SysCacheGetAttr(PROCOID, row, Anum_pg_proc_prosrc, &is_null);
+
+		/* The executor announces the parts of an aggregate. */
+		if (function->prokind != PROKIND_AGGREGATE)
+			note_function(is_null ? InvalidOid : fmgr_internal_function(TextDatumGetCString(symbol)));
+	}
+	else if (function->prolang >= FirstNormalObjectId)
+		note_function(language_handler(function->prolang));
+	note_set_clauses(row);
+	ReleaseSysCache(row);
+}
+
+/* Sees the functions of each expression, once in every transaction that uses it. */
+static void
+on_object_access(ObjectAccessType access, Oid catalog, Oid id, int part, void *argument)
+{
+	if (access == OAT_FUNCTION_EXECUTE)
+		note_function(id);
+	else if (access != OAT_NAMESPACE_SEARCH)
+		count_event();
+	if (next_object_access)
+		next_object_access(access, catalog, id, part, argument);
+}
+
+/* Also sees triggers, handlers and support functions, unless they are built in. */
+static bool
+on_function_lookup(Oid id)
+{
+	note_function(id);
+	return next_needs_fmgr && next_needs_fmgr(id);
+}
+
+/* Sees the functions with SECURITY DEFINER or SET, which bypass the hook above. */
+static void
+on_function_call(FmgrHookEventType event, FmgrInfo *function, Datum *private)
+{
+	if (event == FHET_START)
+		note_function(function->fn_oid);
+	if (next_fmgr)
+		next_fmgr(event, function, private);
+}
+
+/* An identity column uses its sequence without calling a function. */
+static void
+note_identity_columns(List *range_table)
+{
+	ListCell   *cell;
+
+	foreach(cell, range_table)
+	{
+		RangeTblEntry *entry = lfirst(cell);
+		Relation	table;
+
+		if (entry->rtekind != RTE_RELATION || entry->rellockmode < RowExclusiveLock)
+			continue;
+		/* The planner or the plan cache has locked it. */
+		table = RelationIdGetRelation(entry->relid);
+		if (!RelationIsValid(table))
+			continue;
+		for (int i = 0; i < table->rd_att->natts; i++)
+		{
+			if (TupleDescAttr(table->rd_att, i)->attidentity)
+				raise_flags(USED_SEQUENCE);
+		}
+		RelationClose(table);
+	}
+}
+
+static void
+on_executor_start(QueryDesc *query, int options)
+{
+	if (!(flags & USED_SEQUENCE))
+		note_identity_columns(query->plannedstmt->rtable);
+	(next_executor_start ? next_executor_start : standard_ExecutorStart) (query, options);
+}
+
+/* Any client may do this, because it removes the state along with the flags. */
+static void
+discard_traces(void)
+{
+	if (flags & USED_RANDOM)
+	{
+		uint64		bits;
+
+		if (!pg_strong_random(&bits, sizeof(bits)))
+			elog(ERROR, "could not generate a random seed");
+		DirectFunctionCall1(setseed, Float8GetDatum((double) (bits >> 11) / (UINT64CONST(1) << 53)));
+	}
+	ResetSequenceCaches();
+	flags &= ~(USED_SEQUENCE | USED_RANDOM | TOUCHED_SETTINGS);
+}
+
+static bool
+is_discard_command(Node *command)
+{
+	VariableSetStmt *set = (VariableSetStmt *) command;
+
+	return IsA(command, VariableSetStmt) && set->kind == VAR_RESET &&
+		strcmp(set->name, "quorate_pool.traces") == 0;
+}
+
+static void
+note_command(Node *command)
+{
+	switch (nodeTag(command))
+	{
+		case T_CallStmt:
+		case T_ClosePortalStmt:
+		case T_ConstraintsSetStmt:
+		case T_DoStmt:
+		case T_FetchStmt:
+		case T_LockStmt:
+		case T_NotifyStmt:
+		case T_TransactionStmt:
+		case T_UnlistenStmt:
+		case T_VariableShowStmt:
+			break;
+		case T_CopyStmt:
+			raise_flags(USED_SEQUENCE);
+			break;
+		case T_VariableSetStmt:
+			raise_flags(TOUCHED_SETTINGS);
+			break;
+		case T_DeclareCursorStmt:
+			if (((DeclareCursorStmt *) command)->options & CURSOR_OPT_HOLD)
+				count_event();
+			break;
+		case T_DiscardStmt:
+			if (((DiscardStmt *) command)->target == DISCARD_ALL)
+				count_event();
+			break;
+		case T_LoadStmt:
+			raise_flags(RAN_UNKNOWN_CODE);
+			break;
+		default:
+			count_event();
+	}
+}
+
+#if PG_VERSION_NUM >= 140000
+#define SINCE_14(argument) argument,
+#else
+#define SINCE_14(argument)
+#endif
+
+static void
+on_utility(PlannedStmt *plan, const char *sql, SINCE_14(bool is_read_only)
+		   ProcessUtilityContext context, ParamListInfo parameters,
+		   QueryEnvironment *environment, DestReceiver *receiver, QueryCompletion *completion)
+{
+	if (is_discard_command(plan->utilityStmt))
+	{
+		/*
+		 * This also commits at once, so the next client's statement gets its
+		 * own transaction. An expression that has been announced must not run
+		 * after the flags are cleared.
+		 */
+		PreventInTransactionBlock(context == PROCESS_UTILITY_TOPLEVEL, "RESET quorate_pool.traces");
+		if (!ThereAreNoReadyPortals())
+			elog(ERROR, "RESET quorate_pool.traces cannot run while a cursor is open");
+		discard_traces();
+		return;
+	}
+	note_command(plan->utilityStmt);
+	(next_utility ? next_utility : standard_ProcessUtility)
+		(plan, sql, SINCE_14(is_read_only) context, parameters, environment, receiver, completion);
+}
+
+/* A trigger's SET clauses can fail halfway, before any hook has seen them. */
+static void
+on_transaction(XactEvent event, void *argument)
+{
+	if (event == XACT_EVENT_ABORT)
+		raise_flags(TOUCHED_SETTINGS);
+}
+
+static void
+on_subtransaction(SubXactEvent event, SubTransactionId id, SubTransactionId parent, void *argument)
+{
+	if (event == SUBXACT_EVENT_ABORT_SUB)
+		raise_flags(TOUCHED_SETTINGS);
+}
+
+/* The inspection that follows brings the proxy's scan of stored code up to date. */
+static void
+on_code_change(Datum argument, int cache, uint32 hash)
+{
+	memset(stateless_functions, 0, sizeof(stateless_functions));
+	count_event();
+}
+
+/*
+ * Between transactions only session locks are left, and no other process adds
+ * to these lists.
+ */
+static bool
+holds_lock(void)
+{
+	for (int i = 0; i < NUM_LOCK_PARTITIONS; i++)
+	{
+#if PG_VERSION_NUM >= 160000
+		if (!dlist_is_empty(&MyProc->myProcLocks[i]))
+#else
+		if (!SHMQueueEmpty(&MyProc->myProcLocks[i]))
+#endif
+			return true;
+	}
+	return false;
+}
+
+static void
+append_string(StringInfo buffer, const char *text)
+{
+	appendStringInfoString(buffer, text ? text : "");
+	appendStringInfoChar(buffer, '\0');
+}
+
+/*
+ * Returns "s" for a setting that the session has changed, "c" for such a custom
+ * setting, "e" for an empty placeholder, and NULL for anything else.
+ */
+static const char *
+reported_source(const struct config_generic *setting)
+{
+	if (setting->flags & GUC_CUSTOM_PLACEHOLDER)
+		return setting->source == PGC_S_SESSION ? "c" : setting->source == PGC_S_DEFAULT ? "e" : NULL;
+	if (setting->source != PGC_S_SESSION ||
+		strcmp(setting->name, "role") == 0 || strcmp(setting->name, "seed") == 0 ||
+		((setting->flags & GUC_NO_RESET_ALL) && starts_with(setting->name, "transaction_")))
+		return NULL;
+	return "s";
+}
+
+/* Lists the settings again, and returns whether they have changed. */
+static bool
+update_settings(void)
+{
+	StringInfoData list;
+	int			count;
+	struct config_generic **all;
+
+#if PG_VERSION_NUM >= 160000
+	all = get_guc_variables(&count);
+#else
+	all = get_guc_variables();
+	count = GetNumConfigOptions();
+#endif
+	flags &= ~SETTINGS_INCOMPLETE;
+	initStringInfo(&list);
+	append_string(&list, GetConfigOption("role", false, false));
+	for (int i = 0; i < count; i++)
+	{
+		const char *source = reported_source(all[i]);
+		const char *value;
+
+		if (source == NULL)
+			continue;
+		value = GetConfigOption(all[i]->name, false, false);
+		if ((all[i]->flags & GUC_SUPERUSER_ONLY) ||
+			list.len + strlen(all[i]->name) + (value ? strlen(value) : 0) > SETTINGS_BYTES_MAX)
+		{
+			flags |= SETTINGS_INCOMPLETE;
+			continue;
+		}
+		append_string(&list, source);
+		append_string(&list, all[i]->name);
+		append_string(&list, value);
+	}
+	if (list.len == settings.len && memcmp(list.data, settings.data, list.len) == 0)
+		return false;
+	resetStringInfo(&settings);
+	appendBinaryStringInfo(&settings, list.data, list.len);
+	return true;
+}
+
+/* Runs outside a transaction, so it must not read the catalogs. */
+static void
+send_report(void)
+{
+	static uint64 sent_events;
+	static int	sent_flags = -1;
+	MemoryContext caller = MemoryContextSwitchTo(MessageContext);
+
+	if (reload_time != PgReloadTime || (flags & RAN_UNKNOWN_CODE))
+	{
+		reload_time = PgReloadTime;
+		count_event();
+	}
+	if (settings_outdated && update_settings())
+		sent_flags = -1;
+	settings_outdated = false;
+	flags = holds_lock() ? flags | HOLDS_LOCK : flags & ~HOLDS_LOCK;
+	if (events != sent_events || flags != sent_flags)
+	{
+		StringInfoData report;
+
+		initStringInfo(&report);
+		append_string(&report, "quorate_pool");
+		append_string(&report, psprintf(UINT64_FORMAT, events));
+		append_string(&report, psprintf("%d", flags));
+		appendBinaryStringInfo(&report, settings.data, settings.len);
+		next_comm_methods->putmessage('S', report.data, report.len);
+		sent_events = events;
+		sent_flags = flags;
+	}
+	MemoryContextSwitchTo(caller);
+}
+
+/* No hook runs late enough to see a session after its transaction's cleanup. */
+static int
+on_message(char type, const char *body, size_t length)
+{
+	if (type == 'Z' && length == 1 && body[0] == 'I')
+		send_report();
+	return next_comm_methods->putmessage(type, body, length);
+}
+
+void
+_PG_init(void)
+{
+	const char *extensions = GetConfigOption("quorate.stateless_extensions", true, false);
+	MemoryContext caller;
+
+	/* Stay inactive in a parallel worker, or if anything but the proxy's statement loads this. */
+	if (MyBackendType != B_BACKEND || ActivePortal == NULL || extensions == NULL)
+		return;
+
+	caller = MemoryContextSwitchTo(TopMemoryContext);
+	stateless_extensions = psprintf(",%s,", extensions);
+	initStringInfo(&settings);
+	MemoryContextSwitchTo(caller);
+	DefineCustomBoolVariable("quorate_pool.active", "Shows that the pool's library is loaded.", NULL,
+							 &is_active, true, PGC_INTERNAL, GUC_NOT_IN_SAMPLE, NULL, NULL, NULL);
+	RegisterXactCallback(on_transaction, NULL);
+	RegisterSubXactCallback(on_subtransaction, NULL);
+	CacheRegisterSyscacheCallback(PROCOID, on_code_change, 0);
+	CacheRegisterSyscacheCallback(RULERELNAME, on_code_change, 0);
+
+	/* Nothing fails from here on, so a backend that reports has all hooks. */
+	next_utility = ProcessUtility_hook;
+	ProcessUtility_hook = on_utility;
+	next_executor_start = ExecutorStart_hook;
+	ExecutorStart_hook = on_executor_start;
+	next_object_access = object_access_hook;
+	object_access_hook = on_object_access;
+	next_needs_fmgr = needs_fmgr_hook;
+	needs_fmgr_hook = on_function_lookup;
+	next_fmgr = fmgr_hook;
+	fmgr_hook = on_function_call;
+	next_comm_methods = PqCommMethods;
+	comm_methods = *PqCommMethods;
+	comm_methods.putmessage = on_message;
+	PqCommMethods = &comm_methods;
+}
