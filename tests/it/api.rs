@@ -686,7 +686,11 @@ async fn oversized_lists_and_names_of_proxies_are_refused() {
     let result = Some(v1::ProxyResult { clients, ..Default::default() });
     let request = v1::ReportProxyResultRequest { result, ..Default::default() };
     assert_eq!(field(api.report_proxy_result(request).await.unwrap_err()), "result.clients");
-    let request = v1::ForwardCancelRequest { cluster: "main".into(), pid: 1, secret: vec![0; 257] };
+    let request = v1::ForwardCancelRequest {
+        cluster: "main".into(),
+        secret: vec![0; 257],
+        ..Default::default()
+    };
     assert_eq!(field(api.forward_cancel(request).await.unwrap_err()), "secret");
 }
 

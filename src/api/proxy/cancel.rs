@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use quorate_pb::v1;
+use quorate_types::BootTime;
 
 use crate::error::Error;
 use crate::handlers::operations::{Operations, require_leader};
@@ -13,7 +14,7 @@ use crate::proxy::broker::Delivery;
 use crate::request;
 use crate::timer::with_timeout;
 
-/// Time for the proxies to handle a cancel request. The forwarding proxy waits longer.
+/// Time from a stamp until its cancel request expires. The forwarding proxy waits longer.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum length of a cancel key's secret in protocol 3.2.
 const SECRET_BYTES_MAX: usize = 256;
@@ -27,10 +28,26 @@ impl Operations {
         request::check_count("secret", &request.secret, SECRET_BYTES_MAX)?;
         let view = self.source.view();
         require_leader(&view)?;
+        let Some(left) = time_left(&request.stamp, view.leadership.term, view.now) else {
+            return Ok(v1::ForwardCancelResponse {
+                completed: false,
+                stamp: stamp(view.leadership.term, view.now),
+            });
+        };
         let deliveries = self.source.proxies().broker.send_cancel(view.now, request)?;
-        let completed = with_timeout(CANCEL_TIMEOUT, wait_for_owner(deliveries)).await;
-        Ok(v1::ForwardCancelResponse { completed: completed == Some(true) })
+        let completed = with_timeout(left, wait_for_owner(deliveries)).await;
+        Ok(v1::ForwardCancelResponse { completed: completed == Some(true), stamp: Vec::new() })
     }
+}
+
+/// The Raft term tells whose clock the time is from.
+fn stamp(term: u64, now: BootTime) -> Vec<u8> {
+    [term.to_be_bytes(), now.as_nanos().to_be_bytes()].concat()
+}
+
+fn time_left(stamp: &[u8], term: u64, now: BootTime) -> Option<Duration> {
+    let issued = u64::from_be_bytes(stamp.strip_prefix(&term.to_be_bytes())?.try_into().ok()?);
+    CANCEL_TIMEOUT.checked_sub(Duration::from_nanos(now.as_nanos().checked_sub(issued)?))
 }
 
 /// Waits until one proxy has handled the request, or all have responded. Returns `false` if one
@@ -52,7 +69,6 @@ mod tests {
     use std::sync::Arc;
 
     use futures_util::FutureExt as _;
-    use quorate_types::BootTime;
 
     use super::*;
     use crate::proxy::broker::{CommandBroker, Subscription};
@@ -60,6 +76,16 @@ mod tests {
     fn subscribe(broker: &Arc<CommandBroker>) -> Subscription {
         let clusters = vec![String::new()];
         broker.subscribe(v1::WatchProxyCommandsRequest { clusters, ..Default::default() }).unwrap()
+    }
+
+    #[test]
+    fn a_delayed_request_expires() {
+        let at = |seconds| BootTime::default().plus(Duration::from_secs(seconds));
+        let issued = stamp(7, at(10));
+        assert_eq!(time_left(&issued, 7, at(11)), Some(Duration::from_secs(2)));
+        assert_eq!(time_left(&issued, 7, at(14)), None);
+        assert_eq!(time_left(&issued, 8, at(11)), None);
+        assert_eq!(time_left(&[], 7, at(0)), None);
     }
 
     #[test]

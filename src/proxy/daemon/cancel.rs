@@ -1,8 +1,9 @@
 //! Exchanges cancel requests with the other proxies of a cluster, through the Raft leader.
 //!
-//! A request that arrives late would cancel the session's next query. So the proxy with the session
-//! first has the leader confirm that the sender is still waiting, and a sender that gives up keeps
-//! its client waiting until any such confirmation has expired.
+//! A request that arrives late would cancel the session's next query. So the sender first obtains a
+//! stamp with which the request expires at the leader, and the proxy with the session has the leader
+//! confirm that it has not. A sender without an answer keeps its client waiting until both the stamp
+//! and any such confirmation have expired.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use futures_util::{StreamExt as _, stream};
 use quorate_client::{Client, Connection, Error};
 use quorate_pb::v1;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
 use crate::StatsHandle;
@@ -21,7 +22,7 @@ use crate::routing::cancel::RemoteCancel;
 const QUEUE_MAX: usize = 256;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
 const CONCURRENT_MAX: usize = 8;
-/// Longer than the leader waits for the proxies.
+/// Longer than a stamp is valid.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(4);
 const CONFIRMATION_TTL: Duration = Duration::from_secs(1);
 
@@ -40,11 +41,18 @@ async fn forward(client: Client, cancel: RemoteCancel) {
         return;
     }
     let CancelKey { pid, secret } = cancel.key.clone();
-    let request = v1::ForwardCancelRequest { cluster: cancel.cluster.clone(), pid, secret };
+    let cluster = cancel.cluster.clone();
+    let mut request = v1::ForwardCancelRequest { cluster, pid, secret, stamp: Vec::new() };
     let call = |mut c: Connection, request| async move { c.forward_cancel(request).await };
-    match client.with_limit(FORWARD_TIMEOUT).ask(false, &request, call).await {
+    let mut client = client.with_limit(FORWARD_TIMEOUT);
+    match client.ask(false, &request, call).await {
+        Ok(response) => request.stamp = response.stamp,
+        Err(error) => return debug!(%error, "could not forward a cancel request"),
+    }
+    let expired = Instant::now() + FORWARD_TIMEOUT + CONFIRMATION_TTL;
+    match client.ask(false, &request, call).await {
         Ok(response) if response.completed => {}
-        Ok(_) | Err(Error::UnknownOutcome { .. }) => sleep(CONFIRMATION_TTL).await,
+        Ok(_) | Err(Error::UnknownOutcome { .. }) => sleep_until(expired).await,
         Err(error) => debug!(%error, "could not forward a cancel request"),
     }
 }

@@ -57,8 +57,9 @@ const SHADOWING_VIEW: Change = [
     "DROP VIEW tenant_a.plain_view",
 ];
 /// These are reverted before the pool can look at the catalogs.
-const BRIEF_CHANGES: [Change; 5] = [
+const BRIEF_CHANGES: [Change; 6] = [
     SHADOWING_VIEW,
+    CAST,
     [
         "INSERT INTO journal (n) VALUES (1)",
         "CREATE TRIGGER bump BEFORE INSERT ON journal FOR EACH ROW EXECUTE FUNCTION bump_row()",
@@ -82,14 +83,15 @@ const DOMAIN: Change = [
     "ALTER DOMAIN amount ADD CONSTRAINT bump CHECK (bump(VALUE) = 1)",
     "ALTER DOMAIN amount DROP CONSTRAINT bump",
 ];
+const CAST: Change = [
+    "SELECT plain::text FROM plain",
+    "CREATE CAST (plain AS text) WITH FUNCTION by_attribute",
+    "DROP CAST (plain AS text)",
+];
 const LASTING_CHANGES: [Change; 4] = [
     OPERATOR,
     DOMAIN,
-    [
-        "SELECT plain::text FROM plain",
-        "CREATE CAST (plain AS text) WITH FUNCTION by_attribute",
-        "DROP CAST (plain AS text)",
-    ],
+    CAST,
     [
         "SELECT plain_function(1)",
         "CREATE OR REPLACE FUNCTION plain_function(int) RETURNS int LANGUAGE sql \
@@ -234,4 +236,28 @@ fn pool_port_notices_ddl_on_a_direct_connection() {
 #[test]
 fn auto_port_notices_ddl_that_a_standby_replays() {
     assert_eq!(compare_brief_change(&mut start_cluster(true), SHADOWING_VIEW), None);
+}
+
+#[test]
+fn pool_port_notices_a_constraint_while_a_view_reads_the_information_schema() {
+    let mut cluster = start_cluster(false);
+    cluster.admin.query(
+        "CREATE VIEW stamp AS SELECT created FROM information_schema.routines LIMIT 1; \
+         GRANT ALL ON stamp TO app",
+    );
+    let ([sql, change, revert], mut sessions) = (DOMAIN, Sessions::start(&cluster));
+    sessions.repeat_until_skipped(sql);
+    sessions.pooled.query(sql);
+    sessions.rivals[0].query("BEGIN");
+    sessions.pooled.query(sql);
+    cluster.admin.query(change);
+    sessions.direct.query(sql);
+    sessions.pooled.query(sql);
+    cluster.admin.query(revert);
+    // This refills the cache entry that the pool watches, and is followed by a check.
+    for sql in ["COMMIT; TABLE stamp; RESET work_mem", ""] {
+        sessions.rivals[0].query(sql);
+    }
+    sessions.displace();
+    assert_eq!(take_state(&mut sessions.pooled), take_state(&mut sessions.direct));
 }

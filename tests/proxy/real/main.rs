@@ -8,6 +8,7 @@ mod admin;
 mod commits;
 mod drivers;
 mod faults;
+mod hidden_state;
 mod logins;
 mod major_versions;
 mod pgbouncer;

@@ -6,10 +6,11 @@ use super::*;
 use crate::pool_fixture::{PoolFixture, value_or_sqlstate};
 
 /// An INSERT into `run` executes its value, so the statement's text does not show what it does. A
-/// command that came from data alone would pin the session.
+/// trigger that executed the value itself would pin the session.
 const HIDDEN: &str = "CREATE TABLE run (command bytea); CREATE SEQUENCE s; \
+    CREATE FUNCTION append(text) RETURNS void LANGUAGE plpgsql AS $$BEGIN EXECUTE 'SELECT; ' || $1; END$$; \
     CREATE FUNCTION run() RETURNS trigger LANGUAGE plpgsql AS \
-    $$BEGIN EXECUTE 'SELECT; ' || convert_from(new.command, 'UTF8'); RETURN NULL; END$$; \
+    $$BEGIN PERFORM append(convert_from(new.command, 'UTF8')); RETURN NULL; END$$; \
     CREATE TRIGGER run BEFORE INSERT ON run FOR EACH ROW EXECUTE FUNCTION run()";
 
 fn hidden(command: &str) -> String {

@@ -19,23 +19,23 @@ const SETTERS: &str = "\
     CREATE TABLE named (v text CHECK (set_config('app.named', v, false) <> ''))";
 const BACKEND: &str = "SELECT pg_backend_pid()";
 
-async fn connect_with(port: SocketAddr, options: &str) -> Client {
+pub(super) async fn connect_with(port: SocketAddr, options: &str) -> Client {
     let (client, connection) =
         config(port, USER).options(options).connect(NoTls).await.expect("log in");
     tokio::spawn(connection);
     client
 }
 
-async fn run(client: &Client, sql: &str) {
+pub(super) async fn run(client: &Client, sql: &str) {
     client.batch_execute(sql).await.expect(sql);
 }
 
-async fn switch_over(pooled: &PoolFixture, epoch: u64) {
+pub(super) async fn switch_over(pooled: &PoolFixture, epoch: u64) {
     pooled.proxy.drain(routes_with_primary(epoch, &pooled.primary.endpoint())).await;
     pooled.proxy.set_routes(routes_with_primary(epoch + 1, &pooled.primary.endpoint()));
 }
 
-async fn share_a_backend(one: &Client, two: &Client) -> bool {
+pub(super) async fn share_a_backend(one: &Client, two: &Client) -> bool {
     value_or_sqlstate(one, BACKEND).await == value_or_sqlstate(two, BACKEND).await
 }
 
@@ -96,7 +96,7 @@ async fn a_custom_setting_is_null_until_its_own_session_sets_it() {
         "BEGIN; SET LOCAL app.x = 1; ROLLBACK",
     ] {
         let (one, two) = (pooled.client(sql).await, pooled.client(sql).await);
-        assert!(share_a_backend(&one, &two).await, "{sql}");
+        assert_eq!(share_a_backend(&one, &two).await, !sql.contains("||"), "{sql}");
         let is_null = "SELECT current_setting('app.x', true) IS NULL";
         assert_eq!(value_or_sqlstate(&other, is_null).await, "t", "{sql}");
     }

@@ -1,0 +1,147 @@
+//! State that a statement's text does not show. A session behaves like a direct one, or ends.
+
+use super::*;
+use crate::pool_fixture::{PoolFixture, value_or_sqlstate};
+use crate::settings::{connect_with, run, share_a_backend, switch_over};
+
+const READ: &str = "SELECT coalesce(current_setting('app.' || 'k', true), 'unset')";
+const ENTER: &str = "CREATE FUNCTION enter() RETURNS text LANGUAGE sql AS \
+    $$SELECT set_config('app.k', '1', false)$$";
+const LOCKING_TRIGGER: &str = "CREATE TABLE jobs (n int); \
+    CREATE FUNCTION take() RETURNS trigger LANGUAGE plpgsql AS \
+      'BEGIN PERFORM pg_advisory_lock_shared(1); RETURN NULL; END'; \
+    CREATE TRIGGER take AFTER INSERT ON jobs EXECUTE FUNCTION take(); \
+    CREATE VIEW takes AS SELECT pg_try_advisory_lock_shared(1)";
+
+async fn direct(pooled: &PoolFixture) -> Client {
+    connect_app(([127, 0, 0, 1], pooled.primary.port).into()).await
+}
+
+async fn assert_ends(client: &Client, what: &str) {
+    until(what, async || client.batch_execute("SELECT").await.is_err() && client.is_closed()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn settings_with_hidden_names_survive_a_handoff() {
+    let schema = "CREATE TABLE rules AS SELECT $$set_config('app.k', '1', false)$$ AS rule; \
+        CREATE FUNCTION apply() RETURNS void LANGUAGE plpgsql AS \
+          $$DECLARE r text; BEGIN SELECT rule INTO r FROM rules; EXECUTE 'SELECT ' || r; END$$";
+    let pooled = PoolFixture::start(schema, |_| {}).await;
+    pooled.administer("CREATE EXTENSION pg_trgm").await;
+    let local = "SELECT set_config('app.' || 'k', '1', true)";
+    let other = pooled.client(local).await;
+    let mut differences = Vec::new();
+    for (ddl, change, read) in [
+        ("", "SELECT set_config('app.' || 'j', '1', true)", READ),
+        ("", "SELECT apply()", READ),
+        ("", "SELECT set_limit(0.5)", "SELECT show_limit()"),
+        (ENTER, "SELECT enter(); DROP FUNCTION enter", READ),
+    ] {
+        let mut values = Vec::new();
+        for client in [direct(&pooled).await, connect_app(pooled.port).await] {
+            run(&other, ddl).await;
+            for sql in ["SELECT", change, "SELECT"] {
+                run(&client, sql).await;
+                run(&other, local).await;
+            }
+            values.push(value_or_sqlstate(&client, read).await);
+        }
+        differences.extend((values[0] != values[1]).then_some((change, values)));
+    }
+    assert!(differences.is_empty(), "{differences:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_that_calls_unknown_compiled_code_is_pinned() {
+    let pooled = PoolFixture::start("", |_| {}).await;
+    let function = "CREATE FUNCTION tune(real) RETURNS real LANGUAGE c AS 'pg_trgm', 'set_limit'";
+    pooled.administer(function).await;
+    for client in [direct(&pooled).await, connect_app(pooled.port).await] {
+        for sql in ["SELECT", "SELECT tune(0.5)"] {
+            run(&client, sql).await;
+            pooled.interpose().await;
+        }
+        assert_eq!(value_or_sqlstate(&client, "SHOW pg_trgm.similarity_threshold").await, "0.5");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_setting_at_the_end_of_a_long_query_migrates() {
+    let pooled = PoolFixture::start("", |_| {}).await;
+    let client = connect_app(pooled.proxy.rw).await;
+    run(&client, &format!("SELECT length('{}'); SET app.k = 1", "x".repeat(200_000))).await;
+    switch_over(&pooled, 1).await;
+    assert_eq!(value_or_sqlstate(&client, READ).await, "1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_does_not_outlive_a_lock_from_stored_code() {
+    let pooled = PoolFixture::start(LOCKING_TRIGGER, |settings| settings.pool_size = 3).await;
+    for (epoch, port) in [(1, pooled.port), (2, pooled.proxy.rw), (3, pooled.proxy.rw)] {
+        let mut clients = Vec::new();
+        for _ in 0..3 {
+            clients.push(connect_app(port).await);
+        }
+        let statements = ["TABLE jobs", "INSERT INTO jobs VALUES (1)", "TABLE takes"];
+        for (client, sql) in clients.iter().zip(statements) {
+            run(client, sql).await;
+        }
+        match epoch {
+            3 => switch_over(&pooled, epoch).await,
+            _ => {
+                pooled.proxy.set_routes(routes_with_primary(epoch + 1, &pooled.primary.endpoint()))
+            }
+        }
+        for holder in &clients[1..] {
+            assert_ends(holder, &format!("the session ends with epoch {epoch}")).await;
+        }
+        run(&clients[0], "TABLE jobs").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_startup_value_is_not_replaced_silently() {
+    let pooled = PoolFixture::start("", |_| {}).await;
+    let mut clients = Vec::new();
+    for n in 1..=4 {
+        clients.push(connect_with(pooled.port, &format!("-c work_mem=1{n}MB -c app.k={n}")).await);
+    }
+    until("they share a backend", async || share_a_backend(&clients[0], &clients[1]).await).await;
+    run(&clients[0], "BEGIN").await;
+    let computed = "SELECT set_config('app.k', nullif('a', 'a'), true)";
+    assert_eq!(value_or_sqlstate(&clients[0], computed).await, "0A000");
+    run(&clients[0], "ROLLBACK").await;
+    assert_eq!(value_or_sqlstate(&clients[0], computed).await, "1");
+
+    let bound = "SELECT set_config('app.k', $1, true)";
+    run(&clients[1], "BEGIN").await;
+    clients[1].execute(bound, &[&"a"]).await.expect("set a value");
+    let error = clients[1].execute(bound, &[&None::<&str>]).await.unwrap_err();
+    assert_eq!(db_error(&error).0, "0A000");
+    run(&clients[1], "ROLLBACK").await;
+
+    for (client, name) in clients[2..].iter().zip(["work_mem", "app.k"]) {
+        run(client, "BEGIN").await;
+        let function = "CREATE OR REPLACE FUNCTION clear() RETURNS void LANGUAGE sql";
+        pooled.administer(&format!("{function} AS 'RESET {name}'")).await;
+        run(client, "SELECT clear(); COMMIT").await;
+        assert_ends(client, name).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_connection_that_polls_lsns_counts_against_the_limits() {
+    let auto = free_address();
+    let pooled = PoolFixture::start("", |settings| {
+        (settings.pool_size, settings.pool.servers_max) = (2, Some(2));
+        settings.clusters[0].auto = Some(auto);
+    })
+    .await;
+    let (first, second) = (connect_app(auto).await, connect_app(auto).await);
+    until("one connection polls, and the clients share the other", async || {
+        share_a_backend(&first, &second).await
+            && pooled.backends("query ~ 'pg_current_wal_insert_lsn'").await == 1
+            && pooled.backends("true").await == 2
+    })
+    .await;
+}
