@@ -384,6 +384,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if let Some(delay) = self.poll_standby_cluster(state).await {
             return delay;
         }
+        if let Some(delay) = self.check_rolled_back(state).await {
+            return delay;
+        }
         // An interrupted exchange of the data directory must not be mistaken for lost data.
         if self.shared.lock().record.swap.is_none() {
             self.poll_data(desired).await;

@@ -343,7 +343,7 @@ async fn run(cli: Cli) -> Result<(), Failure> {
     let operating = || CommandContext::new(&common, OPERATION_TIMEOUT);
     let with_timeout = |timeout| CommandContext::new(&common, timeout);
     match command {
-        Command::Init(args) => operate::init::run(&args),
+        Command::Init(args) => operate::init::run(&args.read_source().await?),
         Command::Status(args) | Command::List(args) => {
             inspect::status::run(reading()?, &args).await
         }
@@ -374,6 +374,9 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Access(args) => operate::access::run(reading()?, &args).await,
         Command::Config(args) => config::run(operating()?, &args).await,
         Command::Member(command) => operate::member::run(operating()?, &command).await,
+        Command::Cluster(command) if command.waits_for_nodes() => {
+            operate::clusters::run(operating()?, &command).await
+        }
         Command::Cluster(command) => operate::clusters::run(reading()?, &command).await,
         Command::Explain(_) => inspect::explain::run(reading()?).await,
         Command::Doctor(args) => inspect::doctor::run(reading()?, &args).await,

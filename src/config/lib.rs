@@ -48,7 +48,7 @@ pub use control_plane::timing_update::{
 pub use control_plane::{edit, template};
 pub use error::Error;
 pub use http::{HTTP_PORT, HttpConfig};
-pub use member::custom_tags::reload_custom_tags;
+pub use member::custom_tags::{is_custom_tag, reload_custom_tags};
 pub use member::hooks::{BEFORE_PROMOTION_TIMEOUT_MS_MAX, Hooks};
 pub use member::local_access::LocalAccess;
 pub use member::stream::StreamConfig;

@@ -665,6 +665,10 @@ impl DataImport for PgDatabase {
         self.disable_autostart().await
     }
 
+    async fn rollback_marker(&self) -> Result<Option<std::path::PathBuf>> {
+        self.rollback_marker().await
+    }
+
     async fn holds_wal_from(&self, timeline: Epoch, lsn: Lsn) -> Result<bool> {
         self.holds_wal_from(timeline, lsn).await
     }

@@ -1,6 +1,7 @@
 //! Adoption and restore: data directories that come from outside the cluster.
 
 use std::future::Future;
+use std::path::PathBuf;
 
 use quorate_domain::state::adoption::AdoptableData;
 use quorate_types::{Epoch, Lsn, SystemId};
@@ -26,6 +27,12 @@ pub trait DataImport: Send + Sync + 'static {
     /// Reversibly disables anything on the host that would start a competing server on the stopped
     /// data directory. Returns a description of the changes, or `None` if there was nothing to do.
     fn disable_autostart(&self) -> impl Future<Output = Result<Option<String>>> + Send {
+        async { Ok(None) }
+    }
+
+    /// Returns the file that says that the last adoption was rolled back, if it exists. The call has
+    /// its own timeout.
+    fn rollback_marker(&self) -> impl Future<Output = Result<Option<PathBuf>>> + Send {
         async { Ok(None) }
     }
 

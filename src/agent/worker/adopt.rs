@@ -57,6 +57,33 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         pid.map(|_| StepDelay::For(INSPECT_INTERVAL))
     }
 
+    /// Waits while the data belongs to its former manager again. That manager may have written on
+    /// any member since, and resuming the cluster would rewind those commits.
+    pub(super) async fn check_rolled_back(&mut self, state: &ClusterState) -> Option<StepDelay> {
+        let would_resume = {
+            let inner = self.shared.lock();
+            inner.process == ProcessState::Down
+                && state.adopted.as_ref().is_some_and(|adopted| adopted.life == inner.record.life)
+        };
+        let marker = match would_resume {
+            true => self.shared.database.rollback_marker().await,
+            false => Ok(None),
+        };
+        let marker = match marker {
+            Ok(marker) => marker,
+            Err(error) => return Some(self.handle_outcome(Err(error))),
+        };
+        let problem = marker.as_ref().map(|marker| {
+            format!(
+                "the adoption was rolled back with undo.sh, so this member does not start; remove \
+                 the cluster and adopt it again or, if no server has run since, remove {}",
+                marker.display()
+            )
+        });
+        self.shared.set_problem("rollback", problem);
+        marker.map(|_| StepDelay::For(INSPECT_INTERVAL))
+    }
+
     /// Reports the replication problems of a standby cluster, whose data the backup process creates
     /// and maintains. Once the data is present, it is inspected like any adoptable data.
     pub(super) async fn poll_standby_cluster(&mut self, state: &ClusterState) -> Option<StepDelay> {

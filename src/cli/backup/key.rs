@@ -1,6 +1,6 @@
 //! `hactl backup key` and `rotate-key`: the encryption keys of the repositories.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use quorate_backup::repositories;
@@ -14,6 +14,9 @@ use crate::render::output::{self, Format};
 /// Extra wait after a key rotation, beyond the repository check interval, so that every member's
 /// backup process has seen the new encryption key.
 const POLL_MARGIN: Duration = Duration::from_secs(2);
+/// Time that the backup process of a new cluster gets to create its encryption key.
+const KEY_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `hactl backup rotate-key`.
 #[derive(Debug, Args)]
@@ -62,7 +65,12 @@ pub(super) async fn key(
     backup_context: &BackupContext,
     cluster: Option<&str>,
 ) -> Result<(), Failure> {
-    let clusters = backup_context.list_current_clusters(cluster).await?;
+    let started = Instant::now();
+    let mut clusters = backup_context.list_current_clusters(cluster).await?;
+    while clusters.is_empty() && backup_context.node.is_some() && started.elapsed() < KEY_TIMEOUT {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        clusters = backup_context.list_current_clusters(cluster).await?;
+    }
     if clusters.is_empty() {
         return Err(failed("there is no encryption key yet, because there are no backups"));
     }

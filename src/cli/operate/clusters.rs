@@ -1,14 +1,18 @@
 //! `hactl cluster`: lists, creates, adopts and removes clusters.
 
+mod adopt;
+
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use quorate_pb::v1;
+use tokio::time::{Instant, sleep};
 
 use crate::CommandContext;
 use crate::config::file;
 use crate::confirm::Consent;
-use crate::failure::{Failure, REFUSED};
+use crate::failure::Failure;
 use crate::operate::switchover::{print_checks, refuse_on_problems, requested_by};
 use crate::recovery::standby_cluster::{self, DemoteArgs, PromoteArgs};
 use crate::render::output;
@@ -22,7 +26,7 @@ pub(crate) enum ClusterCommand {
     /// Create a cluster before its members register
     Create(CreateArgs),
     /// Adopt an existing PostgreSQL cluster with its data and settings. Stop it first
-    Adopt(AdoptArgs),
+    Adopt(adopt::AdoptArgs),
     /// Remove a cluster from the control plane. Its PostgreSQL is stopped, and all data is kept
     Remove(RemoveArgs),
     /// Promote this standby cluster to replace the cluster in another data center. Run it on the
@@ -33,30 +37,22 @@ pub(crate) enum ClusterCommand {
     Demote(DemoteArgs),
 }
 
+impl ClusterCommand {
+    /// Whether the command usually follows the start of the nodes, and needs the longer timeout.
+    pub(crate) fn waits_for_nodes(&self) -> bool {
+        matches!(self, Self::Create(_) | Self::Adopt(_))
+    }
+}
+
 /// Arguments of `hactl cluster create`.
 #[derive(Debug, Args)]
 pub(crate) struct CreateArgs {
     /// Name of the cluster
     name: String,
     /// TOML file with the options of one [[cluster]] section, without `name`, and optionally
-    /// [timing]
+    /// [timing]. A node's hanode.toml works too
     #[arg(short, long, value_name = "FILE")]
     file: PathBuf,
-}
-
-/// Arguments of `hactl cluster adopt`.
-#[derive(Debug, Args)]
-pub(crate) struct AdoptArgs {
-    /// Cluster name. Default: --cluster, or the only cluster
-    name: Option<String>,
-    /// The member that has the primary's data, if that cannot be determined
-    #[arg(long, value_name = "MEMBER")]
-    primary: Option<String>,
-    /// Run the checks without changing anything
-    #[arg(long)]
-    dry_run: bool,
-    #[command(flatten)]
-    consent: Consent,
 }
 
 /// Arguments of `hactl cluster remove`.
@@ -75,6 +71,8 @@ pub(crate) struct RemoveArgs {
     consent: Consent,
 }
 
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
 const COLUMNS: [Column; 6] = [
     Column::new("CLUSTER"),
     Column::new("TIMELINE").right(),
@@ -88,10 +86,28 @@ pub(crate) async fn run(context: CommandContext, command: &ClusterCommand) -> Re
     match command {
         ClusterCommand::List => list(context).await,
         ClusterCommand::Create(args) => create(context, args).await,
-        ClusterCommand::Adopt(args) => adopt(context, args).await,
+        ClusterCommand::Adopt(args) => adopt::run(context, args).await,
         ClusterCommand::Remove(args) => remove(context, args).await,
         ClusterCommand::Promote(args) => standby_cluster::promote(context, args).await,
         ClusterCommand::Demote(args) => standby_cluster::demote(context, args).await,
+    }
+}
+
+/// Waits for nodes that were started a moment ago to listen and elect a Raft leader. The next
+/// request reports the error if they do not.
+async fn await_startup(context: &mut CommandContext) {
+    use quorate_client::Error::{NoLeader, Unreachable};
+    let started = Instant::now();
+    loop {
+        let limit = match context.client.status("").await {
+            Err(Unreachable(_)) => context.timeout.min(crate::READ_TIMEOUT),
+            Err(NoLeader(_)) => context.timeout,
+            _ => return,
+        };
+        if started.elapsed() > limit {
+            return;
+        }
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -130,7 +146,12 @@ async fn create(mut context: CommandContext, args: &CreateArgs) -> Result<(), Fa
     let spec_text = file::read(&args.file)?;
     // To the API an empty document means "the configuration before the removal". A failed export
     // must not request that by accident.
-    file::parse(&spec_text)?;
+    let table = file::parse(&spec_text)?;
+    let spec_text = match table.contains_key("control_plane") {
+        true => definition_in_node_file(table, &args.name)?,
+        false => spec_text,
+    };
+    await_startup(&mut context).await;
     let request = v1::CreateClusterRequest {
         cluster: args.name.clone(),
         // The controller may run an older version, which knows only the former option names.
@@ -149,85 +170,15 @@ async fn create(mut context: CommandContext, args: &CreateArgs) -> Result<(), Fa
     })
 }
 
-async fn adopt(mut context: CommandContext, args: &AdoptArgs) -> Result<(), Failure> {
-    if !args.dry_run {
-        args.consent.require_promptable()?;
-    }
-    let cluster = match &args.name {
-        Some(name) => name.clone(),
-        None => context.cluster().await?,
-    };
-    let request = v1::AdoptClusterRequest {
-        cluster: cluster.clone(),
-        primary: args.primary.clone().unwrap_or_default(),
-        requested_by: requested_by(),
-        dry_run: true,
-        alone: false,
-    };
-    let checked = context.client.adopt_cluster(&request).await?;
-    if args.dry_run {
-        output::value(context.format, &checked, || adoption_text(&checked))?;
-        return match checked.problems.is_empty() {
-            true => Ok(()),
-            false => Err(Failure::AlreadyReported(REFUSED)),
-        };
-    }
-    refuse_on_problems(&checked.problems)?;
-    if !args.consent.yes {
-        output::note(&adoption_text(&checked))?;
-    }
-    args.consent.ask(&format!("Adopt the data of {} as cluster {cluster}?", checked.member))?;
-    // Adopt the member that was shown to the operator.
-    let primary = checked.member.clone();
-    let named = args.primary.is_some();
-    let request = v1::AdoptClusterRequest {
-        primary: if named { primary } else { String::new() },
-        dry_run: false,
-        ..request
-    };
-    let response = context.client.adopt_cluster(&request).await?;
-    output::value(context.format, &response, || {
-        format!("{}\nadoption started: follow it with `hactl status`", adoption_text(&response))
-    })
-}
-
-fn adoption_text(response: &v1::AdoptClusterResponse) -> String {
-    if !response.problems.is_empty() {
-        let each = response.problems.iter().map(|p| format!("\n  {} (rule {})", p.message, p.rule));
-        return format!("the command would be refused:{}", each.collect::<String>());
-    }
-    let mut text = format!(
-        "{} has the primary's data: system identifier {}, timeline {}; the cluster starts on \
-         timeline {}",
-        response.member,
-        response.system_id,
-        response.timeline,
-        response.first_epoch.max(response.timeline + 1)
-    );
-    if !response.stored_configuration.is_empty() {
-        text.push_str(&format!(
-            "\n  cluster configuration from the backup repository: {}",
-            response.stored_configuration
-        ));
-    }
-    let mut parameters: Vec<_> = response.parameters.iter().collect();
-    parameters.sort();
-    for (name, value) in parameters {
-        text.push_str(&format!("\n  parameter {name} = {value}"));
-    }
-    for line in &response.hba {
-        text.push_str(&format!("\n  hba rule {line}"));
-    }
-    for line in &response.ident {
-        text.push_str(&format!("\n  ident map {line}"));
-    }
-    for what in &response.left_out {
-        text.push_str(&format!("\n  not imported: {what}"));
-    }
-    for step in &response.steps {
-        text.push_str(&format!("\n  disabled on {step}"));
-    }
-    text
+/// Returns the definition of a cluster in a node's configuration file.
+fn definition_in_node_file(mut file: toml::Table, name: &str) -> Result<String, Failure> {
+    let sections = file.get("cluster").and_then(toml::Value::as_array).into_iter().flatten();
+    let mut sections = sections.filter_map(toml::Value::as_table);
+    let found = sections.find(|s| s.get("name").and_then(toml::Value::as_str) == Some(name));
+    let missing = || Failure::Usage(format!("the file has no [[cluster]] section named {name}"));
+    let mut definition = found.ok_or_else(missing)?.clone();
+    definition.extend(file.remove("timing").map(|timing| ("timing".to_owned(), timing)));
+    Ok(definition.to_string())
 }
 
 async fn remove(mut context: CommandContext, args: &RemoveArgs) -> Result<(), Failure> {

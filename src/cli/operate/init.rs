@@ -3,6 +3,7 @@
 //! Each generated file is validated with the parser in `config`, so that a node never rejects it.
 
 mod backup;
+mod patroni;
 pub(super) mod proxy;
 mod setup;
 mod zones;
@@ -14,7 +15,8 @@ use std::io::{IsTerminal, Write as _};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use quorate_config::{Address, Config, NewClusterOptions};
+use clap::builder::ArgPredicate;
+use quorate_config::{Address, Config, HTTP_PORT, NewClusterOptions};
 use quorate_host::fs;
 use quorate_types::NodeName;
 
@@ -45,8 +47,9 @@ pub(crate) struct InitArgs {
     /// Name of the control plane
     #[arg(long, default_value = "prod", value_name = "NAME")]
     control_plane: String,
-    /// Name of the first cluster
+    /// Name of the first cluster. --from-patroni uses Patroni's scope unless you give one
     #[arg(long = "name", default_value = "main", value_name = "CLUSTER")]
+    #[arg(default_value_if("from_patroni", ArgPredicate::IsPresent, ""))]
     cluster_name: String,
     /// Port for traffic between the nodes
     #[arg(long, default_value_t = 7400, value_name = "PORT")]
@@ -60,8 +63,15 @@ pub(crate) struct InitArgs {
     /// Client network to allow, as in pg_hba.conf. May be given more than once
     #[arg(long = "clients", default_value = "samenet", value_name = "NETWORK")]
     clients: Vec<String>,
+    /// Prepare the nodes to adopt the existing servers in --data-dir, with their access rules
+    #[arg(long, requires = "data_dir", conflicts_with = "clients")]
+    adopt: bool,
+    #[command(flatten)]
+    patroni: patroni::PatroniArgs,
+    #[arg(skip)]
+    source: Option<Box<patroni::PatroniCluster>>,
     /// Require an API token from the first start, except from root on a node. This is the default
-    /// when you are prompted for the nodes
+    /// when you are prompted for the nodes, and with --from-patroni
     #[arg(long, conflicts_with = "open")]
     closed: bool,
     /// Leave the API open to anyone who can reach a node, without a warning
@@ -77,6 +87,26 @@ pub(crate) struct InitArgs {
 }
 
 impl InitArgs {
+    /// Completes the command line from the cluster of `--from-patroni`.
+    pub(crate) async fn read_source(self) -> Result<Self, Failure> {
+        Ok(match self.patroni.read(self.data_dir.as_deref()).await? {
+            Some(source) => self.with_source(source),
+            None => self,
+        })
+    }
+
+    fn with_source(mut self, source: patroni::PatroniCluster) -> Self {
+        if self.cluster_name.is_empty() {
+            self.cluster_name.clone_from(&source.name);
+        }
+        let nodes = source.members.iter().map(|m| format!("{}={}", m.name, m.host)).collect();
+        Self { nodes, adopt: true, closed: !self.open, source: Some(Box::new(source)), ..self }
+    }
+
+    fn source_member(&self, node: &InitNode) -> Option<&patroni::PatroniMember> {
+        self.source.as_ref()?.members.iter().find(|member| member.name == node.name)
+    }
+
     /// Checks whether the control plane starts closed. A command line that lists the nodes must ask
     /// for it, because existing scripts rely on an open API.
     fn is_closed(&self) -> bool {
@@ -126,9 +156,16 @@ pub(crate) fn run(args: &InitArgs) -> Result<(), Failure> {
         write(&dir.join("hanode.toml"), config, 0o644)?;
         write(&dir.join("hactl.toml"), &client, 0o644)?;
         write(&dir.join("secret"), &secret, 0o600)?;
+        if let Some(password) = args.source_member(node).and_then(|m| m.superuser_password.as_ref())
+        {
+            write(&dir.join(patroni::PASSWORD_FILE), &format!("{password}\n"), 0o600)?;
+        }
         for file in copied.iter().filter(|_| node.has_postgres) {
             write(&dir.join(file.name), &file.content, file.mode)?;
         }
+    }
+    if let Some(source) = &args.source {
+        output::line(source.report())?;
     }
     output::line(next_steps(args, &nodes).trim_end())?;
     match args.is_closed() || args.open {
@@ -163,7 +200,8 @@ fn nodes(args: &InitArgs) -> Result<Vec<InitNode>, Failure> {
     }
     let mut seen = BTreeSet::new();
     for node in &nodes {
-        for what in [&node.name, &node.host] {
+        // A node may be named after its host.
+        for what in BTreeSet::from([&node.name, &node.host]) {
             if !seen.insert(what.as_str()) {
                 return Err(Failure::Usage(format!(
                     "{what} is given twice: each node needs its own name and host"
@@ -290,7 +328,21 @@ fn config_file(args: &InitArgs, nodes: &[InitNode], this: usize) -> String {
     let members = list(databases.map(|n| quoted(&n.name)).collect());
     let networks = args.setup.networks(&args.clients, nodes);
     let rules = networks.iter().map(|c| quoted(&format!("host all all {c} scram-sha-256")));
-    let data_dir = args.data_dir.clone();
+    let mut cluster_options = match args.adopt {
+        true => "# `hactl cluster adopt` imports the parameters and access rules.\n".to_owned(),
+        false => format!(
+            "# Client authentication rules, as in pg_hba.conf.\nhba = {}\n",
+            list(rules.collect())
+        ),
+    };
+    cluster_options.extend(args.source.iter().map(|source| option_lines(&source.options)));
+    let source = args.source_member(local);
+    let listen = quoted(source.and_then(|m| m.listen_addresses.as_deref()).unwrap_or("*"));
+    let socket_dirs = match source.filter(|m| !m.socket_dirs.is_empty()) {
+        Some(member) => list(member.socket_dirs.iter().map(|dir| quoted(dir)).collect()),
+        None => list(vec![quoted("/run/postgresql")]),
+    };
+    let data_dir = source.map(|m| PathBuf::from(&m.data_dir)).or(args.data_dir.clone());
     let data_dir =
         data_dir.unwrap_or_else(|| Path::new("/var/lib/quorate").join(&args.cluster_name));
     let cluster = quoted(&args.cluster_name);
@@ -305,25 +357,34 @@ fn config_file(args: &InitArgs, nodes: &[InitNode], this: usize) -> String {
          # expires, the old primary may serve stale reads and grant locks that the new one also grants.\n\
          # Set this to false if applications use advisory locks for leader election.\n\
          early_failover = {early_failover}\n\
-         # Client authentication rules, as in pg_hba.conf.\n\
-         hba = {}\n\n\
+         {cluster_options}\n\
          {initdb}# The PostgreSQL instance on this node.\n\
          [[member]]\n\
          cluster = {cluster}\n\
          name = {}\n\
          address = {}\n\
-         listen_addresses = \"*\"\n\
+         listen_addresses = {listen}\n\
          data_dir = {}\n\
          # Let `sudo -u postgres psql` and pg_isready work, and link the server log into /var/log.\n\
-         extra_socket_dirs = [\"/run/postgresql\"]\n\
+         extra_socket_dirs = {socket_dirs}\n\
          superuser_peer_auth = true\n\
          log_link_dirs = [\"/var/log/postgresql\", \"/var/log/quorate\"]\n",
-        list(rules.collect()),
         quoted(&local.name),
-        quoted(&host_port(&local.host, args.postgres_port)),
+        quoted(&host_port(&local.host, source.map_or(args.postgres_port, |m| m.port))),
         quoted(&data_dir.to_string_lossy()),
     );
+    if args.adopt {
+        out.push_str("adopt = true\n");
+    }
+    out.extend(source.map(|member| option_lines(&member.options)));
+    if let Some(port) = source.and_then(|m| m.http_port).filter(|port| *port != HTTP_PORT) {
+        let _ = write!(out, "\n[http]\nlisten = \"0.0.0.0:{port}\"\n");
+    }
     out + &args.setup.sections(&args.cluster_name, nodes)
+}
+
+fn option_lines(options: &toml::Table) -> String {
+    options.iter().map(|(key, value)| format!("{key} = {value}\n")).collect()
 }
 
 fn client_file(args: &InitArgs, nodes: &[InitNode]) -> String {
@@ -374,6 +435,9 @@ fn next_steps(args: &InitArgs, nodes: &[InitNode]) -> String {
         "\nThen, on every node:\n  hanode check --config /etc/quorate/hanode.toml\n  \
          systemctl enable --now quorate quorate-members\n\nAnd on any of them:\n  hactl status\n",
     );
+    if args.adopt {
+        text.push_str("  hactl cluster adopt --dry-run\n");
+    }
     text.push_str(match args.is_closed() {
         true => {
             "\nThe API is closed. To use hactl from another host, or the web UI, create an API \

@@ -45,6 +45,11 @@ pub(crate) fn read(mut s: Section, problems: &mut Vec<ConfigProblem>) -> CustomT
     tags
 }
 
+/// Checks whether `[member.tags]` accepts this tag.
+pub fn is_custom_tag(name: &str, value: &Value) -> bool {
+    check_name(name).is_ok() && tag_value(value.clone()).is_ok()
+}
+
 /// A problem and its hint.
 type Refusal = (String, &'static str);
 

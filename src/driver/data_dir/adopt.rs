@@ -1,5 +1,8 @@
 //! Adoption (takeover) of a data directory that Quorate did not create: inspection and conversion.
 
+use std::path::PathBuf;
+use std::time::Duration;
+
 use quorate_agent::driver::Error;
 use quorate_domain::spec::{SPEC_BYTES_MAX, STORED_SPEC_FILE, StoredSpec};
 use quorate_domain::state::adoption::{AdoptableData, IMPORTED_MAX, LastRole};
@@ -8,7 +11,7 @@ use quorate_postgres::data_dir::adopt;
 use quorate_postgres::data_dir::format;
 use quorate_postgres::data_dir::layout::Layout;
 use quorate_postgres::files;
-use quorate_postgres::process::autostart::HostServices;
+use quorate_postgres::process::autostart::{HostServices, UNDONE_FILE};
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::process::start;
 use quorate_postgres::tools::controldata::{self, DbState};
@@ -16,10 +19,14 @@ use quorate_postgres::wal::timeline_history;
 use quorate_types::{Epoch, Lsn, SystemId};
 use tracing::info;
 
-use crate::data_dir::disk_usage::ScanGuard;
 use crate::error::{self, Result};
 use crate::{PgDatabase, blocking};
 
+mod source_config;
+
+pub(crate) use source_config::SourceChecks;
+
+const STAT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Oldest PostgreSQL major version whose data directory can be adopted.
 const MAJOR_MIN: u32 = 13;
 
@@ -27,33 +34,26 @@ impl PgDatabase {
     /// See [`quorate_agent::driver::DataImport::inspect_for_adoption`].
     pub(crate) async fn inspect_for_adoption(&self) -> Result<AdoptableData> {
         let layout = &self.settings.layout;
+        // Checked first, so that the control file of a server that has just stopped is final.
+        let pid = self.foreign_postmaster_pid().await?;
+        let mut found = self.read_source_config(pid.is_some()).await?;
         let control = controldata::read(&self.binaries, &self.user, &layout.pgdata)
             .await
             .map_err(error::control)?;
         let (dirs, user, agent_user) = (layout.clone(), self.user.clone(), self.owner.clone());
         let timeline = control.newest_timeline();
-        let Some(mark) = ScanGuard::acquire(&self.disk_scanner, |s| &s.adopting) else {
-            return Err(Error::NotReady(
-                "an earlier inspection of the data directory is still blocked".to_owned(),
-            ));
-        };
+        let pid = pid.or(self.foreign_postmaster_pid().await?);
+        found.source.is_running = pid.is_some();
+        let mark = self.begin_inspection()?;
         let (checked, major) = (control.clone(), self.binaries.major());
-        let ((mut problems, steps), found, timelines, listed) = blocking(move || {
+        let ((mut problems, steps), timelines, listed) = blocking(move || {
             let _mark = mark;
-            let mut problems = host_problems(&dirs, &user);
+            let mut problems = host_problems(&dirs, &user, pid);
             problems
                 .extend(format::check(&dirs.pgdata, &checked, major).err().map(|e| e.to_string()));
             let steps = autostart_steps(&dirs, &agent_user, &user, &mut problems);
-            // Read as the PostgreSQL user, who controls the include directives and the paths of the
-            // rule files.
-            let found = files::as_user(&user, &dirs.pgdata, || {
-                adopt::read(
-                    &dirs.pgdata,
-                    &adopt::locate_config(&dirs.pgdata, &HostServices::default()),
-                )
-            });
             let history = timeline_history::read(&dirs.wal_dir(), timeline);
-            ((problems, steps), found, history, timeline_history::list(&dirs.wal_dir()))
+            ((problems, steps), history, timeline_history::list(&dirs.wal_dir()))
         })
         .await?;
         if self.binaries.major() < MAJOR_MIN {
@@ -63,7 +63,7 @@ impl PgDatabase {
             ));
         }
         let locked = files::exists(&layout.pgdata.join("postmaster.pid")).unwrap_or(true);
-        if !control.state.is_clean() && locked {
+        if !control.state.is_clean() && locked && pid.is_none() {
             problems.push(
                 "the server was not shut down cleanly and postmaster.pid exists, so it may still \
                  be running, possibly in a container or on another host; stop it, or remove \
@@ -76,10 +76,6 @@ impl PgDatabase {
                 "the data directory is an incomplete base backup; take the backup again".to_owned(),
             );
         }
-        let mut found = found.unwrap_or_else(|e| {
-            problems.push(format!("could not read the PostgreSQL configuration: {e}"));
-            adopt::AdoptedConfig::default()
-        });
         problems.append(&mut found.problems);
         let logins = &self.settings.keyring.logins.active();
         let users =
@@ -144,7 +140,7 @@ impl PgDatabase {
             known: Epoch(0),
             life: 0,
             stored,
-            source: Box::default(),
+            source: Box::new(found.source),
         })
     }
 
@@ -215,6 +211,14 @@ impl PgDatabase {
         work.map_err(|e| Error::Failed(e.to_string()))
     }
 
+    /// See [`quorate_agent::driver::DataImport::rollback_marker`].
+    pub(crate) async fn rollback_marker(&self) -> Result<Option<PathBuf>> {
+        let path = self.settings.state_dir.join("adopted").join(UNDONE_FILE);
+        let check = blocking(move || files::exists(&path).map(|exists| exists.then_some(path)));
+        let timed_out = |_| Error::NotReady("the state directory does not respond".to_owned());
+        tokio::time::timeout(STAT_TIMEOUT, check).await.map_err(timed_out)??.map_err(error::file)
+    }
+
     /// See [`quorate_agent::driver::DataImport::holds_wal_from`].
     pub(crate) async fn holds_wal_from(&self, timeline: Epoch, lsn: Lsn) -> Result<bool> {
         let wal = self.settings.layout.wal_dir();
@@ -261,17 +265,15 @@ fn autostart_steps(
 
 /// Lists the problems on this host that keep Quorate from taking over the existing data directory,
 /// each with a hint.
-fn host_problems(layout: &Layout, user: &OsUser) -> Vec<String> {
+fn host_problems(layout: &Layout, user: &OsUser, pid: Option<i32>) -> Vec<String> {
     let mut problems = Vec::new();
     let pgdata = &layout.pgdata;
-    match start::unmanaged_postmaster_pid(layout) {
-        Ok(None) => {}
-        Ok(Some(pid)) => problems.push(format!(
+    if let Some(pid) = pid {
+        problems.push(format!(
             "PostgreSQL is running on {} (PID {pid}); {}",
             pgdata.display(),
             HostServices::default().stop_hint(pgdata, user)
-        )),
-        Err(e) => problems.push(e.to_string()),
+        ));
     }
     for file in ["backup_label", "recovery.signal"] {
         if files::exists(&pgdata.join(file)).unwrap_or(true) {

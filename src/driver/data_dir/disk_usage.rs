@@ -46,6 +46,7 @@ pub(crate) struct DiskScanner {
     autostart: Mutex<AutostartScan>,
     /// Whether an existing data directory that Quorate is to take over (adopt) is being inspected.
     pub(crate) adopting: AtomicBool,
+    pub(crate) source_checks: Mutex<super::adopt::SourceChecks>,
 }
 
 /// Cached result of the scan for anything that would start a competing server.

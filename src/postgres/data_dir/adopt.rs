@@ -9,8 +9,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_config::{former_reason, managed_setting};
-use quorate_domain::spec::preload_libraries;
+use quorate_domain::state::adoption::SourceServer;
 use quorate_host::fs;
 use quorate_types::{Epoch, Lsn};
 
@@ -27,7 +26,14 @@ use crate::process::start;
 use crate::tools::controldata::ControlData;
 use crate::wal::layout::{RECORD_ALIGNMENT, spans};
 
+mod auth_files;
+mod parameters;
+pub mod running_server;
 mod saved_config;
+mod start_options;
+
+use auth_files::AuthFileReader;
+use start_options::StartOptions;
 
 pub use saved_config::{clear_adopted_config, save_original_config};
 
@@ -40,7 +46,7 @@ const DEPTH_MAX: usize = 10;
 /// server.
 const FILES_MAX: usize = 1000;
 const BYTES_MAX: usize = 16 << 20;
-/// `max_replication_slots` of every member, unless the operator asks for more.
+/// `max_replication_slots` and `max_wal_senders` of every member, unless the operator asks for more.
 const MANAGED_SLOTS: u64 = 32;
 /// The `pg_hba.conf` rules that a member gets when the operator has configured none.
 const DEFAULT_RULES: [&str; 2] = ["local all all scram-sha-256", "host all all all scram-sha-256"];
@@ -75,6 +81,8 @@ pub struct ConfigPaths {
     pub hba: PathBuf,
     /// Path of `pg_ident.conf`.
     pub ident: PathBuf,
+    /// Parameters that take precedence over the files, such as those on the command line.
+    pub overrides: BTreeMap<String, String>,
     /// Human-readable problems found while locating the server's configuration files.
     pub problems: Vec<String>,
 }
@@ -93,6 +101,10 @@ pub struct AdoptedConfig {
     pub ident: Vec<String>,
     /// Human-readable problems with the configuration.
     pub problems: Vec<String>,
+    pub source: SourceServer,
+    /// The files that were read, unless Quorate generated the configuration.
+    pub file_times: running_server::FileTimes,
+    listen_addresses: Option<String>,
 }
 
 impl AdoptedConfig {
@@ -147,15 +159,25 @@ pub async fn has_wal_from(
     Ok(!output.stdout.trim().is_empty() || !output.stderr.lines().any(none))
 }
 
-/// Locates the configuration of a data directory: inside it or in Debian's location, following
-/// `hba_file` and `ident_file` (PostgreSQL manual, section 20.2). Anyone who can write the
-/// configuration chooses these paths, so call this as the PostgreSQL OS user ([`OsUser::run_as`]),
-/// like [`read`].
+/// Locates the configuration with which the server was last started, following `hba_file` and
+/// `ident_file` (PostgreSQL manual, section 20.2). Without a command line, it is inside the data
+/// directory or in Debian's location. Anyone who can write the configuration chooses these paths, so
+/// call this as the PostgreSQL OS user ([`OsUser::run_as`]), like [`read`].
 pub fn locate_config(pgdata: &Path, machine: &HostServices) -> ConfigPaths {
     let own = pgdata.join("postgresql.conf");
     let mut unclear = Vec::new();
-    let mut dir = pgdata.to_path_buf();
-    if !own.exists() {
+    let options = StartOptions::read(pgdata).map_err(|e| unclear.push(e.to_string()));
+    let options = options.ok().flatten().unwrap_or_default();
+    let mut dir = options.config_dir.clone().unwrap_or_else(|| pgdata.to_path_buf());
+    let named = options.config_file();
+    if let Some(path) = named.as_ref().filter(|path| path.is_relative()) {
+        unclear.push(format!(
+            "the server was started with the relative config_file {}; start it once with an \
+             absolute path",
+            path.display()
+        ));
+    }
+    if named.is_none() && !is_generated_file(&own) {
         match machine.debian(pgdata) {
             Ok(found) => {
                 if let [first, second, ..] = &found[..] {
@@ -168,13 +190,24 @@ pub fn locate_config(pgdata: &Path, machine: &HostServices) -> ConfigPaths {
                 }
                 if let Some(cluster) = found.into_iter().next() {
                     dir = cluster.dir;
+                    let other = dir.join("postgresql.conf");
+                    if own.exists() && fs::canonicalize(&own).ok() != fs::canonicalize(&other).ok()
+                    {
+                        unclear.push(format!(
+                            "postmaster.opts does not say whether the server ran with {} or {}; \
+                             remove the unused file",
+                            own.display(),
+                            other.display()
+                        ));
+                    }
                 }
             }
             Err(e) => unclear.push(e.to_string()),
         }
     }
     let mut paths = ConfigPaths {
-        main: dir.join("postgresql.conf"),
+        main: named.unwrap_or_else(|| dir.join("postgresql.conf")),
+        overrides: options.settings,
         hba: dir.join("pg_hba.conf"),
         ident: dir.join("pg_ident.conf"),
         problems: unclear,
@@ -184,7 +217,8 @@ pub fn locate_config(pgdata: &Path, machine: &HostServices) -> ConfigPaths {
     let _ = all.read(&paths.main);
     let _ = all.read(&pgdata.join("postgresql.auto.conf"));
     // A member overrides the locations in all other files, and keeps its own in the data directory.
-    let all = if all.is_generated { BTreeMap::new() } else { all.values };
+    let mut all = if all.is_generated { BTreeMap::new() } else { all.values };
+    all.extend(paths.overrides.clone());
     let problems = &mut paths.problems;
     for (name, slot) in [("hba_file", &mut paths.hba), ("ident_file", &mut paths.ident)] {
         let Some(path) = all.get(name).filter(|p| !p.is_empty()).map(PathBuf::from) else {
@@ -196,7 +230,10 @@ pub fn locate_config(pgdata: &Path, machine: &HostServices) -> ConfigPaths {
                  use an absolute path",
                 path.display()
             ));
-        } else if !matches!(files::read_if_exists(&path), Ok(Some(_))) {
+        } else if !files::read_if_exists(&path).is_ok_and(|content| {
+            // Patroni names `pg_ident.conf` even if there is none, and PostgreSQL runs without it.
+            content.is_some() || name == "ident_file" && files::parent(&path).is_dir()
+        }) {
             problems.push(format!("{name} is {}, which could not be read", path.display()));
         }
         *slot = path;
@@ -225,6 +262,7 @@ pub fn read(pgdata: &Path, paths: &ConfigPaths) -> Result<AdoptedConfig, Error> 
     if files::exists(&auto)? {
         all.read(&auto)?;
     }
+    all.values.extend(paths.overrides.clone());
     let mut config = AdoptedConfig { problems: paths.problems.clone(), ..AdoptedConfig::default() };
     if all.is_generated {
         conf::remove_defaults(&mut all.values);
@@ -233,119 +271,67 @@ pub fn read(pgdata: &Path, paths: &ConfigPaths) -> Result<AdoptedConfig, Error> 
         let reason = "they refer to one member's certificate, and each member gets its own";
         config.skipped.push(format!("ssl, ssl_cert_file, ssl_key_file: {reason}"));
     }
-    for (name, mut value) in all.values {
-        if name == "shared_preload_libraries"
-            && let Some(others) = without_repmgr(&value)
-        {
-            let reason = "Quorate replaces repmgr, so new members do not need its library";
-            config.skipped.push(format!("{name}: {reason}"));
-            if others.is_empty() {
-                continue;
-            }
-            value = others;
-        }
-        match check_importable(&name, &value) {
-            Ok(()) => _ = config.parameters.insert(name, value),
-            Err(reason) => config.skipped.push(format!("{name}: {reason}")),
+    let mut reader = AuthFileReader::default();
+    if let Err(error) = read_access_rules(&mut reader, paths, &mut config) {
+        config.problems.push(format!("cannot import the access rules: {error}"));
+    }
+    if !all.is_generated {
+        config.source.is_foreign = true;
+        config.check_managed(&all.values);
+        let quorum = config.source.write_quorum;
+        config.source.write_quorum_min =
+            parameters::patroni_quorum_min(pgdata, &paths.main).unwrap_or(quorum).min(quorum);
+        let included = all.included.into_iter().map(|(path, _)| path);
+        for path in [paths.main.clone(), auto].into_iter().chain(included).chain(reader.sources) {
+            let modified = fs::metadata(&path).and_then(|meta| meta.modified());
+            config.file_times.push((path, modified.ok()));
         }
     }
-    let hba = files::read_if_exists(&paths.hba)?;
-    if hba.is_none() {
-        config.problems.push(format!(
-            "{} does not exist, so its rules cannot be imported",
-            paths.hba.display()
-        ));
-    }
-    let hba = hba.unwrap_or_default();
-    for line in operator_rules(&hba) {
-        let line = line.as_str();
-        match quorate_config::hba_problem(line) {
-            None => config.hba.push(line.to_owned()),
-            // The line is not shown because its options can contain a password.
-            Some((reason, _)) => config.skipped.push(format!("a pg_hba.conf rule that {reason}")),
-        }
-    }
-    // `pg_ident.conf` is optional.
-    let ident = files::read_if_exists(&paths.ident)?.unwrap_or_default();
-    for line in lines(&ident).into_iter().filter(|line| !line.starts_with(standalone::IDENT_MAP)) {
-        match quorate_config::check_ident_line(&line) {
-            None => config.ident.push(line),
-            Some((reason, _)) => config.skipped.push(format!("a pg_ident.conf line that {reason}")),
-        }
+    for (name, value) in all.values {
+        config.add_parameter(name, value);
     }
     Ok(config)
 }
 
-/// Returns the operator's rules in a `pg_hba.conf`: all except the rule that a Quorate restore
-/// adds, and the default rules that Quorate writes when none are configured.
-fn operator_rules(content: &[u8]) -> Vec<String> {
-    let mut rules = lines(content);
-    rules.retain(|rule| rule != standalone::HBA_RULE);
-    let is_defaulted = content.starts_with(conf::HEADER.as_bytes())
-        && rules.iter().filter(|rule| !standalone::is_member_rule(rule)).eq(DEFAULT_RULES);
-    if is_defaulted {
-        rules.retain(|rule| !DEFAULT_RULES.contains(&rule.as_str()));
+/// Reads the operator's lines of `pg_hba.conf` and `pg_ident.conf`: all except those that a Quorate
+/// restore adds, and the default rules that Quorate writes when none are configured.
+fn read_access_rules(
+    reader: &mut AuthFileReader,
+    paths: &ConfigPaths,
+    config: &mut AdoptedConfig,
+) -> Result<(), Error> {
+    let mut rules = reader.read(&paths.hba, 0)?;
+    rules.retain(|rule| rule.text != standalone::HBA_RULE);
+    let texts = rules.iter().map(|rule| rule.text.as_str());
+    if is_generated_file(&paths.hba)
+        && texts.filter(|rule| !standalone::is_member_rule(rule)).eq(DEFAULT_RULES)
+    {
+        rules.retain(|rule| !DEFAULT_RULES.contains(&rule.text.as_str()));
     }
-    rules
-}
-
-/// Returns the lines that are neither blank nor comments.
-fn lines(content: &[u8]) -> Vec<String> {
-    let text = String::from_utf8_lossy(content);
-    let all = text.lines().map(str::trim).filter(|l| !l.is_empty() && !l.starts_with('#'));
-    all.map(str::to_owned).collect()
-}
-
-/// Removes repmgr from a library list. Returns `None` if it is not in the list. PostgreSQL would
-/// fail to start on a host without the repmgr package.
-fn without_repmgr(list: &str) -> Option<String> {
-    let names = preload_libraries::split_library_list(list);
-    let others: Vec<&str> = names
-        .iter()
-        .map(String::as_str)
-        .filter(|name| !["repmgr", "$libdir/repmgr"].contains(name))
-        .collect();
-    (others.len() < names.len()).then(|| others.join(","))
-}
-
-/// Checks whether a setting of an adopted server can be imported into the cluster configuration.
-/// The error is the reason why not.
-fn check_importable(name: &str, value: &str) -> Result<(), String> {
-    let off = ["off", "false", "no", "0"].contains(&value.to_ascii_lowercase().as_str());
-    match name {
-        "data_directory"
-        | "config_file"
-        | "hba_file"
-        | "ident_file"
-        | "external_pid_file"
-        | "stats_temp_directory" => Err("file locations are specific to each member".to_owned()),
-        "fsync" | "full_page_writes" if off => Err("turning it off is unsafe".to_owned()),
-        "wal_level" if !["replica", "logical"].contains(&value) => {
-            Err("streaming replication requires replica or logical".to_owned())
+    let mut maps = match files::exists(&paths.ident)? {
+        true => reader.read(&paths.ident, 0)?,
+        false => Vec::new(),
+    };
+    maps.retain(|map| !map.text.starts_with(standalone::IDENT_MAP));
+    let checks = [quorate_config::hba_problem, quorate_config::check_ident_line];
+    let lists = [(rules, &mut config.hba), (maps, &mut config.ident)];
+    for ((lines, imported), check) in lists.into_iter().zip(checks) {
+        for line in lines {
+            match check(&line.text) {
+                None => imported.push(line.text),
+                // The line is not shown because its options can contain a password.
+                Some((why, hint)) => {
+                    config.problems.push(format!("{} {why}; {hint}", line.location))
+                }
+            }
         }
-        "hot_standby_feedback" => {
-            Err("it is on unless the cluster configuration turns it off".to_owned())
-        }
-        // An adoption does not wait for the feature level that these need.
-        "wal_receiver_timeout" | "wal_sender_timeout" => {
-            Err("members use their own; for other clients, set it with hactl config set".to_owned())
-        }
-        "synchronous_commit" => Err("the cluster's synchronous mode determines it".to_owned()),
-        "log_destination" | "logging_collector" | "log_directory" => {
-            Err("Quorate manages the server log's destination".to_owned())
-        }
-        // The data may have that many slots or subscriptions, and would not start with a lower
-        // limit.
-        "max_replication_slots" if value.parse().is_ok_and(|slots: u64| slots > MANAGED_SLOTS) => {
-            Ok(())
-        }
-        // Quorate sizes these for the number of members.
-        "max_wal_senders" | "max_replication_slots" => Err("Quorate manages it".to_owned()),
-        _ => match managed_setting(name).or_else(|| former_reason(name)) {
-            Some(owned) => Err(owned.reason.to_owned()),
-            None => Ok(()),
-        },
     }
+    Ok(())
+}
+
+fn is_generated_file(path: &Path) -> bool {
+    let content = files::read_if_exists(path).ok().flatten();
+    content.is_some_and(|content| content.starts_with(conf::HEADER.as_bytes()))
 }
 
 /// Settings from configuration files and their includes. The last occurrence of a name wins.
@@ -472,10 +458,12 @@ fn unquote(text: &str) -> Result<String, &'static str> {
             }
             '\'' => return Ok(value),
             '\\' => match chars.next() {
-                Some(next @ ('\'' | '\\')) => value.push(next),
                 Some('n') => value.push('\n'),
                 Some('t') => value.push('\t'),
-                _ => return Err("unsupported escape sequence"),
+                Some('b' | 'f' | 'r' | '0'..='7') | None => {
+                    return Err("unsupported escape sequence");
+                }
+                Some(next) => value.push(next),
             },
             c => value.push(c),
         }

@@ -104,6 +104,11 @@ pub fn prepare_start(pgdata: &Path, control: &ControlData, user: &OsUser) -> Res
     })
 }
 
+/// Checks whether the data directory has unlogged relations that a clean restart keeps.
+pub fn has_relations(pgdata: &Path) -> Result<bool, Error> {
+    find_files(pgdata).map(|found| !found.is_empty())
+}
+
 /// Checks whether the data directory has saved relations, or remains of them.
 pub fn is_saved(pgdata: &Path) -> Result<bool, files::Error> {
     files::exists(&state_dir(pgdata))

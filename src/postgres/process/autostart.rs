@@ -25,6 +25,8 @@ const MASK_TIMEOUT: Duration = Duration::from_secs(30);
 /// File name of the script that re-enables PostgreSQL's autostart. It is stored with the saved
 /// original configuration.
 pub const UNDO_SCRIPT: &str = "undo.sh";
+/// The file that [`UNDO_SCRIPT`] creates beside itself. It keeps the member from starting.
+pub const UNDONE_FILE: &str = "undone";
 
 /// Errors from disabling autostart.
 #[derive(Debug, thiserror::Error)]

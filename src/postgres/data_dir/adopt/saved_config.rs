@@ -2,12 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
+use super::start_options::{OPTIONS_FILE, StartOptions};
 use super::{Error, ParsedSettings, locate_config};
 use crate::config::conf::{self, HEADER};
 use crate::data_dir::layout::Layout;
 use crate::files;
 use crate::process::autostart::undo_script::{self, UndoStep};
-use crate::process::autostart::{HostServices, UNDO_SCRIPT};
+use crate::process::autostart::{HostServices, UNDO_SCRIPT, UNDONE_FILE};
 use crate::process::os_user::OsUser;
 
 /// Maximum number of saved versions of one original configuration file of an adopted server.
@@ -34,6 +35,7 @@ pub fn save_original_config(
 ) -> Result<(), Error> {
     let found = files::as_user(postgres, pgdata, || files_to_save(pgdata))?;
     files::ensure_dir(dir, 0o700, owner)?;
+    files::remove_if_exists(&dir.join(UNDONE_FILE))?;
     let mut to_restore = Vec::new();
     for OriginalFile { name, from, content } in found {
         // Restore only the files that ours replace. An edited generated file is not a usable
@@ -107,6 +109,12 @@ fn files_to_save(pgdata: &Path) -> Result<Vec<OriginalFile>, Error> {
     ] {
         let saved = |content| OriginalFile { name: name.to_owned(), from: from.clone(), content };
         found.extend(files::read_if_exists(from)?.map(saved));
+    }
+    // After a rollback, it tells `pg_ctl restart` and the next adoption which files to use.
+    if matches!(StartOptions::read(pgdata), Ok(Some(_))) {
+        let (name, from) = (OPTIONS_FILE.to_owned(), own(OPTIONS_FILE));
+        let content = files::read_if_exists(&from)?;
+        found.extend(content.map(|content| OriginalFile { name, from, content }));
     }
     let mut all = ParsedSettings::default();
     // Read errors were already reported. Unreadable files stay where they are.

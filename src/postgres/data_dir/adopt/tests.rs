@@ -20,7 +20,7 @@ fn parses_lines_like_postgresql() {
     for (line, want) in cases {
         assert_eq!(parse_setting(line), want, "{line}");
     }
-    for bad in ["= 3", "x = 'open", "x = '\\q'"] {
+    for bad in ["= 3", "x = 'open", "x = '\\1'"] {
         assert!(parse_setting(bad).is_err(), "{bad}");
     }
 }
@@ -41,8 +41,9 @@ fn follows_includes_and_skips_managed_settings() {
     let want = [("statement_timeout", "7s"), ("work_mem", "8MB")];
     assert_eq!(found.parameters, want.map(|(n, v)| (n.to_owned(), v.to_owned())).into());
     assert_eq!(found.hba, ["host all all 10.0.0.0/8 md5"]);
+    assert!(found.problems[0].contains("pg_hba.conf: line 3 has too few"), "{found:?}");
     let skipped = found.skipped.join("; ");
-    for name in ["port", "fsync", "data_directory", "primary_conninfo", "too few"] {
+    for name in ["port", "fsync", "data_directory", "primary_conninfo"] {
         assert!(skipped.contains(name), "{name}: {skipped}");
     }
     assert!(!skipped.contains("password"), "{skipped}");
@@ -71,7 +72,7 @@ fn reads_and_saves_external_hba_and_ident_files() {
     put(&data.join("postgresql.conf"), &main);
     put(&data.join("pg_hba.conf"), "host all all 10.0.0.0/8 trust\n");
     put(&hba, "host all all 10.0.0.0/8 scram-sha-256\n");
-    put(&ident, "# x\nm root postgres\nm root\n");
+    put(&ident, "# x\nm root postgres\n");
     let found = read(&data, &locate_config(&data, &HostServices::default())).unwrap();
     assert_eq!(found.hba, ["host all all 10.0.0.0/8 scram-sha-256"]);
     assert_eq!(found.ident, ["m root postgres"]);
@@ -265,6 +266,8 @@ fn ambiguous_debian_config_is_reported() {
         assert_eq!(paths.main, etc.join("15/main/postgresql.conf"));
         assert_eq!(paths.problems.len(), usize::from(name == "twin"), "{paths:?}");
     }
+    std::fs::write(data.join("postgresql.conf"), "").unwrap();
+    assert!(locate_config(&data, &machine).problems[1].contains("remove the unused file"));
     std::fs::write(etc.join("15/twin/postgresql.conf"), "= 3\n").unwrap();
     assert!(locate_config(&data, &machine).problems[0].contains("could not determine"));
 }
@@ -277,4 +280,89 @@ fn recursive_include_fails() {
     let twice = "include 'postgresql.conf'\n".repeat(2);
     std::fs::write(dir.path().join("postgresql.conf"), twice).unwrap();
     assert!(read(dir.path(), &locate_config(dir.path(), &HostServices::default())).is_err());
+}
+
+/// Reads a data directory with these files, in which `DIR` stands for its path.
+fn read_files(files: &[(&str, &str)]) -> AdoptedConfig {
+    let dir = tempfile::tempdir().unwrap();
+    let defaults = [("postgresql.conf", ""), ("pg_hba.conf", "local all all trust\n")];
+    for (name, text) in defaults.iter().chain(files) {
+        let path = dir.path().join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, text.replace("DIR", dir.path().to_str().unwrap())).unwrap();
+    }
+    let machine = HostServices { debian: dir.path().join("none"), ..HostServices::default() };
+    read(dir.path(), &locate_config(dir.path(), &machine)).unwrap()
+}
+
+#[test]
+fn command_line_selects_files_and_overrides_them() {
+    for (own, arguments, work_mem, method) in [
+        ("", r#""-D" "/moved""#, "1MB", "trust"),
+        ("", r#""-D" "DIR/etc""#, "2MB", "peer"),
+        // `pg_hba.conf` is in the directory of `-D`, not in that of `config_file`.
+        ("", r#""-D" "/moved" "--config-file=/moved/etc/postgresql.conf""#, "2MB", "trust"),
+        ("", r#""-iS3MB" "-c" "hba_file=DIR/etc/pg_hba.conf""#, "3MB", "peer"),
+        (HEADER, r#""-D" "DIR/etc" "--Work-Mem=4MB""#, "4MB", "peer"),
+        (HEADER, r#""-c" "config_file=/gone" "-c" "data_directory=DIR""#, "1MB", "trust"),
+    ] {
+        let found = read_files(&[
+            ("postgresql.conf", &format!("{own}work_mem = 1MB")),
+            ("etc/postgresql.conf", "work_mem = 2MB"),
+            ("etc/pg_hba.conf", "local all all peer"),
+            ("postmaster.opts", &format!("/bin/postgres {arguments}\n")),
+        ]);
+        assert!(found.problems.is_empty(), "{arguments}: {found:?}");
+        assert_eq!(found.parameters["work_mem"], work_mem, "{arguments}");
+        assert_eq!(found.hba, [format!("local all all {method}")], "{arguments}");
+    }
+}
+
+#[test]
+fn referenced_files_are_inlined_in_order() {
+    let found = read_files(&[
+        ("pg_hba.conf", "include_dir d\r\ninclude_if_exists none\nlocal all \\\r\n \"@a\" peer\n"),
+        ("d/2.conf", "local all all md5"),
+        ("d/1.conf", "host all x,@blocked all reject # why"),
+        ("d/blocked", "a b, # c\n\"d, e\"\n@../more"),
+        ("more", "+f"),
+    ]);
+    let reject = "host all x,a,b,\"d, e\",+f all reject";
+    assert_eq!(found.hba, [reject, "local all all md5", "local all  \"@a\" peer"], "{found:?}");
+}
+
+#[test]
+fn protections_that_cannot_be_kept_are_refused_by_name() {
+    for (file, text, expected) in [
+        ("pg_hba.conf", "\nhost all @gone all reject", "pg_hba.conf: line 2"),
+        ("pg_hba.conf", "host all @postgresql.conf all reject", "contains no name"),
+        ("pg_hba.conf", "# C:\\\nhost all all all reject", "line 1: a comment ends"),
+        ("pg_hba.conf", "include pg_hba.conf", "too deeply"),
+        ("pg_hba.conf", "host all all 0.0.0.0/0 trust", "listen_addresses"),
+        ("pg_ident.conf", "m root", "pg_ident.conf: line 1"),
+        ("postgresql.conf", "unix_socket_permissions = 0770", "unix_socket_permissions"),
+        ("postgresql.conf", "default_transaction_read_only = yes", "read_only"),
+        ("postgresql.conf", "archive_command = 'a\\nb'", "archive_command"),
+        ("postmaster.opts", "postgres \"-P\"\n", "-P"),
+        ("postmaster.opts", "", "damaged"),
+    ] {
+        let mut found = read_files(&[(file, text)]);
+        found.check_listen_addresses("*");
+        assert!(matches!(&found.problems[..], [one] if one.contains(expected)), "{found:?}");
+    }
+}
+
+#[test]
+fn durability_settings_are_reported() {
+    let text = "wal_level = LOGICAL\nsynchronous_commit = local\n\
+                synchronous_standby_names = 'ANY 2 (a, b)'\n";
+    for (header, minimum) in [("", 2), ("# It will be overwritten by Patroni!\n", 0)] {
+        let found = read_files(&[
+            ("postgresql.conf", &format!("{header}{text}")),
+            ("patroni.dynamic.json", r#"{"synchronous_mode": "quorum"}"#),
+        ]);
+        assert_eq!(found.parameters, [("wal_level".into(), "logical".into())].into());
+        assert_eq!(found.source.conditional_parameters["synchronous_commit"], "local");
+        assert_eq!((found.source.write_quorum, found.source.write_quorum_min), (2, minimum));
+    }
 }

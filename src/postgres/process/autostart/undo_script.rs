@@ -21,6 +21,8 @@ const PREAMBLE: &str = r#"#!/bin/sh
 # original configuration files. Run as root, after Quorate has stopped managing this data directory.
 set -eu
 umask 022
+# Keeps Quorate away from the data until it is adopted again.
+: > "$(dirname -- "$0")/undone"
 # Restores start.conf. Arguments: UID, GID, original mode (- if there was no file), path.
 start_conf() {
   as=

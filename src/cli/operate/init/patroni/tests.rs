@@ -1,0 +1,78 @@
+//! Tests of the node files that are written for a Patroni cluster.
+
+use clap::Parser as _;
+use quorate_config::Config;
+use quorate_domain::state::SynchronousMode;
+use serde_json::{Value, json};
+
+use super::super::tests::TestCommand;
+use super::super::{InitArgs, run};
+use super::translate::translate;
+use crate::failure::Failure;
+
+fn init(config: &Value, data_dir: &str) -> Result<(String, [Config; 2]), Failure> {
+    let cluster = json!({"scope": "15/shop", "members": [
+        {"name": "DB1.example", "role": "leader", "host": "10.0.0.1", "port": 5433},
+        {"name": "db2", "role": "replica", "host": "db2", "api_url": "http://db2:8009/patroni",
+         "tags": {"failover_priority": 0, "nostream": true, "rack": 7}},
+        {"name": "db3", "role": "replica", "host": "10.0.0.3"},
+    ]});
+    let file = json!({"name": "DB1.example", "citus": {"group": 0}, "postgresql": {
+        "data_dir": data_dir, "listen": "10.0.0.1,127.0.0.1:5433", "callbacks": {"on_stop": "x"},
+        "authentication": {"superuser": {"password": "hunter2"}, "rewind": {"password": "hunter2"}},
+    }});
+    let source = translate(&cluster, config, &[file], None)?;
+    let (dir, report) = (tempfile::tempdir().unwrap(), source.report());
+    let args = TestCommand::parse_from(["init", "--from-patroni=unused"]).args;
+    let out = dir.path().join("out");
+    run(&InitArgs { out: out.clone(), ..args }.with_source(source))?;
+    assert_eq!(std::fs::read_to_string(out.join("db2/superuser.password")).unwrap(), "hunter2\n");
+    let load = |name: &str| Config::load(&out.join(name).join("hanode.toml")).unwrap();
+    Ok((report, ["db1-example", "db2"].map(load)))
+}
+
+#[test]
+fn every_key_is_translated_or_listed() {
+    let config = json!({
+        "ttl": 30, "synchronous_mode": "on", "synchronous_mode_strict": true, "new_key": 1,
+        "slots": {"cdc": {"type": "logical", "database": "shop", "plugin": "pgoutput"}},
+        "postgresql": {"recovery_conf": {"restore_command": "fetch hunter2"}},
+    });
+    let (report, [first, second]) = init(&config, "/data").unwrap();
+    for key in ["ttl", "new_key", "citus", "nostream", "callbacks", "rewind", "restore_command"] {
+        assert!(report.contains(key), "{key}: {report}");
+    }
+    assert!(!report.contains("hunter2"), "{report}");
+    let (name, spec) = first.clusters.first_key_value().unwrap();
+    assert_eq!(name.as_str(), "pg-15-shop");
+    assert_eq!((spec.synchronous, spec.write_quorum_min), (SynchronousMode::Priority, 1));
+    assert!(spec.failover_slots && spec.hba.is_empty() && first.starts_closed);
+    assert_eq!(first.members[0].address.to_string(), "10.0.0.1:5433");
+    let member = &second.members[0];
+    assert!(member.adopt && member.tags.nofailover);
+    assert_eq!(member.listen_addresses, "db2,127.0.0.1");
+}
+
+#[test]
+fn absent_keys_have_patronis_defaults() {
+    for (config, expected) in [
+        (json!({}), (SynchronousMode::Async, 0, Some(1 << 20))),
+        (json!({"synchronous_mode": "quorum"}), (SynchronousMode::Quorum, 0, None)),
+    ] {
+        let (_, [first, _]) = init(&config, "/data").unwrap();
+        let spec = first.clusters.values().next().unwrap();
+        assert_eq!((spec.synchronous, spec.write_quorum_min, spec.max_lag_bytes), expected);
+    }
+}
+
+#[test]
+fn guesses_and_weaker_durability_are_refused() {
+    for (config, data_dir, expected) in [
+        (json!({"synchronous_mode": true, "synchronous_node_count": 3}), "/data", "node_count"),
+        (json!({}), "/data/DB1.example", "data directory of db2"),
+        (json!({}), "relative", "--data-dir"),
+    ] {
+        let error = format!("{:?}", init(&config, data_dir).map(drop).unwrap_err());
+        assert!(error.contains(expected), "{error}");
+    }
+}

@@ -1,0 +1,214 @@
+//! Reads the configuration of a server that awaits adoption, and checks it against that server.
+//!
+//! An inspection runs every second beside a production server, so the expensive checks are repeated
+//! only after a change or an interval.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use quorate_agent::driver::Error;
+use quorate_host::fs;
+use quorate_postgres::config::libraries;
+use quorate_postgres::data_dir::adopt::running_server::{self, FileTimes, LoadedConfig};
+use quorate_postgres::data_dir::adopt::{self, AdoptedConfig, ConfigPaths};
+use quorate_postgres::data_dir::unlogged;
+use quorate_postgres::files;
+use quorate_postgres::process::autostart::HostServices;
+use quorate_types::lock::MutexExt;
+
+use crate::data_dir::disk_usage::ScanGuard;
+use crate::error::{self, Result};
+use crate::{PgDatabase, blocking};
+
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Results of the expensive checks. They hold until a configuration file changes, so the answers of
+/// the running server still apply after it has stopped.
+#[derive(Clone, Default)]
+pub(crate) struct SourceChecks {
+    file_times: FileTimes,
+    /// When the server was last asked, and the text of its `postmaster.pid` then.
+    asked: Option<(Instant, String)>,
+    query_error: Option<String>,
+    overrides: BTreeMap<String, String>,
+    differences: Vec<String>,
+    has_valid_settings: bool,
+    /// When the data was last scanned, and whether the server was running.
+    scanned: Option<(Instant, bool)>,
+    unlogged_warning: Option<String>,
+}
+
+impl PgDatabase {
+    /// Returns the configuration that the server runs with, or last ran with.
+    pub(super) async fn read_source_config(&self, is_running: bool) -> Result<AdoptedConfig> {
+        let (paths, mut config) = self.read_config_files(BTreeMap::new()).await?;
+        if !config.source.is_foreign {
+            return Ok(config);
+        }
+        let cache = &self.disk_scanner.source_checks;
+        let mut checks = cache.lock_unpoisoned().clone();
+        if checks.file_times != config.file_times {
+            checks = SourceChecks { file_times: config.file_times.clone(), ..Default::default() };
+        }
+        if is_running {
+            self.ask_server(&paths, &mut checks).await?;
+        }
+        if !checks.overrides.is_empty() {
+            (_, config) = self.read_config_files(checks.overrides.clone()).await?;
+        }
+        if !checks.has_valid_settings {
+            let pgdata = &self.settings.layout.pgdata;
+            let check =
+                running_server::invalid_settings(&self.binaries, &self.user, pgdata, &paths);
+            let problem = check.await.map_err(super::failed)?;
+            checks.has_valid_settings = problem.is_none();
+            config.problems.extend(problem);
+        }
+        *cache.lock_unpoisoned() = checks.clone();
+        config.problems.extend(checks.differences);
+        config.check_listen_addresses(&self.settings.listen_addresses);
+        let warnings = &mut config.source.warnings;
+        warnings.extend(checks.overrides.keys().map(|name| {
+            format!("{name} is taken from the running server, whose files have another value")
+        }));
+        warnings.extend(checks.query_error.filter(|_| is_running).map(|error| {
+            format!(
+                "could not ask the running server, so changes to its files that it has not loaded \
+                 are imported too; check superuser_password_file ({error})"
+            )
+        }));
+        warnings.push(
+            "the role postgres gets the password in superuser_password_file, or else a new one; on \
+             Unix sockets, superuser_peer_auth replaces its pg_hba.conf rules"
+                .to_owned(),
+        );
+        self.check_data(config, is_running).await
+    }
+
+    async fn read_config_files(
+        &self,
+        overrides: BTreeMap<String, String>,
+    ) -> Result<(ConfigPaths, AdoptedConfig)> {
+        self.inspect_files(move |pgdata| {
+            let mut paths = adopt::locate_config(pgdata, &HostServices::default());
+            paths.overrides.extend(overrides);
+            let config = adopt::read(pgdata, &paths).unwrap_or_else(|e| {
+                let mut config = AdoptedConfig::default();
+                config.problems.extend(paths.problems.clone());
+                config.problems.push(format!("could not read the PostgreSQL configuration: {e}"));
+                config
+            });
+            (paths, config)
+        })
+        .await
+    }
+
+    async fn ask_server(&self, paths: &ConfigPaths, checks: &mut SourceChecks) -> Result<()> {
+        let read = |pgdata: &Path| files::read_if_exists(&pgdata.join("postmaster.pid"));
+        let pid_file = self.inspect_files(read).await?.map_err(error::file)?.unwrap_or_default();
+        let pid_file = String::from_utf8_lossy(&pid_file).into_owned();
+        let is_current =
+            |(at, then): &(Instant, String)| at.elapsed() < RECHECK_INTERVAL && *then == pid_file;
+        // A reload ends a difference without changing any file.
+        if checks.differences.is_empty() && checks.asked.as_ref().is_some_and(is_current) {
+            return Ok(());
+        }
+        let logins = self.settings.keyring.logins.active();
+        match LoadedConfig::query(&self.binaries, &self.user, &logins.superuser, &pid_file).await {
+            Ok(loaded) => {
+                (checks.overrides, checks.query_error) = (loaded.overrides.clone(), None);
+                let (paths, times) = (paths.clone(), checks.file_times.clone());
+                checks.differences =
+                    self.inspect_files(move |_| loaded.differences(&paths, &times)).await?;
+            }
+            Err(error) => checks.query_error = Some(error.to_string()),
+        }
+        checks.asked = Some((Instant::now(), pid_file));
+        Ok(())
+    }
+
+    /// Adds the findings about libraries, replication slots and unlogged tables.
+    async fn check_data(
+        &self,
+        mut config: AdoptedConfig,
+        is_running: bool,
+    ) -> Result<AdoptedConfig> {
+        let (scanner, binaries) = (self.disk_scanner.clone(), self.binaries.clone());
+        self.inspect_files(move |pgdata| {
+            let path = config.parameters.get("dynamic_library_path").map_or("$libdir", |p| &**p);
+            let missing = libraries::find_libdir(&binaries)
+                .and_then(|dir| libraries::first_missing(&config.parameters, path, &dir, pgdata));
+            config.problems.extend(missing.map(|missing| {
+                format!("{} lists {}, which is not installed", missing.setting, missing.library)
+            }));
+            config.source.warnings.extend(slots_warning(pgdata));
+            // Stored here, so that a scan that outlasts the inspection's timeout is not repeated.
+            let cache = &scanner.source_checks;
+            let scanned = cache.lock_unpoisoned().scanned;
+            if scanned.is_none_or(|(at, ran)| at.elapsed() > RECHECK_INTERVAL || ran != is_running)
+            {
+                let warning = unlogged_warning(pgdata);
+                let mut checks = cache.lock_unpoisoned();
+                checks.unlogged_warning = warning;
+                checks.scanned = Some((Instant::now(), is_running));
+            }
+            config.source.warnings.extend(cache.lock_unpoisoned().unlogged_warning.clone());
+            config
+        })
+        .await
+    }
+
+    /// Runs `work` on the data directory as PostgreSQL's user, who controls the paths in its files.
+    async fn inspect_files<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Path) -> T + Send + 'static,
+    ) -> Result<T> {
+        let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
+        let mark = self.begin_inspection()?;
+        let result = blocking(move || {
+            let _mark = mark;
+            files::as_user(&user, &pgdata, || Ok(work(&pgdata)))
+        });
+        result.await?.map_err(error::file)
+    }
+
+    pub(super) fn begin_inspection(&self) -> Result<ScanGuard> {
+        let reason = "an earlier inspection of the data directory is still blocked";
+        ScanGuard::acquire(&self.disk_scanner, |s| &s.adopting)
+            .ok_or_else(|| Error::NotReady(reason.to_owned()))
+    }
+}
+
+fn unlogged_warning(pgdata: &Path) -> Option<String> {
+    let loss = match unlogged::has_relations(pgdata) {
+        Ok(false) => return None,
+        Ok(true) => {
+            "unlogged tables keep their rows only if the primary is shut down cleanly, and \
+                     every later switchover or failover empties them"
+                .to_owned()
+        }
+        Err(error @ unlogged::Error::GistIndex(_)) => {
+            format!("the adoption EMPTIES all unlogged tables: {error}")
+        }
+        Err(error) => format!("the adoption may empty unlogged tables: {error}"),
+    };
+    Some(format!(
+        "{loss}; list them in each database with SELECT oid::regclass FROM pg_class WHERE \
+         relpersistence = 'u'"
+    ))
+}
+
+fn slots_warning(pgdata: &Path) -> Option<String> {
+    let entries = fs::read_dir(pgdata.join("pg_replslot")).ok()?.flatten();
+    let mut names: Vec<_> = entries.map(|e| e.file_name().to_string_lossy().into_owned()).collect();
+    names.retain(|name| !name.starts_with("quorate"));
+    names.sort();
+    (!names.is_empty()).then(|| {
+        format!(
+            "these replication slots are kept: {}; unused ones retain WAL until you drop them, and \
+             logical ones need failover_slots = true to survive a failover",
+            names.join(", ")
+        )
+    })
+}

@@ -1,0 +1,152 @@
+//! Sorts the parameters of an adopted server into imported ones, omitted ones and reasons to refuse.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::Path;
+
+use quorate_config::{former_reason, managed_setting};
+use quorate_domain::spec::preload_libraries;
+use quorate_domain::spec::settings_catalog::parse_bool;
+use quorate_domain::state::adoption::import::{check_parameter, has_safe_default, rule_parts};
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_domain::state::{ClusterSpec, SynchronousMode};
+
+use super::{AdoptedConfig, MANAGED_SLOTS};
+use crate::files;
+
+impl AdoptedConfig {
+    pub(super) fn add_parameter(&mut self, name: String, mut value: String) {
+        if name == "shared_preload_libraries"
+            && let Some(others) = without_repmgr(&value)
+        {
+            let reason = "Quorate replaces repmgr, so new members do not need its library";
+            self.skipped.push(format!("{name}: {reason}"));
+            if others.is_empty() {
+                return;
+            }
+            value = others;
+        }
+        if has_safe_default(&name) {
+            value.make_ascii_lowercase();
+        }
+        if let Some(reason) = omission_reason(&name, &value) {
+            return self.skipped.push(format!("{name}: {reason}"));
+        }
+        let check = |synchronous| {
+            let spec = ClusterSpec { synchronous, ..ClusterSpec::new(Vec::new()) };
+            check_parameter(&spec, 1, &name, &value)
+        };
+        match check(SynchronousMode::Async) {
+            Ok(_) if check(SynchronousMode::Quorum) == Ok(FeatureLevel::FIRST) => {
+                self.parameters.insert(name, value);
+            }
+            Ok(_) => _ = self.source.conditional_parameters.insert(name, value),
+            Err(problem) if has_safe_default(&name) || !self.source.is_foreign => {
+                self.skipped.push(format!("{name}: {}", problem.problem));
+            }
+            Err(problem) => self.problems.push(format!("cannot import {problem}")),
+        }
+    }
+
+    /// Finds the protections among the parameters that Quorate manages. The rules must have been
+    /// read.
+    pub(super) fn check_managed(&mut self, values: &BTreeMap<String, String>) {
+        let value = |name: &str| values.get(name).map(String::as_str);
+        for (name, hint) in [
+            ("default_transaction_read_only", "set it with ALTER ROLE or ALTER DATABASE instead"),
+            ("db_user_namespace", "turn it off"),
+        ] {
+            if value(name).and_then(parse_bool) == Some(true) {
+                self.problems.push(format!("{name} is on, and Quorate would turn it off; {hint}"));
+            }
+        }
+        let mode = value("unix_socket_permissions").unwrap_or("0777");
+        let mode = u32::from_str_radix(mode, if mode.starts_with('0') { 8 } else { 10 });
+        let is_local_trust = |rule: &String| rule_parts(rule) == ["local", "", "trust"];
+        if !mode.is_ok_and(|mode| mode & 0o002 != 0) && self.hba.iter().any(is_local_trust) {
+            self.problems.push(
+                "unix_socket_permissions protects a local trust rule of pg_hba.conf, and a \
+                 member's socket is open to all users; change the rule to peer"
+                    .to_owned(),
+            );
+        }
+        self.listen_addresses = Some(value("listen_addresses").unwrap_or("localhost").to_owned());
+        self.source.write_quorum = standby_count(value("synchronous_standby_names").unwrap_or(""));
+        self.source.delays_replay = value("recovery_min_apply_delay")
+            .is_some_and(|delay| delay.contains(|c| matches!(c, '1'..='9')));
+    }
+
+    /// Refuses to expose a `trust` rule on addresses on which the server did not listen.
+    pub fn check_listen_addresses(&mut self, member_addresses: &str) {
+        let Some(old) = &self.listen_addresses else { return };
+        let had = |address: &str| old.split(',').any(|own| own.trim() == address);
+        let is_new = |address: &str| !had(address) && !is_loopback(address);
+        if had("*") || had("0.0.0.0") || !member_addresses.split(',').map(str::trim).any(is_new) {
+            return;
+        }
+        let exposed = self.hba.iter().find(|rule| {
+            let [kind, address, method] = rule_parts(rule);
+            kind != "local" && method == "trust" && !is_loopback(&address)
+        });
+        self.problems.extend(exposed.map(|rule| {
+            format!(
+                "listen_addresses is '{old}', and the member's '{member_addresses}' would expose \
+                 the pg_hba.conf rule \"{rule}\"; change the rule, or listen_addresses in the \
+                 [[member]] section"
+            )
+        }));
+    }
+}
+
+fn is_loopback(address: &str) -> bool {
+    let (host, bits) = address.split_once('/').unwrap_or((address, "128"));
+    let is_narrow = bits.parse().is_ok_and(|bits: u8| bits >= 8);
+    matches!(host, "localhost" | "samehost")
+        || is_narrow && host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+}
+
+/// Returns why a parameter does not belong into the configuration of all members.
+fn omission_reason(name: &str, value: &str) -> Option<&'static str> {
+    match name {
+        // Debian's start script creates that directory.
+        "stats_temp_directory" => Some("file locations are specific to each member"),
+        "recovery_min_apply_delay" => Some("it would delay every standby; use member.delay_ms"),
+        "max_wal_senders" | "max_replication_slots"
+            if value.parse().is_ok_and(|count: u64| count <= MANAGED_SLOTS) =>
+        {
+            Some("every member has at least as many")
+        }
+        _ => managed_setting(name).or_else(|| former_reason(name)).map(|managed| managed.reason),
+    }
+}
+
+/// Returns the number of standbys that a value of `synchronous_standby_names` waits for.
+fn standby_count(names: &str) -> u32 {
+    let number = names.split_once('(').and_then(|(head, _)| head.split_whitespace().next_back());
+    number.and_then(|n| n.parse().ok()).unwrap_or(u32::from(!names.trim().is_empty()))
+}
+
+/// Returns the number of standbys that Patroni insists on, if it chose the synchronous standbys.
+pub(super) fn patroni_quorum_min(pgdata: &Path, main: &Path) -> Option<u32> {
+    let text = files::read_if_exists(main).ok()??;
+    let json = files::read_if_exists(&pgdata.join("patroni.dynamic.json")).ok()??;
+    let config: serde_json::Value = serde_json::from_slice(&json).ok()?;
+    let is_on = |key: &str| {
+        let word = config[key].to_string().trim_matches('"').to_ascii_lowercase();
+        word == "quorum" || parse_bool(&word) == Some(true)
+    };
+    let is_patronis = String::from_utf8_lossy(&text).contains("overwritten by Patroni");
+    (is_patronis && is_on("synchronous_mode")).then(|| is_on("synchronous_mode_strict").into())
+}
+
+/// Removes repmgr from a library list. Returns `None` if it is not in the list. PostgreSQL would
+/// fail to start on a host without the repmgr package.
+fn without_repmgr(list: &str) -> Option<String> {
+    let names = preload_libraries::split_library_list(list);
+    let others: Vec<&str> = names
+        .iter()
+        .map(String::as_str)
+        .filter(|name| !["repmgr", "$libdir/repmgr"].contains(name))
+        .collect();
+    (others.len() < names.len()).then(|| others.join(","))
+}

@@ -1,0 +1,135 @@
+//! Asks a server that still runs whether its configuration files are what it runs with.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use quorate_host::fs;
+use serde::Deserialize;
+
+use super::ConfigPaths;
+use crate::auth::credentials::Login;
+use crate::process::binaries::Binaries;
+use crate::process::os_user::{Command, OsUser};
+
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// `pg_hba_file_rules` shows the file, not the loaded rules. They are equal if the file is valid and
+/// older than the last reload.
+const QUERY: &str = "SELECT json_build_object(
+    'loaded_us', (extract(epoch FROM pg_conf_load_time()) * 1e6)::int8,
+    'files', ARRAY[current_setting('config_file'), current_setting('hba_file'),
+                   current_setting('ident_file')],
+    'invalid_hba_line', (SELECT min(line_number) FROM pg_hba_file_rules WHERE type IS NULL),
+    'overrides', (SELECT coalesce(json_object_agg(lower(name), current_setting(name)), '{}')
+                  FROM pg_settings WHERE name !~ '^(config|hba|ident)_file$|^data_directory$'
+                  AND (pending_restart AND source <> 'command line'
+                       OR name = 'DateStyle' AND source = 'environment variable')))";
+
+/// Configuration files and directories with their modification times.
+pub type FileTimes = Vec<(PathBuf, Option<SystemTime>)>;
+
+/// The configuration that a running server has loaded.
+#[derive(Debug, Clone, Deserialize)]
+pub struct LoadedConfig {
+    loaded_us: u64,
+    files: [PathBuf; 3],
+    invalid_hba_line: Option<u32>,
+    /// Values in force that neither the files nor the command line have.
+    pub overrides: BTreeMap<String, String>,
+}
+
+/// The message of `psql`, or the reason why it did not run.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{0}")]
+pub struct QueryError(String);
+
+impl LoadedConfig {
+    /// Logs in at the socket, or else the address, in the text of `postmaster.pid`. `psql` runs as
+    /// PostgreSQL's user, so that peer authentication works.
+    pub async fn query(
+        binaries: &Binaries,
+        user: &OsUser,
+        superuser: &Login,
+        pid_file: &str,
+    ) -> Result<Self, QueryError> {
+        let line = |at: usize| pid_file.lines().nth(at).unwrap_or_default().trim();
+        let socket = (!line(4).is_empty()).then(|| Path::new(line(1)).join(line(4)));
+        let address = match line(5) {
+            "" => None,
+            "*" | "0.0.0.0" => Some("127.0.0.1"),
+            "::" => Some("::1"),
+            address => Some(address),
+        };
+        let mut error = "the server does not accept connections".to_owned();
+        for host in socket.into_iter().chain(address.map(PathBuf::from)) {
+            let psql = Command::new(&binaries.program("psql"), user, PROGRAM_TIMEOUT)
+                .args(["-XAtqw", "-d", "postgres", "-U", superuser.user(), "-p", line(3)])
+                .args(["-c", "SET search_path = pg_catalog", "-c", QUERY, "-h"])
+                .arg(host)
+                .env("PGPASSWORD", superuser.password().reveal())
+                .env("PGCLIENTENCODING", "UTF8");
+            error = match psql.run().await {
+                Ok(output) if output.success => {
+                    let parsed = serde_json::from_str(&output.stdout);
+                    return parsed.map_err(|e| QueryError(e.to_string()));
+                }
+                Ok(output) => output.stderr.lines().next().unwrap_or_default().to_owned(),
+                Err(e) => e.to_string(),
+            };
+        }
+        Err(QueryError(error))
+    }
+
+    /// Lists the reasons why the files may not be what the server runs with. Blocks on disk I/O.
+    pub fn differences(&self, paths: &ConfigPaths, times: &FileTimes) -> Vec<String> {
+        let mut found = Vec::new();
+        for (used, read) in self.files.iter().zip([&paths.main, &paths.hba, &paths.ident]) {
+            if fs::canonicalize(used).ok() != fs::canonicalize(read).ok() {
+                found.push(format!(
+                    "the server uses {}, but its start options and files name {}; correct them",
+                    used.display(),
+                    read.display()
+                ));
+            }
+        }
+        // No reload could ever be later than a time in the future.
+        let since_load = UNIX_EPOCH + Duration::from_micros(self.loaded_us)..SystemTime::now();
+        for (path, _) in
+            times.iter().filter(|(_, at)| at.is_some_and(|at| since_load.contains(&at)))
+        {
+            found.push(format!(
+                "{} was changed after the server loaded it; review it, and run SELECT \
+                 pg_reload_conf() or, if the server is stopped, touch the file",
+                path.display()
+            ));
+        }
+        found.extend(self.invalid_hba_line.map(|line| {
+            format!(
+                "line {line} of {}, or of a file that it includes, is invalid, so the server uses \
+                 earlier rules; see pg_hba_file_rules",
+                paths.hba.display()
+            )
+        }));
+        found
+    }
+}
+
+/// Returns PostgreSQL's objection to the names and values in the files. A member would not start
+/// with them.
+pub async fn invalid_settings(
+    binaries: &Binaries,
+    user: &OsUser,
+    pgdata: &Path,
+    paths: &ConfigPaths,
+) -> Result<Option<String>, super::Error> {
+    let output = Command::new(&binaries.program("postgres"), user, PROGRAM_TIMEOUT)
+        .args(["-C", "port", "-c", "lc_messages=C", "-D"])
+        .arg(pgdata)
+        .arg(format!("--config_file={}", paths.main.display()))
+        .run()
+        .await?;
+    let messages = output.stderr.lines().map(|l| l.split_once(":  ").map_or(l, |(_, text)| text));
+    let messages = messages.take(5).collect::<Vec<_>>().join("; ");
+    Ok((!output.success).then(|| format!("PostgreSQL rejects its configuration: {messages}")))
+}
