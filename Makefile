@@ -85,6 +85,7 @@ test-release: setup native ## everything that is too slow for the gate: several 
 	scripts/with-test-report.sh $(MAKE) -j1 --keep-going $(RELEASE_TARGETS)
 
 test-slow: setup native ## run the ignored tests that no other target runs
+	scripts/get-ha-systems.sh >/dev/null
 	scripts/nextest.sh --run-ignored only \
 		-E 'not test(/(^|::)(minio|major_upgrade)::|^package::|^cluster::(marathon|storm|upgrade)::/)'
 

@@ -1,6 +1,8 @@
 //! Tests of adopting an existing PostgreSQL server with its data and settings.
 
+mod logical;
 mod migration;
+mod source_config;
 mod unmanaged;
 
 use std::process::Command;
@@ -61,10 +63,8 @@ async fn adopts_a_single_debian_server() {
 
     eprintln!("-- the running server is reported and left untouched");
     wait_for_finding(cluster, "adopt.waits", "b", "PostgreSQL is running on").await;
-    let dry = until("the other members have reported", HEAL_TIMEOUT, || async {
-        Some(dry_run(cluster, &[]).await).filter(|dry| !dry.stdout.contains("adopt.all-members"))
-    })
-    .await;
+    let dry = dry_run(cluster, &[]).await;
+    assert!(dry.stdout.contains("ready once the servers are stopped"), "{dry:?}");
     assert!(dry.code == 1 && dry.stdout.contains("adopt.ready"), "{dry:?}");
     let output = cluster.hactl(&["cluster", "adopt", "-y"]).await;
     assert!(output.code == 1 && output.stderr.contains("stop it"), "{output:?}");
@@ -139,6 +139,12 @@ async fn adopts_a_single_debian_server() {
     let text = std::fs::read_to_string(&config).expect("read the node configuration");
     write_file(&config, &text.replace("adopt = true", ""), 0o644);
     cluster.node_of("b").start();
+    until("the rolled-back member refuses to start", HEAL_TIMEOUT, || async {
+        let status = cluster.hactl(&["status", "-o", "json"]).await;
+        status.stdout.contains("rolled back with undo.sh").then_some(())
+    })
+    .await;
+    std::fs::remove_file(undo.with_file_name("undone")).expect("remove the rollback marker");
     cluster.verify_rows(writers, since).await;
     until("the starts-by-itself alarm is raised", HEAL_TIMEOUT, || async {
         let status = cluster.hactl(&["status", "-o", "json"]).await;
@@ -230,15 +236,8 @@ async fn adopts_a_primary_with_standbys() {
     wait_for_finding(cluster, "adopt.waits", "c", "was shut down cleanly as a primary").await;
 
     eprintln!("-- one standby's end of WAL is unknown, so the operator names the primary");
-    until(
-        "all members have reported and adopt.newest refuses the dry run",
-        HEAL_TIMEOUT,
-        || async {
-            let stdout = dry_run(cluster, &[]).await.stdout;
-            (stdout.contains("adopt.newest") && !stdout.contains("adopt.all-members")).then_some(())
-        },
-    )
-    .await;
+    let dry = dry_run(cluster, &[]).await;
+    assert!(dry.code == 1 && dry.stdout.contains("adopt.newest"), "{dry:?}");
     for member in ["a", "b"] {
         let output = cluster.hactl(&["cluster", "adopt", "-y", "--primary", member]).await;
         assert!(output.code == 1 && output.stderr.contains("adopt.standby"), "{output:?}");
@@ -282,11 +281,7 @@ async fn adopts_a_primary_with_standbys() {
     write_file(&spec, "bootstrap_members = [\"a\", \"b\", \"c\"]\n", 0o644);
     let output = cluster.hactl(&["cluster", "create", CLUSTER, "-f", path(&spec)]).await;
     assert_eq!(output.code, 0, "{output:?}");
-    let dry = until("all members have reported", HEAL_TIMEOUT, || async {
-        let dry = dry_run(cluster, &[]).await;
-        (dry.code == 0).then_some(dry)
-    })
-    .await;
+    let dry = cluster.must(&["cluster", "adopt", "--dry-run"]).await;
     assert!(dry.stdout.contains("work_mem = 7MB"), "{dry:?}");
     let first = format!("the cluster starts on timeline {}", before.epoch() + 1);
     assert!(dry.stdout.contains(&first), "{first}: {dry:?}");

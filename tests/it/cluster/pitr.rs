@@ -9,12 +9,8 @@ async fn restore(cluster: &Cluster, member: &str, target: &[&str]) -> HactlOutpu
     let file = file.to_str().expect("UTF-8");
     let command =
         [&["restore", "--in-place", "--config", file, "--cluster", "main"], target].concat();
-    // The latest WAL may not have reached the repository yet.
-    until("the recovery target is reachable", HEAL_TIMEOUT, || async {
-        let dry_run = cluster.hactl(&[&command[..], &["--dry-run"]].concat()).await;
-        (dry_run.code == 0).then(|| assert!(dry_run.stdout.contains("Unlogged"), "{dry_run:?}"))
-    })
-    .await;
+    let dry_run = cluster.must(&[&command[..], &["--dry-run"]].concat()).await;
+    assert!(dry_run.stdout.contains("Unlogged"), "{dry_run:?}");
     let output = cluster.hactl(&[&command[..], &["--yes"]].concat()).await;
     assert_eq!(output.code, 0, "{output:?}");
     let status = cluster.wait_healthy().await;

@@ -125,11 +125,7 @@ async fn promote(cluster: &Cluster, more: &[&str]) -> HactlOutput {
 async fn export_key(cluster: &Cluster, file: &Path) {
     let config = cluster.nodes[0].config();
     let config = config.to_str().expect("UTF-8");
-    let printed = until("the encryption key is exported", HEAL_TIMEOUT, || async {
-        let printed = cluster.hactl(&["backup", "key", "--config", config]).await;
-        (printed.code == 0).then_some(printed.stdout)
-    })
-    .await;
+    let printed = cluster.must(&["backup", "key", "--config", config]).await.stdout;
     write_file(file, &printed, 0o600);
 }
 

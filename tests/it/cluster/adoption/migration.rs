@@ -1,8 +1,8 @@
 //! Tests of migrating from Patroni and repmgr as described in `docs/migrate.md`, and of rolling
 //! back.
 //!
-//! The data directories mimic what Patroni 4.1 and repmgr 5.3 leave with PostgreSQL 15. Neither
-//! tool has to be installed: the tests perform their actions.
+//! The data directories mimic what Patroni 4.1 and repmgr 5.3 leave with PostgreSQL 15. Only the
+//! slow test runs Patroni: the others perform the tools' actions.
 
 use std::fs;
 use std::path::Path;
@@ -21,7 +21,7 @@ fn options() -> Options {
 }
 
 /// Writes a file owned by the `postgres` user.
-fn write_as_postgres(dir: &Path, name: &str, text: &str) {
+pub(super) fn write_as_postgres(dir: &Path, name: &str, text: &str) {
     write_file(&dir.join(name), text, 0o600);
     let owned = Command::new("chown").arg("postgres:postgres").arg(dir.join(name)).status();
     assert!(owned.expect("chown").success());
@@ -78,11 +78,7 @@ fn uses_tls(node: &Node) -> String {
 
 /// Adopts the stopped data with `a` as primary, following the manual.
 async fn adopt(cluster: &Cluster, expected: &[&str]) {
-    let dry = until("the adoption dry run succeeds", HEAL_TIMEOUT, || async {
-        let dry = dry_run(cluster, &[]).await;
-        (dry.code == 0).then_some(dry)
-    })
-    .await;
+    let dry = cluster.must(&["cluster", "adopt", "--dry-run"]).await;
     for text in expected {
         assert!(dry.stdout.contains(text), "{text}: {}", dry.stdout);
     }
@@ -245,11 +241,9 @@ async fn patroni_cluster_is_adopted_and_rolled_back() {
 
     eprintln!("-- the nodes start while Patroni is paused and its servers still run");
     cluster.nodes.iter().for_each(Node::start);
-    until("the dry run reports both running servers", HEAL_TIMEOUT, || async {
-        let stdout = dry_run(cluster, &[]).await.stdout;
-        (stdout.matches("PostgreSQL is running on").count() == 2).then_some(())
-    })
-    .await;
+    let dry = dry_run(cluster, &[]).await;
+    assert_eq!(dry.stdout.matches("PostgreSQL is running on").count(), 2, "{dry:?}");
+    assert!(dry.stdout.contains("ready once the servers are stopped"), "{dry:?}");
     primary.stop();
     standby.stop();
     let expected = [
@@ -278,6 +272,18 @@ async fn patroni_cluster_is_adopted_and_rolled_back() {
     assert_eq!((certificate(b), uses_tls(b).as_str()), (own, "t"));
 
     roll_back(cluster, &primary, &standby, "pg2").await;
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn real_patroni_is_adopted_rolled_back_and_adopted_again() {
+    quorate_testkit::Capability::Root.require();
+    quorate_testkit::Capability::PidNamespaces.require();
+    let mut command = Command::new("bash");
+    command.arg("tests/it/cluster/adoption/patroni.sh").current_dir(env!("CARGO_MANIFEST_DIR"));
+    command.args([quorate_harness::hanode_bin(), quorate_harness::hactl_bin()]);
+    command.arg(quorate_harness::postgres_program("postgres").parent().expect("a directory"));
+    assert!(command.status().expect("bash").success());
 }
 
 /// Creates a directory owned by the `postgres` user.

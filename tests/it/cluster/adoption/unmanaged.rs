@@ -120,6 +120,7 @@ impl<'a> UnmanagedServer<'a> {
         self.sql("CREATE TABLE goods (id int PRIMARY KEY, name text)");
         self.sql("INSERT INTO goods SELECT i, 'thing ' || i FROM generate_series(1, 1000) i");
         self.sql("ALTER SYSTEM SET random_page_cost = 1.5");
+        self.sql("SELECT pg_reload_conf()");
         self.sql("CREATE ROLE shop LOGIN");
     }
 }

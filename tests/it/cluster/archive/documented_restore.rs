@@ -82,14 +82,7 @@ async fn hactl(cluster: &Cluster, line: &str) {
     if matches!(arguments[..], ["cluster", "remove" | "adopt", ..] | ["backup", "resume", ..]) {
         arguments.push("--yes");
     }
-    let done = until(line, HEAL_TIMEOUT, || async {
-        let output = cluster.hactl(&arguments).await;
-        if output.code != 0 {
-            eprintln!("{line}: {}", output.stderr);
-        }
-        (output.code == 0).then_some(output)
-    })
-    .await;
+    let done = cluster.must(&arguments).await;
     if !into.is_empty() {
         std::fs::write(into, done.stdout).expect("write the command's output");
     }

@@ -1,0 +1,84 @@
+//! Compares a server's parameters and access rules before and after its adoption.
+
+use std::path::Path;
+use std::process::Command;
+
+use quorate_harness::{CLUSTER, Cluster, SUPERUSER_PASSWORD};
+
+use super::migration::write_as_postgres;
+use super::unmanaged::{UnmanagedServer, path, postgres};
+use super::{adoption_options, dry_run};
+
+const SETTINGS: &str = "SELECT string_agg(name || '=' || setting, ' ' ORDER BY name) \
+    FROM pg_settings WHERE name IN ('archive_command', 'archive_mode', 'log_destination', \
+    'max_files_per_process', 'synchronous_commit', 'wal_level', 'wal_sender_timeout', 'work_mem')";
+/// The last three rules, which follow those that Quorate generates.
+const RULES: &str = "SELECT array(SELECT (type, database, user_name, address, auth_method) \
+    FROM pg_hba_file_rules ORDER BY line_number DESC LIMIT 3)::text";
+const UNLOGGED_ROWS: &str = "SELECT count(*) FROM cache";
+const UNSET_HBA: [&str; 6] = ["config", "set", "--unset", "hba", "--allow-empty-hba", "--no-wait"];
+
+async fn stop_and_adopt(cluster: &Cluster, old: &UnmanagedServer<'_>) {
+    let before = [SETTINGS, RULES, UNLOGGED_ROWS].map(|query| (query, old.sql(query)));
+    old.stop();
+    cluster.must(&["cluster", "adopt", "--yes"]).await;
+    cluster.wait_healthy().await;
+    let conn = cluster.superuser(0).await;
+    for (query, expected) in before {
+        assert_eq!(conn.must(query).await, expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn adoption_keeps_what_the_server_ran_with_also_after_a_rollback() {
+    let cluster = &Cluster::prepare("adopt_source_config", &adoption_options(1));
+    let node = &cluster.nodes[0];
+    // The files of `initdb` stay in the data directory, unused.
+    let old = UnmanagedServer::create(cluster, node);
+    let (etc, data) = (old.socket.as_str(), node.data_dir());
+    let write = |name: &str, text: &str| write_as_postgres(Path::new(etc), name, text);
+    let main = format!(
+        "port = 5433\nlisten_addresses = ''\nunix_socket_directories = '{etc}'\n\
+         hba_file = '{etc}/rules'\narchive_mode = on\narchive_command = 'true'\n\
+         synchronous_commit = remote_apply\nlogging_collector = on\nlog_destination = csvlog\n\
+         wal_sender_timeout = 5min\nwal_level = replica\nwork_mem = 17MB\n"
+    );
+    write("main.conf", &main);
+    write("rules", "local all all peer\r\nhost all @blocked all reject\r\nhost all all all md5");
+    write("blocked", "leaver # left\n\"Two Words\"\n");
+    let (options, log) =
+        (format!("--config-file={etc}/main.conf --wal-level=logical"), format!("{etc}/log"));
+    let start =
+        || postgres("pg_ctl", &["start", "-s", "-D", path(&data), "-l", &log, "-o", &options]);
+    start();
+    old.sql(&format!("ALTER ROLE postgres PASSWORD '{SUPERUSER_PASSWORD}'"));
+    old.sql("CREATE UNLOGGED TABLE cache AS SELECT generate_series(1, 10)");
+    old.sql("SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')");
+    write("main.conf", &format!("{main}max_files_per_process = 500\n"));
+    node.start();
+    let assert_preview = async |expected: &[&str]| {
+        let dry = dry_run(cluster, &[]).await;
+        assert!(dry.code == 1 && expected.iter().all(|text| dry.stdout.contains(text)), "{dry:?}");
+    };
+    assert_preview(&["17MB", "unlogged tables", "main.conf was changed", "would match before"])
+        .await;
+    old.sql("SELECT pg_reload_conf()");
+    cluster.must(&UNSET_HBA).await;
+    assert_preview(&["max_files_per_process is taken from the running", "ready once"]).await;
+    stop_and_adopt(cluster, &old).await;
+
+    eprintln!("-- roll back, change the configuration, and adopt again");
+    let refused = dry_run(cluster, &[]).await;
+    assert!(refused.stderr.contains("hactl cluster remove"), "{refused:?}");
+    cluster.must(&["cluster", "remove", CLUSTER, "--force", "--yes"]).await;
+    node.stop().await;
+    let undo = Command::new("sh").arg(node.member_dir().join("adopted/undo.sh")).status();
+    assert!(undo.expect("sh").success());
+    write("main.conf", &main.replace("17MB", "19MB"));
+    write("blocked", "another");
+    start();
+    node.start();
+    cluster.must(&["cluster", "create", CLUSTER, "--file", path(&node.config())]).await;
+    cluster.must(&UNSET_HBA).await;
+    stop_and_adopt(cluster, &old).await;
+}
