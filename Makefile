@@ -18,13 +18,20 @@ RELEASE_TARGETS := test-slow test-simulated test-majors test-upgrade test-packag
 require-test = cargo test $(ALL) $(1) --list | grep ': test$$' >/dev/null \
 	|| { echo "cargo test $(1) selects no test" >&2; exit 1; }
 
-.PHONY: help setup native build release demo demo-tour demo-stop clean-demo check lint test test-all test-rest test-release test-slow test-background test-simulated test-majors test-packages test-s3 test-upgrade verify fix bench compare chaos differential marathon storm model sim mutants teeth fuzz install deb dist lint-packaging lint-scripts
+# Without server headers or write access, the pool runs without its library, and the tests of that are skipped.
+try-pool-library = scripts/pool-library.sh install || [ $$? -eq 3 ]
+
+.PHONY: help setup pool-library native build release demo demo-tour demo-stop clean-demo check lint test test-all test-rest test-release test-slow test-background test-simulated test-majors test-packages test-s3 test-upgrade verify fix bench compare chaos differential marathon storm model sim mutants teeth fuzz install deb dist lint-packaging lint-scripts
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
 setup: ## install missing prerequisites of all tests and lints
 	scripts/setup.sh
+	$(try-pool-library)
+
+pool-library: ## build the pool's optional server library, and install it for the PostgreSQL in PGBIN
+	scripts/pool-library.sh install
 
 native: ## compile RocksDB: a few minutes, once per machine
 	scripts/native.sh
@@ -60,6 +67,7 @@ check: native lint ## quick checks: rustfmt, clippy, and every test that starts 
 
 test: ## unit tests, simulator, single servers and a cluster test of each capability; ONLY=name, REPEAT=n
 	@scripts/setup.sh test
+	@$(try-pool-library)
 	@scripts/native.sh
 ifdef ONLY
 	scripts/test-only.sh '$(ONLY)' $(if $(REPEAT),--stress-count $(REPEAT))
@@ -182,6 +190,7 @@ fuzz: setup ## fuzz the parsers, messages and stores: TIME=60 seconds per target
 
 bench: ## run the optimized benchmarks, and install the tools they are compared with
 	scripts/setup.sh build run bench
+	$(try-pool-library)
 	scripts/native.sh
 	barman=$$(scripts/get-barman.sh) && PATH=$$PATH:$$barman cargo bench --locked
 	ulimit -n 20000 && cargo bench --locked -p quorate-proxy -- --idle 10000
@@ -193,10 +202,12 @@ compare: ## benchmark Quorate against Patroni, pg_auto_failover and repmgr: ROUN
 
 install: release ## install the binaries, systemd units and an example configuration; honors DESTDIR
 	packaging/install.sh "$(CARGO_TARGET_DIR)/release"
+	[ -n "$(DESTDIR)" ] || $(try-pool-library)
 
 deb: ## build the Debian package into dist/
 	scripts/setup.sh package
 	$(MAKE) release
+	scripts/pool-library.sh build "$(CARGO_TARGET_DIR)/release/pool" || [ $$? -eq 3 ]
 	scripts/deb.sh release dist
 
 dist: ## build the .deb, the .rpm and the tarball for glibc 2.28 and later into dist/

@@ -3,6 +3,8 @@
 #   packaging/install.sh BINARY_DIRECTORY [--unconfigured]
 # DESTDIR sets a staging root for packaging. Never overwrites hanode.toml, and starts nothing.
 # With --unconfigured, the example is not copied to hanode.toml.
+# The pool's libraries in BINARY_DIRECTORY/pool are linked into the installed PostgreSQL versions. A package sets
+# PG_LIBDIR, with MAJOR in place of the version, to link all of them.
 set -euo pipefail
 
 [[ $# -eq 1 || ($# -eq 2 && $2 == --unconfigured) ]] || {
@@ -16,6 +18,18 @@ dest=${DESTDIR:-}
 install -D -m 0755 "$programs/hanode" "$dest/usr/bin/hanode"
 # hanode and hactl are one binary.
 ln -sfn hanode "$dest/usr/bin/hactl"
+for library in "$programs"/pool/*/*.so; do
+  [ -e "$library" ] || continue
+  major=$(basename "${library%/*}")
+  installed=/usr/lib/quorate/pool/$major/${library##*/}
+  install -D -m 0644 "$library" "$dest$installed"
+  for libdir in ${PG_LIBDIR:-/usr/lib/postgresql/MAJOR/lib /usr/pgsql-MAJOR/lib}; do
+    libdir=$dest${libdir/MAJOR/$major}
+    [ -n "${PG_LIBDIR:-}" ] || [ -d "$libdir" ] || continue
+    install -d -m 0755 "$libdir/plugins"
+    ln -sfn "$installed" "$libdir/plugins/${library##*/}"
+  done
+done
 manual=$(mktemp -d)
 trap 'rm -rf "$manual"' EXIT
 "$programs/hactl" manual "$manual"

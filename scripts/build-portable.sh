@@ -31,3 +31,4 @@ export ROCKSDB_LIB_DIR ROCKSDB_STATIC=1
 cargo build --locked --release --bin hanode --features quorate/otel
 ln -sf hanode "$CARGO_TARGET_DIR/release/hactl"
 scripts/check-portable.sh "$CARGO_TARGET_DIR/release/hanode"
+CC=$link_dir/cc scripts/pool-library.sh build "$CARGO_TARGET_DIR/release/pool"

@@ -23,7 +23,7 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 tree=$work/debian/quorate symbols=$work/debian/quorate-dbgsym
 mkdir "$work/debian"
-DESTDIR=$tree packaging/install.sh "$programs" --unconfigured >/dev/null
+DESTDIR=$tree PG_LIBDIR=/usr/lib/postgresql/MAJOR/lib packaging/install.sh "$programs" --unconfigured >/dev/null
 install -m 0644 packaging/etc/hactl.toml "$tree/etc/quorate/hactl.toml"
 doc_dir=$tree/usr/share/doc/quorate
 install -d -m 0755 "$doc_dir/examples"

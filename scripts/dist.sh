@@ -22,6 +22,7 @@ name=quorate-${version%-1}-linux-$(uname -m)
 tree=$work/$name
 install -D -s -m 0755 "$(programs_dir "$profile")/hanode" "$tree/bin/hanode"
 ln -s hanode "$tree/bin/hactl"
+[ ! -d "$(programs_dir "$profile")/pool" ] || cp -r "$(programs_dir "$profile")/pool" "$tree/bin"
 cp -r LICENSE README.md cluster-configs docs packaging "$tree"
 rm -r "$tree"/packaging/{control,copyright,debian,rpm}
 sed -i "s/^version: .*/version: $version/; s/^appVersion: .*/appVersion: \"$version\"/" "$tree/packaging/helm/quorate/Chart.yaml"

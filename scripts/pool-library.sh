@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds the pool's optional server library (docs/pooling.md):
 #   pool-library.sh install [BIN_DIR]      for one server, into its plugins directory; the default is that of the tests
-#   pool-library.sh build DIR [MAJOR...]   into DIR/MAJOR/, by default for every supported version
+#   pool-library.sh build DIR [MAJOR]      into DIR/MAJOR/, by default for every supported version
 # Uses the installed server headers, or downloads them from conda-forge or with apt. Exits with 3 and a hint if they are
 # not available, or if the plugins directory is not writable.
 set -euo pipefail
@@ -81,14 +81,21 @@ case ${1:-}:$# in
     copy_to "$libdir/plugins" 2>/dev/null ||
       unavailable "$(realpath "$libdir") is not writable" "run as root: scripts/pool-library.sh install $bin"
     ;;
-  build:[2-9])
+  build:[23])
     output=$2
     shift 2
-    [ $# -gt 0 ] || set -- "${majors[@]}"
-    for major in "$@"; do
-      compile "$major"
-      copy_to "$output/$major"
-    done
+    if [ $# -eq 0 ]; then
+      # One version without headers must not keep the others from being built.
+      status=0
+      for major in "${majors[@]}"; do
+        "$0" build "$output" "$major" || status=$?
+        [[ $status == [03] ]] || break
+      done
+      exit "$status"
+    fi
+    rm -f "$output/$1/$file"
+    compile "$1"
+    copy_to "$output/$1"
     ;;
-  *) die "usage: scripts/pool-library.sh install [BIN_DIR] | build DIR [MAJOR...]" ;;
+  *) die "usage: scripts/pool-library.sh install [BIN_DIR] | build DIR [MAJOR]" ;;
 esac

@@ -83,7 +83,13 @@ for dir in "${found[@]}"; do
   version=$("$dir/postgres" --version)
   print_line "==> $version in $dir"
   export PGBIN=$dir
-  scripts/nextest.sh --test it --test real -E "$tests" || failed+=("$version")
+  library='binary(differential) and test(library)'
+  scripts/pool-library.sh install || {
+    [ $? -eq 3 ] || failed+=("$version, building the pool's library")
+    record_skip "the pool's library on $version"
+    library='none()'
+  }
+  scripts/nextest.sh --test it --test real --test differential -E "($tests) or ($library)" || failed+=("$version")
   [ -z "$conformance" ] || scripts/nextest.sh --test conformance -E 'test(/^real::/)' ||
     failed+=("$version, as a twin of the simulated one")
 done

@@ -29,11 +29,14 @@ other external store. The command-line tool is hactl.
 %build
 
 %install
-DESTDIR=%{buildroot} packaging/install.sh bin --unconfigured >/dev/null
+DESTDIR=%{buildroot} PG_LIBDIR=/usr/pgsql-MAJOR/lib packaging/install.sh bin --unconfigured >/dev/null
 install -m 0644 packaging/etc/hactl.toml %{buildroot}/etc/quorate/
 install -d %{buildroot}/var/lib/quorate %{buildroot}/var/log/quorate
 mv %{buildroot}/usr/share/zsh/vendor-completions %{buildroot}/usr/share/zsh/site-functions
 rm -r %{buildroot}/etc/needrestart
+# The pool's libraries are optional.
+install -d %{buildroot}/usr/lib/quorate
+find %{buildroot} \( -path '*/usr/lib/quorate' -o -path '*/lib/plugins' \) -printf '/%%P\n' >libraries
 
 %post
 if [ "$1" -eq 1 ]; then
@@ -67,7 +70,7 @@ else
   echo "quorate: fix the errors above, then run: systemctl restart quorate" >&2
 fi
 
-%files
+%files -f libraries
 %license LICENSE THIRD-PARTY-NOTICES
 %doc docs/* cluster-configs
 %dir /etc/quorate

@@ -16,6 +16,7 @@ start_single_node
 eventually is_healthy 1
 create_application
 prints 1 sql 10.77.0.1:6434 'SELECT 1'
+prints on sql 10.77.0.1:6434 'SHOW quorate_pool.active'
 
 step "a controller runs in a root that has only glibc 2.28 and libgcc"
 mkdir -p old/{lib64,proc,dev}

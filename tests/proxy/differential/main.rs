@@ -15,6 +15,7 @@ mod allowed;
 mod cluster;
 mod connection;
 mod generator;
+mod library;
 mod monitor;
 mod random;
 mod reply;
@@ -58,10 +59,13 @@ fn wait_until(mut check: impl FnMut() -> Result<(), String>) -> Result<(), Strin
 }
 
 fn compare(port: Port, default_seeds: u64) {
+    compare_on(Cluster::start(port == Port::Auto), port, default_seeds);
+}
+
+fn compare_on(mut cluster: Cluster, port: Port, default_seeds: u64) {
     let single = option("SEED");
     let from = single.or(option("FROM")).unwrap_or(1);
     let count = if single.is_some() { 1 } else { option("SEEDS").unwrap_or(default_seeds) };
-    let mut cluster = Cluster::start(port == Port::Auto);
     let mut differing = Vec::new();
     for seed in from..from + count {
         let program = runner::record(&mut cluster, seed);
@@ -104,4 +108,16 @@ fn pool_port_matches_postgresql() {
 #[test]
 fn auto_port_matches_postgresql() {
     compare(Port::Auto, 12);
+}
+
+#[test]
+fn pool_port_matches_postgresql_with_the_library() {
+    let Some(cluster) = library::start_cluster(false) else { return };
+    compare_on(cluster, Port::Pool, 8);
+}
+
+#[test]
+fn auto_port_matches_postgresql_with_the_library() {
+    let Some(cluster) = library::start_cluster(true) else { return };
+    compare_on(cluster, Port::Auto, 3);
 }

@@ -1,0 +1,218 @@
+//! Fixed programs for the server library.
+//!
+//! Each leaves state in a way that its text does not show. The client must keep that state, and
+//! the next clients of its backend must not find it.
+
+use quorate_servers::proxied_postgres::{PASSWORD, USER};
+
+use crate::allow_list::PATHS;
+use crate::cluster::{Cluster, Endpoint, POOL_SIZE, Port};
+use crate::connection::Connection;
+use crate::reply::Reply;
+use crate::request::{Request, encode_all};
+use crate::step::{Login, Wait};
+use crate::wait_until;
+
+/// An insert into `commands` runs its value.
+const SCHEMA: &str = "
+CREATE EXTENSION dblink;
+CREATE EXTENSION pg_trgm;
+CREATE FUNCTION alias(text, text, bool) RETURNS text IMMUTABLE LANGUAGE internal AS 'set_config_by_name';
+GRANT EXECUTE ON FUNCTION dblink_connect_u(text, text) TO app;
+SET ROLE app;
+CREATE TABLE commands (reversed text);
+CREATE FUNCTION run() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN EXECUTE reverse(NEW.reversed); RETURN NULL; END';
+CREATE TRIGGER run BEFORE INSERT ON commands FOR EACH ROW EXECUTE FUNCTION run();
+CREATE TABLE by_identity (n int GENERATED ALWAYS AS IDENTITY);
+CREATE TABLE by_clause (n int);
+RESET ROLE;
+CREATE FUNCTION clause() RETURNS trigger SET hidden.name = 1 LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END';
+CREATE TRIGGER clause BEFORE INSERT ON by_clause FOR EACH ROW EXECUTE FUNCTION clause()";
+
+const CUSTOM: &str = "SELECT current_setting(reverse('eman.neddih'), true)";
+const UNLOCK: &str = "SELECT pg_advisory_unlock(1)";
+const LASTVAL: &str = "SELECT lastval_or_null() IS NULL";
+const SEEDED: &str = "SELECT (SELECT random()) IN (TABLE seeded)";
+
+/// A command, and a query for the state that it leaves.
+const KEPT: &[[&str; 2]] = &[
+    ["SET work_mem = '9MB'", "SHOW work_mem"],
+    ["SET ROLE reader", "SELECT current_user"],
+    ["SELECT set_config('hidden.name', 'a', false)", CUSTOM],
+    ["SELECT alias('hidden.name', 'a', false)", CUSTOM],
+    ["SET LOCAL hidden.name = 1", CUSTOM],
+    ["SET hidden.name = 1; SELECT 1 / 0", CUSTOM],
+    ["INSERT INTO by_clause VALUES (1)", CUSTOM],
+    ["SELECT set_limit(0.9)", "SELECT show_limit()"],
+    ["SELECT pg_advisory_lock(1); SELECT 1 / 0", UNLOCK],
+    ["DECLARE held CURSOR WITH HOLD FOR SELECT 1", "SELECT name FROM pg_cursors"],
+    ["LISTEN news", "SELECT pg_listening_channels()"],
+    ["PREPARE hidden AS SELECT 1; SELECT 1 / 0", "EXECUTE hidden"],
+    ["CREATE TEMP TABLE shadowed ()", "TABLE shadowed"],
+    [
+        "SELECT dblink_connect_u('mine', 'host=127.0.0.1 user=postgres port=' || inet_server_port())",
+        "SELECT dblink_get_connections()",
+    ],
+];
+/// The same for state that a handoff may discard.
+const DISCARDED: &[[&str; 2]] = &[
+    ["SELECT nextval('numbers')", LASTVAL],
+    ["INSERT INTO by_identity DEFAULT VALUES", LASTVAL],
+    ["SELECT setseed(0.5)", SEEDED],
+    ["SET seed = 0.5", SEEDED],
+];
+
+pub fn start_cluster(with_standby: bool) -> Option<Cluster> {
+    let cluster = Cluster::start(with_standby);
+    if !cluster.primary.enable_pool_library() {
+        quorate_testkit::skip!(
+            "the pool's server library is not installed; run `make pool-library`"
+        );
+    }
+    Some(cluster)
+}
+
+fn connect(endpoint: &Endpoint) -> Connection {
+    let login = Login { user: USER, password: PASSWORD, parameters: Vec::new() };
+    Connection::login(endpoint.address, &login).0
+}
+
+fn exchange(session: &mut Connection, requests: &[Request]) -> Vec<Reply> {
+    session.send(&encode_all(requests));
+    let mut replies = session.receive(Wait::Ready(1));
+    replies.retain(|reply| matches!(reply, Reply::Row(_)) || reply.is_error());
+    replies
+}
+
+fn ask(session: &mut Connection, sql: &str) -> Vec<Reply> {
+    exchange(session, &[Request::query(sql)])
+}
+
+/// A proxy, and enough clients to take all its connections.
+struct Rivals {
+    sessions: [Connection; POOL_SIZE],
+    endpoint: Endpoint,
+    server: u16,
+}
+
+impl Rivals {
+    fn start(cluster: &Cluster) -> Self {
+        let endpoint = cluster.start_proxy(Port::Pool);
+        let sessions = std::array::from_fn(|_| connect(&endpoint));
+        Self { sessions, endpoint, server: cluster.primary.port }
+    }
+
+    /// Runs requests on every connection that is not pinned.
+    fn run(&mut self, requests: &[Request]) -> [Vec<Reply>; POOL_SIZE] {
+        self.sessions.iter_mut().for_each(|session| _ = session.query("BEGIN"));
+        let replies = self.sessions.each_mut().map(|session| exchange(session, requests));
+        self.sessions.iter_mut().for_each(|session| _ = session.query("COMMIT"));
+        replies
+    }
+
+    /// Waits until no backend is due for an inspection, which would hide a fault of the library.
+    fn wait_for_skips(&mut self) {
+        let skipped = wait_until(|| {
+            let before = self.endpoint.skipped_inspections(self.server);
+            self.run(&[Request::query("SELECT pg_backend_pid()")]);
+            let count = self.endpoint.skipped_inspections(self.server) - before;
+            (count >= POOL_SIZE as u64).then_some(()).ok_or(format!("{count} were skipped"))
+        });
+        skipped.expect("inspections are skipped");
+    }
+}
+
+#[test]
+fn hidden_state_stays_with_its_client() {
+    let Some(mut cluster) = start_cluster(false) else { return };
+    let direct = cluster.prepare_run(Port::Direct);
+    cluster.admin.query(include_str!("allow_list.sql"));
+    cluster.admin.query(SCHEMA);
+    let (mut rivals, mut differences) = (Rivals::start(&cluster), Vec::new());
+    assert_eq!(rivals.sessions[0].query("SHOW quorate_pool.active"), ["on"]);
+    let bumped =
+        "SELECT current_setting('join_collapse_limit') = '8' AND NOT pg_advisory_unlock(1)";
+    let paths = PATHS.iter().filter(|sql| !sql.contains("search_path")).map(|sql| [*sql, bumped]);
+    for case @ [command, probe] in paths.chain([DISCARDED, KEPT].concat()) {
+        let reversed: String = command.chars().rev().collect();
+        let sql = format!("INSERT INTO commands VALUES ($${reversed}$$)");
+        let mut session = connect(&direct);
+        let absent = ask(&mut session, probe);
+        ask(&mut session, &sql);
+        let present = ask(&mut session, probe);
+        assert_ne!(absent, present, "{command} must leave state");
+
+        let mut session = connect(&rivals.endpoint);
+        rivals.wait_for_skips();
+        ask(&mut session, &sql);
+        // A client must not be able to hide its state. Other state this removes.
+        if KEPT.contains(&case) {
+            session.query("RESET quorate_pool.traces");
+        }
+        if rivals.run(&[Request::query(probe)]).iter().any(|found| *found != absent) {
+            differences.push(format!("{command}: another client has the state"));
+        }
+        if ask(&mut session, probe) != present && !DISCARDED.contains(&case) {
+            differences.push(format!("{command}: the state is lost"));
+        }
+    }
+    assert!(differences.is_empty(), "{differences:#?}");
+}
+
+#[test]
+fn a_setting_with_a_computed_name_moves() {
+    let Some(mut cluster) = start_cluster(false) else { return };
+    cluster.prepare_run(Port::Direct);
+    let mut rivals = Rivals::start(&cluster);
+    let mut session = connect(&rivals.endpoint);
+    session.query("SELECT remember('a', '1'), set_config('kept.' || 'b', '2', false)");
+    let backend = session.query("SELECT pg_backend_pid()");
+    rivals.run(&[Request::query("SELECT")]);
+    assert_ne!(session.query("SELECT pg_backend_pid()"), backend);
+    assert_eq!(session.query("SELECT recall('a') || recall('b')"), ["12"]);
+}
+
+#[test]
+fn only_an_equal_prepared_statement_is_shared() {
+    let Some(mut cluster) = start_cluster(false) else { return };
+    cluster.prepare_run(Port::Direct);
+    cluster.admin.query(
+        "ALTER ROLE app SET search_path = tenant_a, public; \
+         CREATE VIEW parsed AS SELECT 'old' AS kind, prepare_time FROM pg_prepared_statements \
+         WHERE name = 's'; GRANT ALL ON parsed TO app; \
+         CREATE TABLE tenant_b.parsed AS SELECT 'new' AS kind, now() AS prepare_time; \
+         GRANT ALL ON tenant_b.parsed TO app",
+    );
+    let parse = |sql: &str| [Request::Parse { name: "s", sql: sql.to_owned() }, Request::Sync];
+    let bind = Request::Bind { portal: "", statement: "s", argument: None, binary: false };
+    let execute = [bind, Request::Execute { portal: "", rows: 0 }, Request::Sync];
+    let mut rivals = Rivals::start(&cluster);
+    let [mut equal, mut other, mut late] = std::array::from_fn(|_| connect(&rivals.endpoint));
+    exchange(&mut equal, &parse("TABLE parsed"));
+    exchange(&mut other, &parse("TABLE tenant_b.parsed"));
+    rivals.run(&parse("TABLE parsed"));
+    // Leaves a copy of the statement on each backend.
+    let mut spread = |rivals: &mut Rivals| {
+        let shared = wait_until(|| {
+            let mut holders: [_; POOL_SIZE] = std::array::from_fn(|_| connect(&rivals.endpoint));
+            for sql in ["BEGIN", "SELECT pg_backend_pid(); COMMIT"] {
+                holders.iter_mut().for_each(|holder| _ = holder.query(sql));
+            }
+            let (copies, found) = (rivals.run(&execute), exchange(&mut equal, &execute));
+            copies.contains(&found).then_some(()).ok_or(format!("{found:?} is not in {copies:?}"))
+        });
+        shared.expect("the statement is not prepared again");
+    };
+    let new = ask(&mut cluster.admin, "TABLE tenant_b.parsed");
+    spread(&mut rivals);
+    assert_eq!(exchange(&mut other, &execute), new);
+
+    // The copies keep the old meaning of the name, which a later Parse does not have.
+    spread(&mut rivals);
+    cluster.admin.query("ALTER TABLE tenant_b.parsed SET SCHEMA tenant_a");
+    equal.query("BEGIN");
+    exchange(&mut late, &parse("TABLE parsed"));
+    other.query("BEGIN");
+    equal.query("COMMIT");
+    assert_eq!(exchange(&mut late, &execute), new);
+}
