@@ -193,7 +193,7 @@ pub(super) const PROXY: SectionInfo = SectionInfo {
             Type::Duration,
             Value("50"),
             "How long a client that sends transactions back to back keeps its server connection \
-             while others wait, if it needs inspections or has prepared statements.",
+             while others wait, if its handoffs are expensive.",
         ),
         option(
             "assume_stateless_extensions",

@@ -18,7 +18,7 @@ const STATE: &str =
 const UNCHANGED: &str = "8 f";
 
 /// Statements that leave state through the objects of `allow_list.sql`.
-const PATHS: &[&str] = &[
+pub const PATHS: &[&str] = &[
     "TABLE by_view",
     "TABLE by_policy",
     "TABLE by_search_path",
