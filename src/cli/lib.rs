@@ -92,7 +92,7 @@ struct GlobalOptions {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Generate the configuration files for a new set of nodes
-    Init(operate::init::InitArgs),
+    Init(Box<operate::init::InitArgs>),
     /// Show each cluster's primary, standbys and replication lag
     Status(inspect::status::StatusArgs),
     /// Show a live full-screen view, with keys for common actions

@@ -16,7 +16,7 @@ use crate::render::output::{self, Format};
 const POLL_MARGIN: Duration = Duration::from_secs(2);
 /// Time that the backup process of a new cluster gets to create its encryption key.
 const KEY_TIMEOUT: Duration = Duration::from_secs(20);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Arguments of `hactl backup rotate-key`.
 #[derive(Debug, Args)]
@@ -66,15 +66,20 @@ pub(super) async fn key(
     cluster: Option<&str>,
 ) -> Result<(), Failure> {
     let started = Instant::now();
-    let mut clusters = backup_context.list_current_clusters(cluster).await?;
-    while clusters.is_empty() && backup_context.node.is_some() && started.elapsed() < KEY_TIMEOUT {
+    let opened = loop {
+        let clusters = backup_context.list_current_clusters(cluster).await?;
+        // A new cluster's directory appears before its key.
+        let opened = backup_context.open_readable(clusters).await;
+        let has_key = opened.as_ref().is_ok_and(|opened| !opened.is_empty());
+        if has_key || backup_context.node.is_none() || started.elapsed() > KEY_TIMEOUT {
+            break opened?;
+        }
         tokio::time::sleep(POLL_INTERVAL).await;
-        clusters = backup_context.list_current_clusters(cluster).await?;
-    }
-    if clusters.is_empty() {
+    };
+    if opened.is_empty() {
         return Err(failed("there is no encryption key yet, because there are no backups"));
     }
-    for ((cluster, system), repository) in backup_context.open_readable(clusters).await? {
+    for ((cluster, system), repository) in opened {
         let text = repository.keys.export(&repository.repositories).await.map_err(failed)?;
         output::note(&format!(
             "Encryption key of cluster {cluster} (system identifier {system}):"
