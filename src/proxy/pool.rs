@@ -63,6 +63,7 @@ mod unpooled;
 
 pub use admin::{PoolInfo, PoolStats, ServerInfo, ServerState};
 pub(crate) use allocator::Pools;
+pub(crate) use catalog::{DatabaseScans, ScanRegistry};
 pub(crate) use client::serve;
 pub(crate) use login::{AdmittedClient, adopt_authenticated, log_in_pooled, wait_while_paused};
 pub(crate) use pause::PauseChange;

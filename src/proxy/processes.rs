@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, BufRead as _};
 use std::os::unix::net::UnixStream as StdStream;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -30,7 +30,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum wait for each of them, so that a stuck one does not use up the time of the next.
 const JOIN_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 
-/// What a process tells the others, which may run another version.
+/// The state that a process publishes to the others, which may run another version.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct ProcessState {
@@ -51,7 +51,6 @@ pub(crate) struct ProcessGroup {
     own: watch::Sender<Arc<ProcessState>>,
     others: Mutex<BTreeMap<u64, Arc<ProcessState>>>,
     connected: Notify,
-    is_replaced: AtomicBool,
 }
 
 impl ProcessGroup {
@@ -64,18 +63,16 @@ impl ProcessGroup {
             own: watch::Sender::default(),
             others: Mutex::default(),
             connected: Notify::new(),
-            is_replaced: AtomicBool::new(false),
         })
     }
 
     /// Records that this process no longer accepts clients.
     pub(crate) fn set_replaced(&self) {
-        self.is_replaced.store(true, Ordering::Relaxed);
-        self.pools.keeps_minimum.store(false, Ordering::Relaxed);
+        self.pools.is_replaced.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn is_replaced(&self) -> bool {
-        self.is_replaced.load(Ordering::Relaxed)
+        self.pools.is_replaced.load(Ordering::Relaxed)
     }
 
     /// Applies the state of an older process. It blocks, because no client may be admitted before

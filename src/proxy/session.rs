@@ -3,6 +3,7 @@
 pub(crate) mod buffer;
 pub(crate) mod commit_guard;
 pub(crate) mod hidden_settings;
+mod long_statement;
 pub(crate) mod migration;
 pub(crate) mod protocol_state;
 mod reader_move;
@@ -31,7 +32,7 @@ use crate::frontend::handshake::{AcceptedClient, ClientRequest, FrontendConfig, 
 use crate::frontend::startup::{CancelKey, ReplicationMode, StartupMessage};
 use crate::frontend::tls_passthrough::TlsTunnel;
 use crate::message_stream::MessageStream;
-use crate::pool::{self, Pools, UnpooledSlot};
+use crate::pool::{self, Pools, ScanRegistry, UnpooledSlot};
 use crate::reasons::UnpooledReason;
 use crate::routing::cluster::{ClusterHandle, LoadGuard, ReadTarget, RouteSnapshot};
 use crate::routing::routes::ServerEndpoint;
@@ -68,6 +69,7 @@ pub(crate) struct ProxyPort {
     pub(crate) connector: Arc<BackendConnector>,
     /// Set if the port uses transaction pooling.
     pub(crate) pooling: Option<PortPooling>,
+    pub(crate) scans: Arc<ScanRegistry>,
     /// Maximum wait for a server.
     pub(crate) wait_timeout: Duration,
     /// Timeout for the startup packet, and for authentication.
@@ -126,6 +128,7 @@ pub(crate) struct DedicatedSession {
 pub(crate) struct MigrationState {
     pub(crate) startup: StartupMessage,
     pub(crate) keys: Credentials,
+    scanner: Arc<hidden_settings::Scanner>,
     /// Session state as last reported by the server; `None` if unknown.
     pub(crate) state: Option<SessionSnapshot>,
 }
@@ -251,7 +254,10 @@ async fn admit_client(
             if let Some(keys) = &keys {
                 keys.track(&open.control);
             }
-            let migration = keys.map(|keys| Box::new(MigrationState { startup, keys, state }));
+            let migration = keys.map(|keys| {
+                let scanner = hidden_settings::Scanner::register(port, &startup, &keys);
+                Box::new(MigrationState { startup, keys, scanner, state })
+            });
             relay.tracker = migration.as_ref().map(|_| SessionTracker::default());
             let state_deadline = None;
             let mut session = DedicatedSession {

@@ -1,6 +1,7 @@
 //! Analysis of client SQL for its effects on session state.
 
 pub(crate) mod footprint;
+mod function_body;
 pub(crate) mod last_statement;
 pub(crate) mod mentions;
 pub(crate) mod prepared;

@@ -54,7 +54,7 @@ impl Verifier {
     }
 }
 
-/// What a client has proved that it knows.
+/// The secret that a client has proved it knows.
 #[derive(Debug, Clone, Default)]
 pub(crate) enum Secret {
     #[default]
@@ -85,7 +85,7 @@ pub(crate) enum SecretScope {
     NoPassword,
 }
 
-/// What the proxy needs to log in again for one client.
+/// The credentials with which the proxy logs in again for one client.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Credentials {
     pub(crate) secret: Secret,

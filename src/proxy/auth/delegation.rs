@@ -44,7 +44,7 @@ pub(crate) async fn authenticate(
         found = has_server => found.ok_or_else(|| no_server_error(port, None))?,
         () = client.wait_for_close() => return Err(LoginFailure::ClientClosed),
     }
-    let rule = ProxyRule(port, start);
+    let rule = ProxyRule::new(port, start);
     // A physical replication connection cannot run the query that confirms a password.
     let is_possible =
         start.admission.is_certified() || start.replication != ReplicationMode::Physical;

@@ -281,7 +281,8 @@ impl ClientLogin<'_> {
             }
             (AuthChallenge::Md5, _) => self.authenticate_md5(server, first).await,
             (AuthChallenge::Cleartext, _) => {
-                let is_reusable = ProxyRule(self.port, self.start).allows_password_reuse().await;
+                let is_reusable =
+                    ProxyRule::new(self.port, self.start).allows_password_reuse().await;
                 let keep = |response| {
                     is_reusable.then(|| Secret::Cleartext(CleartextPassword::new(response).into()))
                 };

@@ -18,7 +18,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// Contents of the certificate file and the key file.
 type PemFiles = (String, String);
 
-/// What a certificate is for, as the log describes it.
+/// The purpose of a certificate, as the log describes it.
 pub(super) struct CertificateUse {
     purpose: &'static str,
     certificate_option: &'static str,

@@ -126,6 +126,7 @@ impl Proxy {
             tasks.push(Box::pin(read_consistency::run_lsn_polling(
                 handle.clone(),
                 connector.clone(),
+                pools.clone(),
             )));
             let sharing =
                 |spread| Some(PortPooling { pools: pools.clone(), standby_routing: spread });
@@ -154,6 +155,7 @@ impl Proxy {
                     frontend: frontend.clone(),
                     connector: connector.clone(),
                     pooling: sharing,
+                    scans: pools.scans.clone(),
                     wait_timeout: settings.wait_timeout,
                     login_timeout: settings.login_timeout,
                 });

@@ -17,7 +17,7 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
 use super::admin::PoolCounters;
-use super::catalog::PoolCatalog;
+use super::catalog::{PoolCatalog, ScanRegistry};
 use super::discards::Discards;
 use super::group::{GroupMembership, PoolGroup};
 use super::limits::{PoolKind, PoolLimits, SharedLimit};
@@ -200,8 +200,9 @@ pub(crate) struct Pools {
     /// its cluster.
     pub(super) paused: watch::Sender<BTreeSet<(String, String)>>,
     pub(super) pause_changes: Mutex<PauseChanges>,
-    /// Whether `min_pool_size` applies. A replaced process leaves that to its successor.
-    pub(crate) keeps_minimum: AtomicBool,
+    /// Whether a newer process has taken over the ports.
+    pub(crate) is_replaced: AtomicBool,
+    pub(crate) scans: Arc<ScanRegistry>,
     discards: BTreeMap<String, Arc<Discards>>,
     next_id: AtomicU64,
     first_group: Notify,
@@ -215,7 +216,8 @@ impl Pools {
             registry: Mutex::default(),
             paused: watch::Sender::new(settings.paused.iter().cloned().collect()),
             pause_changes: Mutex::new(pause::initial_changes(&settings.paused)),
-            keeps_minimum: AtomicBool::new(true),
+            is_replaced: AtomicBool::new(false),
+            scans: Arc::new(ScanRegistry::new(&settings.pool.stateless_extensions)),
             discards: settings.clusters.iter().map(|c| (c.name.clone(), Arc::default())).collect(),
             next_id: AtomicU64::new(1),
             first_group: Notify::new(),
@@ -237,7 +239,11 @@ impl Pools {
         let mut registry = self.registry.lock_unpoisoned();
         self.first_group.notify_one();
         let group = registry.groups.entry(key).or_insert_with_key(|key| {
-            Arc::new(PoolGroup::new(key.clone(), self.discards(cluster)))
+            Arc::new(PoolGroup::new(
+                key.clone(),
+                self.discards(cluster),
+                self.scans.of(cluster, &key[2]),
+            ))
         });
         GroupMembership::new(group.clone())
     }
@@ -566,7 +572,7 @@ enum ReachedLimit<'a> {
 impl PoolRegistry {
     /// Returns the pools whose connections count against the same connection limit as those of
     /// `pool`.
-    fn covered<'a>(
+    pub(super) fn covered<'a>(
         &'a self,
         pool: &'a Pool,
         limit: &'a SharedLimit,

@@ -7,6 +7,7 @@
 mod changes;
 mod proof;
 mod reach;
+mod shared;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -24,11 +25,12 @@ use super::server::PooledServer;
 use super::session_state::BackendState;
 use crate::message_stream::MessageStream;
 use crate::session::relay::Row;
-use crate::sql::stored_settings::{self, PG_PROC_SUBSTITUTE, PLANNER_SETTINGS, StoredSettings};
+use crate::sql::stored_settings::StoredSettings;
 
 pub(super) use changes::ChangeWatch;
-pub(super) use proof::{Claim, Proofs, release_after_lookup};
+pub(super) use proof::{PendingVerdict, Proofs, release_after_lookup};
 pub(super) use reach::array;
+pub(crate) use shared::{DatabaseScans, ScanRegistry};
 
 /// How long an inspection waits for a scan on another connection before it runs its own.
 const SCAN_WAIT_MAX: Duration = Duration::from_secs(3);
@@ -94,7 +96,7 @@ pub(super) const STATELESS_EXTENSIONS: &[&str] = &[
     "xml2",
 ];
 
-/// A role that may not read `pg_proc` gets [`PG_PROC_SUBSTITUTE`] instead.
+/// A role that may not read `pg_proc` gets a substitute for it.
 const PG_PROC_PRIVILEGE_QUERY: &str = "SELECT WHERE has_table_privilege('pg_proc', 'SELECT')";
 /// Has the columns of `pg_proc` that [`FINGERPRINT_QUERY`] needs. Replacing a function also
 /// replaces its dependencies.
@@ -111,12 +113,12 @@ SELECT DISTINCT coalesce(e.extname::text, p.probin), coalesce(n.nspname::text, '
   WHERE p.oid >= 16384 AND p.prolang = 13";
 
 /// Query for a value that changes with every object that the scan reads, except those of temporary
-/// tables. It reads no definitions.
+/// tables. It reads no definitions. Like every query of `pg_cast`, it avoids the index: see [`changes`].
 const FINGERPRINT_QUERY: &str = "
 SELECT concat(count(*), '/', sum(hashtext(version))) FROM (
   SELECT concat(oid, '/', xmin) FROM pg_proc WHERE oid >= 16384
   UNION ALL SELECT concat(oid, '/', xmin) FROM pg_operator WHERE oid >= 16384
-  UNION ALL SELECT concat(oid, '/', xmin) FROM pg_cast WHERE oid >= 16384
+  UNION ALL SELECT concat(oid, '/', xmin) FROM pg_cast WHERE oid::int8 >= 16384
   UNION ALL SELECT concat(oid, '/', xmin) FROM pg_type WHERE typtype = 'd'
   UNION ALL SELECT concat(oid, '/', xmin) FROM pg_event_trigger
   UNION ALL SELECT concat(relname, '/', part.version) FROM (
@@ -141,6 +143,7 @@ pub(super) const HAS_REMOTE: &str = "quorate_proxy: remote";
 #[derive(Debug)]
 pub(super) struct CatalogScan {
     pub(super) settings: Arc<StoredSettings>,
+    fingerprint: Vec<Row>,
     /// Extensions and libraries that may keep state in a backend.
     pub(super) stateful: BTreeSet<String>,
     /// A `DO` block that raises a notice if the session has connections to remote servers.
@@ -148,7 +151,7 @@ pub(super) struct CatalogScan {
 }
 
 impl CatalogScan {
-    fn new(libraries: &[Row], settings: StoredSettings, stateless: &[String]) -> Self {
+    fn of_libraries(libraries: &[Row], stateless: &[String]) -> Self {
         let (mut checks, mut stateful) = (String::new(), BTreeSet::new());
         for row in libraries {
             let [name, schema] =
@@ -162,19 +165,18 @@ impl CatalogScan {
         }
         let block = |checks| format!("DO {}", quote::literal(&format!("BEGIN {checks} END")));
         let connection_check = (!checks.is_empty()).then(|| block(checks));
-        Self { settings: Arc::new(settings), stateful, connection_check }
+        Self { settings: Arc::default(), fingerprint: Vec::new(), stateful, connection_check }
     }
 }
 
 #[derive(Debug, Clone)]
 struct VerifiedScan {
     scan: Arc<CatalogScan>,
-    fingerprint: Vec<Row>,
     /// The scan covers all DDL that was committed before this time.
     verified: Instant,
 }
 
-/// What a pool knows about its database. Pools do not share it, because a standby can lag.
+/// A pool's current scan and verdicts. Pools do not share them, because a standby can lag.
 #[derive(Debug)]
 pub(super) struct PoolCatalog {
     pub(super) proofs: Proofs,
@@ -214,7 +216,7 @@ pub(super) async fn current_scan(
 }
 
 /// Returns a scan that covers the DDL before `since`. Concurrent callers share the work.
-async fn scan_since(
+pub(super) async fn scan_since(
     server: &mut PooledServer,
     since: Instant,
     for_client: &mut Vec<u8>,
@@ -228,27 +230,9 @@ async fn scan_since(
     if let Some(scan) = catalog.verified_since(since) {
         return Ok(scan);
     }
-    let (verified, previous) = (Instant::now(), catalog.latest.lock_unpoisoned().clone());
-    let is_readable =
-        !query(wire, backend, &[PG_PROC_PRIVILEGE_QUERY], for_client).await?.is_empty();
-    let with = |substitute: &str, sql: &str| match is_readable {
-        true => sql.to_owned(),
-        false => format!("WITH {substitute} {sql}"),
-    };
-    let sql = with(FUNCTION_VERSIONS, FINGERPRINT_QUERY);
-    let fingerprint = query(wire, backend, &[&sql], for_client).await?;
-    let scan = match &previous {
-        Some(previous) if previous.fingerprint == fingerprint => previous.scan.clone(),
-        _ => {
-            let sql = stored_settings::query(is_readable);
-            let code = query(wire, backend, &[PLANNER_SETTINGS, &sql], for_client).await?;
-            let settings = StoredSettings::analyze(code).await;
-            let sql = with(PG_PROC_SUBSTITUTE, LIBRARIES_QUERY);
-            let rows = query(wire, backend, &[&sql], for_client).await?;
-            Arc::new(CatalogScan::new(&rows, settings, &slot.pools.settings.stateless_extensions))
-        }
-    };
-    if !scan.stateful.is_empty() && previous.is_none_or(|old| old.scan.stateful != scan.stateful) {
+    let (verified, previous) = (Instant::now(), catalog.latest());
+    let scan = slot.pool.group.scans.scan(wire, backend, previous.clone(), for_client).await?;
+    if !scan.stateful.is_empty() && previous.is_none_or(|old| old.stateful != scan.stateful) {
         warn!(
             database = ?slot.pool.group.database,
             extensions = ?scan.stateful,
@@ -260,8 +244,7 @@ async fn scan_since(
     if epoch.is_some() || shared.is_none() {
         *shared = Some(scan.settings.clone());
     }
-    *catalog.latest.lock_unpoisoned() =
-        Some(VerifiedScan { scan: scan.clone(), fingerprint, verified });
+    *catalog.latest.lock_unpoisoned() = Some(VerifiedScan { scan: scan.clone(), verified });
     Ok(scan)
 }
 
@@ -308,7 +291,7 @@ mod tests {
         assert!(STATELESS_EXTENSIONS.is_sorted());
         let row = |columns: [&str; 2]| columns.map(|c| Some(c.as_bytes().to_vec())).to_vec();
         let rows = ["hstore", "plperl", "mine", "dblink"].map(|name| row([name, "a\"'b"])).to_vec();
-        let catalog = CatalogScan::new(&rows, StoredSettings::default(), &["mine".to_owned()]);
+        let catalog = CatalogScan::of_libraries(&rows, &["mine".to_owned()]);
         assert!(catalog.stateful.iter().eq(["plperl"]));
         assert!(
             catalog.connection_check.is_some_and(|sql| sql.contains("\"a\"\"''b\".dblink_exec"))

@@ -99,6 +99,7 @@ pub(super) struct PooledClient {
     /// Whether the client's next batch of messages must run on the primary.
     pub(super) needs_primary: bool,
     standby_failures: u8,
+    last_standby: Option<Arc<str>>,
     /// When this client last asked the proxy to poll the servers for their current LSNs.
     lsns_requested_at: Option<Instant>,
     _membership: GroupMembership,
@@ -127,6 +128,7 @@ pub(crate) async fn serve(wire: MessageStream, port: &ProxyPort, admitted: Admit
         watermark: port.cluster.user_watermark(&class.start).or_else(own_watermark),
         needs_primary: false,
         standby_failures: 0,
+        last_standby: None,
         lsns_requested_at: None,
         connector: PoolConnector::new(
             sharing.pools.clone(),
@@ -302,7 +304,10 @@ impl PooledClient {
         self.choose_connection_class();
         self.connector.placeholders = self.session.placeholders.clone();
         let obtained = match self.acquire_standby(port).await {
-            Some((server, load_guard)) => Some((server, Some(load_guard))),
+            Some((server, load_guard)) => {
+                self.last_standby = Some(server.slot.pool.address.clone());
+                Some((server, Some(load_guard)))
+            }
             None => self.acquire_primary(port).await?.map(|server| (server, None)),
         };
         match obtained {
@@ -401,7 +406,13 @@ impl PooledClient {
         if self.has_chosen_standby(port) {
             return Route::Standby(Vec::new());
         }
-        routing::route(&self.wire.unread, session, in_transaction, &self.connector.group)
+        routing::route(
+            &self.wire.unread,
+            session,
+            in_transaction,
+            &self.connector.group,
+            self.last_standby.as_deref(),
+        )
     }
 
     /// Routes the next batch to the primary, because it failed on a standby.

@@ -1,6 +1,6 @@
 //! State shared by the pooled clients of one user and database, across all members of a cluster.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -9,6 +9,7 @@ use quorate_types::lock::MutexExt;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use super::catalog::DatabaseScans;
 use super::discards::Discards;
 use super::login::LoginTicket;
 use super::minimum::LatestLogin;
@@ -39,16 +40,22 @@ pub(super) struct PoolGroup {
     pub(super) latest_login: Mutex<Option<Arc<LatestLogin>>>,
     pub(super) logins: Semaphore,
     pub(super) tickets: Mutex<Vec<LoginTicket>>,
-    pub(super) routing_cache: Mutex<RoutingCache>,
+    /// By standby, because one that lags still has the old definitions.
+    pub(super) routing_caches: Mutex<BTreeMap<Arc<str>, RoutingCache>>,
     pub(super) varying_settings: Mutex<VaryingSettings>,
     /// The custom settings that have been found in backends.
     pub(super) placeholders: Mutex<BTreeSet<String>>,
+    pub(super) scans: Arc<DatabaseScans>,
     /// From the latest catalog scan, preferably of a primary.
     pub(super) stored_settings: Mutex<Option<Arc<StoredSettings>>>,
 }
 
 impl PoolGroup {
-    pub(super) fn new([cluster, user, database]: [String; 3], discards: Arc<Discards>) -> Self {
+    pub(super) fn new(
+        [cluster, user, database]: [String; 3],
+        discards: Arc<Discards>,
+        scans: Arc<DatabaseScans>,
+    ) -> Self {
         Self {
             cluster,
             user,
@@ -58,10 +65,11 @@ impl PoolGroup {
             last_ddl: Mutex::default(),
             last_lastval: Mutex::default(),
             discards,
+            scans,
             latest_login: Mutex::default(),
             logins: Semaphore::new(LOGINS_MAX),
             tickets: Mutex::default(),
-            routing_cache: Mutex::default(),
+            routing_caches: Mutex::default(),
             varying_settings: Mutex::default(),
             placeholders: Mutex::default(),
             stored_settings: Mutex::default(),

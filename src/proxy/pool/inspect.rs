@@ -11,7 +11,7 @@ use std::sync::Arc;
 use quorate_pgwire::quote;
 use tokio::time::Instant;
 
-use super::catalog::{self, Claim};
+use super::catalog::{self, PendingVerdict};
 use super::internal::{
     self, BatchResults, Error, InternalBatch, InternalStatement, PreparedSet, column,
 };
@@ -25,6 +25,7 @@ use super::statements::{
 use crate::reasons::{DiscardReason, PinReason};
 use crate::session::snapshot::TRANSACTION_SETTINGS;
 use crate::sql::prepared;
+use crate::sql::stored_settings::{Effect, TRIGRAM_LIMIT};
 
 /// Maximum number of digests (hashes of all setting values) that a pooled session remembers to
 /// detect changed settings.
@@ -99,7 +100,7 @@ pub(super) struct Inspection<'a> {
     pub(super) server: &'a mut PooledServer,
     pub(super) session: &'a mut SessionState,
     /// If this holds, the session has no advisory lock.
-    pub(super) claim: Option<Claim>,
+    pub(super) pending: Option<PendingVerdict>,
     /// The client has run nothing since this time.
     pub(super) idle_since: Instant,
     /// Whether the client has disconnected, so that its session settings need not be saved.
@@ -127,9 +128,16 @@ impl Inspection<'_> {
         let may_be_connected = self.server.backend.library.may_have(flag::RAN_UNKNOWN_CODE);
         let (names, results, first, has_lock) = loop {
             let known = catalog.iter().flat_map(|catalog| &catalog.settings.names);
-            let names: BTreeSet<String> = listed
-                .clone()
-                .unwrap_or_else(|| self.session.trace.names.iter().chain(known).cloned().collect());
+            let names: BTreeSet<String> = listed.clone().unwrap_or_else(|| {
+                self.session
+                    .trace
+                    .names
+                    .iter()
+                    .chain(known)
+                    .chain(&*self.session.placeholders)
+                    .cloned()
+                    .collect()
+            });
             let (mut batch, prepared) =
                 (InternalBatch::default(), &mut self.server.backend.internal);
             batch.begin(prepared);
@@ -147,20 +155,20 @@ impl Inspection<'_> {
                 .iter()
                 .filter(|_| may_be_connected)
                 .for_each(|check| _ = batch.execute(prepared, InternalStatement::Once, check, &[]));
-            let locks = self.claim.is_none().then(|| {
+            let locks = self.pending.is_none().then(|| {
                 batch.execute(prepared, InternalStatement::AdvisoryLocks, ADVISORY_LOCK_QUERY, &[])
             });
             let backend = &mut self.server.backend;
             let ddl_check = backend
                 .changes
                 .is_some()
-                .then(|| proofs.add_check(&mut batch, backend, self.claim.as_ref()));
+                .then(|| proofs.add_check(&mut batch, backend, self.pending.as_ref()));
             let results = self.commit(batch).await?;
             if let Some(ddl_check) = ddl_check {
                 proofs.finish_check(ddl_check, &results, &mut self.server.backend);
             }
             let has_lock = locks.is_some_and(|locks| !results.rows(locks).is_empty());
-            let knows_locks = self.claim.take_if(|claim| !proofs.holds(claim)).is_none();
+            let knows_locks = self.pending.take_if(|pending| !proofs.holds(pending)).is_none();
             let scanned =
                 catalog::current_scan(self.server, self.idle_since, self.for_client).await?;
             let is_covered = scanned.connection_check == check
@@ -188,7 +196,13 @@ impl Inspection<'_> {
             names.computes_name |= stored.computes_name(&names.mentions)
                 && (self.server.epoch.is_some()
                     || stored.has_changed_since_capture(&names.mentions));
-            has_computed = names.computes_local_name || stored.computes_local_name(&names.mentions);
+            has_computed = names.computes_local_name
+                || stored.had_recently(&Effect::ComputesLocalName, &names.mentions);
+            if stored.had_recently(&Effect::SetsTrigramLimit, &names.mentions) {
+                names.add(TRIGRAM_LIMIT.as_bytes(), true);
+                names.saw_builtin = true;
+            }
+            names.mentions.covered_by = stored.number;
             trace.check_names();
         }
         placeholders::record(self.server, self.session, &pool.group, &custom, has_computed);
@@ -443,7 +457,7 @@ impl Inspection<'_> {
                 .backend
                 .statements
                 .insert(name.into(), LoadedStatement::Statement(statement.id));
-            self.session.trace.parse(name, statement.source.text(), statement.source.effect);
+            statement.source.track(name, &mut self.session.trace);
             self.session.statements.set(name, Some(statement));
         }
         Ok(None)

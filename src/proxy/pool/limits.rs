@@ -4,7 +4,7 @@ use quorate_config::{PoolOverride, PoolSettings};
 
 use super::group::{LOGINS_MAX, PoolGroup};
 
-/// What the connections of a pool are for. All kinds count against the limits that pools share.
+/// The purpose of a pool's connections. All kinds count against the limits that pools share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PoolKind {
     /// Transactions of pooled clients.
@@ -15,6 +15,8 @@ pub(super) enum PoolKind {
     Authentication,
     /// Sessions that cannot be pooled.
     Dedicated,
+    /// The proxy's own queries.
+    Internal,
 }
 
 impl PoolKind {
@@ -25,6 +27,7 @@ impl PoolKind {
             Self::Login => "login",
             Self::Authentication => "authentication",
             Self::Dedicated => "dedicated",
+            Self::Internal => "internal",
         }
     }
 }
@@ -137,10 +140,12 @@ impl PoolLimits {
     pub(super) fn for_kind(mut self, kind: PoolKind) -> Self {
         self.size = match kind {
             PoolKind::Shared => return self,
-            PoolKind::Login | PoolKind::Authentication => self.size.max(LOGINS_MAX),
+            PoolKind::Login | PoolKind::Authentication | PoolKind::Internal => {
+                self.size.max(LOGINS_MAX)
+            }
             PoolKind::Dedicated => self.size + self.pinned_max,
         };
-        if kind != PoolKind::Login {
+        if matches!(kind, PoolKind::Authentication | PoolKind::Dedicated) {
             // The client decides how long these stay open, so they must leave room for the others.
             // The halves come first: closing a shared connection does not help against them.
             let half = |limit: &SharedLimit| SharedLimit {

@@ -124,7 +124,7 @@ pub(crate) async fn log_in_pooled(
     start: &StartupMessage,
 ) -> Result<Option<AdmittedClient>, LoginFailure> {
     let Some(sharing) = &port.pooling else { return Ok(None) };
-    let (admission, rule) = (&start.admission, ProxyRule(port, start));
+    let (admission, rule) = (&start.admission, ProxyRule::new(port, start));
     if start.replication != ReplicationMode::No
         || !admission.accepts_scram()
         || admission.is_certified()

@@ -91,7 +91,7 @@ impl MinimumKeeper {
     /// Returns `None` once the task has to end. The next client then starts another.
     fn latest_login(&self) -> Option<Arc<LatestLogin>> {
         let mut login = self.group.latest_login.lock_unpoisoned();
-        if self.group.clients() == 0 || !self.pools.keeps_minimum.load(Ordering::Relaxed) {
+        if self.group.clients() == 0 || self.pools.is_replaced.load(Ordering::Relaxed) {
             *login = None;
         }
         login.clone()

@@ -12,10 +12,9 @@ use super::group::PoolGroup;
 use super::internal::{self, Error, InternalBatch, InternalStatement};
 use super::server::PooledServer;
 use super::session_state::{SessionState, SettingValues};
+use crate::reasons::DiscardReason;
 use crate::sql::setting_names::NAMES_MAX;
 
-/// Stands for the settings that were changed locally under a computed name.
-const COMPUTED: &str = "";
 const DEFINED_QUERY: &str = "SELECT n FROM pg_catalog.unnest(pg_catalog.string_to_array($1, ',')) n \
     WHERE pg_catalog.current_setting(n, true) IS NOT NULL";
 
@@ -28,7 +27,8 @@ pub(super) struct Placeholders {
     pub(super) created: BTreeSet<String>,
 }
 
-/// Records the custom settings that an inspection has found.
+/// Records the custom settings that an inspection has found. With `has_computed` there may be
+/// others, so the backend suits no other client.
 pub(super) fn record(
     server: &mut PooledServer,
     session: &mut SessionState,
@@ -36,17 +36,18 @@ pub(super) fn record(
     found: &SettingValues,
     has_computed: bool,
 ) {
+    server.taint = server.taint.or(has_computed.then_some(DiscardReason::CustomSetting));
     let Placeholders { initial, created } = &mut server.backend.placeholders;
     let names = found.iter().filter_map(|(name, _)| str::from_utf8(name).ok());
     let names = names.filter(|name| !name.starts_with("quorate."));
-    for name in names.chain(has_computed.then_some(COMPUTED)) {
+    for name in names {
         if !session.placeholders.contains(name) {
             Arc::make_mut(&mut session.placeholders).insert(name.to_owned());
         }
         if !initial.contains(name) && !created.contains(name) {
             created.insert(name.to_owned());
             let mut known = group.placeholders.lock_unpoisoned();
-            if known.len() < NAMES_MAX && name.is_ascii() && name != COMPUTED {
+            if known.len() < NAMES_MAX && name.is_ascii() {
                 known.insert(name.to_owned());
             }
         }

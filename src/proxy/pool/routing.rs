@@ -88,12 +88,13 @@ pub(super) enum Route {
 }
 
 /// Routes the query or the batch at the start of `input`. `in_transaction` if a read-only
-/// transaction is open.
+/// transaction is open. `standby` is the address of the one that the client uses, or has used last.
 pub(super) fn route(
     input: &[u8],
     session: &SessionState,
     in_transaction: bool,
     group: &PoolGroup,
+    standby: Option<&str>,
 ) -> Route {
     let mut names = Vec::new();
     match classify(input, session, in_transaction, &mut names) {
@@ -101,11 +102,12 @@ pub(super) fn route(
         Some(false) => return Route::Anywhere,
         Some(true) => {}
     }
-    let cache = group.routing_cache.lock_unpoisoned();
-    let is_current = cache.is_current(group);
+    let caches = group.routing_caches.lock_unpoisoned();
+    let cache = standby.map_or(caches.values().next(), |address| caches.get(address));
+    let cache = cache.filter(|cache| cache.is_current(group));
     let mut unchecked = Vec::new();
     for name in names {
-        match cache.is_standby_safe.get(&*name).filter(|_| is_current) {
+        match cache.and_then(|cache| cache.is_standby_safe.get(&*name)) {
             Some(true) => {}
             Some(false) => return Route::Primary,
             None => unchecked.push(name.into()),
@@ -186,7 +188,8 @@ pub(super) async fn check(
     let started = Instant::now();
     let mut names = wanted.clone();
     let refreshes = {
-        let cache = group.routing_cache.lock_unpoisoned();
+        let mut caches = group.routing_caches.lock_unpoisoned();
+        let cache = caches.entry(server.slot.pool.address.clone()).or_default();
         let after_ddl = group.last_ddl().is_some_and(|ddl| started < ddl + REFRESH_INTERVAL);
         let refreshes = !after_ddl
             && (!cache.is_current(group) || cache.is_standby_safe.len() >= CACHED_NAMES_MAX);
@@ -209,7 +212,8 @@ pub(super) async fn check(
     is_standby_safe
         .extend(results.rows(result_index).iter().map(|row| (column(row, 0).into(), false)));
     let all_safe = wanted.iter().all(|name| is_standby_safe.get(name) == Some(&true));
-    let mut cache = group.routing_cache.lock_unpoisoned();
+    let mut caches = group.routing_caches.lock_unpoisoned();
+    let cache = caches.entry(server.slot.pool.address.clone()).or_default();
     if refreshes {
         let expires = Instant::now() + REFRESH_INTERVAL.max(started.elapsed() * REFRESH_FACTOR);
         *cache = RoutingCache { is_standby_safe, checked: Some((started, expires)) };

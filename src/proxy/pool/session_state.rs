@@ -4,6 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use tokio::time::Instant;
+
 use super::catalog::ChangeWatch;
 use super::internal::PreparedSet;
 use super::library::ServerLibrary;
@@ -78,6 +80,8 @@ pub(super) struct SessionState {
     /// Whether the session has called `lastval` or `currval` for a sequence value from an earlier
     /// transaction. Only the backend that ran that transaction knows the value.
     pub(super) needs_sequences: bool,
+    /// When the session lost a connection that it had used since its last inspection.
+    pub(super) lost_uninspected: Option<Instant>,
     /// Whether the session's latest use of a backend had to be followed by an inspection.
     pub(super) was_inspected: bool,
 }

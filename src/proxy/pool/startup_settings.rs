@@ -20,6 +20,7 @@ use super::session_state::SessionState;
 use crate::frontend::startup::{self, StartupMessage};
 use crate::sql::setting_names::{NAMES_MAX, custom_name};
 use crate::sql::setting_use::{SettingUse, contains};
+use crate::sql::stored_settings::StoredSettings;
 
 /// Built-in settings that every user may change at any time, with the same effect as at login.
 const DETACHABLE: &[&str] = &[
@@ -98,6 +99,19 @@ impl StartupSettings {
 }
 
 impl SessionState {
+    /// Returns a detached setting that code has reset, according to the latest inspection.
+    pub(super) fn lost_startup_value(&self, stored: Option<&StoredSettings>) -> Option<&str> {
+        let is_lost = |(name, value): &(&str, &str)| match self.custom_setting(name) {
+            Some(now) => {
+                now.is_empty()
+                    && !value.is_empty()
+                    && stored.is_some_and(|code| code.may_reset(name))
+            }
+            None => !self.settings.iter().any(|(set, _)| set.eq_ignore_ascii_case(name.as_bytes())),
+        };
+        self.startup.detached().find(is_lost).map(|(name, _)| name)
+    }
+
     /// Gives each detached setting that has no other value its startup value, and returns these.
     pub(super) fn apply_startup_values(&mut self) -> Vec<(String, String)> {
         let mut applied = Vec::new();

@@ -17,7 +17,8 @@ use quorate_pgwire::sql::{self, Lexer, NAME_MAX, Token, is_relative_time, split_
 use super::parameters::ReportedParameters;
 use crate::routing::read_classifier::{self, ReadClass};
 use crate::sql::footprint::Footprint;
-use crate::sql::statement_effects::StatementEffect;
+use crate::sql::mentions::Key;
+use crate::sql::statement_effects::{SessionTracker, StatementEffect};
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
@@ -33,6 +34,7 @@ pub(super) struct StatementSource {
     body: Box<[u8]>,
     pub(super) effect: StatementEffect,
     pub(super) footprint: Footprint,
+    keys: Box<[Key]>,
     /// The other prepared statements that this statement's SQL text refers to.
     pub(super) references: Vec<StatementReference>,
     routing: OnceLock<(ReadClass, Vec<Box<[u8]>>)>,
@@ -55,14 +57,26 @@ impl StatementSource {
         let text = split_cstring(body).0;
         let effect = StatementEffect::from_text(text);
         let references = references(text, effect);
+        let mut keys = Vec::new();
+        let footprint = Footprint::of_statement(text, &mut |key| keys.push(key));
+        keys.sort_unstable();
+        keys.dedup();
         Self {
             body: body.into(),
             effect,
-            footprint: Footprint::of_sql(text),
+            footprint,
+            keys: keys.into(),
             references,
             routing: OnceLock::new(),
             constants: OnceLock::new(),
         }
+    }
+
+    /// Records that a session prepares this statement.
+    pub(super) fn track(&self, name: &[u8], tracker: &mut SessionTracker) {
+        let is_prepared = self.effect.is_kept(name);
+        self.keys.iter().for_each(|key| tracker.names.mentions.insert(*key, is_prepared));
+        tracker.parse(name, self.text(), self.effect);
     }
 
     pub(super) fn has_body(&self, body: &[u8]) -> bool {

@@ -29,6 +29,7 @@ use crate::auth::login;
 use crate::backend::connector::BackendConnector;
 use crate::frontend::startup::StartupMessage;
 use crate::message_stream::MessageStream;
+use crate::pool::{Pools, UnpooledSlot};
 use crate::routing::cluster::ClusterHandle;
 use crate::routing::routes::ClusterRoutes;
 use crate::session::relay;
@@ -163,7 +164,11 @@ impl LsnTracker {
 
 /// Keeps one LSN polling task per server running while clients need consistent reads. Runs for the
 /// lifetime of the proxy.
-pub(crate) async fn run_lsn_polling(handle: Arc<ClusterHandle>, connector: Arc<BackendConnector>) {
+pub(crate) async fn run_lsn_polling(
+    handle: Arc<ClusterHandle>,
+    connector: Arc<BackendConnector>,
+    pools: Arc<Pools>,
+) {
     let mut tasks: BTreeMap<String, tokio::task::JoinHandle<()>> = BTreeMap::new();
     loop {
         let until = handle.lsns.demand.lock_unpoisoned().until;
@@ -178,6 +183,7 @@ pub(crate) async fn run_lsn_polling(handle: Arc<ClusterHandle>, connector: Arc<B
                 let task = tokio::spawn(poll_server(
                     handle.clone(),
                     connector.clone(),
+                    pools.clone(),
                     server.address.clone(),
                 ));
                 tasks.insert(server.address.clone(), task);
@@ -192,12 +198,19 @@ pub(crate) async fn run_lsn_polling(handle: Arc<ClusterHandle>, connector: Arc<B
 async fn poll_server(
     handle: Arc<ClusterHandle>,
     connector: Arc<BackendConnector>,
+    pools: Arc<Pools>,
     address: String,
 ) {
     let (tracker, generation) = (&handle.lsns, handle.snapshot().generation);
     let user = tracker.demand.lock_unpoisoned().user.clone();
     let Some(user) = user.filter(|user| (user.may_connect)()) else { return };
     let PollLogin { start, keys, may_connect } = &*user;
+    let slot = UnpooledSlot::for_polling(&pools, &handle.name, &address, start);
+    let Ok(Some(slot)) = timeout(POLL_REQUEST_TTL, slot).await else {
+        // The next client may have other limits.
+        tracker.demand.lock_unpoisoned().user = None;
+        return;
+    };
     let log_in = async {
         let server = connector.connect_as(&address, start, keys).await?;
         login::reauthenticate(server, start, keys).await
@@ -212,11 +225,15 @@ async fn poll_server(
             debug!(server = address, reason, "could not query the server's LSN");
             // The next client's login may work.
             tracker.demand.lock_unpoisoned().user = None;
+            drop(slot);
             return sleep(RESPONSE_TIMEOUT).await;
         }
     };
     let mut urgent = tracker.urgent.subscribe();
-    while tracker.demand.lock_unpoisoned().until >= Instant::now() && may_connect() {
+    while tracker.demand.lock_unpoisoned().until >= Instant::now()
+        && may_connect()
+        && !slot.starves_clients()
+    {
         let queried_at = Instant::now();
         let Ok(Some((lsn, flushed))) = timeout(RESPONSE_TIMEOUT, query_lsn(&mut server)).await
         else {

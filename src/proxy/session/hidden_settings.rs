@@ -1,12 +1,12 @@
-//! Settings that functions, triggers and views have changed in a session with a dedicated
-//! connection.
+//! State that functions, triggers and views have created in a session with a dedicated connection.
 //!
-//! The catalogs are read only when sessions move, once for each database. Before a planned move,
-//! they tell which sessions must be asked for which settings. On the new server, they tell whether
-//! the captured state is complete. If it may not be, the session is terminated.
+//! Before a planned move, the catalogs tell which sessions must be asked for which settings. On the
+//! new server, they tell whether the captured state is complete. If it may not be, the session is
+//! terminated. Each database is scanned in the background, so a move usually only compares the
+//! fingerprint, and also knows the code that has been dropped since.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use quorate_pgwire::error_response::ErrorResponse;
@@ -14,22 +14,25 @@ use quorate_pgwire::frames::message;
 use quorate_pgwire::protocol::frontend;
 use quorate_types::lock::MutexExt;
 use tokio::sync::OnceCell;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::auth::login::{self, LoginFailure};
+use crate::auth::credentials::Credentials;
+use crate::auth::login::{self, LoginFailure, ServerRole};
+use crate::backend::connector::BackendConnector;
+use crate::frontend::startup::StartupMessage;
 use crate::message_stream::MessageStream;
-use crate::session::relay::run_internal_query;
+use crate::pool::DatabaseScans;
+use crate::routing::cluster::ClusterHandle;
 use crate::session::{DedicatedSession, MigrationState, ProxyPort, wait_for_epoch_end};
 use crate::sql::setting_names::{COMPUTED_NAME, SettingNames};
-use crate::sql::stored_settings::{self, PLANNER_SETTINGS, StoredSettings};
+use crate::sql::stored_settings::StoredSettings;
 
 /// How long one scan serves the sessions that move to or from a server.
 const SCAN_TTL: Duration = Duration::from_secs(5);
 /// Maximum time for which the scan before a planned move delays a session.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Applies to the rest of the query string.
-const SCAN_SETTINGS: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; \
-    SET LOCAL search_path = pg_catalog, pg_temp; SET LOCAL jit = off; SET LOCAL statement_timeout = '10s'";
+/// Interval of the background scans of a database, and their timeout.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 type SharedScan = Arc<OnceCell<Arc<StoredSettings>>>;
 /// The epoch, the server's address and the database.
@@ -37,11 +40,15 @@ type ScanKey = (u64, String, String);
 
 /// The recent catalog scans of a cluster.
 #[derive(Debug, Default)]
-pub(crate) struct RecentScans(Mutex<BTreeMap<ScanKey, (Instant, SharedScan)>>);
+pub(crate) struct RecentScans {
+    moves: Mutex<BTreeMap<ScanKey, (Instant, SharedScan)>>,
+    /// The sessions of each database that is scanned in the background.
+    scanners: Mutex<BTreeMap<String, Vec<Weak<Scanner>>>>,
+}
 
 fn shared_scan(port: &ProxyPort, address: &str, migration: &MigrationState) -> SharedScan {
     let epoch = port.cluster.snapshot().cluster.epoch;
-    let mut scans = port.cluster.recent_scans.0.lock_unpoisoned();
+    let mut scans = port.cluster.recent_scans.moves.lock_unpoisoned();
     scans.retain(|_, (started, _)| started.elapsed() < SCAN_TTL);
     let entry = scans.entry((epoch, address.to_owned(), migration.startup.database()));
     entry.or_insert_with(|| (Instant::now(), Arc::default())).1.clone()
@@ -51,19 +58,82 @@ fn unmovable(reason: &str) -> LoginFailure {
     ErrorResponse::primary_changed(format!("the session cannot be migrated: {reason}")).into()
 }
 
-async fn scan(server: &mut MessageStream) -> Result<Arc<StoredSettings>, LoginFailure> {
-    for can_read_pg_proc in [true, false] {
-        let sql = format!(
-            "{SCAN_SETTINGS}; {PLANNER_SETTINGS}; {}\0",
-            stored_settings::query(can_read_pg_proc)
-        );
-        let query = message(frontend::QUERY, sql.as_bytes());
-        let rows = run_internal_query(server, &query, 1, &mut Vec::new()).await;
-        if let Some(rows) = rows.map_err(login::server_lost)? {
-            return Ok(Arc::new(StoredSettings::analyze(rows).await));
+/// Scans a database with the login of one of its sessions.
+#[derive(Debug)]
+pub(super) struct Scanner {
+    scans: Arc<DatabaseScans>,
+    startup: StartupMessage,
+    keys: Credentials,
+}
+
+impl Scanner {
+    /// Offers a session's login for the background scans, until the result is dropped.
+    pub(super) fn register(
+        port: &ProxyPort,
+        startup: &StartupMessage,
+        keys: &Credentials,
+    ) -> Arc<Self> {
+        let scans = port.scans.of(&port.cluster.name, &startup.database());
+        let scanner = Arc::new(Self { scans, startup: startup.clone(), keys: keys.clone() });
+        if !port.is_read_only() {
+            let mut all = port.cluster.recent_scans.scanners.lock_unpoisoned();
+            let scanners = all.entry(startup.database()).or_insert_with_key(|database| {
+                tokio::spawn(refresh(
+                    port.cluster.clone(),
+                    port.connector.clone(),
+                    database.clone(),
+                ));
+                Vec::new()
+            });
+            if scanners.len() == scanners.capacity() {
+                scanners.retain(|scanner| scanner.strong_count() > 0);
+                scanners.reserve(scanners.len());
+            }
+            scanners.push(Arc::downgrade(&scanner));
+        }
+        scanner
+    }
+
+    async fn scan(&self, server: &mut MessageStream) -> Result<Arc<StoredSettings>, LoginFailure> {
+        let reason = "could not read the catalogs to find the state that functions have changed";
+        self.scans.scan_unpooled(server).await?.ok_or_else(|| unmovable(reason))
+    }
+
+    async fn connect_and_scan(
+        &self,
+        connector: &BackendConnector,
+        address: &str,
+    ) -> Result<Arc<StoredSettings>, LoginFailure> {
+        let server = connector.connect_as(address, &self.startup, &self.keys).await?;
+        let mut server = login::reauthenticate(server, &self.startup, &self.keys).await?.server;
+        let stored = self.scan(&mut server).await;
+        let _ = server.send(&message(frontend::TERMINATE, b"")).await;
+        stored
+    }
+}
+
+/// Keeps the scan of a database current while it has sessions.
+async fn refresh(cluster: Arc<ClusterHandle>, connector: Arc<BackendConnector>, database: String) {
+    let mut refused = Weak::new();
+    loop {
+        sleep(REFRESH_INTERVAL).await;
+        let newest = {
+            let mut all = cluster.recent_scans.scanners.lock_unpoisoned();
+            match all.get(&database).into_iter().flatten().rev().find_map(Weak::upgrade) {
+                Some(newest) => newest,
+                None => return drop(all.remove(&database)),
+            }
+        };
+        // Repeating a refused password could lock the account.
+        let is_usable = !newest.keys.are_outdated() && refused.as_ptr() != Arc::as_ptr(&newest);
+        let routes = cluster.snapshot();
+        let Some(primary) = routes.primary().filter(|_| is_usable) else { continue };
+        let scanned =
+            timeout(REFRESH_INTERVAL, newest.connect_and_scan(&connector, &primary.address));
+        if matches!(scanned.await, Ok(Err(failure)) if failure.is_unauthorized()) {
+            refused = Arc::downgrade(&newest);
         }
     }
-    Err(unmovable("could not read the catalogs to find the settings that functions have changed"))
 }
 
 /// Has the settings captured that stored code may have changed, while the session's server still
@@ -79,15 +149,8 @@ pub(super) async fn prepare_move(session: &mut DedicatedSession, port: &ProxyPor
     }
     let (address, shared) =
         (&session.backend.address, shared_scan(port, &session.backend.address, migration));
-    let scanned = shared.get_or_try_init(async || {
-        let server =
-            port.connector.connect_as(address, &migration.startup, &migration.keys).await?;
-        let login = login::reauthenticate(server, &migration.startup, &migration.keys);
-        let mut server = login.await?.server;
-        let stored = scan(&mut server).await;
-        let _ = server.send(&message(frontend::TERMINATE, b"")).await;
-        stored
-    });
+    let scanned =
+        shared.get_or_try_init(|| migration.scanner.connect_and_scan(&port.connector, address));
     let scanned = tokio::select! {
         scanned = timeout(PREPARE_TIMEOUT, scanned) => scanned,
         () = wait_for_epoch_end(&port.cluster, session.backend.epoch) => return,
@@ -103,20 +166,26 @@ pub(super) async fn prepare_move(session: &mut DedicatedSession, port: &ProxyPor
 /// deadline.
 pub(super) async fn verify(
     port: &ProxyPort,
-    (address, server): (&str, &mut MessageStream),
+    (address, role, server): (&str, ServerRole, &mut MessageStream),
     migration: &MigrationState,
     names: &SettingNames,
 ) -> Result<(), LoginFailure> {
     if names.mentions.is_empty() {
         return Ok(());
     }
-    let shared = shared_scan(port, address, migration);
-    let stored = shared.get_or_try_init(|| scan(server)).await?;
+    // An earlier scan of a standby may lack DDL that the session has seen since.
+    let shared = match role {
+        ServerRole::Standby => SharedScan::default(),
+        _ => shared_scan(port, address, migration),
+    };
+    let stored = shared.get_or_try_init(|| migration.scanner.scan(server)).await?;
     if stored.computes_name(&names.mentions) {
         return Err(unmovable(COMPUTED_NAME));
     }
     match names.is_captured(stored) {
         true => Ok(()),
-        false => Err(unmovable("a function may have changed a setting that had not been captured")),
+        false => {
+            Err(unmovable("a function may have changed session state that had not been captured"))
+        }
     }
 }

@@ -354,7 +354,7 @@ pub(super) async fn restore_session(
     }
     let (mut for_client, server) =
         (std::mem::take(&mut backend.startup_messages), &mut backend.server);
-    hidden_settings::verify(port, (address, server), migration, names).await?;
+    hidden_settings::verify(port, (address, role, server), migration, names).await?;
     let state = match &migration.state {
         Some(state) if is_upgraded => {
             Some(state.restore_on_new_version(server, &mut for_client).await?)

@@ -24,6 +24,7 @@ use crate::message_stream::{MessageStream, send_and_close};
 use crate::routing::read_consistency::ReadWatermark;
 use crate::session::buffer::{READ_BUFFER, WriteBuffer, poll_read_some};
 use crate::session::commit_guard::{CommitGuard, needs_body};
+use crate::session::long_statement::StatementAssembler;
 use crate::session::protocol_state::ProtocolState;
 use crate::session::registry::{SessionControl, signals};
 use crate::session::snapshot::ResultTypes;
@@ -136,22 +137,6 @@ impl Direction {
         Poll::Ready(ReadAheadEnd::BufferFull)
     }
 
-    /// Forwards available data. `Ready` means that some was processed; there may be more.
-    fn forward(
-        &mut self,
-        cx: &mut Context<'_>,
-        (from, to): (&mut Stream, &mut Stream),
-        buffer: &mut [u8],
-        needs_body: impl Fn(u8) -> bool,
-        inspect: impl FnMut(u8, &[u8], bool) -> ScanAction,
-    ) -> Poll<Result<(), StopReason>> {
-        let length = ready!(self.receive(cx, (from, to), buffer, needs_body, inspect))?;
-        if length > 0 && self.backlog.send(&buffer[..length], to, cx).is_err() {
-            return Poll::Ready(Err(StopReason::ReceiverClosed));
-        }
-        Poll::Ready(Ok(()))
-    }
-
     /// Reads from the sending peer into `buffer`, once all earlier bytes have been written to the
     /// receiver. Returns how many bytes are to be forwarded.
     fn receive(
@@ -212,6 +197,7 @@ pub(crate) struct Relay {
     pub(crate) wants_move: bool,
     /// Tracks session state, if the session can migrate to another server.
     pub(crate) tracker: Option<SessionTracker>,
+    assembler: StatementAssembler,
     /// The read watermark (the LSN that a standby must have replayed to serve reads) shared by this
     /// user's sessions, if they must see this session's writes.
     pub(crate) watermark: Option<Arc<Mutex<ReadWatermark>>>,
@@ -256,6 +242,7 @@ impl Relay {
             is_held,
             wants_move: false,
             tracker: trace,
+            assembler: StatementAssembler::default(),
             watermark: None,
             is_canceled: false,
             is_state_query_due: false,
@@ -330,19 +317,19 @@ impl Relay {
                         to_server: up,
                         protocol,
                         tracker: trace,
+                        assembler,
                         is_transaction_lost,
                         is_canceled,
                         ..
                     } = self;
                     let mut rejected = false;
-                    let inspect = |tag, body: &[u8], is_whole| {
+                    let inspect = |tag, body: &[u8], _| {
                         if *is_canceled || *is_transaction_lost && !is_rollback(tag, body) {
                             rejected = true;
                             return ScanAction::Stop;
                         }
                         *is_transaction_lost = false;
                         protocol.sent(tag);
-                        trace.iter_mut().for_each(|trace| trace.sent(tag, body, is_whole));
                         ScanAction::Pass
                     };
                     let needs_body = |tag| {
@@ -357,7 +344,18 @@ impl Relay {
                                     | frontend::FUNCTION_CALL
                             )
                     };
-                    match up.forward(cx, (client, server), buffer, needs_body, inspect) {
+                    let received = up.receive(cx, (client, server), buffer, needs_body, inspect);
+                    let forwarded = received.map(|length| {
+                        let bytes = &buffer[..length?];
+                        let is_sent =
+                            bytes.is_empty() || up.backlog.send(bytes, server, cx).is_ok();
+                        if let Some(trace) = trace {
+                            assembler
+                                .feed(bytes, |tag, body, is_whole| trace.sent(tag, body, is_whole));
+                        }
+                        if is_sent { Ok(()) } else { Err(StopReason::ReceiverClosed) }
+                    });
+                    match forwarded {
                         Poll::Ready(Err(StopReason::SenderClosed)) => {
                             return Poll::Ready(RelayEvent::ClientClosed);
                         }
@@ -792,7 +790,7 @@ fn may_commit(protocol: &ProtocolState, tracker: Option<&SessionTracker>) -> boo
     !protocol.in_transaction() || tracker.is_none_or(|tracker| tracker.may_commit)
 }
 
-/// What a client loses when its server is replaced.
+/// The work that a client loses when its server is replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MigrationLoss {
     Nothing,

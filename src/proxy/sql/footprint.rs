@@ -5,9 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use quorate_pgwire::sql::{Lexer, Token, TokenKind, lexers};
+use quorate_pgwire::sql::{Token, TokenKind, lexers};
 
-/// Maximum number of names in a footprint. With more, its residue is unknown.
+use super::mentions::{Key, KeyReader, WRITES};
+
+/// Maximum number of names in a footprint. With more, its leftover is unknown.
 const NAMES_MAX: usize = 2000;
 
 /// Commands that run no code and leave nothing beyond their transaction.
@@ -26,7 +28,6 @@ const CONTROL_COMMANDS: &[&str] = &[
 /// Commands that leave only what the objects that they name leave.
 const DATA_COMMANDS: &[&str] =
     &["select", "insert", "update", "delete", "with", "values", "table", "merge", "copy"];
-const WRITE_COMMANDS: &[&str] = &["insert", "update", "delete", "merge", "copy"];
 /// Commands that change the session, but run no code.
 const SESSION_COMMANDS: &[&str] =
     &["set", "reset", "discard", "close", "deallocate", "listen", "unlisten"];
@@ -65,7 +66,7 @@ const OTHER_COMMANDS: &[&str] = &[
 
 /// The most that some code can leave in a session after its transaction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Residue {
+pub(crate) enum LeftoverState {
     /// At most sequence values and caches, which never move with a session.
     #[default]
     Nothing,
@@ -81,46 +82,52 @@ pub(crate) enum Access {
     Write,
 }
 
-/// The residue of some statements themselves, and the names through which they can run other code.
+/// The leftover of some statements themselves, and the names through which they can run other code.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Footprint {
-    pub(crate) residue: Residue,
-    /// ASCII only. May be incomplete if the residue is unknown.
+    pub(crate) leftover: LeftoverState,
+    /// ASCII only. May be incomplete if the leftover is unknown.
     pub(crate) names: BTreeMap<Box<[u8]>, Access>,
 }
+
+type Tokens<'t, 'a> = &'t mut dyn Iterator<Item = Token<'a>>;
 
 impl Footprint {
     /// Analyzes a query string, or the body of an SQL function.
     pub(crate) fn of_sql(text: &[u8]) -> Self {
-        Self::of(text, Self::read_sql)
+        Self::of_statement(text, &mut drop)
+    }
+
+    /// Analyzes a client's statement, and reports its [keys](super::mentions) in the same pass.
+    pub(crate) fn of_statement(text: &[u8], found: &mut dyn FnMut(Key)) -> Self {
+        Self::of(text, Self::read_sql, found)
     }
 
     /// Analyzes the body of a PL/pgSQL function.
     pub(crate) fn of_plpgsql(text: &[u8]) -> Self {
-        Self::of(text, Self::read_plpgsql)
+        Self::of(text, Self::read_plpgsql, &mut drop)
     }
 
-    fn of(text: &[u8], read: fn(&mut Self, &mut Lexer<'_>)) -> Self {
-        let unknown = Self { residue: Residue::Unknown, ..Self::default() };
+    fn of(text: &[u8], read: fn(&mut Self, Tokens<'_, '_>), found: &mut dyn FnMut(Key)) -> Self {
+        let unknown = Self { leftover: LeftoverState::Unknown, ..Self::default() };
         // In encodings such as SJIS, this backslash may be the second byte of a character.
-        if !text.is_ascii() && text.windows(2).any(|pair| matches!(pair, [0x80..=0xff, b'\\'])) {
-            return unknown;
-        }
+        let is_ambiguous =
+            !text.is_ascii() && text.windows(2).any(|pair| matches!(pair, [0x80..=0xff, b'\\']));
         // The server runs no part of a text that it cannot tokenize.
         let readings = lexers(text).filter_map(|mut lexer| {
-            let mut reading = Self::default();
-            read(&mut reading, &mut lexer);
+            let (mut reading, mut keys) = (Self::default(), KeyReader::for_statement());
+            read(&mut reading, &mut lexer.by_ref().inspect(|token| keys.read(*token, found)));
             (!lexer.is_unterminated).then_some(reading)
         });
         let both = |mut first: Self, second| {
             first.merge(&second);
             first
         };
-        readings.reduce(both).unwrap_or(unknown)
+        readings.reduce(both).filter(|_| !is_ambiguous).unwrap_or(unknown)
     }
 
-    pub(crate) fn add_sql(&mut self, text: &[u8]) {
-        let mut new = Self::of_sql(text);
+    pub(crate) fn add_sql(&mut self, text: &[u8], found: &mut dyn FnMut(Key)) {
+        let mut new = Self::of_statement(text, found);
         if self.names.is_empty() {
             std::mem::swap(self, &mut new);
         }
@@ -128,12 +135,12 @@ impl Footprint {
     }
 
     pub(crate) fn merge(&mut self, other: &Self) {
-        self.raise(other.residue);
+        self.raise(other.leftover);
         other.names.iter().for_each(|(name, access)| self.add(name, *access));
     }
 
-    pub(crate) fn raise(&mut self, residue: Residue) {
-        self.residue = self.residue.max(residue);
+    pub(crate) fn raise(&mut self, leftover: LeftoverState) {
+        self.leftover = self.leftover.max(leftover);
     }
 
     fn add(&mut self, name: &[u8], access: Access) {
@@ -141,20 +148,23 @@ impl Footprint {
             *known = access.max(*known);
         } else if !name.is_ascii() || self.names.len() >= NAMES_MAX {
             // Other names depend on the client's encoding.
-            self.raise(Residue::Unknown);
+            self.raise(LeftoverState::Unknown);
         } else {
             self.names.insert(name.into(), access);
         }
     }
 
-    fn read_sql(&mut self, lexer: &mut Lexer<'_>) {
-        while let Some(command) = lexer.find(|token| !token.is_any(&[";", "("])) {
-            let mut rest = lexer.by_ref().take_while(|token| !token.is(";"));
+    fn read_sql(&mut self, lexer: Tokens<'_, '_>) {
+        while let Some(command) = lexer.next() {
+            if command.is_any(&[";", "("]) {
+                continue;
+            }
+            let mut rest = (&mut *lexer).take_while(|token| !token.is(";"));
             if command.is_any(DATA_COMMANDS) {
                 let mut before = [None; 2];
                 for token in std::iter::once(command).chain(rest) {
                     if token.is("into") && !starts_insert(before) {
-                        self.raise(Residue::Unknown);
+                        self.raise(LeftoverState::Unknown);
                     }
                     self.read_token(token, before[1]);
                     before = [before[1], Some(token)];
@@ -166,11 +176,11 @@ impl Footprint {
                 let may_be_custom =
                     |token: &Token<'_>| token.is(".") || token.kind == TokenKind::QuotedName;
                 if rest.filter(may_be_custom).count() > 0 || !(command.is("set") && is_local) {
-                    self.raise(Residue::NoLocks);
+                    self.raise(LeftoverState::NoLocks);
                 }
             } else {
                 if !command.is_any(CONTROL_COMMANDS) {
-                    self.raise(Residue::Unknown);
+                    self.raise(LeftoverState::Unknown);
                 }
                 rest.for_each(drop);
             }
@@ -178,14 +188,14 @@ impl Footprint {
         self.mark_writes();
     }
 
-    fn read_plpgsql(&mut self, lexer: &mut Lexer<'_>) {
+    fn read_plpgsql(&mut self, lexer: Tokens<'_, '_>) {
         let mut previous: Option<Token<'_>> = None;
         for token in lexer {
             let may_be_first =
                 previous.is_some_and(|word| word.is_any(&[";", "begin", "then", "else", "loop"]));
             let is_command = token.is_any(SESSION_COMMANDS) || token.is_any(OTHER_COMMANDS);
             if (may_be_first && is_command) || token.is_any(&["execute", "cursor"]) {
-                self.raise(Residue::Unknown);
+                self.raise(LeftoverState::Unknown);
             }
             self.read_token(token, previous.replace(token));
         }
@@ -196,10 +206,10 @@ impl Footprint {
         let Some(name) = token.name() else { return };
         match previous.filter(|previous| previous.end() == token.start).map(|token| token.text) {
             // `U&"..."` can spell any name.
-            Some(b"&") if token.kind == TokenKind::QuotedName => self.raise(Residue::Unknown),
+            Some(b"&") if token.kind == TokenKind::QuotedName => self.raise(LeftoverState::Unknown),
             // Before PostgreSQL 15, a word may directly follow an exponent, as in `1e5into`.
             Some([b'0'..=b'9']) if !token.text[1..].iter().all(u8::is_ascii_digit) => {
-                self.raise(Residue::Unknown);
+                self.raise(LeftoverState::Unknown);
             }
             _ => self.add(&name, Access::Read),
         }
@@ -207,7 +217,7 @@ impl Footprint {
 
     /// Any of the names may be the target of a write.
     fn mark_writes(&mut self) {
-        if WRITE_COMMANDS.iter().any(|word| self.names.contains_key(word.as_bytes())) {
+        if WRITES.iter().any(|word| self.names.contains_key(word.as_bytes())) {
             self.names.values_mut().for_each(|access| *access = Access::Write);
         }
     }
@@ -225,24 +235,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_listed_commands_have_a_known_residue() {
-        for (text, residue) in [
-            ("", Residue::Nothing),
-            ("BEGIN; SET LOCAL work_mem = 64; (SELECT 1e5, 'é; DO'); END", Residue::Nothing),
-            ("WITH n AS (INSERT INTO t SELECT) INSERT INTO u SELECT", Residue::Nothing),
-            ("SELECT 1; /* select */ SET work_mem = 64", Residue::NoLocks),
-            ("SET LOCAL app.tenant = 1", Residue::NoLocks),
-            ("SET local.tenant = 1", Residue::NoLocks),
-            ("CLOSE ALL; UNLISTEN *; RESET ALL", Residue::NoLocks),
-            ("SELECT 1 AS insert INTO t", Residue::Unknown),
-            ("SELECT 1e5into t", Residue::Unknown),
-            ("SELECT U&\"\\0066\"()", Residue::Unknown),
-            ("SELECT é()", Residue::Unknown),
-            ("SELECT E'é\\', f() --'", Residue::Unknown),
-            ("SELECT '\\''; CALL p() --'", Residue::Unknown),
-            ("EXPLAIN ANALYZE EXECUTE p", Residue::Unknown),
+    fn only_listed_commands_have_a_known_leftover() {
+        for (text, leftover) in [
+            ("", LeftoverState::Nothing),
+            ("BEGIN; SET LOCAL work_mem = 64; (SELECT 1e5, 'é; DO'); END", LeftoverState::Nothing),
+            ("WITH n AS (INSERT INTO t SELECT) INSERT INTO u SELECT", LeftoverState::Nothing),
+            ("SELECT 1; /* select */ SET work_mem = 64", LeftoverState::NoLocks),
+            ("SET LOCAL app.tenant = 1", LeftoverState::NoLocks),
+            ("SET local.tenant = 1", LeftoverState::NoLocks),
+            ("CLOSE ALL; UNLISTEN *; RESET ALL", LeftoverState::NoLocks),
+            ("SELECT 1 AS insert INTO t", LeftoverState::Unknown),
+            ("SELECT 1e5into t", LeftoverState::Unknown),
+            ("SELECT U&\"\\0066\"()", LeftoverState::Unknown),
+            ("SELECT é()", LeftoverState::Unknown),
+            ("SELECT E'é\\', f() --'", LeftoverState::Unknown),
+            ("SELECT '\\''; CALL p() --'", LeftoverState::Unknown),
+            ("EXPLAIN ANALYZE EXECUTE p", LeftoverState::Unknown),
         ] {
-            assert_eq!(Footprint::of_sql(text.as_bytes()).residue, residue, "{text}");
+            assert_eq!(Footprint::of_sql(text.as_bytes()).leftover, leftover, "{text}");
         }
     }
 
@@ -259,16 +269,16 @@ mod tests {
 
     #[test]
     fn plpgsql_may_only_compute_and_change_data() {
-        let residue = |body: &str| Footprint::of_plpgsql(body.as_bytes()).residue;
+        let leftover = |body: &str| Footprint::of_plpgsql(body.as_bytes()).leftover;
         let plain = "DECLARE n int; BEGIN SELECT 1 INTO n; UPDATE t SET comment = n; END";
-        assert_eq!(residue(plain), Residue::Nothing);
+        assert_eq!(leftover(plain), LeftoverState::Nothing);
         for body in [
             "BEGIN IF a THEN SET work_mem = 64; END IF; END",
             "BEGIN RETURN QUERY EXECUTE q; END",
             "BEGIN NULL; EXCEPTION WHEN OTHERS THEN LISTEN a; END",
             "BEGIN LOOP PREPARE p AS SELECT; END LOOP; END",
         ] {
-            assert_eq!(residue(body), Residue::Unknown, "{body}");
+            assert_eq!(leftover(body), LeftoverState::Unknown, "{body}");
         }
     }
 }

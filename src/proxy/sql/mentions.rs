@@ -3,15 +3,16 @@
 //! They are compared with [stored code](super::stored_settings) only when the session moves, so no
 //! statement waits for the catalogs. Schemas are ignored, and a false match is safe.
 
-use quorate_pgwire::sql::{TokenKind, lexers};
+use quorate_pgwire::sql::{Token, TokenKind, lexers};
 
 use super::setting_use::{code_in, is_executor};
+use super::stored_settings::ScanNumber;
 
 /// Maximum number of keys per session. Further ones count as [`Key::ANYTHING`].
 const KEYS_MAX: usize = 8192;
 /// Levels of quoting that are searched.
 const DEPTH_MAX: u8 = 3;
-const WRITES: &[&str] = &["insert", "update", "delete", "merge", "copy", "truncate"];
+pub(super) const WRITES: &[&str] = &["insert", "update", "delete", "merge", "copy", "truncate"];
 /// Functions that take a query or a table as a value.
 const INDIRECT: &[&str] = &[
     "connectby",
@@ -31,7 +32,7 @@ pub(crate) struct Key(u32);
 impl Key {
     /// Text that was not seen.
     pub(crate) const ANYTHING: Self = Self::new(b'?', b"");
-    /// What a statement can use without a name: operators, casts and domains.
+    /// Code that a statement can use without a name: operators, casts and domains.
     pub(crate) const IMPLICIT: Self = Self::new(b'*', b"");
 
     /// The kind is `r` for any use, `w` for a write and `f` for a call. The hash is FNV-1a. It skips
@@ -49,43 +50,66 @@ impl Key {
     }
 }
 
+/// Finds the keys in a sequence of tokens.
+pub(super) struct KeyReader<'a> {
+    /// The level of quoting: 0 for a statement, and 1 for a function body.
+    depth: u8,
+    writes: bool,
+    has_code: bool,
+    previous: Option<Token<'a>>,
+}
+
+impl<'a> KeyReader<'a> {
+    pub(super) fn for_statement() -> Self {
+        Self { depth: 0, writes: false, has_code: false, previous: None }
+    }
+
+    pub(super) fn read(&mut self, token: Token<'a>, found: &mut dyn FnMut(Key)) {
+        let previous = self.previous.replace(token);
+        let before = previous.map_or(b';', |previous| previous.text[0]);
+        let key = |kind, token: &Token<'_>| match token.kind == TokenKind::Word
+            && token.text.len() < 64
+        {
+            true => Key::new(kind, token.text),
+            false => Key::new(kind, &token.name().unwrap_or_default()),
+        };
+        let is_name =
+            |token: &Token<'_>| matches!(token.kind, TokenKind::Word | TokenKind::QuotedName);
+        if is_name(&token) {
+            found(key(b'r', &token));
+            if self.writes {
+                found(key(b'w', &token));
+            }
+            // `row.name` can call a function too.
+            if before == b'.' {
+                found(key(b'f', &token));
+            }
+            // `U&"..."` can spell any name.
+            if before == b'&' && token.kind == TokenKind::QuotedName {
+                found(Key::ANYTHING);
+            }
+            self.writes |= token.is_any(WRITES);
+            self.has_code |= before == b';' && token.is("do");
+        } else if let Some(called) = previous.filter(|name| token.is("(") && is_name(name)) {
+            found(key(b'f', &called));
+            if called.is_any(INDIRECT) {
+                found(Key::ANYTHING);
+            }
+        } else if token.is(";") {
+            self.writes &= self.depth > 1;
+        } else if token.kind == TokenKind::String && self.has_code && self.depth < DEPTH_MAX {
+            for_each_key(&code_in(&token).unwrap_or_default(), self.depth + 1, found);
+        }
+    }
+}
+
 /// Reports the keys of a statement, or with a `depth` of 1 those of a function body.
 pub(super) fn for_each_key(text: &[u8], depth: u8, found: &mut dyn FnMut(Key)) {
-    let executes = depth > 0 && lexers(text).flatten().any(|token| is_executor(&token));
+    let has_code = depth > 0 && lexers(text).flatten().any(|token| is_executor(&token));
     for lexer in lexers(text) {
         // A fragment of dynamic SQL may belong to a write.
-        let (mut writes, mut has_code, mut previous) = (depth > 1, executes, b';');
-        let mut tokens = lexer.peekable();
-        while let Some(token) = tokens.next() {
-            match token.kind {
-                TokenKind::Word | TokenKind::QuotedName => {
-                    let is_plain = token.kind == TokenKind::Word && token.text.len() < 64;
-                    let name = if is_plain { Some(token.text.into()) } else { token.name() };
-                    let name = name.unwrap_or_default();
-                    found(Key::new(b'r', &name));
-                    if writes {
-                        found(Key::new(b'w', &name));
-                    }
-                    let is_called = tokens.peek().is_some_and(|next| next.is("("));
-                    // `row.name` can call a function too.
-                    if is_called || previous == b'.' {
-                        found(Key::new(b'f', &name));
-                    }
-                    // `U&"..."` can spell any name.
-                    if is_called && token.is_any(INDIRECT) || previous == b'&' && !is_plain {
-                        found(Key::ANYTHING);
-                    }
-                    writes |= token.is_any(WRITES);
-                    has_code |= previous == b';' && token.is("do");
-                }
-                TokenKind::String if has_code && depth < DEPTH_MAX => {
-                    for_each_key(&code_in(&token).unwrap_or_default(), depth + 1, found);
-                }
-                TokenKind::String | TokenKind::Symbol => {}
-            }
-            previous = token.text[0];
-            writes &= previous != b';' || depth > 1;
-        }
+        let mut reader = KeyReader { depth, writes: depth > 1, has_code, previous: None };
+        lexer.for_each(|token| reader.read(token, found));
     }
 }
 
@@ -104,11 +128,12 @@ pub(crate) struct Mentions {
     entries: Vec<Mention>,
     /// Whether a prepared statement has been executed since the latest capture.
     pub(crate) ran_prepared: bool,
+    /// Code that was gone by this scan can have left nothing in the session that is still unknown.
+    pub(crate) covered_by: ScanNumber,
 }
 
 impl Mentions {
     pub(crate) fn record(&mut self, text: &[u8], is_prepared: bool) {
-        self.insert(Key::IMPLICIT, is_prepared);
         for_each_key(text, 0, &mut |key| self.insert(key, is_prepared));
     }
 

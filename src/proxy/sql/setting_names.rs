@@ -174,7 +174,7 @@ impl SettingNames {
     /// Adds the custom settings that stored code may have changed.
     pub(crate) fn add_stored(&mut self) {
         let Some(stored) = self.stored.clone() else { return };
-        let changed: Vec<_> = stored.changed_by(&self.mentions).cloned().collect();
+        let changed: Vec<_> = stored.changed_by(&self.mentions).map(str::to_owned).collect();
         changed.iter().for_each(|name| self.add(name.as_bytes(), true));
         self.computes_name |= stored.computes_name(&self.mentions);
     }
@@ -193,7 +193,10 @@ impl SettingNames {
 }
 
 /// Reads the complete parameter values from the part of a Bind message after its names.
-fn read_parameters<'a>(bind: &'a [u8], values: &mut Vec<Option<&'a [u8]>>) -> Option<()> {
+pub(crate) fn read_parameters<'a>(
+    bind: &'a [u8],
+    values: &mut Vec<Option<&'a [u8]>>,
+) -> Option<()> {
     let (formats, rest) = bind.split_first_chunk::<2>()?;
     let rest = rest.get(2 * usize::from(u16::from_be_bytes(*formats))..)?;
     let (count, mut rest) = rest.split_first_chunk::<2>()?;

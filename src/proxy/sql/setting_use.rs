@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use quorate_pgwire::sql::{Token, TokenKind, lexers};
 
+use super::function_body::executes_table_data;
 use super::setting_names::custom_name;
 
 /// Stands for every setting, as in `RESET ALL`.
@@ -30,16 +31,17 @@ pub(crate) struct NameParameter {
     pub(crate) is_local: bool,
 }
 
-/// What a text may do with settings. Names are in lower case.
+/// The possible effects of a text on settings. Names are in lower case.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct SettingUse {
     /// The custom settings that it reads or changes.
     pub(crate) custom: BTreeSet<String>,
     /// The settings that it changes beyond the transaction.
     pub(crate) changed: BTreeSet<String>,
-    /// The settings that it resets, other than by a top-level `RESET` or `SET ... TO DEFAULT`.
+    /// The settings that it resets, other than by a top-level `RESET` or `SET ... TO DEFAULT`. An
+    /// expression in `set_config` counts, because NULL resets too.
     pub(crate) resets: BTreeSet<String>,
-    /// `resets`, and the settings whose new value may be NULL, which resets them.
+    /// `resets`, and the settings whose new value is a parameter, which may be NULL.
     pub(crate) may_reset: BTreeSet<String>,
     pub(crate) name_parameters: BTreeSet<NameParameter>,
     /// It changes a setting with a computed name beyond the transaction.
@@ -48,7 +50,7 @@ pub(crate) struct SettingUse {
     pub(crate) computes_local_name: bool,
     /// It executes SQL that it assembles, and so may use any table or function.
     pub(crate) assembles_sql: bool,
-    /// It executes SQL of which not even the command is in the text.
+    /// It executes SQL that includes table data, or of which not even the command is in the text.
     pub(crate) runs_any_sql: bool,
 }
 
@@ -163,6 +165,7 @@ impl SettingUse {
             let lists_settings = has_word(&["pg_settings", "pg_show_all_settings"]);
             let has_parameters = depth == 0 && !has_word(&["prepare"]);
             let assembled = if executes { command_variables(&tokens) } else { BTreeSet::new() };
+            self.runs_any_sql |= executes && depth == 1 && executes_table_data(&tokens);
             // After a string with UPDATE or ALTER, one that is appended may be its SET clause.
             let (mut in_block, mut expects_clause) = (false, false);
             for (at, token) in tokens.iter().enumerate() {
@@ -243,10 +246,18 @@ impl SettingUse {
             }
             _ => self.change(None, is_local),
         };
+        let is_digit = |token: &Token<'_>| token.text[0].is_ascii_digit();
         match argument(1) {
             [value] if value.kind == TokenKind::String => {}
             [value] if value.is("null") => self.reset(name),
-            _ => self.may_reset.extend(name),
+            number if number.iter().all(is_digit) => {}
+            [dollar, digits @ ..]
+                if has_parameters && dollar.is("$") && digits.iter().all(is_digit) =>
+            {
+                self.may_reset.extend(name);
+            }
+            _ if name.is_some() => self.reset(name),
+            _ => {}
         }
     }
 
@@ -298,7 +309,7 @@ fn command_variables(tokens: &[Token<'_>]) -> BTreeSet<Vec<u8>> {
 }
 
 /// Splits the tokens after an opening parenthesis into the arguments that are complete.
-fn arguments<'t, 'a>(tokens: &'t [Token<'a>]) -> Vec<&'t [Token<'a>]> {
+pub(super) fn arguments<'t, 'a>(tokens: &'t [Token<'a>]) -> Vec<&'t [Token<'a>]> {
     let (mut arguments, mut start, mut depth) = (Vec::new(), 0, 0_usize);
     for (at, token) in tokens.iter().enumerate() {
         match (token.text, depth) {
@@ -358,6 +369,10 @@ mod tests {
             "command := 'SET \"' || k || '\" = 1'; EXECUTE command",
             "EXECUTE 'SELECT 1'; EXECUTE new.command",
             "EXECUTE format('%s', command)",
+            "EXECUTE 'SELECT ' || new.formula",
+            "EXECUTE 'SELECT ' || (SELECT formula FROM t)",
+            "SELECT 1, f INTO STRICT a, b FROM t; q := format('SELECT %s', b); EXECUTE q",
+            "FOR r IN TABLE t LOOP EXECUTE 'SELECT ' || r.formula; END LOOP",
         ] {
             assert!(is_unknown(body), "{body}");
         }
@@ -376,6 +391,10 @@ mod tests {
             "EXECUTE format('SET LOCAL %I = 1', k)",
             "EXECUTE 'UPDATE ' || t || ' SET ' || c || ' = 1'",
             "q := 'SELECT * FROM ' || t; RETURN QUERY EXECUTE q",
+            "EXECUTE format('INSERT INTO %I SELECT $1.*', new.part) USING new",
+            "p := 't_' || to_char(new.day, 'YYYY'); EXECUTE 'DELETE FROM ' || p",
+            "FOR r IN TABLE t LOOP EXECUTE 'TRUNCATE ' || quote_ident(r.name); END LOOP",
+            "FOR i IN 1..9 LOOP EXECUTE 'TRUNCATE t' || i; END LOOP",
             "GRANT EXECUTE ON FUNCTION f TO app",
         ] {
             assert!(!is_unknown(body), "{body}");

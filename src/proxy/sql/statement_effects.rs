@@ -292,6 +292,12 @@ impl StatementEffect {
         effect
     }
 
+    /// Whether the text may stay on the server as a named prepared statement. `name` is that of its
+    /// Parse message, if any.
+    pub(crate) fn is_kept(self, name: &[u8]) -> bool {
+        self.names_statements || !name.is_empty()
+    }
+
     /// Estimates the effects of a query string that may be truncated. If it is, the rest is assumed
     /// to change session state and commit.
     pub(crate) fn from_prefix(text: &[u8], is_whole: bool) -> Self {
@@ -343,27 +349,24 @@ impl SessionTracker {
     pub(crate) fn sent(&mut self, tag: u8, body: &[u8], is_whole: bool) {
         match (tag, body) {
             (frontend::QUERY | frontend::PARSE, _) if !is_whole => {
-                self.names.mentions.insert(Key::ANYTHING, tag == frontend::PARSE);
-                let text = if tag == frontend::PARSE { split_cstring(body).1 } else { body };
-                // The rest of such a text is likely to name more settings.
-                if words(text).any(|word| {
-                    word.without_schema().is("set_config")
-                        || word.is_first && (word.is("set") || word.is("do"))
-                }) {
-                    let reason =
-                        "it has changed settings in a statement that is too long to examine";
-                    self.pin_reason.get_or_insert((PinReason::UnknownSetting, reason));
-                }
+                let reason = "it has sent a statement that is too long to examine";
+                self.pin_reason = Some((PinReason::UnknownState, reason));
             }
             (frontend::CLOSE, [target::STATEMENT, name @ .., 0]) => self.last_statement.close(name),
             _ => {}
         }
         match tag {
-            frontend::QUERY => self.query(body, StatementEffect::from_prefix(body, is_whole)),
+            frontend::QUERY => {
+                let effect = StatementEffect::from_prefix(body, is_whole);
+                self.names.mentions.record(body, effect.is_kept(b""));
+                self.query(body, effect);
+            }
             frontend::PARSE => {
                 let (statement, rest) = split_cstring(body);
                 let text = split_cstring(rest).0;
-                self.parse(statement, text, StatementEffect::from_prefix(text, is_whole));
+                let effect = StatementEffect::from_prefix(text, is_whole);
+                self.names.mentions.record(text, effect.is_kept(statement));
+                self.parse(statement, text, effect);
             }
             frontend::BIND => self.bind(body),
             frontend::EXECUTE => self.execute(body),
@@ -393,7 +396,7 @@ impl SessionTracker {
         self.check_names();
     }
 
-    /// Records a simple query.
+    /// Records a simple query. The caller records its mentions.
     pub(crate) fn query(&mut self, text: &[u8], effect: StatementEffect) {
         self.last_statement.query(text);
         self.scan_text(text, effect, None);
@@ -401,7 +404,7 @@ impl SessionTracker {
         self.run(effect);
     }
 
-    /// Records a Parse message.
+    /// Records a Parse message. The caller records its mentions.
     pub(crate) fn parse(&mut self, statement: &[u8], text: &[u8], effect: StatementEffect) {
         self.last_statement.parse(statement, text);
         if statement.is_empty() {
@@ -487,8 +490,7 @@ impl SessionTracker {
     /// Scans SQL text for session state that no query reveals: custom setting names, loaded
     /// libraries, and calls of replication or backup functions.
     fn scan_text(&mut self, text: &[u8], effect: StatementEffect, statement: Option<&[u8]>) {
-        let is_prepared = effect.names_statements || statement.is_some_and(|name| !name.is_empty());
-        self.names.mentions.record(text, is_prepared);
+        self.names.mentions.insert(Key::IMPLICIT, effect.is_kept(statement.unwrap_or_default()));
         if effect.names_statements {
             self.names.scan_execute(text);
         }
@@ -712,11 +714,9 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_change_of_settings_pins_the_session() {
+    fn a_truncated_statement_pins_the_session() {
         let mut tracker = SessionTracker::default();
         tracker.sent(frontend::QUERY, b"UPDATE t SET a = 'x", false);
-        assert_eq!(tracker.pin_reason, None);
-        tracker.sent(frontend::QUERY, b"SET app.token = 'x", false);
         assert!(tracker.pin_reason.is_some());
     }
 

@@ -1,16 +1,19 @@
-//! What the code stored in a database does with settings, and through which names a statement
+//! The effects of a database's stored code on a session, and the names through which a statement
 //! reaches that code.
 //!
 //! The query lists functions, expression trees and dependencies under their [`Key`]s. It takes no
 //! lock on a user table. Its text is in hex, because the client's encoding may not represent it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::task::coop::consume_budget;
 
+use super::function_body::keeps_state;
 use super::mentions::{Key, Mentions, for_each_key};
 use super::setting_names::custom_name;
-use super::setting_use::{ALL, SettingUse};
+use super::setting_use::{ALL, SettingUse, contains};
+use crate::auth::local_catalog::unhex;
 use crate::session::relay::Row;
 use crate::session::snapshot::TRANSACTION_SETTINGS;
 
@@ -20,12 +23,13 @@ const NAMES_MAX: usize = 1000;
 
 /// A common table expression with the user-defined functions, for a role that may not read
 /// `pg_proc`. Languages other than `internal` (12) and C (13) appear as SQL (14).
-pub(crate) const PG_PROC_SUBSTITUTE: &str = r"pg_proc(oid, xmin, proname, prolang, prosrc, probin, proconfig, proargdefaults) AS (
+pub(crate) const PG_PROC_SUBSTITUTE: &str = r"pg_proc(oid, xmin, proname, prolang, prosrc, probin, proconfig, proargdefaults, provolatile) AS (
   SELECT objid, d.xmin, a.object_names[2],
     CASE substring(code FROM $r$\n LANGUAGE (\w+)$r$) WHEN 'internal' THEN 12 WHEN 'c' THEN 13 ELSE 14 END::oid,
     coalesce(split_part(code, substring(code FROM $r$\nAS (\$\w+\$)$r$), 2), code, ''),
     substring(code FROM $r$\nAS '([^']*)'$r$),
-    ARRAY(SELECT m[1] || '=' FROM regexp_matches(code, $r$\n SET \W?([\w.$]+)$r$, 'g') m), NULL::text
+    ARRAY(SELECT m[1] || '=' FROM regexp_matches(code, $r$\n SET \W?([\w.$]+)$r$, 'g') m), NULL::text,
+    CASE WHEN code ~ $r$\n (IMMUTABLE|STABLE)$r$ THEN 's' ELSE 'v' END
   FROM (SELECT objid, xmin FROM pg_depend WHERE classid = 1255 AND objid >= 16384 AND refclassid = 2615) d,
     pg_identify_object_as_address(1255, objid, 0) a,
     pg_get_functiondef(CASE WHEN a.type <> 'aggregate' THEN objid END) code)";
@@ -44,52 +48,115 @@ pub(crate) fn query(can_read_pg_proc: bool) -> String {
     }
 }
 
+/// The setting that `set_limit` of pg_trgm changes.
+pub(crate) const TRIGRAM_LIMIT: &str = "pg_trgm.similarity_threshold";
+/// The OIDs of the functions that take a session-level advisory lock.
+const LOCK_FUNCTIONS: [&str; 8] = ["2880", "2881", "2882", "2883", "2886", "2887", "2888", "2889"];
+
+static SCANS: AtomicU64 = AtomicU64::new(0);
+
+/// Orders the catalog scans of this process. The default is the latest one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ScanNumber(u64);
+
+impl ScanNumber {
+    const NEVER: Self = Self(u64::MAX);
+}
+
+impl Default for ScanNumber {
+    fn default() -> Self {
+        Self(SCANS.load(Ordering::Relaxed))
+    }
+}
+
+/// Something that stored code does to a session.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Effect {
+    /// Changes this setting beyond the transaction.
+    Changes(String),
+    /// The same for a setting whose name is unknown.
+    ComputesName,
+    /// Changes a setting whose name is unknown, for the transaction only.
+    ComputesLocalName,
+    /// See [`keeps_state`].
+    KeepsState,
+    /// Runs SQL or compiled code that cannot be examined.
+    Unknown,
+    /// Changes [`TRIGRAM_LIMIT`].
+    SetsTrigramLimit,
+    /// May use the domain `information_schema.time_stamp`, which the check for DDL relies on.
+    UsesWatchedDomain,
+}
+
+impl Effect {
+    /// Many extensions have such a function. It counts only where it is named, or all dynamic SQL in
+    /// their databases would have the effect.
+    fn needs_name(&self) -> bool {
+        matches!(self, Self::Unknown | Self::SetsTrigramLimit | Self::UsesWatchedDomain)
+    }
+
+    fn is_lasting(&self) -> bool {
+        !matches!(self, Self::ComputesLocalName | Self::UsesWatchedDomain)
+    }
+}
+
+/// The keys that lead to an effect, each with the first scan in which it no longer did.
+type Keys = BTreeMap<Key, ScanNumber>;
+
 #[derive(Debug, Default)]
 pub(crate) struct StoredSettings {
+    pub(crate) number: ScanNumber,
     /// The custom settings that stored code names.
     pub(crate) names: BTreeSet<String>,
-    /// The settings that are changed beyond the transaction, and the keys that lead there.
-    changed: BTreeMap<String, BTreeSet<Key>>,
-    /// The keys that lead to a lasting change of a setting whose name is unknown.
-    computing: BTreeSet<Key>,
-    /// The same for changes that end with the transaction.
-    computing_locally: BTreeSet<Key>,
+    effects: BTreeMap<Effect, Keys>,
     may_reset: BTreeSet<String>,
 }
 
 impl StoredSettings {
-    /// Analyzes the result of [`query`]. It yields often, because the thread serves other clients.
-    pub(crate) async fn analyze(rows: Vec<Row>) -> Self {
-        let (mut stored, mut unrestricted) = (Self::default(), BTreeSet::new());
-        let (mut functions, mut edges) = (Vec::new(), Vec::new());
+    /// Analyzes the result of [`query`]. `stateful` has the libraries whose code is unknown. It
+    /// yields often, because the thread serves other clients.
+    pub(crate) async fn analyze(rows: Vec<Row>, stateful: &BTreeSet<String>) -> Self {
+        let (mut stored, mut functions, mut edges) = (Self::default(), Vec::new(), Vec::new());
         for row in rows {
             let [Some(kind), Some(key), Some(content)] = &row[..] else { continue };
-            let (key, content) = (parse_key(&decode_hex(key)), decode_hex(content));
+            let [key, content] = [key, content].map(|hex| unhex(hex).unwrap_or_default());
+            let (key, text) = (parse_key(&key), String::from_utf8_lossy(&content));
             let found = match &kind[..] {
                 b"code" => {
+                    let has = |word| contains(&content, word);
+                    let uses_domain = has("information_schema")
+                        && ["routines", "triggers", "time_stamp"].into_iter().any(has);
+                    stored.add_if(uses_domain, Effect::UsesWatchedDomain, key);
+                    stored.add_if(keeps_state(&content), Effect::KeepsState, key);
                     let found = SettingUse::of_function(&content);
                     functions.push((key, content));
                     found
                 }
-                b"tree" => scan_tree(&String::from_utf8_lossy(&content)),
+                b"tree" => {
+                    let locks = calls(&text).any(|(oid, _)| LOCK_FUNCTIONS.contains(&oid));
+                    stored.add_if(locks, Effect::KeepsState, key);
+                    scan_tree(&text)
+                }
                 b"clause" => SettingUse {
                     custom: content.split(|b| *b == b'=').take(1).filter_map(custom_name).collect(),
                     ..SettingUse::default()
                 },
+                b"library" => {
+                    stored.add_if(stateful.contains(&*text), Effect::Unknown, key);
+                    let sets_limit = text == "pg_trgm" && key == Key::new(b'f', b"set_limit");
+                    stored.add_if(sets_limit, Effect::SetsTrigramLimit, key);
+                    continue;
+                }
                 _ => {
                     edges.push((parse_key(&content), key));
                     continue;
                 }
             };
             edges.extend(found.assembles_sql.then_some((Key::ANYTHING, key)));
-            unrestricted.extend(found.runs_any_sql.then_some(key));
             stored.add(key, found);
             consume_budget().await;
         }
-        let mut sets: Vec<_> = stored.changed.values_mut().collect();
-        sets.extend([&mut stored.computing, &mut stored.computing_locally]);
-        sets.retain(|keys| !keys.is_empty());
-        if sets.is_empty() && unrestricted.is_empty() {
+        if stored.effects.is_empty() {
             return stored;
         }
         for (function, body) in functions {
@@ -98,67 +165,99 @@ impl StoredSettings {
         }
         edges.sort_unstable();
         edges.dedup();
-        for keys in sets {
-            keys.insert(Key::ANYTHING);
+        for (effect, keys) in &mut stored.effects {
+            keys.extend((!effect.needs_name()).then_some((Key::ANYTHING, ScanNumber::NEVER)));
             add_users(keys, &edges);
         }
-        // Many extensions have a function that executes its argument. It counts only where it is
-        // named, or all dynamic SQL in such a database would pin its session.
-        add_users(&mut unrestricted, &edges);
-        stored.computing.append(&mut unrestricted);
         stored
     }
 
-    fn add(&mut self, key: Key, found: SettingUse) {
-        for name in found.custom {
+    fn add_if(&mut self, holds: bool, effect: Effect, key: Key) {
+        if holds {
+            self.effects.entry(effect).or_default().insert(key, ScanNumber::NEVER);
+        }
+    }
+
+    fn add_names(&mut self, names: BTreeSet<String>) {
+        for name in names {
             if self.names.len() < NAMES_MAX {
                 self.names.insert(name);
             }
         }
+    }
+
+    fn add(&mut self, key: Key, found: SettingUse) {
+        self.add_names(found.custom);
         for name in found.changed {
-            if name.contains('.') && !self.names.contains(&name) {
-                self.computing.insert(key);
-            } else if !matches!(&*name, "constraints" | "transaction")
-                && !TRANSACTION_SETTINGS.contains(&&*name)
-            {
-                self.changed.entry(name).or_default().insert(key);
-            }
+            let is_lasting = !matches!(&*name, "constraints" | "transaction")
+                && !TRANSACTION_SETTINGS.contains(&&*name);
+            let is_known = !name.contains('.') || self.names.contains(&name);
+            let effect = if is_known { Effect::Changes(name) } else { Effect::ComputesName };
+            self.add_if(is_lasting, effect, key);
         }
-        self.computing.extend(found.computes_name.then_some(key));
-        self.computing_locally.extend(found.computes_local_name.then_some(key));
+        self.add_if(found.computes_name, Effect::ComputesName, key);
+        self.add_if(found.computes_local_name, Effect::ComputesLocalName, key);
+        self.add_if(found.runs_any_sql, Effect::Unknown, key);
+        self.add_if(found.runs_any_sql, Effect::UsesWatchedDomain, key);
         self.may_reset.extend(found.may_reset);
         self.may_reset.extend(found.runs_any_sql.then(|| ALL.to_owned()));
     }
 
-    /// Checks whether any stored code changes a setting beyond the transaction.
+    /// Adds the code of the previous scan that has been dropped or replaced. Sessions may have run it.
+    pub(crate) fn inherit(&mut self, previous: &Self) {
+        self.number = ScanNumber(SCANS.fetch_add(1, Ordering::Relaxed) + 1);
+        self.add_names(previous.names.clone());
+        for (effect, keys) in &previous.effects {
+            let own = self.effects.entry(effect.clone()).or_default();
+            for (key, gone) in keys {
+                own.entry(*key).or_insert(self.number.min(*gone));
+            }
+        }
+    }
+
+    fn leads_to(
+        &self,
+        effect: &Effect,
+        mut used: impl Iterator<Item = Key>,
+        since: ScanNumber,
+    ) -> bool {
+        self.effects.get(effect).is_some_and(|keys| used.any(|key| keys.get(&key) > Some(&since)))
+    }
+
+    /// Checks whether a session may have had an effect since its state was read.
+    pub(crate) fn had_recently(&self, effect: &Effect, mentions: &Mentions) -> bool {
+        self.leads_to(effect, mentions.since_capture(), mentions.covered_by)
+    }
+
+    fn had_ever(&self, effect: &Effect, mentions: &Mentions) -> bool {
+        self.leads_to(effect, mentions.all(), mentions.covered_by)
+    }
+
+    /// Checks whether any stored code changes a session beyond the transaction.
     pub(crate) fn has_setters(&self) -> bool {
-        !self.changed.is_empty() || !self.computing.is_empty()
+        self.effects.keys().any(Effect::is_lasting)
     }
 
     /// Checks whether a session may have changed a setting whose name is unknown.
     pub(crate) fn computes_name(&self, mentions: &Mentions) -> bool {
-        !self.computing.is_empty() && mentions.all().any(|key| self.computing.contains(&key))
-    }
-
-    /// The same for a change that ended with its transaction.
-    pub(crate) fn computes_local_name(&self, mentions: &Mentions) -> bool {
-        let keys = &self.computing_locally;
-        !keys.is_empty() && mentions.all().any(|key| keys.contains(&key))
+        [Effect::ComputesName, Effect::Unknown].iter().any(|effect| self.had_ever(effect, mentions))
     }
 
     /// Returns the custom settings that stored code may have changed in a session.
-    pub(crate) fn changed_by(&self, mentions: &Mentions) -> impl Iterator<Item = &String> {
-        let is_reached = |keys: &BTreeSet<Key>| mentions.all().any(|key| keys.contains(&key));
-        let changed = self.changed.iter();
-        changed
-            .filter(move |(name, keys)| name.contains('.') && is_reached(keys))
-            .map(|(name, _)| name)
+    pub(crate) fn changed_by(&self, mentions: &Mentions) -> impl Iterator<Item = &str> {
+        self.effects.keys().filter_map(move |effect| {
+            let name = match effect {
+                Effect::Changes(name) if name.contains('.') => name,
+                Effect::SetsTrigramLimit => TRIGRAM_LIMIT,
+                _ => return None,
+            };
+            self.had_ever(effect, mentions).then_some(name)
+        })
     }
 
-    /// Checks whether stored code may have changed a setting since the session's state was read.
+    /// Checks whether stored code may have changed a session since its state was read.
     pub(crate) fn has_changed_since_capture(&self, mentions: &Mentions) -> bool {
-        let mut sets = self.changed.values().chain([&self.computing]);
-        sets.any(|keys| mentions.since_capture().any(|key| keys.contains(&key)))
+        self.effects.keys().any(|effect| effect.is_lasting() && self.had_recently(effect, mentions))
     }
 
     /// Checks whether stored code may return a setting to its default.
@@ -169,18 +268,20 @@ impl StoredSettings {
 
 /// Adds everything that uses one of `keys`, also indirectly. `edges` has sorted pairs of a key and
 /// its user.
-fn add_users(keys: &mut BTreeSet<Key>, edges: &[(Key, Key)]) {
-    let mut open: Vec<Key> = keys.iter().copied().collect();
+fn add_users(keys: &mut Keys, edges: &[(Key, Key)]) {
+    let mut open: Vec<Key> = keys.keys().copied().collect();
     while let Some(key) = open.pop() {
         let from = edges.partition_point(|(used, _)| *used < key);
-        let users = edges[from..].iter().take_while(|(used, _)| *used == key);
-        open.extend(users.map(|(_, user)| *user).filter(|user| keys.insert(*user)));
+        let users =
+            edges[from..].iter().take_while(|(used, _)| *used == key).map(|(_, user)| *user);
+        open.extend(users.filter(|user| keys.insert(*user, ScanNumber::NEVER).is_none()));
     }
 }
 
-fn decode_hex(text: &[u8]) -> Vec<u8> {
-    let digit = |byte: u8| char::from(byte).to_digit(16).unwrap_or_default() as u8;
-    text.chunks_exact(2).map(|pair| digit(pair[0]) << 4 | digit(pair[1])).collect()
+/// Returns the OID of each function that a `pg_node_tree` calls, and the text after it.
+fn calls(tree: &str) -> impl Iterator<Item = (&str, &str)> {
+    tree.match_indices(":funcid ")
+        .filter_map(|(at, marker)| tree[at + marker.len()..].split_once(' '))
 }
 
 fn parse_key(text: &[u8]) -> Key {
@@ -191,9 +292,8 @@ fn parse_key(text: &[u8]) -> Key {
 /// `set_config`.
 fn scan_tree(tree: &str) -> SettingUse {
     let mut found = SettingUse::default();
-    for (at, marker) in tree.match_indices(":funcid ") {
-        let call = &tree[at + marker.len()..];
-        let Some(function @ ("2077" | "2078" | "3294")) = call.split(' ').next() else { continue };
+    for (function, call) in calls(tree).filter(|(oid, _)| matches!(*oid, "2077" | "2078" | "3294"))
+    {
         let arguments = constant_arguments(call.split_once(":args (").unwrap_or_default().1);
         let argument = |index: usize| arguments.get(index).and_then(Option::as_deref);
         // A text value begins with its length.

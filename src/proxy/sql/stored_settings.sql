@@ -24,7 +24,8 @@ part(class, id, key, tree) AS (
     FROM pg_event_trigger
   OFFSET 0
 ), object(class, id, key, tree) AS (
-  SELECT class, id, key, CASE WHEN strpos(tree, ':funcid 207') > 0 OR strpos(tree, ':funcid 3294 ') > 0 THEN tree END FROM part
+  SELECT class, id, key, CASE WHEN strpos(tree, ':funcid 207') > 0 OR strpos(tree, ':funcid 288') > 0
+    OR strpos(tree, ':funcid 3294 ') > 0 THEN tree END FROM part
 ), dependency AS (
   SELECT DISTINCT classid, objid, refclassid, refobjid FROM pg_depend
     WHERE objid >= 16384 AND refclassid IN ('pg_proc'::regclass, 'pg_class'::regclass)
@@ -42,6 +43,11 @@ part(class, id, key, tree) AS (
 ), found(kind, key, content) AS (
   SELECT 'code', 'f' || proname, prosrc FROM pg_proc WHERE oid >= 16384 AND prolang NOT IN (12, 13)
   UNION ALL SELECT 'code', 'f' || proname, 'set_config(' FROM pg_proc WHERE oid >= 16384 AND prosrc = 'set_config_by_name'
+  UNION ALL SELECT 'code', key, refobjid::regclass::text FROM object JOIN dependency ON (classid, objid) = (class, id)
+    WHERE refobjid < 16384 AND refclassid = 'pg_class'::regclass
+  UNION ALL SELECT 'library', 'f' || proname, coalesce(extname::text, probin) FROM pg_proc p
+    LEFT JOIN pg_depend d ON (classid, objid, deptype) = ('pg_proc'::regclass, p.oid, 'e')
+    LEFT JOIN pg_extension e ON e.oid = refobjid WHERE p.oid >= 16384 AND prolang = 13 AND provolatile = 'v'
   UNION ALL SELECT 'clause', '', unnest(proconfig) FROM pg_proc WHERE oid >= 16384
   UNION ALL SELECT 'tree', key, tree FROM object WHERE tree IS NOT NULL
   UNION ALL SELECT 'edge', source, target FROM edge

@@ -19,7 +19,7 @@ const FILES_QUERY: &str = "SELECT nullif(current_setting('ssl_crl_dir', true), '
     encode(pg_read_binary_file(f, 0, (pg_stat_file(f, true)).size), 'hex') \
     FROM current_setting('ident_file') f";
 
-/// What the local member needs to check a client certificate, as of its last reload.
+/// The files with which the local member checks a client certificate, as of its last reload.
 #[derive(Debug)]
 pub(super) struct CertificatePolicy {
     authority: ClientAuthority,

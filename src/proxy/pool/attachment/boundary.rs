@@ -10,11 +10,11 @@ use quorate_pgwire::protocol::transaction_status;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
-use super::failure::{QUERY_CANCELED, sqlstate};
+use super::failure::{NOT_CAPTURED, QUERY_CANCELED, cannot_migrate, sqlstate};
 use super::{Attachment, AttachmentEnd, ClientPhase};
 use crate::auth::login::{LoginFailure, server_lost};
 use crate::frontend::startup::CancelKey;
-use crate::pool::catalog::Claim;
+use crate::pool::catalog::{self, PendingVerdict};
 use crate::pool::client::ResumeTransaction;
 use crate::pool::inspect::Inspection;
 use crate::pool::internal::{self, Error, InternalBatch, InternalStatement};
@@ -30,7 +30,9 @@ use crate::routing::read_consistency::wait_for_catch_up;
 use crate::session::registry::signals;
 use crate::session::relay::{enter_failed_transaction, transaction_lost_response};
 use crate::session::{ProxyPort, cancel, wait_for_epoch_end};
-use crate::sql::footprint::Residue;
+use crate::sql::footprint::LeftoverState;
+use crate::sql::setting_use::contains;
+use crate::sql::stored_settings::Effect;
 
 /// The proxy's own statements are canceled after this time, and the connection counts as lost after
 /// twice as long.
@@ -120,13 +122,13 @@ impl Attachment<'_> {
 
     /// Brings the record of the session's state up to date.
     pub(super) async fn inspect(&mut self, is_final: bool) -> Result<(), Error> {
-        let claim = self.take_claim();
+        let pending = self.take_verdict();
         let session = &mut self.client.session;
         if session.trace.pin_reason.is_some() && self.server.backend.custom_names().is_some() {
             session.forget_unknown_names();
         }
-        let is_unchanged = match &claim {
-            Some(claim) => self.prove_unchanged(claim).await?,
+        let is_unchanged = match &pending {
+            Some(pending) => self.prove_unchanged(pending).await?,
             None => {
                 session.mobility == Mobility::Free
                     && session.trace.pin_reason.is_none()
@@ -143,7 +145,7 @@ impl Attachment<'_> {
             trace.retain_statements(|name| statements.get(name).is_some());
         } else {
             // Boxed, so that an attachment stays cheap to create.
-            Box::pin(self.query_state(is_final, claim)).await?;
+            Box::pin(self.query_state(is_final, pending)).await?;
             if !is_final {
                 Box::pin(self.restore_startup_values()).await?;
             }
@@ -159,15 +161,44 @@ impl Attachment<'_> {
         Ok(())
     }
 
-    /// Sets the startup values again that code has reset, and keeps them in the client's startup
-    /// message from now on.
+    /// Sets `application_name` again if code has reset it. With any other startup value, statements
+    /// may have run with the server's default instead, so the session ends.
     async fn restore_startup_values(&mut self) -> Result<(), Error> {
+        let stored = self.server.slot.pool.catalog.latest().map(|scan| scan.settings.clone());
+        if let Some(name) = self.client.session.lost_startup_value(stored.as_deref()) {
+            let message = format!(
+                "a function has reset \"{name}\" to the server's default instead of its startup value"
+            );
+            let hint = "Reconnect, and check the results of the latest transactions.".to_owned();
+            let error = ErrorResponse { code: "55000", message, hint };
+            return Err(Error::Connection(LoginFailure::ServerError(error.encode())));
+        }
         for (name, value) in self.client.session.apply_startup_values() {
             let restore = reset::set(&mut self.server.backend, &name, value.as_bytes());
-            self.client.session.trace.names.note_resets([name]);
             self.run_internal(restore).await?;
         }
         Ok(())
+    }
+
+    /// Ends a session that has lost its connection at `lost`, if code that the pool had not scanned
+    /// by then may have changed its state.
+    pub(super) async fn verify_after_loss(&mut self, lost: Instant) -> Result<(), AttachmentEnd> {
+        let (backend, mut ignored) = (self.backend(), Vec::new());
+        let scan = catalog::scan_since(&mut self.server, lost, &mut ignored);
+        let scan = backend.with_timeout(self.port, scan).await;
+        let scan = self.after_internal(Vec::new(), scan);
+        let session = &mut self.client.session;
+        match scan {
+            Ok(scan) if !scan.settings.has_changed_since_capture(&session.trace.names.mentions) => {
+                session.lost_uninspected = None;
+                Ok(())
+            }
+            Err(Error::Connection(_)) => Err(AttachmentEnd::Discard),
+            Ok(_) | Err(Error::Statement(_)) => {
+                self.is_broken = true;
+                Err(cannot_migrate(NOT_CAPTURED))
+            }
+        }
     }
 
     pub(super) async fn prepare_unused_backend(&mut self) -> Result<(), AttachmentEnd> {
@@ -184,28 +215,45 @@ impl Attachment<'_> {
     }
 
     /// Returns what the allow-list says about the requests since the session's state was recorded.
-    fn take_claim(&mut self) -> Option<Claim> {
+    fn take_verdict(&mut self) -> Option<PendingVerdict> {
         let footprint = std::mem::take(&mut self.exchange.footprint);
         if self.server.backend.library.is_active() {
             return None;
         }
-        // Its views can refill a cache entry that the check for DDL relies on.
-        if footprint.names.contains_key(&b"information_schema"[..]) {
+        let (session, slot) = (&self.client.session, &self.server.slot);
+        // Two of its views refill a cache entry that the check for DDL relies on.
+        let has_name = |name: &str| footprint.names.contains_key(name.as_bytes());
+        let is_in_path =
+            || session.settings.iter().any(|(_, value)| contains(value, "information_schema"));
+        let is_used_by_code = slot.pool.catalog.latest().is_some_and(|scan| {
+            scan.settings.had_recently(&Effect::UsesWatchedDomain, &session.trace.names.mentions)
+        });
+        if has_name("information_schema")
+            || is_used_by_code
+            || (has_name("routines") || has_name("triggers")) && is_in_path()
+        {
             self.server.backend.changes = None;
+        }
+        // A cached plan keeps calling the function of a dropped cast.
+        if slot.pool.catalog.proofs.was_cast_dropped_since(slot.status.created) {
+            if !self.server.keys.are_outdated() {
+                slot.status.retire();
+            }
+            return None;
         }
         // Only an inspection shows what a login has left, and that a pin has ended.
         if self.server.backend.changes.is_none() || self.client.session.mobility != Mobility::Free {
             return None;
         }
         let ended = self.finished_at.unwrap_or_else(Instant::now);
-        self.server.slot.pool.catalog.proofs.claim(footprint, self.uninspected_since?, ended)
+        self.server.slot.pool.catalog.proofs.verdict_for(footprint, self.uninspected_since?, ended)
     }
 
     /// Checks whether an inspection would find the session as it is recorded, and free to move.
-    async fn prove_unchanged(&mut self, claim: &Claim) -> Result<bool, Error> {
+    async fn prove_unchanged(&mut self, pending: &PendingVerdict) -> Result<bool, Error> {
         let (session, pool) = (&self.client.session, self.server.slot.pool.clone());
         let (proofs, isolation) = (&pool.catalog.proofs, session.isolation);
-        if claim.residue() != Residue::Nothing
+        if pending.leftover() != LeftoverState::Nothing
             || session.trace.pin_reason.is_some()
             || session.sticky_reason().is_some()
             // Its default isolation level may have changed.
@@ -213,7 +261,7 @@ impl Attachment<'_> {
         {
             return Ok(false);
         }
-        if proofs.holds(claim) {
+        if proofs.holds(pending) {
             return Ok(true);
         }
         // Otherwise another client's statement follows at once.
@@ -221,7 +269,7 @@ impl Attachment<'_> {
             self.server.backend.activity = session.trace.last_statement.messages();
         }
         let backend = self.backend();
-        let confirm = proofs.confirm(claim, &mut self.server, isolation);
+        let confirm = proofs.confirm(pending, &mut self.server, isolation);
         let result = Box::pin(backend.with_timeout(self.port, confirm)).await;
         match self.after_internal(Vec::new(), result) {
             Err(Error::Statement(_)) => Ok(false),
@@ -231,7 +279,11 @@ impl Attachment<'_> {
 
     /// Queries the backend for the session state. If that fails, the state is unknown and the
     /// session is pinned.
-    async fn query_state(&mut self, is_final: bool, claim: Option<Claim>) -> Result<(), Error> {
+    async fn query_state(
+        &mut self,
+        is_final: bool,
+        pending: Option<PendingVerdict>,
+    ) -> Result<(), Error> {
         let (client, started) = (&mut *self.client, Instant::now());
         let observed = self.exchange.observed;
         if observed.ddl {
@@ -242,7 +294,7 @@ impl Attachment<'_> {
         let mut inspection = Inspection {
             server: &mut self.server,
             session: &mut client.session,
-            claim,
+            pending,
             idle_since: self.finished_at.unwrap_or(started),
             is_final,
             for_client: &mut notifications,

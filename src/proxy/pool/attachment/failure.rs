@@ -34,6 +34,13 @@ const UNDEFINED_OBJECT: &str = "42704";
 const INVALID_PARAMETER_VALUE: &str = "22023";
 pub(super) const QUERY_CANCELED: &str = "57014";
 
+pub(super) const NOT_CAPTURED: &str = "its latest session state had not been captured yet";
+
+pub(super) fn cannot_migrate(reason: &str) -> AttachmentEnd {
+    let text = format!("the session lost its server connection and cannot be migrated: {reason}");
+    ErrorResponse::primary_changed(text).into()
+}
+
 pub(super) fn sqlstate(error: &[u8]) -> &str {
     error.get(HEADER_BYTES..).and_then(|body| error_field(body, field::CODE)).unwrap_or_default()
 }
@@ -151,12 +158,17 @@ impl Attachment<'_> {
         }
     }
 
+    /// Whether stored code may have changed the session unnoticed.
+    fn may_have_run_code(&self) -> bool {
+        let is_reported = self.phase == ClientPhase::Idle && self.is_reported_unchanged();
+        self.uninspected_since.is_some() && !self.is_movable && !is_reported
+    }
+
     /// Whether the session may have state that the proxy cannot restore.
     fn has_unknown_state(&self) -> bool {
         let session = &self.client.session;
         // A trigger may have changed a setting. Its previous value must not come back.
-        let may_be_outdated = self.uninspected_since.is_some()
-            && !self.is_movable
+        let may_be_outdated = self.may_have_run_code()
             && self.server.slot.pool.catalog.latest().is_some_and(|catalog| {
                 catalog.settings.has_changed_since_capture(&session.trace.names.mentions)
             });
@@ -219,9 +231,7 @@ impl Attachment<'_> {
             self.exchange.is_settled() && self.exchange.status == transaction_status::IDLE;
         let obstacle = match &self.client.session.mobility {
             Mobility::Pinned(_, reason) => Some(reason.clone()),
-            _ => self
-                .has_unknown_state()
-                .then(|| "its latest session state had not been captured yet".to_owned()),
+            _ => self.has_unknown_state().then(|| NOT_CAPTURED.to_owned()),
         };
         if (!is_idle || obstacle.is_some()) && self.is_terminated(&error).await {
             return AttachmentEnd::Session(LoginFailure::ServerError(error));
@@ -232,10 +242,10 @@ impl Attachment<'_> {
             return unknown().into();
         }
         if let Some(reason) = obstacle {
-            return ErrorResponse::primary_changed(format!(
-                "the session lost its server connection and cannot be migrated: {reason}"
-            ))
-            .into();
+            return cannot_migrate(&reason);
+        }
+        if self.may_have_run_code() {
+            self.client.session.lost_uninspected = Some(Instant::now());
         }
         let client = &mut *self.client;
         client.session.trace.all_answered(false);

@@ -23,7 +23,7 @@ use crate::pool::internal::{self, BatchResults, Error, InternalBatch, InternalSt
 use crate::pool::server::PooledServer;
 use crate::pool::session_state::{BackendState, Isolation};
 use crate::pool::slot::SlotUsage;
-use crate::sql::footprint::{Footprint, Residue};
+use crate::sql::footprint::{Footprint, LeftoverState};
 
 /// Number of inspections for lack of a verdict after which names are looked up. A lookup costs
 /// about as much, so a pool with few handoffs does without.
@@ -86,7 +86,7 @@ struct QuietPeriod {
 
 /// A verdict about a client's use of a backend, which holds if there was no DDL meanwhile.
 #[derive(Debug)]
-pub(in crate::pool) struct Claim {
+pub(in crate::pool) struct PendingVerdict {
     verdict: Verdict,
     /// The start of the period that the verdict belongs to.
     period: Instant,
@@ -94,9 +94,9 @@ pub(in crate::pool) struct Claim {
     until: Instant,
 }
 
-impl Claim {
-    pub(in crate::pool) fn residue(&self) -> Residue {
-        self.verdict.residue
+impl PendingVerdict {
+    pub(in crate::pool) fn leftover(&self) -> LeftoverState {
+        self.verdict.leftover
     }
 }
 
@@ -106,6 +106,7 @@ struct ProofState {
     is_checking: bool,
     /// When a check has last noticed a reload of the server's configuration.
     reloaded: Option<Instant>,
+    cast_dropped: Option<Instant>,
     unavailable_until: Option<Instant>,
     wanted: BTreeSet<Node>,
     misses: u32,
@@ -117,6 +118,9 @@ impl ProofState {
     fn record(&mut self, check: CheckResult) {
         if check.has_reloaded {
             self.reloaded = Some(check.answered);
+        }
+        if check.may_have_dropped_cast {
+            self.cast_dropped = Some(check.answered);
         }
         let continues = self.period.as_mut().is_some_and(|period| match check.finding {
             Finding::QuietSince(since) if since <= period.confirmed => {
@@ -142,18 +146,18 @@ impl ProofState {
         self.period.as_mut().filter(|period| period.start == start)
     }
 
-    /// Whether a claim holds; `None` if that takes another check.
-    fn decide(&mut self, claim: &Claim) -> Option<bool> {
-        let Some(period) = self.period(claim.period) else { return Some(false) };
-        let mut holds = period.confirmed > claim.until;
-        for function in &claim.verdict.functions {
+    /// Whether a verdict holds; `None` if that takes another check.
+    fn decide(&mut self, pending: &PendingVerdict) -> Option<bool> {
+        let Some(period) = self.period(pending.period) else { return Some(false) };
+        let mut holds = period.confirmed > pending.until;
+        for function in &pending.verdict.functions {
             let index = period.functions.iter().position(|(known, _)| known == function);
             let unchanged = index.and_then(|index| period.functions.remove(index).1);
             period.functions.push((*function, unchanged));
-            holds &= unchanged > Some(claim.until);
+            holds &= unchanged > Some(pending.until);
         }
-        let kept = RECENT_FUNCTIONS + claim.verdict.functions.len();
-        if !claim.verdict.functions.is_empty() {
+        let kept = RECENT_FUNCTIONS + pending.verdict.functions.len();
+        if !pending.verdict.functions.is_empty() {
             period.functions.drain(..period.functions.len().saturating_sub(kept));
         }
         holds.then_some(true)
@@ -185,15 +189,15 @@ impl Drop for CheckGuard<'_> {
 
 impl Proofs {
     /// Returns the verdict about statements that ran between two times, unless it is unknown.
-    pub(in crate::pool) fn claim(
+    pub(in crate::pool) fn verdict_for(
         &self,
         used: Footprint,
         began: Instant,
         ended: Instant,
-    ) -> Option<Claim> {
+    ) -> Option<PendingVerdict> {
         let state = &mut *self.state.lock_unpoisoned();
         let period = state.period.as_ref()?;
-        let mut verdict = Verdict { residue: used.residue, ..Verdict::default() };
+        let mut verdict = Verdict { leftover: used.leftover, ..Verdict::default() };
         let mut missing = Vec::new();
         let names = used.names.into_iter().map(|(name, access)| Node::Name(access, name));
         for node in [Node::Implicit].into_iter().chain(names) {
@@ -201,13 +205,13 @@ impl Proofs {
                 Some(known) => _ = verdict.merge(known),
                 None => missing.push(node),
             }
-            if verdict.residue == Residue::Unknown {
+            if verdict.leftover == LeftoverState::Unknown {
                 return None;
             }
         }
         if missing.is_empty() {
-            let claim = Claim { verdict, period: period.start, until: ended };
-            return (period.looked_up < began).then_some(claim);
+            let pending = PendingVerdict { verdict, period: period.start, until: ended };
+            return (period.looked_up < began).then_some(pending);
         }
         state.misses = state.misses.saturating_add(1);
         missing.truncate(WANTED_MAX.saturating_sub(state.wanted.len()));
@@ -215,20 +219,24 @@ impl Proofs {
         None
     }
 
-    /// Whether the checks so far confirm a claim.
-    pub(in crate::pool) fn holds(&self, claim: &Claim) -> bool {
-        self.state.lock_unpoisoned().decide(claim) == Some(true)
+    /// Whether the checks so far confirm a verdict.
+    pub(in crate::pool) fn holds(&self, pending: &PendingVerdict) -> bool {
+        self.state.lock_unpoisoned().decide(pending) == Some(true)
     }
 
     pub(in crate::pool) fn has_reloaded_since(&self, time: Instant) -> bool {
         self.state.lock_unpoisoned().reloaded > Some(time)
     }
 
-    /// Decides a claim, by another client's check or by one on `server`, whose client must not
+    pub(in crate::pool) fn was_cast_dropped_since(&self, time: Instant) -> bool {
+        self.state.lock_unpoisoned().cast_dropped > Some(time)
+    }
+
+    /// Decides a verdict, by another client's check or by one on `server`, whose client must not
     /// listen for notifications. The caller sets the deadline.
     pub(in crate::pool) async fn confirm(
         &self,
-        claim: &Claim,
+        pending: &PendingVerdict,
         server: &mut PooledServer,
         isolation: Isolation,
     ) -> Result<bool, Error> {
@@ -237,7 +245,7 @@ impl Proofs {
             let checked = self.checked.notified();
             let is_checking = {
                 let mut state = self.state.lock_unpoisoned();
-                if let Some(holds) = state.decide(claim) {
+                if let Some(holds) = state.decide(pending) {
                     return Ok(holds);
                 }
                 std::mem::replace(&mut state.is_checking, true)
@@ -249,22 +257,22 @@ impl Proofs {
         let _guard = CheckGuard(self);
         // The check then also serves the transactions whose replies have already arrived.
         tokio::task::yield_now().await;
-        self.check(server, isolation, Some(claim), &mut Vec::new()).await?;
-        Ok(self.holds(claim))
+        self.check(server, isolation, Some(pending), &mut Vec::new()).await?;
+        Ok(self.holds(pending))
     }
 
     async fn check(
         &self,
         server: &mut PooledServer,
         isolation: Isolation,
-        claim: Option<&Claim>,
+        pending: Option<&PendingVerdict>,
         for_client: &mut Vec<u8>,
     ) -> Result<(), Error> {
         let (mut batch, PooledServer { wire, backend, .. }) = (InternalBatch::default(), server);
         if isolation != Isolation::ReadCommitted {
             batch.begin(&mut backend.internal);
         }
-        let confirmation = self.add_check(&mut batch, backend, claim);
+        let confirmation = self.add_check(&mut batch, backend, pending);
         if isolation != Isolation::ReadCommitted {
             batch.commit(&mut backend.internal);
         }
@@ -306,15 +314,15 @@ impl Proofs {
         &self,
         batch: &mut InternalBatch,
         backend: &mut BackendState,
-        claim: Option<&Claim>,
+        pending: Option<&PendingVerdict>,
     ) -> Confirmation {
         let check = PendingCheck::add(batch, backend);
         let versions =
-            claim.filter(|claim| !claim.verdict.functions.is_empty()).and_then(|claim| {
+            pending.filter(|pending| !pending.verdict.functions.is_empty()).and_then(|pending| {
                 let mut state = self.state.lock_unpoisoned();
-                // This makes the claim's functions the most recent ones.
-                state.decide(claim);
-                let functions = &state.period(claim.period)?.functions;
+                // This makes the verdict's functions the most recent ones.
+                state.decide(pending);
+                let functions = &state.period(pending.period)?.functions;
                 let oids = reach::array(functions.iter().map(|((oid, _), _)| oid.to_string()));
                 let statement = InternalStatement::FunctionVersions;
                 Some(batch.execute(&mut backend.internal, statement, VERSIONS_QUERY, &[&oids]))
@@ -351,7 +359,7 @@ impl Proofs {
         Some((start, std::mem::take(&mut state.wanted)))
     }
 
-    async fn look_up(
+    async fn fetch_verdicts(
         &self,
         server: &mut PooledServer,
         start: Instant,
@@ -361,7 +369,7 @@ impl Proofs {
             |node: &Node| self.state.lock_unpoisoned().period(start)?.verdicts.get(node).cloned();
         let scan = super::scan_since(server, start, &mut Vec::new()).await?;
         let verdicts = match scan.stateful.is_empty() {
-            true => reach::look_up(server, wanted, known).await?,
+            true => reach::fetch_verdicts(server, wanted, known).await?,
             false => [(Node::Implicit, Verdict::UNKNOWN)].into(),
         };
         if let Some(period) = self.state.lock_unpoisoned().period(start) {
@@ -388,7 +396,8 @@ pub(in crate::pool) fn release_after_lookup(mut server: Box<PooledServer>) {
     pools.update(|_, _| server.slot.status.set(SlotUsage::Active));
     tokio::spawn(async move {
         let (proofs, began) = (&pool.catalog.proofs, Instant::now());
-        let result = timeout(LOOKUP_TIMEOUT, proofs.look_up(&mut server, start, wanted)).await;
+        let result =
+            timeout(LOOKUP_TIMEOUT, proofs.fetch_verdicts(&mut server, start, wanted)).await;
         {
             let mut state = proofs.state.lock_unpoisoned();
             state.is_looking_up = false;
@@ -410,7 +419,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_later_check_without_a_gap_confirms_a_claim() {
+    fn only_a_later_check_without_a_gap_confirms_a_verdict() {
         let origin = Instant::now();
         let at = |ms| origin + Duration::from_millis(ms);
         let check = |ms, finding| CheckResult {
@@ -418,6 +427,7 @@ mod tests {
             answered: at(ms + 5),
             finding,
             has_reloaded: false,
+            may_have_dropped_cast: false,
         };
         for (started, finding, functions, outcome) in [
             (31, Finding::QuietSince(at(15)), None, Some(true)),
@@ -432,8 +442,8 @@ mod tests {
             state.record(check(10, Finding::First));
             state.record(check(started, finding));
             let verdict = Verdict { functions: functions.into_iter().collect(), ..<_>::default() };
-            let claim = Claim { verdict, period: at(15), until: at(30) };
-            assert_eq!(state.decide(&claim), outcome, "{started}: {finding:?}");
+            let pending = PendingVerdict { verdict, period: at(15), until: at(30) };
+            assert_eq!(state.decide(&pending), outcome, "{started}: {finding:?}");
         }
     }
 }

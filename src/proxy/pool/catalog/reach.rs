@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::pool::inspect::begin_catalog_query;
 use crate::pool::internal::{self, Error, InternalStatement, column};
 use crate::pool::server::PooledServer;
-use crate::sql::footprint::{Access, Footprint, Residue};
+use crate::sql::footprint::{Access, Footprint, LeftoverState};
 
 /// Maximum number of user-defined functions behind one name. Each has to be checked after use.
 const FUNCTIONS_MAX: usize = 64;
@@ -74,10 +74,13 @@ SELECT p.oid, kind, value FROM pg_proc p JOIN pg_language l ON l.oid = prolang, 
 
 /// The functions of operators, casts, operator classes, types and domains. Those that an extension
 /// has written in C for its own objects are covered by the list of stateless extensions.
+///
+/// A function can be called by a new name before its renaming is announced. So none may exist that
+/// leaves what a reset does not remove: a dblink connection, or a statement from `PREPARE`.
 const IMPLICIT_QUERY: &str = "
 SELECT '', 'function', id FROM (
   SELECT tableoid, oid, oprcode::oid FROM pg_operator WHERE oid >= 16384
-  UNION ALL SELECT tableoid, oid, castfunc FROM pg_cast WHERE oid >= 16384
+  UNION ALL SELECT tableoid, oid, castfunc FROM pg_cast WHERE oid::int8 >= 16384
   UNION ALL SELECT 2753, amprocfamily, amproc FROM pg_amproc WHERE oid >= 16384
   UNION ALL SELECT 1247, rngtypid, unnest(ARRAY[rngcanonical, rngsubdiff]) FROM pg_range WHERE rngtypid >= 16384
   UNION ALL SELECT tableoid, oid, unnest(ARRAY[typinput, typoutput, typreceive, typsend, typmodin, typmodout])
@@ -85,7 +88,9 @@ SELECT '', 'function', id FROM (
 ) used(class, object, id) WHERE (id >= 16384 AND (SELECT prolang IN (12, 13) FROM pg_proc WHERE oid = id)
   AND (SELECT bool_or(deptype = 'e') FROM pg_depend WHERE classid = class AND objid = object)) IS NOT TRUE
 UNION SELECT '', 'function', m[1]::oid
-  FROM pg_constraint, regexp_matches(conbin::text, ':funcid ([0-9]+)', 'g') m WHERE contypid > 0";
+  FROM pg_constraint, regexp_matches(conbin::text, ':funcid ([0-9]+)', 'g') m WHERE contypid > 0
+UNION SELECT '', 'unknown', 0 FROM pg_proc WHERE oid >= 16384 AND prorettype <> 'trigger'::regtype
+  AND prosrc ~* '^dblink_connect$|[[:<:]]prepare[[:space:]][^;]*[[:<:]]as[[:>:]]'";
 
 /// Something through which a statement can run code.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -101,26 +106,27 @@ pub(super) enum Node {
 /// The OID of a function, and the `xmin` of the definition that was analyzed.
 pub(super) type FunctionVersion = (u32, u32);
 
-/// What a node and everything behind it can leave in a session.
+/// The state that a node and everything behind it can leave in a session.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Verdict {
-    pub(super) residue: Residue,
+    pub(super) leftover: LeftoverState,
     /// The user-defined functions that this relies on.
     pub(super) functions: BTreeSet<FunctionVersion>,
 }
 
 impl Verdict {
-    pub(super) const UNKNOWN: Self = Self { residue: Residue::Unknown, functions: BTreeSet::new() };
+    pub(super) const UNKNOWN: Self =
+        Self { leftover: LeftoverState::Unknown, functions: BTreeSet::new() };
 
     /// Returns whether anything was added.
     pub(super) fn merge(&mut self, other: &Self) -> bool {
-        let before = (self.residue, self.functions.len());
-        self.residue = self.residue.max(other.residue);
+        let before = (self.leftover, self.functions.len());
+        self.leftover = self.leftover.max(other.leftover);
         self.functions.extend(&other.functions);
-        if self.residue == Residue::Unknown || self.functions.len() > FUNCTIONS_MAX {
+        if self.leftover == LeftoverState::Unknown || self.functions.len() > FUNCTIONS_MAX {
             *self = Self::UNKNOWN;
         }
-        before != (self.residue, self.functions.len())
+        before != (self.leftover, self.functions.len())
     }
 }
 
@@ -157,15 +163,15 @@ impl Node {
 
     /// Interprets one of this node's rows: what it adds to the verdict, and where it leads.
     fn read(&self, kind: &[u8], value: &[u8]) -> (Verdict, Vec<Node>) {
-        let of = |residue| Verdict { residue, ..Verdict::default() };
+        let of = |leftover| Verdict { leftover, ..Verdict::default() };
         let leads_to = |node| (Verdict::default(), vec![node]);
-        let code = |Footprint { residue, names }| {
-            let names = names.into_iter().filter(|_| residue != Residue::Unknown);
-            (of(residue), names.map(|(name, access)| Self::Name(access, name)).collect())
+        let code = |Footprint { leftover, names }| {
+            let names = names.into_iter().filter(|_| leftover != LeftoverState::Unknown);
+            (of(leftover), names.map(|(name, access)| Self::Name(access, name)).collect())
         };
         match (kind, number(value), self) {
-            (b"nothing", ..) => (of(Residue::Nothing), Vec::new()),
-            (b"no locks", ..) => (of(Residue::NoLocks), Vec::new()),
+            (b"nothing", ..) => (of(LeftoverState::Nothing), Vec::new()),
+            (b"no locks", ..) => (of(LeftoverState::NoLocks), Vec::new()),
             (b"sql", ..) => code(Footprint::of_sql(value)),
             (b"plpgsql", ..) => code(Footprint::of_plpgsql(value)),
             (b"read", Some(oid), _) => leads_to(Self::Relation(Access::Read, oid)),
@@ -181,7 +187,7 @@ impl Node {
 
 /// Returns the verdicts of `wanted` and of everything behind it. `known` has those of earlier
 /// calls. The caller sets the deadline.
-pub(super) async fn look_up(
+pub(super) async fn fetch_verdicts(
     server: &mut PooledServer,
     mut wanted: BTreeSet<Node>,
     known: impl Fn(&Node) -> Option<Verdict>,

@@ -14,7 +14,7 @@ use crate::pool::statements::{
     LoadedStatement, StatementReference, StatementSource, references, truncate_statement_name,
 };
 use crate::reasons::PinReason;
-use crate::sql::footprint::Residue;
+use crate::sql::footprint::LeftoverState;
 use crate::sql::statement_effects::StatementEffect;
 
 /// Maximum length of a Query or Parse that is examined. A longer one is passed on as it arrives,
@@ -262,7 +262,7 @@ impl Exchange {
         // Loading a statement can run code too, and may fail before the message is forwarded.
         self.extend_footprint(message, source.as_deref(), used, session);
         if effect.names_statements {
-            self.footprint.raise(Residue::Unknown);
+            self.footprint.raise(LeftoverState::Unknown);
         }
         if !self.is_loading
             && !referenced.is_empty()
@@ -282,15 +282,13 @@ impl Exchange {
             ));
             backend.internal.invalidate();
         }
-        if !is_whole && matches!(tag, frontend::QUERY | frontend::PARSE) {
-            session.trace.pin_reason = Some((
-                PinReason::UnknownState,
-                "it has sent a statement that is too long to examine",
-            ));
-        }
         match (tag, &source) {
-            (frontend::QUERY, _) => session.trace.query(first, effect),
-            (_, Some(source)) => session.trace.parse(first, source.text(), source.effect),
+            (frontend::QUERY, _) if is_whole => {
+                let (mentions, is_kept) = (&mut session.trace.names.mentions, effect.is_kept(b""));
+                self.footprint.add_sql(first, &mut |key| mentions.insert(key, is_kept));
+                session.trace.query(first, effect);
+            }
+            (_, Some(source)) => source.track(first, &mut session.trace),
             _ => session.trace.sent(tag, body, is_whole),
         }
         if resets {
@@ -298,6 +296,8 @@ impl Exchange {
         } else if let Some(source) = source.as_ref().filter(|source| source.effect.changes_session)
         {
             self.parse_reset(source.text(), session, out);
+        } else if tag == frontend::BIND {
+            self.refuse_null_value(body, session, out);
         }
         let request = match tag {
             frontend::QUERY => PendingRequest::Query,
@@ -321,11 +321,11 @@ impl Exchange {
         Ok(if resets { MessageAction::Drop } else { MessageAction::Forward })
     }
 
-    /// Records what a message can run: its own text, the statement that it has `parsed`, or the
-    /// prepared statement named `used`.
+    /// Records what a message can run: the statement that it has `parsed`, or the prepared
+    /// statement named `used`. A query's text is added when it is sent.
     fn extend_footprint(
         &mut self,
-        ClientMessage { tag, body, is_whole }: ClientMessage<'_>,
+        ClientMessage { tag, is_whole, .. }: ClientMessage<'_>,
         parsed: Option<&StatementSource>,
         used: Option<&[u8]>,
         session: &SessionState,
@@ -344,13 +344,13 @@ impl Exchange {
         let source = parsed.or_else(|| Some(&*session.statements.get(used?)?.source));
         match (tag, source) {
             _ if is_replaced => {}
-            (frontend::QUERY, _) if is_whole => self.footprint.add_sql(split_cstring(body).0),
+            (frontend::QUERY, _) if is_whole => {}
             (_, Some(source)) if source.references.is_empty() => {
                 self.footprint.merge(&source.footprint);
             }
             (frontend::BIND | frontend::DESCRIBE, None) if used.is_none_or(is_being_parsed) => {}
             (frontend::EXECUTE | frontend::CLOSE | frontend::SYNC, _) => {}
-            _ => self.footprint.raise(Residue::Unknown),
+            _ => self.footprint.raise(LeftoverState::Unknown),
         }
     }
 

@@ -15,7 +15,8 @@ use super::requests::internal_query;
 use super::{Exchange, Name, PendingRequest};
 use crate::pool::session_state::{BackendState, SessionState};
 use crate::pool::startup_settings::{StartupSettings, set_statement};
-use crate::pool::statements::truncate_statement_name;
+use crate::pool::statements::{StatementSource, truncate_statement_name};
+use crate::sql::setting_names::read_parameters;
 use crate::sql::setting_use::{ALL, SettingUse, contains, is_default, split_target};
 
 /// Client encodings in which a byte of a character can look like a backslash.
@@ -91,7 +92,7 @@ fn refusal(name: &str) -> String {
     let block = format!(
         "BEGIN RAISE feature_not_supported USING \
          MESSAGE = 'cannot return \"{name}\" to its startup value within this statement on a pooled connection', \
-         HINT = 'Send RESET as a statement of its own.'; END"
+         HINT = 'Send RESET as a statement of its own, or retry the transaction.'; END"
     );
     format!("DO {}", quote::literal(&block))
 }
@@ -191,18 +192,14 @@ impl Exchange {
         }
         let (portal, rest) = split_cstring(body);
         let name = truncate_statement_name(split_cstring(rest).0);
-        let restores = |source: &crate::pool::statements::StatementSource| {
+        let restores = |source: &StatementSource| {
             let text = Some(source.text()).filter(|_| source.effect.changes_session)?;
             let command = commands(text, false, &session.startup).0.pop();
             command.filter(|command| !command.restores.is_empty())
         };
         let known = session.statements.get(name).and_then(|known| restores(&known.source));
-        let parsed = self.pending.iter().rev().find_map(|request| match request {
-            PendingRequest::Parse(parsed, source) if **parsed == *name => Some(source),
-            _ => None,
-        });
-        if parsed.is_some_and(|new| known.is_some() || new.as_deref().and_then(restores).is_some())
-        {
+        let parsed = self.being_parsed(name);
+        if parsed.is_some_and(|new| known.is_some() || new.and_then(restores).is_some()) {
             return false;
         }
         self.resets.portals.retain(|(bound, _)| **bound != *portal);
@@ -215,6 +212,45 @@ impl Exchange {
             self.resets.portals.push((portal.into(), restores));
         }
         true
+    }
+
+    /// Returns the source of the latest unanswered Parse of a statement.
+    fn being_parsed(&self, name: &[u8]) -> Option<Option<&StatementSource>> {
+        self.pending.iter().rev().find_map(|request| match request {
+            PendingRequest::Parse(parsed, source) if **parsed == *name => Some(source.as_deref()),
+            _ => None,
+        })
+    }
+
+    /// Makes a Bind fail that may pass NULL to `set_config` for a detached setting.
+    pub(super) fn refuse_null_value(
+        &mut self,
+        body: &[u8],
+        session: &SessionState,
+        out: &mut Vec<u8>,
+    ) {
+        let (statement, rest) = split_cstring(split_cstring(body).1);
+        let statement = truncate_statement_name(statement);
+        let is_reset = |name: &&str| {
+            let known = || session.statements.get(statement).map(|known| &*known.source);
+            let Some(source) = self.being_parsed(statement).unwrap_or_else(known) else {
+                return false;
+            };
+            let mut values = Vec::new();
+            let may_be_null =
+                read_parameters(rest, &mut values).is_none() || values.contains(&None);
+            let is_passed =
+                values.iter().flatten().any(|v| v.eq_ignore_ascii_case(name.as_bytes()));
+            may_be_null && {
+                let found = SettingUse::of_statement(source.text());
+                found.may_reset.contains(*name) || is_passed && !found.name_parameters.is_empty()
+            }
+        };
+        let names = session.startup.detached().map(|(name, _)| name);
+        if let Some(name) = names.filter(|name| session.trace.names.may_reset(name)).find(is_reset)
+        {
+            self.push_query(&refusal(name), out);
+        }
     }
 
     /// Follows an Execute message with the statements that its portal needs.

@@ -11,7 +11,7 @@ use tracing::warn;
 
 use super::gate::GateState;
 use super::is_interrupted_wait;
-use super::side_connection::SideConnector;
+use super::side_connection::{SideConnection, SideConnector};
 use crate::message_stream::MessageStream;
 use crate::routing::cluster::ClusterHandle;
 use crate::session::registry::signals;
@@ -162,8 +162,8 @@ async fn run_barriers(origin: &SideConnector, epoch: u64) {
         }
         let is_covered = |state: &GateState| state.next_due().is_none_or(|next| next > due);
         if let Some(mut server) = connect(handle, epoch).await {
-            let _ = Barrier::start(handle.clone(), epoch).run(&mut server).await;
-            let _ = server.send(&message(frontend::TERMINATE, b"")).await;
+            let _ = Barrier::start(handle.clone(), epoch).run(&mut server.wire).await;
+            let _ = server.wire.send(&message(frontend::TERMINATE, b"")).await;
             if is_covered(&gate.state.borrow()) {
                 continue;
             }
@@ -178,7 +178,7 @@ async fn run_barriers(origin: &SideConnector, epoch: u64) {
 
 /// Opens a connection to the primary for a barrier commit, logging in as one of the clients whose
 /// replies are held.
-async fn connect(handle: &ClusterHandle, epoch: u64) -> Option<MessageStream> {
+async fn connect(handle: &ClusterHandle, epoch: u64) -> Option<SideConnection> {
     let routes = handle.snapshot();
     let primary = routes.cluster.primary.as_ref().filter(|_| routes.cluster.epoch == epoch)?;
     let connectors = handle.replies.state.borrow().connectors.clone();

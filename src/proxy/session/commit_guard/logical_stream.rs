@@ -21,8 +21,7 @@ use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use super::HOLD_TIMEOUT_MIN;
-use super::side_connection::SideConnector;
-use crate::message_stream::MessageStream;
+use super::side_connection::{SideConnection, SideConnector};
 use crate::parse_lsn;
 use crate::session::relay::run_internal_query;
 
@@ -42,14 +41,15 @@ SELECT pg_current_wal_flush_lsn(), CASE WHEN names = '' THEN pg_current_wal_flus
 FROM current_setting('synchronous_standby_names') AS names";
 
 /// Yields the connection that it used, or `None` if the proxy cannot log in as the consumer's role.
-type FlushCheck = Pin<Box<dyn Future<Output = Result<Option<MessageStream>, &'static str>> + Send>>;
+type FlushCheck =
+    Pin<Box<dyn Future<Output = Result<Option<SideConnection>, &'static str>> + Send>>;
 
 /// The bytes that the primary has sent to one logical consumer and that it may not see yet.
 pub(super) struct LogicalStream {
     connector: Arc<SideConnector>,
     /// The primary's epoch; `None` on a standby.
     pub(super) epoch: Option<u64>,
-    server: Option<MessageStream>,
+    server: Option<SideConnection>,
     /// The running check and the bytes that it releases. The mutex only makes it `Sync`.
     checking: Option<(Mutex<FlushCheck>, Vec<u8>)>,
     /// Bytes that arrived after the running check began.
@@ -115,8 +115,8 @@ impl LogicalStream {
 async fn check_flush(
     connector: Arc<SideConnector>,
     epoch: u64,
-    server: Option<MessageStream>,
-) -> Result<Option<MessageStream>, &'static str> {
+    server: Option<SideConnection>,
+) -> Result<Option<SideConnection>, &'static str> {
     let primary = connector.cluster.snapshot().cluster.primary.clone();
     let server = match (server, primary) {
         (Some(server), _) => Some(server),
@@ -141,7 +141,8 @@ async fn check_flush(
     let wait = async {
         let (mut target, mut polls) = (None, 0);
         loop {
-            let rows = run_internal_query(&mut server, &query, 1, &mut Vec::new()).await.ok()??;
+            let rows =
+                run_internal_query(&mut server.wire, &query, 1, &mut Vec::new()).await.ok()??;
             let row = rows.first()?;
             let lsn = |at: usize| parse_lsn(str::from_utf8(row.get(at)?.as_ref()?).ok()?);
             if lsn(1) >= Some(*target.get_or_insert(lsn(0)?)) {

@@ -16,6 +16,7 @@ use crate::auth::login::{self, LoginSecret};
 use crate::backend::connector::BackendConnector;
 use crate::frontend::startup::{self, StartupMessage, StartupPacket};
 use crate::message_stream::MessageStream;
+use crate::pool::{Pools, UnpooledSlot};
 use crate::routing::cluster::ClusterHandle;
 use crate::session::ProxyPort;
 use crate::session::registry::SessionRegistry;
@@ -41,12 +42,20 @@ const SETTINGS: [(&str, &str); 6] = [
     ("default_transaction_isolation", "read committed"),
 ];
 
+#[derive(Debug)]
+pub(super) struct SideConnection {
+    pub(super) wire: MessageStream,
+    _slot: Option<UnpooledSlot>,
+}
+
 /// Opens the commit guard's own connections to the primary, as one client's user.
 pub(super) struct SideConnector {
     pub(super) cluster: Arc<ClusterHandle>,
     pub(super) backend_connector: Arc<BackendConnector>,
     pub(super) sessions: Arc<SessionRegistry>,
     pub(super) wait_timeout: Duration,
+    /// Set for a client of a pooled port.
+    pools: Option<Arc<Pools>>,
     user: String,
     database: String,
     keys: Option<Credentials>,
@@ -72,6 +81,7 @@ impl SideConnector {
             backend_connector: port.connector.clone(),
             sessions: port.sessions.clone(),
             wait_timeout: port.wait_timeout,
+            pools: port.pooling.as_ref().map(|pooling| pooling.pools.clone()),
             user: start.user.clone(),
             database: start.database(),
             keys: keys.cloned(),
@@ -86,17 +96,20 @@ impl SideConnector {
 
     /// Logs in at `address` as the client's user. Without credentials that works only if the server
     /// asks for no password.
-    pub(super) async fn connect(&self, address: &str) -> Option<MessageStream> {
+    pub(super) async fn connect(&self, address: &str) -> Option<SideConnection> {
         if self.is_rejected() {
             return None;
         }
         timeout(LOGIN_TIMEOUT, self.log_in(address)).await.ok()?
     }
 
-    async fn log_in(&self, address: &str) -> Option<MessageStream> {
+    async fn log_in(&self, address: &str) -> Option<SideConnection> {
         let identity = [("user", self.user.as_str()), ("database", self.database.as_str())];
         let packet = startup::encode_packet(&[&identity[..], &SETTINGS].concat());
         let Ok(StartupPacket::Startup(start)) = startup::parse(&packet) else { return None };
+        let count =
+            |pools| UnpooledSlot::for_commit_check(pools, &self.cluster.name, address, &start);
+        let _slot = self.pools.as_ref().and_then(count);
         let keys = self.keys.clone().unwrap_or_default();
         let mut server = self.backend_connector.connect_as(address, &start, &keys).await.ok()?;
         if self.keys.is_some()
@@ -110,7 +123,9 @@ impl SideConnector {
         }
         loop {
             match server.read_message().await.ok()? {
-                (backend::READY_FOR_QUERY, _) => return Some(server),
+                (backend::READY_FOR_QUERY, _) => {
+                    return Some(SideConnection { wire: server, _slot });
+                }
                 (backend::ERROR_RESPONSE, _) => return None,
                 (backend::AUTHENTICATION, request) if request[HEADER_BYTES..] != [0; 4] => {
                     self.is_rejected.store(true, Ordering::Relaxed);
@@ -159,7 +174,7 @@ pub(super) struct SideConnections {
 struct SharedConnections {
     inspectors: usize,
     /// Idle connections keyed by epoch and user, least recently used first.
-    idle: Vec<((u64, String), MessageStream)>,
+    idle: Vec<((u64, String), SideConnection)>,
 }
 
 impl Default for SideConnections {
@@ -225,7 +240,7 @@ impl<'a> BackendInspector<'a> {
             None => self.connector.connect(self.address).await?,
         };
         let query = message(frontend::QUERY, format!("{sql}\0").as_bytes());
-        let rows = run_internal_query(&mut server, &query, 1, &mut Vec::new()).await.ok()?;
+        let rows = run_internal_query(&mut server.wire, &query, 1, &mut Vec::new()).await.ok()?;
         let idle = &mut connections.shared.lock_unpoisoned().idle;
         if idle.len() == INSPECTING_MAX {
             idle.remove(0);

@@ -1,0 +1,141 @@
+//! Finds session state other than settings, and SQL that comes from tables, in procedural code.
+
+use std::collections::BTreeSet;
+
+use quorate_pgwire::sql::{Token, lexers};
+
+use super::setting_use::{arguments, code_in, contains, is_executor};
+
+/// Words after which a statement of PL/pgSQL begins.
+const SEPARATORS: &[&str] = &[";", "declare", "begin", "then", "else", "loop"];
+/// Functions whose result cannot add code to a statement.
+const QUOTING_FUNCTIONS: &[&str] =
+    &["quote_ident", "quote_literal", "quote_nullable", "to_char", "date_part", "extract"];
+/// Number of assignments against the order of the text, as in a loop, that are followed.
+const PASSES: usize = 3;
+/// Maximum number of tokens in which the end of a call is looked for.
+const CALL_TOKENS_MAX: usize = 512;
+
+/// Checks whether a function may create or remove an advisory lock, a temporary object, a cursor,
+/// a prepared statement or a `LISTEN` registration that outlasts its transaction.
+pub(super) fn keeps_state(body: &[u8]) -> bool {
+    let hints = ["listen", "prepare", "temp", "hold", "deallocate"];
+    contains(body, "advisory_lock")
+        || hints.iter().any(|word| contains(body, word)) && has_stateful_command(body, true)
+}
+
+fn has_stateful_command(code: &[u8], is_outermost: bool) -> bool {
+    lexers(code).any(|lexer| {
+        let tokens: Vec<_> = lexer.collect();
+        let is_stateful = |statement: &[Token<'_>]| {
+            let has = |first: &[&str], second: &[&str]| {
+                statement.windows(2).any(|pair| pair[0].is_any(first) && pair[1].is_any(second))
+            };
+            let is_temporary =
+                has(&["create", "replace", "local", "global", "into"], &["temp", "temporary"])
+                    || has(&["pg_temp"], &["."]) && statement[0].is("create");
+            statement
+                .first()
+                .is_some_and(|word| word.is_any(&["listen", "unlisten", "prepare", "deallocate"]))
+                || has(&["with"], &["hold"])
+                || is_temporary && !has(&["commit"], &["drop"])
+        };
+        tokens.split(|token| token.is_any(SEPARATORS)).any(is_stateful)
+            || is_outermost
+                && tokens.iter().any(is_executor)
+                && tokens.iter().filter_map(code_in).any(|code| has_stateful_command(&code, false))
+    })
+}
+
+type Variables = BTreeSet<Vec<u8>>;
+
+/// Checks whether a function puts a value that it has read from a table into dynamic SQL, unquoted.
+pub(super) fn executes_table_data(tokens: &[Token<'_>]) -> bool {
+    let mut data = Variables::from([b"new".to_vec(), b"old".to_vec()]);
+    let statements = || tokens.split(|token| token.is_any(&[";", "loop"]));
+    for statement in (0..PASSES).flat_map(|_| statements()) {
+        add_assigned(statement, &mut data);
+    }
+    statements().any(|statement| {
+        let command = statement.splitn(2, is_executor).nth(1).unwrap_or_default();
+        let mut parts = command.split(|token| token.is_any(&["into", "using"]));
+        has_unquoted(parts.next().unwrap_or_default(), &data)
+    })
+}
+
+/// Adds the variables to which a statement assigns table data.
+fn add_assigned(statement: &[Token<'_>], data: &mut Variables) {
+    let name = |token: &Token<'_>| token.name().map(Vec::from);
+    let is_range = statement.windows(2).any(|pair| pair[0].is(".") && pair[1].is("."));
+    // The first word after the latest separator, until it is known whether it is assigned to.
+    let mut target = statement.first();
+    let (mut has_assignment, mut in_list) = (false, false);
+    for (at, token) in statement.iter().enumerate().skip(1) {
+        let previous = &statement[at - 1];
+        let is_listed = previous.is("into")
+            && !statement[at.saturating_sub(2)].is_any(&["insert", "merge"])
+            || previous.is_any(&["for", "foreach"]) && !is_range
+            || in_list && previous.is_any(&["strict", ","]);
+        data.extend(name(token).filter(|_| is_listed));
+        in_list = is_listed || in_list && token.is(",");
+        if previous.is_any(SEPARATORS) {
+            target = Some(token);
+        } else if token.is("=")
+            && !has_assignment
+            && let Some(target) =
+                target.filter(|word| !word.is_any(&["if", "elsif", "case", "when"]))
+        {
+            has_assignment = true;
+            if has_unquoted(&statement[at..], data) {
+                data.extend(name(target));
+            }
+        }
+    }
+}
+
+fn has_unquoted(mut expression: &[Token<'_>], data: &Variables) -> bool {
+    // Any specifier of `format` other than `%I` and `%L` inserts its argument as it is.
+    let only_quotes = |pattern: &Token<'_>| {
+        let is_raw = |rest: &[u8]| rest.iter().find(|b| b.is_ascii_alphabetic()) == Some(&b's');
+        pattern.string().is_some_and(|text| !text.split(|b| *b == b'%').skip(1).any(is_raw))
+    };
+    while let [token, rest @ ..] = expression {
+        if token.is("select") || token.name().is_some_and(|name| data.contains(&*name)) {
+            return true;
+        }
+        expression = rest;
+        if let [open, call @ ..] = rest
+            && open.is("(")
+            && (token.is("format") || token.is_any(QUOTING_FUNCTIONS))
+        {
+            let arguments = arguments(&call[..call.len().min(CALL_TOKENS_MAX)]);
+            let is_safe = |pattern: &&[Token<'_>]| {
+                pattern.iter().all(|part| part.is("|") || only_quotes(part))
+            };
+            if !token.is("format") || arguments.first().is_some_and(is_safe) {
+                expression = &call[arguments.iter().map(|argument| argument.len() + 1).sum()..];
+            }
+        }
+    }
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_state_that_outlasts_the_transaction_counts() {
+        for (code, is_kept) in [
+            ("PERFORM pg_try_advisory_lock(1)", true),
+            ("IF a THEN LISTEN news; END IF", true),
+            ("EXECUTE 'CREATE TEMP TABLE t ()'", true),
+            ("EXECUTE 'DECLARE c CURSOR WITH HOLD FOR SELECT'", true),
+            ("PERFORM pg_advisory_xact_lock(1)", false),
+            ("CREATE TEMP TABLE t () ON COMMIT DROP", false),
+            ("UPDATE t SET temp = 1, step = 'prepare'", false),
+        ] {
+            assert_eq!(keeps_state(format!("BEGIN {code}; END").as_bytes()), is_kept, "{code}");
+        }
+    }
+}
