@@ -1,7 +1,7 @@
 //! The complete list of differences between PostgreSQL and a pooled port. `rw_port` has none.
 //!
-//! 1. A custom setting that the session never set may read as `''` instead of NULL, if the session has
-//!    changed other settings locally under computed names. Programs never read such a setting.
+//! 1. A custom setting that the session has changed locally under a computed name may later read as NULL
+//!    instead of `''`. Programs never read such a setting.
 //! 2. `lastval()` and `currval()` may fail with 55000 in a later transaction than the `nextval()`.
 //!    They never return another client's value or an outdated one.
 //! 3. The sequence of `setseed()` may end with the transaction. No other client continues it.
