@@ -66,7 +66,9 @@ compile() {
 
 # Replaces the library by a rename, because backends may have mapped it: copy_to DIR
 copy_to() {
-  cmp -s "$work/$file" "$1/$file" || { install -D -m 0644 "$work/$file" "$1/$file.new" && mv "$1/$file.new" "$1/$file"; }
+  ! cmp -s "$work/$file" "$1/$file" || return 0
+  install -D -m 0644 "$work/$file" "$1/$file.new" && mv "$1/$file.new" "$1/$file" &&
+    print_line "wrote the pool's server library to $(realpath "$1")/$file"
 }
 
 case ${1:-}:$# in

@@ -146,19 +146,28 @@ impl PoolState {
         self.slots.len() - self.count(SlotUsage::Pinned).min(self.limits().pinned_max)
     }
 
-    /// Takes a free server connection for a waiting client: the one that still has its session, or
+    /// Chooses a free server connection for a client: the one that still has its session, or
     /// else the most recently used one on its thread.
-    fn take_free(&mut self, waiter: usize) -> Option<Box<PooledServer>> {
-        let Waiter { request, thread, .. } = &self.waiters[waiter];
-        let suitable = self.free.iter().enumerate().filter(|(_, server)| request.accepts(server));
+    fn find_free(&self, request: &ConnectionRequest, thread: ThreadId) -> Option<usize> {
         let rank = |server: &PooledServer| {
             let last_use = server.last_client.map(|client| (server.slot.status.id, client));
-            (last_use.is_some() && last_use == request.previous, server.home_thread == *thread)
+            (last_use.is_some() && last_use == request.previous, server.home_thread == thread)
         };
-        let (index, _) = suitable.max_by_key(|(_, server)| rank(server))?;
+        let mut best = None;
+        for (index, server) in self.free.iter().enumerate().rev() {
+            // The rank is much cheaper to compare than the class.
+            let candidate = Some((rank(server), index));
+            if candidate > best && request.accepts(server) {
+                best = candidate;
+            }
+        }
+        best.map(|(_, index)| index)
+    }
+
+    fn take_free(&mut self, index: usize) -> Box<PooledServer> {
         let server = self.free.remove(index);
         server.slot.status.set(SlotUsage::Active);
-        Some(server)
+        server
     }
 }
 
@@ -297,8 +306,8 @@ impl Pools {
 
     /// Waits until a database is paused or resumed, as `paused` specifies.
     pub(super) async fn until_paused(&self, cluster: &str, database: &str, paused: bool) {
-        let key = (cluster.to_owned(), database.to_owned());
-        let _ = self.paused.subscribe().wait_for(|all| all.contains(&key) == paused).await;
+        let is_wanted = |key: &(String, String)| key.0 == cluster && key.1 == database;
+        let _ = self.paused.subscribe().wait_for(|all| all.iter().any(is_wanted) == paused).await;
     }
 
     /// Updates the registry of pools, and then assigns connections to waiting clients.
@@ -320,6 +329,21 @@ impl Pools {
             }
         }
         result
+    }
+
+    /// Takes a free connection, unless that would overtake a waiting client.
+    pub(super) fn try_acquire(
+        &self,
+        pool: &Pool,
+        request: &ConnectionRequest,
+    ) -> Option<Box<PooledServer>> {
+        let mut registry = self.registry.lock_unpoisoned();
+        if !registry.contended.is_empty() || self.is_paused(&pool.group) {
+            return None;
+        }
+        let state = registry.pools.get_mut(&pool.id)?;
+        let free = state.find_free(request, thread::current().id())?;
+        Some(state.take_free(free))
     }
 
     /// Waits for a connection, or for a slot to open one. Cancel safe.
@@ -495,9 +519,10 @@ impl Pools {
         while let Some(state) =
             registry.pools.get_mut(&pool.id).filter(|state| index < state.waiters.len())
         {
-            let can_open = state.waiters[index].request.can_open;
-            let grant = match state.take_free(index) {
-                Some(server) => Allocation::Server(server),
+            let Waiter { request, thread, .. } = &state.waiters[index];
+            let can_open = request.can_open;
+            let grant = match state.find_free(request, *thread) {
+                Some(free) => Allocation::Server(state.take_free(free)),
                 None if has_capacity && can_open => Allocation::Slot(self.new_slot(state)),
                 None if !has_capacity && state.free.is_empty() => return,
                 None => {

@@ -173,6 +173,8 @@ impl<'a> Attachment<'a> {
     }
 
     /// Serves the client until it releases the connection or its session ends.
+    ///
+    /// This future is allocated at each handoff, so its rare branches are boxed.
     pub(super) async fn run(mut self) -> Result<(), LoginFailure> {
         let mut result = self.attach().await;
         let end = loop {
@@ -180,15 +182,15 @@ impl<'a> Attachment<'a> {
                 break end;
             }
             result = match self.next_event().await {
-                ForwardEvent::Signals(signals) => self.handle_signals(signals).await,
-                ForwardEvent::Timer => self.on_timer().await,
+                ForwardEvent::Signals(signals) => Box::pin(self.handle_signals(signals)).await,
+                ForwardEvent::Timer => Box::pin(self.on_timer()).await,
                 ForwardEvent::TransactionEnd => self.finish_transaction().await,
                 ForwardEvent::Release => self.release().await,
-                ForwardEvent::Route => self.route().await,
+                ForwardEvent::Route => Box::pin(self.route()).await,
                 ForwardEvent::Interrupted(interruption) => {
-                    Err(self.on_interruption(interruption).await)
+                    Err(Box::pin(self.on_interruption(interruption)).await)
                 }
-                ForwardEvent::ServerLost => Err(self.on_server_lost(Vec::new()).await),
+                ForwardEvent::ServerLost => Err(Box::pin(self.on_server_lost(Vec::new())).await),
                 ForwardEvent::End(failure) => Err(AttachmentEnd::Session(failure)),
             };
             self.has_input = true;
@@ -199,8 +201,8 @@ impl<'a> Attachment<'a> {
         };
         let is_reusable = match end {
             AttachmentEnd::Release => true,
-            AttachmentEnd::Discard => self.terminate().await,
-            AttachmentEnd::Session(failure) => self.end_session(failure).await,
+            AttachmentEnd::Discard => Box::pin(self.terminate()).await,
+            AttachmentEnd::Session(failure) => Box::pin(self.end_session(failure)).await,
         };
         let Self { client, server, transactions, .. } = self;
         let status = &client.open.control.status;
@@ -270,16 +272,18 @@ impl<'a> Attachment<'a> {
             return Ok(());
         }
         if !handoff.messages.is_empty() {
-            self.reset_now(handoff).await?;
+            Box::pin(self.reset_now(handoff)).await?;
         }
         (self.client.reset_failures, self.client.connector.needs_unused) = (0, false);
         let resume = self.client.resume;
         if let Some(resume) = resume {
-            self.resume_transaction(resume).await?;
+            Box::pin(self.resume_transaction(resume)).await?;
         }
         match self.client.peek_input() {
             _ if matches!(resume, Some(ResumeTransaction::Lost(_))) => {}
-            NextInput::Request if self.server.epoch.is_none() => return self.check_names().await,
+            NextInput::Request if self.server.epoch.is_none() => {
+                return Box::pin(self.check_names()).await;
+            }
             NextInput::Request => self.admit_batch(false),
             NextInput::Incomplete | NextInput::Terminate => {}
         }

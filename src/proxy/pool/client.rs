@@ -326,6 +326,9 @@ impl PooledClient {
     ) -> Result<Option<Box<PooledServer>>, LoginFailure> {
         loop {
             let routes = port.cluster.snapshot();
+            if let Some(server) = self.connector.try_primary(&routes).await {
+                return Ok(Some(server));
+            }
             let retries_standbys = routes.upgrade_hold.is_some()
                 && routes.primary().is_none()
                 && self.may_use_standby(port);

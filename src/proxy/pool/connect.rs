@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_pgwire::error_response::{ErrorResponse, error_field};
@@ -16,6 +17,7 @@ use super::server::{
 };
 use crate::auth::credentials::Credentials;
 use crate::auth::login::LoginFailure;
+use crate::routing::cluster::RouteSnapshot;
 use crate::session::{ProxyPort, no_server_error};
 
 /// Delay before retrying an unavailable primary.
@@ -104,6 +106,36 @@ impl PoolConnector {
         let (slot, id) = (&server.slot, Some((server.slot.status.id, client)));
         let known = self.used.iter_mut().find(|(pool, _)| Arc::ptr_eq(pool, &slot.pool));
         known.is_some_and(|(_, previous)| std::mem::replace(previous, id) == id)
+    }
+
+    fn request(
+        &self,
+        epoch: Option<u64>,
+        previous: Option<LastUse>,
+        can_open: bool,
+    ) -> ConnectionRequest {
+        ConnectionRequest {
+            class: self.class.clone(),
+            epoch,
+            previous,
+            can_open,
+            needs_unused: self.needs_unused && can_open,
+            placeholders: Some(self.placeholders.clone()),
+        }
+    }
+
+    /// Takes a free connection to the primary, without the cost of preparing to wait for one.
+    pub(super) async fn try_primary(
+        &mut self,
+        routes: &RouteSnapshot,
+    ) -> Option<Box<PooledServer>> {
+        let (pool, previous) = self.pool(&routes.primary()?.address);
+        if self.generation != routes.generation || pool.is_wanted.load(Ordering::Relaxed) {
+            return None;
+        }
+        let request = self.request(Some(routes.cluster.epoch), previous, true);
+        let server = self.pools.try_acquire(&pool, &request)?.claim_on_this_thread().await;
+        server.filter(|server| server.generation == routes.generation)
     }
 
     /// Waits for a connection to the primary. Time during a database pause does not count toward
@@ -198,15 +230,7 @@ impl PoolConnector {
         let (pool, previous) = self.pool(address);
         let mut can_open = !(self.keys.are_outdated() && self.pools.has_class(&pool, &self.class));
         loop {
-            let needs_unused = self.needs_unused && can_open;
-            let request = ConnectionRequest {
-                class: self.class.clone(),
-                epoch,
-                previous,
-                can_open,
-                needs_unused,
-                placeholders: Some(self.placeholders.clone()),
-            };
+            let request = self.request(epoch, previous, can_open);
             let until =
                 if can_open { deadline } else { deadline.min(Instant::now() + LOGIN_BACKOFF) };
             let slot = match timeout_at(until, self.pools.acquire(&pool, request)).await {
@@ -233,9 +257,9 @@ impl PoolConnector {
                 start: &start,
                 keys: &self.keys,
             };
-            let mut opened = NewSession::open(target).await;
+            let mut opened = Box::pin(NewSession::open(target)).await;
             if is_too_many_connections(&opened) && evict_free_connection(&self.pools, &pool).await {
-                opened = NewSession::open(target).await;
+                opened = Box::pin(NewSession::open(target)).await;
             }
             let is_full = is_too_many_connections(&opened);
             let failure = match opened.map(|session| PooledServer::new(session, target, slot)) {

@@ -89,6 +89,8 @@ impl SessionReport {
 /// The proxy's record of the library in one backend.
 #[derive(Debug, Default)]
 pub(super) struct ServerLibrary {
+    /// Whether the proxy has loaded it. A client that does so chooses the extensions to trust.
+    is_trusted: bool,
     /// `None` without the library, and while the latest report is unknown.
     report: Option<SessionReport>,
     /// The event count after the latest inspection.
@@ -138,6 +140,9 @@ impl BackendState {
             self.parameters_changed = true;
             return self.parameters.update(body);
         };
+        if !self.library.is_trusted {
+            return;
+        }
         let (library, report) = (&mut self.library, SessionReport::parse(body));
         library.has_changed |=
             library.report.as_ref().zip(report.as_ref()).is_some_and(|(a, b)| {
@@ -203,6 +208,7 @@ pub(super) async fn load(server: &mut PooledServer) -> Result<(), Error> {
         &[],
     );
     batch.commit(prepared);
+    backend.library.is_trusted = true;
     let reason = match internal::run(wire, backend, batch, &mut Vec::new()).await {
         Ok(mut results) => results.notices.pop(),
         Err(Error::Statement(error)) => Some(LoginFailure::ServerError(error).to_string()),
@@ -211,6 +217,7 @@ pub(super) async fn load(server: &mut PooledServer) -> Result<(), Error> {
     let (library, pool) = (&mut backend.library, &slot.pool);
     library.initial_role = library.report.as_ref().map(|it| it.role.clone()).unwrap_or_default();
     let is_active = library.is_active();
+    library.is_trusted = is_active;
     if pool.has_library.lock_unpoisoned().replace(is_active) != Some(is_active) {
         let (server, user, database) = (&*pool.address, &pool.group.user, &pool.group.database);
         match is_active {
@@ -244,6 +251,7 @@ mod tests {
             ("1|0|none|s|TimeZone|UTC|c|", false),
         ] {
             let mut backend = BackendState::default();
+            backend.library.is_trusted = true;
             (backend.library.inspected, backend.library.initial_role) = (Some(1), b"none".into());
             backend.update_parameter(&[REPORT_NAME, report.replace('|', "\0").as_bytes()].concat());
             let found = backend.library.is_uneventful() && backend.has_settings_of(&session);

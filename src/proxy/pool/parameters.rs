@@ -1,7 +1,5 @@
 //! The run-time parameters that a server reports with ParameterStatus.
 
-use std::collections::BTreeMap;
-
 use quorate_pgwire::frames::{self, HEADER_BYTES, message};
 use quorate_pgwire::protocol::backend;
 use quorate_pgwire::sql::split_cstring;
@@ -12,9 +10,10 @@ const AFFECT_CONSTANTS: [&str; 5] =
 
 pub(super) const APPLICATION_NAME: &str = "application_name";
 
-/// The latest value of each reported parameter.
+/// The latest value of each reported parameter: terminated names and values, sorted by name. One
+/// buffer keeps the comparison at each handoff cheap.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct ReportedParameters(BTreeMap<Box<[u8]>, Box<[u8]>>);
+pub(super) struct ReportedParameters(Vec<u8>);
 
 impl ReportedParameters {
     /// Collects the ParameterStatus messages of a login.
@@ -33,16 +32,29 @@ impl ReportedParameters {
     /// Applies the body of a ParameterStatus message.
     pub(super) fn update(&mut self, body: &[u8]) {
         let (name, rest) = split_cstring(body);
-        self.0.insert(name.into(), split_cstring(rest).0.into());
+        self.insert(name, split_cstring(rest).0);
     }
 
     pub(super) fn set(&mut self, name: &str, value: &[u8]) {
-        self.0.insert(name.as_bytes().into(), value.into());
+        self.insert(name.as_bytes(), split_cstring(value).0);
+    }
+
+    fn insert(&mut self, name: &[u8], value: &[u8]) {
+        let before = self.entries().filter(|(other, _)| *other < name);
+        let after = self.entries().filter(|(other, _)| *other > name);
+        let entries = before.chain([(name, value)]).chain(after);
+        self.0 =
+            Vec::from_iter(entries.flat_map(|(name, value)| [name, b"\0", value, b"\0"])).concat();
+    }
+
+    fn entries(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let mut texts = self.0.split(|byte| *byte == 0);
+        std::iter::from_fn(move || texts.next().zip(texts.next()))
     }
 
     /// The value of a parameter; empty if it was not reported.
     pub(super) fn get(&self, name: &str) -> &[u8] {
-        self.0.get(name.as_bytes()).map_or(&[], |value| value)
+        self.entries().find(|(own, _)| *own == name.as_bytes()).map_or(&[], |(_, value)| value)
     }
 
     /// The server's major version.
@@ -53,8 +65,8 @@ impl ReportedParameters {
 
     /// Appends a ParameterStatus message for each value that differs from `known`.
     pub(super) fn encode_changes(&self, known: &Self, out: &mut Vec<u8>) {
-        for (name, value) in self.0.iter().filter(|(name, value)| known.0.get(*name) != Some(value))
-        {
+        let known = Vec::from_iter(known.entries());
+        for (name, value) in self.entries().filter(|entry| !known.contains(entry)) {
             out.extend(message(
                 backend::PARAMETER_STATUS,
                 &[name, &b"\0"[..], value, b"\0"].concat(),
@@ -68,7 +80,8 @@ impl ReportedParameters {
         &'a self,
         other: Option<&'a Self>,
     ) -> impl Iterator<Item = (&'static str, &'a [u8])> {
-        let own = AFFECT_CONSTANTS.into_iter().map(|name| (name, self.get(name)));
+        let names: &[&str] = if other == Some(self) { &[] } else { &AFFECT_CONSTANTS };
+        let own = names.iter().map(|name| (*name, self.get(name)));
         own.filter(move |(name, value)| other.is_none_or(|other| *value != other.get(name)))
     }
 }

@@ -22,7 +22,7 @@ use crate::backend::connector::BackendConnector;
 use crate::frontend::startup::{CancelKey, StartupMessage};
 use crate::message_stream::MessageStream;
 use crate::reasons::DiscardReason;
-use crate::session::buffer::poll_read_some;
+use crate::session::buffer::{READ_BUFFER, poll_read_some};
 
 /// Timeout for opening a connection.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -246,12 +246,16 @@ impl PooledServer {
             self.wire.stream = self.wire.stream.move_to_this_thread()?;
             self.home_thread = here;
         }
-        let mut buffer = [0; 1024];
-        while let Poll::Ready(count) =
-            poll_fn(|cx| Poll::Ready(poll_read_some(&mut self.wire.stream, cx, &mut buffer))).await
-        {
-            self.wire.unread.extend_from_slice(&buffer[..count.ok()?]);
-        }
+        poll_fn(|cx| {
+            READ_BUFFER.with_borrow_mut(|buffer| {
+                while let Poll::Ready(count) = poll_read_some(&mut self.wire.stream, cx, buffer) {
+                    let Ok(count) = count else { return Poll::Ready(None) };
+                    self.wire.unread.extend_from_slice(&buffer[..count]);
+                }
+                Poll::Ready(Some(()))
+            })
+        })
+        .await?;
         while !self.wire.unread.is_empty() {
             let (tag, length) = frames::parse_header(&self.wire.unread).ok()??;
             match (tag, self.wire.unread.get(HEADER_BYTES..length)?) {

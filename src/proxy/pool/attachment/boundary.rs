@@ -339,7 +339,7 @@ impl Attachment<'_> {
         if self.uninspected_since.is_some()
             && let Err(error) = self.inspect(false).await
         {
-            return Err(self.on_internal_error(error).await);
+            return Err(Box::pin(self.on_internal_error(error)).await);
         }
         let (client, slot) = (&*self.client, &self.server.slot);
         let is_pinned = client.session.mobility != Mobility::Free;
@@ -373,7 +373,7 @@ impl Attachment<'_> {
 
     pub(super) async fn finish_transaction(&mut self) -> Result<(), AttachmentEnd> {
         if self.is_epoch_over() {
-            return Err(self.on_server_lost(Vec::new()).await);
+            return Err(Box::pin(self.on_server_lost(Vec::new())).await);
         }
         let (session, observed) = (&mut self.client.session, self.exchange.observed);
         if std::mem::take(&mut session.trace.read_earlier_sequence) {

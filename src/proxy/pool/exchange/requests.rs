@@ -260,8 +260,11 @@ impl Exchange {
             return Ok(MessageAction::Wait);
         }
         // Loading a statement can run code too, and may fail before the message is forwarded.
-        self.extend_footprint(message, source.as_deref(), used, session);
-        if effect.names_statements {
+        let has_library = backend.library.is_active();
+        if !has_library {
+            self.extend_footprint(message, source.as_deref(), used, session);
+        }
+        if has_library || effect.names_statements {
             self.footprint.raise(LeftoverState::Unknown);
         }
         if !self.is_loading
@@ -285,7 +288,12 @@ impl Exchange {
         match (tag, &source) {
             (frontend::QUERY, _) if is_whole => {
                 let (mentions, is_kept) = (&mut session.trace.names.mentions, effect.is_kept(b""));
-                self.footprint.add_sql(first, &mut |key| mentions.insert(key, is_kept));
+                match has_library {
+                    true => mentions.record(first, is_kept),
+                    false => {
+                        self.footprint.add_sql(first, &mut |key| mentions.insert(key, is_kept))
+                    }
+                }
                 session.trace.query(first, effect);
             }
             (_, Some(source)) => source.track(first, &mut session.trace),
