@@ -155,7 +155,7 @@ impl SettingUse {
     }
 
     fn scan(&mut self, text: &[u8], depth: u8, begins_statement: bool) {
-        if !["set", "exec", "query_to_xml"].iter().any(|word| contains(text, word)) {
+        if !["set", "exec", "query_to_xml", "load "].iter().any(|word| contains(text, word)) {
             return;
         }
         for lexer in lexers(text) {
@@ -187,6 +187,9 @@ impl SettingUse {
                     }
                 } else if is_first && token.is_any(&["set", "reset"]) {
                     self.scan_set(token, rest, depth, text);
+                } else if is_first && depth > 0 && token.is("load") {
+                    // The library's code is unknown.
+                    self.computes_name |= rest.first().is_none_or(|next| !next.is_any(&[":", "="]));
                 } else if depth == 1 && is_executor(token) {
                     self.scan_execute(rest, &assembled);
                 } else if let [open, rest @ ..] = rest
@@ -369,6 +372,7 @@ mod tests {
             "command := 'SET \"' || k || '\" = 1'; EXECUTE command",
             "EXECUTE 'SELECT 1'; EXECUTE new.command",
             "EXECUTE format('%s', command)",
+            "LOAD 'auto_explain'",
             "EXECUTE 'SELECT ' || new.formula",
             "EXECUTE 'SELECT ' || (SELECT formula FROM t)",
             "SELECT 1, f INTO STRICT a, b FROM t; q := format('SELECT %s', b); EXECUTE q",
