@@ -67,6 +67,7 @@ enum
 	/* Permanent, because such code can run again without being noticed. */
 	RAN_UNKNOWN_CODE = 16,
 	SETTINGS_INCOMPLETE = 32,
+	LOADED_LIBRARY = 64,
 };
 
 #define SETTINGS_BYTES_MAX (64 * 1024)
@@ -376,7 +377,7 @@ note_command(Node *command)
 				count_event();
 			break;
 		case T_LoadStmt:
-			raise_flags(RAN_UNKNOWN_CODE);
+			raise_flags(RAN_UNKNOWN_CODE | LOADED_LIBRARY);
 			break;
 		default:
 			count_event();

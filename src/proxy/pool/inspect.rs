@@ -124,8 +124,17 @@ impl Inspection<'_> {
             proofs.start_watch(self.server, self.for_client).await?;
         }
         let listed = self.listed_names();
-        // The check itself would count as unknown code.
-        let may_be_connected = self.server.backend.library.may_have(flag::RAN_UNKNOWN_CODE);
+        let library = &self.server.backend.library;
+        let may_hold_lock = library.may_have(flag::HOLDS_LOCK);
+        let may_have_run_c = library.may_have(flag::RAN_UNKNOWN_CODE);
+        if library.is_active() && library.may_have(flag::LOADED_LIBRARY) {
+            self.session.trace.pin_reason = Some((PinReason::Library, "it has loaded a library"));
+        }
+        // The pin for unknown names also stands for the private state of C code.
+        let is_fully_listed = listed.is_some() && !may_have_run_c;
+        if is_fully_listed {
+            self.session.forget_unknown_names();
+        }
         let (names, results, first, has_lock) = loop {
             let known = catalog.iter().flat_map(|catalog| &catalog.settings.names);
             let names: BTreeSet<String> = listed.clone().unwrap_or_else(|| {
@@ -153,9 +162,10 @@ impl Inspection<'_> {
             let check = catalog.as_ref().and_then(|catalog| catalog.connection_check.clone());
             check
                 .iter()
-                .filter(|_| may_be_connected)
+                // The check would itself count as unknown code.
+                .filter(|_| may_have_run_c)
                 .for_each(|check| _ = batch.execute(prepared, InternalStatement::Once, check, &[]));
-            let locks = self.pending.is_none().then(|| {
+            let locks = (self.pending.is_none() && may_hold_lock).then(|| {
                 batch.execute(prepared, InternalStatement::AdvisoryLocks, ADVISORY_LOCK_QUERY, &[])
             });
             let backend = &mut self.server.backend;
@@ -189,7 +199,7 @@ impl Inspection<'_> {
             .drop_unset_guesses(|name| custom.iter().any(|(set, _)| set == name.as_bytes()));
         let (trace, mut has_computed) = (&mut self.session.trace, false);
         if let Some(stored) =
-            catalog.as_ref().filter(|_| listed.is_none()).map(|catalog| &catalog.settings)
+            catalog.as_ref().filter(|_| !is_fully_listed).map(|catalog| &catalog.settings)
         {
             let names = &mut trace.names;
             // Earlier statements must not pin a client to a standby, where it cannot write.
@@ -256,7 +266,7 @@ impl Inspection<'_> {
         let mut listed = backend.custom_names()?;
         // The session's next server may lack the library.
         listed.iter().for_each(|name| session.trace.names.add(name.as_bytes(), true));
-        session.forget_unknown_names();
+        session.trace.check_names();
         // The proxy's own settings also count if their values are defaults.
         listed.extend(session.trace.names.iter().filter(|it| it.starts_with("quorate.")).cloned());
         Some(listed)

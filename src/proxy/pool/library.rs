@@ -30,8 +30,10 @@ pub(super) mod flag {
     /// Settings may have had other values for a time.
     pub(in crate::pool) const TOUCHED_SETTINGS: u8 = 4;
     pub(in crate::pool) const TRACES: u8 = USED_SEQUENCE | USED_RANDOM | TOUCHED_SETTINGS;
+    pub(in crate::pool) const HOLDS_LOCK: u8 = 8;
     pub(in crate::pool) const RAN_UNKNOWN_CODE: u8 = 16;
     pub(super) const SETTINGS_INCOMPLETE: u8 = 32;
+    pub(in crate::pool) const LOADED_LIBRARY: u8 = 64;
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -124,7 +124,10 @@ impl Attachment<'_> {
     pub(super) async fn inspect(&mut self, is_final: bool) -> Result<(), Error> {
         let pending = self.take_verdict();
         let session = &mut self.client.session;
-        if session.trace.pin_reason.is_some() && self.server.backend.custom_names().is_some() {
+        if session.trace.pin_reason.is_some()
+            && self.server.backend.library.is_uneventful()
+            && self.server.backend.custom_names().is_some()
+        {
             session.forget_unknown_names();
         }
         let is_unchanged = match &pending {
