@@ -212,8 +212,10 @@ impl Inspection<'_> {
                 names.add(TRIGRAM_LIMIT.as_bytes(), true);
                 names.saw_builtin = true;
             }
-            names.mentions.covered_by = stored.number;
             trace.check_names();
+        }
+        if let Some(catalog) = &catalog {
+            trace.names.mentions.covered_by = catalog.settings.number;
         }
         placeholders::record(self.server, self.session, &pool.group, &custom, has_computed);
         self.session.isolation = Isolation::parse(value(summary::ISOLATION));
