@@ -65,13 +65,16 @@ pub(super) async fn key(
     backup_context: &BackupContext,
     cluster: Option<&str>,
 ) -> Result<(), Failure> {
-    let started = Instant::now();
+    let mut deadline = Instant::now() + KEY_TIMEOUT;
     let opened = loop {
         let clusters = backup_context.list_current_clusters(cluster).await?;
         // A new cluster's directory appears before its key.
+        if !clusters.is_empty() {
+            deadline = deadline.min(Instant::now() + KEY_TIMEOUT / 4);
+        }
         let opened = backup_context.open_readable(clusters).await;
         let has_key = opened.as_ref().is_ok_and(|opened| !opened.is_empty());
-        if has_key || backup_context.node.is_none() || started.elapsed() > KEY_TIMEOUT {
+        if has_key || backup_context.node.is_none() || Instant::now() > deadline {
             break opened?;
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -105,6 +105,8 @@ pub struct AdoptedConfig {
     /// The files that were read, unless Quorate generated the configuration.
     pub file_times: running_server::FileTimes,
     listen_addresses: Option<String>,
+    /// Whether file permissions kept other users from the server's Unix sockets.
+    had_private_sockets: bool,
 }
 
 impl AdoptedConfig {

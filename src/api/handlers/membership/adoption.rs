@@ -1,5 +1,6 @@
 //! The API call that adopts existing servers, or previews that while they still run.
 
+use quorate_domain::spec::hba::split_fields;
 use quorate_domain::spec::{MergeDestination, StoredSpec, without_auth_options};
 use quorate_domain::state::adoption::{AdoptableData, Adoption, AdoptionRefusal, import};
 use quorate_domain::state::command::Change;
@@ -69,9 +70,8 @@ impl Operations {
         let mut response = describe(&adoption, data, &observed);
         let spec = merge_stored_spec(&state, &cluster, committed, data, &mut response);
         let imported = import::plan_import(&spec, member_count(committed), state.level, data);
-        if imported.needs_higher_level && data.source.is_foreign {
-            return Err(AccessError::OutdatedNodes.into());
-        }
+        let lacks_level = imported.needs_higher_level && data.source.is_foreign;
+        rejections.extend(added_access(&spec, data).map(|text| problem(&adoption.member, text)));
         rejections
             .extend(imported.problems.into_iter().map(|text| problem(&adoption.member, text)));
         rejections.extend(compare_standbys(committed, &observed, &adoption, data, &mut response));
@@ -98,9 +98,13 @@ impl Operations {
             }));
         }
         if request.dry_run {
-            response.awaits_stop = awaits_stop && rejections.len() == running.len();
+            response.awaits_stop = awaits_stop && !lacks_level && rejections.len() == running.len();
             response.problems = rejections.iter().map(check).collect();
+            response.problems.extend(lacks_level.then(|| level_check(data)));
             return Ok(response);
+        }
+        if lacks_level {
+            return Err(AccessError::OutdatedNodes.into());
         }
         if let Some(rejection) = rejections.into_iter().next() {
             return Err(rejection.into());
@@ -114,6 +118,36 @@ impl Operations {
 
 fn problem(member: &MemberName, problem: String) -> Rejection {
     AdoptionRefusal::Problem { member: member.clone(), problem }.into()
+}
+
+fn level_check(data: &AdoptableData) -> v1::Check {
+    let names: Vec<_> = data.source.conditional_parameters.keys().map(String::as_str).collect();
+    let message = format!(
+        "some nodes cannot import all of these parameters: {}; upgrade all nodes, or remove the \
+         parameters from the server",
+        names.join(", ")
+    );
+    v1::Check { rule: AccessError::OutdatedNodes.rule().name.to_owned(), message }
+}
+
+/// Finds a configured line that the server lacks, and that may admit clients whom it refuses.
+/// PostgreSQL does not start without rules, so an emptied file asks for the configured ones.
+fn added_access(spec: &ClusterSpec, data: &AdoptableData) -> Option<String> {
+    if !data.source.is_foreign || data.hba.is_empty() {
+        return None;
+    }
+    let rules = spec.hba.iter().filter(|rule| import::rule_parts(rule)[2] != "reject");
+    let maps = spec.ident.iter().map(|map| ("ident", map, &data.ident));
+    let (option, line, _) = rules
+        .map(|rule| ("hba", rule, &data.hba))
+        .chain(maps)
+        .find(|(_, line, own)| own.iter().all(|own| split_fields(own) != split_fields(line)))?;
+    Some(format!(
+        "the cluster's {option} has \"{}\", which the server's pg_{option}.conf lacks; run `hactl \
+         config set --unset {option} --allow-empty-hba --no-wait`, and add the line after the \
+         adoption if you need it",
+        without_auth_options(line)
+    ))
 }
 
 fn member_count(cluster: &ClusterState) -> usize {

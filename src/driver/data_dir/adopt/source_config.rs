@@ -23,15 +23,18 @@ use crate::{PgDatabase, blocking};
 
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Results of the expensive checks. They hold until a configuration file changes, so the answers of
-/// the running server still apply after it has stopped.
+/// Results of the expensive checks. The answer of the running server still applies after it has
+/// stopped.
 #[derive(Clone, Default)]
 pub(crate) struct SourceChecks {
     file_times: FileTimes,
     /// When the server was last asked, and the text of its `postmaster.pid` then.
     asked: Option<(Instant, String)>,
+    /// The postmaster that was asked. A restart ends the validity of its answer.
+    pid: String,
     query_error: Option<String>,
-    overrides: BTreeMap<String, String>,
+    /// The last answer, and the files at that time.
+    answer: Option<(LoadedConfig, FileTimes)>,
     differences: Vec<String>,
     has_valid_settings: bool,
     /// When the data was last scanned, and whether the server was running.
@@ -43,19 +46,30 @@ impl PgDatabase {
     /// Returns the configuration that the server runs with, or last ran with.
     pub(super) async fn read_source_config(&self, is_running: bool) -> Result<AdoptedConfig> {
         let (paths, mut config) = self.read_config_files(BTreeMap::new()).await?;
+        let cache = &self.disk_scanner.source_checks;
         if !config.source.is_foreign {
             return Ok(config);
         }
-        let cache = &self.disk_scanner.source_checks;
         let mut checks = cache.lock_unpoisoned().clone();
         if checks.file_times != config.file_times {
-            checks = SourceChecks { file_times: config.file_times.clone(), ..Default::default() };
+            checks.file_times.clone_from(&config.file_times);
+            (checks.asked, checks.has_valid_settings) = (None, false);
         }
         if is_running {
-            self.ask_server(&paths, &mut checks).await?;
+            self.ask_server(&mut checks).await?;
         }
-        if !checks.overrides.is_empty() {
-            (_, config) = self.read_config_files(checks.overrides.clone()).await?;
+        checks.differences.clear();
+        if let Some((loaded, mut times)) = checks.answer.clone() {
+            if !loaded.overrides.is_empty() {
+                (_, config) = self.read_config_files(loaded.overrides.clone()).await?;
+            }
+            config.source.warnings.extend(loaded.overrides.keys().map(|name| {
+                format!("{name} is taken from the running server, whose files have another value")
+            }));
+            times.retain(|file| checks.file_times.contains(file));
+            let paths = paths.clone();
+            checks.differences =
+                self.inspect_files(move |_| loaded.differences(&paths, &times)).await?;
         }
         if !checks.has_valid_settings {
             let pgdata = &self.settings.layout.pgdata;
@@ -68,16 +82,21 @@ impl PgDatabase {
         *cache.lock_unpoisoned() = checks.clone();
         config.problems.extend(checks.differences);
         config.check_listen_addresses(&self.settings.listen_addresses);
+        let layout = &self.settings.layout;
+        if !self.settings.local_access.extra_socket_dirs.is_empty()
+            || !layout.socket_dir.starts_with(&layout.run_dir)
+        {
+            config.check_shared_socket();
+        }
         let warnings = &mut config.source.warnings;
-        warnings.extend(checks.overrides.keys().map(|name| {
-            format!("{name} is taken from the running server, whose files have another value")
-        }));
-        warnings.extend(checks.query_error.filter(|_| is_running).map(|error| {
-            format!(
-                "could not ask the running server, so changes to its files that it has not loaded \
-                 are imported too; check superuser_password_file ({error})"
-            )
-        }));
+        if checks.answer.is_none_or(|(_, times)| times != checks.file_times) {
+            warnings.push(format!(
+                "could not ask the server whether it ran with the present {} and {}: {}",
+                paths.main.display(),
+                paths.hba.display(),
+                checks.query_error.as_deref().filter(|_| is_running).unwrap_or("it is stopped")
+            ));
+        }
         warnings.push(
             "the role postgres gets the password in superuser_password_file, or else a new one; on \
              Unix sockets, superuser_peer_auth replaces its pg_hba.conf rules"
@@ -104,7 +123,7 @@ impl PgDatabase {
         .await
     }
 
-    async fn ask_server(&self, paths: &ConfigPaths, checks: &mut SourceChecks) -> Result<()> {
+    async fn ask_server(&self, checks: &mut SourceChecks) -> Result<()> {
         let read = |pgdata: &Path| files::read_if_exists(&pgdata.join("postmaster.pid"));
         let pid_file = self.inspect_files(read).await?.map_err(error::file)?.unwrap_or_default();
         let pid_file = String::from_utf8_lossy(&pid_file).into_owned();
@@ -114,14 +133,13 @@ impl PgDatabase {
         if checks.differences.is_empty() && checks.asked.as_ref().is_some_and(is_current) {
             return Ok(());
         }
+        let pid = pid_file.lines().next().unwrap_or(&checks.pid).to_owned();
+        if pid != checks.pid {
+            (checks.pid, checks.answer) = (pid, None);
+        }
         let logins = self.settings.keyring.logins.active();
         match LoadedConfig::query(&self.binaries, &self.user, &logins.superuser, &pid_file).await {
-            Ok(loaded) => {
-                (checks.overrides, checks.query_error) = (loaded.overrides.clone(), None);
-                let (paths, times) = (paths.clone(), checks.file_times.clone());
-                checks.differences =
-                    self.inspect_files(move |_| loaded.differences(&paths, &times)).await?;
-            }
+            Ok(loaded) => checks.answer = Some((loaded, checks.file_times.clone())),
             Err(error) => checks.query_error = Some(error.to_string()),
         }
         checks.asked = Some((Instant::now(), pid_file));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use quorate_config::{former_reason, managed_setting};
@@ -10,6 +11,7 @@ use quorate_domain::spec::settings_catalog::parse_bool;
 use quorate_domain::state::adoption::import::{check_parameter, has_safe_default, rule_parts};
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::{ClusterSpec, SynchronousMode};
+use quorate_host::fs;
 
 use super::{AdoptedConfig, MANAGED_SLOTS};
 use crate::files;
@@ -48,8 +50,7 @@ impl AdoptedConfig {
         }
     }
 
-    /// Finds the protections among the parameters that Quorate manages. The rules must have been
-    /// read.
+    /// Finds the protections among the parameters that Quorate manages.
     pub(super) fn check_managed(&mut self, values: &BTreeMap<String, String>) {
         let value = |name: &str| values.get(name).map(String::as_str);
         for (name, hint) in [
@@ -62,31 +63,44 @@ impl AdoptedConfig {
         }
         let mode = value("unix_socket_permissions").unwrap_or("0777");
         let mode = u32::from_str_radix(mode, if mode.starts_with('0') { 8 } else { 10 });
-        let is_local_trust = |rule: &String| rule_parts(rule) == ["local", "", "trust"];
-        if !mode.is_ok_and(|mode| mode & 0o002 != 0) && self.hba.iter().any(is_local_trust) {
-            self.problems.push(
-                "unix_socket_permissions protects a local trust rule of pg_hba.conf, and a \
-                 member's socket is open to all users; change the rule to peer"
-                    .to_owned(),
-            );
-        }
+        let has_public_dir = value("unix_socket_directories")
+            .is_none_or(|dirs| dirs.split(',').any(|dir| is_public(dir.trim().trim_matches('"'))));
+        self.had_private_sockets = !(has_public_dir && mode.is_ok_and(|mode| mode & 0o002 != 0));
         self.listen_addresses = Some(value("listen_addresses").unwrap_or("localhost").to_owned());
         self.source.write_quorum = standby_count(value("synchronous_standby_names").unwrap_or(""));
         self.source.delays_replay = value("recovery_min_apply_delay")
             .is_some_and(|delay| delay.contains(|c| matches!(c, '1'..='9')));
     }
 
+    /// Refuses to expose a `trust` rule on a member's socket that other users can reach.
+    pub fn check_shared_socket(&mut self) {
+        let is_local_trust = |rule: &String| rule_parts(rule) == ["local", "", "trust"];
+        if self.had_private_sockets && self.hba.iter().any(is_local_trust) {
+            self.problems.push(
+                "unix_socket_directories or unix_socket_permissions protects a local trust rule of \
+                 pg_hba.conf, and the member's socket is open to all users; change the rule to \
+                 peer, or remove extra_socket_dirs and socket_dir from the [[member]] section"
+                    .to_owned(),
+            );
+        }
+    }
+
     /// Refuses to expose a `trust` rule on addresses on which the server did not listen.
     pub fn check_listen_addresses(&mut self, member_addresses: &str) {
         let Some(old) = &self.listen_addresses else { return };
         let had = |address: &str| old.split(',').any(|own| own.trim() == address);
-        let is_new = |address: &str| !had(address) && !is_loopback(address);
-        if had("*") || had("0.0.0.0") || !member_addresses.split(',').map(str::trim).any(is_new) {
+        let was_reachable = |address: &str| {
+            let host = address.split('/').next().unwrap_or_default();
+            let wildcard = |ip: IpAddr| if ip.is_ipv4() { "0.0.0.0" } else { "::" };
+            is_loopback(address) || host.parse().is_ok_and(|ip| had(wildcard(ip)))
+        };
+        let is_new = |address: &str| !had(address) && !was_reachable(address);
+        if had("*") || !member_addresses.split(',').map(str::trim).any(is_new) {
             return;
         }
         let exposed = self.hba.iter().find(|rule| {
             let [kind, address, method] = rule_parts(rule);
-            kind != "local" && method == "trust" && !is_loopback(&address)
+            kind != "local" && method == "trust" && !was_reachable(&address)
         });
         self.problems.extend(exposed.map(|rule| {
             format!(
@@ -96,6 +110,12 @@ impl AdoptedConfig {
             )
         }));
     }
+}
+
+/// Whether every user can enter a socket directory. A relative one is inside the data directory.
+fn is_public(dir: &str) -> bool {
+    let is_open = |dir: &Path| fs::metadata(dir).is_ok_and(|meta| meta.mode() & 0o001 != 0);
+    dir.starts_with('/') && Path::new(dir).ancestors().all(is_open)
 }
 
 fn is_loopback(address: &str) -> bool {

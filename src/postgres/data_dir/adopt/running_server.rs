@@ -81,13 +81,15 @@ impl LoadedConfig {
         Err(QueryError(error))
     }
 
-    /// Lists the reasons why the files may not be what the server runs with. Blocks on disk I/O.
+    /// Lists the reasons why the files may not be what the server runs with. `times` has the files
+    /// that are unchanged since the query. Blocks on disk I/O.
     pub fn differences(&self, paths: &ConfigPaths, times: &FileTimes) -> Vec<String> {
         let mut found = Vec::new();
         for (used, read) in self.files.iter().zip([&paths.main, &paths.hba, &paths.ident]) {
             if fs::canonicalize(used).ok() != fs::canonicalize(read).ok() {
                 found.push(format!(
-                    "the server uses {}, but its start options and files name {}; correct them",
+                    "the server uses {}, but its start options and files name {}; correct them, or \
+                     start it once with an absolute path after -D",
                     used.display(),
                     read.display()
                 ));
@@ -104,10 +106,11 @@ impl LoadedConfig {
                 path.display()
             ));
         }
-        found.extend(self.invalid_hba_line.map(|line| {
+        let is_unchanged = times.iter().any(|(path, _)| *path == paths.hba);
+        found.extend(self.invalid_hba_line.filter(|_| is_unchanged).map(|line| {
             format!(
                 "line {line} of {}, or of a file that it includes, is invalid, so the server uses \
-                 earlier rules; see pg_hba_file_rules",
+                 earlier rules; correct it, and touch the file",
                 paths.hba.display()
             )
         }));

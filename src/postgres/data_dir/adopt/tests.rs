@@ -341,12 +341,14 @@ fn protections_that_cannot_be_kept_are_refused_by_name() {
         ("pg_hba.conf", "host all all 0.0.0.0/0 trust", "listen_addresses"),
         ("pg_ident.conf", "m root", "pg_ident.conf: line 1"),
         ("postgresql.conf", "unix_socket_permissions = 0770", "unix_socket_permissions"),
+        ("postgresql.conf", "unix_socket_directories = '.'", "unix_socket_directories"),
         ("postgresql.conf", "default_transaction_read_only = yes", "read_only"),
         ("postgresql.conf", "archive_command = 'a\\nb'", "archive_command"),
         ("postmaster.opts", "postgres \"-P\"\n", "-P"),
         ("postmaster.opts", "", "damaged"),
     ] {
         let mut found = read_files(&[(file, text)]);
+        found.check_shared_socket();
         found.check_listen_addresses("*");
         assert!(matches!(&found.problems[..], [one] if one.contains(expected)), "{found:?}");
     }

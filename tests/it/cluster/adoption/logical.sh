@@ -2,6 +2,7 @@
 # Runs the shell blocks of docs/migrate-logical.md while a client writes to the source.
 # Arguments: PostgreSQL's binaries, a scratch directory, and the target's host, port and superuser password.
 set -euo pipefail
+# shellcheck disable=SC2016 # the backticks are Markdown
 recipe=$(sed -n '/^ *```sh/,/^ *```$/{/```/d;s/^   //;p}' docs/migrate-logical.md | grep -v '^[A-Z]*=.host=')
 PATH=$1:$PATH
 SOURCE="host=$3 port=5433 dbname=shop user=admin"

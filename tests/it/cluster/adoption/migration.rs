@@ -12,7 +12,7 @@ use std::time::Instant;
 use quorate_harness::config::write_file;
 use quorate_harness::{APP_PASSWORD, APP_USER, Cluster, HEAL_TIMEOUT, Mode, Node, Options, until};
 
-use super::unmanaged::{UnmanagedServer, path, postgres};
+use super::unmanaged::{CLUSTER_RULES, UnmanagedServer, path, postgres};
 use super::{adoption_options, dry_run, wait_for_goods};
 
 /// Returns options with a lease that outlasts a stall, because these tests need `a` as the primary.
@@ -189,6 +189,7 @@ async fn patroni_cluster_is_adopted_and_rolled_back() {
                  local all all trust\nlocal replication replicator trust\n\
                  host replication replicator 127.0.0.1/32 md5\nhost shop all 192.0.2.0/24 md5\n";
     write_as_postgres(&dir, "pg_hba.conf", rules);
+    append_as_postgres(&dir, "pg_hba.conf", CLUSTER_RULES);
     let dynamic_config = r#"{"ttl": 30, "synchronous_mode": true, "pause": true,
         "postgresql": {"use_pg_rewind": true, "use_slots": true,
                        "parameters": {"work_mem": "7MB", "max_connections": 120}},
@@ -305,6 +306,7 @@ async fn repmgr_cluster_is_adopted_and_rolled_back() {
     let settings = "port = 5433\nwal_log_hints = on\nhot_standby = on\nwork_mem = '7MB'\n\
                     cluster_name = 'shop'\nmax_wal_senders = 10\nmax_replication_slots = 10\n";
     append_as_postgres(&dir, "postgresql.conf", settings);
+    append_as_postgres(&dir, "pg_hba.conf", CLUSTER_RULES);
     primary.start();
     primary.fill();
     primary.sql("CREATE ROLE repmgr LOGIN SUPERUSER");

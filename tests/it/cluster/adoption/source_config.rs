@@ -60,8 +60,14 @@ async fn adoption_keeps_what_the_server_ran_with_also_after_a_rollback() {
         let dry = dry_run(cluster, &[]).await;
         assert!(dry.code == 1 && expected.iter().all(|text| dry.stdout.contains(text)), "{dry:?}");
     };
-    assert_preview(&["17MB", "unlogged tables", "main.conf was changed", "would match before"])
-        .await;
+    assert_preview(&[
+        "17MB",
+        "unlogged tables",
+        "main.conf was changed",
+        "would match before",
+        "pg_hba.conf lacks",
+    ])
+    .await;
     old.sql("SELECT pg_reload_conf()");
     cluster.must(&UNSET_HBA).await;
     assert_preview(&["max_files_per_process is taken from the running", "ready once"]).await;

@@ -7,6 +7,9 @@ use std::process::Command;
 use quorate_harness::{Cluster, Node, postgres_program};
 
 const INSTALL_HINT: &str = "run a tool from the package postgresql-common";
+/// The rules of a test cluster. An adoption is refused unless the server has them too.
+pub const CLUSTER_RULES: &str =
+    "host all all 127.0.0.0/8 scram-sha-256\nhost all all 10.0.0.0/8 scram-sha-256\n";
 /// Name prefix of test clusters.
 const PREFIX: &str = "quoratetest";
 
@@ -138,6 +141,7 @@ fn configure(dir: &Path) {
     std::fs::create_dir(dir.join("more")).expect("mkdir");
     std::fs::write(dir.join("more/a.conf"), "statement_timeout = '77s'\n")
         .expect("write a configuration file");
+    append("pg_hba.conf", CLUSTER_RULES);
     append("pg_hba.conf", "host shop all 192.0.2.0/24 scram-sha-256\n");
 }
 

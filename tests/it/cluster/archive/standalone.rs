@@ -163,7 +163,8 @@ async fn data_incompatible_with_default_parameters_is_adopted() {
     shell(&format!(
         "install -d -o postgres {data}; runuser -u postgres -- {} -N --wal-segsize=64 -U postgres -D {data}
          printf '%s\\n' \"listen_addresses = ''\" \"unix_socket_directories = '.'\" 'track_commit_timestamp = on' \
-         'max_replication_slots = 40' >> {data}/postgresql.conf",
+         'max_replication_slots = 40' >> {data}/postgresql.conf
+         printf 'host all all %s.0.0.0/8 scram-sha-256\\n' 127 10 >> {data}/pg_hba.conf",
         postgres_program("initdb").display()
     ));
     let committed = "SELECT pg_xact_commit_timestamp(xmin) IS NOT NULL FROM goods";
