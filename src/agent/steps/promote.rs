@@ -26,6 +26,9 @@ use crate::driver;
 
 /// Timeout of a promotion. Measured: 40 to 120 ms.
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout of each wait in a promotion that restores unlogged tables. PostgreSQL syncs each of them.
+/// The leader ends any promotion after [`quorate_domain::plan::PROMOTION_DEADLINE`].
+const UNLOGGED_PROMOTE_TIMEOUT: Duration = Duration::from_secs(55);
 /// Interval between checks for the end of recovery.
 const PROMOTE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Timeout for a standby's walsenders to exit after they were terminated for its promotion.
@@ -61,7 +64,8 @@ impl From<Error> for driver::Error {
     fn from(error: Error) -> Self {
         match error {
             Error::Server(error @ (Self::NotReady(_) | Self::Failed(_) | Self::Host(_))) => error,
-            Error::Deadline(_) | Error::NoHistory(_) | Error::Server(_) => {
+            Error::Deadline(timeout) => timed_out(format!("promotion ({error})"), timeout),
+            Error::NoHistory(_) | Error::Server(_) => {
                 timed_out(format!("promotion ({error})"), PROMOTE_TIMEOUT)
             }
             other => Self::Failed(other.to_string()),
@@ -84,13 +88,17 @@ pub async fn promote<RT: Runtime, D: Driver>(
     let asynchronous = late.then(|| SyncConfig::asynchronous(sync.epoch, sync.seq));
     let before = asynchronous.as_ref().unwrap_or(sync);
     apply_primary_settings::<RT, D>(driver, server, epoch, before, true).await?;
-    terminate_walsenders::<RT, _>(server).await?;
+    let (exit_timeout, timeout) = match driver.restores_unlogged() {
+        true => (UNLOGGED_PROMOTE_TIMEOUT, UNLOGGED_PROMOTE_TIMEOUT),
+        false => (WALSENDER_EXIT_TIMEOUT, PROMOTE_TIMEOUT),
+    };
+    terminate_walsenders::<RT, _>(server, exit_timeout).await?;
     for member in &sync.members {
         // Its walreceiver requests the slot within milliseconds of the promotion.
         driver.create_slot(server, member, true).await?;
     }
-    let promoted = RT::timeout(PROMOTE_TIMEOUT, promote_to_timeline::<RT, _>(server, epoch)).await;
-    let lineage = match promoted.unwrap_or(Err(Error::Deadline(PROMOTE_TIMEOUT))) {
+    let promoted = RT::timeout(timeout, promote_to_timeline::<RT, _>(server, epoch)).await;
+    let lineage = match promoted.unwrap_or(Err(Error::Deadline(timeout))) {
         Ok(lineage) => lineage,
         Err(e @ Error::WrongTimeline { .. }) => {
             // Two timelines could get this ID, so this one must never become visible.
@@ -111,7 +119,10 @@ pub async fn promote<RT: Runtime, D: Driver>(
 }
 
 /// Terminates the standby's walsenders, which still use the old settings.
-async fn terminate_walsenders<RT: Runtime, S: Server>(server: &mut S) -> Result<()> {
+async fn terminate_walsenders<RT: Runtime, S: Server>(
+    server: &mut S,
+    timeout: Duration,
+) -> Result<()> {
     let started = server.now();
     let old = server.primary_status().await?.walsenders;
     for walsender in &old {
@@ -125,8 +136,8 @@ async fn terminate_walsenders<RT: Runtime, S: Server>(server: &mut S) -> Result<
         if !now.iter().any(|n| old.iter().any(|o| o.pid == n.pid)) {
             return Ok(());
         }
-        if server.now().since(started) >= WALSENDER_EXIT_TIMEOUT {
-            return Err(timed_out("waiting for old walsenders to exit", WALSENDER_EXIT_TIMEOUT));
+        if server.now().since(started) >= timeout {
+            return Err(timed_out("waiting for old walsenders to exit", timeout));
         }
         RT::sleep(POLL_INTERVAL).await;
     }

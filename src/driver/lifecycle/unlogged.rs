@@ -1,7 +1,9 @@
 //! Keeps unlogged tables if a primary that shut down cleanly is also the next primary. See
-//! [`unlogged`]. A file error empties the tables, as a crash would, and does not stop the server.
+//! [`unlogged`]. A lack of resources fails the start, so that a later one can keep the tables.
+//! A permanent error empties them, as a crash would; the server could never start otherwise.
 
 use quorate_postgres::data_dir::unlogged;
+use quorate_postgres::files;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::controldata::ControlData;
 use quorate_types::lock::MutexExt;
@@ -17,10 +19,16 @@ impl PgDatabase {
         let control = control.clone();
         // A canceled call must not still be linking files when the next start removes them.
         let save = move || unlogged::prepare_start(&pgdata, &control, &user);
-        let is_saved = self.settings_writes.write(save).await?.unwrap_or_else(|error| {
-            warn!(%error, "unlogged tables will be emptied");
-            false
-        });
+        let is_saved = match self.settings_writes.write(save).await? {
+            Ok(is_saved) => is_saved,
+            Err(unlogged::Error::File(error)) if lacks_resources(&error) => {
+                return Err(error::file(error));
+            }
+            Err(error) => {
+                warn!(%error, "unlogged tables will be emptied");
+                false
+            }
+        };
         let setting = format!("recovery_end_command={}", unlogged::recovery_end_command());
         Ok(if is_saved { vec!["-c".to_owned(), setting] } else { Vec::new() })
     }
@@ -40,6 +48,7 @@ impl PgDatabase {
         {
             Ok(true) => self.state.lock_unpoisoned().process.unlogged_from = Some(timeline.epoch()),
             Ok(false) => {}
+            Err(error) if lacks_resources(&error) => return Err(error::file(error)),
             Err(error) => warn!(%error, "unlogged tables may be emptied"),
         }
         Ok(())
@@ -58,4 +67,9 @@ impl PgDatabase {
             }
         });
     }
+}
+
+fn lacks_resources(error: &files::Error) -> bool {
+    files::is_disk_full(&error.source)
+        || matches!(error.source.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
 }

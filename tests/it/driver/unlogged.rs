@@ -77,27 +77,36 @@ async fn only_a_clean_restart_keeps_unlogged_tables() {
     assert_eq!(fs::metadata(&table).unwrap().ino(), inode, "the table was copied");
     assert_eq!(fs::read_to_string(prewarm).unwrap(), "<<0000000001>>\n0,1664,1262,0,0\n");
 
+    eprintln!("-- restoring the files takes longer than an ordinary promotion may");
+    stop(&a).await;
+    let guard = a.start_sealed(4).await;
+    a.seal(4).await;
+    let script = saved_dir(&a).join("restore.pending");
+    fs::write(&script, format!("sleep 6\n{}", fs::read_to_string(&script).unwrap())).unwrap();
+    a.promote_and_open(&guard, 4, &sync_config(4, &[])).await;
+    assert_rows(&a, 2000).await;
+
     eprintln!("-- a crash of the primary");
     a.kill_and_prove().await;
-    start_as_primary(&a, 4).await;
+    start_as_primary(&a, 5).await;
     assert_rows(&a, 0).await;
 
     eprintln!("-- only some files can be moved back");
     run(&a, INSERT).await;
     stop(&a).await;
-    let guard = a.start_sealed(5).await;
-    a.seal(5).await;
+    let guard = a.start_sealed(6).await;
+    a.seal(6).await;
     fs::remove_file(saved_dir(&a).join(index)).unwrap();
     a.arm(&guard).await;
-    a.db.promote(Epoch(5), &sync_config(5, &[]), &spec()).await.unwrap_err();
+    a.db.promote(Epoch(6), &sync_config(6, &[]), &spec()).await.unwrap_err();
     a.kill_and_prove().await;
-    start_as_primary(&a, 6).await;
+    start_as_primary(&a, 7).await;
     assert_rows(&a, 0).await;
 
     eprintln!("-- a GiST index");
     run(&a, &format!("CREATE INDEX ON public.u USING gist (at); {INSERT}")).await;
     stop(&a).await;
-    start_as_primary(&a, 7).await;
+    start_as_primary(&a, 8).await;
     run(&a, INSERT).await;
     assert_rows(&a, 1000).await;
 }
