@@ -54,7 +54,8 @@ async fn settings_with_hidden_names_survive_a_handoff() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_that_calls_unknown_compiled_code_is_pinned() {
     let pooled = PoolFixture::start("", |_| {}).await;
-    let function = "CREATE FUNCTION tune(real) RETURNS real LANGUAGE c AS 'pg_trgm', 'set_limit'";
+    let function =
+        "CREATE FUNCTION tune(real) RETURNS real LANGUAGE c AS '$libdir/pg_trgm', 'set_limit'";
     pooled.administer(function).await;
     for client in [direct(&pooled).await, connect_app(pooled.port).await] {
         for sql in ["SELECT", "SELECT tune(0.5)"] {
