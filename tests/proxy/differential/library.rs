@@ -145,9 +145,9 @@ fn hidden_state_stays_with_its_client() {
         let mut session = connect(&rivals.endpoint);
         rivals.wait_for_skips();
         ask(&mut session, &sql);
-        // A client must not be able to hide its state. Other state this removes.
+        // A client must not be able to hide its state with the command of the proxy.
         if KEPT.contains(&case) {
-            session.query("RESET quorate_pool.traces");
+            ask(&mut session, "RESET quorate_pool.traces");
         }
         if rivals.run(&[Request::query(probe)]).iter().any(|found| *found != absent) {
             differences.push(format!("{command}: another client has the state"));
