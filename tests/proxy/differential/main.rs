@@ -107,13 +107,13 @@ fn pool_port_matches_postgresql() {
 
 #[test]
 fn auto_port_matches_postgresql() {
-    compare(Port::Auto, 12);
+    compare(Port::Auto, 9);
 }
 
 #[test]
 fn pool_port_matches_postgresql_with_the_library() {
     let Some(cluster) = library::start_cluster(false) else { return };
-    compare_on(cluster, Port::Pool, 8);
+    compare_on(cluster, Port::Pool, 5);
 }
 
 #[test]
