@@ -83,6 +83,8 @@ async fn only_a_clean_restart_keeps_unlogged_tables() {
     a.seal(4).await;
     let script = saved_dir(&a).join("restore.pending");
     fs::write(&script, format!("sleep 6\n{}", fs::read_to_string(&script).unwrap())).unwrap();
+    a.arm(&guard).await;
+    a.db.promote(Epoch(4), &sync_config(4, &[]), &spec()).await.unwrap();
     a.promote_and_open(&guard, 4, &sync_config(4, &[])).await;
     assert_rows(&a, 2000).await;
 
