@@ -113,6 +113,8 @@ i=0
 for node in pg1 pg2 w; do
   sed -i "s|/etc/quorate/||; s|/var/lib/quorate|$dir/$node|; s|/run/quorate|/run/$node|; /^log_link_dirs/d
     s|0\.0\.0\.0|127.0.0.$((++i))|" "nodes/$node/hanode.toml"
+  # A stall of the machine must not cause a failover.
+  sed -i '/^node_id/a election_min_ms = 1000\nelection_max_ms = 2000\n[timing]\nttl_ms = 15000\nsuspect_ms = 12000' "nodes/$node/hanode.toml"
 done
 start_quorate
 migrate 2
