@@ -27,7 +27,7 @@ for library in "$programs"/pool/*/*.so; do
     libdir=$dest${libdir/MAJOR/$major}
     [ -n "${PG_LIBDIR:-}" ] || [ -d "$libdir" ] || continue
     install -d -m 0755 "$libdir/plugins"
-    ln -sfn "$installed" "$libdir/plugins/${library##*/}"
+    ln -sfnr "$dest$installed" "$libdir/plugins/${library##*/}"
   done
 done
 manual=$(mktemp -d)

@@ -11,7 +11,7 @@ prefix=$cache/peers
 umask 022
 
 # The extensions must match the PostgreSQL version that the benchmarks start.
-major=$(find /usr/lib/postgresql -mindepth 1 -maxdepth 1 -printf '%f\n' 2>/dev/null | sort -n | tail -n 1)
+major=$(find /usr/lib/postgresql -path '*/bin/postgres' -printf '%P\n' 2>/dev/null | cut -d/ -f1 | sort -n | tail -n 1)
 [ -n "$major" ] || die "PostgreSQL not found in /usr/lib/postgresql" "run: scripts/setup.sh run"
 packages=(etcd-server repmgr-common "postgresql-$major-repmgr" pg-auto-failover-cli "postgresql-$major-auto-failover")
 patroni='patroni[psycopg3,etcd3]'
