@@ -16,7 +16,8 @@ const SETTINGS: &str = "SELECT string_agg(name || '=' || setting, ' ' ORDER BY n
 const RULES: &str = "SELECT array(SELECT (type, database, user_name, address, auth_method) \
     FROM pg_hba_file_rules ORDER BY line_number DESC LIMIT 3)::text";
 const UNLOGGED_ROWS: &str = "SELECT count(*) FROM cache";
-const UNSET_HBA: [&str; 6] = ["config", "set", "--unset", "hba", "--allow-empty-hba", "--no-wait"];
+const UNSET_HBA: [&str; 7] =
+    ["config", "set", "--unset", "hba", "--allow-empty-hba", "--no-wait", "--yes"];
 
 async fn stop_and_adopt(cluster: &Cluster, old: &UnmanagedServer<'_>) {
     let before = [SETTINGS, RULES, UNLOGGED_ROWS].map(|query| (query, old.sql(query)));
