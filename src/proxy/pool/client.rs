@@ -39,8 +39,10 @@ pub(super) const DISCONNECT_GRACE: Duration = Duration::from_millis(200);
 const STANDBY_FAILURES_MAX: u8 = 3;
 /// Interval at which a read tries the standbys again while an upgrade has stopped the primary.
 const STANDBY_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Assumed duration of the query for a backend's session state, until one has been measured.
+/// Assumed duration of a handoff until one has been measured, and the lowest estimate.
 const INITIAL_HANDOFF_COST: Duration = Duration::from_millis(1);
+/// The highest estimate. An idle client keeps its connection for twice as long while others wait.
+const HANDOFF_COST_MAX: Duration = Duration::from_millis(10);
 
 /// State of the client's buffered input at the start of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,11 +82,12 @@ pub(super) struct PooledClient {
     pub(super) resume: Option<ResumeTransaction>,
     /// When the client's latest transaction ended.
     pub(super) idle_since: Instant,
-    /// When the latest query for the session's state ended. A client request that arrives during
-    /// such a query is only noticed then.
+    /// When the latest inspection ended.
     pub(super) inspected_at: Instant,
-    /// Duration of the latest query for the session's state, which estimates the cost of handing
-    /// its connection to another client.
+    /// When the latest inspection or check for DDL ended. A client request that arrives during one
+    /// is only noticed then.
+    checked_at: Instant,
+    /// Its duration, which estimates the cost of handing the connection to another client.
     pub(super) handoff_cost: Duration,
     /// Whether the client's latest pause between transactions was shorter than handing its
     /// connection to another client would have taken.
@@ -121,6 +124,7 @@ pub(crate) async fn serve(wire: MessageStream, port: &ProxyPort, admitted: Admit
         resume: None,
         idle_since: Instant::now(),
         inspected_at: Instant::now(),
+        checked_at: Instant::now(),
         handoff_cost: INITIAL_HANDOFF_COST,
         is_eager: false,
         reset_failures: 0,
@@ -214,7 +218,14 @@ impl PooledClient {
     /// Records, when an idle client sends a request, whether its pause was too short to be worth
     /// handing its connection to another client.
     pub(super) fn note_request(&mut self) {
-        self.is_eager = self.idle_since.max(self.inspected_at).elapsed() <= 2 * self.handoff_cost;
+        self.is_eager = self.idle_since.max(self.checked_at).elapsed() <= 2 * self.handoff_cost;
+    }
+
+    /// Records the end of an inspection or of a check for DDL.
+    pub(super) fn note_check(&mut self, started: Instant) {
+        self.checked_at = Instant::now();
+        self.handoff_cost =
+            (self.checked_at - started).clamp(INITIAL_HANDOFF_COST, HANDOFF_COST_MAX);
     }
 
     /// Waits until the client needs a server connection.

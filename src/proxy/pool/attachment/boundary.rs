@@ -37,9 +37,6 @@ use crate::sql::stored_settings::Effect;
 /// The proxy's own statements are canceled after this time, and the connection counts as lost after
 /// twice as long.
 const INTERNAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest idle time between transactions for which a client keeps its pooled connection while
-/// other clients wait.
-const LINGER_MAX: Duration = Duration::from_millis(20);
 /// How long a client keeps its pooled connection after an INSERT, if clients are known to call
 /// `lastval` next, which must run on the same connection.
 const LASTVAL_LINGER: Duration = Duration::from_millis(50);
@@ -273,7 +270,9 @@ impl Attachment<'_> {
         }
         let backend = self.backend();
         let confirm = proofs.confirm(pending, &mut self.server, isolation);
+        let started = Instant::now();
         let result = Box::pin(backend.with_timeout(self.port, confirm)).await;
+        self.client.note_check(started);
         match self.after_internal(Vec::new(), result) {
             Err(Error::Statement(_)) => Ok(false),
             result => result,
@@ -332,7 +331,7 @@ impl Attachment<'_> {
             Err(error) => return Err(error),
         }
         self.client.inspected_at = Instant::now();
-        self.client.handoff_cost = (self.client.inspected_at - started).min(LINGER_MAX / 2);
+        self.client.note_check(started);
         Ok(())
     }
 
