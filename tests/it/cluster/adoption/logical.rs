@@ -9,7 +9,7 @@ use quorate_harness::{Cluster, Options, SUPERUSER_PASSWORD, postgres_program};
 async fn documented_logical_import_works() {
     quorate_testkit::Capability::Root.require();
     let parameters = vec!["wal_level = \"logical\"".to_owned()];
-    let options = Options { nodes: 2, parameters, ..Options::default() };
+    let options = Options { nodes: 2, parameters, prepared: false, ..Options::default() };
     let cluster = Cluster::start("logical_import", &options).await;
     let target = cluster.primary().await.sql();
     let mut command = Command::new("timeout");
