@@ -41,7 +41,8 @@ fn follows_includes_and_skips_managed_settings() {
     let want = [("statement_timeout", "7s"), ("work_mem", "8MB")];
     assert_eq!(found.parameters, want.map(|(n, v)| (n.to_owned(), v.to_owned())).into());
     assert_eq!(found.hba, ["host all all 10.0.0.0/8 md5"]);
-    assert!(found.problems[0].contains("pg_hba.conf: line 3 has too few"), "{found:?}");
+    assert!(found.problems[0].contains("is /x, expected"), "{found:?}");
+    assert!(found.problems[1].contains("pg_hba.conf: line 3 has too few"), "{found:?}");
     let skipped = found.skipped.join("; ");
     for name in ["port", "fsync", "data_directory", "primary_conninfo"] {
         assert!(skipped.contains(name), "{name}: {skipped}");
