@@ -432,6 +432,7 @@ fn main() {
         consistency: Consistency::Session,
         encryption: Encryption::Terminate,
         enforce_hba: true,
+        resolve_commits: false,
         verifiers: Some(server.verifier_source()),
     };
     let settings = Settings {

@@ -80,6 +80,8 @@ pub struct ProxyClusterConfig {
     /// Whether the proxy checks the cluster's `hba` rules against each client's own address and
     /// encryption.
     pub enforce_hba: bool,
+    /// Whether the proxy determines the outcome of a commit that a failover has interrupted.
+    pub resolve_commits: bool,
     /// Maximum lag, in bytes of WAL, of a standby that serves reads.
     pub lag_bytes_max: Option<u64>,
     /// Maximum replay lag, in milliseconds, of a standby that serves reads.
@@ -426,10 +428,12 @@ fn read_cluster(mut s: Section, problems: &mut Vec<ConfigProblem>) -> Option<Pro
     }
     let words = [("terminate", Encryption::Terminate), ("pass", Encryption::Passthrough)];
     let encryption = s.choice("encryption", &words, Encryption::Terminate);
+    let resolve_commits = s.flag("resolve_commits", false);
     for (key, is_set) in [
         ("pool_port", pool_port.is_some()),
         ("auto_port", auto_port.is_some()),
         ("consistency", by_user),
+        ("resolve_commits", resolve_commits),
     ] {
         if is_set && encryption == Encryption::Passthrough {
             let problem =
@@ -455,6 +459,7 @@ fn read_cluster(mut s: Section, problems: &mut Vec<ConfigProblem>) -> Option<Pro
         consistency,
         encryption,
         enforce_hba,
+        resolve_commits,
         lag_bytes_max,
         lag_ms_max,
         primary_reads,

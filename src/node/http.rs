@@ -304,6 +304,8 @@ fn proxy_samples(proxies: &[v1::Proxy]) -> Vec<(&'static str, Vec<String>, u64)>
             }
             add("quorate_proxy_servers", &["busy"], c.servers_busy.into());
             add("quorate_proxy_servers", &["free"], c.servers_free.into());
+            add("quorate_proxy_commits_resolved_total", &["committed"], c.resolved_committed_total);
+            add("quorate_proxy_commits_resolved_total", &["aborted"], c.resolved_aborted_total);
             for (name, value) in [
                 ("quorate_proxy_processes", 1),
                 ("quorate_proxy_clients_waiting", c.waiting.into()),
@@ -311,6 +313,7 @@ fn proxy_samples(proxies: &[v1::Proxy]) -> Vec<(&'static str, Vec<String>, u64)>
                 ("quorate_proxy_sessions_moved_total", c.moved_total),
                 ("quorate_proxy_transactions_lost_total", c.lost_total),
                 ("quorate_proxy_sessions_ended_total", c.ended_total),
+                ("quorate_proxy_requests_resent_total", c.resent_total),
                 ("quorate_proxy_clients_refused_total", c.refused_total),
             ] {
                 add(name, &[], value);

@@ -193,6 +193,7 @@ fn build_settings(
         consistency: cluster.consistency,
         encryption: cluster.encryption,
         enforce_hba: cluster.enforce_hba,
+        resolve_commits: cluster.resolve_commits,
         lag_bytes_max: cluster.lag_bytes_max,
         lag_ms_max: cluster.lag_ms_max,
         primary_reads: cluster.primary_reads,

@@ -69,6 +69,8 @@ pub struct ClusterSettings {
     pub encryption: Encryption,
     /// Whether the proxy checks `pg_hba.conf` against the client's own address and encryption.
     pub enforce_hba: bool,
+    /// Whether the proxy determines the outcome of a commit that a failover has interrupted.
+    pub resolve_commits: bool,
     /// Source of the SCRAM verifiers with which the proxy logs in for clients. Without one,
     /// sessions cannot migrate and end when their primary is lost.
     pub verifiers: Option<VerifierSource>,

@@ -78,6 +78,12 @@ pub struct SessionCounters {
     pub ended: u64,
     /// Rejected clients.
     pub refused: u64,
+    /// Requests that were sent again after the loss of their server.
+    pub resent: u64,
+    /// Interrupted commits that turned out to have succeeded.
+    pub resolved_committed: u64,
+    /// Interrupted commits that turned out to have failed.
+    pub resolved_aborted: u64,
 }
 
 /// A session that is active or cannot migrate.
@@ -274,14 +280,16 @@ impl SessionStatus {
     }
 }
 
-/// Atomic counters of a cluster's migrated and terminated sessions, lost transactions and rejected
-/// clients.
+/// The source of a cluster's [`SessionCounters`].
 #[derive(Debug, Default)]
 pub(crate) struct AtomicCounters {
     pub(crate) moved: AtomicU64,
     pub(crate) lost: AtomicU64,
     pub(crate) ended: AtomicU64,
     pub(crate) refused: AtomicU64,
+    pub(crate) resent: AtomicU64,
+    pub(crate) resolved_committed: AtomicU64,
+    pub(crate) resolved_aborted: AtomicU64,
 }
 
 pub(crate) fn increment(counter: &AtomicU64) {
@@ -296,6 +304,9 @@ impl AtomicCounters {
             lost: read(&self.lost),
             ended: read(&self.ended),
             refused: read(&self.refused),
+            resent: read(&self.resent),
+            resolved_committed: read(&self.resolved_committed),
+            resolved_aborted: read(&self.resolved_aborted),
         }
     }
 }

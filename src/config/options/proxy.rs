@@ -258,13 +258,21 @@ pub(super) const CLUSTER: SectionInfo = SectionInfo {
             Type::String,
             Value("\"terminate\""),
             "`\"terminate\"`: the proxy terminates TLS. `\"pass\"`: it passes TLS through to \
-             the server, which rules out `pool_port`, `auto_port` and `consistency = \"user\"`.",
+             the server, which rules out `pool_port`, `auto_port`, `resolve_commits` and \
+             `consistency = \"user\"`.",
         ),
         option(
             "enforce_hba",
             Type::Boolean,
             Value("true"),
             "Check the cluster's `hba` rules against each client's own address and encryption.",
+        ),
+        option(
+            "resolve_commits",
+            Type::Boolean,
+            Value("false"),
+            "Tell a client whether its commit succeeded when a failover interrupts it. Costs one \
+             more round trip per transaction.",
         ),
     ],
 };

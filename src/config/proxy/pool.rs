@@ -137,7 +137,7 @@ mod tests {
     fn every_option_reaches_its_setting() {
         let default = parse("", "").unwrap();
         assert_eq!(default.pool, PoolSettings::default());
-        assert!(default.clusters[0].enforce_hba);
+        assert!(default.clusters[0].enforce_hba && !default.clusters[0].resolve_commits);
         let options = r#"
             min_pool_size = 1
             pinned_max = 0
@@ -161,7 +161,7 @@ mod tests {
             pool_size = 12
             servers_max = 13
         "#;
-        let proxy = parse(options, "enforce_hba = false").unwrap();
+        let proxy = parse(options, "enforce_hba = false\nresolve_commits = true").unwrap();
         let shop = PoolOverride { database: Some("shop".into()), ..PoolOverride::default() };
         let app = PoolOverride { user: Some("app".into()), ..shop.clone() };
         let ms = Duration::from_millis;
@@ -188,7 +188,7 @@ mod tests {
             stateless_extensions: vec!["uuid-ossp".into()],
         };
         assert_eq!(proxy.pool, expected);
-        assert!(!proxy.clusters[0].enforce_hba);
+        assert!(!proxy.clusters[0].enforce_hba && proxy.clusters[0].resolve_commits);
     }
 
     #[test]

@@ -323,6 +323,16 @@ pub const METRICS: &[Metric] = &[
         X,
         "Number of sessions that were disconnected because their server connection was lost.",
     ),
+    counter(
+        "quorate_proxy_requests_resent_total",
+        X,
+        "Number of requests that were sent again after the loss of their server.",
+    ),
+    counter(
+        "quorate_proxy_commits_resolved_total",
+        "cluster proxy outcome",
+        "Number of interrupted commits that were resolved, by outcome: committed or aborted.",
+    ),
     counter("quorate_proxy_clients_refused_total", X, "Number of rejected client connections."),
     gauge("quorate_proxy_processes", X, "Number of processes, including replaced ones."),
     gauge(

@@ -186,6 +186,7 @@ mod tests {
             consistency: Consistency::Session,
             encryption: Encryption::Terminate,
             enforce_hba: true,
+            resolve_commits: false,
             verifiers: None,
         }
     }

@@ -149,6 +149,7 @@ impl Cluster {
             consistency: Consistency::Session,
             encryption: Encryption::Terminate,
             enforce_hba: true,
+            resolve_commits: false,
             verifiers: Some(self.primary.verifier_source()),
         };
         let settings = Settings {

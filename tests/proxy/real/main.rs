@@ -81,6 +81,7 @@ impl TestProxy {
             consistency: Consistency::Session,
             encryption: Encryption::Terminate,
             enforce_hba: true,
+            resolve_commits: false,
             verifiers: None,
         };
         let mut settings = Settings {
