@@ -13,6 +13,7 @@
 use std::time::Duration;
 
 use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::plan::UNLOGGED_HOLDER_TIMEOUT;
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_host::runtime::Runtime;
@@ -26,9 +27,6 @@ use crate::driver;
 
 /// Timeout of a promotion. Measured: 40 to 120 ms.
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout of each wait in a promotion that restores unlogged tables. PostgreSQL syncs each of them.
-/// The leader ends any promotion after [`quorate_domain::plan::PROMOTION_DEADLINE`].
-const UNLOGGED_PROMOTE_TIMEOUT: Duration = Duration::from_secs(55);
 /// Interval between checks for the end of recovery.
 const PROMOTE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Timeout for a standby's walsenders to exit after they were terminated for its promotion.
@@ -89,7 +87,8 @@ pub async fn promote<RT: Runtime, D: Driver>(
     let before = asynchronous.as_ref().unwrap_or(sync);
     apply_primary_settings::<RT, D>(driver, server, epoch, before, true).await?;
     let (exit_timeout, timeout) = match driver.restores_unlogged() {
-        true => (UNLOGGED_PROMOTE_TIMEOUT, UNLOGGED_PROMOTE_TIMEOUT),
+        // PostgreSQL syncs each of the tables. The caller's deadline may be shorter.
+        true => (UNLOGGED_HOLDER_TIMEOUT, UNLOGGED_HOLDER_TIMEOUT),
         false => (WALSENDER_EXIT_TIMEOUT, PROMOTE_TIMEOUT),
     };
     terminate_walsenders::<RT, _>(server, exit_timeout).await?;

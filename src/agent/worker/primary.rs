@@ -97,7 +97,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             self.shared.update(|inner| inner.postmaster.lineage = Some(lineage));
         }
         let work = self.shared.database.promote(epoch, sync, &state.spec);
-        let lineage = self.with_timeout("promotion", LONG_OP_TIMEOUT, work).await?;
+        let lineage = self.with_timeout("promotion", state.promotion_deadline(), work).await?;
         // After a restart of the agent, only the cluster's state has the announcement.
         let is_recorded = state.lineage.last().is_some_and(|last| last.epoch == epoch);
         let expected = announced.as_ref().or(is_recorded.then_some(&state.lineage));

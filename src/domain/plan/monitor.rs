@@ -93,7 +93,7 @@ impl PlanPass<'_> {
     ) -> Option<Change> {
         let (_, seen) = self.observed.epoch_seen.filter(|(e, _)| *e == tenure.epoch)?;
         let overdue = match tenure.stage {
-            TenureStage::Granted => self.now.since(seen) >= PROMOTION_DEADLINE,
+            TenureStage::Granted => self.now.since(seen) >= self.state.promotion_deadline(),
             TenureStage::Promoted => self.is_stuck_at_barrier(tenure),
             TenureStage::Active { .. } => false,
         };

@@ -120,10 +120,13 @@ impl PlanPass<'_> {
         }
         if is_unreachable(self.state, self.observed, member, self.now) {
             Handicap::Unreachable
+        } else if self.unlogged_holder() == Some(member) {
+            // Passing it over loses rows for certain, whereas its promotion only might fail.
+            Handicap::None
         } else if readiness_failures(self.state, self.observed, member, self.now).is_empty() {
             match self.state.zone_fit(member) {
                 _ if self.drain_status().is_departing(member) => Handicap::Departing,
-                _ if self.unlogged_holder().is_some_and(|m| m != member) => Handicap::LacksUnlogged,
+                _ if self.unlogged_holder().is_some() => Handicap::LacksUnlogged,
                 _ if self.lacks_logical_slots(member) => Handicap::LacksSlots,
                 ZoneFit::Preferred => Handicap::None,
                 fit => Handicap::Zone(fit),

@@ -10,9 +10,16 @@ use quorate_types::lock::MutexExt;
 use tracing::warn;
 
 use crate::error::{self, Result};
+use crate::upgrade::failed;
 use crate::{PgDatabase, blocking};
 
 impl PgDatabase {
+    /// See [`unlogged::check_saving`].
+    pub(crate) async fn check_unlogged_saving(&self) -> Result<()> {
+        let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
+        blocking(move || unlogged::check_saving(&pgdata, &user)).await?.map_err(failed)
+    }
+
     /// Saves the unlogged tables before a start. Returns the server arguments that restore them.
     pub(crate) async fn save_unlogged_tables(&self, control: &ControlData) -> Result<Vec<String>> {
         let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());

@@ -35,6 +35,11 @@ const PENDING_SCRIPT: &str = "restore.pending";
 const ENABLED_SCRIPT: &str = "restore.sh";
 /// Maximum number of files in one command of the script.
 const BATCH_FILES: usize = 1000;
+/// Maximum number of files that an upgrade promises to keep. The promotion syncs up to that many,
+/// which fits its deadline at 25 ms each.
+const PROMISED_FILES_MAX: usize = 20_000;
+/// Name of the link that [`check_saving`] creates in a tablespace.
+const TRIAL_LINK: &str = "pgsql_tmp.quorate-link";
 /// Maximum length of a checkpoint record, including a WAL page header inside it.
 const CHECKPOINT_RECORD_BYTES_MAX: u64 = 176;
 /// The last two bytes of every page of a GiST index.
@@ -49,6 +54,8 @@ pub enum Error {
     /// insert would loop forever.
     #[error("{} belongs to an unlogged GiST index, which cannot be kept", .0.display())]
     GistIndex(PathBuf),
+    #[error("they have {0} files, and the limit is {PROMISED_FILES_MAX}")]
+    TooManyFiles(usize),
     #[error(transparent)]
     File(#[from] files::Error),
 }
@@ -102,6 +109,42 @@ pub fn prepare_start(pgdata: &Path, control: &ControlData, user: &OsUser) -> Res
         )?;
         Ok(true)
     })
+}
+
+/// Checks, beside a running primary, that its next start and promotion can keep its unlogged
+/// relations.
+pub fn check_saving(pgdata: &Path, user: &OsUser) -> Result<(), Error> {
+    files::as_user(user, pgdata, || {
+        let mut count = 0;
+        for tablespace in tablespace_dirs(pgdata)? {
+            let tablespace = pgdata.join(tablespace);
+            for database in list_numbered(&tablespace, "")? {
+                count += try_linking(&tablespace.join(database), &tablespace.join(TRIAL_LINK))?;
+            }
+        }
+        if count > PROMISED_FILES_MAX { Err(Error::TooManyFiles(count)) } else { Ok(()) }
+    })
+}
+
+/// Links one unlogged file of a database to `link`. Returns the number of its unlogged files.
+fn try_linking(database: &Path, link: &Path) -> Result<usize, files::Error> {
+    let all = list(database)?;
+    let is_unlogged = |name: &&String| {
+        relation_file::split(name).is_some_and(|(node, fork)| {
+            !fork.starts_with(INIT_FORK) && all.contains(&format!("{node}{INIT_FORK}"))
+        })
+    };
+    for file in all.iter().filter(is_unlogged).map(|name| database.join(name)) {
+        files::remove_if_exists(link)?;
+        match fs::hard_link(&file, link) {
+            // The relation has just been dropped.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            linked => linked.map_err(|error| files::Error::new("link", &file, error))?,
+        }
+        files::remove_if_exists(link)?;
+        break;
+    }
+    Ok(all.iter().filter(is_unlogged).count())
 }
 
 /// Checks whether the data directory has unlogged relations that a clean restart keeps.

@@ -5,9 +5,20 @@ use std::time::Duration;
 
 use quorate_types::MemberName;
 
-use crate::plan::{PRIMARY_RESTART_TIMEOUT, PlanPass, UNLOGGED_HOLDER_TIMEOUT};
-use crate::state::CloseReason;
+use crate::plan::{PRIMARY_RESTART_TIMEOUT, PROMOTION_DEADLINE, PlanPass, UNLOGGED_HOLDER_TIMEOUT};
 use crate::state::observation::MemberCondition;
+use crate::state::{CloseReason, ClusterState};
+
+impl ClusterState {
+    /// Returns the time after which a promotion is aborted. PostgreSQL syncs every unlogged relation
+    /// as it is promoted, and an abort would empty them.
+    pub fn promotion_deadline(&self) -> Duration {
+        match &self.upgrade_losses {
+            Some(record) if record.at_risk.unlogged => UNLOGGED_HOLDER_TIMEOUT,
+            _ => PROMOTION_DEADLINE,
+        }
+    }
+}
 
 impl PlanPass<'_> {
     /// Returns the primary that stopped for an upgrade with unlogged tables, for as long as the

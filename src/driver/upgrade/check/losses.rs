@@ -153,11 +153,17 @@ impl PgDatabase {
             report_loss(check, scope.accept_unlogged_loss, loss, &gist, remedy);
         } else if !unlogged.is_empty() {
             check.at_risk.unlogged = true;
-            check.warnings.push(format!(
-                "unlogged tables and sequences are kept unless the primary fails during the \
-                 upgrade: {}",
-                summarize(&unlogged)
-            ));
+            if let Err(cause) = self.check_unlogged_saving().await {
+                let loss = "unlogged tables and sequences may be reset";
+                let remedy = "run ALTER TABLE with SET LOGGED, or use --accept-unlogged-loss";
+                report_loss(check, scope.accept_unlogged_loss, loss, &[cause.to_string()], remedy);
+            } else {
+                check.warnings.push(format!(
+                    "unlogged tables and sequences are kept unless the primary fails during the \
+                     upgrade: {}",
+                    summarize(&unlogged)
+                ));
+            }
         }
         if !invalid.is_empty() {
             check.warnings.push(format!(
