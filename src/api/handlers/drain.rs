@@ -40,8 +40,12 @@ impl Operations {
                 self.propose_nodes(by, NodesAction::Drain { name: node.clone() }).await?;
             }
         }
+        let unlogged_tables = clusters
+            .iter()
+            .flat_map(|name| self.observations_of(name).unlogged_tables(&state.clusters[*name]))
+            .collect();
         let clusters = clusters.into_iter().map(ToString::to_string).collect();
-        Ok(v1::DrainNodeResponse { name: node.to_string(), changed, clusters })
+        Ok(v1::DrainNodeResponse { name: node.to_string(), changed, clusters, unlogged_tables })
     }
 
     pub(crate) async fn undrain_node(

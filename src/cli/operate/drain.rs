@@ -7,7 +7,7 @@ use quorate_pb::v1;
 
 use crate::CommandContext;
 use crate::failure::Failure;
-use crate::operate::switchover::requested_by;
+use crate::operate::switchover::{requested_by, unlogged_warning};
 use crate::render::output;
 use crate::render::progress::Progress;
 
@@ -44,11 +44,15 @@ pub(super) async fn drain(mut context: CommandContext, args: &DrainArgs) -> Resu
         [] => "it has no primary".to_owned(),
         clusters => format!("it has the primary of {}", clusters.join(", ")),
     };
+    let unlogged = unlogged_warning(&response.unlogged_tables);
     if dry_run {
         let verdict = if response.changed { "can be drained" } else { "is already drained" };
         return output::value(context.format, &response, || {
-            format!("node {name} {verdict}; {primaries}")
+            format!("node {name} {verdict}; {primaries}{unlogged}")
         });
+    }
+    if !unlogged.is_empty() {
+        output::note(unlogged.trim_start())?;
     }
     if args.no_wait {
         return output::value(context.format, &response, || {

@@ -97,6 +97,8 @@ async fn dumps_restore_and_failover_hazards_are_reported() {
 
     eprintln!("-- unlogged tables");
     await_output(&cluster, &["switchover", "--dry-run"], &["unlogged", "shop.public.cart"]).await;
+    let drain = ["node", "drain", &cluster.primary().await.name, "--dry-run"];
+    await_output(&cluster, &drain, &["unlogged", "shop.public.cart"]).await;
 
     eprintln!("-- commits that wait for no standby");
     let fix = "ALTER SUBSCRIPTION \"orders\" SET (synchronous_commit = on)";
