@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use quorate_domain::plan::{self, OperationProblem};
+use quorate_domain::spec::preload_libraries::check_for_older_data;
 use quorate_domain::state::command::Change;
 use quorate_domain::state::observation::Observations;
 use quorate_domain::state::operation::{Restart, ScheduledAction};
@@ -263,6 +264,7 @@ impl Operations {
         if started.is_some() {
             return Ok(v1::RestoreResponse { operation: started, problems: Vec::new() });
         }
+        check_for_older_data(&committed.spec.parameters).map_err(|p| Error::Spec(vec![p]))?;
         self.await_reports(&cluster, Some(&member)).await;
         let now = self.source.view().now;
         let mut response = v1::RestoreResponse::default();

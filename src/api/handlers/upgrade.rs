@@ -2,6 +2,7 @@
 
 use quorate_domain::Rejection;
 use quorate_domain::plan;
+use quorate_domain::spec::preload_libraries::check_for_older_data;
 use quorate_domain::spec::{MAJOR_MAX, MAJOR_MIN, OBJECTS_MAX, validate_spec};
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::access::Role;
@@ -93,6 +94,7 @@ impl Operations {
             return Ok(v1::RevertUpgradeResponse { operation: started, ..Default::default() });
         }
         check_same_upgrade(request.expect_upgrade, committed)?;
+        check_for_older_data(&committed.spec.parameters).map_err(|p| Error::Spec(vec![p]))?;
         self.await_reports(&cluster, None).await;
         let (observed, now) = (self.observations_of(&cluster), self.source.view().now);
         let live = LiveStatus { state: committed, observations: &observed, lease_age: None, now };

@@ -359,6 +359,9 @@ async fn run_preflight(
         reporter.track(restored, Step::RestoreNewestBackup).await?;
     }
     configuration.install(local)?;
+    if options.token.is_none() {
+        configuration.check_for_lost_commits()?;
+    }
     configuration.submit(client, &local.cluster, true).await?;
     let required = options.token.map_or(Lsn(0), |token| token.end);
     preflight::rehearse(local, configuration, &archived, required, reporter).await?;

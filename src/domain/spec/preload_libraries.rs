@@ -7,18 +7,22 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_types::{BootTime, MemberName};
+use quorate_types::{BootTime, MemberName, shell};
 
+use crate::spec::ConfigProblem;
 use crate::state::ClusterSpec;
 use crate::state::observation::Observations;
 
 /// Settings that name libraries to load (PostgreSQL manual, section 20.11.4), each with whether it
 /// searches only `$libdir/plugins`.
 pub const PRELOAD_SETTINGS: [(&str, bool); 3] = [
-    ("shared_preload_libraries", false),
+    (SHARED_SETTING, false),
     ("session_preload_libraries", false),
     ("local_preload_libraries", true),
 ];
+pub const SHARED_SETTING: &str = "shared_preload_libraries";
+/// Extensions whose own workers consume a replication slot on another server.
+const REPLICATION_EXTENSIONS: [&str; 4] = ["bdr", "pgactive", "pglogical", "spock"];
 /// The setting that holds the library search path.
 const SEARCH_PATH_SETTING: &str = "dynamic_library_path";
 /// Age after which a member's library list is ignored as stale.
@@ -60,6 +64,35 @@ pub fn preload_settings(
         let (_, plugins) = PRELOAD_SETTINGS.iter().find(|(p, _)| name.eq_ignore_ascii_case(p))?;
         Some((name, value, *plugins))
     })
+}
+
+/// Checks that data that has gone back in time can be promoted with these parameters. Unlike
+/// PostgreSQL's subscriptions, those of an extension cannot be disabled before they connect.
+///
+/// # Errors
+/// A replication extension is preloaded.
+pub fn check_for_older_data(parameters: &BTreeMap<String, String>) -> Result<(), ConfigProblem> {
+    let replicates = |library: &String| {
+        let file = library.rsplit('/').next().unwrap_or_default();
+        REPLICATION_EXTENSIONS.contains(&file.trim_end_matches(".so"))
+    };
+    for (_, list) in parameters.iter().filter(|(name, _)| name.eq_ignore_ascii_case(SHARED_SETTING))
+    {
+        let (found, others): (Vec<_>, Vec<_>) =
+            split_library_list(list).into_iter().partition(replicates);
+        let Some(library) = found.first() else { continue };
+        let problem = format!(
+            "on older data, {library} would skip rows, or consume those that the original cluster \
+             needs"
+        );
+        let setting = shell::quote(&format!("{SHARED_SETTING}={}", others.join(",")));
+        let hint = format!(
+            "run `hactl config set {setting} --no-wait`, and add {library} again once you have \
+             disabled its subscriptions"
+        );
+        return Err(ConfigProblem::new(SHARED_SETTING, list, problem, hint));
+    }
+    Ok(())
 }
 
 /// Returns the libraries that members are known to lack, among those in the preload settings that
@@ -169,5 +202,17 @@ mod tests {
             vec![],
             "an unchanged setting is not checked"
         );
+    }
+
+    #[test]
+    fn replication_extensions_are_refused_for_older_data() {
+        let check = |list| {
+            check_for_older_data(&with_parameter("Shared_Preload_Libraries", list).parameters)
+        };
+        assert_eq!(check("pglogical_ticker, pg_cron"), Ok(()));
+        for list in ["pg_cron,pglogical", "\"$libdir/spock.so\", pg_cron, bdr"] {
+            let hint = check(list).unwrap_err().hint.replace('\'', "");
+            assert!(hint.contains("libraries=pg_cron --no-wait"), "{hint}");
+        }
     }
 }

@@ -10,6 +10,7 @@ use quorate_host::fs;
 use quorate_postgres::data_dir::adopt;
 use quorate_postgres::data_dir::format;
 use quorate_postgres::data_dir::layout::Layout;
+use quorate_postgres::data_dir::stale_subscriptions;
 use quorate_postgres::files;
 use quorate_postgres::process::autostart::{HostServices, UNDONE_FILE};
 use quorate_postgres::process::os_user::OsUser;
@@ -44,6 +45,8 @@ impl PgDatabase {
         let timeline = control.newest_timeline();
         let pid = pid.or(self.foreign_postmaster_pid().await?);
         found.source.is_running = pid.is_some();
+        found.source.is_restored =
+            self.inspect_files(stale_subscriptions::is_marked).await?.map_err(error::file)?;
         let mark = self.begin_inspection()?;
         let (checked, major) = (control.clone(), self.binaries.major());
         let ((mut problems, steps), timelines, listed) = blocking(move || {

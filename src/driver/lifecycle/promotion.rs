@@ -33,7 +33,7 @@ impl PgDatabase {
         let driver = StepDriver { database: self, spec };
         let mut session = self.take_worker_session();
         Box::pin(self.prepare_unlogged_tables(&mut session)).await?;
-        let is_stale = Box::pin(self.block_stale_subscriptions()).await?;
+        let is_stale = Box::pin(self.block_stale_subscriptions(&mut session)).await?;
         let has_copies = spec.failover_slots || !self.managed_logical_slots().is_empty();
         if has_copies {
             Box::pin(self.prepare_copies_for_promotion(&mut session)).await;

@@ -4,6 +4,7 @@
 //! database keeps the alarm.
 
 use quorate_agent::driver::{self, MaintenanceInput};
+use quorate_domain::spec::preload_libraries::{SHARED_SETTING, check_for_older_data};
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_postgres::data_dir::stale_subscriptions;
 use quorate_postgres::process::start;
@@ -63,13 +64,25 @@ impl PgDatabase {
 
     /// Keeps the subscriptions from starting at the promotion, if the data directory is marked.
     /// Returns whether it is.
-    pub(crate) async fn block_stale_subscriptions(&self) -> Result<bool> {
+    pub(crate) async fn block_stale_subscriptions(&self, session: &mut SqlSession) -> Result<bool> {
         let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
-        let block = move || match stale_subscriptions::is_marked(&pgdata)? {
-            true => stale_subscriptions::block_workers(&pgdata, &user).map(|()| true),
-            false => Ok(false),
-        };
-        self.settings_writes.write(block).await?.map_err(error::file)
+        let dir = pgdata.clone();
+        if !blocking(move || stale_subscriptions::is_marked(&dir)).await?.map_err(error::file)? {
+            return Ok(false);
+        }
+        // The commands have checked the cluster configuration, but the data has files of its own.
+        let preloaded = session.setting(SHARED_SETTING).await.map_err(error::sql)?;
+        check_for_older_data(&[(SHARED_SETTING.to_owned(), preloaded.unwrap_or_default())].into())
+            .map_err(|problem| {
+                driver::Error::Failed(format!(
+                    "{}; remove it from the cluster configuration, postgresql.auto.conf and \
+                     postgresql.base.conf",
+                    problem.without_hint()
+                ))
+            })?;
+        let block = move || stale_subscriptions::block_workers(&pgdata, &user);
+        self.settings_writes.write(block).await?.map_err(error::file)?;
+        Ok(true)
     }
 
     /// Disables all subscriptions of the promoted server, and lets new ones start.

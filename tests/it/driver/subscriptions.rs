@@ -86,3 +86,30 @@ async fn a_stale_subscription_never_reaches_its_publisher() {
     run(ENABLE).await;
     eventually("the enabled subscription connects", || async { publisher.accept().ok() }).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn older_data_is_not_promoted_with_a_replication_extension() {
+    let env = DriverEnv::new();
+    let (a, ..) = first_primary(&env).await;
+    // Only the library's name matters, so every installation has a stand-in.
+    let row =
+        a.session().row("SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR'").await.unwrap();
+    let library = a.settings.layout.pgdata.with_file_name("pglogical.so");
+    std::os::unix::fs::symlink(format!("{}/plpgsql.so", row.text("setting").unwrap()), &library)
+        .unwrap();
+    let preload = format!("ALTER SYSTEM SET shared_preload_libraries = '{}'", library.display());
+    a.session().query(&preload).await.unwrap();
+    restart(&a, 3).await;
+    a.db.stop().await.unwrap();
+    a.prove_stopped().await;
+
+    stale_subscriptions::mark(&a.settings.layout.pgdata, &OsUser::resolve(None).unwrap()).unwrap();
+    let guard = a.start_sealed(4).await;
+    a.seal(4).await;
+    a.arm(&guard).await;
+    let refusal = a.db.promote(Epoch(4), &sync_config(4, &[]), &spec()).await.unwrap_err();
+    assert!(refusal.to_string().contains("would skip rows"), "{refusal}");
+    assert!(a.session().standby_status().await.unwrap().in_recovery);
+    a.session().query("ALTER SYSTEM RESET shared_preload_libraries").await.unwrap();
+    restart(&a, 5).await;
+}

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_api::convert;
 use quorate_client::Client;
+use quorate_domain::spec::preload_libraries::check_for_older_data;
 use quorate_domain::spec::{MergedSpec, StoredSpec};
 use quorate_domain::state::{ClusterSpec, SynchronousMode};
 use quorate_pb::v1;
@@ -104,6 +105,12 @@ impl PromotionConfig {
             overrides.iter().map(|(name, value)| format!("{name}={value}")).collect();
         let overrides = SetOverrides::parse(&arguments).map_err(failed)?;
         standalone::detach(data, user, Some(&overrides)).map(drop).map_err(failed)
+    }
+
+    /// Checks that the cluster can be promoted although it may lack commits.
+    pub(super) fn check_for_lost_commits(&self) -> Result<(), Error> {
+        check_for_older_data(&self.merged().spec.parameters)
+            .map_err(|problem| Error::InvalidInput(problem.to_string()))
     }
 
     /// Submits the promoted cluster's configuration to the control plane. With `dry_run` it is only

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::AdoptableData;
 use crate::spec::hba::split_fields;
+use crate::spec::preload_libraries::check_for_older_data;
 use crate::spec::settings_catalog::parse_bool;
 use crate::spec::{ConfigProblem, redacted_value, validate_entries, without_auth_options};
 use crate::state::feature_level::FeatureLevel;
@@ -55,8 +56,8 @@ pub fn has_safe_default(name: &str) -> bool {
     )
 }
 
-/// Decides what a cluster with `spec` imports from the primary's data. Restored data is never
-/// refused, because its configuration was a cluster's and the operator may override it.
+/// Decides what a cluster with `spec` imports from the primary's data. Restored data may get
+/// weaker settings, because its configuration was a cluster's and the operator may override it.
 pub fn plan_import(
     spec: &ClusterSpec,
     members: usize,
@@ -102,6 +103,12 @@ pub fn plan_import(
     if is_foreign {
         import.problems.extend(quorum_problem(spec, data));
         import.problems.extend(overridden_rule_problem(&spec.hba, &data.hba));
+    }
+    // A standby cluster may yet prove with a demotion token that it lacks nothing.
+    if data.source.is_restored && !data.standby {
+        import
+            .problems
+            .extend(check_for_older_data(&merged.parameters).err().map(|p| p.to_string()));
     }
     import
 }
@@ -267,6 +274,17 @@ mod tests {
             assert_eq!(import.needs_higher_level, name == "wal_sender_timeout");
             assert!(import.problems.is_empty(), "{import:?}");
         }
+    }
+
+    #[test]
+    fn a_restored_copy_is_not_adopted_with_a_replication_extension() {
+        let (mut data, mut spec) = (server(), spec(&["a"]));
+        data.parameters.insert("shared_preload_libraries".into(), "pglogical".into());
+        assert!(plan(&spec, &data).problems.is_empty());
+        data.source.is_restored = true;
+        assert!(plan(&spec, &data).problems[0].contains("pglogical would skip"));
+        spec.parameters.insert("shared_preload_libraries".into(), String::new());
+        assert!(plan(&spec, &data).problems.is_empty());
     }
 
     #[test]

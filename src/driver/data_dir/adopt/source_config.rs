@@ -178,7 +178,7 @@ impl PgDatabase {
     }
 
     /// Runs `work` on the data directory as PostgreSQL's user, who controls the paths in its files.
-    async fn inspect_files<T: Send + 'static>(
+    pub(super) async fn inspect_files<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Path) -> T + Send + 'static,
     ) -> Result<T> {
