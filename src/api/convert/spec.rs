@@ -200,7 +200,12 @@ pub fn member_settings(
             refused: report.and_then(|s| s.refused.as_ref()).map(refused),
         }
     };
-    state.members.keys().map(of).collect()
+    let mut members: std::collections::BTreeSet<_> = state.members.keys().collect();
+    // Clients validate a change against these members, also before they have registered.
+    if state.phase == quorate_domain::state::ClusterPhase::AwaitingMembers {
+        members.extend(&state.spec.bootstrap_members);
+    }
+    members.into_iter().map(of).collect()
 }
 
 /// Formats changes of the cluster configuration as one human-readable line.

@@ -86,11 +86,6 @@ async fn adoption_keeps_what_the_server_ran_with_also_after_a_rollback() {
     start();
     node.start();
     cluster.must(&["cluster", "create", CLUSTER, "--file", path(&node.config())]).await;
-    // `config set` refuses a cluster that has no member yet.
-    quorate_harness::until("the member registers", quorate_harness::HEAL_TIMEOUT, || async {
-        cluster.status().await?.cluster()["members"].get(0).map(|_| ())
-    })
-    .await;
     cluster.must(&UNSET_HBA).await;
     stop_and_adopt(cluster, &old).await;
 }
