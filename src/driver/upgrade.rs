@@ -32,7 +32,7 @@ pub(crate) use data_dirs::UpgradeState;
 pub(crate) use slots::UpgradeSlotState;
 pub use transfer::{PackageClient, PackageRequest};
 
-fn failed(error: impl ToString) -> Error {
+pub(crate) fn failed(error: impl ToString) -> Error {
     Error::Failed(error.to_string())
 }
 

@@ -1,13 +1,15 @@
 //! Converts the cluster configuration (`ClusterSpec`) to and from protobuf.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_domain::spec::settings_catalog::SettingsCatalog;
 use quorate_domain::spec::{
     DatabaseSpec, PendingSetting, RefusedSpec, RoleSpec, SpecChange, SpecRevision, display_name,
 };
 use quorate_domain::state::observation::Observations;
-use quorate_domain::state::{ClusterSpec, ClusterState, SynchronousMode, stored_text};
+use quorate_domain::state::{
+    ClusterPhase, ClusterSpec, ClusterState, SynchronousMode, stored_text,
+};
 use quorate_pb::v1;
 use quorate_types::ZoneName;
 
@@ -200,9 +202,9 @@ pub fn member_settings(
             refused: report.and_then(|s| s.refused.as_ref()).map(refused),
         }
     };
-    let mut members: std::collections::BTreeSet<_> = state.members.keys().collect();
+    let mut members: BTreeSet<_> = state.members.keys().collect();
     // Clients validate a change against these members, also before they have registered.
-    if state.phase == quorate_domain::state::ClusterPhase::AwaitingMembers {
+    if state.phase == ClusterPhase::AwaitingMembers {
         members.extend(&state.spec.bootstrap_members);
     }
     members.into_iter().map(of).collect()

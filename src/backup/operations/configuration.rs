@@ -42,7 +42,7 @@ pub enum Error {
 /// The configuration that this control plane has for a cluster.
 #[derive(Debug, Clone)]
 pub struct CurrentSpec {
-    /// The configuration, with the registered members as `bootstrap_members`.
+    /// The configuration, with the current members as `bootstrap_members`.
     pub spec: ClusterSpec,
     pub revision: u64,
     ran_before: bool,

@@ -41,8 +41,8 @@ pub(crate) struct UpgradeArgs {
     /// Proceed even if logical replication slots lose changes that their consumers have not read
     #[arg(long, requires = "to", conflicts_with_all = ["back", "finish"])]
     accept_slot_loss: bool,
-    /// Proceed even if unlogged tables are emptied, because one of them has a GiST index or the
-    /// shutdown stalls
+    /// Proceed even if unlogged tables are emptied, because they cannot be kept or the shutdown
+    /// stalls
     #[arg(long, requires = "to", conflicts_with_all = ["back", "finish"])]
     accept_unlogged_loss: bool,
     /// Proceed even if the commit timestamps of existing transactions are lost

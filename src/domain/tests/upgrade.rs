@@ -429,7 +429,10 @@ fn a_primary_with_unlogged_tables_is_awaited_after_the_commit_and_after_an_abort
 
         let mut drained = bench.clone();
         let node = drained.state().members[&m("a")].node.clone();
-        drained.state_mut().drained_nodes.insert(node);
+        drained
+            .control
+            .clusters
+            .update_where(|_| true, |c| _ = c.drained_nodes.insert(node.clone()));
         assert_eq!(grantee(leader.plan(&drained).proposal), "a", "a is drained");
 
         bench.ok(leader.plan(&bench).proposal.unwrap());
@@ -437,7 +440,9 @@ fn a_primary_with_unlogged_tables_is_awaited_after_the_commit_and_after_an_abort
         for (waited_ms, is_aborted) in [(61_000, false), (540_000, true)] {
             leader.advance_ms(waited_ms);
             leader.renewed(bench.state().epoch.0);
-            leader.receive("b", standby("b", 2, 500)).receive("c", standby("c", 2, 500));
+            for name in ["b", "c"] {
+                leader.receive(name, sealed_report(&seal(name)));
+            }
             let proposal = leader.plan(&bench).proposal;
             assert_eq!(matches!(proposal, Some(Change::Close { .. })), is_aborted, "{proposal:?}");
         }

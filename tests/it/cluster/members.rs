@@ -147,6 +147,9 @@ async fn two_clusters_on_one_control_plane() {
         &cluster.hactl(&["cluster", "create", "second", "-f", path]).await,
         "cluster.new",
     );
+    cluster
+        .must(&["config", "set", "-c", "second", "slot_ttl_ms=7200000", "--no-wait", "-y"])
+        .await;
 
     eprintln!("-- the second cluster's member starts on a node of the first cluster");
     let node = cluster.standbys().await[0];
