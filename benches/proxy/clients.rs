@@ -13,7 +13,8 @@
 //! 10000` (after `ulimit -n 20000`) instead measures the memory used by that many idle clients.
 //! `--rate` sets the reads per second of the paced clients; writers run at a fifth of it. The
 //! `orders` cases have the schema of the production-like fixture. `--pgbouncer` names that program.
-//! `--library off` measures the pool without its server library.
+//! `--library off` measures the pool without its server library. The targets named `resolving` have
+//! `resolve_commits` on, and run the `tpcb-like` cases.
 
 // The benchmark runs real processes in real time.
 #![allow(clippy::disallowed_methods)]
@@ -435,8 +436,18 @@ fn main() {
         resolve_commits: false,
         verifiers: Some(server.verifier_source()),
     };
+    let (resolving_rw, resolving_pool) = (free_address(), free_address());
+    let resolving = ClusterSettings {
+        name: "resolving".to_owned(),
+        rw: Some(resolving_rw),
+        ro: None,
+        pool: Some(resolving_pool),
+        auto: None,
+        resolve_commits: true,
+        ..cluster.clone()
+    };
     let settings = Settings {
-        clusters: vec![cluster],
+        clusters: vec![cluster, resolving],
         clients_max: 100_000,
         user_clients_max: None,
         address_clients_max: None,
@@ -470,7 +481,8 @@ fn main() {
         standbys,
         ..ClusterRoutes::default()
     };
-    let routes = Arc::new(Routes { clusters: [("main".to_owned(), topology)].into() });
+    let clusters = ["main", "resolving"].map(|name| (name.to_owned(), topology.clone()));
+    let routes = Arc::new(Routes { clusters: clusters.into() });
     let (_routes_tx, routes_rx) = watch::channel(routes);
     let ((_certificate_tx, certificate), (_authority_tx, authority)) =
         (watch::channel(None), watch::channel(None));
@@ -481,7 +493,7 @@ fn main() {
         return measure_idle_memory(clients, pool.port());
     }
     // An idle client keeps the pool's connections open between rounds, as PgBouncer's stay open.
-    let _idle_client = hold(1, pool.port());
+    let _idle_clients = [pool, resolving_pool].map(|address| hold(1, address.port()));
     let own_pid = std::process::id();
     let mut targets = vec![
         BenchTarget { name: "directly", port: server.port, pid: 0 },
@@ -489,6 +501,8 @@ fn main() {
         BenchTarget { name: "ro_port", port: ro.port(), pid: own_pid },
         BenchTarget { name: "pool_port", port: pool.port(), pid: own_pid },
         BenchTarget { name: "auto_port", port: auto.port(), pid: own_pid },
+        BenchTarget { name: "rw_port, resolving", port: resolving_rw.port(), pid: own_pid },
+        BenchTarget { name: "pool_port, resolving", port: resolving_pool.port(), pid: own_pid },
     ];
     let mut peers = Vec::new();
     for (peer, target) in [
@@ -518,6 +532,7 @@ fn main() {
     });
     let more = [
         "-b select-only -C -c 4".to_owned(),
+        "-b tpcb-like -M prepared -c 16".to_owned(),
         "-f orders -c 200".to_owned(),
         format!("-f orders -c 500 -R {}", rate / 5),
     ];
@@ -531,7 +546,8 @@ fn main() {
         let has_many = case.contains("-c 200") || case.contains("-c 500");
         let supports_case = |target: &&BenchTarget| match target.name {
             "PgBouncer, transaction" => !case.contains("prepared") || pgbouncer_can_prepare(),
-            "pool_port" | "auto_port" => true,
+            name if name.ends_with("resolving") && !case.contains("tpcb-like") => false,
+            "pool_port" | "pool_port, resolving" | "auto_port" => true,
             _ if case.contains("-c 500") => false,
             "ro_port" => case.contains("select-only"),
             "PgBouncer, session" | PGPOOL => !has_many,
