@@ -18,6 +18,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use clap::Parser;
+use quorate_bench::other_proxies::{
+    HAPROXY_PORT, PGBOUNCER_PORT, haproxy_config, pgbouncer_config,
+};
 use quorate_bench::{log_progress, ms, pause_for, runtime};
 use quorate_harness::{
     APP_PASSWORD, APP_USER, Cluster, Endpoint, Mode, Options, Outcome, Writer, write_file,
@@ -73,34 +76,19 @@ fn spawn(command: &mut Command) -> OtherProxy {
 }
 
 /// Ports of HAProxy and PgBouncer.
-const OTHER_PROXY_PORTS: [(&str, u16); 2] = [("HAProxy", 16_440), ("PgBouncer", 16_441)];
+const OTHER_PROXY_PORTS: [(&str, u16); 2] =
+    [("HAProxy", HAPROXY_PORT), ("PgBouncer", PGBOUNCER_PORT)];
 
 fn start_other_proxies(cluster: &Cluster) -> Vec<OtherProxy> {
     let (Some(haproxy), Some(pgbouncer)) = (find_program("haproxy"), find_program("pgbouncer"))
     else {
         return Vec::new();
     };
-    let [(_, front), (_, pool)] = OTHER_PROXY_PORTS;
-    let server = |node: &quorate_harness::Node| {
-        let sql = node.sql();
-        format!(" server {} {}:{} check port 8008\n", node.name, sql.host, sql.port)
-    };
-    let servers: String = cluster.nodes.iter().map(server).collect();
-    let text = format!(
-        "defaults\n mode tcp\n timeout connect 4s\n timeout client 30m\n timeout server 30m\n\
-         listen primary\n bind 127.0.0.1:{front}\n option httpchk OPTIONS /primary\n \
-         http-check expect status 200\n \
-         default-server inter 1s fall 1 rise 1 on-marked-down shutdown-sessions\n{servers}"
-    );
+    let text = haproxy_config(cluster.nodes.iter().map(quorate_harness::Node::sql));
     let file = |name: &str| cluster.dir().join(name);
     write_file(&file("haproxy.cfg"), &text, 0o644);
     write_file(&file("users"), &format!("\"{APP_USER}\" \"{APP_PASSWORD}\"\n"), 0o644);
-    let text = format!(
-        "[databases]\n* = host=127.0.0.1 port={front}\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
-         listen_port = {pool}\nunix_socket_dir =\nauth_type = scram-sha-256\nauth_file = {}\n\
-         pool_mode = transaction\nserver_login_retry = 1\n",
-        file("users").display()
-    );
+    let text = pgbouncer_config("127.0.0.1", &file("users").to_string_lossy());
     write_file(&file("pgbouncer.ini"), &text, 0o644);
     let mut as_postgres = Command::new("setpriv");
     as_postgres.args(["--reuid=postgres", "--regid=postgres", "--clear-groups"]);

@@ -132,6 +132,7 @@ probe_bench() {
 }
 
 probe_compare() {
+  programs required haproxy pgbouncer
   programs required ip:iproute2 iptables
   probe_venv
 }

@@ -17,6 +17,7 @@ pub mod hosts;
 pub mod latency;
 pub mod load;
 pub mod machine;
+pub mod other_proxies;
 pub mod outcome;
 pub mod patroni;
 pub mod pgbench;

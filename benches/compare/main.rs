@@ -16,6 +16,7 @@ mod local_writers;
 mod quorate;
 mod repmgr;
 mod round;
+mod sessions;
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -96,11 +97,18 @@ const SUBJECTS: [Subject; 8] = [
 /// Extra subject that compares only the consensus layers.
 const CONTROL: (&str, &str) = ("control", "Quorate's control plane beside etcd");
 
+/// Extra subject that compares what pooled clients see of a lost host.
+const SESSIONS: (&str, &str) = ("sessions", "Quorate's pool beside Patroni, HAProxy and PgBouncer");
+
 /// Name that selects all subjects.
 const ALL: &str = "all";
 
 fn names() -> Vec<&'static str> {
-    [ALL].into_iter().chain(SUBJECTS.iter().map(|s| s.name)).chain([CONTROL.0]).collect()
+    [ALL]
+        .into_iter()
+        .chain(SUBJECTS.iter().map(|s| s.name))
+        .chain([CONTROL.0, SESSIONS.0])
+        .collect()
 }
 
 impl SystemKind {
@@ -137,7 +145,7 @@ fn main() {
     let arguments = Arguments::parse();
     if arguments.subjects.is_empty() {
         println!("`make compare` measures all of these; pass names to measure only those:");
-        let all = SUBJECTS.iter().map(|s| (s.name, s.title)).chain([CONTROL]);
+        let all = SUBJECTS.iter().map(|s| (s.name, s.title)).chain([CONTROL, SESSIONS]);
         all.for_each(|(name, title)| println!("  {name:<24}{title}"));
         return;
     }
@@ -165,6 +173,9 @@ fn main() {
     }
     if is_selected(CONTROL.0) && arguments.rounds > 0 {
         compare_with_etcd(programs.join("usr/bin/etcd"));
+    }
+    if is_selected(SESSIONS.0) && arguments.rounds > 0 {
+        sessions::compare(&programs, arguments.rounds);
     }
     print_results(&dir, &file);
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 use quorate_bench::hosts::{VirtualHosts, run, try_run};
 use quorate_bench::system::{HaSystem, SERVERS, ServerLocation};
 use quorate_harness::config::{self, CLUSTER, Options};
-use quorate_harness::{Node, Status, hactl_bin, hanode_bin};
+use quorate_harness::{Node, Status, hactl_bin, hanode_bin, write_file};
 
 /// Three nodes, each with a controller and a member.
 pub struct Quorate {
@@ -16,12 +16,22 @@ pub struct Quorate {
 impl Quorate {
     /// Starts Quorate on three hosts.
     pub async fn set_up(hosts: VirtualHosts, early_failover: bool) -> Quorate {
-        let options = Options { early_failover, ..Options::shipped_timing() };
+        Self::start(hosts, &Options { early_failover, ..Options::shipped_timing() })
+    }
+
+    /// Starts Quorate with `options`. Proxies, if there are any, resolve commits.
+    pub fn start(hosts: VirtualHosts, options: &Options) -> Quorate {
         let addresses: Vec<String> = (0..SERVERS).map(VirtualHosts::address).collect();
-        config::write(hosts.dir(), &addresses, &options);
+        config::write(hosts.dir(), &addresses, options);
         let node = |(i, host)| Node::new(i, hosts.dir(), host, None, options.data_dir);
         let nodes = addresses.into_iter().enumerate().map(node).collect();
         let quorate = Quorate { hosts, nodes };
+        for file in quorate.nodes.iter().map(Node::config) {
+            let text = std::fs::read_to_string(&file).expect("read the configuration");
+            let section = "[[proxy.cluster]]\n";
+            let text = text.replace(section, &format!("{section}resolve_commits = true\n"));
+            write_file(&file, &text, 0o644);
+        }
         (0..SERVERS).for_each(|i| quorate.start_services(i));
         quorate
     }
