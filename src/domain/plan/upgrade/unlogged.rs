@@ -7,15 +7,22 @@ use quorate_types::MemberName;
 
 use crate::plan::{PRIMARY_RESTART_TIMEOUT, PROMOTION_DEADLINE, PlanPass, UNLOGGED_HOLDER_TIMEOUT};
 use crate::state::observation::MemberCondition;
-use crate::state::{CloseReason, ClusterState};
+use crate::state::{CloseReason, ClusterState, OperationKind};
 
 impl ClusterState {
     /// Returns the time after which a promotion is aborted. PostgreSQL syncs every unlogged relation
     /// as it is promoted, and an abort would empty them.
     pub fn promotion_deadline(&self) -> Duration {
-        match &self.upgrade_losses {
-            Some(record) if record.at_risk.unlogged => UNLOGGED_HOLDER_TIMEOUT,
-            _ => PROMOTION_DEADLINE,
+        let at_risk = self.upgrade_losses.as_ref().filter(|record| record.at_risk.unlogged);
+        let Some((record, tenure)) = at_risk.zip(self.tenure.as_ref()) else {
+            return PROMOTION_DEADLINE;
+        };
+        let mut known = self.operation.iter().chain(self.finished.iter().map(|f| &f.operation));
+        match known.find(|op| op.id == record.operation).map(|op| &op.kind) {
+            Some(OperationKind::Upgrade(upgrade)) if upgrade.primary != tenure.member => {
+                PROMOTION_DEADLINE
+            }
+            _ => UNLOGGED_HOLDER_TIMEOUT,
         }
     }
 }
