@@ -132,8 +132,7 @@ probe_bench() {
 }
 
 probe_compare() {
-  programs required haproxy pgbouncer
-  programs required ip:iproute2 iptables
+  programs required haproxy ip:iproute2 iptables pgbouncer
   probe_venv
 }
 

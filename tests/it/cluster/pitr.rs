@@ -90,4 +90,12 @@ async fn cluster_is_restored_in_place_to_a_point_in_time() {
         cluster.hactl(&["aside"]).await.stdout.contains("before_restore").then_some(())
     })
     .await;
+
+    eprintln!("-- a replication extension would skip the discarded rows");
+    let preload = "shared_preload_libraries=$libdir/pglogical";
+    cluster.must(&["config", "set", preload, "--no-wait", "--yes"]).await;
+    let restore =
+        ["restore", "--in-place", "--config", file, "--cluster", "main", "--time", &now, "--yes"];
+    let refused = cluster.hactl(&restore).await;
+    assert!(refused.code != 0 && refused.stderr.contains("would skip rows"), "{refused:?}");
 }
