@@ -12,7 +12,7 @@ ALL := --locked --workspace
 LINT_FEATURES := --features quorate-fuzz/engine,quorate/otel
 
 # The third tier. Every ignored test names one of these, or test-s3.
-RELEASE_TARGETS := test-slow test-simulated test-majors test-upgrade test-packages model sim mutants differential fuzz chaos marathon storm
+RELEASE_TARGETS := test-slow test-simulated test-majors test-upgrade test-packages model sim mutants differential fuzz chaos ledger marathon storm
 
 # `cargo test` succeeds if its filter matches nothing, so a target first checks that its test exists.
 require-test = cargo test $(ALL) $(1) --list | grep ': test$$' >/dev/null \
@@ -21,7 +21,7 @@ require-test = cargo test $(ALL) $(1) --list | grep ': test$$' >/dev/null \
 # Without server headers or write access, the pool runs without its library, and the tests of that are skipped.
 try-pool-library = scripts/pool-library.sh install || [ $$? -eq 3 ]
 
-.PHONY: help setup pool-library native build release demo demo-tour demo-stop clean-demo check lint test test-all test-rest test-release test-slow test-background test-simulated test-majors test-packages test-s3 test-upgrade verify fix bench compare chaos differential marathon storm model sim mutants teeth fuzz install deb dist lint-packaging lint-scripts
+.PHONY: help setup pool-library native build release demo demo-tour demo-stop clean-demo check lint test test-all test-rest test-release test-slow test-background test-simulated test-majors test-packages test-s3 test-upgrade verify fix bench compare chaos ledger differential marathon storm model sim mutants teeth fuzz install deb dist lint-packaging lint-scripts
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -95,7 +95,7 @@ test-release: setup native ## everything that is too slow for the gate: several 
 test-slow: setup native ## run the ignored tests that no other target runs
 	scripts/get-ha-systems.sh >/dev/null
 	scripts/nextest.sh --run-ignored only \
-		-E 'not test(/(^|::)(minio|major_upgrade)::|^package::|^cluster::(marathon|storm|upgrade)::/)'
+		-E 'not test(/(^|::)(minio|major_upgrade)::|^package::|^proxy::ledger::|^cluster::(marathon|storm|upgrade)::/)'
 
 test-simulated: native ## run the model checker and the simulations of the gate, with twice the seeds
 	QUORATE_SIM_FULL=1 scripts/nextest.sh -E 'test(/^(quick|gate)::/)'
@@ -146,6 +146,12 @@ chaos: setup native ## inject random faults into a cluster: MINUTES=10, SEED=n, 
 	@if command -v elle-cli >/dev/null; then elle-cli --model list-append $(CARGO_TARGET_DIR)/chaos/$(SEED)/history.edn; \
 	else echo "elle-cli is not installed: only the built-in checker verified the history"; fi
 	@echo "schedule, timeline, history and logs: $(CARGO_TARGET_DIR)/chaos/$(SEED)"
+
+ledger: SELECTION = --test it -- --exact proxy::ledger::outcomes_are_known_under_random_faults --ignored
+ledger: setup native ## check the outcome of every commit through FAULTS=200 crashes and partitions; SEED=n
+	$(call require-test,$(SELECTION))
+	QUORATE_LEDGER_FAULTS=$(or $(FAULTS),200) QUORATE_LEDGER_SEED=$(or $(SEED),$$(date +%s)) \
+		cargo test $(ALL) $(SELECTION) --nocapture
 
 differential: setup native ## compare the proxy's ports with PostgreSQL: SEEDS=300 random programs starting at FROM=1, or one SEED=n; PORT=pool
 	$(call require-test,--test differential -- $(PORT))

@@ -6,6 +6,7 @@
 mod admin;
 mod direct_clients;
 mod drain;
+mod ledger;
 mod logical_slots;
 mod partition;
 mod service;
