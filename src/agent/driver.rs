@@ -18,7 +18,7 @@ pub use maintenance::{
     MAINTENANCE_ALARMS, Maintenance, MaintenanceInput, MaintenanceResult, PeerStatus,
 };
 pub use monitoring::{Installation, Monitoring, ServerStatus};
-pub use primary::{PendingShutdown, PrimaryRole, StillRequested};
+pub use primary::{PendingShutdown, PrewarmJob, PrimaryRole, StillRequested};
 pub use process::{AttachedTree, ExitProof, ProcessControl, ProcessTree, StartMode, StartedTree};
 pub use standby::{CopySpace, ProgressCallback, RewindOutcome, SealedWalEnd, StandbyRole};
 pub use storage::{ControlInfo, DataStorage, DiskUsage, RunRole, RunState};

@@ -17,6 +17,7 @@ mod maintenance;
 mod persist;
 mod pre_shutdown;
 mod preconditions;
+mod prewarm;
 mod primary;
 mod proxy_drain;
 mod reader_drain;
@@ -202,6 +203,7 @@ struct RunningServer {
     /// The epoch that an upgrade has closed while this standby was running.
     paused_epoch: Option<Epoch>,
     replay_wait: Option<pre_shutdown::ReplayWait>,
+    prewarm: Option<prewarm::PrewarmWait>,
 }
 
 /// Inputs of a periodic maintenance run: whether the member is primary, the revision of the cluster

@@ -460,6 +460,9 @@ impl LeaderMemory {
                 heard: observed.is_some(),
                 flushed: observations.and_then(|o| o.flushed.mark_for(name)),
                 impersonated: observations.is_some_and(|o| o.impostors.impersonates(name)),
+                shutting_down: observed.is_some_and(|o| {
+                    o.report.service.shutdown_ms.is_some() && now.since(o.at) <= REPORT_TTL
+                }),
                 welcomes: observed.is_some_and(|o| welcomes(&o.report)),
                 preloaded: observed
                     .map(|o| o.report.settings.preloaded.clone())

@@ -382,6 +382,12 @@ pub struct ClusterSpec {
     /// Whether the standbys keep copies of the primary's logical replication slots.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failover_slots: bool,
+    /// Maximum time for which a switchover warms its target's cache, in milliseconds; 0 for none.
+    #[serde(default = "default_prewarm_ms", skip_serializing_if = "is_default_prewarm_ms")]
+    pub prewarm_ms: u64,
+    /// Whether a new primary analyzes its tables, which restores autovacuum's counters.
+    #[serde(default = "enabled", skip_serializing_if = "is_enabled")]
+    pub analyze_after_promotion: bool,
     /// Whether synchronous standbys must be outside the primary's zone.
     #[serde(default, skip_serializing_if = "CrossZoneCommit::is_auto")]
     pub cross_zone_commit: CrossZoneCommit,
@@ -424,11 +430,32 @@ fn default_slot_ttl_ms() -> u64 {
     4 * 3600 * 1000
 }
 
+fn default_prewarm_ms() -> u64 {
+    30_000
+}
+
+#[allow(clippy::trivially_copy_pass_by_ref)] // signature required by serde
+fn is_default_prewarm_ms(ms: &u64) -> bool {
+    *ms == default_prewarm_ms()
+}
+
+fn enabled() -> bool {
+    true
+}
+
+#[allow(clippy::trivially_copy_pass_by_ref)] // signature required by serde
+fn is_enabled(flag: &bool) -> bool {
+    *flag
+}
+
 impl ClusterSpec {
     /// Returns the feature level that every node must support before this spec is committed. An
     /// older version would ignore the new options and apply later commands differently.
     pub fn required_level(&self) -> FeatureLevel {
-        if self.sets_replication_timeout() {
+        if self.sets_replication_timeout()
+            || !is_default_prewarm_ms(&self.prewarm_ms)
+            || !self.analyze_after_promotion
+        {
             return FeatureLevel::FOURTH;
         }
         if !self.initdb.is_default() || self.sets_feedback() {
@@ -468,6 +495,8 @@ impl ClusterSpec {
             early_takeover: false,
             encryption_required: false,
             failover_slots: false,
+            prewarm_ms: default_prewarm_ms(),
+            analyze_after_promotion: true,
             cross_zone_commit: CrossZoneCommit::Auto,
             preferred_zone: None,
             initdb: InitdbOptions::default(),

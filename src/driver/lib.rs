@@ -47,8 +47,8 @@ use std::time::{Duration, Instant};
 use quorate_agent::driver::{
     AttachedTree, ControlInfo, CopySpace, DataImport, DataStorage, DiskUsage, Error, ExitProof,
     Installation, Maintenance, MaintenanceInput, MaintenanceResult, Monitoring, PendingShutdown,
-    PrimaryRole, ProcessControl, ProcessTree, ProgressCallback, RewindOutcome, RunRole, RunState,
-    SealedWalEnd, ServerStatus, StandbyRole, StartMode, StartedTree, StillRequested,
+    PrewarmJob, PrimaryRole, ProcessControl, ProcessTree, ProgressCallback, RewindOutcome, RunRole,
+    RunState, SealedWalEnd, ServerStatus, StandbyRole, StartMode, StartedTree, StillRequested,
 };
 use quorate_agent::hooks::Hooks;
 use quorate_agent::steps::following::FollowProgress;
@@ -75,6 +75,7 @@ use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::observation::DataDirState;
 use quorate_domain::state::{ClusterSpec, ClusterState};
 use quorate_domain::status::local_member::ServerDetails;
+use quorate_host::runtime::Boxed;
 use quorate_host::watch;
 use quorate_postgres::auth::login_fallback::{DEFAULT_DATABASE, LoginFallback};
 use quorate_postgres::process::binaries::{self, Binaries};
@@ -88,12 +89,20 @@ use quorate_types::lock::MutexExt;
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId};
 
 use error::Result;
+pub use lifecycle::prewarm::PrewarmRequest;
 use lifecycle::process::GuardHandle;
 pub use security::keyring::Keyring;
 pub use settings::{
     Error as SettingsError, REPLICATION_USER, REWIND_USER, SUPERUSER, Settings, credentials,
 };
-pub use upgrade::{PackageClient, PackageRequest};
+pub use upgrade::PackageRequest;
+
+/// Sends a request to the agent at an address, with a timeout, and returns the bytes or the error.
+pub type PeerClient<R> = Arc<
+    dyn Fn(String, R, Duration) -> Boxed<'static, std::result::Result<Vec<u8>, String>>
+        + Send
+        + Sync,
+>;
 
 /// Default timeout of the agent's own SQL statements.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -137,6 +146,7 @@ pub struct PgDatabase {
     hooks: Arc<hooks::HookRunner>,
     local_access: local_access::SharedLocalAccess,
     upgrade_state: upgrade::UpgradeState,
+    prewarm_client: Option<PeerClient<PrewarmRequest>>,
 }
 
 /// In-memory state that the PostgreSQL driver caches between calls. None of it is needed for
@@ -197,6 +207,10 @@ struct ProcessCache {
     checkpointed: bool,
     /// The checkpoint that is written ahead of a clean shutdown.
     pre_checkpoint: Option<PreCheckpoint>,
+    /// The first transaction ID of this primary.
+    xid_bound: lifecycle::xid_bound::XidBoundState,
+    /// The `ANALYZE` after the promotion, once it is scheduled.
+    analyze: Option<lifecycle::analyze::AnalyzeJob>,
     /// Whether this agent started the server, rather than reattaching to it.
     started: bool,
     /// The running standby's upstream, and the progress of streaming from it.
@@ -376,6 +390,7 @@ impl PgDatabase {
             hooks,
             local_access: Arc::default(),
             upgrade_state: upgrade::UpgradeState::default(),
+            prewarm_client: None,
         };
         // A problem with the data directories concerns only this member, not the node. It is
         // reported when they are used.
@@ -574,6 +589,14 @@ impl PrimaryRole for PgDatabase {
 
     async fn await_replay(&self, quorum: &ReplayQuorum) -> Result<Vec<MemberName>> {
         self.await_replay(quorum).await
+    }
+
+    fn set_imported_epoch(&self, epoch: Option<Epoch>) {
+        self.state.lock_unpoisoned().process.xid_bound.imported_epoch = epoch;
+    }
+
+    async fn start_prewarm(&self, job: PrewarmJob) -> Option<watch::Receiver<bool>> {
+        Box::pin(self.start_prewarm(job)).await
     }
 
     async fn prepare_shutdown(&self) -> Result<Option<PendingShutdown>> {

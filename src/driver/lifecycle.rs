@@ -1,6 +1,8 @@
 //! Starting, promoting and stopping PostgreSQL, and sealing a standby (stopping its WAL intake for
 //! a failover).
 
+pub(crate) mod analyze;
+pub(crate) mod prewarm;
 pub(crate) mod process;
 pub(crate) mod promotion;
 pub(crate) mod seal;
@@ -9,3 +11,4 @@ pub(crate) mod stalled_start;
 pub(crate) mod start_failure;
 pub(crate) mod subscriptions;
 pub(crate) mod unlogged;
+pub(crate) mod xid_bound;

@@ -160,6 +160,7 @@ impl PgDatabase {
             self.adopt_rotated_passwords().await?;
         } else {
             if duty.active {
+                self.schedule_analyze(&mut session, duty).await;
                 self.rotate_passwords(&mut session).await?;
                 result.unlogged_tables = self.unlogged_tables(&mut session).await?;
                 result.keeps_unlogged = self.keeps_unlogged_tables();

@@ -30,7 +30,7 @@ use crate::error::{self, Result};
 use crate::{PgDatabase, blocking};
 pub(crate) use data_dirs::UpgradeState;
 pub(crate) use slots::UpgradeSlotState;
-pub use transfer::{PackageClient, PackageRequest};
+pub use transfer::PackageRequest;
 
 pub(crate) fn failed(error: impl ToString) -> Error {
     Error::Failed(error.to_string())

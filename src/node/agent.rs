@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 use crate::controller::cache::{ControllerCache, load_cached_controllers};
 use crate::rpc::agent_client::GrpcTransport;
 use crate::rpc::gate::OwnRefusal;
-use crate::rpc::package::{self, LocalDatabases};
+use crate::rpc::peer::{self, LocalDatabases};
 use crate::security::secret;
 use crate::view::AgentAccessors;
 use crate::{Error, dial_options};
@@ -127,7 +127,7 @@ async fn open_members(
         let mut database = PgDatabase::new(settings)
             .await
             .map_err(|source| Error::Database { member: member.key(), source })?;
-        database.set_package_client(package::client(identity.clone()));
+        peer::set_clients(&mut database, identity.clone());
         let Some(spec) = config.clusters.get(&member.cluster) else { continue };
         let definition = ManagedMember {
             cluster: member.cluster.clone(),

@@ -4,7 +4,7 @@
 pub mod agent_client;
 pub mod agent_server;
 pub mod gate;
-pub(crate) mod package;
+pub(crate) mod peer;
 pub mod raft;
 mod renewal_client;
 pub mod renewal_server;

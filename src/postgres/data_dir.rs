@@ -11,6 +11,7 @@ pub mod layout;
 pub mod origins;
 pub mod page;
 pub mod partial_copy;
+pub mod prewarm;
 pub mod restore_swap;
 pub mod set_aside;
 pub mod slot_image;

@@ -1,7 +1,9 @@
 //! SQL connections to a server, and the queries that Quorate runs on them.
 
+pub mod analyze;
 pub mod commit_wait;
 pub mod connection;
+pub mod hot_blocks;
 pub mod logical_slots;
 pub mod ping;
 pub mod probe;
@@ -11,3 +13,4 @@ pub mod replay;
 pub mod session;
 pub mod slot_xmin;
 pub mod status;
+pub mod xid_bound;

@@ -47,6 +47,7 @@ mod partitions;
 mod patroni_writes;
 mod pitr;
 mod postgres_features;
+mod prewarm;
 mod production;
 mod quorum_loss;
 mod raft_leader_loss;

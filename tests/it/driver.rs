@@ -1,6 +1,7 @@
 //! Direct tests of the PostgreSQL driver, with real servers that each run under their own guard.
 #![allow(clippy::disallowed_methods)] // tests of real processes wait in real time
 
+mod analyze;
 mod archive;
 mod cancellation;
 mod disk_full;
@@ -13,6 +14,7 @@ mod links;
 mod logins;
 mod maintenance;
 mod pre_checkpoint;
+mod prewarm;
 mod readiness;
 mod rejoin;
 mod replication_timeouts;
@@ -24,3 +26,4 @@ mod start_failures;
 mod subscriptions;
 mod unlogged;
 mod upgrade_check;
+mod xid_bound;

@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_domain::plan::ReplayQuorum;
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterSpec;
+use quorate_host::watch;
 use quorate_types::{Epoch, MemberName};
 
 use super::Result;
@@ -24,6 +26,15 @@ pub struct PendingShutdown {
 /// Checks whether an action is still requested, according to the agent's latest state.
 pub type StillRequested = Arc<dyn Fn() -> bool + Send + Sync>;
 
+/// The warming of a switchover target's cache.
+pub struct PrewarmJob {
+    pub target: MemberName,
+    /// Address of the target's agent.
+    pub address: String,
+    pub timeout: Duration,
+    pub still_requested: StillRequested,
+}
+
 /// Operations on a primary, from its promotion to its shutdown.
 pub trait PrimaryRole: Send + Sync + 'static {
     /// Promotes the running standby, which has stopped receiving WAL (is sealed), to the timeline
@@ -35,6 +46,10 @@ pub trait PrimaryRole: Send + Sync + 'static {
         sync: &SyncConfig,
         spec: &ClusterSpec,
     ) -> impl Future<Output = Result<Lineage>> + Send;
+
+    /// Sets, before a promotion, the last epoch whose WAL may come from adopted or restored data.
+    /// Such WAL does not tell what became of a commit that a client sent in that epoch.
+    fn set_imported_epoch(&self, _epoch: Option<Epoch>) {}
 
     /// Applies the synchronous configuration `sync` and waits for its barrier: enough standbys must
     /// flush WAL of this epoch. Returns the postmaster's start time, in microseconds since 1970.
@@ -76,6 +91,15 @@ pub trait PrimaryRole: Send + Sync + 'static {
         _quorum: &ReplayQuorum,
     ) -> impl Future<Output = Result<Vec<MemberName>>> + Send {
         async { Ok(Vec::new()) }
+    }
+
+    /// Starts to have the target of a switchover read the blocks that this primary has cached.
+    /// Returns a flag that is set when that has ended, or `None` if there is nothing to wait for.
+    fn start_prewarm(
+        &self,
+        _job: PrewarmJob,
+    ) -> impl Future<Output = Option<watch::Receiver<bool>>> + Send {
+        async { None }
     }
 
     /// Starts background work that shortens a clean shutdown of the primary. After a brief wait,

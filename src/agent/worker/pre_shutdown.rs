@@ -39,8 +39,8 @@ pub(super) struct ReplayWait {
 }
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
-    /// Waits briefly for the standbys' replay and the pre-shutdown checkpoints. Returns `None` once
-    /// PostgreSQL can be stopped quickly.
+    /// Waits briefly for the target's cache, the standbys' replay and the pre-shutdown checkpoints.
+    /// Returns `None` once PostgreSQL can be stopped quickly.
     pub(super) async fn await_pre_checkpoint(
         &mut self,
         state: &ClusterState,
@@ -52,7 +52,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             // This failure may be the reason for the switchover.
             tracing::debug!(%error, "could not enable writes; preparing for shutdown anyway");
         }
-        let pending = match self.pending_replay(state).await {
+        let pending = match self.pending_prewarm(state).await {
+            None => self.pending_replay(state).await,
+            pending => Ok(pending),
+        };
+        let pending = match pending {
             Ok(None) => {
                 let work = self.shared.database.prepare_shutdown();
                 self.interruptible("preparing for shutdown", SHORT_OP_TIMEOUT, work).await

@@ -54,6 +54,8 @@ pub fn spec(spec: &ClusterSpec) -> v1::ClusterSpec {
         timing: Some(super::timing::timing_spec(&spec.timing)),
         early_takeover: Some(spec.early_takeover),
         failover_slots: Some(spec.failover_slots),
+        prewarm_ms: Some(spec.prewarm_ms),
+        analyze_after_promotion: Some(spec.analyze_after_promotion),
         encryption_required: Some(spec.encryption_required),
         cross_zone_commit: Some(spec.cross_zone_commit.name().to_owned()),
         preferred_zone: Some(zone(spec.preferred_zone.as_ref())),
@@ -128,6 +130,10 @@ pub fn spec_from(
         failsafe: requested.failsafe,
         early_takeover: requested.early_takeover.unwrap_or(now.early_takeover),
         failover_slots: requested.failover_slots.unwrap_or(now.failover_slots),
+        prewarm_ms: requested.prewarm_ms.unwrap_or(now.prewarm_ms),
+        analyze_after_promotion: requested
+            .analyze_after_promotion
+            .unwrap_or(now.analyze_after_promotion),
         encryption_required: requested.encryption_required.unwrap_or(now.encryption_required),
         cross_zone_commit,
         preferred_zone,

@@ -135,6 +135,20 @@ pub(super) const CLUSTER: SectionInfo = SectionInfo {
              failover. A standby may be restarted to load a new slot. See \
              [Logical slots](../configuration.md#logical-slots).",
         ),
+        option(
+            "prewarm_ms",
+            Type::Duration,
+            Value("\"30s\""),
+            "Maximum time for which a switchover warms its target's cache. 0 turns that off. See \
+             [Cache warming](../operations.md#cache-warming).",
+        ),
+        option(
+            "analyze_after_promotion",
+            Type::Boolean,
+            Value("true"),
+            "Analyze the tables of a new primary, so that autovacuum knows their dead rows. See \
+             [Autovacuum after a promotion](../operations.md#autovacuum-after-a-promotion).",
+        ),
         option("hba", Type::List, Unset, "Lines of `pg_hba.conf`."),
         option("ident", Type::List, Unset, "Lines of `pg_ident.conf`."),
         option(

@@ -161,6 +161,14 @@ pub const SPEC_OPTIONS: &[SpecOption] = &[
             set: |spec, on| spec.failover_slots = on,
         },
     },
+    number!(prewarm_ms, 0..=600_000),
+    SpecOption {
+        name: "analyze_after_promotion",
+        kind: OptionKind::Flag {
+            get: |spec| spec.analyze_after_promotion,
+            set: |spec, on| spec.analyze_after_promotion = on,
+        },
+    },
     lines!(hba, hba::check_hba_line, "[\"host all all 10.0.0.0/8 scram-sha-256\"]"),
     lines!(ident, hba::check_ident_line, "[\"map system_user database_user\"]"),
     SpecOption { name: "initdb", kind: OptionKind::Initdb },

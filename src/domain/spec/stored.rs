@@ -119,6 +119,8 @@ impl StoredSpec {
         take!(early_takeover);
         take!(encryption_required);
         take!(failover_slots);
+        take!(prewarm_ms);
+        take!(analyze_after_promotion);
         // The new nodes may have other zones or none, and would then never get a primary.
         let (mode, preferred) = (stored.cross_zone_commit, &stored.preferred_zone);
         if !mode.is_auto() && mode != own.cross_zone_commit {

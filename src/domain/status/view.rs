@@ -210,4 +210,7 @@ pub struct MemberPresence {
     /// Whether another server acknowledges WAL under this member's name.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub impersonated: bool,
+    /// Whether the member's node is waiting to shut down.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shutting_down: bool,
 }

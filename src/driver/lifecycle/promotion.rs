@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_agent::steps::{confirm, open, promote};
+use quorate_agent::steps::{Driver as _, confirm, open, promote};
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterSpec;
@@ -38,8 +38,12 @@ impl PgDatabase {
         if has_copies {
             Box::pin(self.prepare_copies_for_promotion(&mut session)).await;
         }
+        Box::pin(self.read_xid_bound(&driver, &mut session, epoch)).await;
         let mut server = PgServer::for_database(&mut session, self);
         let lineage = promote::promote::<BootRuntime, _>(&driver, &mut server, epoch, sync).await?;
+        if self.discard_early_xid_bound(&lineage) {
+            Box::pin(driver.write_primary(&mut server, epoch, sync, true)).await?;
+        }
         if is_stale {
             Box::pin(self.disable_stale_subscriptions(&mut session)).await?;
         }
@@ -60,6 +64,7 @@ impl PgDatabase {
         writes_open: bool,
         spec: &ClusterSpec,
     ) -> Result<i64> {
+        self.recover_xid_bound().await;
         let driver = StepDriver { database: self, spec };
         let mut session = self.take_worker_session();
         let mut server = PgServer::for_database(&mut session, self);

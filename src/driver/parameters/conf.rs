@@ -236,6 +236,7 @@ impl PgDatabase {
         let major = self.binaries.major();
         let encryption = self.state.lock_unpoisoned().encryption.files();
         let has_outdated_nodes = self.state.lock_unpoisoned().has_outdated_nodes;
+        let xid_bound = self.state.lock_unpoisoned().process.xid_bound.published;
         let waits_for_logical = conf::syncs_slots(major, &operator)
             && self
                 .state
@@ -267,6 +268,7 @@ impl PgDatabase {
                 logical_pending_restart: waits_for_logical,
                 startup_diagnostics: false,
                 has_outdated_nodes,
+                xid_bound,
             },
             rules: hba::HbaConfig {
                 superuser_peers: self.superuser_peers(),

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use quorate_agent::driver::Error;
 use quorate_domain::state::upgrade::Package;
-use quorate_host::runtime::Boxed;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::upgrade::package;
 use quorate_postgres::{files, scratch_space};
@@ -18,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
 use crate::error::{self, Result};
-use crate::{PgDatabase, blocking};
+use crate::{PeerClient, PgDatabase, blocking};
 
 /// Size of each part of a package except the last.
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -36,12 +35,7 @@ pub struct PackageRequest {
     pub offset: u64,
 }
 
-/// Sends a request to the agent at an address, with a timeout, and returns the bytes or the error.
-pub type PackageClient = Arc<
-    dyn Fn(String, PackageRequest, Duration) -> Boxed<'static, std::result::Result<Vec<u8>, String>>
-        + Send
-        + Sync,
->;
+pub(super) type PackageClient = PeerClient<PackageRequest>;
 
 impl PgDatabase {
     /// Sets the client with which packages are fetched from other agents.

@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 
 use crate::rpc::agent_client::GrpcTransport;
 use crate::rpc::gate::{MachineGate, Sender};
-use crate::rpc::package::{self, LocalDatabases};
+use crate::rpc::peer::{self, LocalDatabases};
 
 /// The gRPC service that handles requests from agents.
 pub struct GrpcService<R: Consensus, C> {
@@ -78,8 +78,12 @@ impl<R: Consensus, C: Clock> Agent for GrpcService<R, C> {
                 return Ok(Response::new(pb::AgentReply::default()));
             }
             pb::AgentMethod::Package => {
-                let body = package::serve(&self.databases, &request.body).await?;
+                let body = peer::serve_package(&self.databases, &request.body).await?;
                 return Ok(Response::new(pb::AgentReply { body }));
+            }
+            pb::AgentMethod::Prewarm => {
+                peer::serve_prewarm(&self.databases, &request.body).await?;
+                return Ok(Response::new(pb::AgentReply::default()));
             }
             pb::AgentMethod::Identify => {
                 let claim = self.gate.as_ref().map(|gate| &gate.own);

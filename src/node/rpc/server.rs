@@ -19,7 +19,7 @@ use crate::alarms::NodeAlarms;
 use crate::lifecycle::shutdown::wait_for_shutdown;
 use crate::rpc::agent_client::GrpcTransport;
 use crate::rpc::gate::MachineGate;
-use crate::rpc::package::LocalDatabases;
+use crate::rpc::peer::LocalDatabases;
 use crate::rpc::renewal_server;
 use crate::view::ControllerAvailability;
 

@@ -15,6 +15,7 @@ use std::path::PathBuf;
 use crate::auth::internal_roles::CONNECTION_OPTIONS;
 use crate::config::tls;
 use crate::process::sockets;
+use crate::sql::xid_bound::{self, XidBound};
 pub use quorate_config::former_value;
 use quorate_config::{FORMERLY_CONFIGURABLE, is_setting_name, managed_setting};
 use quorate_domain::spec::feedback::{HOT_STANDBY_FEEDBACK, sends_feedback};
@@ -301,6 +302,8 @@ pub struct ManagedSettings {
     /// Whether a member may run an earlier release. It does not request its own
     /// `wal_sender_timeout`, so the short one has to apply to every client.
     pub has_outdated_nodes: bool,
+    /// Published only by the primary of the bound's epoch.
+    pub xid_bound: Option<XidBound>,
 }
 
 /// Quotes a value for a configuration file (PostgreSQL manual, section 20.1.2). Line breaks and
@@ -524,7 +527,12 @@ pub fn render(settings: &ManagedSettings) -> Result<String, Error> {
         }
         // A standby is read-only anyway. The default of `true` covers one that was promoted
         // manually.
-        ReplicationRole::Primary { read_only: wanted, .. } => read_only = *wanted,
+        ReplicationRole::Primary { epoch, read_only: wanted } => {
+            read_only = *wanted;
+            if let Some(bound) = settings.xid_bound.filter(|bound| bound.epoch == *epoch) {
+                all.insert(xid_bound::SETTING, bound.to_string());
+            }
+        }
     }
     if syncs_slots(settings.major, &settings.operator) {
         all.extend(slot_sync_settings(settings));

@@ -168,6 +168,7 @@ mod tests {
             logical_pending_restart: false,
             startup_diagnostics: false,
             has_outdated_nodes: false,
+            xid_bound: None,
         };
         let rules = hba::HbaConfig {
             agent_os_user: "root".into(),

@@ -2,7 +2,8 @@
 
 /// Suffix of the fork from which recovery resets an unlogged relation.
 pub(crate) const INIT_FORK: &str = "_init";
-const FORKS: [&str; 4] = ["", "_fsm", "_vm", INIT_FORK];
+/// Suffixes by fork number.
+pub(crate) const FORKS: [&str; 4] = ["", "_fsm", "_vm", INIT_FORK];
 
 /// Splits a file name such as `16384_vm.1` into the file node and the suffix of the fork and
 /// segment. Returns `None` for other files.

@@ -367,6 +367,21 @@ impl DriverMember {
         assert_eq!(*self.db.tree().borrow(), ProcessTree::None);
     }
 
+    /// Evaluates an SQL expression in a new session. NULL gives an empty string.
+    pub async fn value(&self, expression: &str) -> String {
+        let row = self.session().row(&format!("SELECT ({expression}) AS v")).await.unwrap();
+        row.optional("v").unwrap().unwrap_or_default().to_owned()
+    }
+
+    /// Waits until an SQL condition is true.
+    pub async fn wait_until(&self, condition: &str) {
+        eventually(condition, || async {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            (self.value(condition).await == "t").then_some(())
+        })
+        .await;
+    }
+
     pub async fn row_count(&self, table: &str) -> Option<u64> {
         let rows = self.session().query(&format!("SELECT count(*) AS n FROM public.{table}")).await;
         rows.ok()?.first()?.parse("n").ok()

@@ -1,0 +1,63 @@
+//! The first transaction ID of a new primary, from which the proxy learns the outcome of a commit
+//! that was in flight on the old one.
+//!
+//! A new primary reuses the IDs of transactions whose WAL it never received. `pg_xact_status`
+//! therefore describes a transaction of the old primary only if its ID is below the bound.
+
+use std::fmt;
+
+use quorate_types::{Epoch, Lsn, Timeline};
+
+use crate::sql::connection::Error;
+use crate::sql::session::SqlSession;
+
+/// The setting in which a primary publishes its [`XidBound`].
+pub const SETTING: &str = "quorate.promotion";
+
+/// A snapshot's `xmax` alone is too low on a server that started from a checkpoint during which a
+/// commit was waiting for its standbys. `age` adds the distance to the next ID.
+///
+/// The columns are evaluated in order: the ID covers all WAL up to the LSN, and no ID had been
+/// assigned locally if the server is still in recovery afterward.
+const NEXT_XID_SQL: &str = "\
+SELECT pg_last_wal_replay_lsn() AS replayed, x::text::bigint + age(x::xid) AS next_xid,
+ pg_is_in_recovery() AS in_recovery
+FROM pg_snapshot_xmax(pg_current_snapshot()) x";
+
+/// Separates the transaction IDs of the primary of `epoch` from those that it inherited.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct XidBound {
+    pub epoch: Epoch,
+    /// Timeline of the last WAL record before the promotion.
+    pub parent: Timeline,
+    /// As `xid8`. Every replayed ID is lower, and no ID that is assigned in `epoch` is.
+    pub next_xid: u64,
+}
+
+impl XidBound {
+    /// Parses the value of [`SETTING`].
+    pub fn parse(text: &str) -> Option<Self> {
+        let (epoch, rest) = text.split_once(':')?;
+        let (parent, next_xid) = rest.split_once(':')?;
+        Some(Self {
+            epoch: Epoch(epoch.parse().ok()?),
+            parent: Timeline(parent.parse().ok()?),
+            next_xid: next_xid.parse().ok()?,
+        })
+    }
+}
+
+impl fmt::Display for XidBound {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}:{}", self.epoch.0, self.parent.0, self.next_xid)
+    }
+}
+
+/// Returns a standby's replay LSN and next transaction ID, or `None` on a primary.
+pub async fn next_xid_in_recovery(session: &mut SqlSession) -> Result<Option<(Lsn, u64)>, Error> {
+    let row = session.row(NEXT_XID_SQL).await?;
+    if !row.flag("in_recovery")? {
+        return Ok(None);
+    }
+    Ok(Some((row.parse("replayed")?, row.parse("next_xid")?)))
+}
