@@ -65,7 +65,8 @@ async def run_session(name, port):
                 value = await driver.value(sql, n)
             result = "ok" if value == n else "mismatch"
         except Exception as error:
-            result, message = getattr(error, "sqlstate", None) or "none", repr(str(error))
+            # asyncpg wraps the error that ends a session.
+            result, message = getattr(error.__cause__ or error, "sqlstate", None) or "none", repr(str(error))
             if is_connected and (result != "40001" or step == "connect"):
                 await driver.close()
                 is_connected = False

@@ -76,8 +76,7 @@ fn run(rounds: Vec<Round>, options: Options) {
         let cluster = start_cluster(network, options).await;
         let entry = &cluster.nodes[3];
         let mut clients = Clients::start(&entry.host, cluster.dir());
-        // By then the drivers have prepared their statements, and the proxy knows their settings.
-        clients.wait_for_successes(10).await;
+        clients.wait_until_established().await;
 
         let (mut audit, mut audited) = (Audit::default(), 0);
         for (number, round) in (1..).zip(rounds) {

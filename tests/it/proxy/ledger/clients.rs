@@ -115,6 +115,12 @@ impl Clients {
         writers.map(|(name, number)| (name.clone(), number + 1)).collect()
     }
 
+    /// Waits until new sessions have prepared their statements, and the proxy has read their
+    /// settings. They cannot migrate before that.
+    pub async fn wait_until_established(&mut self) {
+        self.wait_for_successes(10).await;
+    }
+
     /// Waits until `count` more requests of every session have succeeded.
     pub async fn wait_for_successes(&mut self, count: usize) {
         self.read_replies();
