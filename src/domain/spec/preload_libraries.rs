@@ -87,8 +87,8 @@ pub fn check_for_older_data(parameters: &BTreeMap<String, String>) -> Result<(),
         );
         let setting = shell::quote(&format!("{SHARED_SETTING}={}", others.join(",")));
         let hint = format!(
-            "run `hactl config set {setting} --no-wait`, and add {library} again once you have \
-             disabled its subscriptions"
+            "run `hactl config set {setting} --no-wait --no-validate`, and add {library} again once \
+             you have disabled its subscriptions"
         );
         return Err(ConfigProblem::new(SHARED_SETTING, list, problem, hint));
     }
