@@ -1,10 +1,10 @@
 //! Tests of unlogged tables across restarts of a primary.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::os::unix::fs::{MetadataExt, chown};
 use std::path::PathBuf;
 
-use quorate_agent::driver::{CheckScope, MajorUpgrade, PrimaryRole, ProcessControl};
+use quorate_agent::driver::{PrimaryRole, ProcessControl};
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_types::Epoch;
 
@@ -137,29 +137,4 @@ async fn unlogged_rows_do_not_return_after_another_primary() {
     assert!(saved_dir(&a).exists());
     a.promote_and_open(&guard_a, 4, &sync_config(4, &[])).await;
     assert_rows(&a, 0).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upgrade_needs_consent_if_unlogged_files_cannot_be_saved() {
-    let env = DriverEnv::new();
-    let (a, ..) = first_primary(&env).await;
-    run(&a, CREATE).await;
-    let scope = super::upgrade_check::scope(2, 18);
-    let assert_refused = async |cause: &str| {
-        let refusal = MajorUpgrade::recheck_losses(&a.db, scope).await.unwrap_err().to_string();
-        assert!(refusal.contains(cause) && refusal.contains("--accept-unlogged-loss"), "{refusal}");
-        let accepting = CheckScope { accept_unlogged_loss: true, ..scope };
-        assert!(MajorUpgrade::recheck_losses(&a.db, accepting).await.unwrap().unlogged);
-    };
-    let base = a.settings.layout.pgdata.join("base");
-    fs::set_permissions(&base, fs::Permissions::from_mode(0o500)).unwrap();
-    assert_refused("link").await;
-    fs::set_permissions(&base, fs::Permissions::from_mode(0o700)).unwrap();
-    assert!(MajorUpgrade::recheck_losses(&a.db, scope).await.unwrap().unlogged);
-
-    let table = value(&a, "pg_relation_filepath('public.u')").await;
-    for segment in 1..=20_000 {
-        fs::write(a.settings.layout.pgdata.join(format!("{table}.{segment}")), "").unwrap();
-    }
-    assert_refused("the limit is").await;
 }

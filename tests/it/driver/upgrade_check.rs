@@ -24,7 +24,7 @@ pub(super) fn logical_spec() -> ClusterSpec {
     spec
 }
 
-pub(super) fn scope(operation: u64, to: u32) -> CheckScope {
+fn scope(operation: u64, to: u32) -> CheckScope {
     CheckScope {
         operation,
         to,

@@ -142,6 +142,7 @@ async fn the_new_server_has_what_the_old_one_had() {
     let refusal = MajorUpgrade::recheck_losses(&a.db, accepting).await.unwrap_err().to_string();
     assert!(refusal.contains("--accept-unlogged-loss"), "{refusal}");
     run(&a, "shop", &["DROP INDEX public.near"]).await;
+    unsavable_unlogged_files_need_consent(&a, accepting).await;
     let real = CheckScope { check_only: false, accept_commit_timestamp_loss: true, ..accepting };
     assert_eq!(check(&a, real, &spec).await.obstacles, [""; 0]);
     let before = describe(&a, to).await;
@@ -172,4 +173,27 @@ async fn the_new_server_has_what_the_old_one_had() {
         (has_row && publisher.accept().is_ok()).then_some(())
     })
     .await;
+}
+
+async fn unsavable_unlogged_files_need_consent(a: &DriverMember, scope: CheckScope) {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt;
+
+    let assert_refused = async |cause: &str| {
+        let refusal = MajorUpgrade::recheck_losses(&a.db, scope).await.unwrap_err().to_string();
+        assert!(refusal.contains(cause) && refusal.contains("--accept-unlogged-loss"), "{refusal}");
+        let accepting = CheckScope { accept_unlogged_loss: true, ..scope };
+        assert!(MajorUpgrade::recheck_losses(&a.db, accepting).await.unwrap().unlogged);
+    };
+    let base = a.settings.layout.pgdata.join("base");
+    fs::set_permissions(&base, fs::Permissions::from_mode(0o500)).unwrap();
+    assert_refused("link").await;
+    fs::set_permissions(&base, fs::Permissions::from_mode(0o700)).unwrap();
+
+    let row = session(a, "shop").row("SELECT pg_relation_filepath('public.cache') AS path").await;
+    let table = a.settings.layout.pgdata.join(row.unwrap().text("path").unwrap());
+    let segments = || (1..=20_000).map(|number| table.with_extension(number.to_string()));
+    segments().for_each(|segment| fs::write(segment, "").unwrap());
+    assert_refused("the limit is").await;
+    segments().for_each(|segment| fs::remove_file(segment).unwrap());
 }
