@@ -17,7 +17,8 @@ use crate::pool::fuzz::{self, PooledStartup};
 use crate::routing::read_classifier::{self, ReadClass};
 use crate::routing::read_consistency;
 use crate::sql::prepared;
-use crate::sql::statement_effects::{SessionTracker, StatementEffect, is_rollback};
+use crate::sql::statement_effects::{SessionTracker, StatementEffect};
+use crate::sql::statement_kind::StatementKind;
 
 /// Fuzzes the startup packet, the PROXY protocol header, and both sides of SCRAM.
 pub fn fuzz_startup(bytes: &[u8]) {
@@ -70,7 +71,7 @@ pub fn fuzz_sql(text: &[u8]) {
     let analyze = |text: &[u8]| {
         (
             StatementEffect::from_text(text),
-            is_rollback(frontend::QUERY, text),
+            StatementKind::of(text),
             read_classifier::classify_text(text),
         )
     };

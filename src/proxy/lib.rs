@@ -17,6 +17,7 @@
 //! - Wire protocol: message framing, buffering, transaction state, error responses and the relay.
 //! - Session migration to a new primary: the SQL lexer, tracking of session state and prepared
 //!   statements, and restoring them.
+//! - Recovery of the requests, commits and listeners that the loss of a server interrupts.
 //! - Transaction pooling.
 //! - The commit guard, which holds back commits that the synchronous standbys have not flushed.
 //! - Administration: client limits, cancel keys, statistics, the `hactl proxy` commands, and
@@ -36,6 +37,7 @@ mod message_stream;
 mod pool;
 mod processes;
 mod reasons;
+mod recovery;
 mod routing;
 mod session;
 mod settings;

@@ -29,6 +29,16 @@ pub(crate) struct MessageStream<S = Stream> {
     pub(crate) unread: Vec<u8>,
 }
 
+/// Iterates over the complete messages at the start of `bytes`, as type and body.
+pub(crate) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
+    std::iter::from_fn(move || {
+        let (tag, length) = frames::parse_header(bytes).ok()??;
+        let body = bytes.get(HEADER_BYTES..length)?;
+        bytes = &bytes[length..];
+        Some((tag, body))
+    })
+}
+
 fn protocol_error() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "invalid PostgreSQL protocol message")
 }

@@ -7,9 +7,11 @@ mod long_statement;
 pub(crate) mod migration;
 pub(crate) mod protocol_state;
 mod reader_move;
+mod reader_reconnect;
 pub(crate) mod registry;
 pub(crate) mod relay;
 pub(crate) mod snapshot;
+mod statements;
 mod upgrade_move;
 
 use std::net::SocketAddr;
@@ -34,6 +36,7 @@ use crate::frontend::tls_passthrough::TlsTunnel;
 use crate::message_stream::MessageStream;
 use crate::pool::{self, Pools, ScanRegistry, UnpooledSlot};
 use crate::reasons::UnpooledReason;
+use crate::recovery::{CommitProbe, ListenerState, LostServer};
 use crate::routing::cluster::{ClusterHandle, LoadGuard, ReadTarget, RouteSnapshot};
 use crate::routing::routes::ServerEndpoint;
 use crate::session::commit_guard::CommitGuard;
@@ -234,12 +237,20 @@ async fn admit_client(
     let error = match outcome {
         Ok((
             startup,
-            Established { server, registration: open, backend: target, cancel_key: key, keys },
+            Established {
+                server,
+                registration: open,
+                backend: target,
+                cancel_key: key,
+                keys,
+                timeline,
+            },
         )) => {
             debug!(cluster, client = %address, user = startup.user, server = target.name, "client connected");
             let guard = CommitGuard::new(port, &startup, keys.as_ref());
             let mut relay = Relay::new(client, server, guard, open.control.clone());
             relay.watermark = port.cluster.user_watermark(&startup);
+            relay.timeline = timeline;
             // A new session has no state.
             let state = Some(SessionSnapshot::default());
             let is_replication = startup.replication != ReplicationMode::No;
@@ -259,6 +270,8 @@ async fn admit_client(
                 Box::new(MigrationState { startup, keys, scanner, state })
             });
             relay.tracker = migration.as_ref().map(|_| SessionTracker::default());
+            relay.probe =
+                migration.as_ref().and_then(|m| CommitProbe::new(&port.cluster, &m.startup));
             let state_deadline = None;
             let mut session = DedicatedSession {
                 relay,
@@ -435,7 +448,8 @@ pub(crate) async fn choose_backend(
 ) -> Option<ChosenBackend> {
     match port.kind {
         PortKind::Rw => {
-            let (server, epoch, generation) = port.cluster.wait_for_primary(deadline).await?;
+            let (server, epoch, generation) =
+                port.cluster.wait_for_primary(deadline, false).await?;
             Some(ChosenBackend::primary(server, epoch, generation))
         }
         PortKind::Ro => {
@@ -458,6 +472,7 @@ struct Established {
     backend: ChosenBackend,
     cancel_key: Option<CancelKey>,
     keys: Option<Credentials>,
+    timeline: Option<u64>,
 }
 
 /// Completes the client's startup, if the server's role matches the port.
@@ -468,7 +483,8 @@ async fn complete_startup(
     startup: &StartupMessage,
     (authenticated, mut target): (AuthenticatedBackend, ChosenBackend),
 ) -> Result<Established, LoginFailure> {
-    let AuthenticatedBackend { server, key, auth_ok, startup_messages, role, keys } = authenticated;
+    let AuthenticatedBackend { mut server, key, auth_ok, mut startup_messages, role, keys } =
+        authenticated;
     if port.kind == PortKind::Ro
         && target.epoch.is_none()
         && matches!(role, ServerRole::Primary | ServerRole::WritesHeld)
@@ -497,6 +513,10 @@ async fn complete_startup(
         }
         _ => {}
     }
+    let mut timeline = None;
+    if keys.is_some() && startup.replication == ReplicationMode::No {
+        timeline = migration::read_timeline(port, role, &mut server, &mut startup_messages).await?;
+    }
     let secret_bytes = key.as_ref().map_or(4, |key| key.secret.len());
     let who = (startup.user.as_str(), &*startup.parameter("application_name"));
     let pid = key.as_ref().map(|key| key.pid);
@@ -509,7 +529,7 @@ async fn complete_startup(
     ]
     .concat();
     client.send(&startup_messages).await.map_err(|_| LoginFailure::ClientClosed)?;
-    Ok(Established { server, registration: open, backend: target, cancel_key: key, keys })
+    Ok(Established { server, registration: open, backend: target, cancel_key: key, keys, timeline })
 }
 
 /// Waits for the routing table to list `address` as the primary, and returns its epoch (term
@@ -548,7 +568,10 @@ async fn run(mut session: DedicatedSession, port: &ProxyPort) {
             session.registration.control.status.needs_primary(!session.is_replication);
             let snapshot = port.cluster.snapshot();
             reader_move::follow_promotion(&mut session, port, &snapshot);
-            if session.backend.epoch.is_some_and(|epoch| snapshot.cluster.has_epoch_ended(epoch)) {
+            if session.backend.epoch.is_some_and(|epoch| snapshot.cluster.has_epoch_ended(epoch))
+                || (session.backend.epoch.is_none()
+                    && Box::pin(reader_move::has_lost_standby(&session, port)).await)
+            {
                 match Box::pin(migration::migrate_session(session, port, true)).await {
                     Some(moved) => session = moved,
                     None => return,
@@ -592,13 +615,16 @@ async fn run(mut session: DedicatedSession, port: &ProxyPort) {
             }
             session.prepare_for_upgrade(port, &snapshot);
             session.relay.wants_move = match upgrade_move::must_leave(&session, &snapshot) {
-                true => migration::unmovable_reason(&session, port).is_none(),
+                true => migration::unmovable_reason(&session).is_none(),
                 false => reader_move::should_move(&session, port, &snapshot),
             };
             session.relay.is_held = session.relay.wants_move
                 || (snapshot.holds_statements() && session.backend.epoch.is_some());
+            session.relay.is_state_query_due |= session.is_mark_due();
             session.relay.offer_barrier();
-            let is_planned = session.relay.is_held && !snapshot.cluster.primary_isolated;
+            let is_planned = session.relay.is_held
+                && !snapshot.cluster.primary_isolated
+                && !snapshot.awaits_listeners;
             let leaving = is_planned.then_some(session.backend.epoch);
             if std::mem::replace(&mut prepared_epoch, leaving) != leaving && is_planned {
                 Box::pin(hidden_settings::prepare_move(&mut session, port)).await;
@@ -624,14 +650,14 @@ async fn run(mut session: DedicatedSession, port: &ProxyPort) {
             }
             RelayEvent::Described(types) => {
                 (session.state_deadline, session.relay.is_description_due) = (None, false);
-                if let Some(state) = session.migration.as_mut().and_then(|m| m.state.as_mut()) {
+                if let Some(state) = session.captured_state() {
                     state.set_result_types(types);
                 }
                 0
             }
             RelayEvent::ReadyToMove
                 if upgrade_move::must_leave(&session, &port.cluster.snapshot())
-                    && migration::unmovable_reason(&session, port).is_none() =>
+                    && migration::unmovable_reason(&session).is_none() =>
             {
                 match Box::pin(upgrade_move::migrate_reader(session, port)).await {
                     Some(moved) => session = moved,
@@ -679,6 +705,23 @@ async fn run(mut session: DedicatedSession, port: &ProxyPort) {
 }
 
 impl DedicatedSession {
+    fn as_lost(&self) -> LostServer {
+        let ChosenBackend { address, epoch, generation, .. } = &self.backend;
+        LostServer {
+            address: address.as_str().into(),
+            epoch: epoch.filter(|_| !self.awaits_promotion),
+            generation: *generation,
+        }
+    }
+
+    fn captured_state(&mut self) -> Option<&mut SessionSnapshot> {
+        self.migration.as_mut()?.state.as_mut()
+    }
+
+    fn is_mark_due(&self) -> bool {
+        self.registration.control.status.is_listener(ListenerState::MarkDue)
+    }
+
     /// Records the server that the session is on now.
     pub(crate) fn record_backend(&mut self) {
         self.relay.guard.attach(self.backend.epoch);
@@ -693,6 +736,7 @@ impl DedicatedSession {
         match &self.cancel_key {
             Some(key) if self.relay.protocol.is_busy() => {
                 let may_commit = self.relay.may_commit();
+                self.relay.request.is_canceled = true;
                 self.relay.guard.cancel(&self.backend.address, key, may_commit).await
             }
             _ => {
@@ -735,7 +779,7 @@ impl DedicatedSession {
     fn publish_mobility(&self, port: &ProxyPort) {
         let must_move =
             self.backend.epoch.is_some() || port.cluster.snapshot().upgrade_hold.is_some();
-        let bound = must_move.then(|| migration::unmovable_reason(self, port)).flatten();
+        let bound = must_move.then(|| migration::unmovable_reason(self)).flatten();
         self.registration.control.status.unmovable_reason(bound);
     }
 
@@ -761,9 +805,10 @@ impl DedicatedSession {
     }
 
     fn query_state(&mut self) {
+        let takes_mark = self.is_mark_due();
         if let Some(tracker) = &mut self.relay.tracker {
             tracker.names.add_stored();
-            let messages = snapshot::query_messages(tracker);
+            let messages = snapshot::query_messages(tracker, takes_mark);
             self.relay.query_state(messages);
             self.state_deadline = Some(Instant::now() + STATE_QUERY_TIMEOUT);
         }
@@ -776,6 +821,14 @@ impl DedicatedSession {
         let Some(migration) = &mut self.migration else { return };
         migration.state =
             rows.map(|rows| SessionSnapshot::from_rows(&rows, &migration.startup.user));
+        let (state, status) = (migration.state.as_ref(), &self.registration.control.status);
+        self.relay
+            .statements
+            .captured(&state.map(SessionSnapshot::parse_messages).unwrap_or_default());
+        status.listens(state.is_some_and(|state| state.listens() && state.pin_reason.is_none()));
+        if state.is_some_and(|state| state.delivery_mark.is_some()) {
+            status.marked(true);
+        }
         if let (Some(state), Some(tracker)) = (&migration.state, &mut self.relay.tracker) {
             tracker.retain_statements(|name| state.has_statement(name));
             tracker.mark_captured();
@@ -787,6 +840,7 @@ impl DedicatedSession {
                     .as_ref()
                     .is_some_and(|code| !tracker.names.is_captured(code));
         }
+        self.relay.is_state_query_due |= self.is_mark_due();
     }
 }
 

@@ -8,4 +8,5 @@ pub(crate) mod prepared;
 pub(crate) mod setting_names;
 pub(crate) mod setting_use;
 pub(crate) mod statement_effects;
+pub(crate) mod statement_kind;
 pub(crate) mod stored_settings;

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -17,6 +17,7 @@ use crate::admin::ClientState;
 use crate::pool::Pools;
 use crate::processes::ProcessGroup;
 use crate::reasons::{DiscardReason, PinReason, UnpooledReason};
+use crate::recovery::ListenerState;
 use crate::routing::cluster::ClusterHandle;
 use crate::session::registry::SessionRegistry;
 
@@ -166,6 +167,8 @@ pub(crate) struct SessionStatus {
     waiting: AtomicU64,
     unmovable_reason: Mutex<Option<Box<str>>>,
     needs_primary: AtomicBool,
+    /// A [`ListenerState`].
+    listener: AtomicU8,
     backend: Mutex<Option<(Arc<str>, u32)>>,
     credentials_outdated: AtomicBool,
     pinned: Mutex<Option<PinReason>>,
@@ -236,6 +239,33 @@ impl SessionStatus {
     /// pauses them before it reads the flag, so at least one side sees the other.
     pub(crate) fn needs_primary(&self, needs: bool) {
         self.needs_primary.store(needs, Ordering::SeqCst);
+    }
+
+    /// Records whether the session has `LISTEN` channels with which it could migrate.
+    pub(crate) fn listens(&self, listens: bool) {
+        if listens == self.is_listener(ListenerState::None) {
+            let state = if listens { ListenerState::Listening } else { ListenerState::None };
+            self.listener.store(state as u8, Ordering::SeqCst);
+        }
+    }
+
+    /// Changes the state of a listener. Returns `false` if the session is none.
+    pub(crate) fn advance_listener(&self, state: ListenerState) -> bool {
+        let advance = |old| (old != ListenerState::None as u8).then_some(state as u8);
+        self.listener.fetch_update(Ordering::SeqCst, Ordering::SeqCst, advance).is_ok()
+    }
+
+    /// Records whether a listener has obtained the delivery mark that was due.
+    pub(crate) fn marked(&self, has_mark: bool) {
+        self.advance_listener(if has_mark {
+            ListenerState::Marked
+        } else {
+            ListenerState::Listening
+        });
+    }
+
+    pub(crate) fn is_listener(&self, state: ListenerState) -> bool {
+        self.listener.load(Ordering::SeqCst) == state as u8
     }
 
     pub(crate) fn is_drained(&self) -> bool {

@@ -19,6 +19,8 @@ enum QueryPurpose {
     /// Closes the prepared statement that reads the session's state, after an error has skipped its
     /// Close message.
     Cleanup,
+    /// Runs a batch whose result does not matter.
+    Command,
     Barrier(Barrier),
     /// Reads the result types of prepared statements, each in a batch of its own.
     Describe {
@@ -37,7 +39,7 @@ pub(crate) enum QueryProgress {
     Fatal,
     /// The query for the session's state is complete, with its rows, or `None` if it failed.
     State(Option<Vec<Row>>),
-    BarrierComplete,
+    Complete,
     /// The result types of each statement, or `None` for one that the server could not describe.
     Described(Vec<Option<ResultTypes>>),
 }
@@ -58,6 +60,10 @@ impl OwnQuery {
     pub(crate) fn state(messages: &[u8]) -> Self {
         let name = messages.get(HEADER_BYTES..).unwrap_or_default().split(|b| *b == 0).next();
         Self::new(QueryPurpose::State(name.unwrap_or_default().to_vec()), 1)
+    }
+
+    pub(crate) fn command() -> Self {
+        Self::new(QueryPurpose::Command, 1)
     }
 
     pub(crate) fn barrier(barrier: Barrier) -> Self {
@@ -115,7 +121,7 @@ impl OwnQuery {
                     backend::READY_FOR_QUERY => described.push(current.take()),
                     _ => {}
                 },
-                QueryPurpose::State(_) | QueryPurpose::Cleanup => {}
+                QueryPurpose::State(_) | QueryPurpose::Cleanup | QueryPurpose::Command => {}
             }
             at += length;
         }
@@ -133,7 +139,7 @@ impl OwnQuery {
             }
             QueryPurpose::State(_) => QueryProgress::State(Some(std::mem::take(&mut self.rows))),
             QueryPurpose::Cleanup => QueryProgress::State(None),
-            QueryPurpose::Barrier(_) => QueryProgress::BarrierComplete,
+            QueryPurpose::Barrier(_) | QueryPurpose::Command => QueryProgress::Complete,
             QueryPurpose::Describe { described, .. } => QueryProgress::Described(described.clone()),
         }
     }

@@ -8,6 +8,7 @@ mod boundary;
 mod disconnect;
 mod failure;
 mod forward;
+mod listener;
 
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
@@ -27,6 +28,7 @@ use super::routing::Route;
 use super::server::PooledServer;
 use super::session_state::Mobility;
 use crate::auth::login::LoginFailure;
+use crate::recovery::{LossCause, REQUEST_BYTES_MAX};
 use crate::routing::cluster::LoadGuard;
 use crate::session::ProxyPort;
 use crate::session::buffer::WriteBuffer;
@@ -36,9 +38,6 @@ use forward::ForwardEvent;
 /// Maximum delay between the use of a pooled session and the query that records its state, so that
 /// it can continue after a failover.
 const INSPECTION_DELAY: Duration = Duration::from_secs(1);
-/// Maximum size in bytes of a batch of client messages that is kept for a retry on another server
-/// connection.
-const RETRY_BYTES_MAX: usize = 256 * 1024;
 
 /// How a client's use of a pooled server connection ends.
 #[derive(Debug)]
@@ -89,9 +88,10 @@ pub(super) struct Attachment<'a> {
     /// Whether the buffer of the server connection holds replies that the proxy has not processed
     /// yet.
     has_replies: bool,
-    /// The client's current batch of messages as received so far, kept while it could be retried on
-    /// another server connection.
-    replay: Option<Vec<u8>>,
+    /// Whether the client's current batch is retried on another connection if this one refuses it.
+    may_repeat: bool,
+    /// Whether the client has the start of the first message that the commit guard holds.
+    splits_message: bool,
     /// Whether new transactions must wait, because the primary is about to stop or is cut off from
     /// its cluster, or because an upgrade is about to stop the standby.
     is_held: bool,
@@ -101,8 +101,6 @@ pub(super) struct Attachment<'a> {
     /// Whether the client has yet to be told that its open transaction was lost with the previous
     /// primary.
     is_lost: bool,
-    /// Whether a cancel request has been sent for the client's current batch of messages.
-    is_canceled: bool,
     /// Whether the backend has been seen waiting for synchronous standbys to acknowledge a commit.
     /// It must not be canceled then.
     awaits_standbys: bool,
@@ -153,11 +151,11 @@ impl<'a> Attachment<'a> {
             has_input: true,
             is_blocked: false,
             has_replies: false,
-            replay: None,
+            may_repeat: false,
+            splits_message: false,
             is_held: false,
             is_movable: false,
             is_lost: false,
-            is_canceled: false,
             awaits_standbys: false,
             is_broken: false,
             uninspected_since: None,
@@ -187,6 +185,8 @@ impl<'a> Attachment<'a> {
                 ForwardEvent::TransactionEnd => self.finish_transaction().await,
                 ForwardEvent::Release => self.release().await,
                 ForwardEvent::Route => Box::pin(self.route()).await,
+                ForwardEvent::LostTransaction => Box::pin(self.reject_lost()).await,
+                ForwardEvent::MarkDue => Box::pin(self.take_delivery_mark()).await,
                 ForwardEvent::Interrupted(interruption) => {
                     Err(Box::pin(self.on_interruption(interruption)).await)
                 }
@@ -211,6 +211,9 @@ impl<'a> Attachment<'a> {
         status.pinned(None);
         status.needs_primary(false);
         client.guard.attach(None);
+        if client.request.is_open {
+            client.request.close();
+        }
         server.slot.pool.counters.count_transactions(transactions);
         if is_reusable {
             release_after_lookup(server);
@@ -227,7 +230,10 @@ impl<'a> Attachment<'a> {
             return Err(control.termination_error().into());
         }
         self.mark_uninspected();
-        if self.is_held || self.is_epoch_over() {
+        let is_listener = !self.client.session.channels.is_empty();
+        let goes_first =
+            is_listener && self.port.cluster.snapshot().primary_for_listeners().is_some();
+        if (self.is_held && !goes_first) || self.is_epoch_over() {
             return Err(AttachmentEnd::Release);
         }
         if let Some(lost) = self.client.session.lost_uninspected {
@@ -261,8 +267,8 @@ impl<'a> Attachment<'a> {
 
         let is_ready = client.peek_input() == NextInput::Request
             && client.resume.is_none()
-            && client.session.channels.is_empty()
-            && first_batch_end(&client.wire.unread).is_some_and(|end| end <= RETRY_BYTES_MAX);
+            && !is_listener
+            && first_batch_end(&client.wire.unread).is_some_and(|end| end <= REQUEST_BYTES_MAX);
         let is_routed = server.epoch.is_some()
             || matches!(client.route(self.port, false), Route::Standby(unchecked) if unchecked.is_empty());
         if is_ready && is_routed {
@@ -275,12 +281,15 @@ impl<'a> Attachment<'a> {
             Box::pin(self.reset_now(handoff)).await?;
         }
         (self.client.reset_failures, self.client.connector.needs_unused) = (0, false);
+        if is_listener {
+            Box::pin(self.exclude_notification_gap()).await?;
+        }
         let resume = self.client.resume;
         if let Some(resume) = resume {
             Box::pin(self.resume_transaction(resume)).await?;
         }
         match self.client.peek_input() {
-            _ if matches!(resume, Some(ResumeTransaction::Lost(_))) => {}
+            _ if is_listener || matches!(resume, Some(ResumeTransaction::Lost(_))) => {}
             NextInput::Request if self.server.epoch.is_none() => {
                 return Box::pin(self.check_names()).await;
             }
@@ -288,7 +297,7 @@ impl<'a> Attachment<'a> {
             NextInput::Incomplete | NextInput::Terminate => {}
         }
         // A session with `LISTEN` channels must not be asked to release the connection.
-        self.is_inspection_due |= !self.client.session.channels.is_empty();
+        self.is_inspection_due |= is_listener;
         match self.phase {
             ClientPhase::Idle => self.finish_transaction().await,
             _ => Ok(()),
@@ -296,7 +305,7 @@ impl<'a> Attachment<'a> {
     }
 
     /// Allows the client's next batch of messages to go to the server. With `may_repeat`, the batch
-    /// is kept for a retry until the client gets a reply.
+    /// can be retried until the client gets a reply.
     fn admit_batch(&mut self, may_repeat: bool) {
         self.client.open.control.status.open(true);
         self.finished_at = None;
@@ -304,12 +313,17 @@ impl<'a> Attachment<'a> {
             self.is_movable =
                 self.server.epoch.is_none() && !self.client.has_chosen_standby(self.port);
         }
-        (self.phase, self.is_canceled, self.exchange.has_executed) =
-            (ClientPhase::Admitted, false, false);
+        (self.phase, self.exchange.has_executed) = (ClientPhase::Admitted, false);
         self.client.needs_primary &= self.server.epoch.is_none();
-        if may_repeat {
-            self.replay = Some(Vec::new());
-            self.client.session.statements.checkpoint();
+        self.may_repeat = may_repeat;
+        self.open_request();
+    }
+
+    fn open_request(&mut self) {
+        let PooledClient { request, session, .. } = &mut *self.client;
+        if !request.is_open {
+            request.open(self.exchange.status != transaction_status::IDLE, session.trace.is_dirty);
+            session.statements.checkpoint();
         }
     }
 
@@ -334,7 +348,7 @@ impl<'a> Attachment<'a> {
         {
             // The standby has been promoted. Statements there may now write, and the attachment
             // ends with this epoch.
-            (self.server.epoch, self.replay, self.is_movable) = (Some(epoch), None, false);
+            (self.server.epoch, self.may_repeat, self.is_movable) = (Some(epoch), false, false);
             self.client.guard.attach(Some(epoch));
             return self.refresh_routing();
         }
@@ -468,8 +482,10 @@ impl<'a> Attachment<'a> {
             && !self.client.guard.is_holding();
         if self.is_epoch_over() && is_answered {
             self.is_inspection_due = true;
-        } else if self.is_epoch_over() {
-            return Err(self.on_server_lost(Vec::new()).await);
+        } else if self.is_epoch_over()
+            || self.as_lost().is_unreachable_standby(self.port, &self.server.class.start).await
+        {
+            return Err(self.leave_server(Vec::new(), LossCause::Abandoned).await);
         } else if self.is_at_rest() && self.is_held {
             return self.finish_transaction().await;
         }
@@ -482,7 +498,7 @@ impl<'a> Attachment<'a> {
         let may_commit = self.may_commit();
         match &self.server.cancel_key {
             Some(key) if self.exchange.is_running() => {
-                self.is_canceled = true;
+                self.client.request.is_canceled = true;
                 let canceled =
                     self.client.guard.cancel(&self.server.slot.pool.address, key, may_commit).await;
                 self.awaits_standbys = canceled.is_err();

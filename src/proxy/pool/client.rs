@@ -22,6 +22,7 @@ use super::server::PooledServer;
 use super::session_state::{Isolation, SessionState};
 use crate::auth::login::LoginFailure;
 use crate::message_stream::{MessageStream, send_and_close};
+use crate::recovery::{CommitProbe, RequestLog};
 use crate::routing::cluster::LoadGuard;
 use crate::routing::read_consistency::{POLL_REQUEST_INTERVAL, ReadWatermark, lagging_standbys};
 use crate::session::buffer::{READ_BUFFER, WriteBuffer, poll_read_some};
@@ -79,6 +80,7 @@ pub(super) struct PooledClient {
     pub(super) connector: PoolConnector,
     pub(super) session: SessionState,
     pub(super) guard: CommitGuard,
+    pub(super) request: RequestLog,
     pub(super) resume: Option<ResumeTransaction>,
     /// When the client's latest transaction ended.
     pub(super) idle_since: Instant,
@@ -111,7 +113,8 @@ pub(super) struct PooledClient {
 /// Serves a client until it disconnects.
 pub(crate) async fn serve(wire: MessageStream, port: &ProxyPort, admitted: AdmittedClient) {
     let Some(sharing) = &port.pooling else { return };
-    let AdmittedClient { class, generation, keys, open, membership, session } = admitted;
+    let AdmittedClient { class, generation, keys, open, membership, mut session } = admitted;
+    session.probe = CommitProbe::new(&port.cluster, &class.start);
     let own_watermark = || (sharing.standby_routing != StandbyRouting::Nothing).then(Arc::default);
     let mut client = PooledClient {
         id: sharing.pools.next_id(),
@@ -122,6 +125,7 @@ pub(crate) async fn serve(wire: MessageStream, port: &ProxyPort, admitted: Admit
         session,
         guard: CommitGuard::new(port, &class.start, Some(&keys)),
         resume: None,
+        request: RequestLog::default(),
         idle_since: Instant::now(),
         inspected_at: Instant::now(),
         checked_at: Instant::now(),
@@ -304,6 +308,7 @@ impl PooledClient {
     pub(super) fn reject_batch(&mut self, error: &ErrorResponse) -> bool {
         let Some(end) = first_batch_end(&self.wire.unread) else { return false };
         self.wire.unread.drain(..end);
+        self.request.close();
         self.to_client.bytes.extend(error.encode_error());
         self.to_client.bytes.extend(message(backend::READY_FOR_QUERY, &[transaction_status::IDLE]));
         true
@@ -313,6 +318,7 @@ impl PooledClient {
     /// released.
     async fn use_server(&mut self, port: &ProxyPort) -> Result<(), LoginFailure> {
         self.choose_connection_class();
+        self.connector.is_listener = !self.session.channels.is_empty();
         self.connector.placeholders = self.session.placeholders.clone();
         let obtained = match self.acquire_standby(port).await {
             Some((server, load_guard)) => {

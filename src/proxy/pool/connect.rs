@@ -65,6 +65,8 @@ pub(super) struct PoolConnector {
     /// Set when the session state could not be restored on a connection that another client had
     /// used.
     pub(super) needs_unused: bool,
+    /// Whether the client has `LISTEN` channels, and so reaches a new primary before the others.
+    pub(super) is_listener: bool,
     /// The custom settings that exist in the client's session.
     pub(super) placeholders: Arc<BTreeSet<String>>,
 }
@@ -84,6 +86,7 @@ impl PoolConnector {
             keys,
             used: Vec::new(),
             needs_unused: false,
+            is_listener: false,
             placeholders: Arc::default(),
         }
     }
@@ -160,7 +163,8 @@ impl PoolConnector {
         port: &ProxyPort,
     ) -> Result<Box<PooledServer>, LoginFailure> {
         let (mut deadline, mut last_error) = (port.deadline(), None);
-        while let Some((primary, epoch, generation)) = port.cluster.wait_for_primary(deadline).await
+        while let Some((primary, epoch, generation)) =
+            port.cluster.wait_for_primary(deadline, self.is_listener).await
         {
             let obtained = tokio::select! {
                 biased;

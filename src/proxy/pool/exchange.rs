@@ -12,12 +12,13 @@ mod resets;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use quorate_pgwire::protocol::transaction_status;
+use quorate_pgwire::protocol::{backend, transaction_status};
 
 use super::statements::{LoadedStatement, StatementSource};
 use crate::sql::footprint::Footprint;
 
 pub(super) use replies::Interruption;
+pub(crate) use requests::internal_query;
 pub(super) use requests::{SendStop, TEXT_MAX, is_complete};
 
 type Name = Box<[u8]>;
@@ -60,12 +61,21 @@ enum PendingRequest {
     InternalQuery,
     /// A Sync message sent by the proxy itself, not by the client.
     InternalSync,
+    /// A message of the commit probe, with the type of its last reply.
+    Probe(u8),
 }
 
 impl PendingRequest {
     /// Whether the server answers this request with ReadyForQuery.
     fn ends_batch(&self) -> bool {
-        matches!(self, Self::Sync | Self::Query | Self::FunctionCall | Self::InternalSync)
+        matches!(
+            self,
+            Self::Sync
+                | Self::Query
+                | Self::FunctionCall
+                | Self::InternalSync
+                | Self::Probe(backend::READY_FOR_QUERY)
+        )
     }
 }
 
@@ -219,6 +229,11 @@ impl Exchange {
         };
         let count = self.pending.iter().filter(is_awaited).count();
         (!self.in_batch && self.copy.is_none()).then(|| u32::try_from(count).unwrap_or(u32::MAX))
+    }
+
+    /// Forgets the requests to a lost server, which leave the client with this transaction status.
+    pub(super) fn abandon_requests(&mut self, status: u8) {
+        *self = Self { status, observed: self.observed, ..Self::default() };
     }
 
     /// Records that the proxy has sent a simple query, which destroys the unnamed statement.

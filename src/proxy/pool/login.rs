@@ -242,7 +242,9 @@ async fn admit(
     keys: &Credentials,
 ) -> Result<LoginOutcome, LoginFailure> {
     let (deadline, mut last_error) = (port.deadline(), None);
-    while let Some((primary, epoch, generation)) = port.cluster.wait_for_primary(deadline).await {
+    while let Some((primary, epoch, generation)) =
+        port.cluster.wait_for_primary(deadline, false).await
+    {
         let target = ConnectTarget {
             connector: &port.connector,
             address: &primary.address,

@@ -34,7 +34,7 @@ const CACHED_NAMES_MAX: usize = 10_000;
 /// foreign tables, system views, user-defined functions that are not immutable, and views and
 /// policies that use any of these or a built-in function that depends on the server. Runs with
 /// `search_path = pg_catalog`.
-const PRIMARY_ONLY_QUERY: &str = r#"
+pub(crate) const PRIMARY_ONLY_QUERY: &str = r#"
 WITH RECURSIVE wanted(name) AS (SELECT unnest($1::name[])),
 used(name, kind, id) AS (
   SELECT relname, 'relid' COLLATE "C", oid FROM pg_class JOIN wanted ON relname = name

@@ -14,6 +14,7 @@ use super::placeholders::Placeholders;
 use super::startup_settings::StartupSettings;
 use super::statements::{LoadedStatement, Statements};
 use crate::reasons::PinReason;
+use crate::recovery::{CommitProbe, DeliveryMark, LostServer};
 use crate::sql::statement_effects::SessionTracker;
 
 /// Whether a session can leave its server connection.
@@ -57,6 +58,7 @@ pub(super) type SettingValues = Vec<(Vec<u8>, Vec<u8>)>;
 pub(super) struct SessionState {
     pub(super) statements: Statements,
     pub(super) trace: SessionTracker,
+    pub(super) probe: Option<Box<CommitProbe>>,
     /// The ParameterStatus values that were last reported to the client.
     pub(super) parameters: Arc<ReportedParameters>,
     /// The values that `RESET` returns to.
@@ -72,6 +74,7 @@ pub(super) struct SessionState {
     /// The role, if it differs from that of a new session.
     pub(super) role: Option<Vec<u8>>,
     pub(super) channels: Vec<Vec<u8>>,
+    pub(super) delivery_mark: Option<Box<(LostServer, DeliveryMark)>>,
     pub(super) isolation: Isolation,
     pub(super) mobility: Mobility,
     /// Hashes over all of a backend's setting values, one per cluster member, taken when `settings`
@@ -95,7 +98,6 @@ impl SessionState {
         let startup = StartupSettings::new(login_application.as_deref());
         let mut state = Self { parameters, startup, isolation, ..Self::default() };
         state.apply_startup_values();
-        state.trace.ignores_statements = true;
         state
     }
 
@@ -136,6 +138,8 @@ pub(super) struct BackendState {
     /// Whether the inspection was skipped after the backend's latest use.
     pub(super) is_uninspected: bool,
     pub(super) library: ServerLibrary,
+    /// The server's timeline ID, if the commit probe needs it.
+    pub(super) timeline: Option<u64>,
     pub(super) parameters: ReportedParameters,
     /// Whether the backend's ParameterStatus values (`parameters`) may differ from those last sent
     /// to the client.

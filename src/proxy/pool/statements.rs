@@ -15,6 +15,7 @@ use quorate_pgwire::quote;
 use quorate_pgwire::sql::{self, Lexer, NAME_MAX, Token, is_relative_time, split_cstring};
 
 use super::parameters::ReportedParameters;
+use crate::recovery::StatementTexts;
 use crate::routing::read_classifier::{self, ReadClass};
 use crate::sql::footprint::Footprint;
 use crate::sql::mentions::Key;
@@ -284,6 +285,12 @@ pub(super) struct Statements {
     undo: Option<Vec<UndoEntry>>,
 }
 
+impl StatementTexts for Statements {
+    fn text(&self, name: &[u8]) -> Option<&[u8]> {
+        Some(self.get(truncate_statement_name(name))?.source.text())
+    }
+}
+
 impl Statements {
     pub(super) fn get(&self, name: &[u8]) -> Option<&Statement> {
         self.by_name.get(name)
@@ -312,12 +319,7 @@ impl Statements {
     /// Starts recording changes to the client's prepared statements, so that they can be undone if
     /// its messages are retried on another server.
     pub(super) fn checkpoint(&mut self) {
-        self.undo = Some(Vec::new());
-    }
-
-    /// Makes the changes to the client's prepared statements since the last checkpoint permanent.
-    pub(super) fn commit(&mut self) {
-        self.undo = None;
+        self.undo.get_or_insert_default().clear();
     }
 
     /// Reverts the changes to the client's prepared statements since the last checkpoint.

@@ -4,7 +4,7 @@
 //! 1. When a switchover begins, new transactions wait and open ones continue.
 //! 2. When none is open or the drain timeout expires, the leader is notified and the primary stops.
 //! 3. When its epoch is over, its sessions end and new clients wait.
-//! 4. When the next primary accepts writes, the waiting clients are routed to it.
+//! 4. When the next primary accepts writes, the waiting clients are routed to it, listeners first.
 //!
 //! A major version upgrade takes the same steps, but clients wait for as long as it lasts. Its
 //! standbys stop too, after their read sessions have left between two transactions.
@@ -22,6 +22,7 @@ use tracing::info;
 use crate::auth::credentials::CredentialRegistry;
 use crate::auth::local_catalog::LocalCatalog;
 use crate::frontend::startup::StartupMessage;
+use crate::recovery::{ListenerHold, ListenerState, ProbeRefusals, SharedChecks};
 use crate::routing::cancel::RemoteCancel;
 use crate::routing::read_consistency::{LsnTracker, ReadWatermark};
 use crate::routing::routes::{ClusterRoutes, Routes, ServerEndpoint};
@@ -41,6 +42,8 @@ const CONCURRENT_LOGINS_MAX: usize = 32;
 const STOP_GRACE: Duration = Duration::from_secs(2);
 /// Interval of the check for open transactions while a switchover waits for them.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// Maximum time for which a drained proxy waits for its listeners' delivery marks.
+const MARK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Snapshot of a cluster's routing state, on which sessions base their decisions.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -48,6 +51,8 @@ pub(crate) struct RouteSnapshot {
     pub(crate) cluster: ClusterRoutes,
     /// Latest time until which new transactions wait because the primary is about to stop.
     pub(crate) gate: Option<Instant>,
+    /// Whether new transactions wait until the listeners have migrated to the primary.
+    pub(crate) awaits_listeners: bool,
     /// Latest time until which clients wait for a major version upgrade, while one pauses writes.
     pub(crate) upgrade_hold: Option<Instant>,
     /// Number of times that an upgrade or its reversal has replaced the cluster's data. A server
@@ -58,12 +63,18 @@ pub(crate) struct RouteSnapshot {
 impl RouteSnapshot {
     /// Returns the primary if it accepts writes and is not about to stop.
     pub(crate) fn primary(&self) -> Option<&ServerEndpoint> {
-        self.cluster.primary.as_ref().filter(|_| !self.cluster.ended && !self.holds_statements())
+        self.primary_for_listeners().filter(|_| !self.awaits_listeners)
+    }
+
+    /// Returns the primary on which listeners can be restored.
+    pub(crate) fn primary_for_listeners(&self) -> Option<&ServerEndpoint> {
+        let is_open = !self.cluster.ended && self.gate.is_none() && !self.cluster.primary_isolated;
+        self.cluster.primary.as_ref().filter(|_| is_open)
     }
 
     /// Whether new transactions on the primary have to wait.
     pub(crate) fn holds_statements(&self) -> bool {
-        self.gate.is_some() || self.cluster.primary_isolated
+        self.gate.is_some() || self.cluster.primary_isolated || self.awaits_listeners
     }
 
     /// Checks whether an upgrade is pausing writes, or has replaced the data of `generation`.
@@ -111,6 +122,8 @@ pub(crate) struct ClusterHandle {
     /// LSNs of the cluster's servers.
     pub(crate) lsns: LsnTracker,
     pub(crate) recent_scans: RecentScans,
+    pub(crate) checks: SharedChecks,
+    pub(crate) probe_refusals: ProbeRefusals,
     pub(crate) siblings: Siblings,
     /// Queue of cancel requests for the other proxies, if there is a control plane.
     pub(crate) remote_cancels: OnceLock<mpsc::Sender<RemoteCancel>>,
@@ -146,6 +159,8 @@ impl ClusterHandle {
             reader_move_permits: Semaphore::new(CONCURRENT_LOGINS_MAX),
             lsns,
             recent_scans: RecentScans::default(),
+            checks: SharedChecks::default(),
+            probe_refusals: ProbeRefusals::default(),
             snapshot,
             session_counts,
             siblings: Siblings::default(),
@@ -204,9 +219,12 @@ impl ClusterHandle {
     pub(crate) async fn wait_for_primary(
         &self,
         deadline: Instant,
+        is_listener: bool,
     ) -> Option<(ServerEndpoint, u64, u64)> {
         let open = |snapshot: &RouteSnapshot| {
-            Some((snapshot.primary()?.clone(), snapshot.cluster.epoch, snapshot.generation))
+            let primary =
+                if is_listener { snapshot.primary_for_listeners() } else { snapshot.primary() };
+            Some((primary?.clone(), snapshot.cluster.epoch, snapshot.generation))
         };
         self.wait_for(deadline, open).await
     }
@@ -248,9 +266,13 @@ impl ClusterHandle {
         cluster: ClusterRoutes,
         gate: Option<Instant>,
         upgrade_hold: Option<Instant>,
+        awaits_listeners: bool,
     ) -> bool {
         let before = self.snapshot();
-        if before.cluster == cluster && (before.gate, before.upgrade_hold) == (gate, upgrade_hold) {
+        if before.cluster == cluster
+            && (before.gate, before.upgrade_hold, before.awaits_listeners)
+                == (gate, upgrade_hold, awaits_listeners)
+        {
             return false;
         }
         let is_replaced = before.is_replaced_by(&cluster);
@@ -280,9 +302,17 @@ impl ClusterHandle {
             self.replies.apply_cluster_state(&cluster);
         }
         let generation = before.generation + u64::from(is_replaced);
-        let snapshot = RouteSnapshot { cluster, gate, upgrade_hold, generation };
+        let has_lost_standby =
+            before.cluster.standbys.iter().any(|old| !cluster.has_standby(&old.server.address));
+        if has_lost_standby {
+            self.checks.forget();
+        }
+        let snapshot = RouteSnapshot { cluster, gate, awaits_listeners, upgrade_hold, generation };
         self.snapshot.send_replace(Arc::new(snapshot));
-        must_wake || upgrade_changed
+        must_wake
+            || upgrade_changed
+            || has_lost_standby
+            || before.awaits_listeners != awaits_listeners
     }
 }
 
@@ -322,6 +352,8 @@ struct SwitchoverGate {
     epoch: u64,
     /// Deadline for open transactions to finish.
     drain_deadline: Instant,
+    /// Deadline for the listeners' delivery marks, which are taken after that.
+    mark_deadline: Option<Instant>,
     is_drained: bool,
 }
 
@@ -335,7 +367,8 @@ impl SwitchoverGate {
         drain: Duration,
     ) -> Option<Self> {
         let epoch = cluster.epoch;
-        let new = Self { epoch, drain_deadline: now + drain, is_drained: false };
+        let new =
+            Self { epoch, drain_deadline: now + drain, mark_deadline: None, is_drained: false };
         let closes = cluster.switchover_pending && !cluster.ended && !drain.is_zero();
         closes.then(|| before.filter(|gate| gate.epoch == epoch).unwrap_or(new))
     }
@@ -349,7 +382,8 @@ impl SwitchoverGate {
         drain: Duration,
     ) -> Option<Self> {
         let epoch = cluster.reader_drain_epoch?;
-        let new = Self { epoch, drain_deadline: now + drain, is_drained: false };
+        let new =
+            Self { epoch, drain_deadline: now + drain, mark_deadline: None, is_drained: false };
         Some(before.filter(|gate| gate.epoch == epoch).unwrap_or(new))
     }
 
@@ -371,6 +405,7 @@ struct GateStates {
     writes: Option<SwitchoverGate>,
     reads: Option<SwitchoverGate>,
     hold: UpgradeHold,
+    listeners: ListenerHold,
 }
 
 /// Applies route updates to the clusters and wakes their sessions. Signals `drain_changed` once a
@@ -386,7 +421,9 @@ pub(crate) async fn watch_routes(
     loop {
         let latest = routes.borrow_and_update().clone();
         let (now, mut next) = (Instant::now(), None);
-        for (handle, GateStates { writes, reads, hold }) in handles.iter().zip(&mut states) {
+        for (handle, GateStates { writes, reads, hold, listeners }) in
+            handles.iter().zip(&mut states)
+        {
             let name = &handle.settings.name;
             let cluster = latest.clusters.get(name).cloned().unwrap_or_default();
             *writes = SwitchoverGate::for_cluster(*writes, &cluster, now, drain_timeout);
@@ -398,11 +435,20 @@ pub(crate) async fn watch_routes(
             if handle.snapshot().is_reverted_by(&cluster) {
                 sessions.terminate_reverted(name);
             }
-            if handle.update_routes(cluster, closed_until, hold) {
+            let awaits_listeners = listeners
+                .update(&cluster, now, || sessions.has_listener(name, ListenerState::Marked));
+            if handle.update_routes(cluster, closed_until, hold, awaits_listeners) {
                 sessions.signal_cluster(name, signals::CHECK_ROUTES);
             }
-            if let Some(gate) = writes.as_mut().filter(|gate| !gate.is_drained) {
-                gate.is_drained = now >= gate.drain_deadline || sessions.are_drained(name);
+            if let Some(gate) = writes.as_mut().filter(|gate| !gate.is_drained)
+                && (now >= gate.drain_deadline || sessions.are_drained(name))
+            {
+                if gate.mark_deadline.is_none() {
+                    sessions.request_marks(name);
+                    *listeners = ListenerHold::after_epoch(gate.epoch);
+                }
+                gate.is_drained = now >= *gate.mark_deadline.get_or_insert(now + MARK_TIMEOUT)
+                    || !sessions.has_listener(name, ListenerState::MarkDue);
             }
             if let Some(gate) = reads.as_mut().filter(|gate| !gate.is_drained) {
                 let routes = handle.snapshot();
@@ -416,7 +462,8 @@ pub(crate) async fn watch_routes(
                 drain_changed.send_replace(());
             }
             let check = gate.and_then(|gate| gate.next_check(now));
-            next = [next, check, hold].into_iter().flatten().min();
+            let poll = awaits_listeners.then(|| now + DRAIN_POLL_INTERVAL);
+            next = [next, check, hold, poll].into_iter().flatten().min();
         }
         let opens = async {
             match next {

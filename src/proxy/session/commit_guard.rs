@@ -53,6 +53,7 @@ use tracing::warn;
 use crate::auth::credentials::Credentials;
 use crate::frontend::startup::{CancelKey, ReplicationMode, StartupMessage};
 use crate::session::ProxyPort;
+use crate::session::relay::Row;
 
 pub(crate) use barrier::Barrier;
 use gate::HoldId;
@@ -167,6 +168,10 @@ impl CommitGuard {
         self.abandon_cancel();
         self.epoch = epoch.filter(|_| !self.is_exempt).unwrap_or(NOT_GUARDED);
         self.stream.iter_mut().for_each(|stream| stream.epoch = epoch);
+    }
+
+    pub(crate) fn epoch(&self) -> u64 {
+        self.epoch
     }
 
     /// Inspects a message from the server, before it is passed to [`Self::intercept`].
@@ -433,6 +438,17 @@ impl CommitGuard {
             }
         }
         Ok(activity)
+    }
+
+    /// Runs a query on a primary as the client's user, outside its session. Returns `None` if the
+    /// server reports an error. The caller sets the deadline.
+    pub(crate) async fn query(
+        &self,
+        address: &str,
+        epoch: u64,
+        sql: &str,
+    ) -> std::io::Result<Option<Vec<Row>>> {
+        BackendInspector::new(&self.connector, address, epoch).query_as_client(sql).await
     }
 
     /// Returns a barrier (a synchronous commit that proves earlier WAL is replicated) to run on

@@ -5,25 +5,26 @@
 //!
 //! - An idle session continues.
 //! - An open transaction is lost (40001), and the session continues.
-//! - A commit or autocommit statement in flight has an unknown outcome (08007), and the session is
-//!   terminated.
+//! - A request in flight is [resent or answered](crate::recovery) if its outcome can be proven.
+//!   Otherwise the session is terminated (08007).
 
 use std::time::Duration;
 
 use quorate_pgwire::error_response::{ErrorResponse, error_field};
-use quorate_pgwire::frames::HEADER_BYTES;
-use quorate_pgwire::protocol::{backend, field};
+use quorate_pgwire::frames::{HEADER_BYTES, message};
+use quorate_pgwire::protocol::{field, frontend};
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::debug;
 
 use crate::auth::login::{self, LoginFailure, ServerRole};
-use crate::frontend::startup::StartupMessage;
-use crate::routing::cluster::RouteSnapshot;
+use crate::message_stream::MessageStream;
+use crate::recovery::{CommitProbe, InterruptedSession, LossCause, NOTIFICATION_GAP};
 use crate::session::registry::{SessionControl, signals};
 use crate::session::relay::{MigrationLoss, Relay, enter_failed_transaction, run_internal_query};
 use crate::session::snapshot::SessionSnapshot;
 use crate::session::{
     ChosenBackend, DedicatedSession, MigrationState, ProxyPort, hidden_settings, no_server_error,
+    reader_reconnect,
 };
 use crate::settings::PortKind;
 use crate::sql::setting_names::SettingNames;
@@ -37,8 +38,8 @@ const ROUTE_CHANGE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Timeout for logging in at the new primary and restoring the session state.
 pub(super) const RESTORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Migrates a session to the next primary. `has_epoch_ended` means that its epoch is known to be
-/// over. Otherwise its server has disconnected or is terminating the session. Returns `None` if the
+/// Migrates a session to its next server. `is_over` means that the old one is known to have lost its
+/// role. Otherwise its server has disconnected or is terminating the session. Returns `None` if the
 /// session has ended, after notifying the client.
 pub(crate) async fn migrate_session(
     mut session: DedicatedSession,
@@ -57,51 +58,51 @@ pub(crate) async fn migrate_session(
         session.relay.terminate(&[]).await;
         return None;
     }
-    let is_on_primary = session.backend.epoch.is_some() && !session.is_replication;
-    if session.relay.withholds_outcome() || (may_have_committed && is_on_primary) {
-        end_with_unknown_outcome(session, port).await;
-        return None;
-    }
     let sqlstate = server_error
         .get(HEADER_BYTES..)
         .and_then(|body| error_field(body, field::CODE))
-        .unwrap_or_default()
-        .to_owned();
-    let may_be_shutdown = matches!(sqlstate.as_str(), "" | "57P01" | "57P02");
-    let obstacle = migration_obstacle(&session, port);
-    let Some(epoch) = session
-        .backend
-        .epoch
-        .filter(|_| may_be_shutdown && migration_state(&session, port).is_some())
-    else {
-        end_session(session, port, server_error, obstacle.filter(|_| is_over)).await;
-        return None;
-    };
-    let loss = session.relay.loss();
-    let primary_is_stopping = |routes: &RouteSnapshot| {
-        (routes.cluster.switchover_pending || routes.cluster.has_epoch_ended(epoch)).then_some(())
-    };
-    let is_unexplained = !is_over && primary_is_stopping(&port.cluster.snapshot()).is_none();
-    if is_unexplained && loss.is_none() && !server_error.is_empty() {
-        end_session(session, port, server_error, None).await;
-        return None;
+        .unwrap_or_default();
+    let cause = if is_over { LossCause::Abandoned } else { LossCause::of_disconnect(sqlstate) };
+    let server = session.as_lost();
+    // The withheld replies may include notifications.
+    if session.relay.guard.is_holding()
+        && let Some(state) = session.captured_state()
+    {
+        state.delivery_mark = None;
     }
-    if is_unexplained && loss.is_some() {
+    let startup = match session.migration.as_deref() {
+        Some(MigrationState { startup, .. })
+            if matches!(sqlstate, "" | "57P01" | "57P02")
+                && !(cause == LossCause::Shutdown
+                    && server.has_terminated_session(port, startup).await) =>
+        {
+            startup
+        }
+        _ => {
+            let is_on_primary = server.epoch.is_some() && !session.is_replication;
+            if session.relay.withholds_outcome() || (may_have_committed && is_on_primary) {
+                end_with_unknown_outcome(session, port).await;
+            } else {
+                let obstacle = migration_obstacle(&mut session).filter(|_| is_over);
+                end_session(session, port, server_error, obstacle).await;
+            }
+            return None;
+        }
+    };
+    let runs_again = session.relay.recover_request(port, &server, startup, cause).await.ok()?;
+    let Some(loss) = session.relay.loss() else {
+        end_with_unknown_outcome(session, port).await;
+        return None;
+    };
+    if server.epoch.is_some() && !is_over {
         // If the primary is stopping, a switchover or the end of its epoch is about to be reported.
         // A primary that sent no error has crashed.
         let deadline = Instant::now()
             + if sqlstate.is_empty() { port.wait_timeout } else { ROUTE_CHANGE_TIMEOUT };
-        let is_terminated = async {
-            match &session.migration {
-                Some(migration) if sqlstate == "57P01" => {
-                    accepts_logins(port, &session.backend.address, &migration.startup).await
-                }
-                _ => false,
-            }
-        };
+        let change =
+            port.cluster.wait_for(deadline, |routes| server.is_changing_role(routes).then_some(()));
         let moves = tokio::select! {
-            change = port.cluster.wait_for(deadline, primary_is_stopping) => change.is_some(),
-            true = is_terminated => false,
+            change = change => change.is_some(),
             () = session.relay.wait_for_client_close() => return None,
         };
         if !moves {
@@ -113,20 +114,21 @@ pub(crate) async fn migrate_session(
             return None;
         }
     }
-    let Some(loss) = loss else {
-        end_with_unknown_outcome(session, port).await;
-        return None;
-    };
-    if obstacle.is_some() {
-        end_session(session, port, Vec::new(), obstacle).await;
+    if let Some(obstacle) = migration_obstacle(&mut session) {
+        end_session(session, port, Vec::new(), Some(obstacle)).await;
         return None;
     }
-    match reconnect_to_primary(&mut session, port, loss).await {
+    let follows_primary = port.kind == PortKind::Rw || session.backend.epoch.is_some();
+    let reconnected = match follows_primary {
+        true => reconnect_to_primary(&mut session, port, loss).await,
+        false => reader_reconnect::reconnect(&mut session, port, loss, true).await,
+    };
+    match reconnected {
         Ok(()) => {
-            increment(&port.cluster.counters.moved);
-            if loss != MigrationLoss::Nothing {
-                increment(&port.cluster.counters.lost);
+            if runs_again {
+                increment(&port.cluster.counters.resent);
             }
+            count_migration(port, loss);
             Some(session)
         }
         Err(Some(refusal)) => {
@@ -139,21 +141,10 @@ pub(crate) async fn migrate_session(
     }
 }
 
-/// Whether a server is running normally. One that shuts down refuses logins before it terminates
-/// its backends.
-pub(crate) async fn accepts_logins(
-    port: &ProxyPort,
-    address: &str,
-    start: &StartupMessage,
-) -> bool {
-    let Ok(mut server) = port.connector.connect_and_start(address, start).await else {
-        return false;
-    };
-    match server.read_message().await {
-        Ok((backend::ERROR_RESPONSE, error)) => {
-            error_field(&error[HEADER_BYTES..], field::CODE) != Some("57P03")
-        }
-        first => first.is_ok(),
+pub(super) fn count_migration(port: &ProxyPort, loss: MigrationLoss) {
+    increment(&port.cluster.counters.moved);
+    if loss != MigrationLoss::Nothing {
+        increment(&port.cluster.counters.lost);
     }
 }
 
@@ -164,33 +155,10 @@ async fn end_with_unknown_outcome(session: DedicatedSession, port: &ProxyPort) {
     end_session(session, port, ErrorResponse::commit_outcome_unknown(text).encode(), None).await;
 }
 
-/// Returns what is needed to migrate a session. One of the read-only port migrates only if its
-/// server's node is drained or shutting down, or for a major version upgrade.
-fn migration_state<'a>(
-    session: &'a DedicatedSession,
-    port: &ProxyPort,
-) -> Option<&'a MigrationState> {
-    let is_departing = || {
-        let routes = port.cluster.snapshot();
-        routes.cluster.departing.contains(&session.backend.address)
-            || routes.is_upgrading_since(session.backend.generation)
-    };
-    session
-        .migration
-        .as_deref()
-        .filter(|_| port.kind == PortKind::Rw || session.awaits_promotion || is_departing())
-}
-
 /// Returns the known reason why a session cannot migrate, if any.
-pub(crate) fn unmovable_reason<'a>(
-    session: &'a DedicatedSession,
-    port: &ProxyPort,
-) -> Option<&'a str> {
-    let Some(migration) = migration_state(session, port) else {
-        return Some(match port.kind {
-            PortKind::Ro if session.migration.is_some() => "it is connected to the read-only port",
-            PortKind::Rw | PortKind::Ro => "the proxy cannot log in on its behalf",
-        });
+pub(crate) fn unmovable_reason(session: &DedicatedSession) -> Option<&str> {
+    let Some(migration) = &session.migration else {
+        return Some("the proxy cannot log in on its behalf");
     };
     let pinned = session.relay.tracker.as_ref().and_then(|trace| Some(trace.pin_reason?.1));
     match &migration.state {
@@ -199,14 +167,19 @@ pub(crate) fn unmovable_reason<'a>(
     }
 }
 
-/// Returns why a session cannot migrate right now, including state changes that were not captured
-/// yet.
-pub(super) fn migration_obstacle(session: &DedicatedSession, port: &ProxyPort) -> Option<String> {
-    match unmovable_reason(session, port) {
-        Some(reason) => Some(reason.to_owned()),
-        None if !session.relay.is_state_dirty() => None,
-        None => Some("its latest session state had not been captured yet".to_owned()),
+/// Brings the session's recorded state up to date, and returns why it cannot migrate right now.
+pub(super) fn migration_obstacle(session: &mut DedicatedSession) -> Option<String> {
+    if let Some(reason) = unmovable_reason(session) {
+        return Some(reason.to_owned());
     }
+    let (state, relay) = (session.migration.as_mut()?.state.as_mut()?, &session.relay);
+    if relay.has_unknown_state()
+        || (relay.statements.has_changed
+            && state.set_statements(relay.statements.named()).is_none())
+    {
+        return Some("its latest session state had not been captured yet".to_owned());
+    }
+    (state.listens() && state.delivery_mark.is_none()).then(|| NOTIFICATION_GAP.to_owned())
 }
 
 /// Terminates a session with its server's error, or with the proxy's own if the server sent none.
@@ -218,6 +191,13 @@ async fn end_session(
 ) {
     increment(&port.cluster.counters.ended);
     let server_error = match obstacle {
+        Some(obstacle) if server_error.is_empty() && session.backend.epoch.is_none() => {
+            let name = &session.backend.name;
+            let text = format!(
+                "lost the connection to {name}, and the session cannot be migrated: {obstacle}"
+            );
+            ErrorResponse::no_longer_standby(text).encode()
+        }
         Some(obstacle) if server_error.is_empty() => {
             let cluster = &port.cluster.snapshot().cluster;
             let next = match &cluster.primary {
@@ -247,11 +227,15 @@ async fn reconnect_to_primary(
 ) -> Result<(), Option<ErrorResponse>> {
     let deadline = port.deadline();
     let (names, mut last_error) = (session.setting_names(), None);
+    let mark = session
+        .captured_state()
+        .filter(|state| state.listens())
+        .and_then(|state| state.delivery_mark.take());
     loop {
         let found = tokio::select! {
             biased;
             end = wait_for_interruption(&mut session.relay, &session.registration.control) => return Err(end),
-            found = port.cluster.wait_for_primary(deadline) => found,
+            found = port.cluster.wait_for_primary(deadline, mark.is_some()) => found,
         };
         let Some((server, epoch, generation)) = found else {
             return Err(Some(no_server_error(port, last_error)));
@@ -270,6 +254,16 @@ async fn reconnect_to_primary(
         };
         match authenticated {
             Ok(restored) => {
+                if let Some(mark) = &mark {
+                    let (server, guard) = (&session.as_lost(), &session.relay.guard);
+                    let listener =
+                        InterruptedSession { port, server, startup: &migration.startup, guard };
+                    if server.epoch == Some(epoch) || !listener.has_missed_nothing(mark).await {
+                        let text = format!("the session cannot be migrated: {NOTIFICATION_GAP}");
+                        return Err(Some(ErrorResponse::primary_changed(text)));
+                    }
+                    session.registration.control.status.marked(false);
+                }
                 session.adopt(ChosenBackend::primary(server, epoch, generation), restored, loss);
                 return Ok(());
             }
@@ -310,6 +304,7 @@ pub(super) struct RestoredSession {
     for_client: Vec<u8>,
     /// The session's state, if restoring it on another major version may have changed it.
     state: Option<SessionSnapshot>,
+    timeline: Option<u64>,
 }
 
 impl DedicatedSession {
@@ -324,7 +319,8 @@ impl DedicatedSession {
         restored: RestoredSession,
         loss: MigrationLoss,
     ) {
-        let RestoredSession { backend, for_client, state } = restored;
+        let RestoredSession { backend, for_client, state, timeline } = restored;
+        self.relay.timeline = timeline;
         self.relay.switch_server(backend.server, for_client, loss);
         if let (Some(migration), Some(state)) = (&mut self.migration, state) {
             migration.state = Some(state);
@@ -333,6 +329,22 @@ impl DedicatedSession {
         (self.awaits_promotion, self.state_deadline) = (false, None);
         self.record_backend();
     }
+}
+
+/// Reads the timeline ID of a new connection's server, if commits on it are to be resolved.
+pub(super) async fn read_timeline(
+    port: &ProxyPort,
+    role: ServerRole,
+    server: &mut MessageStream,
+    for_client: &mut Vec<u8>,
+) -> Result<Option<u64>, LoginFailure> {
+    if !port.cluster.settings.resolve_commits || role != ServerRole::Primary {
+        return Ok(None);
+    }
+    let query = message(frontend::QUERY, format!("{}\0", CommitProbe::TIMELINE_QUERY).as_bytes());
+    let rows = timeout(RESTORE_TIMEOUT, run_internal_query(server, &query, 1, for_client)).await;
+    let rows = rows.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(login::server_lost)?;
+    Ok(rows.as_deref().and_then(CommitProbe::parse_timeline))
 }
 
 /// Logs in at one server and restores the session state. `is_upgraded` means that the server runs
@@ -354,6 +366,7 @@ pub(super) async fn restore_session(
     }
     let (mut for_client, server) =
         (std::mem::take(&mut backend.startup_messages), &mut backend.server);
+    let timeline = read_timeline(port, role, server, &mut for_client).await?;
     hidden_settings::verify(port, (address, role, server), migration, names).await?;
     let state = match &migration.state {
         Some(state) if is_upgraded => {
@@ -373,5 +386,5 @@ pub(super) async fn restore_session(
     if loss != MigrationLoss::Nothing {
         enter_failed_transaction(server).await.map_err(login::server_lost)?;
     }
-    Ok(RestoredSession { backend, for_client, state })
+    Ok(RestoredSession { backend, for_client, state, timeline })
 }

@@ -98,6 +98,11 @@ impl ProtocolState {
         self.status != transaction_status::IDLE
     }
 
+    /// The transaction status, if no request is outstanding.
+    pub(crate) fn settled_status(&self) -> Option<u8> {
+        (!self.is_busy()).then_some(self.status)
+    }
+
     /// The state after a transaction was lost, until the client rolls it back.
     pub(crate) fn in_failed_transaction() -> Self {
         Self { status: transaction_status::FAILED, ..Self::default() }

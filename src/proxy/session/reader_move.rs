@@ -27,7 +27,9 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a standby may take to replay as far as the old one, before the next server is tried.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(10);
-const REPLAY_LSN_QUERY: &[u8] = b"SELECT pg_catalog.pg_last_wal_replay_lsn()\0";
+/// On a primary, it returns an LSN that no standby has replayed beyond.
+const REPLAY_LSN_QUERY: &[u8] = b"SELECT CASE WHEN pg_catalog.pg_is_in_recovery() \
+    THEN pg_catalog.pg_last_wal_replay_lsn() ELSE pg_catalog.pg_current_wal_flush_lsn() END\0";
 
 /// Treats a session on the target of a switchover like one on the outgoing primary, because the
 /// promotion terminates it: the switchover waits for its transaction, and it then migrates to the
@@ -44,7 +46,7 @@ pub(super) fn follow_promotion(
     ) {
         (Some((epoch, _)), None)
             if port.cluster.settings.primary_reads != PrimaryReads::Never
-                && unmovable_reason(session, port).is_none() =>
+                && unmovable_reason(session).is_none() =>
         {
             (session.backend.epoch, session.awaits_promotion) = (Some(*epoch), true);
         }
@@ -58,6 +60,13 @@ pub(super) fn follow_promotion(
     }
 }
 
+/// Checks whether the session's standby is unreachable, although the connection is still open.
+pub(super) async fn has_lost_standby(session: &DedicatedSession, port: &ProxyPort) -> bool {
+    let Some(migration) = &session.migration else { return false };
+    !port.cluster.snapshot().is_upgrading_since(session.backend.generation)
+        && session.as_lost().is_unreachable_standby(port, &migration.startup).await
+}
+
 /// Checks whether the session is on a departing standby, and could continue on another server.
 pub(super) fn should_move(
     session: &DedicatedSession,
@@ -68,7 +77,7 @@ pub(super) fn should_move(
     port.kind == PortKind::Ro
         && session.backend.epoch.is_none()
         && departing.contains(&session.backend.address)
-        && unmovable_reason(session, port).is_none()
+        && unmovable_reason(session).is_none()
         && port.cluster.choose_read_server(routes, departing).is_some()
 }
 
@@ -85,7 +94,7 @@ pub(super) async fn move_reader(session: &mut DedicatedSession, port: &ProxyPort
 
 async fn try_move(session: &mut DedicatedSession, port: &ProxyPort) -> Option<()> {
     // The state that was read last may have pinned the session.
-    if unmovable_reason(session, port).is_some() {
+    if unmovable_reason(session).is_some() {
         return None;
     }
     let migration = session.migration.as_deref()?;

@@ -22,6 +22,7 @@ use tokio::time::timeout;
 use crate::admin::{ClientFilter, ClientId, ClientInfo, truncate_name};
 use crate::frontend::startup::CancelKey;
 use crate::reasons::{PinReason, UnpooledReason};
+use crate::recovery::ListenerState;
 use crate::settings::Settings;
 use crate::stats::{ClientIdentity, ClusterStats, SessionStatus};
 
@@ -54,7 +55,7 @@ pub(crate) struct SessionControl {
 }
 
 impl SessionControl {
-    fn send_signal(&self, order: u8) {
+    pub(crate) fn send_signal(&self, order: u8) {
         self.signals.fetch_or(order, Ordering::SeqCst);
         self.waker.wake();
     }
@@ -285,6 +286,24 @@ impl SessionRegistry {
             .open
             .values()
             .all(|entry| entry.control.status.is_drained() || *entry.cluster != *cluster)
+    }
+
+    /// Asks the cluster's listeners for their delivery marks.
+    pub(crate) fn request_marks(&self, cluster: &str) {
+        let inner = self.lock();
+        for entry in inner.open.values().filter(|entry| *entry.cluster == *cluster) {
+            if entry.control.status.advance_listener(ListenerState::MarkDue) {
+                entry.control.send_signal(signals::CHECK_ROUTES);
+            }
+        }
+    }
+
+    pub(crate) fn has_listener(&self, cluster: &str, state: ListenerState) -> bool {
+        let inner = self.lock();
+        inner
+            .open
+            .values()
+            .any(|entry| entry.control.status.is_listener(state) && *entry.cluster == *cluster)
     }
 
     /// Checks whether every session that can migrate has left the servers for whose address

@@ -4,6 +4,8 @@
 //! sessions of a thread share one. Only bytes that the receiver has not accepted yet are kept, and
 //! nothing more is read until they are written.
 
+mod interrupted;
+
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
@@ -21,6 +23,7 @@ use tokio::time::timeout;
 use crate::auth::login::parse_data_row;
 use crate::backend::own_query::{OwnQuery, QueryProgress};
 use crate::message_stream::{MessageStream, send_and_close};
+use crate::recovery::{CommitProbe, ProbeStep, RequestLog};
 use crate::routing::read_consistency::ReadWatermark;
 use crate::session::buffer::{READ_BUFFER, WriteBuffer, poll_read_some};
 use crate::session::commit_guard::{CommitGuard, needs_body};
@@ -28,7 +31,8 @@ use crate::session::long_statement::StatementAssembler;
 use crate::session::protocol_state::ProtocolState;
 use crate::session::registry::{SessionControl, signals};
 use crate::session::snapshot::ResultTypes;
-use crate::sql::statement_effects::{SessionTracker, is_rollback};
+use crate::session::statements::ParsedStatements;
+use crate::sql::statement_effects::SessionTracker;
 use crate::stream::Stream;
 
 /// A result row of one of the proxy's internal queries.
@@ -37,8 +41,6 @@ pub(crate) type Row = Vec<Option<Vec<u8>>>;
 /// Maximum size in bytes of a message in the result of a proxy-internal query, which may hold the
 /// text of a prepared statement.
 pub(crate) const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
-/// Timeout for reading the remaining messages of a client's batch that the proxy rejects.
-const REJECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the outcome of a cancel request is awaited after its client has left.
 const CANCEL_OUTCOME_TIMEOUT: Duration = Duration::from_secs(2);
@@ -150,7 +152,8 @@ impl Direction {
         if ready!(self.backlog.flush(to, cx)).is_err() {
             return Poll::Ready(Err(StopReason::ReceiverClosed));
         }
-        let pending_len = self.pending.len();
+        // A request that is sent again can be longer than the buffer.
+        let pending_len = self.pending.len().min(buffer.len());
         let available = if self.needs_scan {
             pending_len
         } else {
@@ -159,13 +162,13 @@ impl Direction {
                 Err(_) => return Poll::Ready(Err(StopReason::SenderClosed)),
             }
         };
-        buffer[..pending_len].copy_from_slice(&self.pending);
-        (self.pending, self.needs_scan) = (Vec::new(), false);
+        buffer[..pending_len].copy_from_slice(&self.pending[..pending_len]);
+        self.needs_scan = self.pending.len() > pending_len;
         let bytes = &buffer[..available];
         let Ok(forward_len) = self.frames.scan(bytes, needs_body, inspect) else {
             return Poll::Ready(Err(StopReason::InvalidMessage));
         };
-        self.pending = bytes[forward_len..].to_vec();
+        self.pending = [&bytes[forward_len..], &self.pending[pending_len..]].concat();
         Poll::Ready(Ok(forward_len))
     }
 }
@@ -198,6 +201,13 @@ pub(crate) struct Relay {
     /// Tracks session state, if the session can migrate to another server.
     pub(crate) tracker: Option<SessionTracker>,
     assembler: StatementAssembler,
+    pub(super) statements: ParsedStatements,
+    pub(super) request: RequestLog,
+    pub(super) probe: Option<Box<CommitProbe>>,
+    /// The server's timeline ID, if the commit probe needs it.
+    pub(super) timeline: Option<u64>,
+    /// Whether the commit probe keeps the client's next message waiting for replies.
+    is_blocked: bool,
     /// The read watermark (the LSN that a standby must have replayed to serve reads) shared by this
     /// user's sessions, if they must see this session's writes.
     pub(crate) watermark: Option<Arc<Mutex<ReadWatermark>>>,
@@ -243,6 +253,11 @@ impl Relay {
             wants_move: false,
             tracker: trace,
             assembler: StatementAssembler::default(),
+            statements: ParsedStatements::default(),
+            request: RequestLog::default(),
+            probe: None,
+            timeline: None,
+            is_blocked: false,
             watermark: None,
             is_canceled: false,
             is_state_query_due: false,
@@ -284,6 +299,7 @@ impl Relay {
                 (self.withheld, got_replies) = (Withheld::default(), true);
                 // A logical stream is released in parts, which can end within a message.
                 self.withheld.splits_message = self.guard.is_holding();
+                self.note_delivery(&released);
                 if self.to_client.backlog.send(&released, &mut self.client, cx).is_err() {
                     return Poll::Ready(RelayEvent::ClientClosed);
                 }
@@ -294,7 +310,9 @@ impl Relay {
             {
                 return Poll::Ready(RelayEvent::Signals(signals::TERMINATE));
             }
-            if self.is_state_query_due && self.can_run_internal_query() {
+            // A failover could still undo a withheld commit, and the state that it has left.
+            if self.is_state_query_due && self.can_run_internal_query() && !self.withholds_replies()
+            {
                 return Poll::Ready(RelayEvent::StateQueryDue);
             }
             if self.is_description_due && !self.is_state_dirty() && self.can_run_internal_query() {
@@ -306,74 +324,11 @@ impl Relay {
             {
                 return Poll::Ready(RelayEvent::ClientClosed);
             }
-            let can_migrate = self.tracker.is_some();
-            let sent_requests = !self.is_paused()
-                && !self.to_server.is_closed
-                && self.internal_query.is_none()
-                && {
-                    let Self {
-                        client,
-                        server,
-                        to_server: up,
-                        protocol,
-                        tracker: trace,
-                        assembler,
-                        is_transaction_lost,
-                        is_canceled,
-                        ..
-                    } = self;
-                    let mut rejected = false;
-                    let inspect = |tag, body: &[u8], _| {
-                        if *is_canceled || *is_transaction_lost && !is_rollback(tag, body) {
-                            rejected = true;
-                            return ScanAction::Stop;
-                        }
-                        *is_transaction_lost = false;
-                        protocol.sent(tag);
-                        ScanAction::Pass
-                    };
-                    let needs_body = |tag| {
-                        can_migrate
-                            && matches!(
-                                tag,
-                                frontend::QUERY
-                                    | frontend::PARSE
-                                    | frontend::BIND
-                                    | frontend::EXECUTE
-                                    | frontend::CLOSE
-                                    | frontend::FUNCTION_CALL
-                            )
-                    };
-                    let received = up.receive(cx, (client, server), buffer, needs_body, inspect);
-                    let forwarded = received.map(|length| {
-                        let bytes = &buffer[..length?];
-                        let is_sent =
-                            bytes.is_empty() || up.backlog.send(bytes, server, cx).is_ok();
-                        if let Some(trace) = trace {
-                            assembler
-                                .feed(bytes, |tag, body, is_whole| trace.sent(tag, body, is_whole));
-                        }
-                        if is_sent { Ok(()) } else { Err(StopReason::ReceiverClosed) }
-                    });
-                    match forwarded {
-                        Poll::Ready(Err(StopReason::SenderClosed)) => {
-                            return Poll::Ready(RelayEvent::ClientClosed);
-                        }
-                        Poll::Ready(Err(StopReason::InvalidMessage)) => {
-                            return Poll::Ready(RelayEvent::ProtocolViolation);
-                        }
-                        Poll::Ready(Ok(())) if rejected => {
-                            return Poll::Ready(RelayEvent::RejectRequest);
-                        }
-                        // The server may have sent an error, which the client should still receive.
-                        Poll::Ready(Err(StopReason::ReceiverClosed)) => {
-                            up.is_closed = true;
-                            true
-                        }
-                        Poll::Ready(Ok(())) => true,
-                        Poll::Pending => false,
-                    }
-                };
+            self.is_blocked &= !got_replies;
+            let sent_requests = match self.forward_requests(cx, buffer) {
+                Poll::Ready(Err(event)) => return Poll::Ready(event),
+                polled => polled.is_ready(),
+            };
             if !got_replies && !sent_requests {
                 self.control.status.open(!self.protocol.is_idle());
                 let is_dirty = self.is_state_dirty();
@@ -392,6 +347,76 @@ impl Relay {
         }
     }
 
+    /// Passes the client's messages on to the server.
+    fn forward_requests(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<Result<(), RelayEvent>> {
+        if self.is_paused() || self.to_server.is_closed || self.internal_query.is_some() {
+            return Poll::Pending;
+        }
+        let Self { client, server, to_server: up, protocol, tracker, statements, probe, .. } = self;
+        if self.is_blocked {
+            // A failed write shows when the connection is read.
+            let _ = up.backlog.flush(server, cx);
+            return Poll::Pending;
+        }
+        let (mut is_rejected, mut step) = (false, ProbeStep::Forward);
+        let inspect = |tag, body: &[u8], is_whole| {
+            is_rejected =
+                (self.is_canceled || self.is_transaction_lost) && tag != frontend::TERMINATE;
+            if is_rejected {
+                return ScanAction::Stop;
+            }
+            if let Some(probe) = probe {
+                probe.is_suspended =
+                    self.timeline != Some(self.guard.epoch()) || self.guard.is_holding();
+                step = probe.admit((tag, body), protocol.settled_status(), statements);
+                if step != ProbeStep::Forward {
+                    return ScanAction::Stop;
+                }
+                probe.sent((tag, body), is_whole, statements);
+            }
+            protocol.sent(tag);
+            ScanAction::Pass
+        };
+        let needs_body = |tag| tracker.is_some() && tag != frontend::COPY_DATA;
+        let bytes = match ready!(up.receive(cx, (client, server), buffer, needs_body, inspect)) {
+            Ok(length) => &buffer[..length],
+            Err(StopReason::SenderClosed) => return Poll::Ready(Err(RelayEvent::ClientClosed)),
+            Err(StopReason::InvalidMessage) => {
+                return Poll::Ready(Err(RelayEvent::ProtocolViolation));
+            }
+            // The server may have sent an error, which the client should still receive.
+            Err(StopReason::ReceiverClosed) => {
+                up.is_closed = true;
+                return Poll::Ready(Ok(()));
+            }
+        };
+        // Otherwise the bytes go out in one write with the probe.
+        if step != ProbeStep::Probe && !bytes.is_empty() {
+            up.is_closed = up.backlog.send(bytes, server, cx).is_err();
+        }
+        if let Some(tracker) = tracker {
+            if protocol.is_busy() {
+                self.request.open(protocol.in_transaction(), tracker.is_dirty);
+                self.request.sent(bytes);
+            }
+            self.assembler.feed(bytes, |tag, body, is_whole| {
+                tracker.sent(tag, body, is_whole);
+                statements.sent(tag, body);
+            });
+            if let (Some(probe), ProbeStep::Probe) = (probe, step) {
+                let bytes = [bytes, &probe.start(&tracker.last_statement)].concat();
+                up.is_closed = up.backlog.send(&bytes, server, cx).is_err();
+            }
+        }
+        self.is_blocked = step != ProbeStep::Forward;
+        up.needs_scan |= self.is_blocked || is_rejected;
+        Poll::Ready(if is_rejected { Err(RelayEvent::RejectRequest) } else { Ok(()) })
+    }
+
     /// Passes the server's messages on to the client, or to the commit guard if they must be held
     /// back.
     fn forward_replies(
@@ -407,23 +432,41 @@ impl Relay {
             tracker: trace,
             watermark,
             guard,
+            probe,
+            statements,
             ..
         } = self;
         if guard.is_full() {
             return Poll::Pending;
         }
-        let mut summary =
-            Withheld { splits_message: !down.frames.is_at_boundary(), ..Withheld::default() };
+        let held_split = probe.as_ref().and_then(|probe| probe.splits_message());
+        let splits_message = held_split.unwrap_or(!down.frames.is_at_boundary());
+        let mut summary = Withheld { splits_message, ..Withheld::default() };
+        let is_probing = probe.as_ref().is_some_and(|probe| probe.is_probing());
+        // The probe's replacements, by offset from the first message that starts in this read.
+        let (mut edited, mut scanned) = (Vec::new(), 0);
         let (mut is_fatal, can_migrate) = (false, trace.is_some());
         let inspect = |tag, body: &[u8], _| {
             // An error that answers no request can only end the session.
             let ends_session = || {
-                (can_migrate && !protocol.is_busy())
+                (can_migrate && !protocol.is_busy() && !is_probing)
                     || error_field(body, field::SEVERITY_NONLOCALIZED) == Some("FATAL")
             };
             if tag == backend::ERROR_RESPONSE && ends_session() {
                 is_fatal = true;
                 return ScanAction::Stop;
+            }
+            guard.observe(tag, body);
+            if let Some(probe) = probe {
+                let start = scanned;
+                scanned += HEADER_BYTES + body.len();
+                if let Some(replacement) = probe.received(tag, body) {
+                    let is_hidden = replacement.is_empty();
+                    edited.push((start..scanned, replacement));
+                    if is_hidden {
+                        return ScanAction::Pass;
+                    }
+                }
             }
             use backend::{NOTICE_RESPONSE, NOTIFICATION_RESPONSE, PARAMETER_STATUS};
             if !matches!(tag, NOTICE_RESPONSE | NOTIFICATION_RESPONSE | PARAMETER_STATUS) {
@@ -432,7 +475,7 @@ impl Relay {
                 summary.ready_count += u32::from(tag == backend::READY_FOR_QUERY);
             }
             protocol.received(tag, body);
-            guard.observe(tag, body);
+            statements.received(tag);
             // Must happen before the client sees the reply and reads through another session.
             if let (Some(watermark), backend::COMMAND_COMPLETE | backend::READY_FOR_QUERY) =
                 (&watermark, tag)
@@ -445,12 +488,22 @@ impl Relay {
             }
             ScanAction::Pass
         };
+        let needs_body = |tag| is_probing || needs_body(tag);
         let length = match ready!(down.receive(cx, (server, client), buffer, needs_body, inspect)) {
             Ok(length) => length,
             Err(StopReason::ReceiverClosed) => return Poll::Ready(Err(RelayEvent::ClientClosed)),
             Err(_) => return Poll::Ready(Err(RelayEvent::ServerClosed)),
         };
-        self.deliver(&buffer[..length], summary, cx)?;
+        if let Some(probe) = probe {
+            let (mut replies, first) = (buffer[..length].to_vec(), length - scanned);
+            for (range, replacement) in edited.into_iter().rev() {
+                replies.splice(first + range.start..first + range.end, replacement);
+            }
+            probe.hold(&mut replies, splits_message);
+            self.deliver(&replies, summary, cx)?;
+        } else {
+            self.deliver(&buffer[..length], summary, cx)?;
+        }
         Poll::Ready(if is_fatal { Err(RelayEvent::ServerFatal) } else { Ok(()) })
     }
 
@@ -471,10 +524,26 @@ impl Relay {
             self.withheld.splits_message |= is_first && summary.splits_message;
             return Ok(());
         }
-        self.to_client
-            .backlog
-            .send(bytes, &mut self.client, cx)
-            .map_err(|_| RelayEvent::ClientClosed)
+        let sent = self.to_client.backlog.send(bytes, &mut self.client, cx);
+        self.note_delivery(bytes);
+        sent.map_err(|_| RelayEvent::ClientClosed)
+    }
+
+    fn note_delivery(&mut self, replies: &[u8]) {
+        let is_complete = !self.protocol.is_busy();
+        self.request.delivered(replies, is_complete);
+        if is_complete || self.request.has_replied {
+            self.statements.delivered(is_complete);
+        }
+    }
+
+    /// Checks whether the client has received only complete messages, apart from its backlog.
+    fn is_client_at_boundary(&self) -> bool {
+        if self.guard.is_holding() {
+            return !self.withheld.splits_message;
+        }
+        let held = self.probe.as_ref().and_then(|probe| probe.splits_message());
+        held.map_or(self.to_client.frames.is_at_boundary(), |splits| !splits)
     }
 
     /// Sends the rest of the internal query and reads its response.
@@ -501,7 +570,7 @@ impl Relay {
                 return Poll::Ready(Ok(()));
             }
             QueryProgress::Fatal => Err(RelayEvent::ServerFatal),
-            QueryProgress::BarrierComplete => Ok(()),
+            QueryProgress::Complete => Ok(()),
             QueryProgress::Described(types) => Err(RelayEvent::Described(types)),
             QueryProgress::State(rows) => {
                 self.tracker.iter_mut().for_each(|trace| trace.is_dirty = false);
@@ -517,7 +586,12 @@ impl Relay {
 
     /// Checks whether the session state may have changed since it was last queried.
     pub(crate) fn is_state_dirty(&self) -> bool {
-        self.tracker.as_ref().is_some_and(|trace| trace.is_dirty)
+        self.has_unknown_state() || self.statements.has_changed
+    }
+
+    /// Checks whether the session may have state that only a query would reveal.
+    pub(crate) fn has_unknown_state(&self) -> bool {
+        self.tracker.as_ref().is_some_and(|trace| trace.is_dirty) || self.statements.is_uncertain
     }
 
     /// Checks that no request is outstanding and no message is partly forwarded.
@@ -617,6 +691,16 @@ impl Relay {
             ..Direction::with_pending(server.unread)
         };
         (self.to_server.is_closed, self.is_held) = (false, false);
+        self.probe.iter_mut().for_each(|probe| _ = probe.interrupt());
+        self.is_blocked = false;
+        if self.request.is_open {
+            self.request.close();
+        }
+        if loss == MigrationLoss::Nothing
+            && let Some(messages) = self.statements.restore_unnamed()
+        {
+            self.start_internal_query(OwnQuery::command(), messages);
+        }
     }
 
     /// Returns what the client would lose if its server were replaced now, or `None` if that cannot
@@ -625,45 +709,15 @@ impl Relay {
         if self.withholds_outcome() {
             return None;
         }
-        if self.is_idle() {
+        let is_whole = (self.to_server.is_at_boundary() || self.internal_query.is_some())
+            && self.to_client.frames.is_at_boundary();
+        if self.protocol.is_idle() && is_whole {
             return Some(MigrationLoss::Nothing);
         }
         let may_commit = self.tracker.as_ref().is_none_or(|trace| trace.may_commit);
-        let is_whole = self.to_server.is_at_boundary() && self.to_client.is_at_boundary();
         let awaited = self.protocol.awaited().filter(|_| is_whole && !may_commit)?;
         let awaited = awaited + self.withheld.ready_count;
         self.protocol.in_transaction().then_some(MigrationLoss::Transaction { awaited })
-    }
-
-    /// Rejects one query or batch that the client canceled, or sent after its transaction was lost.
-    pub(crate) async fn reject_request(&mut self) -> std::io::Result<()> {
-        let (error, status) = match std::mem::take(&mut self.is_canceled) {
-            true => (ErrorResponse::query_canceled(), transaction_status::IDLE),
-            false => (ErrorResponse::transaction_lost(), transaction_status::FAILED),
-        };
-        let mut client = MessageStream {
-            stream: &mut self.client,
-            unread: std::mem::take(&mut self.to_server.pending),
-        };
-        let reject = async {
-            let mut error_sent = false;
-            loop {
-                let (tag, _) = client.read_message_limited(MAX_RESPONSE_BYTES).await?;
-                if tag != frontend::SYNC && !std::mem::replace(&mut error_sent, true) {
-                    client.send(&error.encode_error()).await?;
-                }
-                if matches!(tag, frontend::QUERY | frontend::FUNCTION_CALL | frontend::SYNC) {
-                    client.send(&message(backend::READY_FOR_QUERY, &[status])).await?;
-                    return std::io::Result::Ok(error_sent);
-                }
-            }
-        };
-        let outcome = timeout(REJECT_TIMEOUT, reject).await;
-        (self.to_server.needs_scan, self.to_server.pending) =
-            (!client.unread.is_empty(), client.unread);
-        self.is_transaction_lost &=
-            !outcome.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))?;
-        Ok(())
     }
 
     /// Cancels a query or batch that the client sent between transactions and that has not reached
@@ -675,11 +729,12 @@ impl Relay {
         if !self.is_idle() {
             return;
         }
-        let Self { client, to_server: up, to_client: down, is_canceled, .. } = self;
+        let Self { client, to_server: up, to_client: down, is_canceled, request, .. } = self;
         poll_fn(|cx| {
             let _ = READ_BUFFER.with_borrow_mut(|buffer| up.read_ahead(client, cx, buffer));
             if let Some(end) = frames::first_batch_end(&up.pending) {
                 up.pending.drain(..end);
+                request.close();
                 let answer = [
                     ErrorResponse::query_canceled().encode_error(),
                     message(backend::READY_FOR_QUERY, &[transaction_status::IDLE]),
@@ -762,19 +817,10 @@ impl Relay {
     /// Closes the server connection and ends the session, sending the client the encoded error, if
     /// any.
     pub(crate) async fn terminate(self, error: &[u8]) {
-        let Self {
-            mut client,
-            server,
-            to_client: down,
-            guard,
-            withheld,
-            internal_query: own_query,
-            ..
-        } = self;
-        let at_boundary = match guard.is_holding() {
-            true => !withheld.splits_message,
-            false => down.frames.is_at_boundary(),
-        };
+        let at_boundary = self.is_client_at_boundary();
+        self.control.status.listens(false);
+        let Self { mut client, server, to_client: down, guard, internal_query: own_query, .. } =
+            self;
         drop((server, guard, own_query));
         let mut output = down.backlog.remaining().to_vec();
         // An error cannot be inserted in the middle of another message.

@@ -9,7 +9,9 @@ mod new_version;
 use quorate_pgwire::frames::message;
 use quorate_pgwire::protocol::{frontend, target};
 use quorate_pgwire::quote;
+use quorate_pgwire::sql::split_cstring;
 
+use crate::recovery::DeliveryMark;
 use crate::sql::prepared;
 use crate::sql::statement_effects::SessionTracker;
 
@@ -50,8 +52,11 @@ UNION ALL SELECT 'pin', 'it holds an advisory lock', '', '' FROM pg_catalog.pg_l
   AND pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid()";
 
 /// Builds the protocol messages that query a session's state, including its custom settings.
-pub(crate) fn query_messages(tracker: &SessionTracker) -> Vec<u8> {
+pub(crate) fn query_messages(tracker: &SessionTracker, takes_mark: bool) -> Vec<u8> {
     let mut sql = STATE_QUERY.to_owned();
+    if takes_mark {
+        sql.push_str(&format!(" UNION ALL SELECT 'mark', {}, '', ''", DeliveryMark::EXPRESSION));
+    }
     for name in tracker.names.iter().map(|name| quote::literal(name)) {
         let value = format!("pg_catalog.current_setting({name}, true)");
         sql.push_str(&format!(" UNION ALL SELECT 'setting', {name}, {value}, ''"));
@@ -86,6 +91,7 @@ pub(crate) struct SessionSnapshot {
     /// The result types of `statements`, which are read only before a major version upgrade.
     result_types: Vec<Option<ResultTypes>>,
     channels: Vec<String>,
+    pub(super) delivery_mark: Option<DeliveryMark>,
     /// Reason why the state cannot be restored on another server.
     pub(crate) pin_reason: Option<String>,
 }
@@ -135,6 +141,7 @@ impl SessionSnapshot {
                     state.statements.push((name, sql, types.collect()));
                 }
                 ("channel", _) => state.channels.push(name),
+                ("mark", _) => state.delivery_mark = DeliveryMark::parse(name.as_bytes()),
                 ("pin", _) => state.pin_reason = Some(name),
                 _ => {}
             }
@@ -148,12 +155,37 @@ impl SessionSnapshot {
         self.statements.iter().any(|(name, ..)| name.as_bytes() == wanted)
     }
 
+    pub(super) fn listens(&self) -> bool {
+        !self.channels.is_empty()
+    }
+
+    pub(super) fn parse_messages(&self) -> Vec<u8> {
+        self.statements.iter().flat_map(parse_message).collect()
+    }
+
+    /// Replaces the statements of the extended protocol, given by name and the rest of their Parse
+    /// message. Returns `None` if one is not UTF-8.
+    pub(super) fn set_statements<'a>(
+        &mut self,
+        statements: impl Iterator<Item = (&'a [u8], &'a [u8])>,
+    ) -> Option<()> {
+        let string = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).ok();
+        let decode = |(name, source)| {
+            let (text, types) = split_cstring(source);
+            let types = types.get(2..)?.as_chunks().0.iter().copied().map(u32::from_be_bytes);
+            Some((string(name)?, string(text)?, types.collect()))
+        };
+        self.statements = statements.map(decode).collect::<Option<_>>()?;
+        self.result_types.clear();
+        Some(())
+    }
+
     /// Returns the messages that restore this state in a new session, and the number of
     /// ReadyForQuery replies to expect.
     pub(crate) fn restore_messages(&self) -> (Vec<u8>, usize) {
         let queries = [self.setup_queries(), self.sql.clone()].concat();
         let mut out: Vec<u8> = queries.iter().flat_map(|sql| query_message(sql)).collect();
-        out.extend(self.statements.iter().flat_map(parse_message));
+        out.extend(self.parse_messages());
         if !self.statements.is_empty() {
             out.extend(message(frontend::SYNC, b""));
         }

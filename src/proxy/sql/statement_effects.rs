@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use quorate_pgwire::protocol::{frontend, target};
-use quorate_pgwire::sql::{Lexer, split_cstring, whitespace_len};
+use quorate_pgwire::sql::{split_cstring, whitespace_len};
 
 use crate::reasons::PinReason;
 use crate::sql::last_statement::LastStatement;
@@ -227,7 +227,7 @@ pub(crate) struct StatementEffect {
     /// May commit, explicitly or by running a statement in autocommit after a rollback.
     pub(crate) commits: bool,
     /// May roll back, so that the following statements run outside the transaction.
-    rolls_back: bool,
+    pub(crate) rolls_back: bool,
     /// Calls `lastval` or `currval` before anything in the string could have used a sequence.
     reads_sequence: bool,
     /// Calls `nextval`, or inserts rows.
@@ -311,7 +311,8 @@ impl StatementEffect {
 /// Tracks from a client's messages how its session state may have changed.
 #[derive(Debug, Default)]
 pub(crate) struct SessionTracker {
-    /// Whether the state may have changed since it was last queried.
+    /// Whether the state may have changed since it was last queried. Parse and Close do not count,
+    /// because the caller keeps track of their statements.
     pub(crate) is_dirty: bool,
     /// Names of custom settings, which the server does not list.
     pub(crate) names: SettingNames,
@@ -320,9 +321,6 @@ pub(crate) struct SessionTracker {
     has_old_unnamed: bool,
     /// Reason why the session cannot migrate, for state that no query reveals.
     pub(crate) pin_reason: Option<(PinReason, &'static str)>,
-    /// The caller keeps track of prepared statements itself, so Parse and Close do not set
-    /// `is_dirty`.
-    pub(crate) ignores_statements: bool,
     /// Whether the session has called `setseed`.
     pub(crate) is_seeded: bool,
     /// The current transaction may have used a sequence.
@@ -371,10 +369,6 @@ impl SessionTracker {
             frontend::BIND => self.bind(body),
             frontend::EXECUTE => self.execute(body),
             frontend::FUNCTION_CALL => self.function_call(body),
-            frontend::CLOSE if !self.ignores_statements => {
-                self.is_dirty |=
-                    body.starts_with(&[target::STATEMENT]) && body != [target::STATEMENT, 0];
-            }
             _ => {}
         }
     }
@@ -416,7 +410,6 @@ impl SessionTracker {
             self.unnamed = effect;
             return;
         }
-        self.is_dirty |= !self.ignores_statements;
         // The effects accumulate, because the server rejects this Parse if the name is taken.
         if effect.changes_session || effect.commits || effect.rolls_back {
             let recorded = self.named.entry(statement.into()).or_default();
@@ -521,23 +514,12 @@ impl SessionTracker {
     }
 }
 
-/// Checks whether a Query or Parse message starts with `ROLLBACK` or `ABORT`.
-pub(crate) fn is_rollback(tag: u8, body: &[u8]) -> bool {
-    let text = match tag {
-        frontend::QUERY => body,
-        frontend::PARSE => split_cstring(body).1,
-        _ => return false,
-    };
-    let first = Lexer::new(text, false).find(|token| !token.is(";"));
-    first.is_some_and(|token| token.is_any(&["rollback", "abort"]))
-}
-
 /// Checks whether a query string may change session state.
 pub(crate) fn changes_session(text: &[u8]) -> bool {
     StatementEffect::from_text(text).changes_session
 }
 
-/// A word of a query string. Unlike the tokens of [`Lexer`], words include the content of strings,
+/// A word of a query string. Unlike the tokens of the lexer, words include the content of strings,
 /// which may be code, as in a `DO` block. Quoted text can only cause false positives.
 struct SqlWord<'a> {
     text: &'a [u8],
@@ -758,29 +740,6 @@ mod tests {
             (frontend::QUERY, &b"INSERT INTO t SELECT\0"[..]),
         );
         assert!(!commits(&[insert, rollback]) && commits(&[rollback, insert]));
-        assert!(
-            is_rollback(frontend::QUERY, b"ROLLBACK\0")
-                && is_rollback(frontend::PARSE, b"s\0rollback\0\0\0")
-        );
-        assert!(is_rollback(frontend::PARSE, b"s\0/* why */ ROLLBACK\0\0\0"));
-        assert!(!is_rollback(frontend::PARSE, b"s\0/* rollback */ COMMIT\0\0\0"));
-        assert!(
-            !is_rollback(frontend::QUERY, b"COMMIT\0")
-                && !is_rollback(frontend::BIND, b"\0rollback\0")
-        );
-    }
-
-    #[test]
-    fn named_parse_changes_session_state() {
-        let mut tracker = SessionTracker::default();
-        tracker.sent(frontend::PARSE, b"\0SELECT 1\0\0\0", true);
-        tracker.sent(frontend::BIND, b"\0\0\0\0\0\0\0\0", true);
-        assert!(!tracker.is_dirty);
-        tracker.sent(frontend::PARSE, b"s1\0SELECT 1\0\0\0", true);
-        assert!(tracker.is_dirty);
-        tracker.is_dirty = false;
-        tracker.sent(frontend::BIND, b"\0s1\0\0\0\0\0\0\0", true);
-        assert!(!tracker.is_dirty);
     }
 
     #[test]

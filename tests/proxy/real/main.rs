@@ -20,6 +20,7 @@ mod pool_limits;
 mod pool_logins;
 mod processes;
 mod reads;
+mod recovery;
 mod sessions;
 mod settings;
 mod tls;
@@ -474,7 +475,7 @@ async fn sessions_migrate_to_the_next_primary() {
     plain.batch_execute("CREATE TABLE t (n int)").await.expect("create the table");
     let insert = plain.prepare("INSERT INTO t VALUES ($1)").await.expect("prepare the statement");
     plain.execute(&insert, &[&1]).await.expect("insert a row");
-    let enrich = "SET work_mem = '3MB'; SET app.tenant = '7'; LISTEN news; SET ROLE app; PREPARE x AS SELECT 5";
+    let enrich = "SET work_mem = '3MB'; SET app.tenant = '7'; SET ROLE app; PREPARE x AS SELECT 5";
     rich.batch_execute(enrich).await.expect("set up the session state");
     pinned.batch_execute("CREATE TEMP TABLE x (n int)").await.expect("create a temporary table");
 
@@ -503,7 +504,6 @@ async fn sessions_migrate_to_the_next_primary() {
     assert_eq!(query_value(&rich, SESSION_STATE_QUERY).await, format!("{} 3MB 7 app", b.port));
     let five = rich.simple_query("EXECUTE x").await.expect("execute the prepared statement");
     assert!(five.len() > 1);
-    assert_eq!(query_value(&rich, "SELECT pg_listening_channels()").await, "news");
     let gone = async {
         while !pinned.is_closed() {
             tokio::time::sleep(Duration::from_millis(5)).await
@@ -542,7 +542,8 @@ async fn a_lost_transaction_can_be_retried_in_the_same_session() {
             .expect("the session continues after the failover");
     };
     let unknown = async {
-        let error = commits.batch_execute("SELECT pg_sleep(60)").await.unwrap_err();
+        let error =
+            commits.batch_execute("INSERT INTO t SELECT 6 FROM pg_sleep(60)").await.unwrap_err();
         assert_eq!(db_error(&error).0, "08007", "{error:?}");
     };
     let changes = async {
@@ -554,9 +555,7 @@ async fn a_lost_transaction_can_be_retried_in_the_same_session() {
         // Even COMMIT fails, because there is nothing left to commit.
         let error = idle.batch_execute("COMMIT").await.unwrap_err();
         assert_eq!(db_error(&error).0, "40001", "{error:?}");
-        let error = idle.execute(&insert, &[&4]).await.unwrap_err();
-        assert_eq!(db_error(&error).0, "25P02", "{error:?}");
-        idle.batch_execute("ROLLBACK").await.expect("roll back the transaction");
+        // Like any failed commit, it has ended the transaction block.
         idle.execute(&insert, &[&5]).await.expect("the prepared statement still exists");
     };
     tokio::join!(waiting, unknown, changes);

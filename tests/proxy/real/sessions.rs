@@ -51,6 +51,24 @@ impl RawClient {
         outcome
     }
 
+    /// Reads up to a message of type `last`. Returns the types of the replies, with the SQLSTATE
+    /// for an error and the transaction status for ReadyForQuery.
+    pub(super) async fn replies_until(&mut self, last: u8) -> String {
+        let mut replies = String::new();
+        while let Some((tag, whole)) = read_message(&mut self.0).await {
+            match tag {
+                backend::ERROR_RESPONSE => replies += &format!("[{}]", response_sqlstate(&whole)),
+                backend::READY_FOR_QUERY => replies += &format!("<{}>", char::from(whole[5])),
+                backend::NOTICE_RESPONSE | backend::PARAMETER_STATUS => {}
+                _ => replies.push(char::from(tag)),
+            }
+            if tag == last {
+                break;
+            }
+        }
+        replies
+    }
+
     pub(super) async fn exchange(&mut self, messages: &[(u8, &[u8])]) -> String {
         self.send(messages).await;
         self.outcome().await
@@ -62,7 +80,9 @@ pub(super) const EXECUTE: (u8, &[u8]) = (frontend::EXECUTE, b"\0\0\0\0\0");
 pub(super) const SYNC: (u8, &[u8]) = (frontend::SYNC, b"");
 
 /// Connects a client, and returns a channel of its notices and notifications.
-async fn connect_with_notices(port: SocketAddr) -> (Client, mpsc::UnboundedReceiver<String>) {
+pub(super) async fn connect_with_notices(
+    port: SocketAddr,
+) -> (Client, mpsc::UnboundedReceiver<String>) {
     let (client, mut connection) = config(port, USER).connect(NoTls).await.expect("log in");
     let (sender, receiver) = mpsc::unbounded_channel();
     tokio::spawn(async move {
@@ -77,7 +97,7 @@ async fn connect_with_notices(port: SocketAddr) -> (Client, mpsc::UnboundedRecei
     (client, receiver)
 }
 
-async fn next_notice(receiver: &mut mpsc::UnboundedReceiver<String>) -> String {
+pub(super) async fn next_notice(receiver: &mut mpsc::UnboundedReceiver<String>) -> String {
     tokio::time::timeout(TEST_TIMEOUT, receiver.recv())
         .await
         .expect("a notice arrives in time")

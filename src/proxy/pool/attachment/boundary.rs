@@ -17,7 +17,7 @@ use crate::frontend::startup::CancelKey;
 use crate::pool::catalog::{self, PendingVerdict};
 use crate::pool::client::ResumeTransaction;
 use crate::pool::inspect::Inspection;
-use crate::pool::internal::{self, Error, InternalBatch, InternalStatement};
+use crate::pool::internal::{self, BatchResults, Error, InternalBatch, InternalStatement};
 use crate::pool::library::{self, flag};
 use crate::pool::placeholders;
 use crate::pool::reset;
@@ -26,6 +26,7 @@ use crate::pool::server::timed_out;
 use crate::pool::session_state::{Mobility, SessionState};
 use crate::pool::slot::SlotUsage;
 use crate::reasons::PinReason;
+use crate::recovery::CommitProbe;
 use crate::routing::read_consistency::wait_for_catch_up;
 use crate::session::registry::signals;
 use crate::session::relay::{enter_failed_transaction, transaction_lost_response};
@@ -81,10 +82,20 @@ impl Attachment<'_> {
 
     /// Runs a batch of the proxy's own statements on the client's server connection.
     pub(super) async fn run_internal(&mut self, batch: InternalBatch) -> Result<(), Error> {
+        self.query_internal(batch).await.map(drop)
+    }
+
+    pub(super) async fn query_once(&mut self, sql: &str) -> Result<BatchResults, Error> {
+        let mut batch = InternalBatch::default();
+        batch.execute(&mut self.server.backend.internal, InternalStatement::Once, sql, &[]);
+        self.query_internal(batch).await
+    }
+
+    async fn query_internal(&mut self, batch: InternalBatch) -> Result<BatchResults, Error> {
         let (backend, server, mut notifications) = (self.backend(), &mut *self.server, Vec::new());
         let run = internal::run(&mut server.wire, &mut server.backend, batch, &mut notifications);
         let result = backend.with_timeout(self.port, run).await;
-        self.after_internal(notifications, result.map(drop))
+        self.after_internal(notifications, result)
     }
 
     fn after_internal<T>(
@@ -202,6 +213,15 @@ impl Attachment<'_> {
     }
 
     pub(super) async fn prepare_unused_backend(&mut self) -> Result<(), AttachmentEnd> {
+        if self.client.session.probe.is_some() && self.server.epoch.is_some() {
+            match self.query_once(CommitProbe::TIMELINE_QUERY).await {
+                Ok(results) => {
+                    self.server.backend.timeline = CommitProbe::parse_timeline(results.rows(0))
+                }
+                Err(Error::Statement(_)) => {}
+                Err(Error::Connection(_)) => return Err(AttachmentEnd::Discard),
+            }
+        }
         let backend = self.backend();
         let read = async {
             library::load(&mut self.server).await?;
@@ -358,6 +378,7 @@ impl Attachment<'_> {
             Mobility::Free => None,
             Mobility::Sticky(reason) | Mobility::Pinned(reason, _) => Some(reason),
         });
+        status.listens(client.session.mobility == Mobility::Sticky(PinReason::Listen));
         status.needs_primary(false);
         Ok(())
     }

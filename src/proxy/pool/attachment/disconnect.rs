@@ -30,9 +30,10 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(600);
 impl Attachment<'_> {
     /// Sends the client its last error and cleans up. Returns whether the connection can be reused.
     pub(super) async fn end_session(&mut self, failure: LoginFailure) -> bool {
+        self.client.open.control.status.listens(false);
         let mut final_messages = self.client.final_messages(self.port, failure);
         // An error cannot be sent in the middle of another message.
-        if !self.exchange.can_send_to_client() || self.disconnect_deadline.is_some() {
+        if !self.is_client_at_boundary() || self.disconnect_deadline.is_some() {
             final_messages.clear();
         }
         let stream = &mut self.client.wire.stream;

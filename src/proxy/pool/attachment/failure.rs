@@ -1,12 +1,11 @@
 //! Recovery when a pooled server connection is lost or the client's session state cannot be
 //! restored on it.
 
-use std::time::Duration;
-
 use quorate_pgwire::error_response::{ErrorResponse, error_field};
 use quorate_pgwire::frames::{self, HEADER_BYTES};
 use quorate_pgwire::protocol::{field, frontend, transaction_status};
 use quorate_pgwire::sql::{Lexer, split_cstring};
+use quorate_types::lock::MutexExt;
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -16,17 +15,17 @@ use crate::pool::client::ResumeTransaction;
 use crate::pool::exchange::Interruption;
 use crate::pool::internal::{Error, InternalBatch};
 use crate::pool::session_state::Mobility;
-use crate::routing::cluster::RouteSnapshot;
-use crate::session::migration::accepts_logins;
+use crate::recovery::{
+    Answer, CommitProgress, InterruptedRequest, InterruptedSession, LossCause, LostServer,
+    LostTransactionStep, NOTIFICATION_GAP, Recovery,
+};
+use crate::session::buffer::WriteBuffer;
 use crate::session::snapshot::unrestorable;
 use crate::stats::increment;
 
 /// Number of consecutive connections on which restoring the session state may fail before the
 /// client's statement fails.
 const RESET_ATTEMPTS: u8 = 3;
-/// How long the proxy waits, after a server has shut down, for a routing update that explains the
-/// shutdown.
-const ROUTE_CHANGE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 const ADMIN_SHUTDOWN: &str = "57P01";
 const CRASH_SHUTDOWN: &str = "57P02";
@@ -48,10 +47,11 @@ pub(super) fn sqlstate(error: &[u8]) -> &str {
 impl Attachment<'_> {
     pub(super) async fn on_interruption(&mut self, interruption: Interruption) -> AttachmentEnd {
         self.is_broken = true;
+        let is_canceled = self.client.request.is_canceled;
         match interruption {
             Interruption::Fatal(error) => self.on_server_lost(error).await,
             Interruption::ResetFailed(error) if self.requeue_batch() => {
-                self.on_reset_failure(error)
+                self.on_reset_failure(error, is_canceled)
             }
             Interruption::Refused if self.requeue_batch() => {
                 self.client.note_standby_failure();
@@ -82,18 +82,24 @@ impl Attachment<'_> {
     pub(super) async fn reset_now(&mut self, handoff: InternalBatch) -> Result<(), AttachmentEnd> {
         match self.run_internal(handoff).await {
             Ok(()) => Ok(()),
-            Err(Error::Statement(error)) => Err(self.on_reset_failure(error)),
+            Err(Error::Statement(error)) => Err(self.on_reset_failure(error, false)),
             Err(Error::Connection(_)) => Err(AttachmentEnd::Discard),
         }
+    }
+
+    pub(super) fn can_repeat(&self) -> bool {
+        self.may_repeat && self.client.request.is_repeatable()
     }
 
     /// Puts the client's current batch of messages back into its input buffer, to be retried.
     /// Returns `false` if the batch cannot be retried.
     fn requeue_batch(&mut self) -> bool {
-        let Some(mut replay) = self.replay.take() else { return false };
+        if !self.can_repeat() {
+            return false;
+        }
         let client = &mut *self.client;
-        replay.append(&mut client.wire.unread);
-        client.wire.unread = replay;
+        client.request.requeue(&mut client.wire.unread);
+        client.session.probe.iter_mut().for_each(|probe| _ = probe.interrupt());
         client.session.statements.rollback();
         client.session.trace.all_answered(false);
         if self.is_movable && self.exchange.status != transaction_status::IDLE {
@@ -108,9 +114,9 @@ impl Attachment<'_> {
 
     /// Handles a failure to restore the client's session state by trying another connection. If it
     /// cannot be restored on any, the statement fails and the session continues.
-    fn on_reset_failure(&mut self, error: Vec<u8>) -> AttachmentEnd {
+    fn on_reset_failure(&mut self, error: Vec<u8>, is_canceled: bool) -> AttachmentEnd {
         let client = &mut *self.client;
-        if self.is_canceled && sqlstate(&error) == QUERY_CANCELED {
+        if is_canceled && sqlstate(&error) == QUERY_CANCELED {
             client.reject_batch(&ErrorResponse::query_canceled());
             return AttachmentEnd::Discard;
         }
@@ -175,27 +181,125 @@ impl Attachment<'_> {
         self.exchange.observed.touched_and_committed || may_be_outdated
     }
 
-    /// Whether a fatal error means that only this client's backend was terminated, rather than that
-    /// its whole server is shutting down.
-    async fn is_terminated(&self, error: &[u8]) -> bool {
-        let (Some(epoch), ADMIN_SHUTDOWN) = (self.server.epoch, sqlstate(error)) else {
-            return false;
-        };
-        let primary_is_stopping = |routes: &RouteSnapshot| {
-            (routes.cluster.switchover_pending || routes.cluster.has_epoch_ended(epoch))
-                .then_some(())
-        };
-        let address = &self.server.slot.pool.address;
-        tokio::select! {
-            biased;
-            change = self.port.cluster.wait_for(Instant::now() + ROUTE_CHANGE_TIMEOUT, primary_is_stopping) => change.is_none(),
-            accepts = accepts_logins(self.port, address, &self.server.class.start) => accepts,
+    /// Returns why the session cannot continue on another connection.
+    fn obstacle(&self) -> Option<String> {
+        let session = &self.client.session;
+        match &session.mobility {
+            Mobility::Pinned(_, reason) => Some(reason.clone()),
+            _ if !session.channels.is_empty() && session.delivery_mark.is_none() => {
+                Some(NOTIFICATION_GAP.to_owned())
+            }
+            _ => self.has_unknown_state().then(|| NOT_CAPTURED.to_owned()),
         }
     }
 
-    /// Handles a broken connection, a fatal `error` from the server, or the end of the server's
-    /// epoch.
+    fn is_between_transactions(&self) -> bool {
+        self.exchange.is_settled() && self.exchange.status == transaction_status::IDLE
+    }
+
+    pub(super) fn as_lost(&self) -> LostServer {
+        let server = &self.server;
+        LostServer {
+            address: server.slot.pool.address.clone(),
+            epoch: server.epoch,
+            generation: server.generation,
+        }
+    }
+
+    async fn answer(&mut self, answer: &Answer) -> Result<(), AttachmentEnd> {
+        let client = &mut *self.client;
+        client.request.close();
+        let sent =
+            answer.send(&mut client.wire.stream, &mut client.wire.unread, &mut client.to_client);
+        sent.await.map_err(|_| AttachmentEnd::Session(LoginFailure::ClientClosed))
+    }
+
+    /// Reports a lost transaction to the client when it tries to continue it.
+    pub(super) async fn reject_lost(&mut self) -> Result<(), AttachmentEnd> {
+        let step = LostTransactionStep::for_input(
+            &self.client.wire.unread,
+            &self.client.session.statements,
+        );
+        self.is_lost = !step.informs_client;
+        let Some(answer) = step.answer else { return Ok(()) };
+        self.answer(&answer).await?;
+        if !answer.in_transaction {
+            // The next poll finishes the transaction.
+            self.phase = ClientPhase::Busy;
+            if let Err(error) = self.roll_back().await {
+                return Err(self.on_internal_error(error).await);
+            }
+        }
+        Ok(())
+    }
+
+    /// Requeues or answers the request that the lost server leaves unanswered, if that is safe.
+    /// Returns whether it will run again.
+    async fn recover_request(&mut self, cause: LossCause) -> Result<bool, AttachmentEnd> {
+        let (server, client) = (self.as_lost(), &mut *self.client);
+        client.open.control.status.needs_primary(false);
+        let session = &mut client.session;
+        let request = InterruptedRequest {
+            log: &client.request,
+            effect: client.request.effect(&session.statements),
+            commit: session
+                .probe
+                .as_mut()
+                .map_or(CommitProgress::Untracked, |probe| probe.interrupt()),
+            cause,
+            is_dirty: session.trace.is_dirty,
+        };
+        let (startup, guard) = (&*self.server.class.start, &client.guard);
+        let interrupted = InterruptedSession { port: self.port, server: &server, startup, guard };
+        let mut runs_again = false;
+        let in_transaction = match interrupted.recover(request, &client.open.control).await {
+            Recovery::Unknown => return Ok(false),
+            Recovery::Resend => {
+                let in_transaction = client.request.in_transaction;
+                // A read-only transaction continues on the next server.
+                self.is_movable &= cause != LossCause::Closed
+                    && !client.request.is_canceled
+                    && !client.request.was_resent;
+                runs_again = !in_transaction || self.is_movable;
+                session.statements.rollback();
+                client.request.requeue(&mut client.wire.unread);
+                (client.request.was_resent, client.needs_primary) = (runs_again, true);
+                in_transaction
+            }
+            Recovery::Committed(answer) => {
+                self.exchange.observed.touched_and_committed |= session.trace.is_dirty;
+                client
+                    .watermark
+                    .iter()
+                    .for_each(|mark| mark.lock_unpoisoned().record_primary_use());
+                self.answer(&answer).await?;
+                false
+            }
+            Recovery::Failed(answer) => {
+                session.statements.rollback();
+                self.is_movable &= !answer.in_transaction;
+                self.answer(&answer).await?;
+                answer.in_transaction
+            }
+        };
+        self.exchange.abandon_requests(match in_transaction {
+            true if self.is_movable => self.exchange.status,
+            true => transaction_status::FAILED,
+            false => transaction_status::IDLE,
+        });
+        self.to_server = WriteBuffer::default();
+        self.client.guard.discard_held();
+        Ok(runs_again)
+    }
+
+    /// Handles a broken connection, or a fatal `error` from the server.
     pub(super) async fn on_server_lost(&mut self, error: Vec<u8>) -> AttachmentEnd {
+        let cause = LossCause::of_disconnect(sqlstate(&error));
+        Box::pin(self.leave_server(error, cause)).await
+    }
+
+    /// Continues the session without its server, if it can.
+    pub(super) async fn leave_server(&mut self, error: Vec<u8>, cause: LossCause) -> AttachmentEnd {
         self.is_broken = true;
         let (may_commit, is_primary) = (self.may_commit(), self.server.epoch.is_some());
         if may_commit && error.is_empty() && !self.is_epoch_over() {
@@ -211,38 +315,61 @@ impl Attachment<'_> {
         if self.disconnect_deadline.is_some() {
             return AttachmentEnd::Session(LoginFailure::ClientClosed);
         }
-        if self.client.guard.is_holding() && self.phase != ClientPhase::Idle {
-            return unknown().into();
+        let withholds_replies =
+            |this: &Self| this.client.guard.is_holding() && this.phase != ClientPhase::Idle;
+        if self.client.guard.is_holding() {
+            self.client.session.delivery_mark = None;
         }
-        self.client.guard.discard_held();
+        let server_error = match withholds_replies(self) {
+            true => unknown().into(),
+            false => AttachmentEnd::Session(LoginFailure::ServerError(error.clone())),
+        };
         if !matches!(sqlstate(&error), "" | ADMIN_SHUTDOWN | CRASH_SHUTDOWN) {
-            return AttachmentEnd::Session(LoginFailure::ServerError(error));
+            return server_error;
         }
-        // A fatal error comes after the replies to everything that has run. A read that crashed its
-        // server could crash the next one too.
-        let has_not_run =
-            !self.exchange.has_executed || (!error.is_empty() && self.exchange.resetting > 0);
-        if (has_not_run || (!is_primary && !error.is_empty())) && self.requeue_batch() {
+        // A fatal error comes after the replies to everything that has run, so the batch has not.
+        if !error.is_empty() && self.exchange.resetting > 0 && self.requeue_batch() {
             self.client.needs_primary = true;
             return AttachmentEnd::Discard;
         }
-        let is_whole = self.exchange.is_between_messages() && self.to_server.is_empty();
-        let is_idle =
-            self.exchange.is_settled() && self.exchange.status == transaction_status::IDLE;
-        let obstacle = match &self.client.session.mobility {
-            Mobility::Pinned(_, reason) => Some(reason.clone()),
-            _ => self.has_unknown_state().then(|| NOT_CAPTURED.to_owned()),
-        };
-        if (!is_idle || obstacle.is_some()) && self.is_terminated(&error).await {
-            return AttachmentEnd::Session(LoginFailure::ServerError(error));
-        }
-        if is_primary
-            && (may_commit || self.exchange.status == transaction_status::IDLE && !is_idle)
+        // The client does not know of a backend that has only just been given its batch.
+        let is_unnoticed = self.can_repeat() && (!is_primary || !self.exchange.has_executed);
+        if cause == LossCause::Shutdown
+            && !is_unnoticed
+            && (!self.is_between_transactions()
+                || withholds_replies(self)
+                || self.obstacle().is_some())
+            && self.as_lost().has_terminated_session(self.port, &self.server.class.start).await
         {
+            return server_error;
+        }
+        if !self.is_client_at_boundary() {
             return unknown().into();
         }
+        let mut runs_again = false;
+        if self.client.request.is_open && (!self.exchange.is_settled() || withholds_replies(self)) {
+            match self.recover_request(cause).await {
+                Ok(is_resent) => runs_again = is_resent,
+                Err(end) => return end,
+            }
+        }
+        let is_whole = self.exchange.is_between_messages() && self.to_server.is_empty();
+        let (is_idle, obstacle) = (self.is_between_transactions(), self.obstacle());
+        if withholds_replies(self)
+            || self.may_commit()
+            || self.exchange.status == transaction_status::IDLE && !is_idle
+        {
+            let text = "the session lost its connection to the standby".to_owned();
+            return if is_primary { unknown() } else { ErrorResponse::primary_changed(text) }
+                .into();
+        }
+        self.client.guard.discard_held();
+        self.client.session.probe.iter_mut().for_each(|probe| _ = probe.interrupt());
         if let Some(reason) = obstacle {
             return cannot_migrate(&reason);
+        }
+        if runs_again {
+            increment(&self.port.cluster.counters.resent);
         }
         if self.may_have_run_code() {
             self.client.session.lost_uninspected = Some(Instant::now());
@@ -258,12 +385,6 @@ impl Attachment<'_> {
                 } else {
                     ResumeTransaction::ReadOnly
                 });
-            }
-            _ if !is_primary => {
-                return ErrorResponse::primary_changed(
-                    "the session lost its connection to the standby".to_owned(),
-                )
-                .into();
             }
             Some(awaited) if is_whole => {
                 increment(&self.port.cluster.counters.lost);

@@ -6,29 +6,24 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use quorate_pgwire::error_response::ErrorResponse;
-use quorate_pgwire::frames::{self, HEADER_BYTES, first_batch_end};
-use quorate_pgwire::protocol::{frontend, transaction_status};
+use quorate_pgwire::protocol::transaction_status;
 use quorate_types::lock::MutexExt;
 use tokio::time::Instant;
 
-use super::{Attachment, ClientPhase, RETRY_BYTES_MAX};
+use super::{Attachment, ClientPhase};
 use crate::auth::login::LoginFailure;
 use crate::pool::client::{DISCONNECT_GRACE, NextInput, READ_AHEAD};
 use crate::pool::exchange::{Interruption, SendStop};
 use crate::pool::library::flag;
 use crate::pool::session_state::Mobility;
 use crate::pool::slot::SlotUsage;
+use crate::recovery::ListenerState;
 use crate::session::StandbyRouting;
 use crate::session::buffer::{READ_BUFFER, WriteBuffer, poll_read_some};
 use crate::session::registry::signals;
-use crate::session::relay::transaction_lost_response;
-use crate::sql::statement_effects::is_rollback;
 
 /// Maximum size in bytes of a message buffer that is kept for reuse.
 const BUFFER_MAX: usize = 128 * 1024;
-/// Maximum size in bytes of a batch of client messages that the proxy rejects itself because their
-/// transaction was lost.
-const REJECT_MAX: usize = 16 * 1024 * 1024;
 
 thread_local! {
     static OUTPUT_BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
@@ -45,6 +40,10 @@ pub(super) enum ForwardEvent {
     Release,
     /// The client's next batch of messages may have to run on another member.
     Route,
+    /// The client continues a transaction that was lost.
+    LostTransaction,
+    /// A switchover waits for the listener's delivery mark.
+    MarkDue,
     Interrupted(Interruption),
     ServerLost,
     End(LoginFailure),
@@ -95,6 +94,12 @@ impl Attachment<'_> {
             }
             if self.client.open.control.is_retiring() && self.is_at_rest() {
                 return Err(ForwardEvent::Signals(signals::TERMINATE));
+            }
+            if self.is_held
+                && self.is_at_rest()
+                && self.client.open.control.status.is_listener(ListenerState::MarkDue)
+            {
+                return Err(ForwardEvent::MarkDue);
             }
             let may_release = self.is_at_rest() && self.lingers_until.is_none();
             if may_release && self.server.slot.status.poll_release(cx) {
@@ -177,6 +182,7 @@ impl Attachment<'_> {
     ) -> Poll<Result<(), ForwardEvent>> {
         if let Poll::Ready(released) = self.client.guard.poll_release(cx) {
             let replies = released.map_err(|refusal| ForwardEvent::End(refusal.into()))?;
+            self.note_delivery(&replies);
             self.client.to_client.bytes.extend(replies);
         }
         // The next batch may have been waiting for these replies to be delivered.
@@ -188,6 +194,7 @@ impl Attachment<'_> {
         if self.client.guard.is_full() {
             return Poll::Pending;
         }
+        let (may_repeat, splits_message) = (self.can_repeat(), !self.is_client_at_boundary());
         let Self { client, server, exchange, port, .. } = self;
         let mut count = 0;
         if !std::mem::take(&mut self.has_replies) {
@@ -200,9 +207,9 @@ impl Attachment<'_> {
             rest.extend_from_slice(&buffer[..count]);
         }
         let input = if is_buffered { &rest[..] } else { &buffer[..count] };
-        let refusals: &[&str] = match self.replay {
+        let refusals: &[&str] = match may_repeat {
             // A recovery conflict, a write, and a feature that a standby lacks.
-            Some(_) if server.epoch.is_none() => {
+            true if server.epoch.is_none() => {
                 &["40001", "25006", "0A000"][..if port.is_read_only() { 1 } else { 3 }]
             }
             _ => &[],
@@ -215,13 +222,17 @@ impl Attachment<'_> {
             Ok(consumed) if is_buffered => consume(rest, consumed),
             Ok(consumed) => rest.extend_from_slice(&buffer[consumed..count]),
             Err(Interruption::Fatal(_))
-                if self.replay.is_none() || exchange.has_executed && server.epoch.is_some() => {}
+                if !may_repeat || exchange.has_executed && server.epoch.is_some() => {}
             // The batch may be repeated, so the client gets no part of this attempt.
             Err(_) => out.clear(),
         }
         if !exchange.is_running() {
             client.guard.all_answered();
         }
+        if let Some(probe) = &mut client.session.probe {
+            probe.hold(out, splits_message);
+        }
+        self.splits_message = splits_message;
         self.has_input = true;
         self.note_activity();
         if !out.is_empty() {
@@ -232,8 +243,7 @@ impl Attachment<'_> {
 
     fn deliver(&mut self, cx: &mut Context<'_>, replies: &[u8]) {
         let client = &mut *self.client;
-        if self.replay.take().is_some() {
-            client.session.statements.commit();
+        if std::mem::take(&mut self.may_repeat) {
             (client.reset_failures, client.connector.needs_unused) = (0, false);
         }
         // Update the watermark before the client sees the reply and reads through another session.
@@ -249,10 +259,32 @@ impl Attachment<'_> {
         }
         if client.guard.intercept(replies) {
             // The next poll registers for their release.
-            cx.waker().wake_by_ref();
-        } else if client.to_client.send(replies, &mut client.wire.stream, cx).is_err() {
+            return cx.waker().wake_by_ref();
+        }
+        if client.to_client.send(replies, &mut client.wire.stream, cx).is_err() {
             self.note_disconnect();
         }
+        self.note_delivery(replies);
+    }
+
+    fn note_delivery(&mut self, replies: &[u8]) {
+        let request = &mut self.client.request;
+        request.delivered(replies, self.exchange.is_settled());
+        if let Some(probe) = self.client.session.probe.as_mut().filter(|_| !request.is_open) {
+            probe.delivered();
+        }
+        if request.has_replied || !request.is_open {
+            self.client.session.statements.checkpoint();
+        }
+    }
+
+    /// Whether the client has received only complete messages, apart from its backlog.
+    pub(super) fn is_client_at_boundary(&self) -> bool {
+        if self.client.guard.is_holding() {
+            return !self.splits_message;
+        }
+        let held = self.client.session.probe.as_ref().and_then(|probe| probe.splits_message());
+        held.map_or(self.exchange.can_send_to_client(), |splits| !splits)
     }
 
     fn poll_requests(
@@ -320,8 +352,8 @@ impl Attachment<'_> {
                 }
             }
         }
-        if self.is_lost && !self.reject_lost() {
-            return Ok(false);
+        if self.is_lost {
+            return Err(ForwardEvent::LostTransaction);
         }
         if self.is_routed() && (self.phase == ClientPhase::Idle || self.is_movable) {
             return Err(ForwardEvent::Route);
@@ -361,7 +393,14 @@ impl Attachment<'_> {
 
     fn send(&mut self, cx: &mut Context<'_>, out: &mut Vec<u8>) -> Result<(), ForwardEvent> {
         let one_batch = self.wants_boundary();
+        if !self.client.wire.unread.is_empty() {
+            self.open_request();
+        }
         let Self { client, server, exchange, .. } = self;
+        if let Some(probe) = &mut client.session.probe {
+            probe.is_suspended =
+                server.backend.timeline != Some(client.guard.epoch()) || client.guard.is_holding();
+        }
         // The reset, if any, goes out in the same write.
         *out = if self.phase == ClientPhase::Admitted && !self.to_server.is_empty() {
             std::mem::take(&mut self.to_server).bytes
@@ -380,8 +419,7 @@ impl Attachment<'_> {
         let (consumed, stop) = sent.map_err(|_| {
             ForwardEvent::End(ErrorResponse::protocol_violation("invalid frontend message").into())
         })?;
-        self.replay.take_if(|replay| replay.len() + consumed > RETRY_BYTES_MAX);
-        self.replay.iter_mut().for_each(|replay| replay.extend_from_slice(&input[..consumed]));
+        client.request.sent(&input[..consumed]);
         consume(input, consumed);
         self.is_blocked = stop == SendStop::NeedsReplies;
         if !out.is_empty() {
@@ -393,39 +431,4 @@ impl Attachment<'_> {
         }
         Ok(())
     }
-
-    /// Reports a lost transaction to the client when it tries to continue it. Returns whether the
-    /// next batch goes to the server instead.
-    fn reject_lost(&mut self) -> bool {
-        let input = &mut self.client.wire.unread;
-        let first = frames::parse_header(input).ok().flatten();
-        let rolls_back = first
-            .and_then(|(tag, length)| Some(is_rollback(tag, input.get(HEADER_BYTES..length)?)));
-        // A client that wants a reply within its batch gets it from the server, which rejects it
-        // too.
-        if rolls_back == Some(true) || has_flush(input) || input.len() > REJECT_MAX {
-            self.is_lost = false;
-            return true;
-        }
-        self.is_blocked = false;
-        if let Some(end) = first_batch_end(input) {
-            input.drain(..end);
-            self.client.to_client.bytes.extend(transaction_lost_response());
-            (self.is_lost, self.has_input) = (false, true);
-        }
-        false
-    }
-}
-
-/// Whether the first batch of client messages in `input` contains a Flush message.
-fn has_flush(input: &[u8]) -> bool {
-    let mut at = 0;
-    while let Some(Ok(Some((tag, length)))) = input.get(at..).map(frames::parse_header) {
-        match tag {
-            frontend::FLUSH => return true,
-            frontend::QUERY | frontend::FUNCTION_CALL | frontend::SYNC => return false,
-            _ => at += length,
-        }
-    }
-    false
 }

@@ -52,6 +52,11 @@ impl Exchange {
         {
             let available = length.min(input.len() - at);
             let needed = match tag {
+                _ if session.probe.is_some()
+                    && matches!(self.pending.front(), Some(PendingRequest::Probe(_))) =>
+                {
+                    length
+                }
                 backend::DATA_ROW | backend::COPY_DATA => HEADER_BYTES,
                 backend::ERROR_RESPONSE | backend::NOTICE_RESPONSE => length.min(INSPECT_BYTES_MAX),
                 backend::FUNCTION_CALL_RESPONSE => HEADER_BYTES,
@@ -64,7 +69,7 @@ impl Exchange {
             if needs_body(tag) && (self.resetting == 0 || tag == backend::ERROR_RESPONSE) {
                 observe(tag, body);
             }
-            let is_forwarded = match tag {
+            let mut is_forwarded = match tag {
                 backend::DATA_ROW | backend::COPY_DATA => self.resetting == 0 && !self.is_loading,
                 backend::PARAMETER_STATUS => {
                     backend.update_parameter(body);
@@ -89,6 +94,13 @@ impl Exchange {
                     .match_reply(tag, body, session, backend, out)
                     .ok_or(Interruption::OutOfSync)?,
             };
+            if let Some(probe) = &mut session.probe
+                && (is_forwarded || tag == backend::ERROR_RESPONSE)
+                && let Some(replacement) = probe.received(tag, body)
+            {
+                out.extend(replacement);
+                is_forwarded = false;
+            }
             if is_forwarded {
                 out.extend_from_slice(&input[at..at + available]);
             }
@@ -108,6 +120,13 @@ impl Exchange {
         backend: &mut BackendState,
         out: &mut Vec<u8>,
     ) -> Option<bool> {
+        // The probe removes its replies from the client's.
+        if let PendingRequest::Probe(last) = self.pending.front()? {
+            if tag == *last {
+                self.pending.pop_front();
+            }
+            return Some(true);
+        }
         if matches!(self.pending.front()?, PendingRequest::InternalQuery) {
             if tag == backend::COMMAND_COMPLETE {
                 self.pending.pop_front();

@@ -14,6 +14,7 @@ use crate::pool::statements::{
     LoadedStatement, StatementReference, StatementSource, references, truncate_statement_name,
 };
 use crate::reasons::PinReason;
+use crate::recovery::{CommitProbe, ProbeStep};
 use crate::sql::footprint::LeftoverState;
 use crate::sql::statement_effects::StatementEffect;
 
@@ -49,7 +50,7 @@ pub(super) fn statement_message(tag: u8, name: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the messages that run a statement under a name of the proxy, without a Sync.
-pub(super) fn internal_query(sql: &str) -> Vec<u8> {
+pub(crate) fn internal_query(sql: &str) -> Vec<u8> {
     const NAME: &str = "quorate_proxy_load";
     let close = |kind: u8| message(frontend::CLOSE, &[&[kind], NAME.as_bytes(), b"\0"].concat());
     // An error may have left the statement behind.
@@ -185,6 +186,10 @@ impl Exchange {
             return Ok(if self.is_running() { MessageAction::Wait } else { MessageAction::Drop });
         }
         if tag == frontend::FLUSH {
+            if !self.passes_probe(message, session, out) {
+                return Ok(MessageAction::Wait);
+            }
+            Self::report_to_probe(message, session);
             self.is_flushed = true;
             return Ok(MessageAction::Forward);
         }
@@ -212,6 +217,9 @@ impl Exchange {
             out.extend(statement_message(frontend::DESCRIBE, &name));
             self.push(PendingRequest::Unload(Some(name)));
             self.push(PendingRequest::Reject);
+            return Ok(MessageAction::Wait);
+        }
+        if !self.passes_probe(message, session, out) {
             return Ok(MessageAction::Wait);
         }
         let (first, rest) = split_cstring(body);
@@ -307,6 +315,7 @@ impl Exchange {
         } else if tag == frontend::BIND {
             self.refuse_null_value(body, session, out);
         }
+        Self::report_to_probe(message, session);
         let request = match tag {
             frontend::QUERY => PendingRequest::Query,
             frontend::PARSE => PendingRequest::Parse(truncate_statement_name(first).into(), source),
@@ -327,6 +336,33 @@ impl Exchange {
         self.in_batch = !request.ends_batch();
         self.push(request);
         Ok(if resets { MessageAction::Drop } else { MessageAction::Forward })
+    }
+
+    /// Returns whether the commit probe lets a message pass. Otherwise it may send its own.
+    fn passes_probe(
+        &mut self,
+        message: ClientMessage<'_>,
+        session: &mut SessionState,
+        out: &mut Vec<u8>,
+    ) -> bool {
+        let SessionState { probe: Some(probe), statements, trace, .. } = session else {
+            return true;
+        };
+        let status = (!self.is_running() && !self.in_batch).then_some(self.status);
+        let step = probe.admit((message.tag, message.body), status, statements);
+        if step == ProbeStep::Probe {
+            let messages = &probe.start(&trace.last_statement);
+            self.pending.extend(CommitProbe::final_replies(messages).map(PendingRequest::Probe));
+            out.extend_from_slice(messages);
+            self.is_flushed = true;
+        }
+        step == ProbeStep::Forward
+    }
+
+    fn report_to_probe(message: ClientMessage<'_>, session: &mut SessionState) {
+        if let Some(probe) = &mut session.probe {
+            probe.sent((message.tag, message.body), message.is_whole, &session.statements);
+        }
     }
 
     /// Records what a message can run: the statement that it has `parsed`, or the prepared

@@ -1,9 +1,9 @@
 //! The commit guard's own connections to the primary, used to inspect backends and run barriers.
 
-use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use std::{fmt, io};
 
 use quorate_pgwire::frames::{HEADER_BYTES, message};
 use quorate_pgwire::protocol::{backend, frontend};
@@ -173,8 +173,8 @@ pub(super) struct SideConnections {
 #[derive(Debug, Default)]
 struct SharedConnections {
     inspectors: usize,
-    /// Idle connections keyed by epoch and user, least recently used first.
-    idle: Vec<((u64, String), SideConnection)>,
+    /// Idle connections keyed by epoch, user and database, least recently used first.
+    idle: Vec<((u64, String, String), SideConnection)>,
 }
 
 impl Default for SideConnections {
@@ -201,7 +201,7 @@ impl<'a> BackendInspector<'a> {
         match self.query_local_member(&sql).await {
             BackendActivity::Unknown => {
                 match timeout(INSPECT_TIMEOUT, self.query_as_client(&sql)).await {
-                    Ok(Some(rows)) => BackendActivity::from_rows(&rows),
+                    Ok(Ok(Some(rows))) => BackendActivity::from_rows(&rows),
                     _ => BackendActivity::Unknown,
                 }
             }
@@ -227,26 +227,28 @@ impl<'a> BackendInspector<'a> {
             .map_or(BackendActivity::Unknown, |rows| BackendActivity::from_rows(&rows))
     }
 
-    async fn query_as_client(&self, sql: &str) -> Option<Vec<Row>> {
+    pub(super) async fn query_as_client(&self, sql: &str) -> io::Result<Option<Vec<Row>>> {
         let connections = &self.connector.cluster.replies.side_connections;
-        let _permit = connections.permits.acquire().await.ok()?;
-        let owner = (self.epoch, self.connector.user.clone());
+        let _permit = connections.permits.acquire().await.map_err(io::Error::other)?;
+        let owner = (self.epoch, self.connector.user.clone(), self.connector.database.clone());
         let idle = {
             let idle = &mut connections.shared.lock_unpoisoned().idle;
             idle.iter().position(|(known, _)| *known == owner).map(|i| idle.remove(i).1)
         };
         let mut server = match idle {
             Some(server) => server,
-            None => self.connector.connect(self.address).await?,
+            None => {
+                self.connector.connect(self.address).await.ok_or(io::ErrorKind::NotConnected)?
+            }
         };
         let query = message(frontend::QUERY, format!("{sql}\0").as_bytes());
-        let rows = run_internal_query(&mut server.wire, &query, 1, &mut Vec::new()).await.ok()?;
+        let rows = run_internal_query(&mut server.wire, &query, 1, &mut Vec::new()).await?;
         let idle = &mut connections.shared.lock_unpoisoned().idle;
         if idle.len() == INSPECTING_MAX {
             idle.remove(0);
         }
         idle.push((owner, server));
-        rows
+        Ok(rows)
     }
 }
 

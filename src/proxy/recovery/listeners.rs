@@ -1,0 +1,128 @@
+//! Carries listeners across a switchover without a gap in their notifications.
+//!
+//! A transaction that notifies has an ID. So a listener has missed nothing if no transaction has
+//! committed while it was not listening, through whichever proxy or connection.
+//!
+//! 1. Once the proxy has drained, each listener takes a [`DeliveryMark`] on the old primary.
+//! 2. On the new primary, a [`ListenerHold`] keeps the proxy's other clients waiting.
+//! 3. Each listener listens again, and then looks for commits after its mark.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::InterruptedSession;
+use crate::routing::routes::ClusterRoutes;
+
+/// Why a listener cannot migrate.
+pub(crate) const NOTIFICATION_GAP: &str = "it may have missed notifications";
+/// Maximum time for which the other clients wait for the listeners.
+const HOLD_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of transactions after a mark that are examined.
+const TRANSACTIONS_MAX: u64 = 1000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ListenerState {
+    /// The session has no channels, or cannot migrate.
+    None,
+    Listening,
+    /// A switchover waits for the session's mark.
+    MarkDue,
+    /// The session has a mark, and has not migrated yet.
+    Marked,
+}
+
+/// A snapshot that a listener's backend has taken outside a transaction block. It sends the
+/// notifications of all transactions that the snapshot sees before it becomes idle.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct DeliveryMark {
+    xmax: u64,
+    running: Vec<u64>,
+}
+
+impl DeliveryMark {
+    pub(crate) const EXPRESSION: &str = "pg_catalog.pg_current_snapshot()::pg_catalog.text";
+
+    pub(crate) fn parse(snapshot: &[u8]) -> Option<Self> {
+        let mut numbers =
+            str::from_utf8(snapshot).ok()?.split_terminator([':', ',']).map(|n| n.parse().ok());
+        Some(Self { xmax: numbers.nth(1)??, running: numbers.collect::<Option<_>>()? })
+    }
+
+    /// Checks that the only commit since the mark is the new primary's barrier. `bound` is the
+    /// first ID that it may have assigned.
+    fn excludes_gap(&self, bound: u64, committed: &[u64]) -> bool {
+        self.xmax <= bound && matches!(committed, [barrier] if *barrier >= bound)
+    }
+}
+
+impl InterruptedSession<'_> {
+    /// Checks that a session that listens again has received every notification.
+    pub(crate) async fn has_missed_nothing(&self, mark: &DeliveryMark) -> bool {
+        let (DeliveryMark { xmax, running }, limit) = (mark, mark.xmax + TRANSACTIONS_MAX);
+        let end = "pg_snapshot_xmax(pg_current_snapshot())::text::int8";
+        let committed = format!(
+            "(SELECT string_agg(id::text, ' ') FROM (SELECT unnest(ARRAY{running:?}::int8[]) \
+             UNION SELECT generate_series({xmax}, least({end} - 1, {limit}))) ids(id) \
+             WHERE pg_xact_status(id::text::xid8) = 'committed')"
+        );
+        let is_complete = format!("{end} <= {limit}");
+        match self.query_next_primary([&committed, &is_complete], self.port.deadline()).await {
+            Some((Some(bound), [committed, is_complete])) if is_complete == "t" => {
+                let committed: Result<Vec<u64>, _> = committed.split(' ').map(str::parse).collect();
+                committed.is_ok_and(|committed| mark.excludes_gap(bound, &committed))
+            }
+            _ => false,
+        }
+    }
+}
+
+/// Keeps new transactions from the next primary until the listeners have migrated.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct ListenerHold {
+    /// The epoch in which listeners were asked for their marks.
+    marked_epoch: Option<u64>,
+    deadline: Option<Instant>,
+}
+
+impl ListenerHold {
+    pub(crate) fn after_epoch(epoch: u64) -> Self {
+        Self { marked_epoch: Some(epoch), deadline: None }
+    }
+
+    /// Returns whether transactions must wait now.
+    pub(crate) fn update(
+        &mut self,
+        cluster: &ClusterRoutes,
+        now: Instant,
+        has_marked: impl FnOnce() -> bool,
+    ) -> bool {
+        if cluster.primary.is_none() || self.marked_epoch.is_none_or(|epoch| cluster.epoch <= epoch)
+        {
+            return false;
+        }
+        let holds = now < *self.deadline.get_or_insert(now + HOLD_TIMEOUT) && has_marked();
+        if !holds {
+            *self = Self::default();
+        }
+        holds
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_commit_but_the_barrier_is_a_gap() {
+        assert_eq!(DeliveryMark::parse(b"9:9:"), Some(DeliveryMark { xmax: 9, running: vec![] }));
+        let mark = DeliveryMark::parse(b"5:9:5,7").unwrap();
+        assert_eq!(mark.running, [5, 7]);
+        assert!(mark.excludes_gap(10, &[10]));
+        for committed in [&[7, 10][..], &[9], &[10, 11], &[]] {
+            assert!(!mark.excludes_gap(10, committed), "{committed:?}");
+        }
+        // ID 8 is assigned again, and was not examined.
+        assert!(!mark.excludes_gap(8, &[9]));
+    }
+}

@@ -1,0 +1,105 @@
+//! Finds out what has become of a session's server.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_pgwire::error_response::error_field;
+use quorate_pgwire::frames::HEADER_BYTES;
+use quorate_pgwire::protocol::{backend, field};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::frontend::startup::StartupMessage;
+use crate::routing::cluster::RouteSnapshot;
+use crate::session::ProxyPort;
+
+/// How long to wait for a routing change that explains the loss of a connection.
+const ROUTE_CHANGE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Time within which a running server responds to a login.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The server that a session has lost, or may be about to.
+#[derive(Debug)]
+pub(crate) struct LostServer {
+    pub(crate) address: Arc<str>,
+    /// `None` for a standby.
+    pub(crate) epoch: Option<u64>,
+    /// See [`RouteSnapshot::generation`].
+    pub(crate) generation: u64,
+}
+
+impl LostServer {
+    /// Checks whether the routes explain why the server ends its sessions: it stops being the
+    /// primary, or may become it.
+    pub(crate) fn is_changing_role(&self, routes: &RouteSnapshot) -> bool {
+        let cluster = &routes.cluster;
+        cluster.switchover_pending
+            || match self.epoch {
+                Some(epoch) => cluster.has_epoch_ended(epoch),
+                None => {
+                    cluster.ended
+                        || cluster
+                            .primary
+                            .as_ref()
+                            .is_none_or(|primary| *primary.address == *self.address)
+                }
+            }
+    }
+
+    /// Checks, after SQLSTATE 57P01, whether an administrator has terminated only this session.
+    pub(crate) async fn has_terminated_session(
+        &self,
+        port: &ProxyPort,
+        start: &StartupMessage,
+    ) -> bool {
+        let deadline = Instant::now() + ROUTE_CHANGE_TIMEOUT;
+        // A standby accepts logins during its promotion too.
+        let verdict = async {
+            Some(self.accepts_logins(port, start).await)
+                .filter(|accepts| !accepts || self.epoch.is_some())
+        };
+        tokio::select! {
+            biased;
+            change = port.cluster.wait_for(deadline, |routes| self.is_changing_role(routes).then_some(())) => change.is_none(),
+            Some(accepts) = verdict => accepts,
+        }
+    }
+
+    /// Checks whether the primary keeps its role although a connection has broken.
+    pub(super) async fn stays_primary(&self, port: &ProxyPort, start: &StartupMessage) -> bool {
+        sleep(ROUTE_CHANGE_TIMEOUT).await;
+        self.accepts_logins(port, start).await && !self.is_changing_role(&port.cluster.snapshot())
+    }
+
+    /// Checks whether this is a standby whose host is lost, which closes no connection. The routes
+    /// also omit a standby whose daemon merely restarts.
+    pub(crate) async fn is_unreachable_standby(
+        &self,
+        port: &ProxyPort,
+        start: &StartupMessage,
+    ) -> bool {
+        let is_listed = || {
+            port.cluster.snapshot().cluster.servers().any(|server| *server.address == *self.address)
+        };
+        self.epoch.is_none()
+            && !is_listed()
+            && !port
+                .cluster
+                .checks
+                .run(self.address.to_string(), self.accepts_logins(port, start))
+                .await
+    }
+
+    /// A server that shuts down refuses logins before it terminates its backends.
+    async fn accepts_logins(&self, port: &ProxyPort, start: &StartupMessage) -> bool {
+        let first_reply = async {
+            let mut server = port.connector.connect_and_start(&self.address, start).await.ok()?;
+            server.read_message().await.ok()
+        };
+        match timeout(RESPONSE_TIMEOUT, first_reply).await.ok().flatten() {
+            Some((backend::ERROR_RESPONSE, error)) => {
+                error_field(&error[HEADER_BYTES..], field::CODE) != Some("57P03")
+            }
+            first => first.is_some(),
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! The statements that a session with a dedicated connection has prepared with Parse messages.
+//!
+//! They tell what a Bind will run, and let the session migrate before its state is queried again.
+
+use std::collections::BTreeMap;
+
+use quorate_pgwire::frames::message;
+use quorate_pgwire::protocol::{backend, frontend, target};
+use quorate_pgwire::sql::{NAME_MAX, split_cstring};
+
+use crate::message_stream::messages;
+use crate::recovery::{REQUEST_BYTES_MAX, StatementTexts};
+
+/// Maximum size of a buffer that is kept for reuse.
+const IDLE_BYTES_MAX: usize = 512;
+
+#[derive(Debug, Default)]
+pub(super) struct ParsedStatements {
+    /// The text and parameter types of each statement, as in its Parse message.
+    named: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// The same for the unnamed statement; empty if there is none.
+    unnamed: Vec<u8>,
+    /// The messages whose replies the client has not received.
+    pending: Vec<u8>,
+    /// The numbers of ParseComplete and CloseComplete messages that they need, and have got.
+    expected: usize,
+    confirmed: usize,
+    /// Whether a named statement has changed since the session's state was queried.
+    pub(super) has_changed: bool,
+    /// Whether only that query can tell which statements exist.
+    pub(super) is_uncertain: bool,
+}
+
+fn significant(name: &[u8]) -> &[u8] {
+    &name[..name.len().min(NAME_MAX)]
+}
+
+impl StatementTexts for ParsedStatements {
+    fn text(&self, name: &[u8]) -> Option<&[u8]> {
+        let source =
+            if name.is_empty() { &self.unnamed } else { self.named.get(significant(name))? };
+        (!self.is_uncertain && !source.is_empty()).then(|| split_cstring(source).0)
+    }
+}
+
+impl ParsedStatements {
+    pub(super) fn sent(&mut self, tag: u8, body: &[u8]) {
+        let body = match tag {
+            frontend::PARSE | frontend::CLOSE => body,
+            // It destroys the unnamed statement.
+            frontend::QUERY if !self.unnamed.is_empty() || !self.pending.is_empty() => b"",
+            _ => return,
+        };
+        if self.is_uncertain || self.pending.len() > REQUEST_BYTES_MAX {
+            (self.is_uncertain, self.has_changed) = (true, true);
+            return;
+        }
+        self.expected += usize::from(tag != frontend::QUERY);
+        self.pending.push(tag);
+        self.pending.extend((4 + body.len() as u32).to_be_bytes());
+        self.pending.extend_from_slice(body);
+    }
+
+    pub(super) fn received(&mut self, tag: u8) {
+        self.confirmed +=
+            usize::from(matches!(tag, backend::PARSE_COMPLETE | backend::CLOSE_COMPLETE));
+    }
+
+    /// Records that the client has the replies so far. `is_complete` if no more will come.
+    pub(super) fn delivered(&mut self, is_complete: bool) {
+        let have_succeeded = self.confirmed == self.expected;
+        if self.pending.is_empty() || !(have_succeeded || is_complete) {
+            return;
+        }
+        for (tag, body) in messages(&self.pending) {
+            let (name, source) = match (tag, split_cstring(body)) {
+                (frontend::CLOSE, ([target::STATEMENT, name @ ..], _)) => (name, &[][..]),
+                (frontend::CLOSE, _) => continue,
+                (_, parsed) => parsed,
+            };
+            self.has_changed |= !name.is_empty();
+            match name {
+                [] if have_succeeded => source.clone_into(&mut self.unnamed),
+                [] => self.unnamed.clear(),
+                _ if !have_succeeded => self.is_uncertain |= self.confirmed > 0,
+                _ if source.is_empty() => _ = self.named.remove(significant(name)),
+                _ => _ = self.named.insert(significant(name).to_vec(), source.to_vec()),
+            }
+        }
+        if self.unnamed.capacity() > REQUEST_BYTES_MAX {
+            self.unnamed = Vec::new();
+        }
+        self.discard_pending();
+    }
+
+    /// Forgets the messages whose replies the client has not received.
+    pub(super) fn discard_pending(&mut self) {
+        self.pending.clear();
+        self.pending.shrink_to(IDLE_BYTES_MAX);
+        (self.expected, self.confirmed) = (0, 0);
+    }
+
+    /// Replaces the named statements with those that the server has listed, as Parse messages.
+    pub(super) fn captured(&mut self, parses: &[u8]) {
+        let statements = messages(parses).map(|(_, body)| split_cstring(body));
+        *self = Self {
+            named: statements.map(|(name, source)| (name.to_vec(), source.to_vec())).collect(),
+            unnamed: if self.is_uncertain { Vec::new() } else { std::mem::take(&mut self.unnamed) },
+            ..Self::default()
+        };
+    }
+
+    pub(super) fn named(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.named.iter().map(|(name, source)| (&name[..], &source[..]))
+    }
+
+    /// Returns the batch that prepares the unnamed statement again.
+    pub(super) fn restore_unnamed(&self) -> Option<Vec<u8>> {
+        self.text(b"")?;
+        let parse = message(frontend::PARSE, &[&[0], &self.unnamed[..]].concat());
+        Some([parse, message(frontend::SYNC, b"")].concat())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_accepted_statements_are_recorded() {
+        let mut statements = ParsedStatements::default();
+        let mut parse = |bodies: &[&str], accepted| {
+            bodies.iter().for_each(|body| statements.sent(frontend::PARSE, body.as_bytes()));
+            (0..accepted).for_each(|_| statements.received(backend::PARSE_COMPLETE));
+            statements.delivered(true);
+            statements.text(b"s").map(<[u8]>::to_vec)
+        };
+        assert_eq!(parse(&["s\0COMMIT\0\0\0"], 1).unwrap(), b"COMMIT");
+        assert_eq!(parse(&["s\0BEGIN\0\0\0"], 0).unwrap(), b"COMMIT");
+        assert_eq!(parse(&["s\0BEGIN\0\0\0", "t\0BEGIN\0\0\0"], 1), None);
+    }
+}

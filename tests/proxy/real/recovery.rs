@@ -1,0 +1,172 @@
+//! A failover with requests in flight, for the tests of resending, commit outcomes and listeners.
+
+mod listeners;
+mod outcomes;
+mod resending;
+
+use quorate_pgwire::protocol::{backend, frontend};
+use quorate_proxy::SessionCounters;
+use quorate_servers::proxied_postgres::psql;
+use tokio::net::TcpListener;
+
+use super::*;
+use crate::sessions::{RawClient, until_backends};
+
+/// A network path to a server. Once cut, it swallows requests and closes nothing, like a lost host.
+struct Link {
+    endpoint: ServerEndpoint,
+    /// Once cut, the number of established connections on which a request has arrived.
+    swallowed: watch::Sender<Option<usize>>,
+}
+
+impl Link {
+    async fn to(server: &Postgres) -> Link {
+        let listener = TcpListener::bind(free_address()).await.expect("listen");
+        let address = listener.local_addr().expect("read the address").to_string();
+        let (swallowed, port) = (watch::Sender::new(None), server.port);
+        let link = Link {
+            endpoint: ServerEndpoint { address, ..server.endpoint() },
+            swallowed: swallowed.clone(),
+        };
+        tokio::spawn(async move {
+            while let Ok((client, _)) = listener.accept().await {
+                tokio::spawn(Link::forward(client, port, swallowed.clone()));
+            }
+        });
+        link
+    }
+
+    async fn forward(
+        mut client: TcpStream,
+        port: u16,
+        swallowed: watch::Sender<Option<usize>>,
+    ) -> std::io::Result<()> {
+        let (mut server, mut state) =
+            (TcpStream::connect(("127.0.0.1", port)).await?, swallowed.subscribe());
+        client.set_nodelay(true).and(server.set_nodelay(true))?;
+        let is_established = state.borrow().is_none();
+        tokio::select! {
+            biased;
+            _ = state.wait_for(Option::is_some) => {}
+            _ = tokio::io::copy_bidirectional(&mut client, &mut server) => return Ok(()),
+        }
+        if client.read_u8().await? != frontend::TERMINATE && is_established {
+            swallowed.send_modify(|count| *count = count.map(|count| count + 1));
+        }
+        client.read_to_end(&mut Vec::new()).await.map(drop)
+    }
+
+    fn cut(&self) {
+        self.swallowed.send_replace(Some(0));
+    }
+
+    async fn until_swallowed(&self, count: usize) {
+        until("the requests are in flight", async || *self.swallowed.borrow() >= Some(count)).await;
+    }
+}
+
+struct Failover {
+    old: Postgres,
+    new: Postgres,
+    /// The path to the old primary, and a direct session on it.
+    link: Link,
+    admin: Client,
+    proxy: TestProxy,
+    /// `rw_port`, `pool_port` and `auto_port`.
+    ports: [SocketAddr; 3],
+}
+
+impl Failover {
+    async fn start(resolve_commits: bool, schema: &str) -> Failover {
+        let old = Postgres::primary();
+        psql(old.port, "", &format!("CREATE TABLE t (k int); {schema}"))
+            .expect("create the schema");
+        let (new, link, auto) = (old.standby(), Link::to(&old).await, free_address());
+        let (proxy, pool) = pool::start_pool(&old, |settings| {
+            settings.pool_size = 100;
+            settings.clusters[0].auto = Some(auto);
+            settings.clusters[0].resolve_commits = resolve_commits;
+        });
+        proxy.set_routes(routes_with_primary(1, &link.endpoint));
+        let admin = old.superuser().await;
+        admin.batch_execute("SET synchronous_commit = local").await.expect("change the setting");
+        Failover { ports: [proxy.rw, pool, auto], old, new, link, admin, proxy }
+    }
+
+    /// Promotes the standby as the agent does: publishes the bound, and commits a barrier.
+    async fn promote(&self) -> Client {
+        let admin = self.new.superuser().await;
+        let bound =
+            query_value(&admin, "SELECT pg_snapshot_xmax(pg_current_snapshot())::text").await;
+        for sql in [
+            "SET quorate.promotion = ''",
+            &format!("ALTER SYSTEM SET quorate.promotion = '2:1:{bound}'"),
+            "SELECT pg_reload_conf()",
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'",
+            "SELECT pg_promote()",
+            "SELECT pg_logical_emit_message(true, 'quorate', 'barrier')",
+        ] {
+            admin.batch_execute(sql).await.expect(sql);
+        }
+        admin
+    }
+
+    fn end_epoch(&self) {
+        self.proxy.set_routes(ClusterRoutes {
+            ended: true,
+            ..routes_with_primary(1, &self.link.endpoint)
+        });
+    }
+
+    fn activate(&self) {
+        self.proxy.set_routes(routes_with_primary(2, &self.new.endpoint()));
+    }
+
+    /// Makes the proxy capture the state of all sessions, which must be idle.
+    async fn capture(&self) {
+        self.proxy.drain(routes_with_primary(1, &self.link.endpoint)).await;
+        self.proxy.set_routes(routes_with_primary(1, &self.link.endpoint));
+    }
+
+    fn counters(&self) -> SessionCounters {
+        self.proxy.inner.stats().cluster_stats()[0].counters
+    }
+}
+
+impl RawClient {
+    /// Sends messages that are separated by `|`. Each is its type, followed by the text of a Query,
+    /// `name:text` for a Parse, or the statement's name for a Bind.
+    async fn start(&mut self, script: &str) {
+        let encode = |part: &str| {
+            let (tag, rest) = (part.as_bytes()[0], part[1..].trim());
+            let body = match tag {
+                frontend::QUERY => format!("{rest}\0"),
+                frontend::PARSE => format!("{}\0\0\0", rest.replacen(':', "\0", 1)),
+                frontend::BIND => format!("\0{rest}\0\0\0\0\0\0\0"),
+                frontend::DESCRIBE | frontend::CLOSE => "P\0".to_owned(),
+                frontend::EXECUTE => "\0".repeat(5),
+                _ => String::new(),
+            };
+            (tag, body)
+        };
+        let messages: Vec<_> = script.split('|').map(encode).collect();
+        self.send(&Vec::from_iter(messages.iter().map(|(tag, body)| (*tag, body.as_bytes()))))
+            .await;
+    }
+
+    async fn replies(&mut self) -> String {
+        self.replies_until(backend::READY_FOR_QUERY).await
+    }
+
+    async fn run(&mut self, script: &str) -> String {
+        self.start(script).await;
+        self.replies().await
+    }
+
+    async fn after(port: SocketAddr, setup: &str) -> RawClient {
+        let mut client = RawClient::connect(port).await;
+        let replies = client.run(setup).await;
+        assert!(!replies.contains('['), "{setup}: {replies}");
+        client
+    }
+}

@@ -1,0 +1,67 @@
+//! A listener gets every notification, or is disconnected.
+
+use super::*;
+use crate::sessions::{connect_with_notices, next_notice};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn listeners_migrate_before_senders_continue() {
+    let failover = Failover::start(false, "").await;
+    let (mut listeners, mut senders) = (Vec::new(), Vec::new());
+    for port in failover.ports.repeat(2) {
+        let (client, notifications) = connect_with_notices(port).await;
+        client.batch_execute("LISTEN news").await.expect("run LISTEN");
+        listeners.push((client, notifications));
+        senders.push(RawClient::connect(port).await);
+    }
+    senders[0].run("Q BEGIN; NOTIFY news, 'before'").await;
+    let drain = failover.proxy.drain(routes_with_primary(1, &failover.link.endpoint));
+    tokio::join!(drain, senders[0].run("Q COMMIT"));
+    for sender in &mut senders {
+        sender.start("Q NOTIFY news, 'after'").await;
+    }
+    failover.old.stop();
+    let (standby, replayed) = (
+        failover.new.superuser().await,
+        "SELECT (pg_last_wal_replay_lsn() >= pg_last_wal_receive_lsn())::text",
+    );
+    until("replay ends", async || query_value(&standby, replayed).await == "true").await;
+    failover.promote().await;
+    failover.activate();
+    for (client, notifications) in &mut listeners {
+        assert_eq!(next_notice(notifications).await, "before");
+        for _ in &senders {
+            assert_eq!(next_notice(notifications).await, "after");
+        }
+        assert_eq!(query_value(client, PORT_QUERY).await, failover.new.port.to_string());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_listener_that_may_have_missed_a_notification_is_disconnected() {
+    for (is_planned, on_old, on_new) in [
+        (false, "", ""),
+        (true, "NOTIFY news; INSERT INTO t VALUES (1)", ""),
+        (true, "", "NOTIFY news"),
+    ] {
+        let failover = Failover::start(false, "").await;
+        let mut listeners = Vec::new();
+        for port in failover.ports {
+            listeners.push(RawClient::after(port, "Q LISTEN news").await);
+        }
+        if is_planned {
+            failover.proxy.drain(routes_with_primary(1, &failover.link.endpoint)).await;
+        } else {
+            until_backends(&failover.admin, 3, "state = 'idle' AND query = '-- LISTEN news'").await;
+        }
+        failover.link.cut();
+        if !on_old.is_empty() {
+            failover.admin.batch_execute(on_old).await.expect(on_old);
+            until_replayed(&failover.old, &failover.new).await;
+        }
+        failover.promote().await.batch_execute(on_new).await.expect(on_new);
+        failover.activate();
+        for mut listener in listeners {
+            assert_eq!(listener.replies().await, "[57P01]");
+        }
+    }
+}

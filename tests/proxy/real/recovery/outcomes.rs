@@ -1,0 +1,213 @@
+//! With `resolve_commits`, a client learns the outcome of a commit that a failover interrupts.
+
+use super::*;
+
+/// The commit of a negative key sleeps before it is recorded.
+const SCHEMA: &str = "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS \
+    'BEGIN PERFORM pg_sleep(600); RETURN NULL; END'; \
+    CREATE CONSTRAINT TRIGGER slow AFTER INSERT ON t INITIALLY DEFERRED \
+    FOR EACH ROW WHEN (NEW.k < 0) EXECUTE FUNCTION slow()";
+const BEGIN: &str = "Q BEGIN; INSERT INTO t VALUES (?)";
+/// The ways to commit the key `?`: the setup, the request, and its replies.
+const COMMITS: [(&str, &str, &str); 4] = [
+    (BEGIN, "Q COMMIT", "C<I>"),
+    (BEGIN, "P s:COMMIT|B s|D|E|S", "12nC<I>"),
+    ("Q", "P s:INSERT INTO t VALUES (?) RETURNING k|B s|D|E|S", "12TDC<I>"),
+    ("P :INSERT INTO t VALUES (?)|S", "B|E|S", "2C<I>"),
+];
+const WAITING: &str = "wait_event IN ('SyncRep', 'PgSleep')";
+
+type Commit = (&'static str, &'static str, &'static str);
+
+impl Failover {
+    /// Makes commits wait after their WAL has been sent to the standby.
+    async fn stall_commits(&self) {
+        for sql in
+            ["ALTER SYSTEM SET synchronous_standby_names = missing", "SELECT pg_reload_conf()"]
+        {
+            self.admin.batch_execute(sql).await.expect(sql);
+        }
+        let probe = self.old.superuser().await;
+        tokio::spawn(async move {
+            while probe
+                .batch_execute("SELECT pg_logical_emit_message(true, 'test', '')")
+                .await
+                .is_ok()
+            {}
+        });
+        let waits = "SELECT count(*)::text FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+        until("commits wait", async || query_value(&self.admin, waits).await == "1").await;
+    }
+
+    /// Starts commits of `key` on each port, and waits until they are stalled.
+    async fn start_commits(&self, key: &str, commits: &[Commit]) -> Vec<(RawClient, Commit)> {
+        let count = format!(
+            "SELECT count(*)::text FROM pg_stat_activity WHERE usename = 'app' AND {WAITING}"
+        );
+        let before: usize =
+            query_value(&self.admin, &count).await.parse().expect("parse the number");
+        let mut clients = Vec::new();
+        for port in self.ports {
+            for commit in commits {
+                let mut client = RawClient::after(port, &commit.0.replace('?', key)).await;
+                client.start(&commit.1.replace('?', key)).await;
+                clients.push((client, *commit));
+            }
+        }
+        until_backends(&self.admin, before + clients.len(), WAITING).await;
+        clients
+    }
+
+    async fn until_standby_has(&self, rows: usize) {
+        let (standby, sql) = (self.new.superuser().await, "SELECT count(*)::text FROM t");
+        until("the commits are replayed", async || {
+            query_value(&standby, sql).await == rows.to_string()
+        })
+        .await;
+    }
+}
+
+async fn assert_outcomes(clients: &mut [(RawClient, Commit)]) {
+    for (client, (setup, request, expected)) in clients {
+        assert_eq!(client.replies().await, *expected, "{setup}, {request}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commits_are_resolved_although_their_ids_are_reused() {
+    for crashes in [false, true] {
+        let failover = Failover::start(true, SCHEMA).await;
+        // The proxy must not take the bound from a session.
+        let mut misled =
+            RawClient::after(failover.proxy.rw, "Q SET quorate.promotion = '2:1:999999'").await;
+        failover.capture().await;
+        failover.stall_commits().await;
+        let lost = COMMITS.map(|(setup, request, _)| (setup, request, "[40001]<I>"));
+        let mut clients = failover.start_commits("-1", &lost).await;
+        clients.extend(failover.start_commits("1", &COMMITS).await);
+        failover.until_standby_has(12).await;
+        let admin = failover.promote().await;
+        // The old primary still commits, with IDs that the new one commits too.
+        clients.extend(failover.start_commits("2", &lost).await);
+        misled.start("P :INSERT INTO t VALUES (2)|B|E|S").await;
+        clients.push((misled, lost[3]));
+        until_backends(&failover.admin, clients.len(), WAITING).await;
+        admin
+            .batch_execute(&"BEGIN; SELECT pg_current_xact_id(); END;".repeat(100))
+            .await
+            .expect("reuse the IDs");
+        if crashes {
+            failover.old.crash();
+        }
+        // No outcome is final before the barrier.
+        failover.proxy.set_routes(ClusterRoutes { epoch: 2, ..ClusterRoutes::default() });
+        until("all clients wait", async || {
+            failover.proxy.inner.stats().cluster_stats()[0].waiting == clients.len()
+        })
+        .await;
+        failover.activate();
+        assert_outcomes(&mut clients).await;
+        assert_eq!(
+            query_value(&admin, "SELECT string_agg(k::text, '') FROM t").await,
+            "1".repeat(12)
+        );
+        let counters = failover.counters();
+        assert_eq!((counters.resolved_committed, counters.resolved_aborted), (12, 25));
+        // A statement exists exactly if the client was told so.
+        for (mut client, (.., replies)) in clients {
+            let expected = if replies.starts_with('1') { "[42P05]<I>" } else { "1<I>" };
+            assert_eq!(client.run("P s:SELECT|S").await, expected, "after {replies}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_proven_outcomes_are_reported() {
+    let failover = Failover::start(true, "").await;
+    failover.stall_commits().await;
+    let commits = [
+        (BEGIN, "Q COMMIT AND CHAIN", "[08007]"),
+        ("Q", "Q INSERT INTO t VALUES (?)", "[08007]"),
+        ("Q", "P :DO 'BEGIN INSERT INTO t VALUES (?); COMMIT; END'|B|E|S", "[08007]"),
+        ("Q BEGIN; DECLARE c CURSOR WITH HOLD FOR SELECT pg_sleep(600)", "Q COMMIT", "[08007]"),
+        ("Q", "P :INSERT INTO t SELECT 2 FROM pg_sleep(600)|B|E|S", "[40001]<I>"),
+    ];
+    let mut clients = failover.start_commits("1", &commits).await;
+    let with_state =
+        ("Q BEGIN; SET work_mem = '3MB'; INSERT INTO t VALUES (?)", "Q COMMIT", "C<I>");
+    let mut with_state = failover.start_commits("1", &[with_state]).await;
+    // Transactions that notify commit one at a time, and get their ID only then.
+    let mut first = RawClient::connect(failover.proxy.rw).await;
+    first.start("Q NOTIFY news; INSERT INTO t VALUES (1)").await;
+    failover.until_standby_has(13).await;
+    let mut notifier = RawClient::after(failover.proxy.rw, "Q BEGIN; NOTIFY news").await;
+    notifier.start("Q COMMIT").await;
+    until_backends(&failover.admin, 1, "wait_event_type = 'Lock'").await;
+    failover.promote().await;
+    failover.activate();
+    assert_outcomes(&mut clients).await;
+    assert_eq!(notifier.replies().await, "[08007]");
+    assert_outcomes(&mut with_state).await;
+    for (mut client, _) in with_state {
+        assert_eq!(client.replies().await, "[57P01]");
+    }
+}
+
+const UNKNOWN: [Commit; 1] = [(BEGIN, "Q COMMIT", "[08007]")];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_commit_stays_unknown_without_evidence() {
+    let foreign = "CREATE FOREIGN DATA WRAPPER w; CREATE SERVER s FOREIGN DATA WRAPPER w; CREATE FOREIGN TABLE f () SERVER s";
+    for (key, sql, epoch) in [
+        ("1", "", 3),
+        ("1", "ALTER ROLE app SET quorate.promotion = '2:1:3'", 2),
+        ("-1", foreign, 2),
+    ] {
+        let failover = Failover::start(true, SCHEMA).await;
+        failover.stall_commits().await;
+        let mut clients = failover.start_commits(key, &UNKNOWN).await;
+        failover.until_standby_has(if key == "1" { 3 } else { 0 }).await;
+        failover.promote().await.batch_execute(sql).await.expect(sql);
+        failover.proxy.set_routes(routes_with_primary(epoch, &failover.new.endpoint()));
+        assert_outcomes(&mut clients).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_commit_stays_unknown_while_its_server_is_primary() {
+    let failover = Failover::start(true, SCHEMA).await;
+    failover.stall_commits().await;
+    let mut clients = failover.start_commits("1", &UNKNOWN).await;
+    let terminate = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'";
+    failover.admin.batch_execute(terminate).await.expect(terminate);
+    assert_outcomes(&mut clients).await;
+
+    // Outdated routes lead to a server that is already on the next timeline.
+    let mut failover = Failover::start(true, SCHEMA).await;
+    failover.admin = failover.promote().await;
+    failover.proxy.set_routes(routes_with_primary(1, &failover.new.endpoint()));
+    let mut clients = failover.start_commits("-1", &UNKNOWN).await;
+    failover.activate();
+    assert_outcomes(&mut clients).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revoked_probe_fails_one_commit() {
+    let failover = Failover::start(true, "").await;
+    let revoke = "REVOKE ALL ON FUNCTION pg_current_xact_id_if_assigned FROM PUBLIC";
+    failover.admin.batch_execute(revoke).await.expect(revoke);
+    for is_pooled in [false, true] {
+        for (setup, request, success) in [COMMITS[0], (BEGIN, "P :END|B|E|S", "12C<I>"), COMMITS[3]]
+        {
+            let (proxy, pool) =
+                pool::start_pool(&failover.old, |s| s.clusters[0].resolve_commits = true);
+            let mut client = RawClient::connect(if is_pooled { pool } else { proxy.rw }).await;
+            for expected in ["[40001]<I>", success] {
+                client.run(&setup.replace('?', "1")).await;
+                let replies = client.run(request).await;
+                assert!(replies.ends_with(expected), "{request}: {replies}");
+            }
+        }
+    }
+    assert_eq!(query_value(&failover.admin, "SELECT count(*)::text FROM t").await, "6");
+}

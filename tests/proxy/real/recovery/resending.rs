@@ -1,0 +1,225 @@
+//! Requests that cannot have committed survive the loss of their server.
+
+use super::*;
+
+const SCHEMA: &str = "CREATE FUNCTION claim() RETURNS int LANGUAGE sql AS 'INSERT INTO t VALUES (0) RETURNING k'; \
+    CREATE VIEW claims AS SELECT claim(); CREATE VIEW plain AS TABLE t";
+/// Sleeps on the first primary only.
+const SLOW_READ: &str =
+    "SELECT pg_sleep(CASE WHEN current_setting('quorate.promotion', true) IS NULL THEN 600 END)";
+
+/// Loses the primary's host while each case has a request in flight, on each port. A case is its
+/// setup, its request, and the replies.
+async fn lose_host(resolve_commits: bool, cases: &[(&str, &str, &str)]) -> Failover {
+    let failover = Failover::start(resolve_commits, SCHEMA).await;
+    let mut clients = Vec::new();
+    for port in failover.ports {
+        for case in cases {
+            clients.push((RawClient::connect(port).await, port, case));
+        }
+    }
+    // Each pooled client gets a connection of its own.
+    for script in ["Q BEGIN", "Q ROLLBACK"] {
+        for (client, ..) in &mut clients {
+            client.run(script).await;
+        }
+    }
+    for (client, _, (setup, ..)) in &mut clients {
+        client.run(setup).await;
+    }
+    failover.link.cut();
+    for (client, _, (_, request, _)) in &mut clients {
+        client.start(request).await;
+    }
+    failover.link.until_swallowed(clients.len()).await;
+    failover.end_epoch();
+    failover.promote().await;
+    failover.activate();
+    for (mut client, port, (_, request, expected)) in clients {
+        assert_eq!(
+            client.replies().await,
+            *expected,
+            "{request:.80} on {port} of {:?}",
+            failover.ports
+        );
+        let next = match expected.rsplit_once('<') {
+            Some((_, "I>")) => "Q TABLE t",
+            Some(_) => "Q ROLLBACK; TABLE t",
+            None => continue,
+        };
+        assert!(client.run(next).await.ends_with("TC<I>"), "after {request:.80}");
+    }
+    failover
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn harmless_requests_are_resent() {
+    let long = format!("Q SELECT '{}'", "x".repeat(150_000));
+    let cases = [
+        ("Q", "Q BEGIN", "C<T>"),
+        ("Q", "P :BEGIN|B|E|P s:SELECT claim()|B s|E|S", "12C12DC<T>"),
+        ("Q", "P s:DELETE FROM t|S", "1<I>"),
+        ("Q", "Q TABLE plain", "TC<I>"),
+        ("Q", &long, "TDC<I>"),
+        ("P s:TABLE t|S", "B s|E|S", "2C<I>"),
+        ("P :TABLE t|S", "B|E|S", "2C<I>"),
+        ("Q BEGIN", "Q ROLLBACK", "C<I>"),
+        ("Q BEGIN", "P :TABLE t|H|S", "[40001]<E>"),
+        ("Q BEGIN", "Q COMMIT", "[08007]"),
+    ];
+    assert!(lose_host(false, &cases).await.counters().resent > 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_commit_that_was_never_sent_fails() {
+    let begin = "Q BEGIN; INSERT INTO t VALUES (1)";
+    let cases = [
+        (begin, "Q COMMIT", "[40001]<I>"),
+        (begin, "P c:COMMIT|B c|E|S", "[40001]<I>"),
+        ("Q", "P :TABLE t|B|E|S", "12C<I>"),
+    ];
+    lose_host(true, &cases).await;
+}
+
+/// Starts the requests on each port, and waits until they sleep.
+async fn start_sleeping(failover: &Failover, requests: &[&str]) -> Vec<RawClient> {
+    let mut clients = Vec::new();
+    for port in failover.ports {
+        for request in requests {
+            let mut client = RawClient::connect(port).await;
+            client.start(request).await;
+            clients.push(client);
+        }
+    }
+    until_backends(&failover.admin, clients.len(), "wait_event = 'PgSleep'").await;
+    clients
+}
+
+async fn assert_replies(clients: &mut [RawClient], expected: &[&str]) {
+    let replies = futures_util::future::join_all(clients.iter_mut().map(RawClient::replies)).await;
+    assert_eq!(replies, expected.repeat(3));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_that_may_write_is_not_resent() {
+    for (ddl, plain) in
+        [("", "TDC<I>"), ("CREATE OR REPLACE VIEW claims AS SELECT 1 AS claim", "[08007]")]
+    {
+        let failover = Failover::start(false, SCHEMA).await;
+        let requests = [", claim()", " FROM claims", ""].map(|rest| format!("Q {SLOW_READ}{rest}"));
+        let mut clients = start_sleeping(&failover, &requests.each_ref().map(String::as_str)).await;
+        failover.promote().await.batch_execute(ddl).await.expect(ddl);
+        failover.activate();
+        assert_replies(&mut clients, &["[08007]", "[08007]", plain]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_query_that_may_have_crashed_its_server_is_not_resent() {
+    let failover = Failover::start(false, "").await;
+    let mut clients =
+        start_sleeping(&failover, &[&format!("Q {SLOW_READ}"), &format!("Q BEGIN; {SLOW_READ}")])
+            .await;
+    failover.old.crash();
+    failover.promote().await;
+    failover.activate();
+    for (client, expected) in clients.iter_mut().zip(["[40001]<I>", "[40001]<E>"].repeat(3)) {
+        let replies = client.replies().await;
+        assert!(replies.ends_with(expected), "{replies}");
+        assert_eq!(client.run("Q ROLLBACK").await, "C<I>");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_is_resent_once_and_not_after_a_reply_or_a_cancel() {
+    let failover = Failover::start(false, "").await;
+    let mut clients =
+        start_sleeping(&failover, &["Q SELECT pg_sleep(600)", "P :SELECT pg_sleep(600)|H|B|E|S"])
+            .await;
+    for client in clients.iter_mut().skip(1).step_by(2) {
+        client.replies_until(backend::PARSE_COMPLETE).await;
+    }
+    let canceled = connect_app(failover.proxy.rw).await;
+    let fail_over = async {
+        until_backends(&failover.admin, 7, "wait_event = 'PgSleep'").await;
+        failover.end_epoch();
+        until("all clients wait", async || {
+            failover.proxy.inner.stats().cluster_stats()[0].waiting == 7
+        })
+        .await;
+        send_cancel(failover.proxy.rw, &canceled.cancel_token()).await;
+        let admin = failover.promote().await;
+        failover.activate();
+        until_backends(&admin, 3, "wait_event = 'PgSleep'").await;
+    };
+    let (result, ()) = tokio::join!(canceled.batch_execute(SLOW_READ), fail_over);
+    assert_eq!(db_error(&result.unwrap_err()).0, "57014");
+    failover.proxy.set_routes(routes_with_primary(3, &failover.new.endpoint()));
+    assert_replies(&mut clients, &["[40001]<I>"; 2]).await;
+    assert_eq!(failover.counters().resent, 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_transaction_is_reported_to_the_statement_that_ends_it() {
+    let failover = Failover::start(false, "").await;
+    let mut clients = Vec::new();
+    for port in failover.ports {
+        for end in [("Q COMMIT", "[40001]<I>"), ("B r|E|S", "2C<I>")] {
+            let mut client = RawClient::after(port, "P r:ROLLBACK|S").await;
+            client.run("Q BEGIN").await;
+            clients.push((client, end));
+        }
+    }
+    failover.promote().await;
+    failover.activate();
+    for (mut client, (request, expected)) in clients {
+        client.run("C|S").await;
+        assert_eq!(client.run(request).await, expected);
+        assert_eq!(client.run("Q TABLE t").await, "TC<I>");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn readers_survive_the_loss_and_the_promotion_of_their_standby() {
+    let failover = Failover::start(false, "").await;
+    let (proxy, link) = (&failover.proxy, Link::to(&failover.new).await);
+    let routes = |standby| ClusterRoutes {
+        standbys: vec![standby_route(standby)],
+        ..routes_with_primary(1, &failover.link.endpoint)
+    };
+    proxy.set_routes(routes(link.endpoint.clone()));
+    let mut reader = RawClient::after(proxy.ro, "Q SELECT 1").await;
+    let mut open = RawClient::after(proxy.ro, "Q BEGIN").await;
+    let mut pooled = RawClient::connect(failover.ports[2]).await;
+    let on_standby = "Q SELECT WHERE pg_is_in_recovery()";
+    until("auto_port uses the standby", async || {
+        pooled.run("Q ROLLBACK").await;
+        flush_wal(&failover.admin).await;
+        pooled.run("Q BEGIN READ ONLY").await;
+        pooled.run(on_standby).await == "TDC<T>"
+    })
+    .await;
+
+    // A standby that only drops out of the routes keeps its sessions.
+    proxy.set_routes(routes(failover.new.endpoint()));
+    assert_eq!(open.run(on_standby).await, "TDC<T>");
+    assert_eq!(reader.run(on_standby).await, "TDC<I>");
+    proxy.set_routes(routes(link.endpoint.clone()));
+    link.cut();
+    reader.start("Q SELECT 1").await;
+    pooled.start("Q SELECT 1").await;
+    link.until_swallowed(2).await;
+    proxy.set_routes(routes(failover.new.endpoint()));
+    assert_eq!(reader.replies().await, "TDC<I>");
+    assert_eq!(pooled.replies().await, "TDC<T>");
+    assert_eq!(open.run("Q COMMIT").await, "[40001]<I>");
+
+    let mut reader = RawClient::connect(proxy.ro).await;
+    reader.start(&format!("Q {SLOW_READ}")).await;
+    until_backends(&failover.new.superuser().await, 1, "wait_event = 'PgSleep'").await;
+    failover.end_epoch();
+    failover.promote().await;
+    failover.activate();
+    assert_eq!(reader.replies().await, "TDC<I>");
+    assert_eq!(open.run(on_standby).await, "TC<I>");
+}
