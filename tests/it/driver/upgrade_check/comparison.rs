@@ -1,7 +1,9 @@
 //! Compares a server before and after an upgrade: its dump, and the state that no dump has.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
 
 use super::*;
 
@@ -176,9 +178,6 @@ async fn the_new_server_has_what_the_old_one_had() {
 }
 
 async fn unsavable_unlogged_files_need_consent(a: &DriverMember, scope: CheckScope) {
-    use std::fs;
-    use std::os::unix::fs::PermissionsExt;
-
     let assert_refused = async |cause: &str| {
         let refusal = MajorUpgrade::recheck_losses(&a.db, scope).await.unwrap_err().to_string();
         assert!(refusal.contains(cause) && refusal.contains("--accept-unlogged-loss"), "{refusal}");
