@@ -65,21 +65,25 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         operation: u64,
         target: &MemberName,
     ) -> Option<PrewarmJob> {
-        let (snapshots, shared) = (self.snapshots.clone(), self.shared.clone());
+        let (snapshots, shared, to) = (self.snapshots.clone(), self.shared.clone(), target.clone());
         let still_requested: StillRequested = Arc::new(move || {
             let (snapshot, cluster) = (snapshots.borrow().clone(), &shared.member.cluster);
             let is_running = snapshot.clusters.get(cluster).is_some_and(|state| {
                 state.active_primary() == Some(&shared.member.name)
                     && state.operation.as_ref().is_some_and(|running| running.id == operation)
             });
-            let mut members = snapshot.presence.get(cluster).into_iter().flatten();
+            let members = || snapshot.presence.get(cluster).into_iter().flatten();
+            // A primary whose replication is blocked is not replaced during an operation.
+            let is_cut_off = members().any(|(name, member)| {
+                *name == to && member.position.is_some() && member.received.is_none()
+            });
             let own = shared.lock();
             // The shutdown of any member's node waits for the switchover.
             let is_urgent = own.handover.is_some()
-                || members.any(|(_, member)| member.shutting_down)
+                || members().any(|(_, member)| member.shutting_down)
                 || own.postmaster.service.barred
                 || own.disks.level() == SpaceLevel::Critical;
-            is_running && !is_urgent
+            is_running && !is_cut_off && !is_urgent
         });
         let timeout = Duration::from_millis(state.spec.prewarm_ms);
         let address = state.members.get(target)?.agent_address.clone()?;

@@ -9,9 +9,11 @@ use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use quorate_harness::config::{POOL_PORT, RW_PORT};
 use quorate_harness::{Cluster, Conn, Endpoint, Mode, Node, Options, Writer};
 
-/// One row per block, 51 MB in all.
-const TABLE_SQL: &str = "CREATE TABLE big WITH (fillfactor = 10, autovacuum_enabled = off) AS \
-    SELECT n, repeat('x', 500) AS pad FROM generate_series(0, 6499) n; CREATE INDEX ON big (n)";
+/// One row per block, 51 MB in all. They are frozen, because replay would cache the blocks in which
+/// a lookup sets hint bits.
+const TABLE_SQL: &str = "CREATE TABLE big (n int, pad text DEFAULT repeat('x', 500)) \
+    WITH (fillfactor = 10, autovacuum_enabled = off); \
+    COPY big (n) FROM PROGRAM 'seq 0 6499' (FREEZE); CREATE INDEX ON big (n); ANALYZE big";
 /// Looks up 600 scattered rows. Replay has left only later ones in a standby's shared buffers.
 const HOT_SET_SQL: &str = "SELECT count((SELECT pad FROM big WHERE n = i * 997 % 3000)) \
     FROM generate_series(1, 600) i";
@@ -64,8 +66,6 @@ async fn switchover_warms_the_cache_of_its_target() {
     cluster.wait_for_feature_level().await;
     let primary = connect(&cluster, cluster.primary().await).await;
     primary.must(TABLE_SQL).await;
-    // Otherwise the lookups would set hint bits, and replay would load their blocks.
-    primary.must("VACUUM (FREEZE, ANALYZE) big").await;
     let (since, standbys) = (Instant::now(), cluster.standbys().await);
     let writers = [RW_PORT, POOL_PORT].map(|port| {
         let proxy = Endpoint { host: standbys[1].host.clone(), port };
@@ -106,9 +106,9 @@ async fn warming_holds_up_no_client_shutdown_or_failover() {
     primary.must(sql).await;
     let (since, proxy) = (Instant::now(), Endpoint { host: first.host.clone(), port: RW_PORT });
     let writer = Writer::start(Mode::Held, vec![proxy], cluster.journal.clone());
-    let start_warming = async |from: &Node, to: &Node| {
+    let start_warming = async |from: &Node, command: &[&str]| {
         let epoch = cluster.wait_healthy().await.epoch();
-        cluster.must(&["switchover", "--to", &to.member, "--yes", "--no-wait"]).await;
+        cluster.must(&[command, &["--yes", "--no-wait"]].concat()).await;
         let sql = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
         cluster.wait_for_result(from, sql, "1").await;
         cluster.wait_for_rows(50).await;
@@ -117,14 +117,14 @@ async fn warming_holds_up_no_client_shutdown_or_failover() {
     };
 
     eprintln!("-- another standby's node shuts down");
-    let epoch = start_warming(first, standbys[0]).await;
+    let epoch = start_warming(first, &["switchover", "--to", &standbys[0].member]).await;
     standbys[1].stop().await;
     assert!(!standbys[1].daemon_log().contains("the handover timed out"));
     standbys[1].start();
     cluster.wait_for_new_epoch(epoch).await;
 
-    eprintln!("-- the primary crashes");
-    let epoch = start_warming(standbys[0], first).await;
+    eprintln!("-- the primary crashes in a rolling restart");
+    let epoch = start_warming(standbys[0], &["restart", "--rolling"]).await;
     standbys[0].tree().postmaster().signal(libc::SIGKILL);
     cluster.wait_for_new_epoch(epoch).await;
     cluster.wait_for_rows(20).await;
