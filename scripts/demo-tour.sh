@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Takes the running demo through a switchover, a failover and point-in-time recovery while a client writes through the
 # proxy. Prints each outage and the rows lost as that client saw them, and fails if an acknowledged row is missing.
+# Further clients transfer money during the failover, and their books must balance.
 # Changes only the schema "tour". With a major version as its argument, it also upgrades the demo: demo-tour.sh [MAJOR]
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
@@ -14,6 +15,8 @@ has_proxy_and_backups ||
   die "the demo in $dir has no proxy or no backups" "to delete its data and create a new one, run: make clean-demo demo"
 for node in "${nodes[@]}"; do
   [ -n "$(daemon_pid "$node")" ] || die "node $node of the demo is not running" "run: make demo"
+  [ "$(option "$node" proxy.cluster resolve_commits)" = true ] ||
+    die "the tour needs resolve_commits = true in $dir/$node.toml" "to add the option, run: make demo-stop demo"
 done
 [ -s "$dir/password" ] || die "the demo in $dir has not finished starting" "run: make demo"
 exec 9>"$dir/tour.lock"
@@ -43,6 +46,10 @@ acks=tour/acknowledged
 restored=$dir/tour/restored
 # The PID of the client, and the node that is down.
 writer='' killed=''
+# The PID of each customer's transfer client.
+transfer_pids=()
+customers=(1 2 3 4)
+opening_balance=1000000
 # PostgreSQL does not run as root.
 as_postgres=()
 [ "$(id -u)" -ne 0 ] || as_postgres=(runuser -u postgres --)
@@ -121,6 +128,45 @@ report() {
   result "Outage: $outage s. Rows lost: $lost of $acknowledged acknowledged."
 }
 
+# Starts the transfer clients on the proxy of node $1.
+start_transfers() {
+  local customer uri
+  uri=postgresql://$db_user@$host:$(option "$1" proxy.cluster pool_port)/$database
+  : >tour/transferring
+  for customer in "${customers[@]}"; do
+    : >"tour/transfers.$customer"
+    "$root/scripts/demo-transfers.sh" "$uri" "$customer" tour/transferring \
+      >>"tour/transfers.$customer" 2>>tour/transfers-errors.log 9>&- &
+    transfer_pids[customer]=$!
+  done
+}
+
+transfer_count() { grep -c committed "tour/transfers.$1" || true; }
+has_transfers_or_exited() { [ "$(transfer_count "$1")" -ge "$2" ] || ! kill -0 "${transfer_pids[$1]}"; }
+wait_for_transfers() {
+  local customer
+  for customer in "${customers[@]}"; do
+    wait_for "transfers to commit" has_transfers_or_exited "$customer" $(($(transfer_count "$customer") + 10))
+  done
+}
+
+# Stops the transfer clients, and exits unless each account has changed by exactly what its client saw committed.
+check_books() {
+  local customer count balances total=0 retries
+  rm tour/transferring
+  for customer in "${customers[@]}"; do
+    wait "${transfer_pids[customer]}" ||
+      die "a transfer client lost its session, or got an error other than 40001" "see $dir/tour/transfers-errors.log"
+    count=$(transfer_count "$customer")
+    balances=$(sql -R ' and ' -c "SELECT balance FROM tour.accounts WHERE customer = $customer ORDER BY kind")
+    [ "$balances" = "$((opening_balance - count)) and $count" ] ||
+      die "the books do not balance: customer $customer has $balances after $count transfers" "see $dir/n*.log"
+    total=$((total + count))
+  done
+  retries=$(awk '/retried/ { n++ } END { print n + 0 }' tour/transfers.*)
+  result "The books balance: $total transfers, each applied once. Retries after 40001: $retries. Sessions lost: 0."
+}
+
 # Succeeds if both standbys are synchronous and can be promoted.
 redundant() { healthy && members_with synchronous 2 && members_with counts 3; }
 
@@ -144,6 +190,7 @@ is_past() { [ "$(now_ms)" -gt "$1" ]; }
 
 # Also after an error or Ctrl-C, leave three nodes running and nothing else.
 clean_up() {
+  rm -f tour/transferring
   stop_writer
   stop_restored_server
   rm -rf "$restored"
@@ -157,7 +204,7 @@ rm -rf tour
 mkdir tour
 wait_for "a primary and two synchronous standbys" redundant
 wait_for "a base backup" has_backup
-sql <<'SQL'
+sql -v customers="${#customers[@]}" -v opening_balance="$opening_balance" <<'SQL'
 BEGIN;
 SET LOCAL client_min_messages = warning;
 DROP SCHEMA IF EXISTS tour CASCADE;
@@ -165,6 +212,9 @@ CREATE SCHEMA tour;
 CREATE TABLE tour.orders (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), created timestamptz DEFAULT now());
 CREATE TABLE tour.customers (id int PRIMARY KEY, name text);
 INSERT INTO tour.customers SELECT n, md5(random()::text) FROM generate_series(1, 1000) n;
+CREATE TABLE tour.accounts (customer int, kind text, balance int NOT NULL, PRIMARY KEY (customer, kind));
+INSERT INTO tour.accounts
+  SELECT * FROM generate_series(1, :customers), (VALUES ('checking', :opening_balance), ('savings', 0)) kinds;
 COMMIT;
 SQL
 created_ms=$(now_ms)
@@ -190,9 +240,12 @@ result "$primary is primary."
 report "$first"
 wait_for "$old to become a synchronous standby" redundant
 
-old=$primary
+survivor=$old old=$primary
 step "3. Failover: kill all processes of $old, the primary, as if its host had crashed."
+result "Meanwhile ${#customers[@]} clients transfer money through the proxy of $survivor. They retry after SQLSTATE 40001, and never reconnect."
 mapfile -t pids < <(node_pids "$old")
+start_transfers "$survivor"
+wait_for_transfers
 first=$(ack_count)
 killed=$old
 rm "$old.pid"
@@ -201,6 +254,8 @@ show kill -KILL "${pids[@]}"
 kill -KILL "${pids[@]}" 2>/dev/null || true
 wait_for "a new primary" replaced "$old"
 result "$primary was promoted automatically."
+wait_for_transfers
+check_books
 report "$first"
 
 step "4. Start $old again. It rejoins as a standby, with pg_rewind if necessary."

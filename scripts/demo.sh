@@ -67,6 +67,8 @@ fi
 started=0
 for node in "${nodes[@]}"; do
   if [ -z "$(daemon_pid "$node")" ]; then
+    # The tour needs this option, which the files of an older demo lack.
+    set_default "$node" proxy.cluster resolve_commits true
     start_node "$node"
     started=$((started + 1))
   fi

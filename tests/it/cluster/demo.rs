@@ -43,7 +43,7 @@ impl Demo {
     }
 
     fn print_logs(&self) {
-        for name in ["n1.log", "n2.log", "n3.log", "tour/client.log"] {
+        for name in ["n1.log", "n2.log", "n3.log", "tour/client.log", "tour/transfers-errors.log"] {
             let log = std::fs::read_to_string(self.dir.join(name)).unwrap_or_default();
             eprintln!("---- {name}\n{log}");
         }
@@ -160,6 +160,10 @@ fn run_demo_and_tour(without_namespaces: bool) {
         let (_, id) = line.split_once(' ').expect("a time and an ID");
         assert!(stored.contains(id), "row {id} is lost");
     }
+
+    let saved = query(uris[0], "SELECT sum(balance) FROM tour.accounts WHERE kind = 'savings'");
+    assert!(tour.contains(&format!("The books balance: {saved} transfers")), "{tour}");
+    assert_eq!(query(uris[0], "SELECT sum(balance) FROM tour.accounts"), "4000000");
 
     // The tour leaves all nodes running, and a second `make demo` keeps password and data.
     let resumed = demo.run("demo.sh");
