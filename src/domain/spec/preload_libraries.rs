@@ -207,7 +207,7 @@ mod tests {
     #[test]
     fn replication_extensions_are_refused_for_older_data() {
         let check = |list| {
-            check_for_older_data(&with_parameter("Shared_Preload_Libraries", list).parameters)
+            check_for_older_data(&[("Shared_Preload_Libraries".into(), String::from(list))].into())
         };
         assert_eq!(check("pglogical_ticker, pg_cron"), Ok(()));
         for list in ["pg_cron,pglogical", "\"$libdir/spock.so\", pg_cron, bdr"] {
