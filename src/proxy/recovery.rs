@@ -27,7 +27,7 @@ use crate::session::registry::{SessionControl, signals};
 use crate::stats::increment;
 use decision::{CommitOutcome, RequestFacts, ResendDecision, decide_resend};
 
-pub(crate) use answer::{Answer, LostTransactionStep};
+pub(crate) use answer::Answer;
 pub(crate) use commit_probe::{CommitProbe, CommitProgress, ProbeRefusals, ProbeStep};
 pub(crate) use decision::LossCause;
 pub(crate) use evidence::SharedChecks;
@@ -117,6 +117,7 @@ impl InterruptedSession<'_> {
         let decision = decide_resend(RequestFacts {
             is_harmless,
             is_aborted: outcome == CommitOutcome::Aborted,
+            calls_code: effect.as_ref().is_some_and(|effect| effect.calls_code),
             is_trivial: effect.is_some_and(|effect| effect.is_trivial),
             in_transaction: log.in_transaction,
             has_replied: log.has_replied,

@@ -98,8 +98,7 @@ pub(super) struct Attachment<'a> {
     /// Whether the open transaction is read-only on a standby, and can still move to another server
     /// between two batches of messages.
     is_movable: bool,
-    /// Whether the client has yet to be told that its open transaction was lost with the previous
-    /// primary.
+    /// Whether the client has yet to end a transaction that was lost with its server.
     is_lost: bool,
     /// Whether the backend has been seen waiting for synchronous standbys to acknowledge a commit.
     /// It must not be canceled then.

@@ -74,19 +74,16 @@ impl Answer {
         *input = client.unread;
         sent?
     }
-}
 
-/// How the next batch of a client is handled that has yet to learn that its transaction is lost.
-pub(crate) struct LostTransactionStep {
-    /// `None` for a rollback, which goes to the server. If the answer ends the transaction block,
-    /// the caller must end the server's.
-    pub(crate) answer: Option<Answer>,
-    /// Whether the application learns of the loss. Drivers ignore the errors of a mere Close.
-    pub(crate) informs_client: bool,
-}
-
-impl LostTransactionStep {
-    pub(crate) fn for_input(input: &[u8], statements: &impl StatementTexts) -> Self {
+    /// Rejects the next batch of a lost transaction. Returns `None` for a rollback, which goes to
+    /// the server. If the answer ends the transaction block, the caller must end the server's.
+    ///
+    /// One error is not enough. Drivers ignore those of their own requests, and the server would
+    /// then answer a `COMMIT` without any.
+    pub(crate) fn for_lost_transaction(
+        input: &[u8],
+        statements: &impl StatementTexts,
+    ) -> Option<Self> {
         let batch = &input[..first_batch_end(input).unwrap_or(input.len())];
         let kind = messages(batch).find_map(|(tag, body)| {
             let second = split_cstring(split_cstring(body).1).0;
@@ -99,19 +96,18 @@ impl LostTransactionStep {
                 _ => None,
             }
         });
-        let answer = match kind {
+        match kind {
             Some(StatementKind::Rollback) => None,
             _ if batch.first() == Some(&frontend::SYNC) => {
-                Some(Answer { replies: Vec::new(), skips_batch: true, in_transaction: true })
+                Some(Self { replies: Vec::new(), skips_batch: true, in_transaction: true })
             }
             // Drivers do not roll back after a failed commit.
-            _ => Some(Answer::failure(
+            _ => Some(Self::failure(
                 ErrorResponse::transaction_lost(),
                 0,
                 true,
                 kind != Some(StatementKind::Commit),
             )),
-        };
-        Self { answer, informs_client: kind.is_some() }
+        }
     }
 }

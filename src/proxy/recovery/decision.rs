@@ -24,6 +24,8 @@ pub(super) struct RequestFacts {
     pub(super) is_harmless: bool,
     /// Whether this run of it is proven not to have committed.
     pub(super) is_aborted: bool,
+    /// Whether it may call a function whose effects no rollback undoes, such as `dblink_exec`.
+    pub(super) calls_code: bool,
     /// Whether it plans and runs no statement other than `BEGIN`.
     pub(super) is_trivial: bool,
     /// Whether it continues a transaction block.
@@ -43,7 +45,8 @@ pub(super) enum ResendDecision {
 }
 
 pub(super) fn decide_resend(facts: RequestFacts) -> ResendDecision {
-    let may_run = facts.is_trivial || !(facts.is_canceled || facts.cause == LossCause::Closed);
+    let may_run = facts.is_trivial
+        || !(facts.calls_code || facts.is_canceled || facts.cause == LossCause::Closed);
     // The rest of a lost transaction is rejected like any later request, unless it rolls back.
     let may_repeat = facts.in_transaction || (may_run && !facts.was_resent);
     if facts.is_harmless && may_repeat && !facts.has_replied {
@@ -109,6 +112,7 @@ mod tests {
         let read = RequestFacts {
             is_harmless: true,
             is_aborted: false,
+            calls_code: false,
             is_trivial: false,
             in_transaction: false,
             has_replied: false,
@@ -122,6 +126,7 @@ mod tests {
             (RequestFacts { cause: LossCause::Shutdown, ..read }, Resend),
             (RequestFacts { is_trivial: true, ..crashed }, Resend),
             (crashed, Fail),
+            (RequestFacts { calls_code: true, ..read }, Fail),
             (RequestFacts { has_replied: true, ..read }, Fail),
             (RequestFacts { was_resent: true, ..read }, Fail),
             (RequestFacts { is_canceled: true, ..read }, Fail),

@@ -76,6 +76,23 @@ impl RequestLog {
         self.is_open && !self.is_truncated && !self.has_replied
     }
 
+    /// Checks whether `replies` before a fatal error tell the client nothing. The error flushes
+    /// them, and they would keep the request from being sent again.
+    pub(crate) fn can_drop(&self, replies: &[u8]) -> bool {
+        use backend::{
+            BIND_COMPLETE, NO_DATA, PARAMETER_DESCRIPTION, PARSE_COMPLETE, ROW_DESCRIPTION,
+        };
+        let is_preliminary = |tag| {
+            matches!(
+                tag,
+                PARSE_COMPLETE | BIND_COMPLETE | PARAMETER_DESCRIPTION | ROW_DESCRIPTION | NO_DATA
+            )
+        };
+        self.is_repeatable()
+            && encoded_len(messages(replies).filter(|(tag, _)| is_preliminary(*tag)))
+                == replies.len()
+    }
+
     /// Puts the request back in front of the client's unsent `input`.
     pub(crate) fn requeue(&mut self, input: &mut Vec<u8>) {
         let Self { mut bytes, was_resent, .. } = std::mem::take(self);
@@ -149,6 +166,8 @@ fn encoded_len<'a>(messages: impl Iterator<Item = (u8, &'a [u8])>) -> usize {
 pub(crate) struct RequestEffect {
     /// Whether it may commit anything but reads.
     pub(super) may_commit: bool,
+    /// Whether it may call a function whose effects no rollback undoes, such as `dblink_exec`.
+    pub(super) calls_code: bool,
     /// The identifiers of its reads outside a transaction block. They could lead to code that writes.
     pub(super) names: BTreeSet<Vec<u8>>,
     /// Whether it plans and runs no statement other than `BEGIN`.
@@ -170,6 +189,7 @@ impl RequestEffect {
         self.is_trivial &=
             matches!(kind, StatementKind::Empty | StatementKind::Begin { is_alone: true });
         self.may_commit |= effect.commits || self.has_rolled_back;
+        self.calls_code |= effect.changes_session && kind != StatementKind::SessionOnly;
         self.has_rolled_back |= effect.rolls_back;
         match kind {
             StatementKind::Copy => return None,

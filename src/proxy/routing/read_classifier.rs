@@ -6,7 +6,7 @@ use std::borrow::Cow;
 
 use quorate_pgwire::sql::{Token, TokenKind, is_relative_time, valid_tokenizations};
 
-use crate::sql::statement_effects::changes_session;
+use crate::sql::statement_effects::StatementEffect;
 
 /// Classifies a statement by the servers on which it may run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,7 +73,11 @@ pub(crate) fn classify<'a>(text: &'a [u8], names: &mut Vec<Cow<'a, [u8]>>) -> Re
         let is_plain = rest.iter().all(|token| token.is_any(&["work", "transaction"]));
         return if is_plain { ReadClass::EndTransaction } else { ReadClass::PrimaryOnly };
     }
-    if !first.is_any(&["select", "values", "table", "with"]) || changes_session(text) {
+    if !first.is_any(&["select", "values", "table", "with"]) {
+        return ReadClass::PrimaryOnly;
+    }
+    let effect = StatementEffect::from_text(text);
+    if effect.changes_session || effect.commits {
         return ReadClass::PrimaryOnly;
     }
     let (mut is_timed, mut introspects) = (false, false);

@@ -6,6 +6,7 @@
 
 mod interrupted;
 
+use std::borrow::Cow;
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
@@ -31,8 +32,8 @@ use crate::session::long_statement::StatementAssembler;
 use crate::session::protocol_state::ProtocolState;
 use crate::session::registry::{SessionControl, signals};
 use crate::session::snapshot::ResultTypes;
-use crate::session::statements::ParsedStatements;
-use crate::sql::statement_effects::SessionTracker;
+use crate::session::statements::{DEALLOCATE_ALL, ParsedStatements};
+use crate::sql::statement_effects::{SessionTracker, StatementEffect};
 use crate::stream::Stream;
 
 /// A result row of one of the proxy's internal queries.
@@ -219,7 +220,7 @@ pub(crate) struct Relay {
     /// Whether the relay has already told the session that its state, such as settings, may have
     /// changed and must be queried.
     is_change_reported: bool,
-    /// Whether the client has yet to be told that its transaction is lost.
+    /// Whether the client has yet to end a transaction that was lost with its server.
     is_transaction_lost: bool,
     /// Whether the client's partly received request was canceled before it reached a server.
     is_canceled: bool,
@@ -360,6 +361,11 @@ impl Relay {
         if self.is_blocked {
             // A failed write shows when the connection is read.
             let _ = up.backlog.flush(server, cx);
+            if up.read_ahead(client, cx, buffer) == Poll::Ready(ReadAheadEnd::Closed) {
+                // The server gets what a direct connection would have brought it.
+                let _ = up.backlog.send(&up.pending, server, cx);
+                return Poll::Ready(Err(RelayEvent::ClientClosed));
+            }
             return Poll::Pending;
         }
         let (mut is_rejected, mut step) = (false, ProbeStep::Forward);
@@ -404,7 +410,11 @@ impl Relay {
                 self.request.sent(bytes);
             }
             self.assembler.feed(bytes, |tag, body, is_whole| {
-                tracker.sent(tag, body, is_whole);
+                if (tag, body) == (frontend::QUERY, DEALLOCATE_ALL) {
+                    tracker.query(body, StatementEffect::default());
+                } else {
+                    tracker.sent(tag, body, is_whole);
+                }
                 statements.sent(tag, body);
             });
             if let (Some(probe), ProbeStep::Probe) = (probe, step) {
@@ -475,7 +485,7 @@ impl Relay {
                 summary.ready_count += u32::from(tag == backend::READY_FOR_QUERY);
             }
             protocol.received(tag, body);
-            statements.received(tag);
+            statements.received(tag, body);
             // Must happen before the client sees the reply and reads through another session.
             if let (Some(watermark), backend::COMMAND_COMPLETE | backend::READY_FOR_QUERY) =
                 (&watermark, tag)
@@ -494,15 +504,16 @@ impl Relay {
             Err(StopReason::ReceiverClosed) => return Poll::Ready(Err(RelayEvent::ClientClosed)),
             Err(_) => return Poll::Ready(Err(RelayEvent::ServerClosed)),
         };
+        let mut replies = Cow::Borrowed(&buffer[..length]);
         if let Some(probe) = probe {
-            let (mut replies, first) = (buffer[..length].to_vec(), length - scanned);
+            let (replies, first) = (replies.to_mut(), length - scanned);
             for (range, replacement) in edited.into_iter().rev() {
                 replies.splice(first + range.start..first + range.end, replacement);
             }
-            probe.hold(&mut replies, splits_message);
+            probe.hold(replies, splits_message);
+        }
+        if !(is_fatal && self.request.can_drop(&replies)) {
             self.deliver(&replies, summary, cx)?;
-        } else {
-            self.deliver(&buffer[..length], summary, cx)?;
         }
         Poll::Ready(if is_fatal { Err(RelayEvent::ServerFatal) } else { Ok(()) })
     }
@@ -682,7 +693,7 @@ impl Relay {
         if let MigrationLoss::Transaction { awaited } = loss {
             (0..awaited).for_each(|_| for_client.extend(transaction_lost_response()));
             (self.protocol, self.is_transaction_lost) =
-                (ProtocolState::in_failed_transaction(), awaited == 0);
+                (ProtocolState::in_failed_transaction(), true);
             self.tracker.iter_mut().for_each(|trace| trace.all_answered(false));
         }
         for_client.splice(..0, self.to_client.backlog.remaining().iter().copied());

@@ -12,6 +12,7 @@ use quorate_pgwire::quote;
 use quorate_pgwire::sql::split_cstring;
 
 use crate::recovery::DeliveryMark;
+use crate::session::statements::ParsedStatements;
 use crate::sql::prepared;
 use crate::sql::statement_effects::SessionTracker;
 
@@ -163,19 +164,19 @@ impl SessionSnapshot {
         self.statements.iter().flat_map(parse_message).collect()
     }
 
-    /// Replaces the statements of the extended protocol, given by name and the rest of their Parse
-    /// message. Returns `None` if one is not UTF-8.
-    pub(super) fn set_statements<'a>(
-        &mut self,
-        statements: impl Iterator<Item = (&'a [u8], &'a [u8])>,
-    ) -> Option<()> {
+    /// Applies the changes to prepared statements since the capture. Returns `None` if a statement
+    /// is not UTF-8.
+    pub(super) fn set_statements(&mut self, statements: &ParsedStatements) -> Option<()> {
+        if statements.has_deallocated {
+            self.sql.clear();
+        }
         let string = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).ok();
         let decode = |(name, source)| {
             let (text, types) = split_cstring(source);
             let types = types.get(2..)?.as_chunks().0.iter().copied().map(u32::from_be_bytes);
             Some((string(name)?, string(text)?, types.collect()))
         };
-        self.statements = statements.map(decode).collect::<Option<_>>()?;
+        self.statements = statements.named().map(decode).collect::<Option<_>>()?;
         self.result_types.clear();
         Some(())
     }

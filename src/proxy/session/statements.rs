@@ -13,6 +13,8 @@ use crate::recovery::{REQUEST_BYTES_MAX, StatementTexts};
 
 /// Maximum size of a buffer that is kept for reuse.
 const IDLE_BYTES_MAX: usize = 512;
+/// A query, and its command tag. It is tracked here because psycopg sends it after each rollback.
+pub(super) const DEALLOCATE_ALL: &[u8] = b"DEALLOCATE ALL\0";
 
 #[derive(Debug, Default)]
 pub(super) struct ParsedStatements {
@@ -22,11 +24,13 @@ pub(super) struct ParsedStatements {
     unnamed: Vec<u8>,
     /// The messages whose replies the client has not received.
     pending: Vec<u8>,
-    /// The numbers of ParseComplete and CloseComplete messages that they need, and have got.
+    /// The numbers of completions that they need, and have got.
     expected: usize,
     confirmed: usize,
     /// Whether a named statement has changed since the session's state was queried.
     pub(super) has_changed: bool,
+    /// Whether the statements from SQL `PREPARE` are gone since then.
+    pub(super) has_deallocated: bool,
     /// Whether only that query can tell which statements exist.
     pub(super) is_uncertain: bool,
 }
@@ -47,6 +51,7 @@ impl ParsedStatements {
     pub(super) fn sent(&mut self, tag: u8, body: &[u8]) {
         let body = match tag {
             frontend::PARSE | frontend::CLOSE => body,
+            frontend::QUERY if body == DEALLOCATE_ALL => body,
             // It destroys the unnamed statement.
             frontend::QUERY if !self.unnamed.is_empty() || !self.pending.is_empty() => b"",
             _ => return,
@@ -55,27 +60,40 @@ impl ParsedStatements {
             (self.is_uncertain, self.has_changed) = (true, true);
             return;
         }
-        self.expected += usize::from(tag != frontend::QUERY);
+        self.expected += usize::from(!body.is_empty());
         self.pending.push(tag);
         self.pending.extend((4 + body.len() as u32).to_be_bytes());
         self.pending.extend_from_slice(body);
     }
 
-    pub(super) fn received(&mut self, tag: u8) {
-        self.confirmed +=
-            usize::from(matches!(tag, backend::PARSE_COMPLETE | backend::CLOSE_COMPLETE));
+    pub(super) fn received(&mut self, tag: u8, body: &[u8]) {
+        self.confirmed += usize::from(
+            matches!(tag, backend::PARSE_COMPLETE | backend::CLOSE_COMPLETE)
+                || (tag, body) == (backend::COMMAND_COMPLETE, DEALLOCATE_ALL),
+        );
     }
 
     /// Records that the client has the replies so far. `is_complete` if no more will come.
     pub(super) fn delivered(&mut self, is_complete: bool) {
         let have_succeeded = self.confirmed == self.expected;
-        if self.pending.is_empty() || !(have_succeeded || is_complete) {
+        if self.pending.is_empty() {
+            self.confirmed = 0;
+            return;
+        }
+        if !(have_succeeded || is_complete) {
             return;
         }
         for (tag, body) in messages(&self.pending) {
             let (name, source) = match (tag, split_cstring(body)) {
                 (frontend::CLOSE, ([target::STATEMENT, name @ ..], _)) => (name, &[][..]),
                 (frontend::CLOSE, _) => continue,
+                (frontend::QUERY, _) if body == DEALLOCATE_ALL => {
+                    (self.has_changed, self.has_deallocated) = (true, true);
+                    self.is_uncertain |= !have_succeeded;
+                    self.named.clear();
+                    self.unnamed.clear();
+                    continue;
+                }
                 (_, parsed) => parsed,
             };
             self.has_changed |= !name.is_empty();
@@ -131,7 +149,7 @@ mod tests {
         let mut statements = ParsedStatements::default();
         let mut parse = |bodies: &[&str], accepted| {
             bodies.iter().for_each(|body| statements.sent(frontend::PARSE, body.as_bytes()));
-            (0..accepted).for_each(|_| statements.received(backend::PARSE_COMPLETE));
+            (0..accepted).for_each(|_| statements.received(backend::PARSE_COMPLETE, b""));
             statements.delivered(true);
             statements.text(b"s").map(<[u8]>::to_vec)
         };

@@ -514,11 +514,6 @@ impl SessionTracker {
     }
 }
 
-/// Checks whether a query string may change session state.
-pub(crate) fn changes_session(text: &[u8]) -> bool {
-    StatementEffect::from_text(text).changes_session
-}
-
 /// A word of a query string. Unlike the tokens of the lexer, words include the content of strings,
 /// which may be code, as in a `DO` block. Quoted text can only cause false positives.
 struct SqlWord<'a> {
@@ -615,6 +610,10 @@ mod tests {
 
     use super::*;
     use crate::routing::read_classifier::{self, ReadClass};
+
+    fn changes_session(text: &[u8]) -> bool {
+        StatementEffect::from_text(text).changes_session
+    }
 
     #[test]
     fn lists_are_sorted() {

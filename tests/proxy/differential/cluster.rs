@@ -72,6 +72,7 @@ pub struct Cluster {
     horizon: Connection,
     pub standby: Option<Postgres>,
     pub primary: Postgres,
+    pub resolve_commits: bool,
     /// The total of all runs, on the primary.
     pub skipped_inspections: u64,
 }
@@ -115,6 +116,7 @@ impl Cluster {
             horizon: superuser(&primary),
             standby,
             primary,
+            resolve_commits: false,
             skipped_inspections: 0,
         }
     }
@@ -149,7 +151,7 @@ impl Cluster {
             consistency: Consistency::Session,
             encryption: Encryption::Terminate,
             enforce_hba: true,
-            resolve_commits: false,
+            resolve_commits: self.resolve_commits,
             verifiers: Some(self.primary.verifier_source()),
         };
         let settings = Settings {

@@ -69,6 +69,7 @@ fn compare_on(mut cluster: Cluster, port: Port, default_seeds: u64) {
     let mut differing = Vec::new();
     for seed in from..from + count {
         let program = runner::record(&mut cluster, seed);
+        cluster.resolve_commits = seed % 2 == 0;
         let until_drained = seed % DRAIN_INTERVAL == 1;
         if let Err(difference) = runner::replay(&mut cluster, port, &program, until_drained) {
             let report = report::describe(&program, &difference, single.is_some());

@@ -322,36 +322,6 @@ async fn large_parameters_are_not_buffered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pooled_listen_survives_switchover() {
-    let a = Postgres::primary();
-    let b = a.standby();
-    let (proxy, port) = start_pool(&a, |_| {});
-    let (client, mut notifications) = connect_with_notices(port).await;
-    client.batch_execute("LISTEN news").await.expect("run LISTEN");
-    // This is forwarded after the state query has run.
-    client.batch_execute("NOTIFY news, 'first'").await.expect("run NOTIFY");
-    assert_eq!(next_notice(&mut notifications).await, "first");
-    assert_eq!(proxy.inner.stats().cluster_stats()[0].unmovable, 0);
-    proxy.drain(routes_with_primary(1, &a.endpoint())).await;
-    a.stop();
-    b.promote();
-    proxy.set_routes(routes_with_primary(2, &b.endpoint()));
-    // The client itself sends nothing.
-    let other = b.superuser().await;
-    until("the client receives a notification from the new primary", async || {
-        other.batch_execute("NOTIFY news, 'second'").await.expect("run NOTIFY");
-        notifications.try_recv().is_ok_and(|notifications| notifications == "second")
-    })
-    .await;
-    assert_eq!(query_value(&client, "SELECT pg_listening_channels()").await, "news");
-    assert_eq!(
-        query_value(&connect_app(port).await, "SELECT count(*)::text FROM pg_listening_channels()")
-            .await,
-        "0"
-    );
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn one_pool_per_user_and_database_regardless_of_options() {
     let a = Postgres::primary();
     let (_proxy, port) = start_pool(&a, |_| {});

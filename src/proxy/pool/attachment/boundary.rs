@@ -667,7 +667,7 @@ impl Attachment<'_> {
         if let ResumeTransaction::Lost(awaited) = resume {
             (0..awaited)
                 .for_each(|_| self.client.to_client.bytes.extend(transaction_lost_response()));
-            self.is_lost = awaited == 0;
+            self.is_lost = true;
         }
         Ok(())
     }

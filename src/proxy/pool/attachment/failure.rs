@@ -17,7 +17,7 @@ use crate::pool::internal::{Error, InternalBatch};
 use crate::pool::session_state::Mobility;
 use crate::recovery::{
     Answer, CommitProgress, InterruptedRequest, InterruptedSession, LossCause, LostServer,
-    LostTransactionStep, NOTIFICATION_GAP, Recovery,
+    NOTIFICATION_GAP, Recovery,
 };
 use crate::session::buffer::WriteBuffer;
 use crate::session::snapshot::unrestorable;
@@ -216,12 +216,10 @@ impl Attachment<'_> {
 
     /// Reports a lost transaction to the client when it tries to continue it.
     pub(super) async fn reject_lost(&mut self) -> Result<(), AttachmentEnd> {
-        let step = LostTransactionStep::for_input(
-            &self.client.wire.unread,
-            &self.client.session.statements,
-        );
-        self.is_lost = !step.informs_client;
-        let Some(answer) = step.answer else { return Ok(()) };
+        let answer =
+            Answer::for_lost_transaction(&self.client.wire.unread, &self.client.session.statements);
+        self.is_lost = answer.as_ref().is_some_and(|answer| answer.in_transaction);
+        let Some(answer) = answer else { return Ok(()) };
         self.answer(&answer).await?;
         if !answer.in_transaction {
             // The next poll finishes the transaction.
@@ -253,7 +251,10 @@ impl Attachment<'_> {
         let interrupted = InterruptedSession { port: self.port, server: &server, startup, guard };
         let mut runs_again = false;
         let in_transaction = match interrupted.recover(request, &client.open.control).await {
-            Recovery::Unknown => return Ok(false),
+            Recovery::Unknown => {
+                session.statements.rollback();
+                return Ok(false);
+            }
             Recovery::Resend => {
                 let in_transaction = client.request.in_transaction;
                 // A read-only transaction continues on the next server.

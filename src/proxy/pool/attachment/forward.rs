@@ -221,8 +221,7 @@ impl Attachment<'_> {
         match received {
             Ok(consumed) if is_buffered => consume(rest, consumed),
             Ok(consumed) => rest.extend_from_slice(&buffer[consumed..count]),
-            Err(Interruption::Fatal(_))
-                if !may_repeat || exchange.has_executed && server.epoch.is_some() => {}
+            Err(Interruption::Fatal(_)) => {}
             // The batch may be repeated, so the client gets no part of this attempt.
             Err(_) => out.clear(),
         }
@@ -235,7 +234,7 @@ impl Attachment<'_> {
         self.splits_message = splits_message;
         self.has_input = true;
         self.note_activity();
-        if !out.is_empty() {
+        if !(out.is_empty() || received.is_err() && self.client.request.can_drop(out)) {
             self.deliver(cx, out);
         }
         Poll::Ready(received.map(drop).map_err(ForwardEvent::Interrupted))

@@ -11,8 +11,7 @@ use super::{Direction, Relay, Withheld};
 use crate::backend::own_query::OwnQuery;
 use crate::frontend::startup::StartupMessage;
 use crate::recovery::{
-    Answer, CommitProgress, InterruptedRequest, InterruptedSession, LossCause, LostServer,
-    LostTransactionStep, Recovery,
+    Answer, CommitProgress, InterruptedRequest, InterruptedSession, LossCause, LostServer, Recovery,
 };
 use crate::session::ProxyPort;
 use crate::session::protocol_state::ProtocolState;
@@ -93,9 +92,9 @@ impl Relay {
                 .answer(&Answer::failure(ErrorResponse::query_canceled(), 0, true, false))
                 .await;
         }
-        let step = LostTransactionStep::for_input(&self.to_server.pending, &self.statements);
-        self.is_transaction_lost = !step.informs_client;
-        let Some(answer) = step.answer else { return Ok(()) };
+        let answer = Answer::for_lost_transaction(&self.to_server.pending, &self.statements);
+        self.is_transaction_lost = answer.as_ref().is_some_and(|answer| answer.in_transaction);
+        let Some(answer) = answer else { return Ok(()) };
         if !answer.in_transaction {
             self.protocol = ProtocolState::default();
             self.start_internal_query(OwnQuery::command(), message(frontend::QUERY, b"ROLLBACK\0"));

@@ -34,6 +34,10 @@ async fn listeners_migrate_before_senders_continue() {
         }
         assert_eq!(query_value(client, PORT_QUERY).await, failover.new.port.to_string());
     }
+    assert_eq!(
+        RawClient::connect(failover.ports[1]).await.run("Q SELECT pg_listening_channels()").await,
+        "TC<I>"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

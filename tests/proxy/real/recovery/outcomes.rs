@@ -192,6 +192,24 @@ async fn a_commit_stays_unknown_while_its_server_is_primary() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_probe_is_invisible() {
+    let failover = Failover::start(true, "").await;
+    for port in failover.ports {
+        let mut client = RawClient::after(port, "Q SET search_path = ''").await;
+        for size in [1, 8_150, 65_500, 300_000] {
+            let rows = format!("P :SELECT repeat('x', {size}) FROM generate_series(1, 2)|B|E|S");
+            // The second batch needs the unnamed statement.
+            assert_eq!(client.run(&format!("{rows}|B|E|S")).await, "12DDC<I>");
+            assert_eq!(client.replies().await, "2DDC<I>");
+        }
+        client.run("Q BEGIN").await;
+        assert_eq!(client.run("Q SET TRANSACTION ISOLATION LEVEL SERIALIZABLE").await, "C<T>");
+        assert_eq!(client.run("P :COMMIT|B|E|H|S").await, "12C<I>");
+        assert_eq!(client.run("P :SELECT 1 / 0|B|E|S").await, "1[22012]<I>");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_revoked_probe_fails_one_commit() {
     let failover = Failover::start(true, "").await;
     let revoke = "REVOKE ALL ON FUNCTION pg_current_xact_id_if_assigned FROM PUBLIC";

@@ -57,7 +57,8 @@ async fn harmless_requests_are_resent() {
     let long = format!("Q SELECT '{}'", "x".repeat(150_000));
     let cases = [
         ("Q", "Q BEGIN", "C<T>"),
-        ("Q", "P :BEGIN|B|E|P s:SELECT claim()|B s|E|S", "12C12DC<T>"),
+        ("Q", "P :BEGIN|B|E|P s:DELETE FROM t|B s|E|S", "12C12C<T>"),
+        ("Q", "Q BEGIN; SELECT claim()", "[40001]<E>"),
         ("Q", "P s:DELETE FROM t|S", "1<I>"),
         ("Q", "Q TABLE plain", "TC<I>"),
         ("Q", &long, "TDC<I>"),
@@ -174,9 +175,22 @@ async fn a_lost_transaction_is_reported_to_the_statement_that_ends_it() {
     failover.activate();
     for (mut client, (request, expected)) in clients {
         client.run("C|S").await;
+        client.run("Q DEALLOCATE ALL").await;
         assert_eq!(client.run(request).await, expected);
         assert_eq!(client.run("Q TABLE t").await, "TC<I>");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deallocated_statements_do_not_return() {
+    let failover = Failover::start(false, "").await;
+    let mut client = RawClient::after(failover.proxy.rw, "P a:PREPARE b AS SELECT|B a|E|S").await;
+    failover.capture().await;
+    failover.promote().await;
+    client.run("Q DEALLOCATE ALL").await;
+    failover.activate();
+    until("the session migrates", async || failover.counters().moved == 1).await;
+    assert_eq!(client.run("P a:SELECT|P b:SELECT|S").await, "11<I>");
 }
 
 #[tokio::test(flavor = "multi_thread")]
