@@ -1,6 +1,6 @@
 //! Carries listeners across a switchover without a gap in their notifications.
 //!
-//! A transaction that notifies has an ID. So a listener has missed nothing if no transaction has
+//! A transaction that notifies has an ID. So a listener has missed nothing if only the agents have
 //! committed while it was not listening, through whichever proxy or connection.
 //!
 //! 1. Once the proxy has drained, each listener takes a [`DeliveryMark`] on the old primary.
@@ -20,6 +20,11 @@ pub(crate) const NOTIFICATION_GAP: &str = "it may have missed notifications";
 const HOLD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of transactions after a mark that are examined.
 const TRANSACTIONS_MAX: u64 = 1000;
+/// The transactions that the new primary's agent has declared as its own, by their distance from
+/// the bound (`postgres/sql/xid_bound.rs`).
+const AGENT_TRANSACTIONS: &str = "(SELECT string_agg(objid::text, ' ') FROM pg_locks \
+    JOIN pg_stat_get_activity(NULL) USING (pid) JOIN pg_roles r ON r.oid = usesysid \
+    WHERE locktype = 'advisory' AND classid = 1903521650 AND objsubid = 2 AND rolsuper)";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ListenerState {
@@ -49,10 +54,13 @@ impl DeliveryMark {
         Some(Self { xmax: numbers.nth(1)??, running: numbers.collect::<Option<_>>()? })
     }
 
-    /// Checks that the only commit since the mark is the new primary's barrier. `bound` is the
-    /// first ID that it may have assigned.
-    fn excludes_gap(&self, bound: u64, committed: &[u64]) -> bool {
-        self.xmax <= bound && matches!(committed, [barrier] if *barrier >= bound)
+    /// Checks that all commits since the mark are those of agents. `bound` is the new primary's
+    /// first ID, and `declared` is the result of [`AGENT_TRANSACTIONS`].
+    fn excludes_gap(&self, bound: u64, committed: &[u64], declared: &[u64]) -> bool {
+        let (old, new): (Vec<u64>, Vec<u64>) = committed.iter().partition(|xid| **xid < bound);
+        // After the drain, the old primary commits one record for the target to acknowledge.
+        matches!(old[..], [last] if last >= self.xmax)
+            && new.iter().all(|xid| declared.contains(&(xid - bound)))
     }
 }
 
@@ -67,10 +75,20 @@ impl InterruptedSession<'_> {
              WHERE pg_xact_status(id::text::xid8) = 'committed')"
         );
         let is_complete = format!("{end} <= {limit}");
-        match self.query_next_primary([&committed, &is_complete], self.port.deadline()).await {
-            Some((Some(bound), [committed, is_complete])) if is_complete == "t" => {
-                let committed: Result<Vec<u64>, _> = committed.split(' ').map(str::parse).collect();
-                committed.is_ok_and(|committed| mark.excludes_gap(bound, &committed))
+        match self
+            .query_next_primary(
+                [&committed, AGENT_TRANSACTIONS, &is_complete],
+                self.port.deadline(),
+            )
+            .await
+        {
+            Some((Some(bound), [committed, declared, is_complete])) if is_complete == "t" => {
+                let parse = |list: &str| {
+                    list.split_whitespace().map(|n| n.parse().ok()).collect::<Option<Vec<u64>>>()
+                };
+                parse(&committed).zip(parse(&declared)).is_some_and(|(committed, declared)| {
+                    mark.excludes_gap(bound, &committed, &declared)
+                })
             }
             _ => false,
         }
@@ -114,15 +132,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_commit_but_the_barrier_is_a_gap() {
+    fn any_commit_of_a_client_is_a_gap() {
         assert_eq!(DeliveryMark::parse(b"9:9:"), Some(DeliveryMark { xmax: 9, running: vec![] }));
         let mark = DeliveryMark::parse(b"5:9:5,7").unwrap();
         assert_eq!(mark.running, [5, 7]);
-        assert!(mark.excludes_gap(10, &[10]));
-        for committed in [&[7, 10][..], &[9], &[10, 11], &[]] {
-            assert!(!mark.excludes_gap(10, committed), "{committed:?}");
+        assert!(mark.excludes_gap(10, &[9, 10, 12], &[0, 2]));
+        for committed in [&[7, 9, 10][..], &[7, 10], &[9, 10, 11], &[10]] {
+            assert!(!mark.excludes_gap(10, committed, &[0]), "{committed:?}");
         }
         // ID 8 is assigned again, and was not examined.
-        assert!(!mark.excludes_gap(8, &[9]));
+        assert!(!mark.excludes_gap(8, &[9], &[1]));
     }
 }

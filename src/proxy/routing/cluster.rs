@@ -443,11 +443,15 @@ pub(crate) async fn watch_routes(
             if let Some(gate) = writes.as_mut().filter(|gate| !gate.is_drained)
                 && (now >= gate.drain_deadline || sessions.are_drained(name))
             {
-                if gate.mark_deadline.is_none() {
+                // After the deadline the primary may stop at any time, so a mark would prove nothing.
+                if gate.mark_deadline.is_none() && now < gate.drain_deadline {
                     sessions.request_marks(name);
                     *listeners = ListenerHold::after_epoch(gate.epoch);
                 }
-                gate.is_drained = now >= *gate.mark_deadline.get_or_insert(now + MARK_TIMEOUT)
+                gate.is_drained = now
+                    >= *gate
+                        .mark_deadline
+                        .get_or_insert(gate.drain_deadline.min(now + MARK_TIMEOUT))
                     || !sessions.has_listener(name, ListenerState::MarkDue);
             }
             if let Some(gate) = reads.as_mut().filter(|gate| !gate.is_drained) {

@@ -104,7 +104,7 @@ impl Failover {
             "SELECT pg_reload_conf()",
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'",
             "SELECT pg_promote()",
-            "SELECT pg_logical_emit_message(true, 'quorate', 'barrier')",
+            "SELECT pg_logical_emit_message(true, 'quorate', 'barrier'), pg_advisory_lock_shared(1903521650, 0)",
         ] {
             admin.batch_execute(sql).await.expect(sql);
         }

@@ -3,6 +3,16 @@
 use super::*;
 use crate::sessions::{connect_with_notices, next_notice};
 
+/// Commits what the old primary's agent does before it stops the server, and waits for its replay.
+async fn commit_last_record(failover: &Failover) {
+    let commit = "SELECT txid_current()::text, pg_logical_emit_message(true, 'quorate', 'barrier')";
+    let xid = query_value(&failover.admin, commit).await;
+    let replayed = format!("SELECT txid_visible_in_snapshot({xid}, txid_current_snapshot())::text");
+    let standby = failover.new.superuser().await;
+    until("the record is replayed", async || query_value(&standby, &replayed).await == "true")
+        .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn listeners_migrate_before_senders_continue() {
     let failover = Failover::start(false, "").await;
@@ -19,13 +29,9 @@ async fn listeners_migrate_before_senders_continue() {
     for sender in &mut senders {
         sender.start("Q NOTIFY news, 'after'").await;
     }
+    commit_last_record(&failover).await;
     failover.old.stop();
-    let (standby, replayed) = (
-        failover.new.superuser().await,
-        "SELECT (pg_last_wal_replay_lsn() >= pg_last_wal_receive_lsn())::text",
-    );
-    until("replay ends", async || query_value(&standby, replayed).await == "true").await;
-    failover.promote().await;
+    let _agent = failover.promote().await;
     failover.activate();
     for (client, notifications) in &mut listeners {
         assert_eq!(next_notice(notifications).await, "before");
@@ -42,11 +48,9 @@ async fn listeners_migrate_before_senders_continue() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_listener_that_may_have_missed_a_notification_is_disconnected() {
-    for (is_planned, on_old, on_new) in [
-        (false, "", ""),
-        (true, "NOTIFY news; INSERT INTO t VALUES (1)", ""),
-        (true, "", "NOTIFY news"),
-    ] {
+    for (is_planned, on_old, on_new) in
+        [(false, "", ""), (true, "NOTIFY news", ""), (true, "", "NOTIFY news")]
+    {
         let failover = Failover::start(false, "").await;
         let mut listeners = Vec::new();
         for port in failover.ports {
@@ -58,11 +62,10 @@ async fn a_listener_that_may_have_missed_a_notification_is_disconnected() {
             until_backends(&failover.admin, 3, "state = 'idle' AND query = '-- LISTEN news'").await;
         }
         failover.link.cut();
-        if !on_old.is_empty() {
-            failover.admin.batch_execute(on_old).await.expect(on_old);
-            until_replayed(&failover.old, &failover.new).await;
-        }
-        failover.promote().await.batch_execute(on_new).await.expect(on_new);
+        failover.admin.batch_execute(on_old).await.expect(on_old);
+        commit_last_record(&failover).await;
+        let agent = failover.promote().await;
+        agent.batch_execute(on_new).await.expect(on_new);
         failover.activate();
         for mut listener in listeners {
             assert_eq!(listener.replies().await, "[57P01]");
