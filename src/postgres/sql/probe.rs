@@ -11,6 +11,7 @@ use quorate_types::Lsn;
 
 use crate::sql::connection::{Connection, Error, LocalTarget, Row};
 use crate::sql::session::SqlSession;
+use crate::sql::xid_bound::DECLARE_OWN_XID;
 
 /// Prefix of the logical message that [`write()`] emits. WAL archiving recognizes the probe by it
 /// and by [`MESSAGE`].
@@ -145,7 +146,7 @@ pub async fn write(session: &mut SqlSession, timeout: Duration) -> ProbeOutcome 
     // Transactional: a commit without a transaction id is not flushed.
     let sql = format!(
         "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
-         ELSE pg_logical_emit_message(true, '{MESSAGE_PREFIX}', '{MESSAGE}') END"
+         ELSE pg_logical_emit_message(true, '{MESSAGE_PREFIX}', '{MESSAGE}') END, {DECLARE_OWN_XID}"
     );
     match session.query_with_timeout(&sql, timeout).await {
         // The wraparound stop: the disk is still probed, and clients' writes are reported as

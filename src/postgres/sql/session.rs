@@ -9,6 +9,7 @@ use quorate_pgwire::quote;
 use quorate_types::{Lsn, Timeline};
 
 use crate::sql::connection::{Connection, Error, LocalTarget, PreparedQuery, Row};
+use crate::sql::xid_bound::DECLARE_OWN_XID;
 
 /// Condition on `pg_stat_get_activity` that excludes our own connections: those of this session's
 /// role or of the bootstrap superuser (OID 10). The view `pg_stat_activity` is not used, because it
@@ -303,8 +304,10 @@ impl SqlSession {
     /// Writes one WAL record and flushes it locally, without waiting for standbys. Returns the
     /// flush LSN after it.
     pub async fn emit_barrier_locally(&mut self) -> Result<Lsn, Error> {
-        let sql = "SELECT pg_logical_emit_message(true, 'quorate', 'barrier') AS lsn";
-        match self.row(sql).await {
+        let sql = format!(
+            "SELECT pg_logical_emit_message(true, 'quorate', 'barrier'), {DECLARE_OWN_XID}"
+        );
+        match self.row(&sql).await {
             Ok(_) => self.flush_lsn().await,
             Err(error) if error.is_limit_exceeded() => self.emit_barrier_without_xid().await,
             Err(error) => Err(error),

@@ -24,6 +24,18 @@ SELECT pg_last_wal_replay_lsn() AS replayed, x::text::bigint + age(x::xid) AS ne
  pg_is_in_recovery() AS in_recovery
 FROM pg_snapshot_xmax(pg_current_snapshot()) x";
 
+/// An expression that declares the current transaction to be the agent's, if it is among the first
+/// of a new primary. The proxy disconnects its listeners after any other commit that they may have
+/// missed (`proxy/recovery/listeners.rs`).
+///
+/// The declaration is an advisory lock, because every role can see that at once, and it writes
+/// nothing. Its keys are "quor" in ASCII and the ID's distance from the bound.
+pub(super) const DECLARE_OWN_XID: &str = "CASE WHEN NOT pg_is_in_recovery() THEN (\
+SELECT CASE WHEN n BETWEEN 0 AND 15 THEN pg_try_advisory_lock_shared(1903521650, n::int)::text
+ ELSE pg_advisory_unlock_all()::text END
+FROM (SELECT txid_current()
+ - substring(current_setting('quorate.promotion', true) FROM '[0-9]{1,18}$')::bigint) own(n)) END";
+
 /// Separates the transaction IDs of the primary of `epoch` from those that it inherited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct XidBound {
