@@ -30,6 +30,10 @@ class Ledger implements Runnable {
     LockSupport.parkNanos((long) (Math.random() * maxSeconds * 1e9));
   }
 
+  static boolean keepsSession(SQLException error) {
+    return "40001".equals(error.getSQLState()) || "25006".equals(error.getSQLState());
+  }
+
   void connect() throws SQLException {
     step = "connect";
     if (conn != null) {
@@ -69,7 +73,7 @@ class Ledger implements Runnable {
       conn.commit();
       return read == inserted ? inserted : -1;
     } catch (SQLException error) {
-      if ("40001".equals(error.getSQLState())) {
+      if (keepsSession(error)) {
         conn.rollback();
       }
       throw error;
@@ -90,7 +94,7 @@ class Ledger implements Runnable {
         result = request(n) == n ? "ok" : "mismatch";
       } catch (SQLException error) {
         result = error.getSQLState() + " " + error.toString().replace('\n', ' ');
-        isConnected &= "40001".equals(error.getSQLState());
+        isConnected &= keepsSession(error);
       }
       System.out.print(name + " " + n + " " + step + " " + result + "\n");
     }

@@ -1,5 +1,5 @@
 //! The ledger: drivers insert unique keys through a proxy with `resolve_commits`, while servers
-//! fail. Success must mean exactly one row, 40001 none, and there must be no other answer.
+//! fail. Success must mean exactly one row, and 40001 none.
 
 mod audit;
 mod clients;

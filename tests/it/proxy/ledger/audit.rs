@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use quorate_harness::Cluster;
 
 use super::clients::{Key, Reply};
-use super::faults::{InDoubt, Lookup, Round};
+use super::faults::{Fault, InDoubt, Lookup, Round};
 
 /// Counts that must stay 0.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -28,6 +28,8 @@ pub struct Audit {
     pub reused_ids: usize,
     /// Reads that got 40001 because they might have crashed their server.
     reads_not_resent: usize,
+    /// Writes that got 25006 from a primary that had noticed its partition.
+    refused_as_read_only: usize,
     /// Commits that got 08007 because a primary can vouch only for the IDs of its predecessor.
     unknown_after_two_failovers: usize,
 }
@@ -49,6 +51,10 @@ impl Audit {
             }
             if result == "08007" && step == "commit" && round.2 == Lookup::AfterSecondFailover {
                 self.unknown_after_two_failovers += 1;
+                continue;
+            }
+            if result == "25006" && round.0 == Fault::Partition {
+                self.refused_as_read_only += 1;
                 continue;
             }
             // JDBC sends BEGIN together with a read.
@@ -81,7 +87,8 @@ pub async fn count_wrong_outcomes(cluster: &Cluster, replies: &[Reply]) -> usize
         let is_right = match (&*reply.step, &*reply.result) {
             (_, "mismatch") => false,
             ("commit", "ok") => count == 1,
-            ("commit", result) if result != "40001" => count <= 1,
+            (_, "40001" | "25006") => count == 0,
+            ("commit", _) => count <= 1,
             _ => count == 0,
         };
         if !is_right {
