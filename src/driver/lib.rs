@@ -164,6 +164,8 @@ struct DriverState {
     absent_addresses: Vec<String>,
     /// Whether a node may run an earlier release, as of the last maintenance.
     has_outdated_nodes: bool,
+    /// The member's last epoch as primary, and since when no other member had been primary then.
+    primary_since: Option<(Epoch, i64)>,
     /// Whether the last PostgreSQL server started by this agent never responded.
     never_answered: bool,
     /// Settings that are raised at start to the minimum that the data directory's WAL requires of a

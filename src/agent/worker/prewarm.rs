@@ -74,9 +74,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             });
             let members = || snapshot.presence.get(cluster).into_iter().flatten();
             // A primary whose replication is blocked is not replaced during an operation.
-            let is_cut_off = members().any(|(name, member)| {
-                *name == to && member.position.is_some() && member.received.is_none()
-            });
+            let is_cut_off = members()
+                .any(|(name, member)| *name == to && member.heard && member.received.is_none());
             let own = shared.lock();
             // The shutdown of any member's node waits for the switchover.
             let is_urgent = own.handover.is_some()

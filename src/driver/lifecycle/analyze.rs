@@ -28,11 +28,22 @@ impl PgDatabase {
         if self.state.lock_unpoisoned().process.analyze.is_some() {
             return;
         }
+        let target = self.target();
         match Schedule::read(session).await {
-            Ok(schedule) => {
+            Ok(mut schedule) => {
+                let state = &mut *self.state.lock_unpoisoned();
+                if let Some(bound) = state.process.xid_bound.published {
+                    // Whatever counters have survived a restart in place are still complete.
+                    if let Some((epoch, since_s)) = state.primary_since
+                        && [bound.parent.epoch(), bound.epoch].contains(&epoch)
+                    {
+                        schedule.promoted_s = since_s;
+                    }
+                    state.primary_since = Some((bound.epoch, schedule.promoted_s));
+                }
                 let (stop, wanted) = watch::channel(());
-                self.state.lock_unpoisoned().process.analyze = Some(AnalyzeJob { _wanted: wanted });
-                tokio::spawn(run(self.target(), schedule, stop));
+                state.process.analyze = Some(AnalyzeJob { _wanted: wanted });
+                tokio::spawn(run(target, schedule, stop));
             }
             Err(error) => debug!(%error, "could not schedule the ANALYZE after the promotion"),
         }

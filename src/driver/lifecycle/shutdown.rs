@@ -32,6 +32,8 @@ impl PgDatabase {
     /// See [`quorate_agent::driver::PrimaryRole::prepare_shutdown`].
     pub(crate) async fn prepare_shutdown(&self) -> Result<Option<PendingShutdown>> {
         self.running()?;
+        // Maintenance schedules it again if the primary keeps running.
+        self.state.lock_unpoisoned().process.analyze = None;
         pre_checkpoint::prepare_shutdown::<BootRuntime, _>(self).await
     }
 

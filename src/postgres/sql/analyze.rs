@@ -15,6 +15,8 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay after the promotion, in multiples of `autovacuum_naptime`. By then the cache is warm, and
 /// autovacuum has analyzed the busiest tables.
 const DELAY_NAPTIMES: u32 = 5;
+/// A commit just before or after a switchover makes proxies disconnect their listening clients.
+const DELAY_MIN: Duration = Duration::from_secs(3);
 /// Size below which a table's dead rows are not worth the risk of new plans.
 const TABLE_BYTES_MIN: u64 = 1 << 20;
 /// The first major version with `client_connection_check_interval`.
@@ -69,8 +71,8 @@ pub enum Error {
 /// The timing of the work on one primary.
 #[derive(Debug, Clone, Copy)]
 pub struct Schedule {
-    /// Time of the promotion, in seconds since 1970.
-    promoted_s: i64,
+    /// Time since which the server's counters are complete, in seconds since 1970.
+    pub promoted_s: i64,
     /// Remaining time until the first round.
     pub delay: Duration,
     /// `autovacuum_naptime`.
@@ -82,7 +84,7 @@ impl Schedule {
         let row = session.row(SCHEDULE_SQL).await?;
         let naptime = Duration::from_secs(row.parse("naptime_s")?);
         let age = Duration::from_secs(row.parse("age_s")?);
-        let delay = (naptime * DELAY_NAPTIMES).saturating_sub(age);
+        let delay = (naptime * DELAY_NAPTIMES).saturating_sub(age).max(DELAY_MIN);
         Ok(Self { promoted_s: row.parse("promoted_s")?, delay, naptime })
     }
 }
@@ -178,6 +180,9 @@ impl AnalyzeRound<'_> {
             self.schedule.promoted_s
         );
         for row in connection.query(&sql, QUERY_TIMEOUT).await? {
+            if (self.is_stopped)() {
+                return Err(Error::Stopped);
+            }
             *last_table = row.parse("oid")?;
             match analyze_table(connection, *last_table).await {
                 Ok(is_analyzed) => outcome.analyzed += u64::from(is_analyzed),

@@ -7,7 +7,9 @@ use std::time::Instant;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use quorate_harness::config::{POOL_PORT, RW_PORT};
-use quorate_harness::{Cluster, Conn, Endpoint, Mode, Node, Options, Writer};
+use quorate_harness::{
+    Cluster, Conn, Endpoint, Mode, Node, Options, STEP_TIMEOUT, Writer, poll_until,
+};
 
 /// One row per block, 51 MB in all. They are frozen, because replay would cache the blocks in which
 /// a lookup sets hint bits.
@@ -123,9 +125,21 @@ async fn warming_holds_up_no_client_shutdown_or_failover() {
     standbys[1].start();
     cluster.wait_for_new_epoch(epoch).await;
 
+    eprintln!("-- replication to the target is blocked");
+    let epoch = start_warming(standbys[0], &["switchover", "--to", &first.member]).await;
+    let sql =
+        format!("SELECT pid FROM pg_stat_replication WHERE application_name ~ '^{}'", first.member);
+    let pid = connect(&cluster, standbys[0]).await.must(&sql).await.parse().unwrap();
+    let tree = standbys[0].tree();
+    tree.find_by_inner_pid(pid).expect("a walsender").freeze().await;
+    let has_ended = || standbys[0].daemon_log().contains("stopped warming").then_some(());
+    poll_until("the warming ends", STEP_TIMEOUT, has_ended).await;
+    tree.thaw();
+    cluster.wait_for_new_epoch(epoch).await;
+
     eprintln!("-- the primary crashes in a rolling restart");
-    let epoch = start_warming(standbys[0], &["restart", "--rolling"]).await;
-    standbys[0].tree().postmaster().signal(libc::SIGKILL);
+    let epoch = start_warming(first, &["restart", "--rolling"]).await;
+    first.tree().postmaster().signal(libc::SIGKILL);
     cluster.wait_for_new_epoch(epoch).await;
     cluster.wait_for_rows(20).await;
     cluster.verify_rows(vec![writer], since).await;

@@ -41,7 +41,6 @@ async fn dead_rows_add_up_across_promotions() {
         let guard = a.start_sealed(epoch).await;
         a.seal(epoch).await;
         a.promote_and_open(&guard, epoch, &sync_config(epoch, &[])).await;
-        maintain(&a, true).await;
     };
     let stat = |name: &str, table: &str| format!("pg_stat_get_{name}('public.{table}'::regclass)");
 
@@ -49,6 +48,7 @@ async fn dead_rows_add_up_across_promotions() {
     a.session().query("ANALYZE public.big; DELETE FROM public.big WHERE n < 600").await.unwrap();
     a.kill_and_prove().await;
     promote_again(3).await;
+    maintain(&a, true).await;
     a.wait_until(&format!("{} = 600", stat("dead_tuples", "big"))).await;
     a.session().query("DELETE FROM public.big WHERE n < 1200").await.unwrap();
     a.wait_until(&format!("{} > 0", stat("autovacuum_count", "big"))).await;
@@ -56,12 +56,25 @@ async fn dead_rows_add_up_across_promotions() {
         assert_eq!(a.value(&stat("analyze_count", skipped)).await, "0", "{skipped}");
     }
 
-    // A clean shutdown keeps the statistics, which go stale while another member is primary.
-    a.db.stop().await.unwrap();
-    a.prove_stopped().await;
-    promote_again(4).await;
-    let analyzed = stat("last_analyze_time", "big");
-    a.wait_until(&format!("{analyzed} > pg_postmaster_start_time()")).await;
+    let restart = async |epoch: u64| {
+        a.db.stop().await.unwrap();
+        a.prove_stopped().await;
+        promote_again(epoch).await;
+    };
+    let is_fresh =
+        |table| format!("{} > pg_postmaster_start_time()", stat("last_analyze_time", table));
+    // Since version 15, a clean restart keeps the statistics.
+    a.session().query(&create_table("newer")).await.unwrap();
+    restart(4).await;
+    maintain(&a, true).await;
+    a.wait_until(&is_fresh("newer")).await;
+    assert_eq!(a.value(&is_fresh("big")).await == "t", a.major() < 15);
+
+    // They are stale after an epoch in which the member was not the active primary.
+    restart(5).await;
+    restart(6).await;
+    maintain(&a, true).await;
+    a.wait_until(&is_fresh("big")).await;
     a.wait_until(
         "NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid <> pg_backend_pid() \
          AND query ~ '^ANALYZE|must_yield|is_full')",

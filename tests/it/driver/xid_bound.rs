@@ -43,6 +43,8 @@ async fn bound_separates_replayed_from_reused_ids() {
     // The new timeline then starts at a segment boundary.
     let end = a.value("pg_switch_wal()").await;
     b.wait_until(&format!("pg_last_wal_replay_lsn() >= '{end}'")).await;
+    // Without the old WAL, a repeated promotion could not derive a wrong bound.
+    b.value("pg_create_physical_replication_slot('keep', true)").await;
     b.seal(4).await;
     let lost = commit(&a).await;
     let (epoch, config, spec) = (Epoch(4), sync_config(4, &[]), spec());
