@@ -132,6 +132,32 @@ async fn clients_follow_the_primary() {
     assert!(first.daemon().is_alive());
 }
 
+/// The proxy recognizes the commits that the agents make during a switchover.
+#[tokio::test(flavor = "multi_thread")]
+async fn listeners_survive_a_switchover() {
+    let cluster = start("listeners_survive").await;
+    // A health probe of the old primary can disconnect them.
+    for _ in 0..8 {
+        cluster.wait_healthy().await;
+        let target = cluster.standbys().await[0];
+        let listeners =
+            [connect_client(port(target, RW)).await, connect_client(port(target, POOL)).await];
+        for listener in &listeners {
+            listener.must("LISTEN news").await;
+        }
+        let answer = cluster.switchover(&target.member).await;
+        assert_eq!(answer.code, 0, "{answer:?}");
+        let channels = "SELECT pg_listening_channels()";
+        if let (Ok(rw), Ok(pool)) =
+            (listeners[0].rows(channels).await, listeners[1].rows(channels).await)
+        {
+            assert_eq!([&rw[0][0], &pool[0][0]], ["news"; 2]);
+            return;
+        }
+    }
+    panic!("every switchover disconnected the listeners");
+}
+
 /// The primary waits for a proxy on an application host even though no node runs one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_switchover_waits_for_a_slow_transaction() {

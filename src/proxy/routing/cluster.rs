@@ -44,6 +44,9 @@ const STOP_GRACE: Duration = Duration::from_secs(2);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Maximum time for which a drained proxy waits for its listeners' delivery marks.
 const MARK_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time from the start of a switchover until listeners take their marks. The primary's agent begins
+/// with a commit that measures replay lag, which would look like a client's after a mark.
+const MARK_DELAY: Duration = Duration::from_millis(100);
 
 /// Snapshot of a cluster's routing state, on which sessions base their decisions.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -352,7 +355,8 @@ struct SwitchoverGate {
     epoch: u64,
     /// Deadline for open transactions to finish.
     drain_deadline: Instant,
-    /// Deadline for the listeners' delivery marks, which are taken after that.
+    /// The earliest time for the listeners' delivery marks, and their deadline once requested.
+    mark_at: Instant,
     mark_deadline: Option<Instant>,
     is_drained: bool,
 }
@@ -367,8 +371,13 @@ impl SwitchoverGate {
         drain: Duration,
     ) -> Option<Self> {
         let epoch = cluster.epoch;
-        let new =
-            Self { epoch, drain_deadline: now + drain, mark_deadline: None, is_drained: false };
+        let new = Self {
+            epoch,
+            drain_deadline: now + drain,
+            mark_at: now + MARK_DELAY.min(drain / 2),
+            mark_deadline: None,
+            is_drained: false,
+        };
         let closes = cluster.switchover_pending && !cluster.ended && !drain.is_zero();
         closes.then(|| before.filter(|gate| gate.epoch == epoch).unwrap_or(new))
     }
@@ -382,8 +391,13 @@ impl SwitchoverGate {
         drain: Duration,
     ) -> Option<Self> {
         let epoch = cluster.reader_drain_epoch?;
-        let new =
-            Self { epoch, drain_deadline: now + drain, mark_deadline: None, is_drained: false };
+        let new = Self {
+            epoch,
+            drain_deadline: now + drain,
+            mark_at: now + MARK_DELAY.min(drain / 2),
+            mark_deadline: None,
+            is_drained: false,
+        };
         Some(before.filter(|gate| gate.epoch == epoch).unwrap_or(new))
     }
 
@@ -442,6 +456,7 @@ pub(crate) async fn watch_routes(
             }
             if let Some(gate) = writes.as_mut().filter(|gate| !gate.is_drained)
                 && (now >= gate.drain_deadline || sessions.are_drained(name))
+                && (now >= gate.mark_at || !sessions.has_listener(name, ListenerState::Listening))
             {
                 // After the deadline the primary may stop at any time, so a mark would prove nothing.
                 if gate.mark_deadline.is_none() && now < gate.drain_deadline {
