@@ -37,16 +37,15 @@ const HAS_IMPLICIT_CODE: &str = "EXISTS (SELECT FROM pg_proc p \
       OR classid = 'pg_proc'::regclass AND objid IN (SELECT aggfnoid::oid FROM pg_aggregate) \
       OR classid = 'pg_constraint'::regclass AND objid IN (SELECT oid FROM pg_constraint WHERE contypid <> 0)))";
 
-/// Whether any of the names `$1` leads to stored code.
+/// Whether any of the names `$1` leads to stored code. Nothing shows whether that was replaced on
+/// the old primary after the read began.
 const NAMES_CODE: &str = "EXISTS (SELECT FROM pg_class WHERE relname = ANY ($1) AND oid >= 16384 \
     AND (relhasrules OR relrowsecurity) \
-    UNION ALL SELECT FROM pg_proc WHERE proname = ANY ($1) AND oid >= 16384)";
+    UNION ALL SELECT FROM pg_proc WHERE proname = ANY ($1) AND oid >= 16384 AND prolang NOT IN (12, 13))";
 
-/// The latest transaction that has changed stored code, or one of the relations `$1`.
-const LATEST_DDL: &str = "(SELECT id FROM (SELECT xmin FROM pg_class WHERE relname = ANY ($1) \
-    UNION ALL SELECT xmin FROM pg_proc WHERE oid >= 16384 UNION ALL SELECT xmin FROM pg_rewrite \
-    UNION ALL SELECT xmin FROM pg_policy) changes(id) \
-    WHERE age(id) BETWEEN 0 AND 1000000000 ORDER BY age(id) LIMIT 1)";
+/// The latest transaction that has changed one of the relations `$1`.
+const LATEST_DDL: &str = "(SELECT xmin FROM pg_class WHERE relname = ANY ($1) AND oid >= 16384 \
+    AND age(xmin) BETWEEN 0 AND 1000000000 ORDER BY age(xmin) LIMIT 1)";
 
 type StartedCheck = (Instant, Arc<OnceCell<bool>>);
 
@@ -152,17 +151,17 @@ impl InterruptedSession<'_> {
             names.iter().map(|name| quote::literal(&String::from_utf8_lossy(name))).collect();
         let names = format!("ARRAY[{}]::name[]", names.join(", "));
         let check = async {
-            let may_write = format!("EXISTS ({PRIMARY_ONLY_QUERY}) OR {HAS_IMPLICIT_CODE}");
-            let columns = [&may_write, NAMES_CODE, LATEST_DDL].map(|sql| sql.replace("$1", &names));
+            let may_write =
+                format!("EXISTS ({PRIMARY_ONLY_QUERY}) OR {NAMES_CODE} OR {HAS_IMPLICIT_CODE}");
+            let columns = [&may_write, LATEST_DDL].map(|sql| sql.replace("$1", &names));
             let found = self.query_next_primary(columns.each_ref().map(String::as_str), deadline);
-            let Some((bound, [may_write, names_code, latest_ddl])) = found.await else {
+            let Some((bound, [may_write, latest_ddl])) = found.await else {
                 return false;
             };
             // The catalogs must be those that the read has used. They store 32 bits of an ID.
             let is_unchanged = match (bound, latest_ddl.parse::<u32>()) {
                 (Some(bound), Ok(xid)) => xid.wrapping_sub(bound as u32).cast_signed() < 0,
-                (Some(_), Err(_)) => latest_ddl.is_empty(),
-                (None, _) => names_code == "f",
+                _ => latest_ddl.is_empty(),
             };
             may_write == "f" && is_unchanged
         };

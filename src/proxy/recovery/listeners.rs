@@ -1,9 +1,10 @@
 //! Carries listeners across a switchover without a gap in their notifications.
 //!
-//! A transaction that notifies has an ID. So a listener has missed nothing if only the agents have
-//! committed while it was not listening, through whichever proxy or connection.
+//! A transaction that notifies has an ID. So a listener has missed nothing if only the new
+//! primary's agent has committed while it was not listening.
 //!
 //! 1. Once the proxy has drained, each listener takes a [`DeliveryMark`] on the old primary.
+//!    It renews the mark until that server stops.
 //! 2. On the new primary, a [`ListenerHold`] keeps the proxy's other clients waiting.
 //! 3. Each listener listens again, and then looks for commits after its mark.
 
@@ -46,6 +47,9 @@ pub(crate) struct DeliveryMark {
 }
 
 impl DeliveryMark {
+    /// Starts the query for a mark. An agent that sees it in `pg_stat_activity` pauses between its
+    /// last commit and the shutdown.
+    pub(crate) const COMMENT: &str = "/* delivery mark */";
     pub(crate) const EXPRESSION: &str = "pg_catalog.pg_current_snapshot()::pg_catalog.text";
 
     pub(crate) fn parse(snapshot: &[u8]) -> Option<Self> {
@@ -54,13 +58,11 @@ impl DeliveryMark {
         Some(Self { xmax: numbers.nth(1)??, running: numbers.collect::<Option<_>>()? })
     }
 
-    /// Checks that all commits since the mark are those of agents. `bound` is the new primary's
+    /// Checks that all commits since the mark are the agent's. `bound` is the new primary's
     /// first ID, and `declared` is the result of [`AGENT_TRANSACTIONS`].
     fn excludes_gap(&self, bound: u64, committed: &[u64], declared: &[u64]) -> bool {
-        let (old, new): (Vec<u64>, Vec<u64>) = committed.iter().partition(|xid| **xid < bound);
-        // After the drain, the old primary commits one record for the target to acknowledge.
-        matches!(old[..], [last] if last >= self.xmax)
-            && new.iter().all(|xid| declared.contains(&(xid - bound)))
+        let is_declared = |xid: &u64| xid.checked_sub(bound).is_some_and(|n| declared.contains(&n));
+        self.xmax <= bound && committed.iter().all(is_declared)
     }
 }
 
@@ -136,8 +138,8 @@ mod tests {
         assert_eq!(DeliveryMark::parse(b"9:9:"), Some(DeliveryMark { xmax: 9, running: vec![] }));
         let mark = DeliveryMark::parse(b"5:9:5,7").unwrap();
         assert_eq!(mark.running, [5, 7]);
-        assert!(mark.excludes_gap(10, &[9, 10, 12], &[0, 2]));
-        for committed in [&[7, 9, 10][..], &[7, 10], &[9, 10, 11], &[10]] {
+        assert!(mark.excludes_gap(10, &[10, 12], &[0, 2]));
+        for committed in [&[7, 10][..], &[9, 10], &[10, 11]] {
             assert!(!mark.excludes_gap(10, committed, &[0]), "{committed:?}");
         }
         // ID 8 is assigned again, and was not examined.

@@ -44,9 +44,8 @@ const STOP_GRACE: Duration = Duration::from_secs(2);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Maximum time for which a drained proxy waits for its listeners' delivery marks.
 const MARK_TIMEOUT: Duration = Duration::from_millis(500);
-/// Time from the start of a switchover until listeners take their marks. The primary's agent begins
-/// with a commit that measures replay lag, which would look like a client's after a mark.
-const MARK_DELAY: Duration = Duration::from_millis(100);
+/// Interval at which they renew their marks until the primary stops.
+const MARK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Snapshot of a cluster's routing state, on which sessions base their decisions.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -355,8 +354,7 @@ struct SwitchoverGate {
     epoch: u64,
     /// Deadline for open transactions to finish.
     drain_deadline: Instant,
-    /// The earliest time for the listeners' delivery marks, and their deadline once requested.
-    mark_at: Instant,
+    /// Deadline for the listeners' first delivery marks, which are taken after that.
     mark_deadline: Option<Instant>,
     is_drained: bool,
 }
@@ -371,13 +369,8 @@ impl SwitchoverGate {
         drain: Duration,
     ) -> Option<Self> {
         let epoch = cluster.epoch;
-        let new = Self {
-            epoch,
-            drain_deadline: now + drain,
-            mark_at: now + MARK_DELAY.min(drain / 2),
-            mark_deadline: None,
-            is_drained: false,
-        };
+        let new =
+            Self { epoch, drain_deadline: now + drain, mark_deadline: None, is_drained: false };
         let closes = cluster.switchover_pending && !cluster.ended && !drain.is_zero();
         closes.then(|| before.filter(|gate| gate.epoch == epoch).unwrap_or(new))
     }
@@ -391,13 +384,8 @@ impl SwitchoverGate {
         drain: Duration,
     ) -> Option<Self> {
         let epoch = cluster.reader_drain_epoch?;
-        let new = Self {
-            epoch,
-            drain_deadline: now + drain,
-            mark_at: now + MARK_DELAY.min(drain / 2),
-            mark_deadline: None,
-            is_drained: false,
-        };
+        let new =
+            Self { epoch, drain_deadline: now + drain, mark_deadline: None, is_drained: false };
         Some(before.filter(|gate| gate.epoch == epoch).unwrap_or(new))
     }
 
@@ -449,25 +437,30 @@ pub(crate) async fn watch_routes(
             if handle.snapshot().is_reverted_by(&cluster) {
                 sessions.terminate_reverted(name);
             }
-            let awaits_listeners = listeners
-                .update(&cluster, now, || sessions.has_listener(name, ListenerState::Marked));
+            let has_marked = || {
+                [ListenerState::MarkDue, ListenerState::Marked]
+                    .into_iter()
+                    .any(|state| sessions.has_listener(name, state))
+            };
+            let awaits_listeners = listeners.update(&cluster, now, has_marked);
             if handle.update_routes(cluster, closed_until, hold, awaits_listeners) {
                 sessions.signal_cluster(name, signals::CHECK_ROUTES);
             }
             if let Some(gate) = writes.as_mut().filter(|gate| !gate.is_drained)
                 && (now >= gate.drain_deadline || sessions.are_drained(name))
-                && (now >= gate.mark_at || !sessions.has_listener(name, ListenerState::Listening))
             {
-                // After the deadline the primary may stop at any time, so a mark would prove nothing.
-                if gate.mark_deadline.is_none() && now < gate.drain_deadline {
+                if gate.mark_deadline.is_none() {
                     sessions.request_marks(name);
                     *listeners = ListenerHold::after_epoch(gate.epoch);
                 }
-                gate.is_drained = now
-                    >= *gate
-                        .mark_deadline
-                        .get_or_insert(gate.drain_deadline.min(now + MARK_TIMEOUT))
+                gate.is_drained = now >= *gate.mark_deadline.get_or_insert(now + MARK_TIMEOUT)
                     || !sessions.has_listener(name, ListenerState::MarkDue);
+            }
+            let renews_marks = writes
+                .is_some_and(|gate| gate.is_drained && gate.closed_until(now).is_some())
+                && has_marked();
+            if renews_marks {
+                sessions.request_marks(name);
             }
             if let Some(gate) = reads.as_mut().filter(|gate| !gate.is_drained) {
                 let routes = handle.snapshot();
@@ -482,7 +475,8 @@ pub(crate) async fn watch_routes(
             }
             let check = gate.and_then(|gate| gate.next_check(now));
             let poll = awaits_listeners.then(|| now + DRAIN_POLL_INTERVAL);
-            next = [next, check, hold, poll].into_iter().flatten().min();
+            let renewal = renews_marks.then(|| now + MARK_INTERVAL);
+            next = [next, check, hold, poll, renewal].into_iter().flatten().min();
         }
         let opens = async {
             match next {

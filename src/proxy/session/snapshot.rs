@@ -56,6 +56,7 @@ UNION ALL SELECT 'pin', 'it holds an advisory lock', '', '' FROM pg_catalog.pg_l
 pub(crate) fn query_messages(tracker: &SessionTracker, takes_mark: bool) -> Vec<u8> {
     let mut sql = STATE_QUERY.to_owned();
     if takes_mark {
+        sql.insert_str(0, DeliveryMark::COMMENT);
         sql.push_str(&format!(" UNION ALL SELECT 'mark', {}, '', ''", DeliveryMark::EXPRESSION));
     }
     for name in tracker.names.iter().map(|name| quote::literal(name)) {
@@ -75,7 +76,7 @@ pub(crate) fn query_messages(tracker: &SessionTracker, takes_mark: bool) -> Vec<
         message(frontend::EXECUTE, &execute),
         close(target::PORTAL),
         close(target::STATEMENT),
-        tracker.last_statement.messages(),
+        if takes_mark { Vec::new() } else { tracker.last_statement.messages() },
         message(frontend::SYNC, b""),
     ]
     .concat()

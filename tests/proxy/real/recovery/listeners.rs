@@ -3,9 +3,11 @@
 use super::*;
 use crate::sessions::{connect_with_notices, next_notice};
 
-/// Commits what the old primary's agent does before it stops the server, and waits for its replay.
-async fn commit_last_record(failover: &Failover) {
-    let commit = "SELECT txid_current()::text, pg_logical_emit_message(true, 'quorate', 'barrier')";
+/// Commits a transaction with this expression on the old primary, and waits for its replay.
+async fn commit_and_replay(failover: &Failover, expression: &str) {
+    let commit = &format!(
+        "SELECT txid_current()::text, pg_logical_emit_message(true, 'test', ''), {expression}"
+    );
     let xid = query_value(&failover.admin, commit).await;
     let replayed = format!("SELECT txid_visible_in_snapshot({xid}, txid_current_snapshot())::text");
     let standby = failover.new.superuser().await;
@@ -29,7 +31,12 @@ async fn listeners_migrate_before_senders_continue() {
     for sender in &mut senders {
         sender.start("Q NOTIFY news, 'after'").await;
     }
-    commit_last_record(&failover).await;
+    commit_and_replay(&failover, "'the agent'").await;
+    let now = query_value(&failover.admin, "SELECT now()::text").await;
+    let renewed = format!(
+        "query LIKE '/* delivery mark */%' AND query_start > '{now}'::timestamptz + '50 ms'"
+    );
+    until_backends(&failover.admin, listeners.len(), &renewed).await;
     failover.old.stop();
     let _agent = failover.promote().await;
     failover.activate();
@@ -49,7 +56,7 @@ async fn listeners_migrate_before_senders_continue() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_listener_that_may_have_missed_a_notification_is_disconnected() {
     for (is_planned, on_old, on_new) in
-        [(false, "", ""), (true, "NOTIFY news", ""), (true, "", "NOTIFY news")]
+        [(false, "", ""), (true, "pg_notify('news', '')", ""), (true, "", "NOTIFY news")]
     {
         let failover = Failover::start(false, "").await;
         let mut listeners = Vec::new();
@@ -62,8 +69,9 @@ async fn a_listener_that_may_have_missed_a_notification_is_disconnected() {
             until_backends(&failover.admin, 3, "state = 'idle' AND query = '-- LISTEN news'").await;
         }
         failover.link.cut();
-        failover.admin.batch_execute(on_old).await.expect(on_old);
-        commit_last_record(&failover).await;
+        if !on_old.is_empty() {
+            commit_and_replay(&failover, on_old).await;
+        }
         let agent = failover.promote().await;
         agent.batch_execute(on_new).await.expect(on_new);
         failover.activate();

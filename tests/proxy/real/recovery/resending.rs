@@ -3,7 +3,7 @@
 use super::*;
 
 const SCHEMA: &str = "CREATE FUNCTION claim() RETURNS int LANGUAGE sql AS 'INSERT INTO t VALUES (0) RETURNING k'; \
-    CREATE VIEW claims AS SELECT claim(); CREATE VIEW plain AS TABLE t";
+    CREATE VIEW claims AS SELECT claim()";
 /// Sleeps on the first primary only.
 const SLOW_READ: &str =
     "SELECT pg_sleep(CASE WHEN current_setting('quorate.promotion', true) IS NULL THEN 600 END)";
@@ -60,7 +60,7 @@ async fn harmless_requests_are_resent() {
         ("Q", "P :BEGIN|B|E|P s:DELETE FROM t|B s|E|S", "12C12C<T>"),
         ("Q", "Q BEGIN; SELECT claim()", "[40001]<E>"),
         ("Q", "P s:DELETE FROM t|S", "1<I>"),
-        ("Q", "Q TABLE plain", "TC<I>"),
+        ("Q", "Q TABLE t", "TC<I>"),
         ("Q", &long, "TDC<I>"),
         ("P s:TABLE t|S", "B s|E|S", "2C<I>"),
         ("P :TABLE t|S", "B|E|S", "2C<I>"),
@@ -103,15 +103,18 @@ async fn assert_replies(clients: &mut [RawClient], expected: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_that_may_write_is_not_resent() {
-    for (ddl, plain) in
-        [("", "TDC<I>"), ("CREATE OR REPLACE VIEW claims AS SELECT 1 AS claim", "[08007]")]
-    {
+    for (on_old, ddl) in [
+        ("CREATE OR REPLACE FUNCTION claim() RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT 1'", ""),
+        ("", "DROP VIEW claims; CREATE TABLE claims ()"),
+    ] {
         let failover = Failover::start(false, SCHEMA).await;
         let requests = [", claim()", " FROM claims", ""].map(|rest| format!("Q {SLOW_READ}{rest}"));
         let mut clients = start_sleeping(&failover, &requests.each_ref().map(String::as_str)).await;
+        failover.admin.batch_execute(on_old).await.expect(on_old);
+        until_replayed(&failover.old, &failover.new).await;
         failover.promote().await.batch_execute(ddl).await.expect(ddl);
         failover.activate();
-        assert_replies(&mut clients, &["[08007]", "[08007]", plain]).await;
+        assert_replies(&mut clients, &["[08007]", "[08007]", "TDC<I>"]).await;
     }
 }
 
