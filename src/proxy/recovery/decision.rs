@@ -1,5 +1,9 @@
 //! The decisions about an interrupted request, as pure functions.
 
+use quorate_pgwire::error_response::error_field;
+use quorate_pgwire::frames::HEADER_BYTES;
+use quorate_pgwire::protocol::field;
+
 /// How a session has lost its server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LossCause {
@@ -12,9 +16,15 @@ pub(crate) enum LossCause {
 }
 
 impl LossCause {
-    /// Returns the cause for a connection that ended with this SQLSTATE, which may be empty.
-    pub(crate) fn of_disconnect(sqlstate: &str) -> Self {
-        if sqlstate == "57P01" { Self::Shutdown } else { Self::Closed }
+    /// Returns the cause for a connection that ended with this ErrorResponse, which may be empty.
+    pub(crate) fn of_disconnect(error: &[u8]) -> Self {
+        let body = error.get(HEADER_BYTES..).unwrap_or_default();
+        match (error_field(body, field::CODE), error_field(body, field::ROUTINE)) {
+            // These report the postmaster's crash with the SQLSTATE of a shutdown.
+            (_, Some("secure_read" | "secure_write")) => Self::Closed,
+            (Some("57P01"), _) => Self::Shutdown,
+            _ => Self::Closed,
+        }
     }
 }
 
@@ -105,6 +115,15 @@ pub(super) fn decide_commit(facts: CommitFacts<'_>) -> CommitOutcome {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_exit_of_a_postmaster_is_no_shutdown() {
+        let cause = |routine| {
+            LossCause::of_disconnect(format!("E\0\0\0\0C57P01\0R{routine}\0\0").as_bytes())
+        };
+        assert_eq!(cause("ProcessInterrupts"), LossCause::Shutdown);
+        assert_eq!(cause("secure_read"), LossCause::Closed);
+    }
 
     #[test]
     fn only_harmless_requests_are_resent() {

@@ -62,7 +62,8 @@ pub(crate) async fn migrate_session(
         .get(HEADER_BYTES..)
         .and_then(|body| error_field(body, field::CODE))
         .unwrap_or_default();
-    let cause = if is_over { LossCause::Abandoned } else { LossCause::of_disconnect(sqlstate) };
+    let cause =
+        if is_over { LossCause::Abandoned } else { LossCause::of_disconnect(&server_error) };
     let server = session.as_lost();
     // The withheld replies may include notifications.
     if session.relay.guard.is_holding()
@@ -96,9 +97,9 @@ pub(crate) async fn migrate_session(
     };
     if server.epoch.is_some() && !is_over {
         // If the primary is stopping, a switchover or the end of its epoch is about to be reported.
-        // A primary that sent no error has crashed.
+        // The report of a crash can take longer.
         let deadline = Instant::now()
-            + if sqlstate.is_empty() { port.wait_timeout } else { ROUTE_CHANGE_TIMEOUT };
+            + if cause == LossCause::Closed { port.wait_timeout } else { ROUTE_CHANGE_TIMEOUT };
         let change =
             port.cluster.wait_for(deadline, |routes| server.is_changing_role(routes).then_some(()));
         let moves = tokio::select! {

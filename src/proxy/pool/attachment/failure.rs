@@ -295,7 +295,7 @@ impl Attachment<'_> {
 
     /// Handles a broken connection, or a fatal `error` from the server.
     pub(super) async fn on_server_lost(&mut self, error: Vec<u8>) -> AttachmentEnd {
-        let cause = LossCause::of_disconnect(sqlstate(&error));
+        let cause = LossCause::of_disconnect(&error);
         Box::pin(self.leave_server(error, cause)).await
     }
 
