@@ -100,6 +100,8 @@ pub(super) struct Attachment<'a> {
     is_movable: bool,
     /// Whether the client has yet to end a transaction that was lost with its server.
     is_lost: bool,
+    /// Whether a rollback of that transaction is on its way. The client may only be preparing it.
+    is_rolling_back: bool,
     /// Whether the backend has been seen waiting for synchronous standbys to acknowledge a commit.
     /// It must not be canceled then.
     awaits_standbys: bool,
@@ -155,6 +157,7 @@ impl<'a> Attachment<'a> {
             is_held: false,
             is_movable: false,
             is_lost: false,
+            is_rolling_back: false,
             awaits_standbys: false,
             is_broken: false,
             uninspected_since: None,

@@ -222,6 +222,8 @@ pub(crate) struct Relay {
     is_change_reported: bool,
     /// Whether the client has yet to end a transaction that was lost with its server.
     is_transaction_lost: bool,
+    /// Whether a rollback of that transaction is on its way. The client may only be preparing it.
+    is_rolling_back: bool,
     /// Whether the client's partly received request was canceled before it reached a server.
     is_canceled: bool,
     pub(crate) guard: CommitGuard,
@@ -265,6 +267,7 @@ impl Relay {
             is_description_due: false,
             is_change_reported,
             is_transaction_lost,
+            is_rolling_back: false,
             guard,
             withheld: Withheld::default(),
             internal_query: None,
@@ -543,6 +546,10 @@ impl Relay {
     fn note_delivery(&mut self, replies: &[u8]) {
         let is_complete = !self.protocol.is_busy();
         self.request.delivered(replies, is_complete);
+        if is_complete && std::mem::take(&mut self.is_rolling_back) {
+            self.is_transaction_lost =
+                self.protocol.settled_status() == Some(transaction_status::FAILED);
+        }
         if is_complete || self.request.has_replied {
             self.statements.delivered(is_complete);
         }

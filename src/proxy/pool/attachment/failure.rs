@@ -219,6 +219,7 @@ impl Attachment<'_> {
         let answer =
             Answer::for_lost_transaction(&self.client.wire.unread, &self.client.session.statements);
         self.is_lost = answer.as_ref().is_some_and(|answer| answer.in_transaction);
+        self.is_rolling_back = answer.is_none();
         let Some(answer) = answer else { return Ok(()) };
         self.answer(&answer).await?;
         if !answer.in_transaction {

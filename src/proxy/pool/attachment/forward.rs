@@ -267,6 +267,9 @@ impl Attachment<'_> {
     }
 
     fn note_delivery(&mut self, replies: &[u8]) {
+        if self.exchange.is_settled() && std::mem::take(&mut self.is_rolling_back) {
+            self.is_lost = self.exchange.status == transaction_status::FAILED;
+        }
         let request = &mut self.client.request;
         request.delivered(replies, self.exchange.is_settled());
         if let Some(probe) = self.client.session.probe.as_mut().filter(|_| !request.is_open) {

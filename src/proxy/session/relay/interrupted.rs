@@ -94,6 +94,7 @@ impl Relay {
         }
         let answer = Answer::for_lost_transaction(&self.to_server.pending, &self.statements);
         self.is_transaction_lost = answer.as_ref().is_some_and(|answer| answer.in_transaction);
+        self.is_rolling_back = answer.is_none();
         let Some(answer) = answer else { return Ok(()) };
         if !answer.in_transaction {
             self.protocol = ProtocolState::default();

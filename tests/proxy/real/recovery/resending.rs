@@ -179,6 +179,7 @@ async fn a_lost_transaction_is_reported_to_the_statement_that_ends_it() {
     for (mut client, (request, expected)) in clients {
         client.run("C|S").await;
         client.run("Q DEALLOCATE ALL").await;
+        assert_eq!(client.run("P unused:ROLLBACK|S").await, "1<E>");
         assert_eq!(client.run(request).await, expected);
         assert_eq!(client.run("Q TABLE t").await, "TC<I>");
     }
