@@ -413,6 +413,13 @@ fn a_primary_with_unlogged_tables_is_awaited_after_the_commit_and_after_an_abort
             leader.receive(name, sealed_report(&seal(name)));
         }
         assert_eq!(grantee(leader.plan(&bench).proposal), "b", "a is not reporting");
+        let mut elected = TestLeader::new();
+        elected.plan(&bench);
+        elected.advance_ms(4_000);
+        for name in ["b", "c"] {
+            elected.receive(name, sealed_report(&seal(name)));
+        }
+        assert_eq!(elected.plan(&bench).proposal, None, "a has not reached the new leader yet");
         leader.receive("a", ended_report("a", 2, false));
         assert_eq!(leader.plan(&bench).proposal, None);
         let mut later = bench.clone();

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quorate_types::MemberName;
 
+use super::PAUSED_REPORT_TIMEOUT;
 use crate::plan::{PRIMARY_RESTART_TIMEOUT, PROMOTION_DEADLINE, PlanPass, UNLOGGED_HOLDER_TIMEOUT};
 use crate::state::observation::MemberCondition;
 use crate::state::{CloseReason, ClusterState, OperationKind};
@@ -49,11 +50,14 @@ impl PlanPass<'_> {
         // A clock that was set back must not prolong the wait.
         let waited = Duration::from_millis(self.wall.0.abs_diff(since.0));
         let holder = &state.tenure.as_ref()?.member;
-        let timeout = match self.fresh_report(holder)?.report.condition {
-            MemberCondition::Starting | MemberCondition::Standby(_) | MemberCondition::Unknown => {
-                UNLOGGED_HOLDER_TIMEOUT
-            }
-            _ => PRIMARY_RESTART_TIMEOUT,
+        let timeout = match self.fresh_report(holder).map(|observed| &observed.report.condition) {
+            None if self.unreachable_for(holder) >= PAUSED_REPORT_TIMEOUT => return None,
+            // A new Raft leader may receive the standbys' reports first.
+            None
+            | Some(
+                MemberCondition::Starting | MemberCondition::Standby(_) | MemberCondition::Unknown,
+            ) => UNLOGGED_HOLDER_TIMEOUT,
+            Some(_) => PRIMARY_RESTART_TIMEOUT,
         };
         (waited < timeout).then_some(holder)
     }
