@@ -424,6 +424,9 @@ fn a_primary_with_unlogged_tables_is_awaited_after_the_commit_and_after_an_abort
         assert_eq!(leader.plan(&bench).proposal, None);
         let mut later = bench.clone();
         later.wall.0 += 30_000;
+        assert_eq!(leader.plan(&later).proposal, None, "a is busy with its files");
+        let problems = vec!["could not start PostgreSQL".to_owned()];
+        leader.receive("a", MemberReport { problems, ..ended_report("a", 2, false) });
         assert_eq!(grantee(leader.plan(&later).proposal), "b");
         let mut starting = ended_report("a", 2, false);
         starting.condition = crate::state::observation::MemberCondition::Starting;

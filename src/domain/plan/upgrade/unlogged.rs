@@ -7,7 +7,8 @@ use quorate_types::MemberName;
 
 use super::PAUSED_REPORT_TIMEOUT;
 use crate::plan::{PRIMARY_RESTART_TIMEOUT, PROMOTION_DEADLINE, PlanPass, UNLOGGED_HOLDER_TIMEOUT};
-use crate::state::observation::MemberCondition;
+use crate::state::cause::CauseKind;
+use crate::state::observation::{MemberCondition, MemberReport};
 use crate::state::{CloseReason, ClusterState, OperationKind};
 
 impl ClusterState {
@@ -50,15 +51,23 @@ impl PlanPass<'_> {
         // A clock that was set back must not prolong the wait.
         let waited = Duration::from_millis(self.wall.0.abs_diff(since.0));
         let holder = &state.tenure.as_ref()?.member;
-        let timeout = match self.fresh_report(holder).map(|observed| &observed.report.condition) {
-            None if self.unreachable_for(holder) >= PAUSED_REPORT_TIMEOUT => return None,
+        let timeout = match self.fresh_report(holder) {
             // A new Raft leader may receive the standbys' reports first.
-            None
-            | Some(
-                MemberCondition::Starting | MemberCondition::Standby(_) | MemberCondition::Unknown,
-            ) => UNLOGGED_HOLDER_TIMEOUT,
-            Some(_) => PRIMARY_RESTART_TIMEOUT,
+            None if self.unreachable_for(holder) >= PAUSED_REPORT_TIMEOUT => return None,
+            Some(observed) if has_failed(&observed.report) => PRIMARY_RESTART_TIMEOUT,
+            _ => UNLOGGED_HOLDER_TIMEOUT,
         };
         (waited < timeout).then_some(holder)
+    }
+}
+
+/// A member is also down while it swaps its data directory or removes scratch files.
+fn has_failed(report: &MemberReport) -> bool {
+    match report.condition {
+        MemberCondition::Starting | MemberCondition::Standby(_) | MemberCondition::Unknown => false,
+        MemberCondition::Down => report.problems_with_causes().any(|(_, cause)| {
+            !matches!(cause.kind, CauseKind::ConfigurationDiffers | CauseKind::PreparingShutdown)
+        }),
+        _ => true,
     }
 }
