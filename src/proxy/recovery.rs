@@ -35,7 +35,7 @@ pub(crate) use listeners::{DeliveryMark, ListenerHold, ListenerState, NOTIFICATI
 pub(crate) use lost_server::LostServer;
 pub(crate) use request::{REQUEST_BYTES_MAX, RequestEffect, RequestLog, StatementTexts};
 
-/// What becomes of an interrupted request.
+/// The result of recovering an interrupted request.
 pub(crate) enum Recovery {
     /// It counts as not sent yet.
     Resend,

@@ -37,13 +37,13 @@ const INSUFFICIENT_PRIVILEGE: &str = "42501";
 #[derive(Debug, Default)]
 pub(crate) struct ProbeRefusals(Mutex<BTreeMap<(String, String), Arc<AtomicBool>>>);
 
-/// What happens to a client's message.
+/// The next step for a message from the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ProbeStep {
     Forward,
     /// It is offered again after the next replies.
     Wait,
-    /// The same, and the caller must [start](CommitProbe::start) the probe.
+    /// The message waits, and the caller must [start](CommitProbe::start) the probe.
     Probe,
 }
 

@@ -74,7 +74,7 @@ pub(super) fn xid_bound(promotion: &str, old_epoch: u64, epoch: u64) -> Option<u
     promotion.strip_prefix(&format!("{epoch}:{old_epoch}:"))?.parse().ok()
 }
 
-/// What is known about a commit that was sent, once the next primary has passed its barrier.
+/// The evidence about a commit that was sent, once the next primary has passed its barrier.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CommitFacts<'a> {
     /// The transaction's ID just before the commit; `None` if it had written nothing.

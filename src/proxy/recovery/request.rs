@@ -161,7 +161,7 @@ fn encoded_len<'a>(messages: impl Iterator<Item = (u8, &'a [u8])>) -> usize {
     messages.map(|(_, body)| HEADER_BYTES + body.len()).sum()
 }
 
-/// What a request can have done, judging by its text.
+/// The possible effects of a request, derived from its text.
 #[derive(Debug, Default)]
 pub(crate) struct RequestEffect {
     /// Whether it may commit anything but reads.

@@ -20,7 +20,7 @@ pub(super) const DEALLOCATE_ALL: &[u8] = b"DEALLOCATE ALL\0";
 pub(super) struct ParsedStatements {
     /// The text and parameter types of each statement, as in its Parse message.
     named: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// The same for the unnamed statement; empty if there is none.
+    /// The text and parameter types of the unnamed statement; empty if there is none.
     unnamed: Vec<u8>,
     /// The messages whose replies the client has not received.
     pending: Vec<u8>,

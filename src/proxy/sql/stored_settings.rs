@@ -74,7 +74,7 @@ impl Default for ScanNumber {
 pub(crate) enum Effect {
     /// Changes this setting beyond the transaction.
     Changes(String),
-    /// The same for a setting whose name is unknown.
+    /// Changes a setting whose name is unknown beyond the transaction.
     ComputesName,
     /// Changes a setting whose name is unknown, for the transaction only.
     ComputesLocalName,

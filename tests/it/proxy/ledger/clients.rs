@@ -19,7 +19,7 @@ use crate::proxy::{AUTO, POOL, RO, RW};
 /// A session's name and the number of one of its requests.
 pub type Key = (String, u64);
 
-/// What a client saw of one request.
+/// The result of one request, as its client saw it.
 #[derive(Debug)]
 pub struct Reply {
     pub key: Key,
