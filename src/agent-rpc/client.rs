@@ -200,10 +200,9 @@ impl<T: Transport> RpcClient<T> {
     }
 
     /// Updates the client's list of controllers to the one that the leader reported. Ignores an
-    /// empty list, and one older than the last, judging by control plane generation (raised by each
-    /// recovery from quorum loss) and Raft log index. Configured addresses missing from the list
-    /// are kept and tried last, because the Raft log may be older than the controllers'
-    /// configuration files.
+    /// empty list, and one older than the last, judging by control plane generation and Raft log
+    /// index. Configured addresses missing from the list are kept and tried last, because the Raft
+    /// log may be older than the controllers' configuration files.
     pub fn update_controllers(&self, reported: Vec<ControllerInfo>, at: (Generation, u64)) {
         if reported.is_empty() {
             return;

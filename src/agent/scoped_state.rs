@@ -53,15 +53,15 @@ pub(super) struct PostmasterState {
     pub restart_due: Option<String>,
     /// Whether the primary hangs and must be demoted.
     pub hung: bool,
-    /// The epoch (timeline ID) for which the agent renews the primary's lease, and the guard
-    /// process that supervises that primary.
+    /// The epoch for which the agent renews the primary's lease, and the guard process that
+    /// supervises that primary.
     pub claim: Option<(Epoch, GuardId)>,
     pub lease: Option<HolderLease>,
     /// Whether the primary's lease is being extended through its peers because no controller
     /// responds (failsafe mode).
     pub in_failsafe: bool,
-    /// Epoch (timeline ID) for which a controller refused to renew the primary's lease. That lease
-    /// is never extended through the peers in failsafe mode.
+    /// Epoch for which a controller refused to renew the primary's lease. That lease is never
+    /// extended through the peers in failsafe mode.
     pub refused: Option<Epoch>,
     /// The lease under which the primary was found to be cut off from the network. Any extension
     /// of the lease voids that finding.
@@ -71,8 +71,8 @@ pub(super) struct PostmasterState {
     /// Start LSN of each epoch in the timeline history, once PostgreSQL is promoted or the
     /// outcome of its promotion is announced.
     pub lineage: Option<Lineage>,
-    /// Set while a primary is stopping: the epoch (timeline ID) that it served, and whether
-    /// PostgreSQL exited on its own.
+    /// Set while a primary is stopping: the epoch that it served, and whether PostgreSQL exited on
+    /// its own.
     pub ending: Option<(Epoch, bool)>,
 }
 

@@ -74,7 +74,7 @@ struct StreamObservation {
 }
 
 /// Records whether this cascaded standby is streaming. Returns `None` if it is not configured to
-/// follow the epoch (primary's timeline) that the control plane has assigned to it.
+/// follow the epoch that the control plane has assigned to it.
 fn observe_stream<D: Database, C: Clock>(
     shared: &MemberContext<D, C>,
     duty: &StandbyDuty,

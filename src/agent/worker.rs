@@ -190,7 +190,7 @@ struct RunningServer {
     /// way.
     sealing: Option<SealProgress>,
     /// The standby's known streaming configuration, and when it may poll for WAL less often once it
-    /// is sealed (cut off from all WAL sources).
+    /// is sealed.
     stream: Option<StreamOptions>,
     idle_at: Option<BootTime>,
     /// Time of the next maintenance run, and the inputs of the last one.

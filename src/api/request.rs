@@ -67,8 +67,8 @@ pub(super) fn future_time(at_unix_ms: u64, now: WallMillis) -> Result<Option<Wal
     }
 }
 
-/// Refuses an API request that expects the cluster to be in another epoch (timeline ID) than it is.
-/// An expected epoch of 0 matches any.
+/// Refuses an API request that expects the cluster to be in another epoch than it is. An expected
+/// epoch of 0 matches any.
 pub(super) fn check_epoch(expected: u64, committed: &ClusterState) -> Result<(), Error> {
     let (expected, actual) = (Epoch(expected), committed.epoch);
     match expected == Epoch(0) || expected == actual {

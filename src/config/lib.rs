@@ -130,8 +130,7 @@ pub struct NodeConfig {
     pub advertise: Address,
     /// Directory of the Raft store and of member state.
     pub data_dir: PathBuf,
-    /// Directory for sockets and for the files of the guards (fencing processes). Defaults to
-    /// `<data_dir>/run`.
+    /// Directory for sockets and for the files of the guards. Defaults to `<data_dir>/run`.
     pub run_dir: PathBuf,
     pub log_format: LogFormat,
 }

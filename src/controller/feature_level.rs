@@ -1,5 +1,4 @@
-//! Raises the feature level (which features the control plane may use) once all nodes support a
-//! higher one.
+//! Raises the feature level once all nodes support a higher one.
 //!
 //! All members of the Raft group, including learners, and the agents of all cluster members must
 //! confirm that they support the new level; a node that does not respond blocks the raise. This
@@ -30,8 +29,8 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, Default)]
 pub(super) struct LevelRaiser {
     checked_at: Option<BootTime>,
-    /// The highest feature level (version of the enabled feature set) proposed to Raft so far. The
-    /// proposal may be committed at any time.
+    /// The highest feature level proposed to Raft so far. The proposal may be committed at any
+    /// time.
     proposed: FeatureLevel,
     /// The last logged reason why newer features could not be enabled across the control plane.
     wait_reason: String,
@@ -113,15 +112,13 @@ impl LevelRaiser {
     }
 }
 
-/// Returns the feature level (version of the enabled feature set) as the Raft leader of `term`
-/// knows it. It is unknown until the leader has applied an entry of its own term, because an
-/// earlier entry may have raised the level.
+/// Returns the feature level as the Raft leader of `term` knows it. It is unknown until the leader
+/// has applied an entry of its own term, because an earlier entry may have raised the level.
 fn level_in_use(applied: &AppliedState, term: u64) -> Option<FeatureLevel> {
     (applied.term == term).then_some(applied.state.level)
 }
 
-/// Returns the highest feature level (version of the feature set) that all nodes of the Raft group
-/// support.
+/// Returns the highest feature level that all nodes of the Raft group support.
 async fn common_level<R: Consensus>(raft: &R) -> Result<FeatureLevel, String> {
     let answers = raft.peer_levels(None).await;
     let metrics = raft.metrics();

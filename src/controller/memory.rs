@@ -330,9 +330,9 @@ impl LeaderMemory {
         true
     }
 
-    /// Returns the highest feature level (version of the feature set) that the agents of all
-    /// members currently support, or an error naming a member that does not report. An old report
-    /// does not count, because the member may come back with an older version.
+    /// Returns the highest feature level that the agents of all members currently support, or an
+    /// error naming a member that does not report. An old report does not count, because the member
+    /// may come back with an older version.
     pub(super) fn common_agent_level(
         &self,
         state: &ControlState,

@@ -42,8 +42,8 @@ pub use recovery::recover;
 pub use spec::check_spec;
 pub(crate) use upgrade::{check_ready, check_revert_start, check_upgrade_start, package_problem};
 
-/// Maximum number of synchronous configurations (values of `synchronous_standby_names`) whose
-/// acknowledged commits a failover may have to preserve at once.
+/// Maximum number of synchronous configurations whose acknowledged commits a failover may have to
+/// preserve at once.
 pub const SYNCS_MAX: usize = 32;
 /// Maximum number of PostgreSQL crash timestamps kept per cluster, for the limit on crash
 /// failovers.
@@ -861,9 +861,8 @@ fn record_health(
 // ---- synchronous configurations ----
 
 /// Adds the synchronous configuration of a newer epoch to those that a failover must satisfy. Drops
-/// each older configuration that is the only one of its epoch and whose read quorum (enough
-/// standbys to have every acknowledged commit) is met whenever that of the new one is. This keeps
-/// the list short however many promotions fail in a row.
+/// each older configuration that is the only one of its epoch and whose read quorum is met whenever
+/// that of the new one is. This keeps the list short however many promotions fail in a row.
 fn add_sync(state: &mut ClusterState, sync: SyncConfig) {
     let all = state.syncs.clone();
     let alone = |c: &SyncConfig| all.iter().filter(|o| o.epoch == c.epoch).count() == 1;

@@ -45,17 +45,15 @@ pub enum Mutant {
     /// Injected fault: the command that chooses a new primary is not checked against the
     /// synchronous configurations in force.
     NoCompareAndSet,
-    /// Injected fault: a failover chooses the next primary without a read quorum (enough standbys
-    /// to have every acknowledged commit).
+    /// Injected fault: a failover chooses the next primary without a read quorum.
     NoReadQuorum,
     /// Injected fault: a standby that has reported its final LSN for a failover may keep receiving
     /// WAL from the old primary.
     NoSeal,
-    /// Injected fault: a new primary opens for writes without a barrier (a WAL record that its
-    /// synchronous standbys must flush first).
+    /// Injected fault: a new primary opens for writes without a barrier.
     NoBarrier,
     /// Injected fault: the old synchronous configuration is dropped before standbys have flushed a
-    /// barrier (a test WAL record) under the new one.
+    /// barrier under the new one.
     ChangeEndsUnconfirmed,
     /// Injected fault: a synchronous configuration is dropped as soon as an epoch with another one
     /// is granted and no configuration change is in progress.
@@ -85,8 +83,8 @@ pub enum Mutant {
     NoClockFactor,
     /// Injected fault: the primary does not check its lease against the clock before it acts.
     LeaseNeverEnds,
-    /// Injected fault: any guard (fencing process) of a member may run PostgreSQL as primary, not
-    /// only the one that the epoch was granted to.
+    /// Injected fault: any guard of a member may run PostgreSQL as primary, not only the one that
+    /// the epoch was granted to.
     GuardNotCompared,
     /// Injected fault: a primary opens for writes before the control plane has recorded it as
     /// active.
@@ -97,8 +95,7 @@ pub enum Mutant {
     /// Injected fault: a standby whose WAL has diverged streams from the primary without being
     /// rewound.
     FollowsDiverged,
-    /// Injected fault: a standby's seal (its promise to reject older WAL) from an earlier failover
-    /// counts for the next one.
+    /// Injected fault: a standby's seal from an earlier failover counts for the next one.
     OldSealCounts,
     /// Injected fault: an early failover (before the old lease expires) checks only the newest
     /// synchronous configuration, not all that are in force.
@@ -274,8 +271,7 @@ pub enum Mutant {
     /// Injected fault: a promotion takes the next free timeline, not that of its epoch, and this is
     /// not checked.
     TimelineNotEpoch,
-    /// Injected fault: a barrier (the WAL record that confirms new synchronous standbys) does not
-    /// wait until every walsender has the new configuration.
+    /// Injected fault: a barrier does not wait until every walsender has the new configuration.
     WalsendersNotRefreshed,
     /// Injected fault: a standby that is still replaying is sealed at its replay LSN.
     EarlySealAtReplayLsn,

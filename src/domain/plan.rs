@@ -74,8 +74,7 @@ pub const SYNC_WIDEN_DELAY: Duration = Duration::from_secs(5);
 /// Minimum time for which a failed promotion lowers a member's rank. The penalty also lasts until a
 /// primary is active.
 pub const FAILED_PROMOTION_TTL: Duration = Duration::from_secs(10);
-/// How long a failover waits for the switchover target to be sealed (to stop streaming and report
-/// its final LSN).
+/// How long a failover waits for the switchover target to be sealed.
 pub const TARGET_SEAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a failover waits for a primary that restarts in place.
 pub const PRIMARY_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
@@ -89,8 +88,7 @@ pub const SWITCHOVER_DEADLINE: Duration = Duration::from_secs(20);
 /// Maximum time for the promotion of a member that was granted an epoch, even if it renews its
 /// lease.
 pub const PROMOTION_DEADLINE: Duration = Duration::from_secs(60);
-/// How long a manual failover waits for its target to be sealed (to stop streaming and report its
-/// final LSN).
+/// How long a manual failover waits for its target to be sealed.
 pub const FAILOVER_TARGET_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a manual failover waits for a candidate before the operation fails.
 pub const FAILOVER_DEADLINE: Duration = Duration::from_secs(60);

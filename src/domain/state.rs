@@ -169,7 +169,7 @@ pub struct ClusterState {
     /// Removed members, which cannot register again automatically.
     #[serde(default)]
     pub removed: BTreeMap<MemberName, MemberTombstone>,
-    /// The highest epoch (a primary's term, equal to its timeline ID) that was ever granted.
+    /// The highest epoch that was ever granted.
     #[serde(default)]
     pub epoch: Epoch,
     /// Which member may be primary in `epoch`, and how far its promotion is; `None` until the
@@ -581,16 +581,14 @@ impl Member {
     }
 }
 
-/// The right of one member to be primary in one epoch, tied to one run of its guard (the process
-/// that fences PostgreSQL).
+/// The right of one member to be primary in one epoch, tied to one run of its guard.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tenure {
     /// The epoch in which the member may be primary. It serves as the fencing token.
     pub epoch: Epoch,
     /// The member that holds the right to be primary in this epoch.
     pub member: MemberName,
-    /// The only run of the guard (fencing process) under which PostgreSQL may be primary in this
-    /// epoch.
+    /// The only run of the guard under which PostgreSQL may be primary in this epoch.
     pub guard: GuardId,
     pub stage: TenureStage,
     /// Set when the control plane ends this primary's epoch. No lease renewal is acknowledged after
@@ -638,7 +636,7 @@ pub enum TenureStage {
     },
 }
 
-/// Why and when the control plane closed an epoch (stopped renewing its primary's lease).
+/// Why and when the control plane closed an epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochClosure {
     pub reason: CloseReason,
@@ -646,7 +644,7 @@ pub struct EpochClosure {
     pub at: WallMillis,
 }
 
-/// Why the control plane closed an epoch (stopped renewing its primary's lease).
+/// Why the control plane closed an epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CloseReason {
@@ -718,8 +716,7 @@ pub enum OperationKind {
     RestartPrimary { member: MemberName },
     /// Restart members one at a time, the primary last and by switchover.
     RollingRestart {
-        /// For each member, the ID of the guard process (PostgreSQL's supervisor) that the restart
-        /// terminates.
+        /// For each member, the ID of the guard process that the restart terminates.
         guards: BTreeMap<MemberName, GuardId>,
         /// The member that is currently restarting.
         at: Option<MemberName>,
@@ -730,7 +727,7 @@ pub enum OperationKind {
     /// Job that restarts a standby.
     Restart {
         member: MemberName,
-        /// ID of the guard process (PostgreSQL's supervisor) that the restart terminates.
+        /// ID of the guard process that the restart terminates.
         guard: GuardId,
     },
     /// Job that reloads a member's PostgreSQL configuration.

@@ -46,23 +46,22 @@ const REPLY_BYTES_MAX: usize = 4096;
 /// PostgreSQL.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The guard (PostgreSQL's fencing process) refused the agent's request.
+    /// The guard refused the agent's request.
     #[error(transparent)]
     Refused(#[from] GuardRefusal),
-    /// A request to the guard (PostgreSQL's fencing process) timed out. It may or may not have been
-    /// executed.
+    /// A request to the guard timed out. It may or may not have been executed.
     #[error("the guard did not respond within {after:?}")]
     TimedOut { after: Duration },
-    /// The connection to the guard (PostgreSQL's fencing process) closed. It is unknown whether the
-    /// guard is alive or executed the request.
+    /// The connection to the guard closed. It is unknown whether the guard is alive or executed the
+    /// request.
     #[error("lost the connection to the guard")]
     Lost,
-    /// A new guard (PostgreSQL's fencing process) cannot start, because another guard, or the
-    /// postmaster's parent process, is running in the run directory. Attach to that guard instead.
+    /// A new guard cannot start, because another guard, or the postmaster's parent process, is
+    /// running in the run directory. Attach to that guard instead.
     #[error("another guard is running in {}", run_dir.display())]
     AnotherGuard { run_dir: PathBuf },
-    /// A new guard (PostgreSQL's fencing process) cannot start, because PostgreSQL processes of the
-    /// previous one may still be running. See [`prove_empty`].
+    /// A new guard cannot start, because PostgreSQL processes of the previous one may still be
+    /// running. See [`prove_empty`].
     #[error("PostgreSQL processes of a previous guard may still be running; see {}", log.display())]
     EarlierTree { log: PathBuf },
     #[error("the guard failed to start (exit code {code:?}); see {}", log.display())]
@@ -186,9 +185,8 @@ impl GuardClient {
         }
     }
 
-    /// Connects to the guard (PostgreSQL's fencing process) in `run_dir`, displacing any previous
-    /// client. Returns `None` if no guard is running. Use [`prove_empty`] to check for leftover
-    /// PostgreSQL processes.
+    /// Connects to the guard in `run_dir`, displacing any previous client. Returns `None` if no
+    /// guard is running. Use [`prove_empty`] to check for leftover PostgreSQL processes.
     pub async fn attach(run_dir: &Path, deadline: Duration) -> Result<Option<GuardClient>, Error> {
         match timeout(deadline, Self::attach_inner(run_dir)).await {
             Ok(result) => result,
@@ -268,8 +266,7 @@ impl GuardClient {
         self.expect_done(Request::Kill).await
     }
 
-    /// Queries the status of the guard (the fencing process) and of the PostgreSQL processes under
-    /// it.
+    /// Queries the status of the guard and of the PostgreSQL processes under it.
     pub async fn status(&self) -> Result<GuardStatus, Error> {
         match self.shared.request(Request::Status, REQUEST_TIMEOUT).await? {
             (Reply::Status(status), _) => Ok(*status),
@@ -277,8 +274,7 @@ impl GuardClient {
         }
     }
 
-    /// Asks the guard (the fencing process) to exit. It refuses while any PostgreSQL process under
-    /// it is alive.
+    /// Asks the guard to exit. It refuses while any PostgreSQL process under it is alive.
     pub async fn exit(&self) -> Result<(), Error> {
         self.expect_done(Request::Exit).await
     }
@@ -468,10 +464,10 @@ async fn read_replies(shared: Arc<ClientState>) {
     shared.tree.send_replace(TreeState::Lost);
 }
 
-/// Verifies that all PostgreSQL processes have exited after their guard (fencing process) has died,
-/// using the boot ID, PIDs and start times in `guard.json` in `run_dir`. Waits up to `deadline`.
-/// With `kill`, it first kills the guard and the postmaster's parent process if they remain.
-/// Otherwise it kills nothing.
+/// Verifies that all PostgreSQL processes have exited after their guard has died, using the boot
+/// ID, PIDs and start times in `guard.json` in `run_dir`. Waits up to `deadline`. With `kill`, it
+/// first kills the guard and the postmaster's parent process if they remain. Otherwise it kills
+/// nothing.
 pub async fn prove_empty(
     run_dir: &Path,
     kill: bool,

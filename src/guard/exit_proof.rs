@@ -1,5 +1,4 @@
-//! Verifies that all PostgreSQL processes started by a previous guard (fencing process) have
-//! exited.
+//! Verifies that all PostgreSQL processes started by a previous guard have exited.
 
 use std::io::{self, Write as _};
 use std::os::fd::{AsFd, OwnedFd};
@@ -22,9 +21,9 @@ const CGROUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// guard itself may still be alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TreeExitProof {
-    /// PostgreSQL was never started in this run directory, and no guard (fencing process) that
-    /// could start it is alive. This relies on the directory's files: it does not prove that the
-    /// directory was not wiped.
+    /// PostgreSQL was never started in this run directory, and no guard that could start it is
+    /// alive. This relies on the directory's files: it does not prove that the directory was not
+    /// wiped.
     NeverRan,
     /// The PostgreSQL process tree was started, and all its processes have exited.
     Empty,
@@ -40,8 +39,8 @@ pub enum TreeExitProof {
 /// then be treated as alive.
 #[derive(Debug, thiserror::Error)]
 pub enum ProofError {
-    /// PostgreSQL cannot be considered stopped, because its previous guard (fencing process) is
-    /// alive and could still start it.
+    /// PostgreSQL cannot be considered stopped, because its previous guard is alive and could still
+    /// start it.
     #[error("a guard is still running (PID {pid})")]
     GuardAlive { pid: i32 },
     /// Some PostgreSQL processes of the previous guard were still running when the wait timed out.
@@ -57,16 +56,15 @@ pub enum ProofError {
     Io { path: PathBuf, source: io::Error },
 }
 
-/// Finds the PostgreSQL processes of a previous guard (fencing process) in `run_dir` and waits up
-/// to `wait` for them to exit. With `kill`, the guard and the postmaster's parent process are
-/// killed first, each identified by boot ID, PID and start time. Blocks the thread.
+/// Finds the PostgreSQL processes of a previous guard in `run_dir` and waits up to `wait` for them
+/// to exit. With `kill`, the guard and the postmaster's parent process are killed first, each
+/// identified by boot ID, PID and start time. Blocks the thread.
 pub fn prove(run_dir: &Path, kill: bool, wait: Duration) -> Result<TreeExitProof, ProofError> {
     prove_unless_locked(run_dir, kill, wait, is_locked)
 }
 
-/// Checks that the PostgreSQL processes of a previous guard (fencing process) have exited, for a
-/// new guard that already holds the run directory's lock. Unlike `prove`, it neither waits nor
-/// kills.
+/// Checks that the PostgreSQL processes of a previous guard have exited, for a new guard that
+/// already holds the run directory's lock. Unlike `prove`, it neither waits nor kills.
 pub fn prove_holding_lock(run_dir: &Path) -> Result<TreeExitProof, ProofError> {
     prove_unless_locked(run_dir, false, Duration::ZERO, |_| Ok(false))
 }

@@ -14,8 +14,8 @@ use crate::socket;
 use crate::status::FencingKind;
 use crate::sys::{self, Forked};
 
-/// Maximum size in bytes of a message between the guard (the fencing process) and its child, the
-/// init process that runs the postmaster.
+/// Maximum size in bytes of a message between the guard and its child, the init process that runs
+/// the postmaster.
 pub const MESSAGE_BYTES_MAX: usize = 8;
 /// Message from the guard to the init process: the init is recorded in `guard.json` and may start
 /// the postmaster.
@@ -62,8 +62,8 @@ impl InitMessage {
 }
 
 /// Runs the init process, the postmaster's parent, after it has been forked. `control` is connected
-/// to the guard (the fencing process). `lock` is the locked file, kept open so that the lock is
-/// held until both processes have exited.
+/// to the guard. `lock` is the locked file, kept open so that the lock is held until both processes
+/// have exited.
 pub fn run(control: OwnedFd, lock: BorrowedFd<'_>, prepared: &ExecArgs, kind: FencingKind) -> ! {
     set_name(c"quorate-init");
     let Some(control) = close_other_fds(&control, lock) else { exit(10) };

@@ -49,11 +49,10 @@ pub use status::{FencingKind, GuardStatus, ProcessExit, TreeState};
 
 /// Name of the guard's socket in its run directory.
 pub const SOCKET_FILE: &str = "guard.sock";
-/// Name of the file in the run directory that identifies the guard (PostgreSQL's fencing process)
-/// and the postmaster's parent process.
+/// Name of the file in the run directory that identifies the guard and the postmaster's parent
+/// process.
 pub const RECORD_FILE: &str = "guard.json";
-/// Name of the lock file that is held while the guard (PostgreSQL's fencing process) or the
-/// postmaster's parent process is alive.
+/// Name of the lock file that is held while the guard or the postmaster's parent process is alive.
 pub const LOCK_FILE: &str = "guard.lock";
 /// Name of the guard's log file in its run directory. A guard writes only a few lines.
 pub const LOG_FILE: &str = "guard.log";

@@ -15,7 +15,7 @@ use crate::spec::StartSpec;
 use crate::status::{FencingKind, ProcessExit, TreeState};
 use crate::sys::{self, Forked};
 
-/// The state that the guard (the fencing process) needs to start PostgreSQL.
+/// The state that the guard needs to start PostgreSQL.
 pub struct StartContext<'a> {
     /// Directory that holds `guard.json`, the record of the processes that supervise PostgreSQL.
     pub run_dir: &'a Path,

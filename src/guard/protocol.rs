@@ -39,8 +39,7 @@ pub enum Request {
     Signal(i32),
     /// Kill the whole PostgreSQL process tree.
     Kill,
-    /// Request for the status of the guard (the fencing process) and of the PostgreSQL processes
-    /// under it.
+    /// Request for the status of the guard and of the PostgreSQL processes under it.
     Status,
     /// Request the file descriptor used to prove that all PostgreSQL processes have exited.
     PidFd,

@@ -1,5 +1,5 @@
-//! `guard.json`: identifies the guard (PostgreSQL's fencing process) and the postmaster's parent
-//! process. The agent reads it if the guard has died.
+//! `guard.json`: identifies the guard and the postmaster's parent process. The agent reads it if
+//! the guard has died.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -12,8 +12,8 @@ use crate::status::FencingKind;
 use crate::{RECORD_FILE, sys};
 
 /// Contents of `guard.json`, which identifies the processes that supervise PostgreSQL. It is
-/// written when the guard (the fencing process) starts, and again after the postmaster's parent is
-/// forked but before that may start anything. So PostgreSQL never runs without being recorded.
+/// written when the guard starts, and again after the postmaster's parent is forked but before that
+/// may start anything. So PostgreSQL never runs without being recorded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuardRecord {
     pub guard_id: GuardId,

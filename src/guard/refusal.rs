@@ -67,15 +67,14 @@ impl StartStage {
     }
 }
 
-/// The reason why the guard (PostgreSQL's fencing process) did not execute a request. Nothing has
-/// changed, except as documented for [`GuardRefusal::Failed`].
+/// The reason why the guard did not execute a request. Nothing has changed, except as documented
+/// for [`GuardRefusal::Failed`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum GuardRefusal {
     /// The packet cannot be decoded.
     #[error("the guard could not decode the request")]
     Malformed,
-    /// The guard (PostgreSQL's fencing process) runs an older version that does not know this
-    /// request.
+    /// The guard runs an older version that does not know this request.
     #[error("the guard does not support this request")]
     Unsupported,
     /// The start request is refused: this guard process has already started PostgreSQL, and does so
@@ -86,8 +85,8 @@ pub enum GuardRefusal {
     /// running.
     #[error("the postmaster is not running under this guard")]
     NotRunning,
-    /// The request is refused because PostgreSQL has exited. A guard (fencing process) cannot start
-    /// it a second time, so it has no lease left to enforce.
+    /// The request is refused because PostgreSQL has exited. A guard cannot start it a second time,
+    /// so it has no lease left to enforce.
     #[error("the guard's PostgreSQL processes have exited")]
     TreeEnded,
     /// The guard refuses to exit while any of its PostgreSQL processes is running.

@@ -23,7 +23,7 @@ use crate::status::{GuardStatus, TreeState};
 use crate::timer::FenceTimer;
 use crate::{LOCK_FILE, SOCKET_FILE, exit_proof, socket, sys};
 
-/// The guard (the fencing process) exits after this long with no client and no running PostgreSQL.
+/// The guard exits after this long with no client and no running PostgreSQL.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Interval between checks of whether all processes have exited, for a process tree without a PID
 /// namespace.

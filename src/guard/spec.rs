@@ -1,4 +1,4 @@
-//! Parameters with which the guard (the fencing process) is asked to start PostgreSQL.
+//! Parameters with which the guard is asked to start PostgreSQL.
 
 use std::ffi::CString;
 use std::io;

@@ -1,4 +1,4 @@
-//! Status types of the guard (the fencing process) and of the PostgreSQL processes under it.
+//! Status types of the guard and of the PostgreSQL processes under it.
 
 use std::fmt;
 
@@ -74,8 +74,8 @@ impl fmt::Display for ProcessExit {
     }
 }
 
-/// Lifecycle state of the one PostgreSQL process tree that a guard (fencing process) runs. It only
-/// moves forward through this list.
+/// Lifecycle state of the one PostgreSQL process tree that a guard runs. It only moves forward
+/// through this list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TreeState {

@@ -79,8 +79,8 @@ pub(super) enum FormationDecision {
     Wait(Vec<u64>),
 }
 
-/// Returns the highest control plane generation (raised by each recovery from a lost majority)
-/// among the peers that already belong to a Raft group, or the first generation if none does.
+/// Returns the highest control plane generation among the peers that already belong to a Raft
+/// group, or the first generation if none does.
 pub(super) fn newest_generation(replies: &BTreeMap<u64, HelloReply>) -> Generation {
     let groups = replies.values().filter(|a| a.established).map(|a| a.generation);
     groups.max().unwrap_or(Generation::FIRST)

@@ -24,8 +24,7 @@ struct GenerationState {
     highest_seen: watch::Sender<Generation>,
 }
 
-/// A controller's own control plane generation (raised by each recovery from a lost majority), and
-/// the highest one it has seen. Clones share it.
+/// A controller's own control plane generation, and the highest one it has seen. Clones share it.
 #[derive(Debug, Clone)]
 pub(super) struct GenerationTracker(Arc<GenerationState>);
 

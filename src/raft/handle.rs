@@ -375,15 +375,13 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
         replies.into_iter().map(|(id, reply)| (id, reply.version)).collect()
     }
 
-    /// Returns the highest feature level (the compatibility number for rolling upgrades) that this
-    /// version supports.
+    /// Returns the highest feature level that this version supports.
     pub fn level(&self) -> FeatureLevel {
         self.0.level
     }
 
-    /// Returns the highest feature level (the compatibility number for rolling upgrades) that each
-    /// other Raft member, and `extra_peer` if given, supports. Omits those that do not respond
-    /// within a second.
+    /// Returns the highest feature level that each other Raft member, and `extra_peer` if given,
+    /// supports. Omits those that do not respond within a second.
     pub async fn peer_levels(
         &self,
         extra_peer: Option<(u64, Peer)>,

@@ -51,8 +51,7 @@ pub struct Options {
     pub keep_entries: u64,
     /// Maximum size of a serialized command, in bytes.
     pub command_bytes_max: usize,
-    /// Highest feature level (the compatibility number for rolling upgrades) that this version
-    /// supports.
+    /// Highest feature level that this version supports.
     pub level: FeatureLevel,
     /// Zone of this node, which it tells its peers.
     pub zone: Option<ZoneName>,

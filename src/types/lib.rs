@@ -292,9 +292,8 @@ impl<'de> Deserialize<'de> for SystemId {
     }
 }
 
-/// ID of one run of a member's guard (the process that kills PostgreSQL when its lease expires),
-/// and thus of one PostgreSQL process tree: 32 random hexadecimal digits, generated when the guard
-/// starts. A lease belongs to a (member, guard) pair.
+/// ID of one run of a member's guard, and thus of one PostgreSQL process tree: 32 random
+/// hexadecimal digits, generated when the guard starts. A lease belongs to a (member, guard) pair.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct GuardId(String);

@@ -20,7 +20,7 @@ use crate::hooks::{Hooks, NoHooks};
 pub enum StartMode {
     /// Start PostgreSQL as a sealed standby, which receives no WAL from any source.
     Sealed {
-        /// The epoch (timeline ID) below which this standby has promised to accept no more WAL.
+        /// The epoch below which this standby has promised to accept no more WAL.
         promise: Epoch,
     },
     /// Start PostgreSQL as a standby that follows a primary.

@@ -34,7 +34,7 @@ pub struct RunState {
 pub enum RunRole {
     /// A sealed standby, which receives no WAL from any source.
     Sealed {
-        /// The epoch (timeline ID) below which this standby has promised to accept no more WAL.
+        /// The epoch below which this standby has promised to accept no more WAL.
         promise: Epoch,
     },
     /// A standby that follows a primary.

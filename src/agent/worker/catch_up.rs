@@ -19,8 +19,8 @@ use crate::driver::{Database, Error, ServerStatus};
 /// Time without any WAL received or replayed after which a standby stops fetching missing WAL from
 /// another standby during a failover.
 const STALL_TIMEOUT: Duration = Duration::from_secs(4);
-/// Time for which the standby stays sealed (receives no WAL) after it failed to fetch WAL from
-/// another member during a failover, so that the leader can use its reported end of WAL.
+/// Time for which the standby stays sealed after it failed to fetch WAL from another member during
+/// a failover, so that the leader can use its reported end of WAL.
 const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 

@@ -404,9 +404,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         false
     }
 
-    /// Returns the epoch (timeline) in which this data directory last ran as a primary, if the
-    /// control plane never gave that epoch to the member. That means that it was promoted
-    /// externally while no agent was watching.
+    /// Returns the epoch in which this data directory last ran as a primary, if the control plane
+    /// never gave that epoch to the member. That means that it was promoted externally while no
+    /// agent was watching.
     async fn externally_promoted_epoch(&self) -> Result<Option<Epoch>, Error> {
         let record = self.shared.lock().record.clone();
         if record.data != DataMark::Intact {

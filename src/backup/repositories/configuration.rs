@@ -1,8 +1,8 @@
 //! Stores the cluster configuration in the repository, as one encrypted object per version.
 //!
-//! An object name starts with the epoch (the primary's timeline ID) and the configuration revision,
-//! so the greatest name is the current version regardless of clocks, and a former primary cannot
-//! supersede it. Versions are small and never expire.
+//! An object name starts with the epoch and the configuration revision, so the greatest name is the
+//! current version regardless of clocks, and a former primary cannot supersede it. Versions are
+//! small and never expire.
 
 use quorate_domain::spec::StoredSpec;
 use quorate_types::Epoch;

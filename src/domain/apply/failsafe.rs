@@ -1,5 +1,4 @@
-//! Preconditions that failsafe mode (a primary running without controllers, on its peers' promises)
-//! adds to failovers and member removals.
+//! Preconditions that failsafe mode adds to failovers and member removals.
 
 use std::collections::BTreeSet;
 
@@ -42,9 +41,8 @@ pub(super) fn waive_witnesses(state: &mut ClusterState) {
 }
 
 /// Checks that a member removal leaves a peer that can confirm that the primary no longer runs in
-/// failsafe mode (without controllers, on its peers' promises not to fail over). Otherwise no
-/// failover would be possible after a permanent loss of the primary, because members that join
-/// later are not peers.
+/// failsafe mode. Otherwise no failover would be possible after a permanent loss of the primary,
+/// because members that join later are not peers.
 pub(super) fn expect_peer_left<'a>(
     state: &'a ClusterState,
     member: &'a MemberName,

@@ -50,8 +50,8 @@ pub struct PrimaryDuty {
     /// Progress of this member from being chosen as primary to accepting writes, as recorded by the
     /// control plane.
     pub stage: TenureStage,
-    /// All synchronous configurations (values of `synchronous_standby_names`) under which commits
-    /// may have been acknowledged. The primary runs with the last one.
+    /// All synchronous configurations under which commits may have been acknowledged. The primary
+    /// runs with the last one.
     pub syncs: Vec<SyncConfig>,
     /// If set, the primary must shut down cleanly and hand its role to this member.
     pub handover: Option<MemberName>,
@@ -88,8 +88,7 @@ pub struct StandbyDuty {
     pub clone_sources: Vec<Upstream>,
     /// Replay delay in milliseconds; 0 for none.
     pub delay_ms: u64,
-    /// The guard process (PostgreSQL's supervisor) that must exit because the operator requested a
-    /// restart.
+    /// The guard process that must exit because the operator requested a restart.
     pub restart: Option<GuardId>,
     /// ID of the operation that requests a re-clone. Any clone satisfies it, even one made for
     /// another reason.

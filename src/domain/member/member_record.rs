@@ -34,12 +34,12 @@ pub struct MemberRecord {
     /// one, again.
     pub ended: Epoch,
     pub data: DataMark,
-    /// ID of the most recently started guard (the process that fences PostgreSQL), until all
-    /// processes under it are proven to have exited.
+    /// ID of the most recently started guard, until all processes under it are proven to have
+    /// exited.
     pub running: Option<GuardId>,
-    /// IDs of the most recent guards (fencing processes) under which all processes are proven to
-    /// have exited, newest last. Only these prove that PostgreSQL stopped: another machine with the
-    /// same configuration has none of them.
+    /// IDs of the most recent guards under which all processes are proven to have exited, newest
+    /// last. Only these prove that PostgreSQL stopped: another machine with the same configuration
+    /// has none of them.
     pub emptied: Vec<GuardId>,
     /// ID of the last operation that reinitialized the member's data; 0 for none.
     #[serde(default)]
@@ -89,8 +89,8 @@ pub struct MemberRecord {
     pub known_members: Vec<MemberName>,
 }
 
-/// Maximum number of past guards (fencing processes) that a member's durable record lists as proven
-/// to have no processes left.
+/// Maximum number of past guards that a member's durable record lists as proven to have no
+/// processes left.
 pub const EMPTIED_MAX: usize = 8;
 /// Maximum number of epochs that a member's durable record lists as held as primary.
 const LED_MAX: usize = 32;

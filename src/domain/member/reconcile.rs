@@ -20,7 +20,7 @@ pub struct LocalState {
     pub record: MemberRecord,
     /// State of the data directory.
     pub data: DataDirState,
-    /// ID of the running guard (the process that fences PostgreSQL), if any.
+    /// ID of the running guard, if any.
     pub guard: Option<GuardId>,
     pub process: ProcessState,
     /// The primary's lease, if a renewal was ever acknowledged for the running fencing process
@@ -116,8 +116,8 @@ pub enum Action {
         epoch: Epoch,
         why: EndReason,
     },
-    /// Record that the member will never be primary in an epoch, because its current guard (fencing
-    /// process) cannot run that epoch.
+    /// Record that the member will never be primary in an epoch, because its current guard cannot
+    /// run that epoch.
     Disown {
         epoch: Epoch,
     },
@@ -461,10 +461,9 @@ fn reconcile_primary(duty: &PrimaryDuty, local: &LocalState, now: BootTime) -> A
 }
 
 /// Returns the synchronous configuration with which a primary may open for writes, or `None` if it
-/// may not yet. This is the last one that it confirmed with a barrier (a WAL record that the
-/// standbys flushed), which stays in effect until a newer one is confirmed. The newest may just
-/// have been committed and needs its own barrier first; that barrier and opening for writes must
-/// not wait for each other.
+/// may not yet. This is the last one that it confirmed with a barrier, which stays in effect until
+/// a newer one is confirmed. The newest may just have been committed and needs its own barrier
+/// first; that barrier and opening for writes must not wait for each other.
 fn sync_config_for_writes<'a>(
     duty: &'a PrimaryDuty,
     confirmed: Option<&'a ConfirmedSync>,

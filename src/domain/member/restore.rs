@@ -6,8 +6,7 @@
 //!
 //! 1. The member reports that the restored data is present.
 //! 2. The epoch is closed: the current primary's lease is no longer renewed.
-//! 3. The member sets its own data aside, moves the restored data into place, and is sealed (it
-//!    accepts no WAL of older epochs).
+//! 3. The member sets its own data aside, moves the restored data into place, and is sealed.
 //! 4. The member is granted the next epoch by operator override, which makes it primary.
 //!
 //! The operation can be canceled until that grant. The member then puts its own data back, because

@@ -314,8 +314,8 @@ impl PlanPass<'_> {
         may_lead.filter_map(|(name, _)| to_candidate(name)).collect()
     }
 
-    /// Checks whether every reporting, promotable member is sealed (has stopped streaming and
-    /// reported its final LSN), so that no better failover candidate can be expected.
+    /// Checks whether every reporting, promotable member is sealed, so that no better failover
+    /// candidate can be expected.
     pub(super) fn all_sealed(&self, evidence: &[SealedState]) -> bool {
         self.state.members.iter().filter(|(_, m)| m.is_promotable()).all(|(name, _)| {
             let expected = self.fresh_report(name).is_some() && !self.is_outdated(name);

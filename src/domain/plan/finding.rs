@@ -90,9 +90,8 @@ pub enum Finding {
     HolderCannotCommit {
         member: MemberName,
     },
-    /// The failover waits because the old primary may still run in failsafe mode (without
-    /// controllers, on its peers' promises not to fail over), and too few of those peers have joined
-    /// the failover.
+    /// The failover waits because the old primary may still run in failsafe mode, and too few of
+    /// those peers have joined the failover.
     AwaitingPeers {
         member: MemberName,
         peers: Vec<MemberName>,
@@ -102,7 +101,7 @@ pub enum Finding {
         refusal: CandidateRefusal,
         sealed: Vec<MemberName>,
     },
-    /// Waiting for the switchover target to be sealed (to stop streaming and report its final LSN).
+    /// Waiting for the switchover target to be sealed.
     AwaitingTarget {
         member: MemberName,
     },

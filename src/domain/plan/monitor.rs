@@ -1,5 +1,4 @@
-//! Monitors the current primary: advances its promotion, and closes its epoch (stops renewing its
-//! lease) when it fails.
+//! Monitors the current primary: advances its promotion, and closes its epoch when it fails.
 
 use quorate_types::{Epoch, Lsn, MemberName};
 
@@ -84,8 +83,8 @@ impl PlanPass<'_> {
     }
 
     /// Deposes a member chosen as primary that renews its lease but is never promoted, or whose
-    /// barrier (a WAL record that standbys must flush before writes start) is never acknowledged
-    /// although enough standbys stream from it. It must not block the cluster forever.
+    /// barrier is never acknowledged although enough standbys stream from it. It must not block the
+    /// cluster forever.
     fn close_if_promotion_overdue(
         &self,
         tenure: &Tenure,
@@ -105,10 +104,9 @@ impl PlanPass<'_> {
         Some(Change::Close { expect_epoch: tenure.epoch, reason, stopped: false })
     }
 
-    /// Checks whether a new primary's barrier (a WAL record that standbys must flush before writes
-    /// start) stays unacknowledged although enough standbys of its newest synchronous configuration
-    /// are connected. The timeout starts when they connect, so a preceding rewind or clone may take
-    /// any time.
+    /// Checks whether a new primary's barrier stays unacknowledged although enough standbys of its
+    /// newest synchronous configuration are connected. The timeout starts when they connect, so a
+    /// preceding rewind or clone may take any time.
     fn is_stuck_at_barrier(&self, tenure: &Tenure) -> bool {
         let (view, current) = (self.primary_view(tenure), self.state.current_sync());
         let Some((view, current)) = view.zip(current) else { return false };
@@ -122,7 +120,7 @@ impl PlanPass<'_> {
     }
 
     /// Checks whether all of the primary's processes are proven to have exited. Only proof about
-    /// the guard (fencing process) that was granted the epoch counts.
+    /// the guard that was granted the epoch counts.
     pub(super) fn is_stop_proven(&self, tenure: &Tenure) -> bool {
         let report = self.observed.members.get(&tenure.member).map(|o| &o.report);
         let any_guard = mutant::without(Mutant::ProofOfAnyGuard);
@@ -287,11 +285,10 @@ impl PlanPass<'_> {
             .collect()
     }
 
-    /// Returns the members, promotable or not, that would soon be sealed (stopped at their final
-    /// LSN) if a failover started. Delayed standbys are excluded: one is sealed only after it has
-    /// replayed all delayed WAL, which is no reason to stop a primary that runs without controllers
-    /// in failsafe mode. If a delayed standby is the primary's last failsafe peer, the operator
-    /// must remove its delay.
+    /// Returns the members, promotable or not, that would soon be sealed if a failover started.
+    /// Delayed standbys are excluded: one is sealed only after it has replayed all delayed WAL,
+    /// which is no reason to stop a primary that runs without controllers in failsafe mode. If a
+    /// delayed standby is the primary's last failsafe peer, the operator must remove its delay.
     fn predicted_witnesses(&self) -> Witnesses {
         let next = self.state.epoch.next();
         let soon = self.state.members.iter().filter(|(name, member)| {

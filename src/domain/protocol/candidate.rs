@@ -241,8 +241,8 @@ pub fn allows_early_failover(state: &ClusterState) -> bool {
     state.spec.early_takeover && state.verify.is_none() && state.pending_restore().is_none()
 }
 
-/// Chooses the next primary among the sealed members (those stopped at their final LSN). Every
-/// member that counts in the quorum is a candidate.
+/// Chooses the next primary among the sealed members. Every member that counts in the quorum is a
+/// candidate.
 ///
 /// If the operator accepts data loss, the preferred member is chosen even if another has more WAL.
 pub fn choose<'a>(

@@ -137,10 +137,9 @@ impl SyncConfig {
         self.commits_blocked_by(sealed)
     }
 
-    /// Checks whether so many standbys are sealed (have stopped streaming) that a primary with this
-    /// configuration can no longer acknowledge commits. Only standbys prove that: a former primary
-    /// or a later epoch's WAL record shows what was acknowledged, not that acknowledgments have
-    /// stopped.
+    /// Checks whether so many standbys are sealed that a primary with this configuration can no
+    /// longer acknowledge commits. Only standbys prove that: a former primary or a later epoch's
+    /// WAL record shows what was acknowledged, not that acknowledgments have stopped.
     fn commits_blocked_by(&self, sealed: &[&SealedState]) -> bool {
         let have = sealed.iter().filter(|s| self.members.contains(&s.member)).count();
         self.read_quorum().is_some_and(|need| have >= need)
@@ -162,8 +161,7 @@ impl fmt::Display for SyncConfig {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UncoveredConfig {
     pub config: SyncConfig,
-    /// Number of the synchronous configuration's standbys that are sealed (stopped at their final
-    /// LSN for the failover).
+    /// Number of the synchronous configuration's standbys that are sealed.
     pub have: usize,
     /// Number of standbys that must report their final LSN to be sure of every acknowledged commit;
     /// `None` if only the primary of the synchronous configuration's epoch can have them all.

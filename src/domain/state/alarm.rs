@@ -206,8 +206,8 @@ const ALARMS_OF_FOURTH: &[(AlarmCode, AlarmCode)] = &[
     (AlarmCode::UpgradeLoss, AlarmCode::LogicalSlots),
     (AlarmCode::LostCommits, AlarmCode::WeakenedCommits),
 ];
-/// Notice codes that came with the second feature level (version of the feature set), each with the
-/// older code that reports it to nodes below that level.
+/// Notice codes that came with the second feature level, each with the older code that reports it
+/// to nodes below that level.
 const NOTICES_OF_SECOND: &[(NoticeCode, NoticeCode)] = &[];
 
 fn fallback_code<T: Copy + PartialEq>(code: T, level: FeatureLevel, newer: &[(T, T)]) -> Option<T> {
@@ -254,8 +254,7 @@ impl Alarm {
         Self { code, subject: subject.into(), text: text.into(), cause: None }
     }
 
-    /// Converts the alarm to a form that nodes at this feature level (version of the feature set)
-    /// can read.
+    /// Converts the alarm to a form that nodes at this feature level can read.
     pub fn for_level(&self, level: FeatureLevel) -> Self {
         let third = ALARMS_OF_THIRD
             .iter()
@@ -373,8 +372,7 @@ pub struct Notice {
 }
 
 impl Notice {
-    /// Converts the notice to a form that nodes at this feature level (version of the feature set)
-    /// can read.
+    /// Converts the notice to a form that nodes at this feature level can read.
     pub fn for_level(&self, level: FeatureLevel) -> Self {
         let code = fallback_code(self.code, level, NOTICES_OF_SECOND).unwrap_or(self.code);
         Self { code, ..self.clone() }

@@ -102,8 +102,7 @@ pub enum Change {
     /// Records that the member chosen as primary was promoted to the timeline of its epoch.
     RecordPromotion {
         expect_epoch: Epoch,
-        /// ID of the run of the guard (the fencing process that supervises PostgreSQL) under which
-        /// the primary was promoted.
+        /// ID of the run of the guard under which the primary was promoted.
         guard: GuardId,
         /// Start LSN of each epoch in the promoted primary's WAL, ending with this epoch.
         lineage: Lineage,
@@ -113,12 +112,10 @@ pub enum Change {
     /// dropped.
     Activate {
         expect_epoch: Epoch,
-        /// ID of the run of the guard (the fencing process that supervises PostgreSQL) under which
-        /// the primary is to be opened for writes.
+        /// ID of the run of the guard under which the primary is to be opened for writes.
         guard: GuardId,
-        /// Synchronous configurations in force when the primary wrote its barrier (the WAL record
-        /// that standbys must flush before writes start). The barrier waited for the standbys of
-        /// the last one.
+        /// Synchronous configurations in force when the primary wrote its barrier. The barrier
+        /// waited for the standbys of the last one.
         expect_syncs: Vec<SyncConfig>,
         /// Postmaster start time, in microseconds since 1970 by its own clock.
         postmaster_start_us: i64,
@@ -313,7 +310,7 @@ pub struct Grant {
     pub expect_syncs: Vec<SyncConfig>,
     /// The member that will become primary in the new epoch.
     pub member: MemberName,
-    /// The only run of the guard (fencing process) under which the member may be primary.
+    /// The only run of the guard under which the member may be primary.
     pub guard: GuardId,
     /// Why the previous primary can no longer acknowledge commits.
     pub basis: GrantBasis,
@@ -449,7 +446,7 @@ pub enum Rejection {
     OtherLeadership { epoch: Epoch },
     #[error("{member} is tagged nofailover and cannot be promoted")]
     Tagged { member: MemberName },
-    /// The primary role was granted to a different run of the member's guard (fencing process).
+    /// The primary role was granted to a different run of the member's guard.
     #[error("epoch {epoch} was granted to a different guard process of {member}")]
     OtherGuard { epoch: Epoch, member: MemberName },
     #[error("not allowed while epoch {epoch} is {stage}")]

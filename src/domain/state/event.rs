@@ -18,7 +18,7 @@ pub struct Event {
     pub id: u64,
     /// Time by the proposer's wall clock. For display only; no decision depends on it.
     pub at: WallMillis,
-    /// The highest epoch (timeline ID) that the cluster had assigned to a primary after this event.
+    /// The highest epoch that the cluster had assigned to a primary after this event.
     pub epoch: Epoch,
     /// ID of the operation that the event is a step of, if any.
     #[serde(default)]

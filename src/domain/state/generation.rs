@@ -14,19 +14,18 @@ use serde::{Deserialize, Serialize};
 pub struct Generation(pub u64);
 
 impl Generation {
-    /// Placeholder for "no Raft group yet": the generation (Raft group number) of a store that has
-    /// not joined a group, or of an agent that has not yet followed a control plane.
+    /// Placeholder for "no Raft group yet": the generation of a store that has not joined a group,
+    /// or of an agent that has not yet followed a control plane.
     pub const NONE: Generation = Generation(0);
-    /// Generation (Raft group number) of a newly bootstrapped control plane, before any recovery
-    /// from a lost majority.
+    /// Generation of a newly bootstrapped control plane, before any recovery from a lost majority.
     pub const FIRST: Generation = Generation(1);
 
     pub fn next(self) -> Generation {
         Generation(self.0.saturating_add(1))
     }
 
-    /// Treats a missing generation (Raft group number) as the first, because a controller group
-    /// without one was founded before groups were numbered.
+    /// Treats a missing generation as the first, because a controller group without one was founded
+    /// before groups were numbered.
     pub fn or_first(self) -> Generation {
         self.max(Generation::FIRST)
     }
@@ -39,8 +38,8 @@ impl Generation {
 }
 
 impl Default for Generation {
-    /// Defaults to the first generation (Raft group number), because a message or store without one
-    /// was written before groups were numbered.
+    /// Defaults to the first generation, because a message or store without one was written before
+    /// groups were numbered.
     fn default() -> Self {
         Generation::FIRST
     }

@@ -8,10 +8,10 @@
 //! and no configuration in force names the member, so no failover can need it.
 //!
 //! The member leaves the configurations through an ordinary joint change. The planner puts a
-//! configuration without it in force alongside the others. The others end only after a barrier (a
-//! WAL record that the primary waits for) has shown that W members of the new one have flushed all
-//! earlier WAL. By then, every commit that only the leaving member acknowledged is on W others.
-//! Until that barrier, it counts and is waited for like any other standby.
+//! configuration without it in force alongside the others. The others end only after a barrier has
+//! shown that W members of the new one have flushed all earlier WAL. By then, every commit that
+//! only the leaving member acknowledged is on W others. Until that barrier, it counts and is waited
+//! for like any other standby.
 //!
 //! The primary is never removed: it alone has the commits acknowledged under an asynchronous
 //! configuration.

@@ -43,8 +43,7 @@ pub const REPORT_TTL: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedState {
     pub member: MemberName,
-    /// ID of the run of the guard (the process that fences PostgreSQL) during which the member was
-    /// sealed.
+    /// ID of the run of the guard during which the member was sealed.
     pub guard: GuardId,
     /// Epoch that the sealed member has durably promised: it accepts no WAL from lower epochs.
     pub promised: Epoch,
@@ -82,8 +81,7 @@ impl SealedState {
 /// An agent's status report for one member.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct MemberReport {
-    /// ID of the current run of the member's guard (the process that fences PostgreSQL), if one is
-    /// running.
+    /// ID of the current run of the member's guard, if one is running.
     pub guard: Option<GuardId>,
     /// Sequence number within one agent run, used to detect out-of-order reports.
     pub sequence: ReportSequence,
@@ -292,8 +290,7 @@ pub struct NodeInfo {
     /// The node's wall clock at the time of the report; 0 if unknown.
     #[serde(default)]
     pub wall: WallMillis,
-    /// Highest feature level (version number of the feature set, for rolling upgrades) that the
-    /// node supports.
+    /// Highest feature level that the node supports.
     #[serde(default)]
     pub level: FeatureLevel,
     /// The node's zone. It takes effect once the leader has recorded it in the replicated state.
@@ -406,8 +403,8 @@ pub struct PrimaryView {
     pub flushed: Lsn,
     /// Connected standbys, identified by the replication slot that each holds.
     pub standbys: BTreeMap<MemberName, StandbyProgress>,
-    /// Newest synchronous configuration whose standbys have flushed a barrier (a WAL record that
-    /// the primary waits for), with all configurations that were in effect.
+    /// Newest synchronous configuration whose standbys have flushed a barrier, with all
+    /// configurations that were in effect.
     pub confirmed: Option<ConfirmedSync>,
     /// Whether the primary is in failsafe mode: the other members extend its lease because no
     /// controller acknowledges its renewals.

@@ -212,8 +212,8 @@ impl ClusterState {
         self.operation.iter().chain(self.jobs.values())
     }
 
-    /// If an operation wants standby `member` restarted now, returns the ID of the guard run (one
-    /// PostgreSQL process tree) to terminate.
+    /// If an operation wants standby `member` restarted now, returns the ID of the guard run to
+    /// terminate.
     pub fn guard_to_restart(&self, member: &MemberName) -> Option<&GuardId> {
         if let Some(Operation { kind: OperationKind::Restart { guard, .. }, .. }) =
             self.jobs.get(member)

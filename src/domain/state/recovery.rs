@@ -8,8 +8,8 @@
 //! 1. Its epoch is closed: the primary's lease is no longer renewed.
 //! 2. Every member reports the epochs that it knows, and the cluster's epoch is raised above them
 //!    all.
-//! 3. Until a primary is active again, all promotable members must be sealed (accept no more WAL
-//!    from older epochs). The next epoch goes to the one with the most WAL by (epoch, LSN).
+//! 3. Until a primary is active again, all promotable members must be sealed. The next epoch goes
+//!    to the one with the most WAL by (epoch, LSN).
 //!
 //! Comparing all members finds the commits acknowledged under every synchronous configuration that
 //! was ever in effect. Proceeding without a member is the operator's decision, through a failover

@@ -241,7 +241,7 @@ fn missing_members_hint(input: &DoctorInput<'_>, missing: BTreeSet<&MemberName>)
 }
 
 /// Returns a persistent error that a member reports, with its hint if one is known. Being slow to
-/// seal (stop streaming and report its final LSN) is not such an error.
+/// seal is not such an error.
 fn blocking_error(report: &MemberReport) -> Option<(&str, Option<&'static str>)> {
     let alarms = report.alarms.iter().map(|alarm| (alarm.text.as_str(), alarm.cause()));
     let mut errors = report.problems_with_causes().chain(alarms);

@@ -27,7 +27,7 @@ pub struct LocalMember {
     pub responsive: bool,
     /// Epoch in which the member was opened for writes as primary, if any.
     pub writable_epoch: Option<Epoch>,
-    /// The lease (time-limited right to be primary) that the running PostgreSQL holds, if any.
+    /// The lease that the running PostgreSQL holds, if any.
     pub lease: Option<HolderLease>,
     /// Last status read from PostgreSQL.
     pub server: ServerDetails,

@@ -172,8 +172,8 @@ pub struct AgentSnapshot {
     pub removed: BTreeSet<ClusterName>,
     /// The leader's view of each cluster's members.
     pub presence: BTreeMap<ClusterName, BTreeMap<MemberName, MemberPresence>>,
-    /// Feature level (version of the feature set) that all nodes support. The agent uses no newer
-    /// feature in its messages to a controller.
+    /// Feature level that all nodes support. The agent uses no newer feature in its messages to a
+    /// controller.
     pub level: FeatureLevel,
     /// PostgreSQL system identifiers of removed clusters that had the same name as a cluster that
     /// the agent asked about.

@@ -1,6 +1,5 @@
-//! Tests of members whose agents are too old for the feature level (version of the feature set) in
-//! effect, and of a promoted member that never gets its standbys' acknowledgment to accept writes
-//! for such a reason.
+//! Tests of members whose agents are too old for the feature level in effect, and of a promoted
+//! member that never gets its standbys' acknowledgment to accept writes for such a reason.
 
 use quorate_types::Epoch;
 
@@ -16,8 +15,7 @@ use crate::state::command::Change;
 use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::{MemberReport, NodeInfo};
 
-/// Converts a report into one from an agent that is too old for the feature level (version of the
-/// feature set) in effect.
+/// Converts a report into one from an agent that is too old for the feature level in effect.
 fn outdated(report: MemberReport) -> MemberReport {
     MemberReport { about: NodeInfo::default(), ..report }
 }

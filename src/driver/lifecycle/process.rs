@@ -74,8 +74,7 @@ impl PgDatabase {
         self.guarded.lock_unpoisoned().clone()
     }
 
-    /// Returns the client for talking to the guard (the process that fences PostgreSQL), if there
-    /// is one.
+    /// Returns the client for talking to the guard, if there is one.
     pub(crate) fn client(&self) -> Option<GuardClient> {
         self.guarded().map(|g| g.client)
     }
@@ -87,8 +86,8 @@ impl PgDatabase {
             .ok_or_else(|| Error::Failed("PostgreSQL is not running".to_owned()))
     }
 
-    /// Stores the handle of the guard (the process that fences PostgreSQL), and publishes the state
-    /// changes of the PostgreSQL process tree under it.
+    /// Stores the handle of the guard, and publishes the state changes of the PostgreSQL process
+    /// tree under it.
     fn watch_guard(&self, client: GuardClient, fencing: FencingKind) {
         let changes = client.watch();
         let guarded = GuardHandle::new(client, fencing);
@@ -451,8 +450,8 @@ impl PgDatabase {
         self.tree.send_if_modified(changed);
     }
 
-    /// Kills the processes left by an unreachable guard (the process that fences PostgreSQL), and
-    /// verifies from the guard's files on disk that all PostgreSQL processes have exited.
+    /// Kills the processes left by an unreachable guard, and verifies from the guard's files on
+    /// disk that all PostgreSQL processes have exited.
     async fn prove_without_guard(&self) -> Result<ExitProof> {
         let dir = &self.settings.guard_dir;
         match quorate_guard::prove_empty(dir, true, EXIT_PROOF_TIMEOUT).await {

@@ -32,8 +32,8 @@ pub enum ActionKind {
 pub struct UiAction {
     pub kind: ActionKind,
     pub cluster: String,
-    /// The cluster's epoch (its primary's term number) as shown in the web UI. The action is
-    /// rejected if the epoch has changed since.
+    /// The cluster's epoch as shown in the web UI. The action is rejected if the epoch has changed
+    /// since.
     pub epoch: u64,
     /// Validate the action without performing it.
     pub dry_run: bool,

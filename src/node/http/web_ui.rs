@@ -218,7 +218,7 @@ impl NodeWebUi {
         }
     }
 
-    /// Returns the cluster's epoch (its primary's term number) as known to this node.
+    /// Returns the cluster's epoch as known to this node.
     fn epoch(&self, cluster: &str) -> Option<u64> {
         let name = ClusterName::new(cluster).ok()?;
         Some(self.view.get().state.cluster(&name)?.epoch.0)

@@ -185,20 +185,19 @@ impl SyncStandbyNames {
 pub enum ReplicationRole {
     /// A standby that receives no WAL from any source.
     Sealed {
-        /// The epoch (primary's term number) that this standby waits for. The standby has promised
-        /// to accept no more WAL from primaries of older epochs.
+        /// The epoch that this standby waits for. The standby has promised to accept no more WAL
+        /// from primaries of older epochs.
         promised: Epoch,
     },
     /// A sealed standby (one that receives no WAL) whose final LSN has been read and that has since
     /// been idle. It polls for WAL rarely, because each poll writes a line to the server log.
     SealedIdle {
-        /// The epoch (primary's term number) that this standby waits for while it receives no WAL.
+        /// The epoch that this standby waits for while it receives no WAL.
         promised: Epoch,
     },
     /// A streaming standby.
     Standby {
-        /// The epoch (term number, equal to the timeline ID) of the primary that the standby
-        /// follows.
+        /// The epoch of the primary that the standby follows.
         epoch: Epoch,
         /// Host that the standby streams from: the primary or an upstream standby.
         host: String,
@@ -231,8 +230,7 @@ pub enum ReplicationRole {
 }
 
 impl ReplicationRole {
-    /// Returns the epoch (primary's term number) for which this primary or standby role is
-    /// configured.
+    /// Returns the epoch for which this primary or standby role is configured.
     pub fn epoch(&self) -> Epoch {
         match self {
             Self::Sealed { promised } | Self::SealedIdle { promised } => *promised,

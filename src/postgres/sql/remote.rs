@@ -148,9 +148,8 @@ impl RemoteServer {
         })
     }
 
-    /// Queries a standby's role, epoch (its primary's term number) and streaming state. Our
-    /// database user may not see which server the standby streams from, but can see whether it
-    /// streams.
+    /// Queries a standby's role, epoch and streaming state. Our database user may not see which
+    /// server the standby streams from, but can see whether it streams.
     pub async fn upstream_info(&self, timeout: Duration) -> Result<UpstreamInfo, Error> {
         let row = single_row(self.query(UPSTREAM_INFO_SQL, timeout).await?)?;
         Ok(UpstreamInfo {

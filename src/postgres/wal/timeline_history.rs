@@ -166,8 +166,7 @@ impl TimelineHistory {
         self.timeline_of(Lsn(start.saturating_add(segment_bytes - 1)))
     }
 
-    /// Returns the timelines of this history as epochs (primary terms, numbered like the
-    /// timelines), with their start LSNs.
+    /// Returns the timelines of this history as epochs, with their start LSNs.
     pub fn lineage(&self) -> Lineage {
         let timelines = self.entries.iter().map(|e| e.timeline).chain([self.timeline]);
         let starts = [Lsn(0)].into_iter().chain(self.entries.iter().map(|e| e.end));

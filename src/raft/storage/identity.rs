@@ -43,8 +43,8 @@ pub(crate) struct StoreIdentity {
     /// joined one.
     #[serde(default)]
     pub(crate) generation: Generation,
-    /// Highest feature level (the compatibility number for rolling upgrades) that the stored state
-    /// may use. Versions that do not support it refuse the store.
+    /// Highest feature level that the stored state may use. Versions that do not support it refuse
+    /// the store.
     #[serde(default, skip_serializing_if = "FeatureLevel::is_first")]
     pub(crate) level: FeatureLevel,
     /// Set once the store is permanently out of service.
@@ -130,8 +130,7 @@ impl IdentityManager {
         self.identity.lock_unpoisoned()
     }
 
-    /// The control plane generation (raised by each recovery from a lost majority) of the Raft
-    /// group that this store belongs to.
+    /// The control plane generation of the Raft group that this store belongs to.
     pub(crate) fn generation(&self) -> Generation {
         self.lock().as_ref().map_or(Generation::NONE, |identity| identity.generation)
     }
@@ -144,9 +143,8 @@ impl IdentityManager {
         check_level(level, self.supported_level)
     }
 
-    /// Durably records a feature level (the compatibility number for rolling upgrades) before any
-    /// state uses it, so that older versions refuse the store. Fails with [`IdentityError::Level`]
-    /// if this version does not support it.
+    /// Durably records a feature level before any state uses it, so that older versions refuse the
+    /// store. Fails with [`IdentityError::Level`] if this version does not support it.
     pub(crate) async fn raise_level<RT: AsyncRuntime>(
         &self,
         level: FeatureLevel,
@@ -158,8 +156,7 @@ impl IdentityManager {
         self.update::<RT>(|identity| identity.raise_level(level)).await
     }
 
-    /// Durably records the control plane generation (raised by each recovery from a lost majority)
-    /// of the Raft group that this store belongs to.
+    /// Durably records the control plane generation of the Raft group that this store belongs to.
     pub(crate) async fn set_generation<RT: AsyncRuntime>(
         &self,
         generation: Generation,

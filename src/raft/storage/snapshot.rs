@@ -23,11 +23,10 @@ use crate::types::{Snapshot, SnapshotMeta};
 
 const KEY: &[u8] = b"snapshot";
 
-/// First line of a Raft snapshot whose state uses features above the first feature level (the
-/// compatibility number for rolling upgrades). Versions that predate feature levels would ignore
-/// unknown fields and continue with a partial state. Instead, they parse this line as the state,
-/// fail, and show its text in the error. Later versions may change the text: any JSON string on its
-/// own line is accepted.
+/// First line of a Raft snapshot whose state uses features above the first feature level. Versions
+/// that predate feature levels would ignore unknown fields and continue with a partial state.
+/// Instead, they parse this line as the state, fail, and show its text in the error. Later versions
+/// may change the text: any JSON string on its own line is accepted.
 const LEVEL_HEADER: &str = "\"the control plane uses features that this version of hanode does not know: \
                     install the version that runs on the other nodes\"\n";
 

@@ -105,8 +105,8 @@ impl StateMachine {
         Self { chain, ..self }
     }
 
-    /// Records a feature level (the compatibility number for rolling upgrades) in the store, so
-    /// that older versions refuse to open it. Must happen before any state uses that level.
+    /// Records a feature level in the store, so that older versions refuse to open it. Must happen
+    /// before any state uses that level.
     async fn record_level<RT: AsyncRuntime>(&self, level: FeatureLevel) -> Result<(), io::Error> {
         match &self.identity {
             Some(identity) => identity.raise_level::<RT>(level).await.map_err(io::Error::other),

@@ -218,8 +218,7 @@ pub struct HelloReply {
     pub established: bool,
     /// The store ID under which the responder knows the caller.
     pub known: Option<StoreId>,
-    /// Control plane generation (raised by each recovery from a lost majority) of the responder's
-    /// Raft group.
+    /// Control plane generation of the responder's Raft group.
     #[serde(default)]
     pub generation: Generation,
     /// Digest of the initial members that the responder is configured with.
@@ -233,8 +232,7 @@ pub struct HelloReply {
     /// Program version of the responder.
     #[serde(default)]
     pub version: String,
-    /// Highest feature level (the compatibility number for rolling upgrades) that the responder
-    /// supports.
+    /// Highest feature level that the responder supports.
     #[serde(default)]
     pub level: FeatureLevel,
     /// Whether the responder's disk has just completed a write, if a probe was requested.

@@ -20,8 +20,7 @@ const KIND: &str = "receipt";
 pub struct Receipt {
     /// Name of the control plane.
     pub control_plane: String,
-    /// The control plane generation (raised by each recovery from a lost majority) that the retired
-    /// controller belonged to.
+    /// The control plane generation that the retired controller belonged to.
     pub generation: Generation,
     /// Node ID of the controller.
     pub id: u64,

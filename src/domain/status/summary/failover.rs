@@ -9,9 +9,9 @@ use crate::state::{CloseReason, ClusterState, OperationKind};
 /// Maximum number of recent failovers and switchovers that are listed, newest first.
 pub const FAILOVERS_MAX: usize = 12;
 
-/// One failover or switchover, from the close of the old epoch (when its primary's lease stops
-/// being renewed) until the next primary accepts writes. Offsets are in milliseconds from the
-/// close, by the leaders' wall clocks, and are for display only.
+/// One failover or switchover, from the close of the old epoch until the next primary accepts
+/// writes. Offsets are in milliseconds from the close, by the leaders' wall clocks, and are for
+/// display only.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailoverRecord {
     /// The old primary's epoch, which the failover or switchover ended.

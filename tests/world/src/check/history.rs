@@ -25,7 +25,7 @@ pub enum WriteOutcome {
     Acknowledged {
         /// Node of the acknowledging server.
         node: NodeIndex,
-        /// Epoch (timeline ID) of the acknowledging server.
+        /// Epoch of the acknowledging server.
         epoch: u64,
     },
     /// The server committed locally, with a notice that the commit might not have been replicated.

@@ -29,7 +29,7 @@ pub struct AcknowledgedWrite {
     pub ended: Micros,
     /// Node of the acknowledging server.
     pub node: NodeIndex,
-    /// Epoch (timeline ID) of the acknowledging server.
+    /// Epoch of the acknowledging server.
     pub epoch: u64,
 }
 
