@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the pool's optional server library (docs/pooling.md):
+# Builds the pool's optional server library (docs/reference/pooling.md):
 #   pool-library.sh install [BIN_DIR]      for one server, into its plugins directory; the default is that of the tests
 #   pool-library.sh build DIR [MAJOR]      into DIR/MAJOR/, by default for every supported version
 # Uses the installed server headers, or downloads them from conda-forge or with apt. Exits with 3 and a hint if they are

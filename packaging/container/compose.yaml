@@ -1,4 +1,4 @@
-# Three nodes on one machine, for trying Quorate. See docs/containers.md.
+# Three nodes on one machine, for trying Quorate. See docs/kubernetes.md.
 x-node: &node
   image: ${QUORATE_IMAGE:-quorate}
   # The first node to start generates the shared secret.

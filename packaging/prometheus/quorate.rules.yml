@@ -166,4 +166,4 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.cluster }}/{{ $labels.member }} raised the alarm {{ $labels.code }}"
-          description: "Run `hactl status` for details, and see docs/troubleshooting.md."
+          description: "Run `hactl status` for details, and see docs/reference/alarms.md."

@@ -4,7 +4,7 @@
 //! It decides nothing about leadership and works without the control plane. Every member runs the
 //! same loop and learns from a survey of the repositories what the others have done. The first
 //! streaming standby takes the next base backup or test restore, or the primary if none does.
-//! Requests cost money, so the loop polls only the local server; see `docs/backup-cost.md`.
+//! Requests cost money, so the loop polls only the local server; see `docs/reference/backups.md`.
 //!
 //! `main_loop` lists the steps of one tick. They are in `wal_archiving`, `ownership`, `survey`
 //! (which starts base backups and test restores), `maintenance` and `status_file`.

@@ -119,7 +119,7 @@ enum Command {
     /// Upgrade PostgreSQL to a new major version, with a short write pause
     ///
     /// Start with --to MAJOR --check. Without options, shows the last check and the last upgrade.
-    /// See docs/major-upgrade.md.
+    /// See docs/upgrade.md.
     Upgrade(operate::upgrade::UpgradeArgs),
     /// Pause automatic failover and other automatic actions (maintenance mode)
     Pause(operate::jobs::PauseArgs),
@@ -188,12 +188,12 @@ enum Command {
     /// Rebuild the control plane from this node after a permanent loss of quorum
     ///
     /// Use it only if a majority of the controllers is permanently lost. Stop hanode on this node
-    /// first. See docs/quorum-loss.md.
+    /// first. See docs/disaster-recovery.md.
     Recover(recovery::rescue::RecoverArgs),
     /// Retire this node's controller so that another node can run `hactl recover`
     ///
     /// Prints a receipt, which proves that this controller will never vote again. Stop hanode on
-    /// this node first. See docs/quorum-loss.md.
+    /// this node first. See docs/disaster-recovery.md.
     Retire(recovery::rescue::RetireArgs),
     /// Print a shell completion script
     Completion(manual::CompletionArgs),

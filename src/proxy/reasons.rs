@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn the_manual_explains_every_label() {
-        let manual = include_str!("../../docs/pooling.md");
+        let manual = include_str!("../../docs/reference/pooling.md");
         let pinned = PinReason::ALL.iter().map(|reason| reason.label());
         let unpooled = UnpooledReason::ALL.iter().map(|reason| reason.label());
         let discarded = DiscardReason::ALL.iter().map(|reason| reason.label());

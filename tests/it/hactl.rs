@@ -316,9 +316,14 @@ fn command_reference_is_up_to_date() {
 fn every_hanode_command_in_the_manual_parses() {
     let docs = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("docs");
     let mut command_lines = std::collections::BTreeSet::new();
-    for entry in std::fs::read_dir(docs).unwrap() {
-        // Skip images.
-        let Ok(text) = std::fs::read_to_string(entry.unwrap().path()) else { continue };
+    for entry in [docs.join("reference"), docs].iter().flat_map(|dir| dir.read_dir().unwrap()) {
+        let path = entry.unwrap().path();
+        // The generated page has synopses, not command lines.
+        if path.ends_with("commands.md") {
+            continue;
+        }
+        // Skip images and directories.
+        let Ok(text) = std::fs::read_to_string(path) else { continue };
         for (i, part) in text.split("```").enumerate() {
             let code: Vec<&str> = match i % 2 {
                 0 => part.split('`').skip(1).step_by(2).collect(),

@@ -237,7 +237,7 @@ async fn refused_logins_are_logged_and_a_trusted_proxy_is_reported() {
         line.filter(|_| result.is_err()).map(str::to_owned)
     };
     let line = until("the proxy logs the refusal", HEAL_TIMEOUT, refused).await;
-    // The pattern for fail2ban in docs/security.md relies on this.
+    // The pattern for fail2ban in docs/reference/proxy-authentication.md relies on this.
     let (before, after) = line.split_once('=').expect("the log line has fields");
     assert!(before.ends_with("login refused: client"), "{line}");
     assert!(after.starts_with("127.0.0.1 sqlstate=28000 cluster="), "{line}");

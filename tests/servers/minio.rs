@@ -84,7 +84,7 @@ impl Minio {
     /// Adds the user `quorate` with the manual's policy, which covers
     /// `s3://company-backups/quorate`.
     pub fn add_user(&self, may_delete: bool) {
-        let manual = include_str!("../../docs/backup-stores.md");
+        let manual = include_str!("../../docs/reference/backup-stores.md");
         let (_, section) =
             manual.split_once("\n## Permissions").expect("the manual has a Permissions section");
         let (_, policy) = section.split_once("```json").expect("the section has a JSON policy");

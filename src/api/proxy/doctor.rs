@@ -11,7 +11,8 @@ use quorate_pb::v1;
 const PINNED_MIN: u64 = 5;
 /// Number of recently discarded connections from which they are reported.
 const DISCARDED_MIN: u64 = 20;
-const REASON_HINT: &str = "see \"Find out why connections are not shared\" in docs/pooling.md";
+const REASON_HINT: &str =
+    "see \"Find out why connections are not shared\" in docs/reference/pooling.md";
 
 /// A proxy process, and its report on one cluster.
 pub(crate) type ClusterReport<'a> = (&'a v1::Proxy, &'a v1::ProxyCluster);

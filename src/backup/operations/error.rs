@@ -128,7 +128,7 @@ impl Refusal {
             }
             Self::UnreachableTarget { may_be_idle: false, .. } => "",
             Self::InPlaceAcrossUpgrade { .. } => {
-                "restore it with --into and adopt it as a cluster (see docs/restore.md)"
+                "restore it with --into and adopt it as a cluster (see docs/disaster-recovery.md)"
             }
             Self::KeptBack { .. } => "run the command on the node of another member",
             Self::FormerVersion { .. } => {
@@ -137,7 +137,7 @@ impl Refusal {
             }
             Self::DamagedUpgrade { .. } => {
                 "restore that system with `hactl restore --system-id`, as after the loss of all \
-                 nodes: see docs/restore.md"
+                 nodes: see docs/disaster-recovery.md"
             }
             Self::StandbyCluster { .. } => "run `hactl cluster promote` instead",
             Self::NoBackups { .. } => "no action is needed: backups start automatically",

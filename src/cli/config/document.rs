@@ -104,7 +104,7 @@ fn qualify_key(key: &str) -> Result<String, Failure> {
         return match option.strip_prefix("parameters.") {
             Some(name) => Ok(format!("parameters.{name}")),
             None => Err(Failure::Usage(format!(
-                "{key} is a Patroni option: see docs/migrate.md for its equivalent"
+                "{key} is a Patroni option: see docs/reference/equivalents.md for its equivalent"
             ))),
         };
     }

@@ -287,7 +287,7 @@ fn text(control_plane: &str, probes: &[ControllerProbe]) -> String {
          failsafe mode keeps it running; standbys continue to serve reads\n  hint: run \
          `systemctl start quorate` on the unreachable controllers; the cluster then recovers \
          automatically. If a majority is permanently lost, see `hactl recover --help` and \
-         docs/quorum-loss.md\n",
+         docs/disaster-recovery.md\n",
         probes.len()
     ));
     out

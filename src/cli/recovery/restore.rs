@@ -195,7 +195,7 @@ pub(crate) async fn run(
             "To continue, stop it and restore again with a later target. To promote it, restore \
              again without --target-action.",
         ),
-        false => ("is ready", "To turn it into a cluster, see docs/restore.md."),
+        false => ("is ready", "To turn it into a cluster, see docs/disaster-recovery.md."),
     };
     let text = format!(
         "{} {state}. It does not archive WAL or run subscriptions.\n  Start:    {}\n  Connect:  {}\n  Stop:     {}\n{next}\n",

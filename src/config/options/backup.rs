@@ -297,7 +297,7 @@ pub(super) const STANDALONE: SectionInfo = SectionInfo {
     file: FileKind::Backup,
     path: "",
     title: "Standalone backup file",
-    summary: "The file for a [restore](../restore.md) on a host without a node has this \
+    summary: "The file for a [restore](restore.md) on a host without a node has this \
               top-level option and the `[backup]` sections, and no `[node]`.",
     options: &[option(
         "secret_file",

@@ -93,7 +93,7 @@ pub(super) const CLUSTER: SectionInfo = SectionInfo {
             Derived("`true` for a new cluster; `false` with one bootstrap member"),
             "Keep the primary running while no controller is reachable, as long as its \
              synchronous standbys promise not to take part in a failover. See \
-             [Failsafe mode](../nodes.md#failsafe-mode).",
+             [Failsafe mode](failover.md#failsafe-mode).",
         ),
         option(
             "early_failover",
@@ -102,7 +102,7 @@ pub(super) const CLUSTER: SectionInfo = SectionInfo {
             "Promote a standby as soon as the old primary can no longer acknowledge commits, \
              without waiting for its lease to expire. The old primary may serve stale reads \
              until then. `hactl init` sets it to true. See \
-             [Early failover](../replication.md#early-failover).",
+             [Early failover](../concepts.md#early-failover).",
         )
         .formerly("early_takeover"),
         option(
@@ -112,7 +112,7 @@ pub(super) const CLUSTER: SectionInfo = SectionInfo {
             "Acknowledge a commit only once it is outside the primary's zone. `\"auto\"`: if \
              enough members are in other zones. `\"required\"`: always, and changes that would \
              prevent it are refused. `\"off\"`: any standby may acknowledge. See \
-             [Zones](../zones.md).",
+             [Zones](zones.md).",
         ),
         option(
             "preferred_zone",
@@ -133,21 +133,21 @@ pub(super) const CLUSTER: SectionInfo = SectionInfo {
             Value("false"),
             "Copy the primary's logical replication slots to the standbys, so that they survive a \
              failover. A standby may be restarted to load a new slot. See \
-             [Logical slots](../configuration.md#logical-slots).",
+             [Logical slots](slots.md#logical-slots).",
         ),
         option(
             "prewarm_ms",
             Type::Duration,
             Value("\"30s\""),
             "Maximum time for which a switchover warms its target's cache. 0 turns that off. See \
-             [Cache warming](../operations.md#cache-warming).",
+             [Cache warming](failover.md#cache-warming).",
         ),
         option(
             "analyze_after_promotion",
             Type::Boolean,
             Value("true"),
             "Analyze the tables of a new primary, so that autovacuum knows their dead rows. See \
-             [Autovacuum after a promotion](../operations.md#autovacuum-after-a-promotion).",
+             [Autovacuum after a promotion](failover.md#autovacuum-after-a-promotion).",
         ),
         option("hba", Type::List, Unset, "Lines of `pg_hba.conf`."),
         option("ident", Type::List, Unset, "Lines of `pg_ident.conf`."),

@@ -9,7 +9,7 @@ pub(super) const INITDB: SectionInfo = SectionInfo {
     title: "[cluster.initdb]",
     summary: "How `initdb` creates the cluster's data. These options cannot be changed afterward, \
               and do not alter adopted or restored data. See \
-              [Locale, encoding, checksums and WAL segment size](../initdb.md).",
+              [Locale, encoding, checksums and WAL segment size](configuration.md#initdb-options).",
     options: &[
         option("encoding", Type::String, Value("\"UTF8\""), "Server encoding."),
         option(

@@ -101,7 +101,7 @@ pub(super) const MEMBER: SectionInfo = SectionInfo {
             Unset,
             "Directories with symbolic links to the server log, such as \
              `[\"/var/log/postgresql\"]`; see \
-             [Local tools and logs](../install.md#local-tools-and-logs).",
+             [Local tools and logs](hanode.md#local-tools-and-logs).",
         ),
         option(
             "run_as",
@@ -183,7 +183,7 @@ pub(super) const MEMBER: SectionInfo = SectionInfo {
             Type::Table,
             Unset,
             "Free-form tags, which health checks can match. See \
-             [Custom tags](../nodes.md#custom-tags).",
+             [Custom tags](nodes.md#custom-tags).",
         ),
         option(
             "adopt",

@@ -37,7 +37,7 @@ pub(super) const ROOT: SectionInfo = SectionInfo {
             Type::String,
             Unset,
             "The availability zone, data center or rack of this node. It applies to the node's \
-             controller, members and proxy; see [Zones](../zones.md).",
+             controller, members and proxy; see [Zones](zones.md).",
         ),
     ],
 };

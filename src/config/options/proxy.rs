@@ -7,7 +7,7 @@ pub(super) const PROXY: SectionInfo = SectionInfo {
     file: FileKind::Node,
     path: "proxy",
     title: "[proxy]",
-    summary: "[Connection routing](../routing.md) and [pooling](../pooling.md), on a node with \
+    summary: "[Connection routing](../routing.md) and [pooling](pooling.md), on a node with \
               the proxy role or in a standalone proxy file. Pool limits apply per proxy and \
               member.",
     options: &[
@@ -346,7 +346,7 @@ pub(super) const STANDALONE: SectionInfo = SectionInfo {
             "zone",
             Type::String,
             Unset,
-            "The zone of this host. Reads prefer standbys in it; see [Zones](../zones.md).",
+            "The zone of this host. Reads prefer standbys in it; see [Zones](zones.md).",
         ),
     ],
 };

@@ -16,7 +16,7 @@ Each node reads one TOML file, usually `/etc/quorate/hanode.toml`. Run `hanode c
   bytes. As in PostgreSQL, the multiplier is 1024.
 - A relative **path** is resolved against the directory of the configuration file.
 - A **list** is a TOML array of strings.
-- Any value can come from an [environment variable](../reference.md#environment-variables): `"${env:NAME}"`.
+- Any value can come from an [environment variable](hanode.md#environment-variables): `"${env:NAME}"`.
 - A **former name** still works as an alias. Setting an option under both names is an error.
 "#;
 

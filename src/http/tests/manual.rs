@@ -78,11 +78,11 @@ fn the_metrics_reference_is_current() {
 
 #[test]
 fn the_manual_has_every_health_check() {
-    let manual = read("docs/monitoring.md");
+    let manual = read("docs/reference/http.md");
     for (names, _, when) in HEALTH_CHECKS {
         let names: Vec<_> = names.iter().map(|name| format!("`{name}`")).collect();
         let row = format!("| {} | {when} |", names.join(", "));
-        assert!(manual.contains(&row), "monitoring.md lacks the row\n{row}");
+        assert!(manual.contains(&row), "http.md lacks the row\n{row}");
     }
 }
 
@@ -100,10 +100,10 @@ fn alerts_and_dashboard_use_only_current_metrics() {
 
 #[test]
 fn the_manual_lists_every_alert() {
-    let manual = read("docs/monitoring.md");
+    let manual = read("docs/reference/alarms.md");
     let rules = read("packaging/prometheus/quorate.rules.yml");
     let alerts = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
     for alert in alerts {
-        assert!(manual.contains(&format!("| `{alert}` |")), "monitoring.md lacks {alert}");
+        assert!(manual.contains(&format!("| `{alert}` |")), "alarms.md lacks {alert}");
     }
 }

@@ -80,5 +80,5 @@ export function controlPlane(view) {
   return card('control-plane', 'Control plane', note,
     table(['Controller', 'State', 'Address'], (status.raft?.controllers ?? []).map(row)),
     h('small.hint', null, status.from_leader ? 'The Raft leader coordinates failovers. It is not the PostgreSQL primary.'
-      : 'This node cannot reach a Raft leader. Check that a majority of the controllers is running and reachable; see docs/quorum-loss.md.'));
+      : 'This node cannot reach a Raft leader. Check that a majority of the controllers is running and reachable; see docs/disaster-recovery.md.'));
 }

@@ -1,5 +1,5 @@
 //! The log line for a refused login. Tools such as fail2ban match it, so its form is stable (see
-//! `docs/security.md`).
+//! `docs/reference/proxy-authentication.md`).
 
 use std::fmt::{self, Write as _};
 

@@ -72,7 +72,7 @@ pub enum Error {
     /// The Raft store is corrupt. The node must not continue with it.
     #[error(
         "the Raft store is corrupt ({what}): {reason}; stop this node, check its disk, and add \
-         it again as a new controller with a new node ID (see docs/nodes.md)"
+         it again as a new controller with a new node ID (see docs/reference/nodes.md)"
     )]
     Corrupt {
         /// The corrupt file or record.

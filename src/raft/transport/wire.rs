@@ -165,7 +165,7 @@ pub enum PeerRefusal {
     #[error(
         "the two controllers have applied different Raft logs, as happens after a revert to a \
          snapshot; replace the Raft store of the one that is not part of the majority (see \
-         docs/nodes.md)"
+         docs/reference/nodes.md)"
     )]
     Forked,
     /// The peer's Raft core is not running yet, or has terminated.

@@ -26,9 +26,9 @@ fn read(path: &str) -> String {
     std::fs::read_to_string(root().join(path)).unwrap_or_else(|e| panic!("{path}: {e}"))
 }
 
-/// Returns the first code block of this language in the manual.
-fn example(kind: &str) -> String {
-    let manual = read("docs/monitoring.md");
+/// Returns the first code block of this language on a page of the manual.
+fn example(page: &str, kind: &str) -> String {
+    let manual = read(page);
     let (_, rest) =
         manual.split_once(&format!("```{kind}\n")).expect("find the code block in the manual");
     rest.split_once("```").expect("find the end of the code block").0.to_owned()
@@ -86,7 +86,7 @@ async fn python(arguments: &[&str]) -> (bool, String) {
 /// Starts HAProxy with the configuration from the manual, listening on these addresses.
 fn haproxy(cluster: &Cluster, primary: &str, standbys: &str) -> ChildGuard {
     let sql = cluster.nodes[0].sql().port;
-    let mut text = example("haproxy");
+    let mut text = example("docs/reference/http.md", "haproxy");
     text = text.replace("*:5000", &format!("{primary}:{sql}"));
     text = text.replace("*:5001", &format!("{standbys}:{sql}"));
     for (i, node) in cluster.nodes.iter().enumerate() {
@@ -132,7 +132,7 @@ fn prometheus(cluster: &Cluster, address: &str) -> ChildGuard {
     let dir = cluster.dir().join("prometheus");
     std::fs::create_dir(&dir).expect("mkdir");
     std::fs::write(dir.join("rules.yml"), rules.lines().map(at_once).collect::<String>()).unwrap();
-    let mut text = example("yaml").replace(
+    let mut text = example("docs/monitoring.md", "yaml").replace(
         "/usr/share/quorate/prometheus/quorate.rules.yml",
         &dir.join("rules.yml").display().to_string(),
     );

@@ -63,7 +63,8 @@ impl Script {
 
 /// Runs the manual's example of a switchover on `node`, and returns the response.
 async fn documented_switchover(node: &Node, from: &Node, to: &Node) -> String {
-    let manual = include_str!("../../../docs/migrate.md").split_once("### REST writes").unwrap().1;
+    let manual =
+        include_str!("../../../docs/reference/http.md").split_once("## REST writes").unwrap().1;
     let script = manual.split_once("```sh\n").unwrap().1.split_once("```").unwrap().0;
     assert!(script.contains("https://10.0.0.1:"), "the example's address must be replaced");
     let script = script

@@ -17,7 +17,7 @@ fn root() -> &'static Path {
 
 /// Returns the code block of the manual that contains the given text.
 fn manual_block(text: &str) -> String {
-    let page = fs::read_to_string(root().join("docs/routing.md")).expect("read routing.md");
+    let page = fs::read_to_string(root().join("docs/reference/proxy.md")).expect("read proxy.md");
     let block = page.split("\n```").find(|block| block.contains(text)).expect(text);
     block.split_once('\n').expect("more than one line").1.to_owned()
 }

@@ -11,7 +11,7 @@ use super::*;
 
 /// Returns the manual's code block that contains this text.
 fn manual_block(with: &str) -> String {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/routing.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/proxy.md");
     let page = std::fs::read_to_string(page).expect("read the manual page");
     let block = page.split("\n```").find(|block| block.contains(with)).expect(with);
     block.split_once('\n').expect("the code block has several lines").1.to_owned()

@@ -9,7 +9,7 @@ const POOL_SIZE: usize = 20;
 pub(crate) fn sections(cluster: &str, proxies: usize) -> String {
     let servers_max = (SERVERS_TOTAL / proxies.max(3)).max(1);
     format!(
-        "\n# Connection routing and pooling; see docs/routing.md and docs/pooling.md.\n\
+        "\n# Connection routing and pooling; see docs/routing.md.\n\
          [proxy]\n\
          # Server connections per user and database, and from this proxy to one server in total.\n\
          pool_size = {}\n\

@@ -72,7 +72,7 @@ impl SetupOptions {
     /// Renders the top-level option `zone` of a node, if it has one.
     pub(super) fn zone_line(&self, nodes: &[InitNode], node: &InitNode) -> String {
         let zone = zones::parse(&self.zones, nodes).ok().and_then(|mut all| all.remove(&node.name));
-        let line = |zone| format!("# See docs/zones.md.\nzone = \"{zone}\"\n");
+        let line = |zone| format!("# See docs/reference/zones.md.\nzone = \"{zone}\"\n");
         zone.map(line).unwrap_or_default()
     }
 

@@ -110,7 +110,7 @@ fn default_hint(code: AlarmCode) -> &'static str {
             "check that node for a stalled disk with `dmesg` and `iostat -x 1`"
         }
         AlarmCode::ConnectionsExhausted => {
-            "use connection pooling (see docs/pooling.md), terminate idle sessions, or raise \
+            "use connection pooling (see docs/routing.md), terminate idle sessions, or raise \
              max_connections"
         }
         AlarmCode::Wraparound => super::remedy::WRAPAROUND,
@@ -120,7 +120,7 @@ fn default_hint(code: AlarmCode) -> &'static str {
         }
         AlarmCode::StaleData => {
             "run SHOW quorate.stale_data in that database for the whole list, and see \
-             docs/major-upgrade.md for how to recompute each kind of object"
+             docs/reference/major-upgrade.md for how to recompute each kind of object"
         }
         AlarmCode::UnsupportedBuild => {
             "turn WAL encryption off, or move the data to a standard build with logical replication"
@@ -134,7 +134,7 @@ fn default_hint(code: AlarmCode) -> &'static str {
              error that it shows, and run REINDEX INDEX CONCURRENTLY for each"
         }
         AlarmCode::LostCommits => {
-            "recover the rows that you need (see docs/storage.md), then move or delete the \
+            "recover the rows that you need (see docs/reference/storage.md), then move or delete the \
              directory in the alarm"
         }
         AlarmCode::Impostor => {

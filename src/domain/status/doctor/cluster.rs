@@ -223,7 +223,7 @@ pub(super) fn candidates(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>)
         (0, _) => findings.push(Diagnosis::warning(
             check,
             format!("{primary} is the only member: no failover is possible"),
-            "add a standby on another node (see docs/nodes.md)",
+            "add a standby on another node (see docs/operations.md)",
         )),
         (_, []) => findings.push(Diagnosis::problem(
             check,

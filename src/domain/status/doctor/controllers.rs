@@ -134,7 +134,7 @@ fn hosts(voters: &[Voter], findings: &mut Vec<Diagnosis>) {
                 "all {} controllers are on host {host}, which is a single point of failure",
                 voters.len()
             ),
-            "move the controllers to hosts that fail independently (see docs/nodes.md)",
+            "move the controllers to hosts that fail independently (see docs/operations.md)",
         ));
     }
 }
@@ -150,7 +150,7 @@ fn replication(voter: &Voter, findings: &mut Vec<Diagnosis>) {
         );
         let hint = format!(
             "check `hactl logs {name}` and the disk on {name}, then run `systemctl restart \
-             quorate` there; if that does not help, replace the controller (see docs/nodes.md)"
+             quorate` there; if that does not help, replace the controller (see docs/operations.md)"
         );
         findings.push(Diagnosis {
             node: Some(name.clone()),

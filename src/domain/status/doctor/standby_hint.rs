@@ -43,7 +43,7 @@ fn each_standby(
     let standbys = input.state.members.iter().filter(|(name, _)| *name != primary);
     let hints: Vec<String> = standbys.filter_map(|(name, member)| hint(name, member)).collect();
     if hints.is_empty() {
-        return "check `hactl explain`, or add a standby (see docs/nodes.md)".to_owned();
+        return "check `hactl explain`, or add a standby (see docs/operations.md)".to_owned();
     }
     hints.join("; ")
 }

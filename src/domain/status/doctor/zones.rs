@@ -15,7 +15,7 @@ use crate::state::{ClusterState, SynchronousMode};
 const SET_ZONE: &str =
     "set zone at the top of hanode.toml there, and run `systemctl restart quorate`";
 const SPREAD_MEMBERS: &str =
-    "run members in three zones, and keep them streaming (see docs/zones.md)";
+    "run members in three zones, and keep them streaming (see docs/reference/zones.md)";
 
 pub(super) fn controllers(voters: &[Voter], findings: &mut Vec<Diagnosis>) {
     let check = "control-plane.zones";
@@ -39,7 +39,7 @@ pub(super) fn controllers(voters: &[Voter], findings: &mut Vec<Diagnosis>) {
                     all / 2 + 1
                 ),
                 "run controllers in three zones, with fewer than half of them in each; a witness \
-                 does not need PostgreSQL (see docs/zones.md)",
+                 does not need PostgreSQL (see docs/reference/zones.md)",
             ));
         }
     }

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Runs the shell blocks of docs/migrate-logical.md while a client writes to the source.
+# Runs the shell blocks of docs/reference/migrate-logical.md while a client writes to the source.
 # Arguments: PostgreSQL's binaries, a scratch directory, and the target's host, port and superuser password.
 set -euo pipefail
 # shellcheck disable=SC2016 # the backticks are Markdown
-recipe=$(sed -n '/^ *```sh/,/^ *```$/{/```/d;s/^   //;p}' docs/migrate-logical.md | grep -v '^[A-Z]*=.host=')
+recipe=$(sed -n '/^ *```sh/,/^ *```$/{/```/d;s/^   //;p}' docs/reference/migrate-logical.md | grep -v '^[A-Z]*=.host=')
 PATH=$1:$PATH
 SOURCE="host=$3 port=5433 dbname=shop user=admin"
 TARGET="host=$3 port=$4 dbname=shop user=postgres password=$5"

@@ -181,7 +181,7 @@ async fn documented_pitr_from_archive_works() {
     drop(conn);
     store.wait_until_archived(cluster).await;
 
-    let manual = read_manual("backup-tools.md");
+    let manual = read_manual("reference/backup-tools.md");
     let restore = shell_blocks(&manual, "## Point-in-time recovery (PITR)");
     let back = shell_blocks(&manual, "## Restore the whole cluster");
     assert_eq!(
@@ -229,7 +229,7 @@ async fn documented_restore_after_total_loss_works() {
         "replacement_cluster",
         &Options { control_plane: "new", isolated: true, ..options },
     );
-    let manual = read_manual("restore.md");
+    let manual = read_manual("disaster-recovery.md");
     let steps = shell_blocks(&manual, "## After all nodes are lost");
     assert_eq!(steps.len(), 5, "the number of steps in the manual has changed");
     run_blocks(&new, &store, "", "", &steps[..4]).await;

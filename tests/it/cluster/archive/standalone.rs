@@ -125,7 +125,7 @@ async fn a_restore_on_another_machine_is_a_standalone_server() {
     );
 
     eprintln!("-- one table is restored as in the manual, with higher limits than in the backup");
-    let manual = read_manual("restore.md");
+    let manual = read_manual("backup.md");
     let recipe = shell_blocks(&manual, "## Restore one table").remove(0).1.join("\n");
     let bin = postgres_program("psql");
     let recipe = recipe

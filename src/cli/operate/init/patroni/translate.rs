@@ -246,7 +246,7 @@ impl PatroniCluster {
             if spec.synchronous == SynchronousMode::Async {
                 spec.max_lag_bytes = Some(DEFAULT_LAG_BYTES);
                 let note = "replication stays asynchronous, so a failover can lose commits: see \
-                            docs/replication.md";
+                            docs/concepts.md";
                 self.notes.insert(note.to_owned());
                 break;
             }
@@ -296,7 +296,9 @@ impl PatroniCluster {
                 | "namespace" => self.skip(key, "there is no external DCS"),
                 "bootstrap" => self.skip(key, "it applies only to a new cluster"),
                 "watchdog" => self.skip(key, "fencing is built in"),
-                "log" | "ctl" => self.skip(key, "see docs/migrate.md for the equivalent"),
+                "log" | "ctl" => {
+                    self.skip(key, "see docs/reference/equivalents.md for the equivalent")
+                }
                 _ => self.skip(key, NO_EQUIVALENT),
             }
         }
