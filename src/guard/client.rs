@@ -26,15 +26,13 @@ use crate::protocol::{EVENT_ID, PACKET_BYTES_MAX, Reply, Request};
 use crate::refusal::GuardRefusal;
 use crate::spec::StartSpec;
 use crate::status::{FencingKind, GuardStatus, TreeState};
-use crate::{LOG_FILE, SOCKET_FILE, cgroup, socket};
+use crate::{LOG_FILE, SOCKET_FILE, socket};
 
 /// Timeout for a request from the agent to the guard, the process that fences PostgreSQL.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for asking the guard to start PostgreSQL, which includes writing the guard's record to
 /// disk and executing the program.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval between checks of whether a cgroup is empty.
-const CGROUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The guard's log file is truncated when it exceeds this size, in bytes. A guard writes only a few
 /// lines.
 const LOG_BYTES_MAX: u64 = 256 * 1024;
@@ -321,14 +319,6 @@ impl GuardClient {
                     .retain_ready();
                 Ok(())
             }
-            Some((FencingKind::Cgroup, events)) => {
-                let events = events.get_ref().try_clone().map_err(io_error("cgroup.events"))?;
-                let events = File::from(events);
-                while cgroup::is_populated(&events).map_err(io_error("cgroup.events"))? {
-                    tokio::time::sleep(CGROUP_POLL_INTERVAL).await;
-                }
-                Ok(())
-            }
             Some((FencingKind::BestEffort, _)) => {
                 let mut tree = self.watch();
                 let ended =
@@ -354,11 +344,8 @@ impl GuardClient {
             Ok(_) => return Err(Error::Protocol),
             Err(e) => return Err(e),
         };
-        // cgroup files signal readiness only through priority events.
-        let interest =
-            if kind == FencingKind::Cgroup { Interest::PRIORITY } else { Interest::READABLE };
         // SAFETY: an `OwnedFd` holds one descriptor, which stays open for its whole lifetime.
-        let fd = unsafe { AsyncFd::register_with_interest(fd, interest) }
+        let fd = unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }
             .map_err(|e| io_error("could not poll the guard's init process")(e.into()))?;
         let proof = (kind, Arc::new(fd));
         *self.shared.proof.lock_unpoisoned() = Some(proof.clone());

@@ -1,6 +1,6 @@
 //! Verifies that all PostgreSQL processes started by a previous guard have exited.
 
-use std::io::{self, Write as _};
+use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,10 +12,7 @@ use quorate_types::BootTime;
 
 use crate::record::GuardRecord;
 use crate::status::FencingKind;
-use crate::{LOCK_FILE, RECORD_FILE, cgroup, sys};
-
-/// Interval between checks of whether a cgroup is empty.
-const CGROUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
+use crate::{LOCK_FILE, RECORD_FILE, sys};
 
 /// The outcome of checking that the PostgreSQL process tree of a previous guard has exited. The
 /// guard itself may still be alive.
@@ -126,15 +123,9 @@ fn prove_unless_locked(
     {
         return Err(ProofError::TreeAlive { pid: init_pid });
     }
-    match (record.fencing, record.cgroup) {
-        (Some(FencingKind::PidNamespace), _) => Ok(TreeExitProof::Empty),
-        (Some(FencingKind::Cgroup), Some(dir)) => match wait_for_empty_cgroup(&dir, kill, deadline)
-        {
-            Ok(true) => Ok(TreeExitProof::Empty),
-            Ok(false) => Err(ProofError::TreeAlive { pid: init_pid }),
-            Err(source) => Err(ProofError::Io { path: dir, source }),
-        },
-        _ => Ok(TreeExitProof::Assumed),
+    match record.fencing {
+        Some(FencingKind::PidNamespace) => Ok(TreeExitProof::Empty),
+        Some(FencingKind::BestEffort) | None => Ok(TreeExitProof::Assumed),
     }
 }
 
@@ -161,32 +152,6 @@ fn wait_for_exit(process: &OwnedFd, kill: bool, deadline: BootTime) -> bool {
         let _ = sys::pidfd_send_signal(process.as_fd(), libc::SIGKILL);
     }
     sys::wait_readable(process.as_fd(), deadline)
-}
-
-fn wait_for_empty_cgroup(dir: &Path, kill: bool, deadline: BootTime) -> io::Result<bool> {
-    let events = match fs::open_own(dir.join("cgroup.events")) {
-        // The kernel only removes empty cgroups.
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(true),
-        events => events?,
-    };
-    if kill {
-        fs::OpenOptions::new()
-            .own_file()
-            .write(true)
-            .open(dir.join("cgroup.kill"))?
-            .write_all(b"1")?;
-    }
-    loop {
-        if !cgroup::is_populated(&events)? {
-            return Ok(true);
-        }
-        let now = boot_now();
-        if now >= deadline {
-            return Ok(false);
-        }
-        #[allow(clippy::disallowed_methods)] // real processes, on a thread that may block
-        std::thread::sleep(CGROUP_POLL_INTERVAL.min(deadline.since(now)));
-    }
 }
 
 fn is_locked(path: &Path) -> io::Result<bool> {

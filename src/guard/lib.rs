@@ -17,7 +17,6 @@
 //! the proof that a process tree has exited ([`prove_empty`]). Only the client uses `tokio`. The
 //! guard itself has no async runtime.
 
-mod cgroup;
 mod client;
 mod daemon;
 mod exec_args;

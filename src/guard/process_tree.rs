@@ -5,7 +5,6 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::{fs, io};
 
-use crate::cgroup::{Cgroup, CgroupWatcher};
 use crate::exec_args::ExecArgs;
 use crate::init::{self, InitMessage};
 use crate::record::GuardRecord;
@@ -38,7 +37,6 @@ pub struct ProcessTree {
     exit: Option<ProcessExit>,
     state: TreeState,
     init_dead: bool,
-    fence: Option<(Cgroup, CgroupWatcher)>,
 }
 
 /// A forked init process that waits for the guard's `GO` message before it starts the postmaster.
@@ -78,7 +76,7 @@ pub fn start(spec: &StartSpec, context: &StartContext<'_>) -> Result<ProcessTree
         |stage| move |e: io::Error| GuardRefusal::Failed { stage, errno: sys::errno_of(&e) };
     let prepared =
         ExecArgs::new(spec, context.oom_score_adj).map_err(|_| GuardRefusal::Malformed)?;
-    let (kind, init, fence) = fork_fenced(spec, &prepared, context)?;
+    let (kind, init) = fork_fenced(spec, &prepared, context)?;
 
     // Write the record before sending GO, so that an unrecorded init never starts anything.
     let recorded = sys::start_ticks(init.pid).and_then(|init_starttime| {
@@ -88,7 +86,6 @@ pub fn start(spec: &StartSpec, context: &StartContext<'_>) -> Result<ProcessTree
             init_pid: Some(init.pid),
             init_starttime: Some(init_starttime),
             fencing: Some(kind),
-            cgroup: fence.as_ref().map(|(cgroup, _)| cgroup.dir().to_owned()),
             ..context.record.clone()
         }
         .write(context.run_dir)
@@ -109,42 +106,33 @@ pub fn start(spec: &StartSpec, context: &StartContext<'_>) -> Result<ProcessTree
         exit: None,
         state: TreeState::Starting,
         init_dead: false,
-        fence,
     })
 }
-
-type FencedInit = (FencingKind, PendingInit, Option<(Cgroup, CgroupWatcher)>);
 
 fn fork_fenced(
     spec: &StartSpec,
     prepared: &ExecArgs,
     context: &StartContext<'_>,
-) -> Result<FencedInit, GuardRefusal> {
+) -> Result<(FencingKind, PendingInit), GuardRefusal> {
     let wanted = |kind| spec.only.is_none_or(|only| only == kind);
     let fork = |flags, kind| PendingInit::fork(flags, kind, prepared, context.lock);
-    let (mut pid_namespace, mut user_namespace, mut cgroup) = (0, 0, 0);
+    let (mut pid_namespace, mut user_namespace) = (0, 0);
     if wanted(FencingKind::PidNamespace) {
         // Never use CLONE_NEWIPC: the shared memory interlock that keeps a second postmaster out of
         // the data directory works across PID namespaces only if IPC is shared.
         match fork(libc::CLONE_NEWPID, FencingKind::PidNamespace) {
-            Ok(init) => return Ok((FencingKind::PidNamespace, init, None)),
+            Ok(init) => return Ok((FencingKind::PidNamespace, init)),
             Err(e) => pid_namespace = namespace_denied_errno(&e)?,
         }
         match fork(libc::CLONE_NEWPID | libc::CLONE_NEWUSER, FencingKind::PidNamespace) {
             Ok(init) => match write_user_maps(init.pid, spec) {
-                Ok(()) => return Ok((FencingKind::PidNamespace, init, None)),
+                Ok(()) => return Ok((FencingKind::PidNamespace, init)),
                 Err(e) => {
                     init.abandon();
                     user_namespace = sys::errno_of(&e);
                 }
             },
             Err(e) => user_namespace = namespace_denied_errno(&e)?,
-        }
-    }
-    if let Some(dir) = spec.cgroup.as_deref().filter(|_| wanted(FencingKind::Cgroup)) {
-        match fork_in_cgroup(dir, fork) {
-            Ok((init, fence)) => return Ok((FencingKind::Cgroup, init, Some(fence))),
-            Err(e) => cgroup = sys::errno_of(&e),
         }
     }
     if spec.best_effort && wanted(FencingKind::BestEffort) {
@@ -155,9 +143,9 @@ fn fork_fenced(
             stage: StartStage::Clone,
             errno: sys::errno_of(&e),
         })?;
-        return Ok((FencingKind::BestEffort, init, None));
+        return Ok((FencingKind::BestEffort, init));
     }
-    Err(GuardRefusal::NoFencing { pid_namespace, user_namespace, cgroup })
+    Err(GuardRefusal::NoFencing { pid_namespace, user_namespace })
 }
 
 /// Returns the `errno` if the error means that the system does not permit creating the requested
@@ -167,24 +155,6 @@ fn namespace_denied_errno(e: &io::Error) -> Result<i32, GuardRefusal> {
         errno @ (libc::EPERM | libc::ENOSPC | libc::EINVAL | libc::EUSERS) => Ok(errno),
         errno => Err(GuardRefusal::Failed { stage: StartStage::Clone, errno }),
     }
-}
-
-fn fork_in_cgroup(
-    dir: &Path,
-    fork: impl FnOnce(libc::c_int, FencingKind) -> io::Result<PendingInit>,
-) -> io::Result<(PendingInit, (Cgroup, CgroupWatcher))> {
-    let cgroup = Cgroup::open(dir)?;
-    if cgroup.is_populated()? {
-        // Unrelated processes would be killed, or would hide that ours have exited.
-        return Err(io::Error::from_raw_os_error(libc::EBUSY));
-    }
-    let watcher = cgroup.spawn_watcher()?;
-    let init = fork(0, FencingKind::Cgroup)?;
-    if let Err(e) = cgroup.add_process(init.pid) {
-        init.abandon();
-        return Err(e);
-    }
-    Ok((init, (cgroup, watcher)))
 }
 
 /// Writes identity UID and GID maps for the user namespace, so that file ownership looks the same
@@ -232,16 +202,10 @@ impl ProcessTree {
         self.state
     }
 
-    /// Returns the descriptors to poll for messages from the init process (the postmaster's
-    /// parent), for its exit, and for the exit of the cgroup watcher process. All are `None` once
-    /// the init has exited.
-    pub fn poll_fds(&self) -> [Option<BorrowedFd<'_>>; 3] {
-        let alive = !self.init_dead;
-        [
-            alive.then(|| self.control.as_fd()),
-            alive.then(|| self.init.as_fd()),
-            self.fence.as_ref().filter(|_| alive).map(|(_, watcher)| watcher.pidfd()),
-        ]
+    /// Returns the descriptors to poll for the init's messages and for its exit. Both are `None`
+    /// once it has exited.
+    pub fn poll_fds(&self) -> [Option<BorrowedFd<'_>>; 2] {
+        [self.control.as_fd(), self.init.as_fd()].map(|fd| (!self.init_dead).then_some(fd))
     }
 
     /// Checks whether the postmaster's parent process has exited while other PostgreSQL processes
@@ -253,10 +217,7 @@ impl ProcessTree {
     /// Returns the file descriptor with which the guard's client proves that all PostgreSQL
     /// processes have exited.
     pub fn proof_fd(&self) -> BorrowedFd<'_> {
-        match &self.fence {
-            Some((cgroup, _)) => cgroup.events(),
-            None => self.init.as_fd(),
-        }
+        self.init.as_fd()
     }
 
     /// Receives one message from the init process, the postmaster's parent. Returns `None` if none
@@ -294,19 +255,14 @@ impl ProcessTree {
             self.postmaster = None;
             sys::wait_child(self.init_pid, false);
         }
-        let empty = match (&self.fence, self.kind) {
+        let empty = match self.kind {
             // The init of a PID namespace finishes exiting only after all other processes in it are
             // gone.
-            (None, FencingKind::PidNamespace) => true,
-            (Some((cgroup, _)), _) => {
-                let _ = cgroup.kill();
-                cgroup.is_populated().is_ok_and(|populated| !populated)
-            }
-            (None, _) => kill_orphans(),
+            FencingKind::PidNamespace => true,
+            FencingKind::BestEffort => kill_orphans(),
         };
         if empty {
             self.state = TreeState::Empty(self.exit);
-            self.fence = None;
         }
     }
 
@@ -321,9 +277,6 @@ impl ProcessTree {
     pub fn kill(&self) -> Result<(), GuardRefusal> {
         if self.init_dead {
             return Ok(());
-        }
-        if let Some((cgroup, _)) = &self.fence {
-            let _ = cgroup.kill();
         }
         sys::pidfd_send_signal(self.init.as_fd(), libc::SIGKILL)
             .map_err(|e| GuardRefusal::System { errno: sys::errno_of(&e) })

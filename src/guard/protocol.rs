@@ -155,7 +155,7 @@ impl<'a> PayloadReader<'a> {
     fn kind(&mut self) -> Result<FencingKind, InvalidPayload> {
         match self.u8()? {
             1 => Ok(FencingKind::PidNamespace),
-            2 => Ok(FencingKind::Cgroup),
+            // 2 is reserved.
             3 => Ok(FencingKind::BestEffort),
             _ => Err(InvalidPayload),
         }
@@ -227,7 +227,6 @@ impl PayloadWriter<'_> {
     fn kind(&mut self, v: FencingKind) {
         self.u8(match v {
             FencingKind::PidNamespace => 1,
-            FencingKind::Cgroup => 2,
             FencingKind::BestEffort => 3,
         });
     }
@@ -373,7 +372,7 @@ fn write_spec(w: &mut PayloadWriter<'_>, spec: &StartSpec) {
     w.path(&spec.working_dir);
     w.path(&spec.log_file);
     w.u32(spec.umask);
-    w.optional(spec.cgroup.as_deref(), PayloadWriter::path);
+    w.u8(0); // reserved
     w.u8(u8::from(spec.best_effort));
     w.optional(spec.only, PayloadWriter::kind);
 }
@@ -389,8 +388,10 @@ fn read_spec(r: &mut PayloadReader<'_>) -> Result<StartSpec, InvalidPayload> {
         working_dir: r.path()?,
         log_file: r.path()?,
         umask: r.u32()?,
-        cgroup: r.optional(PayloadReader::path)?,
-        best_effort: r.flag()?,
+        best_effort: {
+            let _reserved = r.optional(PayloadReader::path)?;
+            r.flag()?
+        },
         only: r.optional(PayloadReader::kind)?,
     })
 }
@@ -435,11 +436,11 @@ fn write_refusal(w: &mut PayloadWriter<'_>, refusal: GuardRefusal) {
             w.u8(9);
             w.i32(errno);
         }
-        GuardRefusal::NoFencing { pid_namespace, user_namespace, cgroup } => {
+        GuardRefusal::NoFencing { pid_namespace, user_namespace } => {
             w.u8(10);
             w.i32(pid_namespace);
             w.i32(user_namespace);
-            w.i32(cgroup);
+            w.i32(0); // reserved
         }
         GuardRefusal::Failed { stage, errno } => {
             w.u8(11);
@@ -461,11 +462,10 @@ fn read_refusal(r: &mut PayloadReader<'_>) -> Result<GuardRefusal, InvalidPayloa
         7 => GuardRefusal::DeadlineTooFar,
         8 => GuardRefusal::DeadlineBackwards { in_force: r.time()? },
         9 => GuardRefusal::System { errno: r.i32()? },
-        10 => GuardRefusal::NoFencing {
-            pid_namespace: r.i32()?,
-            user_namespace: r.i32()?,
-            cgroup: r.i32()?,
-        },
+        10 => {
+            let (pid_namespace, user_namespace, _reserved) = (r.i32()?, r.i32()?, r.i32()?);
+            GuardRefusal::NoFencing { pid_namespace, user_namespace }
+        }
         11 => GuardRefusal::Failed {
             stage: StartStage::from_code(r.u8()?).ok_or(InvalidPayload)?,
             errno: r.i32()?,

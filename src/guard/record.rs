@@ -2,7 +2,7 @@
 //! the guard has died.
 
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use quorate_host::fs;
 use quorate_types::GuardId;
@@ -30,8 +30,6 @@ pub struct GuardRecord {
     pub init_starttime: Option<u64>,
     /// Method used to fence PostgreSQL. `None` until a process tree is started.
     pub fencing: Option<FencingKind>,
-    /// The cgroup directory, if a cgroup is used for fencing.
-    pub cgroup: Option<PathBuf>,
 }
 
 impl GuardRecord {
@@ -49,7 +47,6 @@ impl GuardRecord {
             init_pid: None,
             init_starttime: None,
             fencing: None,
-            cgroup: None,
         })
     }
 

@@ -11,10 +11,8 @@ pub enum StartStage {
     Clone,
     /// Writing the user and group maps of a user namespace.
     UserMap,
-    /// Preparing or entering the cgroup.
-    Cgroup,
     /// Communicating with the init process, the postmaster's parent.
-    Init,
+    Init = 3, // 2 is reserved
     /// Writing `guard.json`.
     Record,
     /// Forking the postmaster.
@@ -30,10 +28,9 @@ pub enum StartStage {
 }
 
 impl StartStage {
-    const ALL: [StartStage; 10] = [
+    const ALL: [StartStage; 9] = [
         StartStage::Clone,
         StartStage::UserMap,
-        StartStage::Cgroup,
         StartStage::Init,
         StartStage::Record,
         StartStage::Fork,
@@ -48,14 +45,13 @@ impl StartStage {
     }
 
     pub(super) fn from_code(code: u8) -> Option<StartStage> {
-        Self::ALL.get(usize::from(code)).copied()
+        Self::ALL.into_iter().find(|stage| stage.code() == code)
     }
 
     fn description(self) -> &'static str {
         match self {
             StartStage::Clone => "creating the init process",
             StartStage::UserMap => "writing the ID maps of the user namespace",
-            StartStage::Cgroup => "preparing the cgroup",
             StartStage::Init => "communicating with the init process",
             StartStage::Record => "writing guard.json",
             StartStage::Fork => "forking the postmaster",
@@ -124,8 +120,6 @@ pub enum GuardRefusal {
         /// `errno` of the attempt with a PID namespace inside a user namespace, or 0 if it was not
         /// tried.
         user_namespace: i32,
-        /// `errno` of the attempt to fence with a cgroup, or 0 if it was not tried.
-        cgroup: i32,
     },
     /// Starting PostgreSQL failed partway. If the init process was already running, its process
     /// tree exits and the guard cannot start another. A retry is possible if the guard's status is

@@ -118,11 +118,11 @@ impl GuardServer {
     /// Waits for events and handles them. Allocates only for a start request.
     fn poll_once(&mut self) {
         let tree_fds = self.tree.as_ref().map(ProcessTree::poll_fds).unwrap_or_default();
-        let [control, init, watcher] = tree_fds;
+        let [control, init] = tree_fds;
         let fds = [Some(self.listener.as_fd()), self.client.as_ref().map(|c| c.as_fd())];
         let [listener, client] = fds;
         // A negative descriptor is skipped by poll(2).
-        let mut polls = [listener, client, control, init, watcher].map(|fd| libc::pollfd {
+        let mut polls = [listener, client, control, init].map(|fd| libc::pollfd {
             fd: fd.map_or(-1, |fd: BorrowedFd<'_>| fd.as_raw_fd()),
             events: libc::POLLIN,
             revents: 0,
@@ -135,7 +135,7 @@ impl GuardServer {
             #[allow(clippy::disallowed_methods)] // the guard has no runtime to block
             std::thread::sleep(Duration::from_millis(1));
         }
-        let [listener, client, control, init, watcher] = polls.map(|p| rc > 0 && p.revents != 0);
+        let [listener, client, control, init] = polls.map(|p| rc > 0 && p.revents != 0);
 
         // Handle requests first, because extending the timer is urgent.
         if client {
@@ -150,13 +150,6 @@ impl GuardServer {
         }
         if init || self.tree.as_ref().is_some_and(ProcessTree::is_exiting) {
             self.reap_tree();
-        } else if watcher && let Some(tree) = &self.tree {
-            // Kill before logging: the log file may be on a hung disk.
-            let _ = tree.kill();
-            sys::log(
-                "the fencing watcher process exited; killed PostgreSQL because it could no \
-                 longer be fenced",
-            );
         }
         if listener {
             self.accept();
@@ -312,7 +305,7 @@ impl GuardServer {
         let Some(tree) = &self.tree else {
             return self.reply(id, &Reply::Refused(GuardRefusal::NotRunning));
         };
-        // The cgroup's descriptor is closed once the tree is empty, and no proof is needed then.
+        // An empty tree needs no proof.
         if let TreeState::Empty(_) = tree.state() {
             return self.reply(id, &Reply::Refused(GuardRefusal::TreeEnded));
         }

@@ -53,8 +53,6 @@ pub struct StartSpec {
     pub log_file: PathBuf,
     /// File mode creation mask, such as `0o077`.
     pub umask: u32,
-    /// An empty cgroup v2 directory that the guard may use if PID namespaces are not permitted.
-    pub cgroup: Option<PathBuf>,
     /// Accept [`FencingKind::BestEffort`] if no stronger method works.
     pub best_effort: bool,
     /// Use only this fencing method. `BestEffort` also requires `best_effort`.

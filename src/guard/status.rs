@@ -14,10 +14,6 @@ pub enum FencingKind {
     /// supervisor, and the kernel then kills every process in the namespace. No Quorate code has to
     /// run.
     PidNamespace,
-    /// Fencing with a delegated cgroup v2. A watcher process writes to `cgroup.kill` when the
-    /// guard, PostgreSQL's supervisor, dies. Fencing fails if both the guard and the watcher are
-    /// stopped, although the postmaster still dies.
-    Cgroup,
     /// Best-effort fencing: only the postmaster is guaranteed to die with its supervisor, the
     /// guard. Orphaned backends may keep running, and after the guard's death their exit cannot be
     /// verified.
@@ -36,7 +32,6 @@ impl fmt::Display for FencingKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             FencingKind::PidNamespace => "pid-namespace",
-            FencingKind::Cgroup => "cgroup",
             FencingKind::BestEffort => "best-effort",
         })
     }

@@ -458,7 +458,7 @@ pub enum Fencing {
     Unknown,
     /// The kernel kills the PostgreSQL process tree when its PID namespace exits.
     PidNamespace,
-    /// The kernel kills the PostgreSQL process tree through its cgroup.
+    /// Reserved: no agent reports it.
     Cgroup,
     /// Only the postmaster is killed, which the operator has allowed.
     BestEffort,

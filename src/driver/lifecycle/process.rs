@@ -338,7 +338,6 @@ impl PgDatabase {
             working_dir: spec.dir,
             log_file: spec.log_file,
             umask: spec.umask,
-            cgroup: None,
             best_effort: self.settings.best_effort,
             only: None,
         })
@@ -561,7 +560,6 @@ fn mentions_any<'a>(text: &[u8], mut names: impl Iterator<Item = &'a str>) -> bo
 fn fencing(kind: FencingKind) -> Fencing {
     match kind {
         FencingKind::PidNamespace => Fencing::PidNamespace,
-        FencingKind::Cgroup => Fencing::Cgroup,
         FencingKind::BestEffort => Fencing::BestEffort,
     }
 }

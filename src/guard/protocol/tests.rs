@@ -11,15 +11,13 @@ fn spec() -> StartSpec {
         working_dir: "/".into(),
         log_file: "/tmp/log".into(),
         umask: 0o077,
-        cgroup: Some("/sys/fs/cgroup/pg".into()),
         best_effort: true,
-        only: Some(FencingKind::Cgroup),
+        only: Some(FencingKind::BestEffort),
     }
 }
 
 fn requests() -> Vec<Request> {
-    let plain =
-        StartSpec { credentials: None, cgroup: None, best_effort: false, only: None, ..spec() };
+    let plain = StartSpec { credentials: None, best_effort: false, only: None, ..spec() };
     vec![
         Request::Start(Box::new(spec())),
         Request::Start(Box::new(plain)),
@@ -65,7 +63,7 @@ fn replies() -> Vec<Reply> {
         GuardRefusal::DeadlineTooFar,
         GuardRefusal::DeadlineBackwards { in_force: BootTime::from_nanos(3) },
         GuardRefusal::System { errno: 1 },
-        GuardRefusal::NoFencing { pid_namespace: 1, user_namespace: 28, cgroup: 0 },
+        GuardRefusal::NoFencing { pid_namespace: 1, user_namespace: 28 },
         GuardRefusal::Failed { stage: StartStage::Clone, errno: 1 },
         GuardRefusal::Failed { stage: StartStage::Exec, errno: 2 },
     ];

@@ -220,9 +220,8 @@ fn guard(all: &mut Vec<Seed>) {
         working_dir: path("/"),
         log_file: path("/log"),
         umask: 0o077,
-        cgroup: Some(path("/sys/fs/cgroup/x")),
         best_effort: true,
-        only: Some(FencingKind::Cgroup),
+        only: Some(FencingKind::BestEffort),
     };
     let time = BootTime::from_nanos(1_000_000_000);
     let status = GuardStatus {

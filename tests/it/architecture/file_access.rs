@@ -11,7 +11,6 @@ const EXEMPT: &[&str] = &[
     "src/build-id/",
     "src/pb/build.rs",
     // These use only the kernel's files.
-    "src/guard/cgroup.rs",
     "src/guard/process_tree.rs",
     "src/guard/sys.rs",
     // This works in a `fs::PrivateDir`.

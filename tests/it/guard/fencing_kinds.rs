@@ -1,9 +1,8 @@
-//! Tests the fencing fallbacks on restricted systems: user namespaces, cgroups and best effort.
+//! Tests the fencing fallbacks on restricted systems: user namespaces and best effort.
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::path::PathBuf;
 
 use quorate_guard::{
     Error, FencingKind, GuardClient, GuardRefusal, ProcessExit, StartSpec, TreeExitProof,
@@ -83,11 +82,8 @@ async fn spawn_without_namespaces(env: &GuardEnv) -> GuardClient {
 async fn start_without_fencing_requires_best_effort() {
     let env = GuardEnv::new();
     let client = spawn_without_namespaces(&env).await;
-    let no_fencing = GuardRefusal::NoFencing {
-        pid_namespace: libc::ENOSPC,
-        user_namespace: libc::ENOSPC,
-        cgroup: 0,
-    };
+    let no_fencing =
+        GuardRefusal::NoFencing { pid_namespace: libc::ENOSPC, user_namespace: libc::ENOSPC };
     let spec = env.sh("exit 4");
     match client.start(&spec).await {
         Err(Error::Refused(refusal)) => assert_eq!(refusal, no_fencing),
@@ -156,105 +152,4 @@ async fn best_effort_kills_all_on_request_and_the_postmaster_when_the_guard_dies
     for pid in alive_of(&members) {
         send_signal(pid, libc::SIGKILL);
     }
-}
-
-/// A fresh cgroup v2, removed when dropped.
-struct TestCgroup(PathBuf);
-
-impl TestCgroup {
-    /// Returns `None` if no cgroup v2 is available to this user.
-    fn new(name: &str) -> Option<TestCgroup> {
-        let mounts = fs::read_to_string("/proc/self/mounts").ok()?;
-        let mount = mounts.lines().find(|line| line.split(' ').nth(2) == Some("cgroup2"))?;
-        let dir = Path::new(mount.split(' ').nth(1)?);
-        let dir = dir.join(format!("quorate-test-{name}-{}", std::process::id()));
-        fs::create_dir(&dir).ok()?;
-        dir.join("cgroup.kill").exists().then_some(TestCgroup(dir))
-    }
-}
-
-impl Drop for TestCgroup {
-    fn drop(&mut self) {
-        let _ = fs::write(self.0.join("cgroup.kill"), "1");
-        for _ in 0..1000 {
-            if fs::remove_dir(&self.0).is_ok() {
-                return;
-            }
-            std::thread::sleep(Duration::from_millis(5));
-        }
-    }
-}
-
-fn in_cgroup(env: &GuardEnv, group: &TestCgroup) -> StartSpec {
-    let only = Some(FencingKind::Cgroup);
-    StartSpec { only, cgroup: Some(group.0.clone()), ..env.stubborn() }
-}
-
-#[tokio::test]
-async fn a_cgroup_is_killed_when_the_guard_dies() {
-    let Some(group) = TestCgroup::new("death") else {
-        quorate_testkit::skip!("no usable cgroup v2");
-    };
-    for by_deadline in [false, true] {
-        let env = GuardEnv::new();
-        let client = env.spawn().await;
-        let members = start_marked(&client, &in_cgroup(&env, &group), 5).await;
-        let guard_pid = client.status().await.expect("status").guard_pid;
-        if by_deadline {
-            client.arm(boot_now().plus(LEASE_TTL)).await.expect("arm");
-            stop(guard_pid).await;
-        } else {
-            send_signal(guard_pid, libc::SIGKILL);
-        }
-        client.wait_empty(WAIT_TIMEOUT).await.expect("all processes exit");
-        assert_eq!(alive_of(&members), Vec::<i32>::new());
-        let proof = prove_empty(&env.run_dir(), false, WAIT_TIMEOUT).await.expect("prove the exit");
-        assert_eq!(proof, TreeExitProof::Empty);
-    }
-}
-
-#[tokio::test]
-async fn a_cgroup_is_killed_with_its_postmaster_its_watcher_or_on_request() {
-    let Some(group) = TestCgroup::new("end") else {
-        quorate_testkit::skip!("no usable cgroup v2");
-    };
-    for end in ["postmaster", "watcher", "request"] {
-        let env = GuardEnv::new();
-        let client = env.spawn().await;
-        let members = start_marked(&client, &in_cgroup(&env, &group), 5).await;
-        let status = client.status().await.expect("status");
-        match end {
-            "postmaster" => client.signal(libc::SIGKILL).await.expect("signal"),
-            "watcher" => {
-                let is_watcher = |pid: &i32| {
-                    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-                    stat.contains("(quorate-watch)")
-                        && stat.split(' ').nth(3) == Some(&status.guard_pid.to_string())
-                };
-                send_signal(pids().find(is_watcher).expect("find the watcher"), libc::SIGKILL);
-            }
-            _ => client.kill().await.expect("kill"),
-        }
-        client.wait_empty(WAIT_TIMEOUT).await.expect("all processes exit");
-        assert_eq!(alive_of(&members), Vec::<i32>::new(), "{end}");
-        wait_for_tree(&client, |tree| matches!(tree, TreeState::Empty(_))).await;
-        client.exit().await.expect("exit");
-    }
-}
-
-#[tokio::test]
-async fn cgroup_with_foreign_processes_is_refused() {
-    let Some(group) = TestCgroup::new("busy") else {
-        quorate_testkit::skip!("no usable cgroup v2");
-    };
-    let mut sleep = std::process::Command::new("sleep").arg("1000").spawn().expect("sleep");
-    fs::write(group.0.join("cgroup.procs"), sleep.id().to_string())
-        .expect("move the process into the cgroup");
-    let env = GuardEnv::new();
-    let client = env.spawn().await;
-    let answer = client.start(&in_cgroup(&env, &group)).await;
-    sleep.kill().expect("kill");
-    sleep.wait().expect("wait");
-    let busy = GuardRefusal::NoFencing { pid_namespace: 0, user_namespace: 0, cgroup: libc::EBUSY };
-    assert!(matches!(answer, Err(Error::Refused(refusal)) if refusal == busy), "{answer:?}");
 }

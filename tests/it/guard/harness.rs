@@ -162,7 +162,6 @@ impl GuardEnv {
             working_dir: "/".into(),
             log_file: self.dir().join("log"),
             umask: 0o077,
-            cgroup: None,
             best_effort: false,
             only: None,
         }
