@@ -7,12 +7,6 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use quorate_host::fs;
 
-/// Size of a tar block in bytes.
-const TAR_BLOCK_BYTES: usize = 512;
-/// Maximum length of a file name in a ustar header. The directory prefix has a separate limit.
-const NAME_BYTES_MAX: usize = 100;
-const DIRECTORY_BYTES_MAX: usize = 155;
-
 /// The contents of a tar archive: text files under one top-level directory, in insertion order.
 #[derive(Debug)]
 pub(super) struct Tarball {
@@ -52,47 +46,22 @@ impl Tarball {
     }
 
     fn pack(&self, to: impl Write) -> io::Result<()> {
-        let mut out = GzEncoder::new(io::BufWriter::new(to), Compression::default());
+        let mut archive =
+            tar::Builder::new(GzEncoder::new(io::BufWriter::new(to), Compression::default()));
         for (name, text) in &self.files {
-            out.write_all(&self.header(name, text.len())?)?;
-            out.write_all(text.as_bytes())?;
-            out.write_all(&vec![0; text.len().next_multiple_of(TAR_BLOCK_BYTES) - text.len()])?;
+            let mut header = tar::Header::new_gnu();
+            header.set_mode(0o600);
+            header.set_uid(0);
+            header.set_gid(0);
+            header.set_size(text.len() as u64);
+            header.set_mtime(self.mtime_s);
+            archive.append_data(
+                &mut header,
+                format!("{}/{name}", self.directory),
+                text.as_bytes(),
+            )?;
         }
-        // Two zero blocks mark the end of the archive.
-        out.write_all(&[0; 2 * TAR_BLOCK_BYTES])?;
-        out.finish()?.flush()
-    }
-
-    /// Builds the header of a file in POSIX.1-1988 (ustar) format.
-    fn header(&self, name: &str, length: usize) -> io::Result<[u8; TAR_BLOCK_BYTES]> {
-        let path = format!("{}/{name}", self.directory);
-        let (directory, name) = path.rsplit_once('/').unwrap_or(("", &path));
-        if name.len() > NAME_BYTES_MAX || directory.len() > DIRECTORY_BYTES_MAX {
-            return Err(io::Error::other(format!("path {path} is too long for a tar archive")));
-        }
-        let mut header = [0; TAR_BLOCK_BYTES];
-        let mut put = |at: usize, text: &str| {
-            if let Some(field) = header.get_mut(at..at + text.len()) {
-                field.copy_from_slice(text.as_bytes());
-            }
-        };
-        put(0, name);
-        put(100, "0000600\0");
-        put(108, "0000000\0");
-        put(116, "0000000\0");
-        put(124, &format!("{length:011o}\0"));
-        put(136, &format!("{:011o}\0", self.mtime_s));
-        // The checksum field counts as spaces in the checksum.
-        put(148, "        ");
-        put(156, "0");
-        put(257, "ustar\u{0}00");
-        put(345, directory);
-        let sum: u32 = header.iter().map(|b| u32::from(*b)).sum();
-        let sum = format!("{sum:06o}\0 ");
-        if let Some(field) = header.get_mut(148..156) {
-            field.copy_from_slice(sum.as_bytes());
-        }
-        Ok(header)
+        archive.into_inner()?.finish()?.flush()
     }
 }
 
@@ -119,7 +88,7 @@ mod tests {
         let read = |name: &str| std::fs::read_to_string(dir.path().join("report").join(name));
         assert_eq!(read("empty.txt").unwrap(), "");
         assert_eq!(read(&format!("{}/x/hanode.log", "n".repeat(99))).unwrap(), long);
-        archive.add(&"x".repeat(200), String::new());
+        archive.add("../outside", String::new());
         assert!(archive.pack(Vec::new()).is_err());
     }
 }
