@@ -71,6 +71,34 @@ impl StoredSpec {
     /// the destination's.
     pub fn merge_into(&self, to: MergeDestination<'_>) -> MergedSpec {
         let (own, stored) = (to.spec, &self.spec);
+        // Exhaustive, so that a restore cannot silently drop a new option.
+        let ClusterSpec {
+            timing: _,
+            bootstrap_members: _,
+            initdb: _,
+            synchronous,
+            write_quorum,
+            write_quorum_min,
+            shrink_after_ms,
+            sync_lag_bytes_max,
+            max_lag_bytes,
+            slot_ttl_ms,
+            crash_failovers_max,
+            crash_window_ms,
+            failsafe,
+            early_takeover,
+            encryption_required,
+            failover_slots,
+            prewarm_ms,
+            analyze_after_promotion,
+            cross_zone_commit,
+            preferred_zone,
+            parameters,
+            hba,
+            ident,
+            roles,
+            databases,
+        } = stored;
         let defaults = ClusterSpec::new(own.bootstrap_members.clone());
         let initial = (!to.ran_before).then(|| self.initial.as_ref().unwrap_or(&defaults));
         let mut merged = MergedSpec { spec: own.clone(), left_out: Vec::new() };
@@ -79,7 +107,7 @@ impl StoredSpec {
             initial.is_some_and(|initial| initial.parameters.get(name) == Some(value))
         };
         merged.spec.parameters.retain(|name, value| !is_initial(name, value));
-        for (name, value) in &stored.parameters {
+        for (name, value) in parameters {
             let kept = merged.spec.parameters.entry(name.clone()).or_insert_with(|| value.clone());
             if kept != value {
                 let change = SpecChange::new(name.as_str(), Some(value), Some(kept)).redacted();
@@ -88,8 +116,8 @@ impl StoredSpec {
                 merged.left_out.push(format!("{name} = {value}: this control plane sets {kept}"));
             }
         }
-        merged.spec.hba = merge_lines(&own.hba, &stored.hba, initial.map(|spec| &spec.hba));
-        merged.spec.ident = merge_lines(&own.ident, &stored.ident, initial.map(|spec| &spec.ident));
+        merged.spec.hba = merge_lines(&own.hba, hba, initial.map(|spec| &spec.hba));
+        merged.spec.ident = merge_lines(&own.ident, ident, initial.map(|spec| &spec.ident));
 
         macro_rules! take {
             ($first:ident $(, $more:ident)*) => {
@@ -97,8 +125,8 @@ impl StoredSpec {
                 if of(own) != of(stored) {
                     if initial.is_some_and(|initial| of(initial) == of(own)) {
                         merged.try_change(display_name(stringify!($first)), to, |spec| {
-                            spec.$first = stored.$first;
-                            $(spec.$more = stored.$more;)*
+                            spec.$first = *$first;
+                            $(spec.$more = *$more;)*
                         });
                     } else {
                         let keys = display_name(stringify!($first $(, $more)*));
@@ -122,22 +150,22 @@ impl StoredSpec {
         take!(prewarm_ms);
         take!(analyze_after_promotion);
         // The new nodes may have other zones or none, and would then never get a primary.
-        let (mode, preferred) = (stored.cross_zone_commit, &stored.preferred_zone);
+        let mode = *cross_zone_commit;
         if !mode.is_auto() && mode != own.cross_zone_commit {
             let mode = mode.name();
             merged.left_out.push(format!("cross_zone_commit = {mode}: it depends on the zones"));
         }
-        if let Some(zone) = preferred.as_ref().filter(|_| own.preferred_zone.is_none()) {
+        if let Some(zone) = preferred_zone.as_ref().filter(|_| own.preferred_zone.is_none()) {
             merged.left_out.push(format!("preferred_zone = {zone}: it depends on the zones"));
         }
 
         // A password file belongs to the old nodes, and the agent would read it as root. The role
         // is in the data.
-        let roles = stored.roles.iter().map(|r| RoleSpec { password_file: None, ..r.clone() });
+        let roles = roles.iter().map(|r| RoleSpec { password_file: None, ..r.clone() });
         let roles = merge_named(&own.roles, roles, initial.map(|s| &s.roles), |r| &r.name);
         let databases = merge_named(
             &own.databases,
-            stored.databases.iter().cloned(),
+            databases.iter().cloned(),
             initial.map(|spec| &spec.databases),
             |database: &DatabaseSpec| &database.name,
         );
