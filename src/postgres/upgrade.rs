@@ -6,6 +6,7 @@
 
 pub mod cleanup;
 pub mod convert;
+mod data_entries;
 pub mod finalize;
 pub mod installation;
 pub mod inventory;

@@ -9,32 +9,11 @@ use quorate_host::fs::{self, symlink};
 
 use super::link::LinkMode;
 use super::skeleton::copy::list_names;
-use super::sync;
+use super::{data_entries, sync};
 use crate::config::conf;
 use crate::files::{self, Error};
 use crate::process::os_user::OsUser;
 
-/// Entries of which each data directory has its own.
-const DATA_ENTRIES: [&str; 18] = [
-    "PG_VERSION",
-    "base",
-    "global",
-    "pg_commit_ts",
-    "pg_dynshmem",
-    "pg_logical",
-    "pg_multixact",
-    "pg_notify",
-    "pg_replslot",
-    "pg_serial",
-    "pg_snapshots",
-    "pg_stat",
-    "pg_stat_tmp",
-    "pg_subtrans",
-    "pg_tblspc",
-    "pg_twophase",
-    "pg_wal",
-    "pg_xact",
-];
 /// Prefixes of the entries that describe the old server or its version. Quorate writes its managed
 /// settings again before each start.
 const OBSOLETE_PREFIXES: [&str; 17] = [
@@ -62,7 +41,7 @@ const COPY_BYTES_MAX: u64 = 1 << 20;
 /// Durably replaces the configuration files in the data directory `new` with the member's own
 /// files from `old`.
 pub fn copy(old: &Path, new: &Path, mode: LinkMode, user: &OsUser) -> Result<(), Error> {
-    let is_data = |name: &OsString| DATA_ENTRIES.iter().any(|entry| name == entry);
+    let is_data = |name: &OsString| name.to_str().is_some_and(data_entries::contains);
     let is_obsolete = |name: &OsString| {
         OBSOLETE_PREFIXES.iter().any(|prefix| name.to_string_lossy().starts_with(prefix))
     };

@@ -7,39 +7,22 @@ use std::path::Path;
 
 use quorate_host::fs;
 
+use super::data_entries;
 use crate::config::local_files;
 use crate::files;
 
-/// Entries of PostgreSQL 13 to 19, of file systems, and of common tools.
+/// Other entries of PostgreSQL 13 to 19, of file systems, and of common tools.
 const KNOWN_NAMES: &[&str] = &[
-    "PG_VERSION",
-    "base",
     "conf.d",
     "core",
     "current_logfiles",
     "delete_old_cluster.sh",
-    "global",
     "log",
     "logfile",
     "logs",
     "lost+found",
-    "pg_commit_ts",
-    "pg_dynshmem",
     "pg_log",
-    "pg_logical",
-    "pg_multixact",
-    "pg_notify",
-    "pg_replslot",
-    "pg_serial",
-    "pg_snapshots",
-    "pg_stat",
-    "pg_stat_tmp",
-    "pg_subtrans",
-    "pg_tblspc",
-    "pg_twophase",
     "pg_upgrade_output.d",
-    "pg_wal",
-    "pg_xact",
     "promote",
     "serverlog",
     "update_extensions.sql",
@@ -76,7 +59,8 @@ pub fn list(pgdata: &Path) -> Result<Vec<String>, files::Error> {
     for entry in fs::read_dir(pgdata).map_err(failed)? {
         let entry = entry.map_err(failed)?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        let is_known = KNOWN_NAMES.contains(&name.as_str())
+        let is_known = data_entries::contains(&name)
+            || KNOWN_NAMES.contains(&name.as_str())
             || KNOWN_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
             || KNOWN_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
             || local.iter().any(|path| path.starts_with(&name));

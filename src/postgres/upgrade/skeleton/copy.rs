@@ -11,33 +11,12 @@ use quorate_types::Lsn;
 
 use super::{Error, pg_class};
 use crate::tools::controldata::ControlData;
+use crate::upgrade::data_entries::DIRECTORIES;
 use crate::upgrade::relation_file;
 use crate::wal::layout::PAGE_BYTES;
 use crate::wal::{Segment, timeline_history};
 use crate::{files, scratch_space};
 
-const DIRECTORIES: [&str; 20] = [
-    "base",
-    "global",
-    "pg_commit_ts",
-    "pg_dynshmem",
-    "pg_logical/mappings",
-    "pg_logical/snapshots",
-    "pg_multixact/members",
-    "pg_multixact/offsets",
-    "pg_notify",
-    "pg_replslot",
-    "pg_serial",
-    "pg_snapshots",
-    "pg_stat",
-    "pg_stat_tmp",
-    "pg_subtrans",
-    "pg_tblspc",
-    "pg_twophase",
-    "pg_wal/archive_status",
-    "pg_wal/summaries",
-    "pg_xact",
-];
 const COPIED_DIRECTORIES: [&str; 5] =
     ["global", "pg_multixact/members", "pg_multixact/offsets", "pg_twophase", "pg_xact"];
 /// The control file comes last, because it holds the end of a backup from a standby.
