@@ -7,13 +7,10 @@ use std::time::Duration;
 
 use jiff::tz::TimeZone;
 use jiff::{Span, SpanRelativeTo};
+use quorate_config::TIME_UNITS;
 use quorate_host::clock::{BootClock, Clock as _};
 
 const DAY_MS: u64 = 86_400_000;
-
-/// Duration units and their lengths in milliseconds.
-const UNITS: [(&str, u64); 6] =
-    [("ms", 1), ("s", 1000), ("m", 60_000), ("min", 60_000), ("h", 3_600_000), ("d", DAY_MS)];
 
 /// Parses a whole number with one of `units` into milliseconds, without an upper bound. All
 /// durations on the command line go through this function. An empty string in `units` allows a bare
@@ -22,7 +19,7 @@ pub(super) fn parse_duration_ms(text: &str, units: &[&str]) -> Result<u64, Strin
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit = text.get(digits.len()..).unwrap_or_default();
     let named = if unit.is_empty() { "s" } else { unit };
-    let size = UNITS.iter().find(|(name, _)| *name == named).filter(|_| units.contains(&unit));
+    let size = TIME_UNITS.iter().find(|(name, _)| *name == named).filter(|_| units.contains(&unit));
     let plain = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
     match size {
         // Saturate on overflow; the caller's upper bound then rejects the value.

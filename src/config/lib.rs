@@ -64,6 +64,7 @@ pub use secret::{Password, PasswordRole, SECRET_CHARS_MIN, Secret, read_private}
 pub use validate::host_check::{check_data_dirs, check_machine, check_repositories};
 pub use validate::{absent_addresses, machine_warnings};
 
+pub use parse::units::TIME_UNITS;
 use quorate_domain::protocol::lease::LeaseTiming;
 pub use quorate_domain::spec::hba::{self, check_hba_line as hba_problem, check_ident_line};
 pub use quorate_domain::spec::{

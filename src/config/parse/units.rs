@@ -3,7 +3,8 @@
 
 const DAY_MS: u64 = 86_400_000;
 const HOUR_MS: u64 = 3_600_000;
-const TIME_UNITS: &[(&str, u64)] =
+/// Duration units of files and of the command line, with their lengths in milliseconds.
+pub const TIME_UNITS: &[(&str, u64)] =
     &[("ms", 1), ("s", 1000), ("m", 60_000), ("min", 60_000), ("h", HOUR_MS), ("d", DAY_MS)];
 /// Size units accepted in the configuration, with their values in bytes. As in PostgreSQL, `MB` is
 /// 1024 `kB`.
