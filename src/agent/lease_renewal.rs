@@ -27,6 +27,9 @@ use crate::state_poll::StateCache;
 /// Timeout for the guard process to arm the kernel timer that kills PostgreSQL at lease expiry.
 const ARM_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// A claim with the lease timing that was known when its renewal was sent.
+type SentClaim = (LeaseClaim, Option<LeaseTiming>);
+
 pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
     node: NodeName,
     members: Vec<Arc<MemberContext<D, C>>>,
@@ -38,8 +41,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
 ) {
     let mut held: Vec<LeaseClaim> = Vec::new();
     let (mut changes, mut elections) = (cache.watch(), client.elections());
-    let mut renewals: Renewals<'_, T, Vec<(LeaseClaim, Option<LeaseTiming>)>> =
-        Renewals::new(&client);
+    let mut renewals: Renewals<'_, T, Vec<SentClaim>> = Renewals::new(&client);
     loop {
         let claims = claims(&members, &cache);
         // Renew a new claim at once: its holder cannot promote before the first renewal.
@@ -116,22 +118,8 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
                 renewals.retry(clock.now());
             }
             Ok(reply) => {
-                let counted_from =
-                    if without(Mutant::LeaseFromAnswer) { clock.now() } else { sent };
-                // A late reply may be about an epoch that the member no longer claims.
-                let current = self::claims(&members, &cache);
-                for ((claim, timing), renewal) in claimed.iter().zip(reply.renewals) {
-                    if current.contains(claim)
-                        && let Some(timing) = timing
-                        // An acknowledgment may arrive after the end of the lease that it gives.
-                        && (renewal != Renewal::Acknowledged
-                            || clock.now().since(counted_from) < timing.write_window())
-                        && let Some((member, _)) = claimant(&members, &cache, claim)
-                    {
-                        apply_renewal::<RT, D, C>(member, claim, renewal, counted_from, timing)
-                            .await;
-                    }
-                }
+                apply_reply::<RT, D, C>(&members, &cache, &clock, &claimed, reply.renewals, sent)
+                    .await;
                 if !claimed.is_empty() {
                     renewed.send_replace(());
                 }
@@ -147,6 +135,31 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
                 debug!(%failure, "could not renew the lease");
                 session.poll_doubted_at.send_replace(clock.now());
             }
+        }
+    }
+}
+
+/// Applies the leader's answers to the claims that were sent at `sent`.
+async fn apply_reply<RT: Runtime, D: Database, C: Clock>(
+    members: &[Arc<MemberContext<D, C>>],
+    cache: &StateCache,
+    clock: &C,
+    claimed: &[SentClaim],
+    answers: Vec<Renewal>,
+    sent: BootTime,
+) {
+    let counted_from = if without(Mutant::LeaseFromAnswer) { clock.now() } else { sent };
+    // A late reply may be about an epoch that the member no longer claims.
+    let current = claims(members, cache);
+    for ((claim, timing), renewal) in claimed.iter().zip(answers) {
+        if current.contains(claim)
+            && let Some(timing) = timing
+            // An acknowledgment may arrive after the end of the lease that it gives.
+            && (renewal != Renewal::Acknowledged
+                || clock.now().since(counted_from) < timing.write_window())
+            && let Some((member, _)) = claimant(members, cache, claim)
+        {
+            apply_renewal::<RT, D, C>(member, claim, renewal, counted_from, timing).await;
         }
     }
 }

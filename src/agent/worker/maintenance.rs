@@ -91,21 +91,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if state.active_primary().is_none() && now.since(self.tenure_at) < TICK_INTERVAL {
             return StepDelay::For(TICK_INTERVAL);
         }
-        let presence = snapshot.presence.get(&self.shared.member.cluster);
-        let impersonated = presence.into_iter().flatten().filter(|(_, peer)| peer.impersonated);
-        self.shared.database.set_impersonated(impersonated.map(|(m, _)| m.clone()).collect());
-        let other = |member: &MemberName| {
-            let peer = presence.and_then(|p| p.get(member));
-            PeerStatus {
-                member: member.clone(),
-                lsn: peer.and_then(|p| p.position),
-                has_reported: peer.is_some_and(|p| p.heard),
-                since_last_report: peer
-                    .map_or(Duration::ZERO, |p| Duration::from_millis(p.silent_ms)),
-                preloaded: peer.map(|p| p.preloaded.clone()).unwrap_or_default(),
-            }
-        };
-        let others: Vec<PeerStatus> = others.iter().map(other).collect();
+        let others = self.observe_peers(snapshot, &others);
         // A returning member gets its slot without waiting for the next interval.
         let reachability = |o: &PeerStatus| {
             (o.member.clone(), o.has_reported && o.since_last_report < MAINTENANCE_INTERVAL)
@@ -135,17 +121,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         };
         let database = self.shared.database.clone();
         if primary {
-            let cascaded = cascaded_members(state, &maintenance_duty.peers);
-            let work = database.advance_slots(&cascaded);
-            if !cascaded.is_empty()
-                && let Err(error) =
-                    self.interruptible("advancing replication slots", SHORT_OP_TIMEOUT, work).await
-            {
-                tracing::debug!(
-                    %error,
-                    "could not advance the replication slots of cascading standbys"
-                );
-            }
+            self.advance_cascaded_slots(state, &maintenance_duty.peers).await;
         }
         match self
             .interruptible(
@@ -155,33 +131,14 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             )
             .await
         {
-            Ok(MaintenanceResult {
-                problems,
-                alarms,
-                notices,
-                settings,
-                slots,
-                unlogged_tables,
-                keeps_unlogged,
-                restart,
-            }) => {
+            Ok(mut result) => {
                 let is_copying = maintenance_duty.slot_source.is_some()
-                    && slots.iter().any(|slot| slot.logical && !slot.copied);
+                    && result.slots.iter().any(|slot| slot.logical && !slot.copied);
                 let interval = if is_copying { SLOT_COPY_INTERVAL } else { MAINTENANCE_INTERVAL };
                 self.running.maintenance_at = next_tick(now, interval);
                 self.running.maintenance_inputs = Some(inputs);
-                let text = (!problems.is_empty()).then(|| problems.join("; "));
-                self.shared.set_problem("maintenance", text);
-                self.shared.set_alarms(MAINTENANCE_ALARMS, alarms);
-                for (code, text) in notices {
-                    self.shared.notice(code, text);
-                }
-                self.report_settings(settings);
-                let is_open = matches!(process, ProcessState::Primary { writes_open: true, .. });
-                self.report_upgrade_losses(state, is_open).await;
-                self.shared.lock().postmaster.slots = slots;
-                self.shared.lock().postmaster.unlogged_tables = unlogged_tables;
-                self.shared.lock().postmaster.keeps_unlogged = keeps_unlogged;
+                let restart = result.restart.take();
+                self.publish_maintenance(state, &process, result).await;
                 if let Some(reason) = restart.filter(|_| !primary && now >= self.restart_at) {
                     return self.restart_standby(reason).await;
                 }
@@ -194,6 +151,71 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
         }
         StepDelay::For(TICK_INTERVAL)
+    }
+
+    /// Returns what the leader knows of `others`, and tells the driver which are impersonated.
+    fn observe_peers(&self, snapshot: &AgentSnapshot, others: &[MemberName]) -> Vec<PeerStatus> {
+        let presence = snapshot.presence.get(&self.shared.member.cluster);
+        let impersonated = presence.into_iter().flatten().filter(|(_, peer)| peer.impersonated);
+        self.shared.database.set_impersonated(impersonated.map(|(m, _)| m.clone()).collect());
+        let other = |member: &MemberName| {
+            let peer = presence.and_then(|p| p.get(member));
+            PeerStatus {
+                member: member.clone(),
+                lsn: peer.and_then(|p| p.position),
+                has_reported: peer.is_some_and(|p| p.heard),
+                since_last_report: peer
+                    .map_or(Duration::ZERO, |p| Duration::from_millis(p.silent_ms)),
+                preloaded: peer.map(|p| p.preloaded.clone()).unwrap_or_default(),
+            }
+        };
+        others.iter().map(other).collect()
+    }
+
+    async fn advance_cascaded_slots(&mut self, state: &ClusterState, peers: &[PeerStatus]) {
+        let database = self.shared.database.clone();
+        let cascaded = cascaded_members(state, peers);
+        let work = database.advance_slots(&cascaded);
+        if !cascaded.is_empty()
+            && let Err(error) =
+                self.interruptible("advancing replication slots", SHORT_OP_TIMEOUT, work).await
+        {
+            tracing::debug!(
+                %error,
+                "could not advance the replication slots of cascading standbys"
+            );
+        }
+    }
+
+    /// Puts the findings of a maintenance run into the member's report.
+    async fn publish_maintenance(
+        &mut self,
+        state: &ClusterState,
+        process: &ProcessState,
+        result: MaintenanceResult,
+    ) {
+        let MaintenanceResult {
+            problems,
+            alarms,
+            notices,
+            settings,
+            slots,
+            unlogged_tables,
+            keeps_unlogged,
+            restart: _,
+        } = result;
+        let text = (!problems.is_empty()).then(|| problems.join("; "));
+        self.shared.set_problem("maintenance", text);
+        self.shared.set_alarms(MAINTENANCE_ALARMS, alarms);
+        for (code, text) in notices {
+            self.shared.notice(code, text);
+        }
+        self.report_settings(settings);
+        let is_open = matches!(process, ProcessState::Primary { writes_open: true, .. });
+        self.report_upgrade_losses(state, is_open).await;
+        self.shared.lock().postmaster.slots = slots;
+        self.shared.lock().postmaster.unlogged_tables = unlogged_tables;
+        self.shared.lock().postmaster.keeps_unlogged = keeps_unlogged;
     }
 
     /// Marks the data that a standby copied from another member as trusted once the standby has

@@ -584,10 +584,21 @@ async fn replay_once<'a, T>(
         (Err(reason), Ok(ended)) => (reason, ended.stderr),
         (Err(_), Err(error)) => (error.to_string(), String::new()),
     };
+    Err(explain_replay_failure(job, progress, &hidden, reason, &log))
+}
+
+/// Builds the error of a failed replay from the server log. `hidden` are other servers' tablespaces.
+fn explain_replay_failure(
+    job: &RecoveryJob<'_>,
+    progress: &RecoveryProgress,
+    hidden: &[PathBuf],
+    reason: String,
+    log: &str,
+) -> Error {
     let mut hint = progress.take_error();
     if hint.is_none() {
-        *progress.last_record.lock_unpoisoned() = ended_before_target(&log);
-        if let Some((gap, last)) = job.cut.zip(ended_before_target(&log)) {
+        *progress.last_record.lock_unpoisoned() = ended_before_target(log);
+        if let Some((gap, last)) = job.cut.zip(ended_before_target(log)) {
             hint = Some(format!(
                 "the archived WAL has a gap from {gap} on, which may contain the target: use \
                  `--lsn {last}` to restore everything before the gap"
@@ -611,7 +622,7 @@ async fn replay_once<'a, T>(
     }
     let lines: Vec<_> = log.lines().collect();
     let last = lines.get(lines.len().saturating_sub(12)..).unwrap_or_default().join("\n");
-    Err(Error::Recovery { reason: hint.unwrap_or(reason), log: last })
+    Error::Recovery { reason: hint.unwrap_or(reason), log: last }
 }
 
 /// Returns a closure for [`Result::map_err`] that adds the path to an I/O error.

@@ -408,39 +408,12 @@ pub(super) async fn restore_and_replay(
     if let Some(damage) = backup.damage_message() {
         context.note(&damage)?;
     }
-    let members = context.node.iter().flat_map(|node| &node.members);
-    let job = restore::RestoreJob {
-        data: to.data.clone(),
-        backup: backup.id.clone(),
-        tablespaces: to.external_dirs.tablespaces.clone(),
-        tablespaces_below: options.tablespaces.clone(),
-        wal: to.external_dirs.wal.clone(),
-        other_data_dirs: members.map(|member| member.data_dir.clone()).collect(),
-        owner: Some((user.uid(), user.gid())),
-        user: Some(user.clone()),
-        threads: context.backup.threads,
-        replaces: to.replaces,
-        ..restore::RestoreJob::default()
-    };
+    let job = restore_job(options, context, selection, to);
     let is_continued = can_continue(options, selection, to, &binaries).await;
     if is_continued {
         context.note("continuing the paused restore")?;
     } else {
-        if let Some(conversion) = &selection.conversion {
-            conversion.restore(options, context, repository, to, reporter).await?;
-        } else {
-            let progress = Arc::new(Progress::default());
-            let restored =
-                restore::restore(&job, &repository.repositories, &repository.cipher, &progress);
-            if let Err(error) = reporter.track(restored, Step::RestoreFiles(&progress)).await {
-                return Err(selection.explain_failure(repository, &target, &error).await);
-            }
-        }
-        if to.end_state != RestoreEndState::Member {
-            let warnings =
-                configuration::install_newest(repository, &to.data, user).await.map_err(failed)?;
-            warnings.iter().try_for_each(|warning| context.note(warning))?;
-        }
+        restore_files(&job, options, context, repository, selection, to, reporter).await?;
     }
     stale_subscriptions::mark(&to.data, user).map_err(failed)?;
     for file in standalone::detach(&to.data, user, Some(&to.settings)).map_err(failed)? {
@@ -516,16 +489,78 @@ pub(super) async fn restore_and_replay(
         incomplete = true;
     }
     incomplete |= report_invalid_databases(context, &replay, &backup.id)?;
+    incomplete |= report_end_of_replay(context, &replay, &target)?;
+    Ok(RestoreOutcome { binaries, incomplete })
+}
+
+fn restore_job(
+    options: &RestoreOptions,
+    context: &BackupContext,
+    selection: &RestoreSelection,
+    to: &RestoreDestination,
+) -> restore::RestoreJob {
+    let (backup, user) = (&selection.plan.backup, &to.user);
+    let members = context.node.iter().flat_map(|node| &node.members);
+    restore::RestoreJob {
+        data: to.data.clone(),
+        backup: backup.id.clone(),
+        tablespaces: to.external_dirs.tablespaces.clone(),
+        tablespaces_below: options.tablespaces.clone(),
+        wal: to.external_dirs.wal.clone(),
+        other_data_dirs: members.map(|member| member.data_dir.clone()).collect(),
+        owner: Some((user.uid(), user.gid())),
+        user: Some(user.clone()),
+        threads: context.backup.threads,
+        replaces: to.replaces,
+        ..restore::RestoreJob::default()
+    }
+}
+
+/// Writes the files of the base backup, and for a standalone server also its configuration.
+async fn restore_files(
+    job: &restore::RestoreJob,
+    options: &RestoreOptions,
+    context: &BackupContext,
+    repository: &OpenRepository,
+    selection: &RestoreSelection,
+    to: &RestoreDestination,
+    reporter: &impl ProgressReporter,
+) -> Result<(), Error> {
+    if let Some(conversion) = &selection.conversion {
+        conversion.restore(options, context, repository, to, reporter).await?;
+    } else {
+        let progress = Arc::new(Progress::default());
+        let restored =
+            restore::restore(job, &repository.repositories, &repository.cipher, &progress);
+        if let Err(error) = reporter.track(restored, Step::RestoreFiles(&progress)).await {
+            return Err(selection.explain_failure(repository, &options.target, &error).await);
+        }
+    }
+    if to.end_state != RestoreEndState::Member {
+        let warnings =
+            configuration::install_newest(repository, &to.data, &to.user).await.map_err(failed)?;
+        warnings.iter().try_for_each(|warning| context.note(warning))?;
+    }
+    Ok(())
+}
+
+/// Reports a replay that did not end exactly at its target. Returns whether it omitted commits.
+fn report_end_of_replay(
+    context: &BackupContext,
+    replay: &RecoveryProgress,
+    target: &RecoveryTarget,
+) -> Result<bool, Error> {
     if let Some(early) = replay.early_stop.get() {
         context.note(&describe_early_stop(early))?;
-        incomplete |= early.omitted_commits > 0;
-    } else if replay.is_at_end() && recovery.target != RecoveryTarget::Latest {
+        return Ok(early.omitted_commits > 0);
+    }
+    if replay.is_at_end() && *target != RecoveryTarget::Latest {
         context.note(
             "the repositories have no commit after the target time, so all archived WAL was \
-                 replayed",
+             replayed",
         )?;
     }
-    Ok(RestoreOutcome { binaries, incomplete })
+    Ok(false)
 }
 
 /// Refuses a restore whose target is known to be inside the drop of a database. Only warns of other

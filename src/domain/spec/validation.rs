@@ -222,7 +222,20 @@ fn validate_values(spec: &ClusterSpec, members: usize) -> Vec<(Enforcement, Conf
         };
         refuse(enforcement, key.name, &n, &problem, "use a value in this range");
     }
+    all.extend(validate_synchronous(spec, members));
+    all
+}
 
+/// Checks the synchronous mode against the quorum options and the number of members.
+fn validate_synchronous(spec: &ClusterSpec, members: usize) -> Vec<(Enforcement, ConfigProblem)> {
+    let mut all = Vec::new();
+    let mut refuse = |enforcement: Enforcement,
+                      key: &str,
+                      value: &dyn fmt::Display,
+                      problem: &str,
+                      hint: &str| {
+        all.push((enforcement, ConfigProblem::new(key, value, problem, hint)));
+    };
     let synchronous = spec.synchronous != SynchronousMode::Async;
     let (quorum, floor) = (spec.write_quorum, spec.write_quorum_min);
     let standbys = members.saturating_sub(1);
