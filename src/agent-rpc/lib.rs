@@ -8,6 +8,8 @@
 //! that a lost, a slow and a simulated leader look the same. One call is between agents: a primary
 //! that cannot reach any controller asks its peers to promise not to take part in a grant.
 
+#![forbid(unsafe_code)]
+
 pub mod client;
 pub mod forwarding;
 pub mod pacing;

@@ -22,6 +22,8 @@
 //! - the *reporter* sends changed reports, and a separate task sends the *settings catalog*;
 //! - *hooks* run the operator's programs, if any are configured.
 
+#![forbid(unsafe_code)]
+
 mod catalog;
 mod connectivity;
 pub mod custom_tags;

@@ -12,6 +12,8 @@
 //!        error  <- refusal ---+--- response -> convert
 //! ```
 
+#![forbid(unsafe_code)]
+
 mod auth;
 pub mod convert;
 mod error;

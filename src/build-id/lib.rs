@@ -3,6 +3,8 @@
 //! A build script would recompile every target of its package after each commit, including the
 //! integration tests. A macro recompiles only the programs that call it.
 
+#![forbid(unsafe_code)]
+
 use std::path::{Path, PathBuf};
 use std::process::Command;
 

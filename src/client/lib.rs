@@ -6,6 +6,7 @@
 //!
 //! The client runs only over real sockets, so it uses tokio's timers and clock directly.
 
+#![forbid(unsafe_code)]
 #![allow(clippy::disallowed_methods)]
 
 mod node_credentials;

@@ -11,6 +11,8 @@
 //!
 //! Relative paths are resolved against the directory of the configuration file.
 
+#![forbid(unsafe_code)]
+
 mod backup;
 mod cluster_spec;
 mod control_plane;

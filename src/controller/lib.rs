@@ -4,6 +4,8 @@
 //! loop, and the RPC service for agents. Every controller runs it. It acts only while its node is
 //! the Raft leader, and discards its memory each time it becomes leader.
 
+#![forbid(unsafe_code)]
+
 mod admission;
 mod barrier_batch;
 mod catalogs;

@@ -10,6 +10,8 @@
 //! observations + ControlState + ledger + now -> plan -> commands, and a report of why or why not
 //! ```
 
+#![forbid(unsafe_code)]
+
 // Declared first, so that all other modules can use `rule!`.
 #[macro_use]
 pub mod rule;

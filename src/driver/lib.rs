@@ -19,6 +19,7 @@
 //! - the virtual IP, the operator's hooks, and a leftover `backup_label`;
 //! - WAL that a new primary must still pass to the operator's archive.
 
+#![forbid(unsafe_code)]
 // This module never runs in the simulator, so it may use tokio's tasks and timers directly.
 #![allow(clippy::disallowed_methods)]
 

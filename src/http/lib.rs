@@ -5,6 +5,7 @@
 //! [`NodeSnapshot`] that the node provides. Those handlers never query PostgreSQL, wait for a
 //! controller or change any state.
 
+#![forbid(unsafe_code)]
 // Uses real sockets and real time, because the simulator has no HTTP clients.
 #![allow(clippy::disallowed_methods)]
 

@@ -4,6 +4,7 @@
 //! gRPC connection, which callers may use which service, and when an unresponsive connection is
 //! replaced.
 
+#![forbid(unsafe_code)]
 // This crate uses the real network.
 #![allow(clippy::disallowed_methods)]
 

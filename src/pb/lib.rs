@@ -3,6 +3,8 @@
 //! The build script generates the modules from `proto/`, and [`v1`] is the public API. The helpers
 //! format enums as text and encode error details.
 
+#![forbid(unsafe_code)]
+
 #[allow(missing_docs, clippy::all, clippy::disallowed_methods, clippy::disallowed_types)]
 mod generated {
     include!(concat!(env!("OUT_DIR"), "/packages.rs"));

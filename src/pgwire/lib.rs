@@ -1,6 +1,8 @@
 //! The PostgreSQL wire protocol and SQL syntax: message types, framing, error responses and the
 //! lexer.
 
+#![forbid(unsafe_code)]
+
 pub mod error_response;
 pub mod frames;
 pub mod protocol;

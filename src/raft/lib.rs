@@ -11,6 +11,8 @@
 //!               state_machine -> domain::apply -> watch<Applied>
 //! ```
 
+#![forbid(unsafe_code)]
+
 mod addresses;
 mod barrier;
 mod commit_floor;

@@ -1,6 +1,8 @@
 //! Basic value types shared by all modules: names, epochs, timelines, LSNs, identifiers and
 //! timestamps.
 
+#![forbid(unsafe_code)]
+
 pub mod backoff;
 pub mod calendar;
 pub mod custom_tags;
