@@ -300,8 +300,8 @@ impl Config {
         self.node.roles.contains(&role)
     }
 
-    /// Directory of `member`'s guard, the process that fences its PostgreSQL. It holds the guard's
-    /// socket, lock and record of its processes.
+    /// Directory of `member`'s guard. It holds the guard's socket, lock and record of its
+    /// processes.
     pub fn guard_dir(&self, member: &MemberConfig) -> PathBuf {
         // No name contains a dot, so two members never share a directory.
         self.node.run_dir.join(format!("{}.{}.guard", member.cluster, member.name))

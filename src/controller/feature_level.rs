@@ -24,8 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const BOOTSTRAP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The Raft leader's state between attempts to raise the feature level, the version number that
-/// enables features once all nodes support them.
+/// The Raft leader's state between attempts to raise the feature level.
 #[derive(Debug, Default)]
 pub(super) struct LevelRaiser {
     checked_at: Option<BootTime>,

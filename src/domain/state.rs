@@ -625,7 +625,7 @@ pub enum TenureStage {
     /// streaming.
     Granted,
     /// Promoted to the epoch's timeline. Writes are held back until the synchronous standbys have
-    /// flushed the barrier, a WAL record that proves they have all earlier WAL.
+    /// flushed the barrier.
     Promoted,
     /// The promoted primary is open for writes.
     Active {

@@ -1,5 +1,4 @@
-//! The agent's client for the Unix socket of the guard, the process that supervises and fences
-//! PostgreSQL.
+//! The agent's client for the Unix socket of the guard.
 #![allow(clippy::disallowed_methods)] // talks to a real process: real time, a task of its own
 
 use std::collections::BTreeMap;
@@ -28,7 +27,7 @@ use crate::spec::StartSpec;
 use crate::status::{FencingKind, GuardStatus, TreeState};
 use crate::{LOG_FILE, SOCKET_FILE, socket};
 
-/// Timeout for a request from the agent to the guard, the process that fences PostgreSQL.
+/// Timeout for a request from the agent to the guard.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for asking the guard to start PostgreSQL, which includes writing the guard's record to
 /// disk and executing the program.
@@ -40,8 +39,7 @@ const LOG_BYTES_MAX: u64 = 256 * 1024;
 /// add.
 const REPLY_BYTES_MAX: usize = 4096;
 
-/// An error in the communication between the agent and the guard, the process that fences
-/// PostgreSQL.
+/// An error in the communication between the agent and the guard.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The guard refused the agent's request.
@@ -119,9 +117,8 @@ impl Drop for ReaderTask {
     }
 }
 
-/// A connection to a guard, the process that supervises and fences PostgreSQL. Cloning is cheap,
-/// and requests from all clones run concurrently. Dropping the last clone closes the connection
-/// without affecting the guard or PostgreSQL.
+/// A connection to a guard. Cloning is cheap, and requests from all clones run concurrently.
+/// Dropping the last clone closes the connection without affecting the guard or PostgreSQL.
 #[derive(Clone)]
 pub struct GuardClient {
     guard_id: GuardId,

@@ -26,8 +26,7 @@ const CONTROL_FD: i32 = 3;
 /// parent.
 const LOCK_FD: i32 = 4;
 
-/// A message from the init process (the postmaster's parent) to the guard, the process that fences
-/// PostgreSQL.
+/// A message from the init process (the postmaster's parent) to the guard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InitMessage {
     /// The postmaster was executed. Its pidfd is passed with the message.

@@ -28,7 +28,7 @@ const HEADER_BYTES: usize = 8;
 /// Request ID used for events, which are not replies to a request.
 pub const EVENT_ID: u32 = 0;
 
-/// A request from the agent to the guard, the process that supervises and fences PostgreSQL.
+/// A request from the agent to the guard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request {
     /// Start the PostgreSQL process tree.
@@ -47,7 +47,7 @@ pub enum Request {
     Exit,
 }
 
-/// A reply or event from the guard, the process that supervises and fences PostgreSQL.
+/// A reply or event from the guard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
     /// Reply that a `Signal`, `Kill` or `Exit` request has succeeded.

@@ -10,9 +10,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FencingKind {
-    /// Fencing with a PID namespace. The namespace's init process dies with the guard, PostgreSQL's
-    /// supervisor, and the kernel then kills every process in the namespace. No Quorate code has to
-    /// run.
+    /// Fencing with a PID namespace. The namespace's init process dies with the guard and the
+    /// kernel then kills every process in the namespace. No Quorate code has to run.
     PidNamespace,
     /// Best-effort fencing: only the postmaster is guaranteed to die with its supervisor, the
     /// guard. Orphaned backends may keep running, and after the guard's death their exit cannot be

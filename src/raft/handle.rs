@@ -159,8 +159,7 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
         self.propose_any(Proposal::Nodes(command), deadline).await
     }
 
-    /// Permanently raises the feature level, the number that enables newer features after a rolling
-    /// upgrade. Every controller and agent must support the new level.
+    /// Permanently raises the feature level. Every controller and agent must support the new level.
     pub async fn raise_level(
         &self,
         to: FeatureLevel,

@@ -18,8 +18,7 @@ use crate::render::table::{CellText, Column, Screen, render};
 
 /// Path of hanode's configuration file as installed by the packages.
 pub(crate) const DEFAULT_CONFIG_PATH: &str = "/etc/quorate/hanode.toml";
-/// File name extension of the run directory of a guard, the process that supervises PostgreSQL; see
-/// `Config::guard_dir`.
+/// File name extension of the run directory of a guard; see `Config::guard_dir`.
 const GUARD_DIR_EXTENSION: &str = "guard";
 
 /// Arguments of `hactl ps`.

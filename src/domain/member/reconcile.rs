@@ -144,8 +144,7 @@ pub enum Action {
         /// Synchronous configuration to promote with.
         sync: SyncConfig,
     },
-    /// Apply the newest synchronous configuration, and confirm it with a barrier: a WAL record that
-    /// the synchronous standbys must flush.
+    /// Apply the newest synchronous configuration, and confirm it with a barrier.
     ConfirmSync {
         /// All synchronous configurations in effect; the last is to be confirmed by having its
         /// standbys flush a barrier WAL record.

@@ -107,9 +107,8 @@ pub enum Change {
         /// Start LSN of each epoch in the promoted primary's WAL, ending with this epoch.
         lineage: Lineage,
     },
-    /// Opens the primary for writes once its synchronous standbys have flushed its barrier, a WAL
-    /// record that proves they have all earlier WAL. The older synchronous configurations are
-    /// dropped.
+    /// Opens the primary for writes once its synchronous standbys have flushed its barrier. The
+    /// older synchronous configurations are dropped.
     Activate {
         expect_epoch: Epoch,
         /// ID of the run of the guard under which the primary is to be opened for writes.
@@ -129,7 +128,7 @@ pub enum Change {
         to: SyncConfig,
     },
     /// Drops the older synchronous configurations once the standbys of the newest one have flushed
-    /// a barrier, a WAL record that proves they have all earlier WAL.
+    /// a barrier.
     FinishSyncChange {
         expect_epoch: Epoch,
         /// The synchronous configurations that must be in force, or the command is rejected.

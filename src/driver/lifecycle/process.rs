@@ -52,8 +52,7 @@ const PRIMARY_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// that the guard's lock file was released. See [`PgDatabase::prove_without_guard`].
 const ASSUMED_EXIT_DELAY: Duration = Duration::from_secs(1);
 
-/// Handle to a guard, the fencing process that runs PostgreSQL's process tree and kills it at lease
-/// expiry.
+/// Handle to a guard.
 #[derive(Clone)]
 pub(crate) struct GuardHandle {
     pub client: GuardClient,

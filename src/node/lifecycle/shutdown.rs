@@ -20,8 +20,7 @@ const STOP_ALL_TIMEOUT: Duration = Duration::from_secs(170);
 /// The requested kind of shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ShutdownMode {
-    /// Stop only the daemon, for an upgrade or a restart. PostgreSQL keeps running under its guard,
-    /// the process that kills it if its lease expires.
+    /// Stop only the daemon, for an upgrade or a restart. PostgreSQL keeps running under its guard.
     LeaveRunning,
     /// Hand the primaries over to other nodes, then stop PostgreSQL as well as the daemon.
     StopAll,

@@ -1,7 +1,7 @@
 //! Server startup: the command line, configuration and signal files, and preflight checks.
 //!
 //! The checks turn obscure startup failures into clear errors. The server is not started here but
-//! by the guard, the process that also fences it.
+//! by the guard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;

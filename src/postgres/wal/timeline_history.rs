@@ -1,14 +1,14 @@
 //! Timeline history files (PostgreSQL manual, section 26.3.5): parsing, rendering and
 //! *placeholders*.
 //!
-//! A primary's timeline ID must equal its epoch, the term number that the control plane assigns. On
-//! promotion, PostgreSQL picks the ID after the newest one with a history file in `pg_wal`,
-//! counting up from its own until the first gap (`findNewestTimeLine`). Before a promotion to epoch
-//! E, every missing ID below E therefore gets a file. If our history contains that timeline, the
-//! file gets its real content. Otherwise, the timeline never existed and gets a placeholder: one
-//! line with an unusable parent, timeline 1 ending at 0/1. A running standby rejects such a
-//! timeline because it forked before the replay LSN. Tools that read history files find a
-//! well-formed line, and standbys can fetch all IDs up to E from their primary.
+//! A primary's timeline ID must equal its epoch. On promotion, PostgreSQL picks the ID after the
+//! newest one with a history file in `pg_wal`, counting up from its own until the first gap
+//! (`findNewestTimeLine`). Before a promotion to epoch E, every missing ID below E therefore gets a
+//! file. If our history contains that timeline, the file gets its real content. Otherwise, the
+//! timeline never existed and gets a placeholder: one line with an unusable parent, timeline 1
+//! ending at 0/1. A running standby rejects such a timeline because it forked before the replay
+//! LSN. Tools that read history files find a well-formed line, and standbys can fetch all IDs up to
+//! E from their primary.
 //!
 //! A *starting* server does not reject a placeholder: it picks the newest ID and fails.
 //! [`remove_unwritten`] is therefore called before every start.
