@@ -214,6 +214,8 @@ pub struct MemberConfig {
     /// Whether Quorate may take over managing an existing server's data in `data_dir`, see `hactl
     /// cluster adopt`.
     pub adopt: bool,
+    /// Directory of the existing server's `postgresql.conf`, if its command line does not name it.
+    pub adopt_config_dir: Option<PathBuf>,
     /// Whether the member belongs to a standby cluster, which replays the backups of a cluster in
     /// another data center.
     pub follow: bool,

@@ -364,6 +364,7 @@ fn read_member(
     }
     let data_dir = s.required_path("data_dir", "\"/var/lib/quorate/main\"", base);
     let log_dir = s.path("log_dir", "\"/var/log/quorate/main\"", base);
+    let adopt_config_dir = s.path("adopt_config_dir", "\"/etc/postgresql/15/main\"", base);
     let bin_dir = s.path("bin_dir", "\"/usr/lib/postgresql/15/bin\"", base);
     let socket_dir = s.path("socket_dir", "\"/run/quorate/socket\"", base);
     let local_access = crate::member::local_access::read(&mut s, base);
@@ -434,6 +435,7 @@ fn read_member(
         log_dir: log_dir
             .unwrap_or_else(|| node.data_dir.join("log").join(format!("{cluster}.{name}"))),
         bin_dir,
+        adopt_config_dir,
         socket_dir: socket_dir
             .unwrap_or_else(|| node.run_dir.join(format!("{cluster}.{name}")).join("socket")),
         local_access,

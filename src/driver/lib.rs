@@ -695,6 +695,10 @@ impl DataImport for PgDatabase {
         self.rollback_marker().await
     }
 
+    async fn permit_rollback(&self, is_permitted: bool) -> Result<()> {
+        self.permit_rollback(is_permitted).await
+    }
+
     async fn holds_wal_from(&self, timeline: Epoch, lsn: Lsn) -> Result<bool> {
         self.holds_wal_from(timeline, lsn).await
     }

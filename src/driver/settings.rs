@@ -55,6 +55,8 @@ pub struct Settings {
     pub guard_dir: PathBuf,
     /// Directory of PostgreSQL's programs; `None` to search for them.
     pub bin_dir: Option<PathBuf>,
+    /// Configuration directory of the server to adopt, if the operator has named it.
+    pub adopt_config_dir: Option<PathBuf>,
     /// OS user that PostgreSQL runs as. `None` means `postgres` when running as root, otherwise the
     /// current user.
     pub run_as: Option<String>,
@@ -129,6 +131,7 @@ impl Settings {
             state_dir: config.member_state_dir(member),
             guard_dir: config.guard_dir(member),
             bin_dir: member.bin_dir.clone(),
+            adopt_config_dir: member.adopt_config_dir.clone(),
             run_as: member.run_as.clone(),
             keyring: Keyring::new(
                 credentials,

@@ -36,6 +36,12 @@ pub trait DataImport: Send + Sync + 'static {
         async { Ok(None) }
     }
 
+    /// Permits or forbids the rollback of an adoption on this host. The call has its own timeout.
+    fn permit_rollback(&self, is_permitted: bool) -> impl Future<Output = Result<()>> + Send {
+        let _ = is_permitted;
+        async { Ok(()) }
+    }
+
     /// Checks whether the stopped data directory has WAL of `timeline` at or after `lsn`, as on a
     /// standby that received more than it replayed. Returns `true` if unknown.
     fn holds_wal_from(

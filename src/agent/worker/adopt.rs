@@ -65,6 +65,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             inner.process == ProcessState::Down
                 && state.adopted.as_ref().is_some_and(|adopted| adopted.life == inner.record.life)
         };
+        if would_resume && let Err(error) = self.shared.database.permit_rollback(false).await {
+            return Some(self.handle_outcome(Err(error)));
+        }
         let marker = match would_resume {
             true => self.shared.database.rollback_marker().await,
             false => Ok(None),

@@ -23,6 +23,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             warn!(member = %self.shared.member.name, why = %reason, "stopping this member");
         }
         self.shared.set_problem("membership", Some(reason));
+        // While the cluster exists, its other members could be primary beside the former manager's.
+        let is_gone = !self.snapshots.borrow().clusters.contains_key(&self.shared.member.cluster);
+        if is_gone && let Err(error) = self.shared.database.permit_rollback(true).await {
+            tracing::debug!(%error, "could not permit the rollback of the adoption");
+        }
         // The old registration is void if the name is permitted again.
         self.registered = None;
         let name = self.shared.member.name.clone();

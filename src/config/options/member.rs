@@ -193,6 +193,13 @@ pub(super) const MEMBER: SectionInfo = SectionInfo {
              [Migration](../migrate.md).",
         ),
         option(
+            "adopt_config_dir",
+            Type::Path,
+            Derived("from `postmaster.opts`"),
+            "Directory of the existing server's `postgresql.conf`. Needed to adopt a stopped server \
+             that was started with `PGDATA` or a relative path.",
+        ),
+        option(
             "standby_cluster",
             Type::Boolean,
             Value("false"),

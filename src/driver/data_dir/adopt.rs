@@ -12,7 +12,7 @@ use quorate_postgres::data_dir::format;
 use quorate_postgres::data_dir::layout::Layout;
 use quorate_postgres::data_dir::stale_subscriptions;
 use quorate_postgres::files;
-use quorate_postgres::process::autostart::{HostServices, UNDONE_FILE};
+use quorate_postgres::process::autostart::{HostServices, UNDONE_FILE, permit_undo};
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::process::start;
 use quorate_postgres::tools::controldata::{self, DbState};
@@ -220,6 +220,14 @@ impl PgDatabase {
         let check = blocking(move || files::exists(&path).map(|exists| exists.then_some(path)));
         let timed_out = |_| Error::NotReady("the state directory does not respond".to_owned());
         tokio::time::timeout(STAT_TIMEOUT, check).await.map_err(timed_out)??.map_err(error::file)
+    }
+
+    /// See [`quorate_agent::driver::DataImport::permit_rollback`].
+    pub(crate) async fn permit_rollback(&self, is_permitted: bool) -> Result<()> {
+        let (dir, owner) = (self.settings.state_dir.join("adopted"), self.owner.clone());
+        let work = blocking(move || permit_undo(&dir, is_permitted, &owner));
+        let timed_out = |_| Error::NotReady("the state directory does not respond".to_owned());
+        tokio::time::timeout(STAT_TIMEOUT, work).await.map_err(timed_out)??.map_err(error::file)
     }
 
     /// See [`quorate_agent::driver::DataImport::holds_wal_from`].

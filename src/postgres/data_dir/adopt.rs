@@ -83,6 +83,9 @@ pub struct ConfigPaths {
     pub ident: PathBuf,
     /// Parameters that take precedence over the files, such as those on the command line.
     pub overrides: BTreeMap<String, String>,
+    /// Whether the server took its configuration directory from `PGDATA` or a relative path, so
+    /// that these are only the likeliest files.
+    pub is_guess: bool,
     /// Human-readable problems found while locating the server's configuration files.
     pub problems: Vec<String>,
 }
@@ -166,10 +169,19 @@ pub async fn has_wal_from(
 /// directory or in Debian's location. Anyone who can write the configuration chooses these paths, so
 /// call this as the PostgreSQL OS user ([`OsUser::run_as`]), like [`read`].
 pub fn locate_config(pgdata: &Path, machine: &HostServices) -> ConfigPaths {
+    locate_config_in(pgdata, machine, None)
+}
+
+/// Like [`locate_config`], with the directory to use if the command line names none.
+pub fn locate_config_in(pgdata: &Path, machine: &HostServices, dir: Option<&Path>) -> ConfigPaths {
     let own = pgdata.join("postgresql.conf");
     let mut unclear = Vec::new();
     let options = StartOptions::read(pgdata).map_err(|e| unclear.push(e.to_string()));
-    let options = options.ok().flatten().unwrap_or_default();
+    let has_run = matches!(options, Ok(Some(_)));
+    let mut options = options.ok().flatten().unwrap_or_default();
+    if options.config_dir.is_none() && (has_run || !is_generated_file(&own)) {
+        options.config_dir = dir.map(Path::to_owned);
+    }
     let mut dir = options.config_dir.clone().unwrap_or_else(|| pgdata.to_path_buf());
     let named = options.config_file();
     if let Some(path) = named.as_ref().filter(|path| path.is_relative()) {
@@ -208,6 +220,7 @@ pub fn locate_config(pgdata: &Path, machine: &HostServices) -> ConfigPaths {
         }
     }
     let mut paths = ConfigPaths {
+        is_guess: has_run && named.is_none(),
         main: named.unwrap_or_else(|| dir.join("postgresql.conf")),
         overrides: options.settings,
         hba: dir.join("pg_hba.conf"),
@@ -221,6 +234,9 @@ pub fn locate_config(pgdata: &Path, machine: &HostServices) -> ConfigPaths {
     // A member overrides the locations in all other files, and keeps its own in the data directory.
     let mut all = if all.is_generated { BTreeMap::new() } else { all.values };
     all.extend(paths.overrides.clone());
+    // The access rules are in that directory too, unless the configuration names their files.
+    let names_files = all.contains_key("hba_file") && all.contains_key("ident_file");
+    paths.is_guess |= has_run && options.config_dir.is_none() && !names_files;
     let problems = &mut paths.problems;
     for (name, slot) in [("hba_file", &mut paths.hba), ("ident_file", &mut paths.ident)] {
         let Some(path) = all.get(name).filter(|p| !p.is_empty()).map(PathBuf::from) else {

@@ -20,6 +20,8 @@ use crate::data_dir::adopt::ParsedSettings;
 use crate::files;
 use crate::process::os_user::{self, Command, OsUser};
 
+pub use undo_script::permit_undo;
+
 /// Timeout for `systemctl mask`, which waits for systemd to reload all units.
 const MASK_TIMEOUT: Duration = Duration::from_secs(30);
 /// File name of the script that re-enables PostgreSQL's autostart. It is stored with the saved

@@ -132,7 +132,7 @@ async fn adopts_a_single_debian_server() {
     cluster.primary().await.kill_everything().await;
     cluster.wait_for_new_epoch(before.epoch()).await;
     // Hand the server back to Debian, which would start it at boot.
-    let given_back = Command::new("sh").arg(&undo).status().expect("sh");
+    let given_back = Command::new("sh").arg(&undo).arg("--force").status().expect("sh");
     assert!(given_back.success() && debian.start_mode() == "auto");
     // The `adopt` option is no longer needed.
     let config = cluster.node_of("b").config();

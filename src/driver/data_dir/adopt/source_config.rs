@@ -88,6 +88,14 @@ impl PgDatabase {
         {
             config.check_shared_socket();
         }
+        if paths.is_guess && checks.answer.is_none() {
+            config.problems.push(format!(
+                "the server took its configuration directory from PGDATA or a relative path, so it \
+                 may not have run with {}; set adopt_config_dir in the [[member]] section to that \
+                 directory, and restart hanode",
+                paths.hba.display()
+            ));
+        }
         let warnings = &mut config.source.warnings;
         if checks.answer.is_none_or(|(_, times)| times != checks.file_times) {
             warnings.push(format!(
@@ -109,8 +117,10 @@ impl PgDatabase {
         &self,
         overrides: BTreeMap<String, String>,
     ) -> Result<(ConfigPaths, AdoptedConfig)> {
+        let dir = self.settings.adopt_config_dir.clone();
         self.inspect_files(move |pgdata| {
-            let mut paths = adopt::locate_config(pgdata, &HostServices::default());
+            let mut paths =
+                adopt::locate_config_in(pgdata, &HostServices::default(), dir.as_deref());
             paths.overrides.extend(overrides);
             let config = adopt::read(pgdata, &paths).unwrap_or_else(|e| {
                 let mut config = AdoptedConfig::default();

@@ -36,6 +36,7 @@ pub fn save_original_config(
     let found = files::as_user(postgres, pgdata, || files_to_save(pgdata))?;
     files::ensure_dir(dir, 0o700, owner)?;
     files::remove_if_exists(&dir.join(UNDONE_FILE))?;
+    files::remove_if_exists(&dir.join(undo_script::CLUSTER_REMOVED_FILE))?;
     let mut to_restore = Vec::new();
     for OriginalFile { name, from, content } in found {
         // Restore only the files that ours replace. An edited generated file is not a usable

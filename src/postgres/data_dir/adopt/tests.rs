@@ -178,7 +178,7 @@ fn undo_script_restores_configuration() {
     save_original_config(&data, &aside, &user, &user, Path::new("/nonexistent")).unwrap();
     for _ in 0..2 {
         let script = aside.join(crate::process::autostart::UNDO_SCRIPT);
-        let done = std::process::Command::new("sh").arg(script).output().unwrap();
+        let done = std::process::Command::new("sh").arg(script).arg("--force").output().unwrap();
         assert!(done.status.success(), "{done:?}");
         for (name, text) in theirs {
             assert_eq!(get(name), text, "{name}");

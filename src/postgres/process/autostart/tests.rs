@@ -69,7 +69,8 @@ impl TestHost {
     fn undo(&self) {
         let script = self.path("aside").join(UNDO_SCRIPT);
         let path = format!("{}:/usr/bin:/bin", self.dir.path().display());
-        let status = std::process::Command::new("sh").arg(script).env("PATH", path).status();
+        let status =
+            std::process::Command::new("sh").arg(script).arg("--force").env("PATH", path).status();
         assert!(status.unwrap().success());
     }
 

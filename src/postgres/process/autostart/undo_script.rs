@@ -9,6 +9,9 @@ use quorate_types::shell;
 use crate::files;
 use crate::process::os_user::OsUser;
 
+/// The file beside the script without which it refuses to run.
+pub(crate) const CLUSTER_REMOVED_FILE: &str = "cluster-removed";
+
 /// Prefixes that identify the step lines in the adoption undo script: its function names and the
 /// `systemctl` command.
 const STEP_PREFIXES: [&str; 4] = ["start_conf ", "systemctl unmask ", "put_back ", "limits "];
@@ -21,6 +24,12 @@ const PREAMBLE: &str = r#"#!/bin/sh
 # original configuration files. Run as root, after Quorate has stopped managing this data directory.
 set -eu
 umask 022
+if [ ! -e "$(dirname -- "$0")/cluster-removed" ] && [ "${1-}" != --force ]; then
+  echo "error: the cluster may still exist, and its other members would run a second primary" >&2
+  echo "Hint: run 'hactl cluster remove CLUSTER --force' while Quorate runs on this host." >&2
+  echo "If Quorate is stopped and disabled on every host, run this script with --force." >&2
+  exit 1
+fi
 # Keeps Quorate away from the data until it is adopted again.
 : > "$(dirname -- "$0")/undone"
 # Restores start.conf. Arguments: UID, GID, original mode (- if there was no file), path.
@@ -117,6 +126,23 @@ impl UndoStep<'_> {
             }
         }
     }
+}
+
+/// Lets the script in `dir` run, or forbids that. Does nothing if there is no script.
+pub fn permit_undo(dir: &Path, is_permitted: bool, us: &OsUser) -> Result<(), files::Error> {
+    let (script, marker) = (dir.join(super::UNDO_SCRIPT), dir.join(CLUSTER_REMOVED_FILE));
+    if !files::exists(&script)? {
+        return Ok(());
+    }
+    if is_permitted {
+        return files::write_if_changed(&marker, b"", 0o600, us).map(drop);
+    }
+    files::remove_if_exists(&marker)?;
+    // The script of an earlier release lacks the check. A full disk must not keep a member down.
+    if let Err(error) = add_steps(&script, &[], us) {
+        tracing::warn!(%error, "could not update the adoption's undo script");
+    }
+    Ok(())
 }
 
 /// Adds steps to the adoption undo script, replacing earlier steps with the same target.

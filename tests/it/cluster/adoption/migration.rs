@@ -129,7 +129,11 @@ async fn roll_back(
     tokio::join!(b.stop(), c.stop());
     for node in [a, b] {
         let member = format!("member/main.{}/adopted/undo.sh", node.member);
-        let undone = Command::new("sh").arg(node.state_dir().join(member)).output().expect("sh");
+        let undone = Command::new("sh")
+            .arg(node.state_dir().join(member))
+            .arg("--force")
+            .output()
+            .expect("sh");
         assert!(undone.status.success(), "{undone:?}");
     }
     primary.start();

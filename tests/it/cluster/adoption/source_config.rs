@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use quorate_harness::{CLUSTER, Cluster, SUPERUSER_PASSWORD};
+use quorate_harness::{CLUSTER, Cluster, HEAL_TIMEOUT, SUPERUSER_PASSWORD, until, write_file};
 
 use super::migration::write_as_postgres;
 use super::unmanaged::{UnmanagedServer, path, postgres};
@@ -28,6 +28,37 @@ async fn stop_and_adopt(cluster: &Cluster, old: &UnmanagedServer<'_>) {
     for (query, expected) in before {
         assert_eq!(conn.must(query).await, expected);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_configuration_directory_from_the_environment_is_not_guessed() {
+    let cluster = &Cluster::prepare("adopt_pgdata", &adoption_options(1));
+    let node = &cluster.nodes[0];
+    let old = UnmanagedServer::create(cluster, node);
+    let (etc, data) = (old.socket.as_str(), node.data_dir());
+    let main = format!(
+        "data_directory = '{}'\nlisten_addresses = ''\nunix_socket_directories = '{etc}'\n\
+         work_mem = 17MB\n",
+        data.display()
+    );
+    write_as_postgres(Path::new(etc), "postgresql.conf", &main);
+    write_as_postgres(Path::new(etc), "pg_hba.conf", "local all all peer\n");
+    let mut start = Command::new("runuser");
+    start.args(["-u", "postgres", "--"]).arg(quorate_harness::postgres_program("pg_ctl"));
+    start.args(["start", "-s", "-l", "log"]).env("PGDATA", etc).current_dir(etc);
+    assert!(start.status().expect("pg_ctl").success());
+    old.stop();
+    node.start();
+    let dry = dry_run(cluster, &[]).await;
+    assert!(dry.code == 1 && dry.stdout.contains("set adopt_config_dir"), "{dry:?}");
+
+    node.stop().await;
+    let text = std::fs::read_to_string(node.config()).expect("read the node configuration");
+    let told = format!("adopt = true\nadopt_config_dir = \"{etc}\"");
+    write_file(&node.config(), &text.replace("adopt = true", &told), 0o644);
+    node.start();
+    let dry = dry_run(cluster, &[]).await;
+    assert!(dry.stdout.contains("17MB") && !dry.stdout.contains("adopt_config_dir"), "{dry:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -77,10 +108,16 @@ async fn adoption_keeps_what_the_server_ran_with_also_after_a_rollback() {
     eprintln!("-- roll back, change the configuration, and adopt again");
     let refused = dry_run(cluster, &[]).await;
     assert!(refused.stderr.contains("hactl cluster remove"), "{refused:?}");
+    let script = node.member_dir().join("adopted/undo.sh");
+    let undo = || Command::new("sh").arg(&script).status().expect("sh").success();
+    assert!(!undo(), "the cluster still exists");
     cluster.must(&["cluster", "remove", CLUSTER, "--force", "--yes"]).await;
+    until("the member has stopped", HEAL_TIMEOUT, || async {
+        (!data.join("postmaster.pid").exists()).then_some(())
+    })
+    .await;
     node.stop().await;
-    let undo = Command::new("sh").arg(node.member_dir().join("adopted/undo.sh")).status();
-    assert!(undo.expect("sh").success());
+    assert!(undo());
     write("main.conf", &main.replace("17MB", "19MB"));
     write("blocked", "another");
     start();
