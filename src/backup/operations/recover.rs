@@ -591,7 +591,7 @@ async fn replay_once<'a, T>(
 fn explain_replay_failure(
     job: &RecoveryJob<'_>,
     progress: &RecoveryProgress,
-    hidden: &[PathBuf],
+    hidden: &BTreeSet<PathBuf>,
     reason: String,
     log: &str,
 ) -> Error {
