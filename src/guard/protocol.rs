@@ -152,6 +152,11 @@ impl<'a> PayloadReader<'a> {
         Ok(PathBuf::from(OsString::from_vec(self.text_bytes()?.to_vec())))
     }
 
+    /// Skips bytes that every release sends as zero.
+    fn reserved(&mut self, bytes: usize) -> Result<(), InvalidPayload> {
+        (0..bytes).try_for_each(|_| if self.u8()? == 0 { Ok(()) } else { Err(InvalidPayload) })
+    }
+
     fn kind(&mut self) -> Result<FencingKind, InvalidPayload> {
         match self.u8()? {
             1 => Ok(FencingKind::PidNamespace),
@@ -389,7 +394,7 @@ fn read_spec(r: &mut PayloadReader<'_>) -> Result<StartSpec, InvalidPayload> {
         log_file: r.path()?,
         umask: r.u32()?,
         best_effort: {
-            let _reserved = r.optional(PayloadReader::path)?;
+            r.reserved(1)?;
             r.flag()?
         },
         only: r.optional(PayloadReader::kind)?,
@@ -463,7 +468,8 @@ fn read_refusal(r: &mut PayloadReader<'_>) -> Result<GuardRefusal, InvalidPayloa
         8 => GuardRefusal::DeadlineBackwards { in_force: r.time()? },
         9 => GuardRefusal::System { errno: r.i32()? },
         10 => {
-            let (pid_namespace, user_namespace, _reserved) = (r.i32()?, r.i32()?, r.i32()?);
+            let (pid_namespace, user_namespace) = (r.i32()?, r.i32()?);
+            r.reserved(4)?;
             GuardRefusal::NoFencing { pid_namespace, user_namespace }
         }
         11 => GuardRefusal::Failed {
