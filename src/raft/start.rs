@@ -119,17 +119,14 @@ impl<RT: AsyncRuntime, T: Transport> StartingNode<RT, T> {
         self.service.clone()
     }
 
-    /// Starts participating in Raft. With an empty store, first waits for the other controllers
-    /// without a timeout; drop the future to cancel. Returns [`StartError::Formation`] if the group
-    /// rejects this node.
-    pub async fn start(self) -> Result<RaftHandle<RT>, StartError> {
-        let Self { options, config, engine, clock, caller, log, store, service, .. } = self;
-        let (standing, identity) = (self.standing, self.identity);
-        let Options { node_id, members, .. } = &options;
+    /// Waits until this node may start. Returns whether it founds the Raft group.
+    async fn await_formation(&self) -> Result<bool, StartError> {
+        let Self { options, caller, log, store, standing, identity, .. } = self;
+        let Options { node_id, members, .. } = options;
         let mut found = false;
         if log.is_empty() {
             let (verdict, generation) =
-                formation::await_decision::<RT, T>(&caller, &store, &options).await?;
+                formation::await_decision::<RT, T>(caller, store, options).await?;
             found = verdict == FormationDecision::Create;
             // Persist the generation before it takes effect.
             identity.set_generation::<RT>(generation).await?;
@@ -142,6 +139,17 @@ impl<RT: AsyncRuntime, T: Transport> StartingNode<RT, T> {
             let hello = Hello { members: options.members_digest(), asks_disk: false };
             caller.floor.initialize::<RT, T>(caller.clone(), peers, store.clone(), hello);
         }
+        Ok(found)
+    }
+
+    /// Starts participating in Raft. With an empty store, first waits for the other controllers
+    /// without a timeout; drop the future to cancel. Returns [`StartError::Formation`] if the group
+    /// rejects this node.
+    pub async fn start(self) -> Result<RaftHandle<RT>, StartError> {
+        let found = self.await_formation().await?;
+        let Self { options, config, engine, clock, caller, log, service, .. } = self;
+        let (standing, identity) = (self.standing, self.identity);
+        let Options { node_id, members, .. } = &options;
         let (machine, applied) = StateMachine::open(engine.clone())?;
         let machine = machine.staggered(options.node_id);
         machine.check_snapshot_covers_purged(&log)?;
