@@ -282,10 +282,13 @@ pub struct DrainRequest {
     pub wait_ms: u64,
 }
 
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct DrainReply {
     /// Names of the proxies to wait for. Empty if the primary can stop.
     pub proxies: Vec<String>,
+    /// Whether a proxy has listeners, which must get their last notifications before the shutdown.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_listeners: bool,
 }
 
 /// Long-polls for the committed state of clusters.

@@ -116,6 +116,11 @@ pub trait Server: Send {
     /// LSN.
     fn emit_wal_record(&mut self) -> impl Future<Output = Result<Lsn>> + Send;
 
+    /// Gives the proxies' listeners, if there are any, a moment to get their last notifications.
+    fn await_listeners(&mut self) -> impl Future<Output = ()> + Send {
+        async {}
+    }
+
     // ---- timeline history ----
 
     /// Ensures that a standby on timeline `own` gets timeline ID `wanted` when it is promoted.

@@ -474,8 +474,7 @@ impl ControlPlane for Api {
         &self,
         request: Request<v1::ReportClientsRequest>,
     ) -> Result<Response<v1::ReportClientsResponse>, Status> {
-        self.operations.receive_proxy_report(request.into_inner())?;
-        Ok(Response::new(v1::ReportClientsResponse { sends_commands: true }))
+        Ok(Response::new(self.operations.receive_proxy_report(request.into_inner())?))
     }
 
     async fn run_proxy_command(

@@ -79,7 +79,7 @@ impl LeaderMemory {
         let (wait, moves_reads) = (status.shutdown_wait(member), status.can_move_reads(member));
         drop(inner);
         let reads = || {
-            let awaited = proxies.filter(|_| moves_reads)?((cluster, NO_EPOCH), age);
+            let awaited = proxies.filter(|_| moves_reads)?((cluster, NO_EPOCH), age).proxies;
             (!awaited.is_empty()).then(|| "proxies to move read sessions".to_owned())
         };
         Some(wait.or_else(reads).map_or(ShutdownAdvice::Stop, ShutdownAdvice::Wait))

@@ -54,7 +54,7 @@ const REGISTRATION_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// Callback that names the proxies for which a primary must still wait while it drains its clients,
 /// given its cluster, its epoch and how long it has waited.
-pub type AwaitedProxies = Arc<dyn Fn((&ClusterName, Epoch), Duration) -> Vec<String> + Send + Sync>;
+pub type AwaitedProxies = Arc<dyn Fn((&ClusterName, Epoch), Duration) -> DrainReply + Send + Sync>;
 
 /// Callback that forwards an agent's request to the controller at a given address.
 type Forwarder =
@@ -410,7 +410,7 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
     /// the wait times out. Draining only spares clients disruption; safety does not depend on it.
     async fn drain(&self, request: DrainRequest) -> Result<DrainReply, RpcError> {
         let Some((awaited, mut updates)) = self.proxies.clone() else {
-            return Ok(DrainReply { proxies: Vec::new() });
+            return Ok(DrainReply::default());
         };
         let (started, wait) = (self.clock.now(), Duration::from_millis(request.wait_ms));
         loop {
@@ -420,10 +420,10 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
             updates.borrow_and_update();
             let elapsed = self.clock.now().since(started);
             let waited = Duration::from_millis(request.waited_ms).saturating_add(elapsed);
-            let proxies = awaited((&request.cluster, request.epoch), waited);
+            let reply = awaited((&request.cluster, request.epoch), waited);
             let remaining = wait.min(DRAIN_WAIT_MAX).saturating_sub(elapsed);
-            if proxies.is_empty() || remaining.is_zero() {
-                return Ok(DrainReply { proxies });
+            if reply.proxies.is_empty() || remaining.is_zero() {
+                return Ok(reply);
             }
             runtime::first_of(vec![
                 Box::pin(updates.changed_or_pending()),

@@ -210,6 +210,10 @@ struct ProcessCache {
     checkpointed: bool,
     /// The checkpoint that is written ahead of a clean shutdown.
     pre_checkpoint: Option<PreCheckpoint>,
+    /// See [`quorate_agent::driver::PrimaryRole::set_has_listeners`].
+    has_listeners: bool,
+    /// The write probe waits until this time, because its commit would disconnect the listeners.
+    write_probe_after: Option<tokio::time::Instant>,
     /// The first transaction ID of this primary.
     xid_bound: lifecycle::xid_bound::XidBoundState,
     /// The `ANALYZE` after the promotion, once it is scheduled.
@@ -592,6 +596,10 @@ impl PrimaryRole for PgDatabase {
 
     async fn await_replay(&self, quorum: &ReplayQuorum) -> Result<Vec<MemberName>> {
         self.await_replay(quorum).await
+    }
+
+    fn set_has_listeners(&self, has_listeners: bool) {
+        self.state.lock_unpoisoned().process.has_listeners = has_listeners;
     }
 
     fn set_imported_epoch(&self, epoch: Option<Epoch>) {

@@ -121,6 +121,12 @@ impl steps::Server for PgServer<'_> {
         self.session.emit_barrier_locally().await.map_err(error::sql)
     }
 
+    async fn await_listeners(&mut self) {
+        if let Some(database) = self.database {
+            Box::pin(database.await_listeners(self.session)).await;
+        }
+    }
+
     async fn fill_history_gap(&mut self, own: Timeline, wanted: Timeline) -> Result<()> {
         let (wal, user) = (self.layout.wal_dir(), self.user.clone());
         let filled =

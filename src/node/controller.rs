@@ -294,7 +294,10 @@ impl ControllerRunner {
         let own = config.controllers.iter().find(|c| c.id == self.node_id);
         let (proxies, now) = (self.proxies.clone(), clock.clone());
         let awaited: quorate_controller::AwaitedProxies =
-            Arc::new(move |of, waited| proxies.draining(now.now(), of, waited));
+            Arc::new(move |of, waited| quorate_agent_rpc::wire::DrainReply {
+                proxies: proxies.draining(now.now(), of, waited),
+                has_listeners: proxies.has_listeners(now.now(), of),
+            });
         let service =
             quorate_controller::ControllerService::new(raft.clone(), memory.clone(), clock.clone())
                 .with_forwarding(crate::rpc::agent_client::GrpcTransport::new(

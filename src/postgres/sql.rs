@@ -5,6 +5,7 @@ pub mod commit_wait;
 pub mod connection;
 pub mod hot_blocks;
 pub mod logical_slots;
+pub mod notifications;
 pub mod ping;
 pub mod probe;
 pub mod readiness;

@@ -51,6 +51,9 @@ pub trait PrimaryRole: Send + Sync + 'static {
     /// Such WAL does not tell what became of a commit that a client sent in that epoch.
     fn set_imported_epoch(&self, _epoch: Option<Epoch>) {}
 
+    /// Sets, before a switchover, whether the proxies have clients with `LISTEN` channels.
+    fn set_has_listeners(&self, _has_listeners: bool) {}
+
     /// Applies the synchronous configuration `sync` and waits for its barrier: enough standbys must
     /// flush WAL of this epoch. Returns the postmaster's start time, in microseconds since 1970.
     fn confirm_sync(

@@ -92,6 +92,7 @@ pub async fn stop_for_switchover<RT: Runtime, P: Postmaster, S: Server>(
         true => await_standbys::<RT, P, S>(postmaster, server, target).await?,
         false => Vec::new(),
     };
+    server.await_listeners().await;
     if !still_wanted() {
         // The operation ended during the wait, so the primary keeps running.
         return Err(Error::NotReady(

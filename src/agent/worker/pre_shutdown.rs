@@ -177,7 +177,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                     );
                 }
                 DrainProgress::Unknown => RT::sleep(NOT_READY_DELAY).await,
-                DrainProgress::Finished => return Ok(()),
+                DrainProgress::Finished => {
+                    self.shared.database.set_has_listeners(drain.has_listeners);
+                    return Ok(());
+                }
             }
         }
     }

@@ -33,6 +33,8 @@ pub(super) struct ProxyDrain {
     started: BootTime,
     limits: DrainLimits,
     saw_proxies: bool,
+    /// Whether the leader has reported listeners.
+    pub(super) has_listeners: bool,
     failing_since: Option<BootTime>,
     /// When the leader may have changed.
     leader_changed_at: Option<BootTime>,
@@ -45,6 +47,7 @@ impl ProxyDrain {
             started,
             limits,
             saw_proxies: false,
+            has_listeners: false,
             failing_since: None,
             leader_changed_at: None,
         }
@@ -73,6 +76,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let request = DrainRequest { cluster, epoch: drain.epoch, waited_ms, wait_ms };
         let reply = self.client.drain(&request, REQUEST_TIMEOUT).await;
         let now = self.shared.clock.now();
+        drain.has_listeners |= reply.as_ref().is_ok_and(|reply| reply.has_listeners);
         match reply {
             Ok(reply) if !reply.proxies.is_empty() => {
                 (drain.saw_proxies, drain.failing_since) = (true, None);

@@ -45,9 +45,14 @@ pub struct ProxyRegistry {
     pub(crate) broker: Arc<CommandBroker>,
 }
 
+/// The name of a proxy, and the ID of one of its processes.
+type ProcessKey = (String, u32);
+
 #[derive(Debug, Default)]
 struct ProxyReports {
-    by_process: BTreeMap<(String, u32), ProxyReport>,
+    by_process: BTreeMap<ProcessKey, ProxyReport>,
+    /// The time and value of each reported `listener_epoch`, by cluster. Every reply needs them.
+    listeners: BTreeMap<String, BTreeMap<ProcessKey, (BootTime, u64)>>,
     /// Sum of the reports' [`ProxyReport::rows`].
     rows: usize,
     purged_at: BootTime,
@@ -60,11 +65,18 @@ impl ProxyReports {
         if now.since(self.purged_at) >= PURGE_INTERVAL {
             self.by_process.retain(|_, report| report.is_recent(now));
             self.rows = self.by_process.values().map(ProxyReport::rows).sum();
+            self.listeners.retain(|_, processes| {
+                processes.retain(|_, (at, _)| now.since(*at) < REPORT_TTL);
+                !processes.is_empty()
+            });
             self.purged_at = now;
         }
         let key = (report.proxy.name.clone(), report.proxy.process);
         let before = self.by_process.remove(&key);
         self.rows -= before.as_ref().map_or(0, ProxyReport::rows);
+        for cluster in before.iter().flat_map(|before| &before.proxy.clusters) {
+            self.listeners.get_mut(&cluster.cluster).and_then(|processes| processes.remove(&key));
+        }
         if self.by_process.len() >= PROXIES_MAX {
             return false;
         }
@@ -73,8 +85,18 @@ impl ProxyReports {
         }
         let is_news = before.is_none_or(|before| !before.drains().eq(report.drains()));
         self.rows += report.rows();
+        for cluster in report.proxy.clusters.iter().filter(|cluster| cluster.listener_epoch != 0) {
+            let processes = self.listeners.entry(cluster.cluster.clone()).or_default();
+            processes.insert(key.clone(), (now, cluster.listener_epoch));
+        }
         self.by_process.insert(key, report);
         is_news
+    }
+
+    fn listeners(&self, now: BootTime, cluster: &str) -> impl Iterator<Item = (&ProcessKey, u64)> {
+        let all = self.listeners.get(cluster).into_iter().flatten();
+        let recent = all.filter(move |(_, (at, _))| now.since(*at) < REPORT_TTL);
+        recent.map(|(process, (_, epoch))| (process, *epoch))
     }
 
     fn values(&self) -> impl Iterator<Item = &ProxyReport> {
@@ -172,6 +194,23 @@ impl ProxyRegistry {
         draining.map(|report| report.proxy.name.clone()).collect()
     }
 
+    /// Checks whether a proxy has listeners on the primary of `epoch`.
+    pub fn has_listeners(&self, now: BootTime, (name, epoch): (&ClusterName, Epoch)) -> bool {
+        let all = self.reports.lock_unpoisoned();
+        all.listeners(now, name.as_str()).any(|(_, reported)| reported == epoch.0)
+    }
+
+    /// Returns the oldest epoch in which other proxies have listeners, for each cluster of `proxy`.
+    fn listener_epochs(&self, now: BootTime, proxy: &v1::Proxy) -> Vec<v1::ListenerEpoch> {
+        let (all, own) = (self.reports.lock_unpoisoned(), (proxy.name.clone(), proxy.process));
+        let oldest = |v1::ProxyCluster { cluster, .. }: &v1::ProxyCluster| {
+            let others = all.listeners(now, cluster).filter(|(process, _)| **process != own);
+            let epoch = others.map(|(_, epoch)| epoch).min()?;
+            Some(v1::ListenerEpoch { cluster: cluster.clone(), epoch })
+        };
+        proxy.clusters.iter().filter_map(oldest).collect()
+    }
+
     /// Returns the proxies' recent client reports, ordered by proxy name.
     pub fn recent(&self, now: BootTime) -> Vec<v1::Proxy> {
         let all = self.reports.lock_unpoisoned();
@@ -255,12 +294,18 @@ impl Operations {
     pub(crate) fn receive_proxy_report(
         &self,
         request: v1::ReportClientsRequest,
-    ) -> Result<(), Error> {
+    ) -> Result<v1::ReportClientsResponse, Error> {
         let view = self.source.view();
         require_leader(&view)?;
         limits::check_report(&request, &view)?;
-        self.source.proxies().record_report(view.now, request);
-        Ok(())
+        let proxies = self.source.proxies();
+        let listener_epochs = request
+            .proxy
+            .iter()
+            .flat_map(|proxy| proxies.listener_epochs(view.now, proxy))
+            .collect();
+        proxies.record_report(view.now, request);
+        Ok(v1::ReportClientsResponse { sends_commands: true, listener_epochs })
     }
 
     pub(crate) async fn clients(

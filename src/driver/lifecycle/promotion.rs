@@ -44,6 +44,7 @@ impl PgDatabase {
         if self.discard_early_xid_bound(&lineage) {
             Box::pin(driver.write_primary(&mut server, epoch, sync, true)).await?;
         }
+        Box::pin(self.record_xid_bound(&mut session)).await;
         if is_stale {
             Box::pin(self.disable_stale_subscriptions(&mut session)).await?;
         }

@@ -3,20 +3,30 @@
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use std::time::Duration;
+
 use quorate_agent::driver::{PendingShutdown, StillRequested};
 use quorate_agent::steps::{CheckpointSample, Postmaster, PreCheckpoint, pre_checkpoint, stop};
 use quorate_domain::plan::ReplayQuorum;
 use quorate_host::clock::BootClock;
 use quorate_host::runtime::BootRuntime;
+use quorate_postgres::sql::notifications;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::controldata;
 use quorate_types::MemberName;
 use quorate_types::lock::MutexExt;
 use quorate_types::pg_status::Walsender;
+use tokio::time::{Instant, sleep};
+use tracing::warn;
 
 use crate::error::{self, Result};
 use crate::server::{CheckpointSession, PgServer};
 use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking};
+
+/// Time for which listeners can see that all notifications are sent. They check every 20 ms.
+const LISTENER_PAUSE: Duration = Duration::from_millis(150);
+/// Time for which the write probe then waits for the shutdown.
+const WRITE_PROBE_DELAY: Duration = Duration::from_millis(750);
 
 impl PgDatabase {
     /// See [`quorate_agent::driver::PrimaryRole::await_replay`].
@@ -35,6 +45,24 @@ impl PgDatabase {
         // Maintenance schedules it again if the primary keeps running.
         self.state.lock_unpoisoned().process.analyze = None;
         pre_checkpoint::prepare_shutdown::<BootRuntime, _>(self).await
+    }
+
+    /// See [`quorate_agent::steps::Server::await_listeners`].
+    pub(crate) async fn await_listeners(&self, session: &mut SqlSession) {
+        {
+            let process = &mut self.state.lock_unpoisoned().process;
+            if !std::mem::take(&mut process.has_listeners) || !session.is_open() {
+                return;
+            }
+            process.write_probe_after = Some(Instant::now() + WRITE_PROBE_DELAY);
+        }
+        match notifications::declare_signaled(session).await {
+            Ok(()) => sleep(LISTENER_PAUSE).await,
+            Err(error) => warn!(
+                %error,
+                "could not verify that all notifications were sent; listeners will be disconnected"
+            ),
+        }
     }
 
     pub(crate) async fn stop_for_switchover(

@@ -73,6 +73,17 @@ impl PgDatabase {
         is_discarded
     }
 
+    /// Stores the verified bound for later primaries.
+    pub(super) async fn record_xid_bound(&self, session: &mut SqlSession) {
+        let Some(bound) = self.state.lock_unpoisoned().process.xid_bound.published else { return };
+        if let Err(error) = xid_bound::record(session, bound).await {
+            warn!(
+                %error,
+                "could not store the next transaction ID; another failover would leave commits unresolved"
+            );
+        }
+    }
+
     /// Takes over the bound that the previous agent process has verified, before the settings of
     /// the running primary are first rewritten.
     pub(super) async fn recover_xid_bound(&self) {

@@ -117,6 +117,10 @@ impl PgDatabase {
                 Err(e) => return to_probe_result(e.into()),
             }
         }
+        let not_before = self.state.lock_unpoisoned().process.write_probe_after;
+        if let Some(time) = not_before {
+            tokio::time::sleep_until(time).await;
+        }
         self.state.lock_unpoisoned().process.commits.activity.begin_probe();
         let outcome = probe::write(&mut session, timeout).await;
         self.state

@@ -11,13 +11,6 @@ use quorate_types::{Lsn, Timeline};
 use crate::sql::connection::{Connection, Error, LocalTarget, PreparedQuery, Row};
 use crate::sql::xid_bound::DECLARE_OWN_XID;
 
-/// Whether a proxy's listeners are waiting for a switchover. They survive it only if they have seen
-/// the primary's last commit, for which they poll (`proxy/recovery/listeners.rs`).
-const HAS_WAITING_LISTENERS: &str = "EXISTS (SELECT FROM pg_stat_get_activity(NULL) \
-    WHERE query LIKE '/* delivery mark */%' AND query_start > now() - interval '1 s')";
-/// Gives those listeners time to see a commit.
-const LISTENER_PAUSE: &str = "SELECT pg_sleep(0.1)";
-
 /// Condition on `pg_stat_get_activity` that excludes our own connections: those of this session's
 /// role or of the bootstrap superuser (OID 10). The view `pg_stat_activity` is not used, because it
 /// joins catalogs that a standby may have locked.
@@ -312,16 +305,10 @@ impl SqlSession {
     /// flush LSN after it.
     pub async fn emit_barrier_locally(&mut self) -> Result<Lsn, Error> {
         let sql = format!(
-            "SELECT pg_logical_emit_message(true, 'quorate', 'barrier'), {DECLARE_OWN_XID}, \
-             {HAS_WAITING_LISTENERS} AS has_listeners"
+            "SELECT pg_logical_emit_message(true, 'quorate', 'barrier'), {DECLARE_OWN_XID}"
         );
         match self.row(&sql).await {
-            Ok(row) => {
-                if row.flag("has_listeners")? {
-                    self.query(LISTENER_PAUSE).await?;
-                }
-                self.flush_lsn().await
-            }
+            Ok(_) => self.flush_lsn().await,
             Err(error) if error.is_limit_exceeded() => self.emit_barrier_without_xid().await,
             Err(error) => Err(error),
         }

@@ -5,6 +5,7 @@
 //! therefore describes a transaction of the old primary only if its ID is below the bound.
 
 use std::fmt;
+use std::time::Duration;
 
 use quorate_types::{Epoch, Lsn, Timeline};
 
@@ -13,6 +14,10 @@ use crate::sql::session::SqlSession;
 
 /// The setting in which a primary publishes its [`XidBound`].
 pub const SETTING: &str = "quorate.promotion";
+
+/// Number of promotions whose bounds [`record`] keeps.
+const HISTORY_MAX: usize = 8;
+const RECORD_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A snapshot's `xmax` alone is too low on a server that started from a checkpoint during which a
 /// commit was waiting for its standbys. `age` adds the distance to the next ID.
@@ -72,4 +77,25 @@ pub async fn next_xid_in_recovery(session: &mut SqlSession) -> Result<Option<(Ls
         return Ok(None);
     }
     Ok(Some((row.parse("replayed")?, row.parse("next_xid")?)))
+}
+
+/// Adds a new primary's bound to those that its successors inherit, newest first. The barrier then
+/// replicates it.
+///
+/// They are the comment on the tablespace `pg_global`: every role can read that in every database,
+/// and no dump carries it to another cluster. An administrator's own comment is left alone.
+pub async fn record(session: &mut SqlSession, bound: XidBound) -> Result<(), Error> {
+    let sql = "SELECT description FROM pg_shdescription WHERE objoid = 1664 AND classoid = 1213";
+    let rows = session.query_with_timeout(sql, RECORD_TIMEOUT).await?;
+    let comment = rows.first().map_or(Ok(SETTING), |row| row.text("description"))?;
+    let Some(history) = comment.strip_prefix(SETTING) else { return Ok(()) };
+    let earlier = history.split(' ').filter_map(XidBound::parse).filter(|b| b.epoch < bound.epoch);
+    let bounds: Vec<_> =
+        std::iter::once(bound).chain(earlier).take(HISTORY_MAX).map(|b| b.to_string()).collect();
+    let sql = format!(
+        "SET LOCAL synchronous_commit = off; SET LOCAL lock_timeout = 10; \
+         COMMENT ON TABLESPACE pg_global IS '{SETTING} {}'; SELECT {DECLARE_OWN_XID}",
+        bounds.join(" ")
+    );
+    session.query_with_timeout(&sql, RECORD_TIMEOUT).await.map(drop)
 }

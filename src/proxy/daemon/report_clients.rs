@@ -188,6 +188,7 @@ pub(super) fn cluster_message(account: ClusterStats) -> v1::ProxyCluster {
         resolved_aborted_total: account.counters.resolved_aborted,
         drain_ms: u64::try_from(account.drain_timeout.as_millis()).unwrap_or(u64::MAX),
         drained_epoch: account.drained_epoch.unwrap_or_default(),
+        listener_epoch: 0,
         pinned: reason_counts(account.pinned, PinReason::label),
         unpooled: reason_counts(account.unpooled, UnpooledReason::label),
         discarded_total: reason_counts(account.discarded, DiscardReason::label),

@@ -19,6 +19,15 @@ async fn commit(member: &DriverMember) -> u64 {
     member.session().row(sql).await.unwrap().parse("id").unwrap()
 }
 
+async fn primary_and_standby(env: &DriverEnv) -> (DriverMember, DriverMember, GuardId) {
+    let (a, _, lineage) = first_primary(env).await;
+    a.db.maintain(&maintenance_duty(&["b"])).await.unwrap();
+    let b = env.member("b").await;
+    let guard = b.clone_and_start(&a.follow_duty(2, &lineage)).await;
+    b.wait_for_streaming(2).await;
+    (a, b, guard)
+}
+
 async fn restart_agent(member: DriverMember, guard: &GuardId, role: RunRole) -> DriverMember {
     member.db.save_run(&RunState { guard: guard.clone(), role, ready: true }).await.unwrap();
     let settings = member.settings.clone();
@@ -31,11 +40,7 @@ async fn restart_agent(member: DriverMember, guard: &GuardId, role: RunRole) -> 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bound_separates_replayed_from_reused_ids() {
     let env = DriverEnv::new();
-    let (a, _, lineage) = first_primary(&env).await;
-    a.db.maintain(&maintenance_duty(&["b"])).await.unwrap();
-    let b = env.member("b").await;
-    let guard = b.clone_and_start(&a.follow_duty(2, &lineage)).await;
-    b.wait_for_streaming(2).await;
+    let (a, b, guard) = primary_and_standby(&env).await;
     assert!(bound(&a).await.is_some());
     assert_eq!(bound(&b).await, None, "a clone inherits no bound");
 
@@ -58,6 +63,8 @@ async fn bound_separates_replayed_from_reused_ids() {
     eprintln!("-- the promotion is repeated after the new primary has assigned IDs");
     b.promote_and_open(&guard, 4, &config).await;
     assert_eq!(bound(&b).await, expected);
+    let history = format!("quorate.promotion 4:2:{lost} {}", bound(&a).await.unwrap());
+    assert_eq!(b.value("shobj_description(1664, 'pg_tablespace')").await, history);
 
     eprintln!("-- a restarted agent keeps the bound, and sees no manual edit in it");
     let role = RunRole::Primary { epoch, promoted: Some(lineage), writes_open: true };
@@ -108,17 +115,14 @@ async fn bound_covers_what_a_crashed_primary_left_open() {
     assert_eq!(a.value("SELECT xmin FROM public.t WHERE n = 6").await, waiting.to_string());
     let expected = XidBound { epoch: Epoch(4), parent: Timeline(3), next_xid: waiting + 1 };
     assert_eq!(bound(&a).await, Some(expected));
-    assert_eq!(commit(&a).await, expected.next_xid);
+    let recorder = a.value("SELECT xmin FROM pg_shdescription WHERE objoid = 1664").await;
+    assert_eq!(recorder, expected.next_xid.to_string());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bound_is_withdrawn_if_replay_had_not_ended() {
     let env = DriverEnv::new();
-    let (a, _, lineage) = first_primary(&env).await;
-    a.db.maintain(&maintenance_duty(&["b"])).await.unwrap();
-    let b = env.member("b").await;
-    let guard = b.clone_and_start(&a.follow_duty(2, &lineage)).await;
-    b.wait_for_streaming(2).await;
+    let (a, b, guard) = primary_and_standby(&env).await;
     b.value("pg_wal_replay_pause()").await;
     commit(&a).await;
     let end = a.value("pg_current_wal_flush_lsn()").await;
