@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use quorate_domain::status::doctor::{Causality, last_resort};
 use quorate_domain::status::explain;
 use quorate_pb::v1;
 use tokio::sync::Semaphore;
@@ -91,6 +92,9 @@ impl Api {
         let findings = reasons.into_iter().map(|reason| v1::Finding {
             rule: reason.rule.name.to_owned(),
             text: reason.text,
+            root_cause: reason.causality == Causality::RootCause,
+            consequence: reason.causality == Causality::Consequence,
+            last_resort: last_resort(&reason.hint).to_owned(),
             todo: reason.hint,
             member: reason.member.map(|m| m.to_string()).unwrap_or_default(),
             epoch: cluster.epoch.0,
@@ -100,8 +104,8 @@ impl Api {
             rule: finding.check.to_owned(),
             text: finding.message,
             todo: finding.hint,
-            member: String::new(),
             epoch: cluster.epoch.0,
+            ..Default::default()
         });
         Ok(v1::ExplainResponse {
             cluster: name.to_string(),

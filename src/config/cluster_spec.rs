@@ -4,10 +4,12 @@
 //! The domain defines the keys and their rules.
 
 pub(crate) mod initdb;
+pub(crate) mod sizing;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_domain::protocol::lease::LeaseTiming;
+use quorate_domain::spec::sizing::HostSize;
 use quorate_domain::spec::{
     self, DatabaseSpec, NewClusterOptions, OptionKind, RoleSpec, SPEC_OPTIONS, mode_name,
     validate_entries, validate_spec,
@@ -37,7 +39,7 @@ pub fn spec_keys() -> impl Iterator<Item = &'static str> {
         .iter()
         .map(|key| standard_spec_key(key.name))
         .chain(fixed)
-        .chain(["strict", "timing"])
+        .chain(["sizing", "strict", "timing"])
 }
 
 /// Returns the standard name of the cluster option `key`, which may be a former name.
@@ -148,7 +150,7 @@ fn read_named(
 ) -> Result<ClusterSpec, Vec<ConfigProblem>> {
     table.insert("name".to_owned(), name.as_str().into());
     match read(Section::new("", table), timing, &mut found) {
-        Some((_, spec)) if found.is_empty() => Ok(spec),
+        Some((_, spec, _)) if found.is_empty() => Ok(spec),
         _ => Err(found),
     }
 }
@@ -158,7 +160,7 @@ pub(super) fn read(
     mut s: Section,
     timing: LeaseTiming,
     found: &mut Vec<ConfigProblem>,
-) -> Option<(ClusterName, ClusterSpec)> {
+) -> Option<(ClusterName, ClusterSpec, Option<HostSize>)> {
     if let Some(name) = s.peek("name").map(str::to_owned) {
         s.rename(format!("cluster[{name}]"));
     }
@@ -169,6 +171,7 @@ pub(super) fn read(
     spec.failsafe = NewClusterOptions::for_members(count).failsafe;
     let strict = s.flag("strict", false);
     let mut nested_problems = Vec::new();
+    let size = sizing::read(s.table("sizing"), &mut nested_problems);
     for key in SPEC_OPTIONS {
         let name = standard_spec_key(key.name);
         match &key.kind {
@@ -237,7 +240,10 @@ pub(super) fn read(
     // PostgreSQL parameter names are case-insensitive.
     let parameters = std::mem::take(&mut spec.parameters).into_iter();
     spec.parameters = parameters.map(|(name, value)| (name.to_ascii_lowercase(), value)).collect();
-    clean.then_some((name?, spec))
+    if let Some(size) = size {
+        sizing::add_parameters(size, &mut spec);
+    }
+    clean.then_some((name?, spec, size))
 }
 
 fn read_bootstrap_members(s: &mut Section) -> BTreeSet<MemberName> {

@@ -35,6 +35,7 @@ use std::path::{Path, PathBuf};
 pub use crate::parse::environment::refers_to_environment;
 pub use backup::{BackupConfig, RestoreCommands, RestoreHostConfig, repository};
 pub use cluster_spec::initdb::initdb_to_table;
+pub use cluster_spec::sizing::{parse_cpus, parse_memory, parse_storage};
 pub use cluster_spec::{
     definition_with_former_keys, parse_cluster_definition, parse_spec_document, spec_keys,
     spec_to_document, standard_spec_key, with_former_spec_keys,

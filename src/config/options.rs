@@ -26,6 +26,7 @@ pub const SECTIONS: &[SectionInfo] = &[
     node::TIMING,
     cluster::CLUSTER,
     initdb::INITDB,
+    cluster::SIZING,
     cluster::ROLE,
     cluster::DATABASE,
     member::MEMBER,

@@ -13,10 +13,12 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use quorate_domain::protocol::lease::LeaseTiming;
+use quorate_domain::spec::sizing::HostSize;
 use quorate_domain::state::ClusterSpec;
 use quorate_types::{ClusterName, ControlPlaneName, MemberName, NodeName, ZoneName};
 use toml::Table;
 
+use crate::cluster_spec::sizing;
 use crate::control_plane::timing;
 use crate::parse::section::Section;
 use crate::{
@@ -69,16 +71,19 @@ pub(super) fn read_config(table: Table, file: &Path) -> Result<Config, Vec<Confi
     let timing = timing::read_timing(timing, &mut problems);
     let controllers: Vec<_> =
         controllers.into_iter().map(|s| read_controller(s, &mut problems)).collect();
-    let (clusters, failsafe_unset) = read_clusters(clusters, timing, &mut problems);
+    let (clusters, failsafe_unset, sizes) = read_clusters(clusters, timing, &mut problems);
     let hooks = crate::member::hooks::read(hooks, &mut problems);
     let members: Vec<_> = members
         .into_iter()
         .map(|s| read_member(s, base, node.as_ref(), &hooks, &mut problems))
         .collect();
+    problems.extend(members.iter().flatten().find_map(|m| sizing::check_is_new(&sizes, m)));
 
     let listen = node.as_ref().map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |n| n.listen.ip());
-    let proxy =
-        proxy.and_then(|s| crate::proxy::read(s, listen, zone.clone(), base, &mut problems));
+    let proxy = proxy.and_then(|mut s| {
+        sizing::add_pool_sizes(&sizes, &clusters, &mut s);
+        crate::proxy::read(s, listen, zone.clone(), base, &mut problems)
+    });
     let http = crate::http::read(http, listen, &mut problems);
     let backup = backup.and_then(|s| crate::backup::read(s, base, &mut problems));
 
@@ -279,13 +284,15 @@ fn read_clusters(
     sections: Vec<Section>,
     timing: Option<(LeaseTiming, u64)>,
     problems: &mut Vec<ConfigProblem>,
-) -> (BTreeMap<ClusterName, ClusterSpec>, BTreeSet<ClusterName>) {
+) -> (BTreeMap<ClusterName, ClusterSpec>, BTreeSet<ClusterName>, BTreeMap<ClusterName, HostSize>) {
+    let mut sizes = BTreeMap::new();
     let (mut clusters, mut failsafe_unset) = (BTreeMap::new(), BTreeSet::new());
     for (i, mut s) in sections.into_iter().enumerate() {
         let sets_failsafe = s.has("failsafe");
         // The file's timing is validated together with Raft's, once for all clusters.
         let read = cluster_spec::read(s, LeaseTiming::default(), problems);
-        let Some((name, mut spec)) = read else { continue };
+        let Some((name, mut spec, size)) = read else { continue };
+        sizes.extend(size.map(|size| (name.clone(), size)));
         spec.timing = timing.map_or(spec.timing, |(timing, _)| timing);
         if !sets_failsafe {
             failsafe_unset.insert(name.clone());
@@ -300,7 +307,7 @@ fn read_clusters(
             }
         }
     }
-    (clusters, failsafe_unset)
+    (clusters, failsafe_unset, sizes)
 }
 
 /// Converts a configuration value to `u32`. Its range must already have been checked.

@@ -15,6 +15,7 @@ pub mod preload_libraries;
 mod secrets;
 mod settings;
 pub mod settings_catalog;
+pub mod sizing;
 mod stored;
 pub mod tested_builds;
 mod validation;
@@ -216,6 +217,9 @@ pub struct SettingsReport {
     /// Digest of the server's parameter catalog; `None` until a leader has asked for the catalog.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub catalog_digest: Option<u64>,
+    /// `None` from older versions, and if the host's size is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resources: Option<sizing::ResourceReport>,
 }
 
 impl SettingsReport {

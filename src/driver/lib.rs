@@ -159,6 +159,8 @@ struct DriverState {
     segment_bytes: u64,
     /// Validation state of the PostgreSQL parameters that the operator configured.
     settings_validation: parameters::validation::SettingsValidator,
+    /// Whether `pg_stat_statements` is known not to be installed.
+    lacks_statistics_library: bool,
     /// Settings made with `ALTER SYSTEM`, and whether a server starts with them.
     alter_system: parameters::alter_system::AlterSystemState,
     /// Listen addresses that this host did not have when the server started.

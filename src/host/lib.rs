@@ -8,6 +8,7 @@ pub mod boot_runtime;
 pub mod clock;
 pub mod disk;
 pub mod fs;
+pub mod memory;
 pub mod mounts;
 pub mod priority;
 pub mod resolver;

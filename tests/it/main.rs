@@ -32,6 +32,7 @@ mod reconnect;
 mod released;
 mod renewal_stream;
 mod route_watch;
+mod sizing;
 mod terminal;
 mod tiers;
 mod version;

@@ -144,12 +144,32 @@ fn an_outage_is_red_and_the_members_stay_above_the_fold() {
     fake.update_cluster(|cluster| cluster.tenure = tenure);
     browser.wait_for_color("#banner", "amber");
 
+    // A Raft leader without a majority gets no reports, which says nothing about the members.
+    let mut observed = Arc::default();
+    fake.update_view(|view| {
+        observed = view.clusters.clone();
+        for cluster in Arc::make_mut(&mut view.clusters).values_mut() {
+            cluster.observations.members.clear();
+        }
+        view.controllers[1].last_contact = Some(Duration::from_secs(3));
+    });
+    browser.wait_for_text("n1 cannot reach n2");
+    browser.wait_for_text("Next step: run systemctl status quorate on n2");
+    assert_eq!(browser.value("document.querySelectorAll('#causes li, #findings li').length"), 1);
+    assert!(browser.is_above_the_fold(ESSENTIALS));
+    fake.update_view(|view| {
+        view.clusters = observed;
+        view.controllers[1].last_contact = Some(Duration::ZERO);
+    });
+    browser.wait_for_text("fault number 1");
+
     browser.resize(390, 844);
     assert_eq!(browser.value("document.documentElement.scrollWidth <= innerWidth"), true);
 
     // Stale data is red, whatever it says.
     drop(server);
     browser.wait_for_text("Connection lost");
+    assert!(!browser.text().contains("Hint:"));
     browser.wait_for_color("#banner", "red");
     assert_eq!(browser.problems, Vec::<String>::new());
 }
@@ -196,6 +216,7 @@ fn every_state_is_shown_and_user_text_is_escaped() {
         view.clusters = Arc::default();
     });
     browser.wait_for_text("no Raft leader; the last known primary is a");
+    browser.wait_for_text("Next step: run systemctl status quorate on n2");
     browser.wait_for_color("#banner", "red");
     assert!(browser.is_above_the_fold(ESSENTIALS));
 

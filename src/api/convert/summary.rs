@@ -2,7 +2,7 @@
 
 use quorate_domain::plan::{Finding, Successor, successors};
 use quorate_domain::state::ClusterState;
-use quorate_domain::status::doctor::{self, Diagnosis, DoctorInput, Severity};
+use quorate_domain::status::doctor::{self, Causality, Diagnosis, DoctorInput, Severity};
 use quorate_domain::status::summary::{self, ClusterSummary, FailoverRecord, Urgency};
 use quorate_pb::v1;
 
@@ -44,6 +44,9 @@ pub fn diagnosis(cluster: &str, found: &Diagnosis) -> v1::Diagnosis {
         node: found.node.clone().unwrap_or_default(),
         what: found.message.clone(),
         todo: found.hint.clone(),
+        root_cause: found.causality == Causality::RootCause,
+        consequence: found.causality == Causality::Consequence,
+        last_resort: doctor::last_resort(&found.hint).to_owned(),
     }
 }
 

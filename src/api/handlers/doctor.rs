@@ -69,9 +69,12 @@ pub(crate) fn diagnose(
     }
     let mut awaited = BTreeSet::new();
     let mut elected = Duration::ZERO;
+    let all = state.clusters.iter().map(|(name, state)| snapshot.input_for(name, state));
+    let loads = doctor::NodeLoads::new(all);
     for (name, state) in &clusters {
         let input = snapshot.input_for(name, state);
         findings.extend(doctor::cluster(&input).iter().map(|d| diagnosis(name.as_str(), d)));
+        findings.extend(loads.check(&input).iter().map(|d| diagnosis(name.as_str(), d)));
         let reports = proxy_reports.remove(name.as_str()).unwrap_or_default();
         findings.extend(proxy_doctor::findings(&reports).map(|d| diagnosis(name.as_str(), &d)));
         let names: Vec<&str> = reports.iter().map(|(proxy, _)| proxy.name.as_str()).collect();
@@ -80,6 +83,8 @@ pub(crate) fn diagnose(
         awaited.extend(input.live_status().awaited_members());
         elected = elected.max(input.live_status().observed_for());
     }
+    let down = unreachable_nodes(&findings);
+    fold_controllers(&mut findings, &down);
     findings.sort_by_key(|d| std::cmp::Reverse(d.severity));
     Ok(v1::DiagnoseResponse {
         findings,
@@ -88,6 +93,37 @@ pub(crate) fn diagnose(
         clusters: clusters.iter().map(|(name, _)| name.to_string()).collect(),
         checks: doctor::CHECK_NAMES.iter().map(|n| (*n).to_owned()).collect(),
         unheard: missing_reports_note(&snapshot.view.node, elected, &awaited),
+    })
+}
+
+/// Returns the nodes of the unreachable members.
+pub(crate) fn unreachable_nodes<'a>(
+    findings: impl IntoIterator<Item = &'a v1::Diagnosis>,
+) -> BTreeSet<String> {
+    findings.into_iter().filter(|f| f.check == "member.reports").map(|f| f.node.clone()).collect()
+}
+
+/// Marks the findings about the controllers on unreachable nodes as consequences.
+pub(crate) fn fold_controllers(findings: &mut [v1::Diagnosis], down: &BTreeSet<String>) {
+    for finding in findings.iter_mut().filter(|f| f.check == "control-plane.follows") {
+        finding.consequence = down.contains(&finding.node);
+    }
+}
+
+/// Reports a Raft leader that has lost its majority and has not stepped down yet. It accepts no
+/// reports meanwhile, so even the members on its own node look unreachable.
+pub(crate) fn lost_quorum(view: &NodeView) -> Option<v1::Diagnosis> {
+    let responds = |c: &ControllerInfo| {
+        c.is_leader
+            || c.last_contact.is_some_and(|since| since <= REPORT_TTL)
+            || view.slow_disks.contains_key(&c.id)
+    };
+    let lost = view.controllers.iter().filter(|c| !responds(c));
+    let lost: Vec<&str> = lost.map(|c| c.name.as_str()).collect();
+    let is_minority = !lost.is_empty() && 2 * lost.len() >= view.controllers.len();
+    (view.leadership.established && is_minority).then(|| {
+        let reason = format!("{} cannot reach {}", view.node, lost.join(", "));
+        diagnosis("", &doctor::no_leader(&reason, &lost))
     })
 }
 

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use quorate_domain::state::feature_level::FeatureLevel;
-use quorate_domain::status::view::NodeView;
+use quorate_domain::status::view::{NodeView, RaftLeadership};
 use quorate_domain::{ClusterState, ControlState};
 use quorate_pb::v1;
 use quorate_types::ClusterName;
 
 use crate::convert::{self, LeaderView, millis};
 use crate::error::Error;
-use crate::handlers::doctor::DoctorSnapshot;
+use crate::handlers::doctor::{self, DoctorSnapshot};
 
 /// Looks up a cluster by name.
 pub(crate) fn find_cluster<'a>(
@@ -30,6 +30,15 @@ pub(crate) fn status(
     only: Option<&ClusterName>,
     glance: bool,
 ) -> Result<v1::Status, Error> {
+    if glance
+        && view.leadership.is_leader
+        && let Some(cause) = doctor::lost_quorum(view)
+    {
+        let mut view = NodeView::clone(view);
+        view.leadership = RaftLeadership { term: view.leadership.term, ..Default::default() };
+        view.controllers.iter_mut().for_each(|controller| controller.is_leader = false);
+        return Ok(v1::Status { findings: vec![cause], ..status(&Arc::new(view), only, glance)? });
+    }
     let mut status = base_status(view, only)?;
     if glance {
         let is_leader = view.leadership.is_leader && view.leadership.established;
@@ -45,6 +54,9 @@ pub(crate) fn status(
                 None => convert::committed_summary(state),
             });
         }
+        let glances = status.clusters.iter().flat_map(|cluster| &cluster.glance);
+        let down = doctor::unreachable_nodes(glances.flat_map(|glance| &glance.findings));
+        doctor::fold_controllers(&mut status.findings, &down);
     }
     Ok(status)
 }

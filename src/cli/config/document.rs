@@ -146,7 +146,9 @@ fn parent_table<'a, 'k>(
     match key.split_once('.') {
         None => Ok((table, key)),
         // The name of an extension's parameter contains a dot itself.
-        Some((section @ ("parameters" | "timing" | "initdb"), name)) if !name.is_empty() => {
+        Some((section @ ("parameters" | "timing" | "initdb" | "sizing"), name))
+            if !name.is_empty() =>
+        {
             let inner =
                 table.entry(section).or_insert_with(|| Value::Table(Table::new())).as_table_mut();
             let inner =

@@ -7,6 +7,7 @@ use quorate_pb::{text, v1};
 
 use crate::CommandContext;
 use crate::failure::{Failure, PROBLEMS, WARNINGS};
+use crate::inspect::explain::with_member;
 use crate::inspect::leaderless::LeaderResult;
 use crate::render::output;
 
@@ -52,25 +53,42 @@ fn count(response: &v1::DiagnoseResponse, severity: v1::Severity) -> usize {
     response.findings.iter().filter(|d| d.severity() == severity).count()
 }
 
-/// Formats each `hactl doctor` finding with its fix, followed by a summary.
+fn write_finding(out: &mut String, finding: &v1::Diagnosis) {
+    let mut location = vec![finding.check.as_str()];
+    location.extend(
+        [finding.cluster.as_str(), finding.member.as_str()].iter().filter(|t| !t.is_empty()),
+    );
+    let severity = text::of::<v1::Severity>(finding.severity).to_ascii_uppercase();
+    let node = if finding.node.is_empty() || finding.member == finding.node {
+        String::new()
+    } else {
+        format!(" (node {})", finding.node)
+    };
+    // Writing to a `String` cannot fail.
+    let _ = writeln!(out, "{severity:<8} {}{node}", location.join("  "));
+    let _ = writeln!(out, "         {}", finding.what);
+    let label = if finding.root_cause { "next step" } else { "hint" };
+    let _ = writeln!(out, "         {label}: {}", finding.todo);
+}
+
+/// Formats the root causes, their consequences, the other findings and a summary.
 pub(crate) fn report(response: &v1::DiagnoseResponse) -> String {
     let mut out = String::new();
-    for finding in &response.findings {
-        let mut location = vec![finding.check.as_str()];
-        location.extend(
-            [finding.cluster.as_str(), finding.member.as_str()].iter().filter(|t| !t.is_empty()),
-        );
-        let severity = text::of::<v1::Severity>(finding.severity).to_ascii_uppercase();
-        let node = if finding.node.is_empty() || finding.member == finding.node {
-            String::new()
-        } else {
-            format!(" (node {})", finding.node)
-        };
-        // Writing to a `String` cannot fail.
-        let _ = writeln!(out, "{severity:<8} {}{node}", location.join("  "));
-        let _ = writeln!(out, "         {}", finding.what);
-        let _ = writeln!(out, "         hint: {}", finding.todo);
+    let all = || response.findings.iter();
+    all().filter(|f| f.root_cause).for_each(|f| write_finding(&mut out, f));
+    for (index, finding) in all().filter(|f| f.consequence).enumerate() {
+        if index == 0 {
+            out.push_str("As a result (`hactl explain` has the details):\n");
+        }
+        let cluster = if response.clusters.len() > 1 { finding.cluster.as_str() } else { "" };
+        let location = format!("{} {cluster}", finding.check);
+        let text = with_member(&finding.member, &finding.what);
+        let _ = writeln!(out, "       - {text} ({})", location.trim_end());
+        if !finding.last_resort.is_empty() {
+            let _ = writeln!(out, "         last resort: {}", finding.last_resort);
+        }
     }
+    all().filter(|f| !f.root_cause && !f.consequence).for_each(|f| write_finding(&mut out, f));
     let (problems, warnings) =
         (count(response, v1::Severity::Problem), count(response, v1::Severity::Warning));
     let scope = match response.clusters.as_slice() {
@@ -110,6 +128,7 @@ mod tests {
             node: "n2".to_owned(),
             what: "its clock is wrong".to_owned(),
             todo: "fix it".to_owned(),
+            ..Default::default()
         }
     }
 

@@ -37,11 +37,28 @@ pub(crate) fn text(response: &v1::ExplainResponse) -> String {
     if response.findings.is_empty() {
         out.push_str("the Raft leader has not evaluated this cluster yet\n");
     }
-    for finding in &response.findings {
-        out.push_str(&format!("- {} (rule {})\n", finding.text, finding.rule));
-        if !finding.todo.is_empty() {
-            out.push_str(&format!("  hint: {}\n", finding.todo));
+    let mut findings = Vec::from_iter(&response.findings);
+    findings.sort_by_key(|finding| (!finding.root_cause, !finding.consequence));
+    for finding in findings {
+        let (role, label, advice) = match (finding.root_cause, finding.consequence) {
+            (true, _) => ("cause: ", "next step", &finding.todo),
+            (_, true) => ("as a result: ", "last resort", &finding.last_resort),
+            _ => ("", "hint", &finding.todo),
+        };
+        let text = with_member(&finding.member, &finding.text);
+        out.push_str(&format!("- {role}{text} (rule {})\n", finding.rule));
+        if !advice.is_empty() {
+            out.push_str(&format!("  {label}: {advice}\n"));
         }
     }
     out
+}
+
+/// Names the member in a message that does not, such as an error of PostgreSQL.
+pub(super) fn with_member(member: &str, text: &str) -> String {
+    let mut words = text.split(|c: char| !c.is_alphanumeric() && !"-_".contains(c));
+    match member.is_empty() || words.any(|word| word == member) {
+        true => text.to_owned(),
+        false => format!("{member}: {text}"),
+    }
 }

@@ -210,9 +210,7 @@ impl ControllerStates {
 
     /// Describes the unreachable controllers.
     pub(crate) fn unreachable_text(&self) -> String {
-        let unreachable = self.controllers.iter().filter(|a| a.silent.is_some());
-        let names: Vec<&str> = unreachable.map(|a| a.controller.as_str()).collect();
-        match names.as_slice() {
+        match unreachable(&self.controllers).as_slice() {
             [] => "all controllers are reachable, but none has been elected".to_owned(),
             [one] => format!("controller {one} is unreachable"),
             many => format!("controllers {} are unreachable", many.join(", ")),
@@ -232,20 +230,13 @@ impl ControllerStates {
 
     /// Builds the `hactl doctor` finding that the control plane has no Raft leader.
     pub(crate) fn diagnosis(&self) -> v1::Diagnosis {
-        v1::Diagnosis {
-            check: "control-plane.leader".to_owned(),
-            severity: v1::Severity::Problem.into(),
-            what: format!(
-                "the control plane has no Raft leader, so no failover is possible: {}",
-                self.unreachable_text()
-            ),
-            todo:
-                "a majority of the controllers must be running and able to reach each other: run \
-                 `systemctl status quorate` on each; `hactl explain` shows their state"
-                    .to_owned(),
-            ..Default::default()
-        }
+        let finding = doctor::no_leader(&self.unreachable_text(), &unreachable(&self.controllers));
+        quorate_api::convert::diagnosis("", &finding)
     }
+}
+
+fn unreachable(probes: &[ControllerProbe]) -> Vec<&str> {
+    probes.iter().filter(|a| a.silent.is_some()).map(|a| a.controller.as_str()).collect()
 }
 
 /// Explains why there is no leader, as far as this client can tell.
@@ -260,6 +251,18 @@ fn text(control_plane: &str, probes: &[ControllerProbe]) -> String {
     let majority = probes.len() / 2 + 1;
     let mut out =
         format!("control plane {control_plane}: no Raft leader (rule leader.available)\n");
+    if reachable < majority {
+        out.push_str(&format!(
+            "- cause: quorum lost: {reachable} of {} controllers reachable from here, {majority} \
+             required\n  next step: run `systemctl start quorate` on {}; the cluster then recovers \
+             automatically\n- as a result: no failover or change is possible. A primary is fenced \
+             when its lease expires, unless failsafe mode keeps it running; standbys continue to \
+             serve reads\n  last resort: only if a majority is permanently lost, see `hactl recover \
+             --help` and docs/disaster-recovery.md\n",
+            probes.len(),
+            unreachable(probes).join(", ")
+        ));
+    }
     for one in probes {
         let state = match &one.silent {
             Some(reason) => format!("is unreachable: {reason}"),
@@ -279,17 +282,7 @@ fn text(control_plane: &str, probes: &[ControllerProbe]) -> String {
              controllers cannot reach each other\n  hint: try again, and check `journalctl -u \
              quorate` on each controller\n",
         );
-        return out;
     }
-    out.push_str(&format!(
-        "- quorum lost: {reachable} of {} controllers reachable from here, {majority} required; \
-         no failover or change is possible\n- a primary is fenced when its lease expires, unless \
-         failsafe mode keeps it running; standbys continue to serve reads\n  hint: run \
-         `systemctl start quorate` on the unreachable controllers; the cluster then recovers \
-         automatically. If a majority is permanently lost, see `hactl recover --help` and \
-         docs/disaster-recovery.md\n",
-        probes.len()
-    ));
     out
 }
 

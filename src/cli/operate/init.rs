@@ -6,6 +6,7 @@ mod backup;
 mod patroni;
 pub(super) mod proxy;
 mod setup;
+mod sizing;
 mod zones;
 
 use std::collections::BTreeSet;
@@ -130,6 +131,13 @@ struct InitNode {
 
 pub(crate) fn run(args: &InitArgs) -> Result<(), Failure> {
     args.initdb.check()?;
+    if args.adopt && args.setup.sizing.size().is_some() {
+        return Err(Failure::Usage(
+            "--memory is for new clusters, and would override the parameters of the existing \
+             servers: omit it. `hactl doctor` reports parameters that do not fit the hosts"
+                .to_owned(),
+        ));
+    }
     let nodes = nodes(args)?;
     let args = &match args.is_prompted() {
         true => with_answers(args, &nodes, &mut confirm::read_line)?,
@@ -174,14 +182,18 @@ pub(crate) fn run(args: &InitArgs) -> Result<(), Failure> {
     }
 }
 
-/// Completes the command line with the answers about the proxy, backups and zones.
+/// Completes the command line with the answers about the proxy, backups, zones and sizing.
 fn with_answers(args: &InitArgs, nodes: &[InitNode], ask: Ask<'_>) -> Result<InitArgs, Failure> {
     let with = |setup: &setup::SetupOptions| InitArgs { setup: setup.clone(), ..args.clone() };
     let check = |setup: &setup::SetupOptions| {
         setup.check(nodes)?;
         (0..nodes.len()).try_for_each(|at| validated_config(&with(setup), nodes, at).map(drop))
     };
-    Ok(with(&args.setup.prompt(nodes, ask, check)?))
+    let mut setup = args.setup.prompt(nodes, ask, check)?;
+    if !args.adopt {
+        setup.sizing.prompt(ask)?;
+    }
+    Ok(with(&setup))
 }
 
 /// Returns the nodes of the new control plane from the command line, or else prompts for them.
@@ -347,6 +359,7 @@ fn config_file(args: &InitArgs, nodes: &[InitNode], this: usize) -> String {
         data_dir.unwrap_or_else(|| Path::new("/var/lib/quorate").join(&args.cluster_name));
     let cluster = quoted(&args.cluster_name);
     let initdb = args.initdb.section();
+    let parameters = args.setup.sizing.section(args.initdb.options().wal_segment_bytes);
     let _ = write!(
         out,
         "\n# The initial cluster configuration. Once the cluster exists, change it with `hactl config`.\n\
@@ -358,7 +371,7 @@ fn config_file(args: &InitArgs, nodes: &[InitNode], this: usize) -> String {
          # Set this to false if applications use advisory locks for leader election.\n\
          early_failover = {early_failover}\n\
          {cluster_options}\n\
-         {initdb}# The PostgreSQL instance on this node.\n\
+         {parameters}{initdb}# The PostgreSQL instance on this node.\n\
          [[member]]\n\
          cluster = {cluster}\n\
          name = {}\n\
@@ -446,6 +459,9 @@ fn next_steps(args: &InitArgs, nodes: &[InitNode]) -> String {
         false => "  hactl access close\n",
     });
     text.push_str(&args.setup.next_steps(nodes));
+    if !args.adopt && args.setup.sizing.size().is_none() {
+        text.push_str("\nWithout --memory, PostgreSQL runs with 128MB of shared_buffers.\n");
+    }
     if nodes.len() == 2 {
         text.push_str(
             "\nWarning: with two nodes, losing either one loses the quorum, so no failover is \

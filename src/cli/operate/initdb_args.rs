@@ -64,7 +64,7 @@ fn with_flag(problem: ConfigProblem) -> ConfigProblem {
 }
 
 impl InitdbArgs {
-    fn options(&self) -> InitdbOptions {
+    pub(crate) fn options(&self) -> InitdbOptions {
         let default = InitdbOptions::default();
         let encoding = self.encoding.clone().unwrap_or(default.encoding);
         InitdbOptions {

@@ -160,6 +160,19 @@ pub(super) const CLUSTER: SectionInfo = SectionInfo {
     ],
 };
 
+pub(super) const SIZING: SectionInfo = SectionInfo {
+    file: FileKind::Node,
+    path: "cluster.sizing",
+    title: "[cluster.sizing]",
+    summary: "Adds the [parameters and pool sizes for a host](configuration.md#sizing) that this \
+              file does not set. Use the same values on all nodes.",
+    options: &[
+        option("memory", Type::String, Unset, "Memory of each member, such as `64GB` or `64Gi`."),
+        option("cpus", Type::String, Unset, "CPUs of each member, such as `16` or `500m`."),
+        option("storage", Type::String, Unset, "Size of the file system that holds the WAL."),
+    ],
+};
+
 pub(super) const ROLE: SectionInfo = SectionInfo {
     file: FileKind::Node,
     path: "cluster.role",

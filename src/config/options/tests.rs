@@ -28,6 +28,7 @@ data_dir = "/node"
 name = "main"
 bootstrap_members = ["a", "b", "c"]
 initdb = {}
+sizing = {}
 role = [{ name = "app" }]
 database = [{ name = "app" }]
 [[member]]

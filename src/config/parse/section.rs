@@ -97,7 +97,14 @@ impl Section {
         self.problems.push(ConfigProblem::new(key, value, problem, hint));
     }
 
-    fn take(&mut self, key: &'static str) -> Option<Value> {
+    /// Sets an integer option, unless the operator has.
+    pub(crate) fn set_default(&mut self, key: &'static str, value: u64) {
+        self.register(key);
+        self.table.entry(key).or_insert(i64::try_from(value).unwrap_or(i64::MAX).into());
+    }
+
+    /// Reads an option of any type.
+    pub(crate) fn take(&mut self, key: &'static str) -> Option<Value> {
         self.register(key);
         self.table.remove(key)
     }

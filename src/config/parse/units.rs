@@ -8,7 +8,7 @@ pub const TIME_UNITS: &[(&str, u64)] =
     &[("ms", 1), ("s", 1000), ("m", 60_000), ("min", 60_000), ("h", HOUR_MS), ("d", DAY_MS)];
 /// Size units accepted in the configuration, with their values in bytes. As in PostgreSQL, `MB` is
 /// 1024 `kB`.
-const SIZE_UNITS: &[(&str, u64)] = &[
+pub(crate) const SIZE_UNITS: &[(&str, u64)] = &[
     ("B", 1),
     ("kB", 1 << 10),
     ("KB", 1 << 10),

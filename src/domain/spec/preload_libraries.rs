@@ -21,6 +21,9 @@ pub const PRELOAD_SETTINGS: [(&str, bool); 3] = [
     ("local_preload_libraries", true),
 ];
 pub const SHARED_SETTING: &str = "shared_preload_libraries";
+/// Preloaded by new clusters, although some distributions package it separately. No data depends
+/// on it, so a member that lacks it starts without it.
+pub const STATISTICS_LIBRARY: &str = "pg_stat_statements";
 /// Extensions whose own workers consume a replication slot on another server.
 const REPLICATION_EXTENSIONS: [&str; 4] = ["bdr", "pgactive", "pglogical", "spock"];
 /// The setting that holds the library search path.
@@ -53,6 +56,16 @@ pub fn split_library_list(list: &str) -> Vec<String> {
     }
     found.push(name);
     found.iter().map(|n| n.trim().to_owned()).filter(|n| !n.is_empty()).collect()
+}
+
+/// Returns `shared_preload_libraries` without [`STATISTICS_LIBRARY`], or `None` unless these
+/// parameters preload it from the default directory.
+pub fn without_statistics(parameters: &BTreeMap<String, String>) -> Option<String> {
+    let all = split_library_list(parameters.get(SHARED_SETTING)?);
+    let others = all.iter().filter(|name| *name != STATISTICS_LIBRARY);
+    let others: Vec<_> = others.map(|name| format!("\"{name}\"")).collect();
+    (others.len() < all.len() && !parameters.contains_key(SEARCH_PATH_SETTING))
+        .then(|| others.join(","))
 }
 
 /// Returns the preload settings in `parameters`: name, value, and whether only `$libdir/plugins` is

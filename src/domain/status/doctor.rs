@@ -10,14 +10,17 @@
 
 mod alarm;
 mod backup;
+mod causes;
 mod cluster;
 mod controllers;
+mod destructive;
 mod drain;
 mod failsafe;
 mod member;
 mod proxy;
 mod remedy;
 mod replay;
+mod sizing;
 mod stalled;
 mod standby_hint;
 mod upgrade;
@@ -32,12 +35,17 @@ use crate::state::ClusterState;
 use crate::state::live_status::LiveStatus;
 use crate::state::observation::{Observations, ReceivedReport};
 
+pub use causes::{Causality, Symptom};
 pub use controllers::{
     Voter, check_controller_versions, check_controllers, check_refused_machine, check_slow_disk,
+    no_leader,
 };
+pub(crate) use destructive::Evidence;
+pub use destructive::last_resort;
 pub use drain::check_drained_nodes;
 pub use proxy::proxies;
 pub use remedy::remedy;
+pub use sizing::NodeLoads;
 
 /// Replaces the placeholder in commands such as `hactl logs MEMBER`, so that they can be typed.
 pub(crate) fn fill_in_member(hint: &str, member: &MemberName) -> String {
@@ -67,6 +75,8 @@ pub struct Diagnosis {
     pub message: String,
     /// Human-readable advice on how to fix the problem.
     pub hint: String,
+    pub symptom: Option<Symptom>,
+    pub causality: Causality,
 }
 
 impl Diagnosis {
@@ -76,11 +86,24 @@ impl Diagnosis {
         hint: impl Into<String>,
     ) -> Self {
         let (message, hint) = (message.into(), hint.into());
-        Self { check, severity: Severity::Warning, member: None, node: None, message, hint }
+        Self {
+            check,
+            severity: Severity::Warning,
+            member: None,
+            node: None,
+            message,
+            hint,
+            symptom: None,
+            causality: Causality::Independent,
+        }
     }
 
     fn problem(check: &'static str, message: impl Into<String>, hint: impl Into<String>) -> Self {
         Self { severity: Severity::Problem, ..Self::warning(check, message, hint) }
+    }
+
+    fn showing(self, symptom: impl Into<Option<Symptom>>) -> Self {
+        Self { symptom: symptom.into(), ..self }
     }
 
     /// Attributes the finding to a member, and puts its name into the commands of the hint.
@@ -173,6 +196,7 @@ const CHECKS: &[Check] = &[
     member::clock,
     member::space,
     member::configuration,
+    sizing::statistics_library,
     member::problems,
     alarm::alarms,
     alarm::waiting_commits,
@@ -197,6 +221,7 @@ pub const CHECK_NAMES: &[&str] = &[
     "cluster.sync-change",
     "cluster.candidates",
     "cluster.tags",
+    "cluster.sizing",
     "cluster.zones",
     "cluster.crashes",
     "cluster.versions",
@@ -228,10 +253,7 @@ pub const CHECK_NAMES: &[&str] = &[
 /// Runs all doctor checks of a cluster. Returns the most severe findings first, otherwise in check
 /// order.
 pub fn cluster(input: &DoctorInput<'_>) -> Vec<Diagnosis> {
-    let mut findings = Vec::new();
-    for check in CHECKS {
-        check(input, &mut findings);
-    }
+    let mut findings = run(input, CHECKS);
     findings.sort_by_key(|d| std::cmp::Reverse(d.severity));
     findings
 }
@@ -248,9 +270,17 @@ pub fn members(input: &DoctorInput<'_>) -> Vec<Diagnosis> {
         member::problems,
         alarm::alarms,
     ];
+    run(input, MEMBER_CHECKS)
+}
+
+fn run(input: &DoctorInput<'_>, checks: &[Check]) -> Vec<Diagnosis> {
     let mut findings = Vec::new();
-    for check in MEMBER_CHECKS {
+    for check in checks {
         check(input, &mut findings);
+    }
+    causes::classify(input, &mut findings);
+    for finding in &mut findings {
+        Evidence::about(input, finding.member.as_ref()).restrict(finding);
     }
     findings
 }

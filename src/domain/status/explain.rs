@@ -17,7 +17,7 @@ use crate::state::cause::CauseKind;
 use crate::state::event::EventKind;
 use crate::state::live_status::{PrimaryStatus, Reachability};
 use crate::state::observation::{DataDirState, MemberCondition, MemberReport};
-use crate::status::doctor::{Diagnosis, DoctorInput, fill_in_member, remedy};
+use crate::status::doctor::{Causality, Diagnosis, DoctorInput, Evidence, fill_in_member, remedy};
 
 /// Maximum age in milliseconds of a hook failure that is still shown as the reason for having no
 /// primary.
@@ -33,6 +33,7 @@ pub struct Explanation {
     pub hint: String,
     /// The affected member, if any.
     pub member: Option<MemberName>,
+    pub causality: Causality,
 }
 
 /// Builds the output of `hactl explain`: everything that blocks the leader's next step, and the
@@ -41,6 +42,13 @@ pub fn explain(input: &DoctorInput<'_>, findings: &[Finding]) -> Vec<Explanation
     // The planner treats a standby cluster as a cluster that awaits adoption.
     let is_standby =
         crate::member::standby_cluster::StandbyCluster::from_status(&input.live_status()).is_some();
+    let of_members = crate::status::doctor::members(input);
+    let causes = of_members.iter().filter(|found| found.causality == Causality::RootCause);
+    let failed: BTreeSet<&MemberName> = causes.filter_map(|found| found.member.as_ref()).collect();
+    let waiting_for = |members: Vec<&MemberName>| match members.iter().any(|m| failed.contains(m)) {
+        true => Causality::Consequence,
+        false => Causality::Independent,
+    };
     let mut reasons: Vec<Explanation> = findings
         .iter()
         .filter(|finding| is_about_decision(finding) && !is_standby)
@@ -49,6 +57,7 @@ pub fn explain(input: &DoctorInput<'_>, findings: &[Finding]) -> Vec<Explanation
             text: finding.to_string(),
             hint: finding_hint(input, finding),
             member: finding.member().cloned(),
+            causality: waiting_for(awaited_by(finding)),
         })
         .collect();
     reasons.extend(declined_promotion(input));
@@ -59,6 +68,7 @@ pub fn explain(input: &DoctorInput<'_>, findings: &[Finding]) -> Vec<Explanation
             text: commits.to_string(),
             hint: rule!("sync.write-quorum").hint.to_owned(),
             member: None,
+            causality: waiting_for(commits.config.members.iter().collect()),
         });
     }
     for member in input.live_status().awaited_members() {
@@ -70,11 +80,15 @@ pub fn explain(input: &DoctorInput<'_>, findings: &[Finding]) -> Vec<Explanation
             ),
             hint: String::new(),
             member: Some(member.clone()),
+            causality: Causality::Independent,
         });
     }
-    for diagnosis in crate::status::doctor::members(input) {
+    for reason in &mut reasons {
+        reason.hint = Evidence::about(input, reason.member.as_ref()).hint(&reason.hint).to_owned();
+    }
+    for diagnosis in of_members {
         let reason = explain_diagnosis(diagnosis);
-        if !reasons.iter().any(|r| r.text == reason.text) {
+        if !reasons.iter().any(|r| r.text == reason.text && r.member == reason.member) {
             reasons.push(reason);
         }
     }
@@ -84,6 +98,7 @@ pub fn explain(input: &DoctorInput<'_>, findings: &[Finding]) -> Vec<Explanation
             text: Finding::Settled.to_string(),
             hint: String::new(),
             member: None,
+            causality: Causality::Independent,
         });
     }
     reasons
@@ -102,13 +117,35 @@ fn is_about_decision(finding: &Finding) -> bool {
     )
 }
 
+/// Returns the members whose failure would explain a finding of the planner.
+fn awaited_by(finding: &Finding) -> Vec<&MemberName> {
+    use CandidateRefusal::NotCovered;
+    match finding {
+        Finding::AwaitingCandidates { refusal: NotCovered { uncovered }, .. }
+        | Finding::FailoverWouldFail { refusal: NotCovered { uncovered } } => {
+            uncovered.iter().flat_map(|config| &config.missing).collect()
+        }
+        Finding::AwaitingSpace { members } => members.iter().collect(),
+        Finding::HolderStopped { member, .. } | Finding::HolderUnreachable { member, .. } => {
+            vec![member]
+        }
+        _ => Vec::new(),
+    }
+}
+
 fn explain_diagnosis(diagnosis: Diagnosis) -> Explanation {
     let rule = match diagnosis.check {
         "member.reports" => rule!("member.reports"),
         "member.follows" | "member.upgrade" => rule!("member.follows"),
         _ => rule!("member.problem"),
     };
-    Explanation { rule, text: diagnosis.message, hint: diagnosis.hint, member: diagnosis.member }
+    Explanation {
+        rule,
+        text: diagnosis.message,
+        hint: diagnosis.hint,
+        member: diagnosis.member,
+        causality: diagnosis.causality,
+    }
 }
 
 /// Reports an operator's hook that declined a promotion and left the cluster without a primary.
@@ -129,6 +166,7 @@ fn declined_promotion(input: &DoctorInput<'_>) -> Option<Explanation> {
             "run `hactl logs {member} --only hanode` to see the output of the failed hook"
         ),
         member: Some(member.clone()),
+        causality: Causality::Independent,
     })
 }
 
@@ -149,6 +187,7 @@ fn pending_barrier(input: &DoctorInput<'_>) -> Option<Explanation> {
         ),
         hint: String::new(),
         member: Some(member.clone()),
+        causality: Causality::Independent,
     })
 }
 
@@ -204,7 +243,8 @@ fn missing_members_hint(input: &DoctorInput<'_>, missing: BTreeSet<&MemberName>)
                     None => recovering.push(activity),
                     Some((error, None)) => failing.push(format!("{activity} ({error})")),
                     Some((error, Some(hint))) => {
-                        let hint = fill_in_member(hint, member);
+                        let hint =
+                            fill_in_member(Evidence::about(input, Some(member)).hint(hint), member);
                         failing.push(format!("{activity} ({error}): {hint}"))
                     }
                 }

@@ -6,6 +6,7 @@
 use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{Error, MaintenanceInput};
+use quorate_domain::spec::sizing::ResourceReport;
 use quorate_domain::spec::{PENDING_SETTINGS_MAX, PendingSetting, SettingsReport};
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_postgres::config::{conf, libraries, pg_settings};
@@ -33,7 +34,7 @@ impl PgDatabase {
         session: &mut SqlSession,
         duty: &MaintenanceInput,
     ) -> Result<SettingsReport> {
-        let wanted = KnownGoodSettings::new(duty.revision, ServerSettings::from_spec(&duty.spec));
+        let wanted = KnownGoodSettings::new(duty.revision, self.wanted_settings(&duty.spec));
         let mut report = SettingsReport { major: self.binaries.major(), ..Default::default() };
         let running = {
             let memory = self.state.lock_unpoisoned();
@@ -52,6 +53,8 @@ impl PgDatabase {
         self.await_loaded(session).await?;
         let view = pg_settings::active_settings(session).await.map_err(error::sql)?;
         (report.preloaded, report.encrypts) = (view.preloaded, view.ssl_enabled);
+        let (buffers, workers) = (view.shared_buffers_mb, view.max_parallel_workers);
+        report.resources = blocking(move || resource_report(buffers, workers)).await?;
         if let Some(libdir) = libraries::find_libdir(&self.binaries) {
             let search = view.library_path;
             report.libraries =
@@ -122,20 +125,18 @@ impl PgDatabase {
 
     /// Returns why the operator's settings could not be validated, for display.
     pub(crate) fn settings_validation_error(&self, duty: &MaintenanceInput) -> Option<String> {
+        let wanted = self.wanted_settings(&duty.spec);
         self.state
             .lock_unpoisoned()
             .settings_validation
-            .validation_error(&ServerSettings::from_spec(&duty.spec))
+            .validation_error(&wanted)
             .map(str::to_owned)
     }
 
     /// Returns why PostgreSQL rejected the operator's settings, for display.
     pub(crate) fn settings_rejection(&self, duty: &MaintenanceInput) -> Option<String> {
-        self.state
-            .lock_unpoisoned()
-            .settings_validation
-            .rejection(&ServerSettings::from_spec(&duty.spec))
-            .map(|v| v.reason)
+        let wanted = self.wanted_settings(&duty.spec);
+        self.state.lock_unpoisoned().settings_validation.rejection(&wanted).map(|v| v.reason)
     }
 
     /// Checks whether a standby's replay has paused because a setting is lower than on the primary.
@@ -160,6 +161,18 @@ impl PgDatabase {
         }
         Ok(None)
     }
+}
+
+/// Measures the host each time, because a cgroup's limits can change.
+fn resource_report(shared_buffers_mb: u64, max_parallel_workers: u64) -> Option<ResourceReport> {
+    let memory = quorate_host::memory::usable()?;
+    Some(ResourceReport {
+        memory_mb: memory.bytes >> 20,
+        is_shared: memory.is_shared,
+        cpus: std::thread::available_parallelism().ok()?.get() as u64,
+        shared_buffers_mb,
+        max_parallel_workers,
+    })
 }
 
 /// Converts a setting that is pending a restart to an entry of the settings report. One changed by

@@ -8,8 +8,11 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use quorate_agent::driver::Error;
+use quorate_domain::spec::preload_libraries::{
+    SHARED_SETTING, STATISTICS_LIBRARY, without_statistics,
+};
 use quorate_domain::state::ClusterSpec;
-use quorate_postgres::config::{conf, dry_start, hba};
+use quorate_postgres::config::{conf, dry_start, hba, libraries};
 use quorate_postgres::files;
 use quorate_postgres::process::start;
 use quorate_types::lock::MutexExt;
@@ -34,11 +37,36 @@ impl PgDatabase {
         self.settings.state_dir.join("settings.json")
     }
 
+    /// Returns the settings of `spec`, without `pg_stat_statements` if this node lacks it.
+    pub(crate) fn wanted_settings(&self, spec: &ClusterSpec) -> ServerSettings {
+        let mut wanted = ServerSettings::from_spec(spec);
+        if self.state.lock_unpoisoned().lacks_statistics_library
+            && let Some(others) = without_statistics(&spec.parameters)
+        {
+            wanted.parameters.insert(SHARED_SETTING.to_owned(), others);
+        }
+        wanted
+    }
+
+    async fn refresh_wanted_settings(&self, spec: &ClusterSpec) -> Result<ServerSettings> {
+        if without_statistics(&spec.parameters).is_some() {
+            let (binaries, pgdata) = (self.binaries.clone(), self.settings.layout.pgdata.clone());
+            let is_missing = blocking(move || {
+                libraries::find_libdir(&binaries).is_some_and(|libdir| {
+                    libraries::find(STATISTICS_LIBRARY, "$libdir", &libdir, &pgdata).is_none()
+                })
+            })
+            .await?;
+            self.state.lock_unpoisoned().lacks_statistics_library = is_missing;
+        }
+        Ok(self.wanted_settings(spec))
+    }
+
     /// Returns the operator's settings to write: those of `spec` if PostgreSQL accepts them,
     /// otherwise the last known-good ones. An incomplete validation is not an approval, so the
     /// files then stay unchanged.
     pub(crate) async fn server_settings(&self, spec: &ClusterSpec) -> Result<ServerSettings> {
-        let wanted = ServerSettings::from_spec(spec);
+        let wanted = self.refresh_wanted_settings(spec).await?;
         self.load_settings_record().await?;
         let due = {
             let validator = &self.state.lock_unpoisoned().settings_validation;
@@ -53,7 +81,7 @@ impl PgDatabase {
         &self,
         spec: &ClusterSpec,
     ) -> Result<ServerSettings> {
-        let wanted = ServerSettings::from_spec(spec);
+        let wanted = self.refresh_wanted_settings(spec).await?;
         self.load_settings_record().await?;
         let due = self.state.lock_unpoisoned().settings_validation.rejection(&wanted).is_none();
         let managed = self.settings.layout.pgdata.join(conf::MANAGED_FILE);
@@ -104,7 +132,7 @@ impl PgDatabase {
         }
         // After a reattach, the file shows which settings are in effect.
         self.load_settings_record().await?;
-        let wanted = ServerSettings::from_spec(spec);
+        let wanted = self.refresh_wanted_settings(spec).await?;
         let (written, text) = self.settings_on_disk(wanted.clone()).await?;
         let is_written = |o: &ServerSettings| {
             conf::render_operator(&o.parameters).is_ok_and(|rendered| rendered.as_bytes() == text)

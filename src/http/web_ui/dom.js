@@ -39,7 +39,8 @@ function patch(old, wanted) {
     return;
   }
   for (const { name } of [...old.attributes]) {
-    if (name !== 'style' && !wanted.hasAttribute(name)) old.removeAttribute(name);
+    // The user decides whether a `details` element is open.
+    if (name !== 'style' && name !== 'open' && !wanted.hasAttribute(name)) old.removeAttribute(name);
   }
   for (const { name, value } of wanted.attributes) {
     if (name !== 'style' && old.getAttribute(name) !== value) old.setAttribute(name, value);

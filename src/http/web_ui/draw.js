@@ -5,7 +5,7 @@
 
 import { h, mark, withCode } from '/page/dom.js';
 import { failovers, successors } from '/page/failovers.js';
-import { findings, mergeFindings } from '/page/findings.js';
+import { findings, rootCauses, sortFindings } from '/page/findings.js';
 import { duration, plural } from '/page/format.js';
 import { graphs } from '/page/graphs.js';
 import { controlPlaneHealth, health } from '/page/health.js';
@@ -83,11 +83,12 @@ function banner(view, cluster, merged) {
 
 /** Renders the selected cluster. Nothing of unbounded height precedes the members, so they stay on the first screen. */
 export function clusterView(view, cluster) {
-  const merged = mergeFindings(view, cluster);
+  const found = sortFindings(view, cluster);
   return [
-    banner(view, cluster, merged),
+    banner(view, cluster, [...found.causes, ...found.others]),
+    rootCauses(found),
     members(view, cluster),
-    findings(merged),
+    findings(found),
     graphs(view, cluster),
     h('div.columns', null,
       h('div', null, failovers(view, cluster), pools(view), events(view)),

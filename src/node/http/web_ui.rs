@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_api::{InProcessClient, convert};
 use quorate_domain::state::access::Role;
+use quorate_domain::status::doctor;
 use quorate_domain::status::view::NodeView;
 use quorate_http::HttpCaller;
 use quorate_http::web_ui::{ActionFuture, ActionKind, UiAction, WebUiBackend, WebUiError};
@@ -203,7 +204,15 @@ impl NodeWebUi {
     async fn local_status(&self) -> Result<v1::Status, Status> {
         let request = v1::GetStatusRequest { glance: true, ..Default::default() };
         let response = self.api.local_client().get_status(request).await?;
-        Ok(response.into_inner().status.unwrap_or_default())
+        let mut status = response.into_inner().status.unwrap_or_default();
+        if !status.from_leader && status.findings.is_empty() {
+            let names = status.raft.iter().flat_map(|raft| &raft.controllers).map(|c| &*c.name);
+            let others: Vec<&str> = names.filter(|name| *name != status.node).collect();
+            let reason =
+                format!("most controllers are down, or {} is cut off from them", status.node);
+            status.findings.push(convert::diagnosis("", &doctor::no_leader(&reason, &others)));
+        }
+        Ok(status)
     }
 
     fn publish(&self, mut status: v1::Status) {

@@ -34,6 +34,8 @@ pub struct ActiveSettings {
     pub library_path: String,
     /// Whether `ssl` is on.
     pub ssl_enabled: bool,
+    pub shared_buffers_mb: u64,
+    pub max_parallel_workers: u64,
 }
 
 /// An error in a configuration file.
@@ -80,7 +82,9 @@ pub struct PgSettingsRow {
 
 const PRELOADED_SQL: &str = "\
 SELECT current_setting('shared_preload_libraries') AS libraries,
- current_setting('dynamic_library_path') AS path, current_setting('ssl')::boolean AS encrypts";
+ current_setting('dynamic_library_path') AS path, current_setting('ssl')::boolean AS encrypts,
+ pg_size_bytes(current_setting('shared_buffers')) AS buffers,
+ current_setting('max_parallel_workers') AS workers";
 
 // The last value in the files wins. A setting that is in no file reverts to its default.
 const PENDING_SQL: &str = "\
@@ -138,7 +142,14 @@ pub async fn active_settings(session: &mut SqlSession) -> Result<ActiveSettings,
             from_alter_system: row.flag("by_system")?,
         });
     }
-    Ok(ActiveSettings { pending, preloaded, library_path, ssl_enabled })
+    Ok(ActiveSettings {
+        pending,
+        preloaded,
+        library_path,
+        ssl_enabled,
+        shared_buffers_mb: row.parse::<u64>("buffers")? >> 20,
+        max_parallel_workers: row.parse("workers")?,
+    })
 }
 
 /// Returns the first few errors in the configuration files. A pending restart is not an error.

@@ -1,7 +1,7 @@
 //! Tests of the web UI on a real cluster: a browser starts a switchover and watches a failover
 //! live.
 
-use quorate_harness::{Browser, Cluster, HEAL_TIMEOUT, Options};
+use quorate_harness::{Browser, Cluster, HEAL_TIMEOUT, Options, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn web_ui_starts_a_switchover_and_shows_a_failover_live() {
@@ -52,5 +52,18 @@ async fn web_ui_starts_a_switchover_and_shows_a_failover_live() {
     assert_eq!(browser.value(always_red), true, "{headlines}");
     browser.wait_for_color("#banner", "amber");
     browser.wait_for_text(&format!("{} → ", next.member));
+
+    // The lost node is the cause, and the rest is folded.
+    browser.wait_for_text(&format!("Next step: run systemctl status quorate on {}", next.name));
+    assert!(!browser.text().contains("can be promoted if"));
+    browser.wait_for_text("consequence");
+    browser.click("#causes summary");
+    browser.wait_for_text(&format!("controller {} has been unreachable", next.name));
+    until("hactl doctor gives one next step", HEAL_TIMEOUT, || async {
+        let text = cluster.hactl(&["doctor"]).await.stdout;
+        let is_folded = text.contains("(cluster.candidates)");
+        (is_folded && text.matches("next step:").count() == 1).then_some(())
+    })
+    .await;
     assert_eq!(browser.problems, Vec::<String>::new());
 }

@@ -1,18 +1,15 @@
 //! The default proxy settings of `hactl init --proxy` and `hactl node add --roles proxy`.
 
-/// Pooled connections of all proxies to one server. It leaves room for direct and internal
-/// connections within PostgreSQL's default `max_connections` of 100.
-const SERVERS_TOTAL: usize = 75;
-const POOL_SIZE: usize = 20;
+use quorate_domain::spec::sizing::{HostSize, PoolSizes};
 
 /// Renders the `[proxy]` sections for one of `proxies` proxies of a cluster.
-pub(crate) fn sections(cluster: &str, proxies: usize) -> String {
-    let servers_max = (SERVERS_TOTAL / proxies.max(3)).max(1);
+pub(crate) fn sections(cluster: &str, proxies: usize, size: HostSize) -> String {
+    let PoolSizes { pool_size, servers_max } = size.pool_sizes(size.max_connections(), proxies);
     format!(
         "\n# Connection routing and pooling; see docs/routing.md.\n\
          [proxy]\n\
          # Server connections per user and database, and from this proxy to one server in total.\n\
-         pool_size = {}\n\
+         pool_size = {pool_size}\n\
          servers_max = {servers_max}\n\n\
          [[proxy.cluster]]\n\
          name = {}\n\
@@ -20,7 +17,6 @@ pub(crate) fn sections(cluster: &str, proxies: usize) -> String {
          ro_port = 6433     # a standby\n\
          pool_port = 6434   # the primary, with transaction pooling\n\
          auto_port = 6435   # transaction pooling with read/write splitting\n",
-        POOL_SIZE.min(servers_max),
         toml::Value::from(cluster),
     )
 }

@@ -1,10 +1,11 @@
-//! The optional parts of `hactl init`: zones, the proxy and backups.
+//! The optional parts of `hactl init`: zones, the proxy, backups and sizing.
 
 use std::io::{self, Write as _};
 
 use clap::Args;
 
 use super::backup::{BackupOptions, CopiedFile};
+use super::sizing::SizingOptions;
 use super::{Ask, InitNode, proxy, zones};
 use crate::failure::Failure;
 
@@ -20,6 +21,8 @@ pub(super) struct SetupOptions {
     pub(super) proxy: bool,
     #[command(flatten)]
     backup: BackupOptions,
+    #[command(flatten)]
+    pub(super) sizing: SizingOptions,
 }
 
 impl SetupOptions {
@@ -88,7 +91,9 @@ impl SetupOptions {
     /// Renders the sections that follow a node's `[[member]]`.
     pub(super) fn sections(&self, cluster: &str, nodes: &[InitNode]) -> String {
         let databases = nodes.iter().filter(|node| node.has_postgres).count();
-        let proxy = if self.proxy { proxy::sections(cluster, databases) } else { String::new() };
+        let size = self.sizing.size().unwrap_or_default();
+        let proxy =
+            if self.proxy { proxy::sections(cluster, databases, size) } else { String::new() };
         proxy + &self.backup.sections()
     }
 
@@ -189,6 +194,8 @@ mod tests {
         assert_eq!(setup.zones, ["n1=a", "n2=b", "w=c"]);
         let sections = answer(&["", "s3://b/p", "", "eu-west-1", ""]).sections("main", &nodes);
         assert!(sections.ends_with("region = \"eu-west-1\"\ncredentials = \"instance\"\n"));
+        let size = answer(&["", "", "", "64", "64GB", "many", "16"]).sizing.size().unwrap();
+        assert_eq!((size.memory_mb, size.cpus), (64 << 10, Some(16)));
         assert_eq!(answer(&[]).sections("main", &nodes), "");
     }
 }

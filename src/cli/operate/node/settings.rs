@@ -225,7 +225,8 @@ fn complete_settings(
     settings.extend(common.clone());
     let mut notes = vec![format!("The new node gets the settings of node {}.", old.node.name)];
     if let (true, None, Some(member)) = (new.has_proxy, &old.proxy, old.members.first()) {
-        let sections = proxy::sections(member.cluster.as_str(), old.controllers.len());
+        let sections =
+            proxy::sections(member.cluster.as_str(), old.controllers.len(), Default::default());
         settings.extend(sections.parse::<toml::Table>().unwrap_or_default());
     }
     if new.has_members && !new.has_proxy && old.has_role(Role::Proxy) {

@@ -47,6 +47,8 @@ pub(super) fn error_class(text: &str) -> ErrorClass {
 fn program_error_class(text: &str) -> ErrorClass {
     if text.contains("Read-only file system") {
         ErrorClass::ReadOnlyFileSystem
+    } else if text.contains("No space left on device") {
+        ErrorClass::DiskFull
     } else if text.contains("pg_controldata failed") {
         ErrorClass::ControlFileUnreadable
     } else if !text.contains("pg_basebackup failed") {

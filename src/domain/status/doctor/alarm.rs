@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_types::MemberName;
 
 use super::remedy::remedy;
-use super::{Diagnosis, DoctorInput, Severity, replay};
+use super::{Diagnosis, DoctorInput, Severity, Symptom, replay};
 use crate::state::alarm::{Alarm, AlarmCode, bounded};
 
 /// Reports each member's alarms: from its report if that is recent, otherwise from the replicated
@@ -40,7 +40,22 @@ pub(super) fn waiting_commits(input: &DoctorInput<'_>, findings: &mut Vec<Diagno
 pub(super) fn diagnosis(input: &DoctorInput<'_>, name: &MemberName, alarm: &Alarm) -> Diagnosis {
     let message = format!("{name}: {}: {}", alarm.code.name(), bounded(&alarm.text));
     let finding = Diagnosis::warning("member.alarm", message, alarm_hint(input, name, alarm));
-    Diagnosis { severity: severity(alarm.code), ..finding }.for_member(name, input.state)
+    let symptom = match alarm.code {
+        AlarmCode::CommitsWait => Some(Symptom::FewStandbys),
+        // A stored alarm says nothing about why its member is unreachable.
+        _ if input.report_of(name).is_none() => None,
+        AlarmCode::SpaceCritical => Some(Symptom::DiskFull),
+        AlarmCode::NoRoomForCopy
+        | AlarmCode::LocalWrite
+        | AlarmCode::PortTaken
+        | AlarmCode::ForeignServer
+        | AlarmCode::StartStuck
+        | AlarmCode::WalMissing
+        | AlarmCode::CopyFailing
+        | AlarmCode::LocaleMissing => Some(Symptom::of_error(alarm.cause())),
+        _ => None,
+    };
+    Diagnosis { severity: severity(alarm.code), symptom, ..finding }.for_member(name, input.state)
 }
 
 /// Hint for alarms whose text already names the fix.
@@ -126,8 +141,8 @@ fn default_hint(code: AlarmCode) -> &'static str {
             "turn WAL encryption off, or move the data to a standard build with logical replication"
         }
         AlarmCode::StaleSubscriptions => {
-            "drop each subscription, empty its tables and create it again; to accept missing rows, \
-             run ALTER SUBSCRIPTION with ENABLE"
+            "run DROP SUBSCRIPTION for each, empty its tables and create it again; to accept \
+             missing rows, run ALTER SUBSCRIPTION with ENABLE"
         }
         AlarmCode::StaleIndexes => {
             "wait while `hactl upgrade` says that indexes are being updated; otherwise fix the \

@@ -6,7 +6,7 @@ use quorate_types::MemberName;
 use quorate_types::disk_space::SpaceLevel;
 use quorate_types::plural::counted;
 
-use super::{Diagnosis, DoctorInput, standby_hint};
+use super::{Diagnosis, DoctorInput, Symptom, standby_hint};
 use crate::member::standby_cluster::StandbyCluster;
 use crate::protocol::candidate::crash_limit_exceeded;
 use crate::spec::MAJOR_MIN;
@@ -93,8 +93,8 @@ pub(super) fn primary(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
                 let hint = "check that the primary's host is up and reachable, and run `systemctl \
                      status quorate` there; `hactl explain` shows what happens next";
                 let message = format!("primary {member} has not renewed its lease for {ms} ms");
-                findings
-                    .push(Diagnosis::warning(check, message, hint).for_member(member, input.state));
+                let finding = Diagnosis::warning(check, message, hint).showing(Symptom::Ineligible);
+                findings.push(finding.for_member(member, input.state));
                 return;
             }
             // A primary that itself reports that it has stopped is covered by `member.leads`.
@@ -110,11 +110,10 @@ pub(super) fn primary(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
          waiting for"
             .to_owned()
     });
-    findings.push(Diagnosis::problem(
-        check,
-        format!("no primary is accepting writes: {message}"),
-        hint,
-    ));
+    findings.push(
+        Diagnosis::problem(check, format!("no primary is accepting writes: {message}"), hint)
+            .showing(Symptom::NoPrimary),
+    );
 }
 
 pub(super) fn paused(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
@@ -126,14 +125,17 @@ pub(super) fn paused(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
         }
         None => String::new(),
     };
-    findings.push(Diagnosis::warning(
-        "cluster.paused",
-        format!(
-            "paused by {} {minutes} min ago{until}: automatic failover is disabled",
-            bounded(&paused.by)
-        ),
-        "run `hactl resume` when the maintenance is complete",
-    ));
+    findings.push(
+        Diagnosis::warning(
+            "cluster.paused",
+            format!(
+                "paused by {} {minutes} min ago{until}: automatic failover is disabled",
+                bounded(&paused.by)
+            ),
+            "run `hactl resume` when the maintenance is complete",
+        )
+        .showing(Symptom::Paused),
+    );
 }
 
 pub(super) fn timing(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
@@ -167,25 +169,31 @@ pub(super) fn synchronous(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>
     let Some(config) = input.state.current_sync() else { return };
     let hint = || standby_hint::for_write_quorum(input, primary);
     if config.w < spec.write_quorum_min {
-        findings.push(Diagnosis::problem(
-            check,
-            format!(
-                "commits are acknowledged by {}, but write_quorum_min is {}",
-                counted(config.w, "standby"),
-                spec.write_quorum_min
-            ),
-            hint(),
-        ));
+        findings.push(
+            Diagnosis::problem(
+                check,
+                format!(
+                    "commits are acknowledged by {}, but write_quorum_min is {}",
+                    counted(config.w, "standby"),
+                    spec.write_quorum_min
+                ),
+                hint(),
+            )
+            .showing(Symptom::FewStandbys),
+        );
     } else if config.w < spec.write_quorum {
-        findings.push(Diagnosis::warning(
-            check,
-            format!(
-                "commits are acknowledged by {}, but write_quorum is {}",
-                counted(config.w, "standby"),
-                spec.write_quorum
-            ),
-            hint(),
-        ));
+        findings.push(
+            Diagnosis::warning(
+                check,
+                format!(
+                    "commits are acknowledged by {}, but write_quorum is {}",
+                    counted(config.w, "standby"),
+                    spec.write_quorum
+                ),
+                hint(),
+            )
+            .showing(Symptom::FewStandbys),
+        );
     }
 }
 
@@ -225,16 +233,22 @@ pub(super) fn candidates(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>)
             format!("{primary} is the only member: no failover is possible"),
             "add a standby on another node (see docs/operations.md)",
         )),
-        (_, []) => findings.push(Diagnosis::problem(
-            check,
-            format!("no standby can be promoted if {primary} fails"),
-            hint(),
-        )),
-        (2.., [one]) => findings.push(Diagnosis::warning(
-            check,
-            format!("only {one} can be promoted if {primary} fails"),
-            hint(),
-        )),
+        (_, []) => findings.push(
+            Diagnosis::problem(
+                check,
+                format!("no standby can be promoted if {primary} fails"),
+                hint(),
+            )
+            .showing(Symptom::FewStandbys),
+        ),
+        (2.., [one]) => findings.push(
+            Diagnosis::warning(
+                check,
+                format!("only {one} can be promoted if {primary} fails"),
+                hint(),
+            )
+            .showing(Symptom::FewStandbys),
+        ),
         _ => {}
     }
 }

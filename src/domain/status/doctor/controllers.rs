@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_types::ZoneName;
 use quorate_types::plural::counted;
 
-use super::Diagnosis;
+use super::{Causality, Diagnosis, Evidence};
 use crate::protocol::machine::RefusedMachine;
 use crate::state::alarm::bounded;
 
@@ -47,6 +47,26 @@ impl Voter {
     }
 }
 
+/// Checks that the Raft leader is not known to have lost its majority.
+pub(super) fn has_quorum(voters: &[Voter]) -> bool {
+    voters.is_empty() || voters.iter().filter(|voter| voter.responds()).count() > voters.len() / 2
+}
+
+/// Reports a control plane without a Raft leader. `suspects` are the controllers to look at.
+pub fn no_leader(reason: &str, suspects: &[&str]) -> Diagnosis {
+    let nodes =
+        if suspects.is_empty() { "each controller".to_owned() } else { suspects.join(", ") };
+    let finding = Diagnosis::problem(
+        "control-plane.leader",
+        format!("the control plane has no Raft leader, so no failover is possible: {reason}"),
+        format!(
+            "run `systemctl status quorate` on {nodes}; the cluster recovers automatically once a \
+             majority of the controllers can reach each other"
+        ),
+    );
+    Diagnosis { causality: Causality::RootCause, ..finding }
+}
+
 /// Runs the doctor checks of the controllers: their number, hosts and Raft replication.
 pub fn check_controllers(voters: &[Voter]) -> Vec<Diagnosis> {
     let mut findings = Vec::new();
@@ -56,6 +76,8 @@ pub fn check_controllers(voters: &[Voter]) -> Vec<Diagnosis> {
     for voter in voters.iter().filter(|v| !v.is_leader) {
         replication(voter, &mut findings);
     }
+    let evidence = Evidence::about_controllers(voters);
+    findings.iter_mut().for_each(|finding| evidence.restrict(finding));
     findings
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use quorate_types::MemberName;
 
-use super::{Diagnosis, DoctorInput, Voter};
+use super::{Diagnosis, DoctorInput, Symptom, Voter};
 use crate::protocol::failsafe::PromiseQuorum;
 use crate::state::Tenure;
 
@@ -106,7 +106,8 @@ fn unavailable_promises(input: &DoctorInput<'_>, tenure: &Tenure, findings: &mut
         );
         let hint = "run `systemctl status quorate` on its node and check that the primary's node can \
              reach its node.listen address, or run `hactl member remove MEMBER`";
-        findings.push(Diagnosis::warning(CHECK, message, hint).for_member(peer, input.state));
+        let finding = Diagnosis::warning(CHECK, message, hint).showing(Symptom::Ineligible);
+        findings.push(finding.for_member(peer, input.state));
     }
 }
 

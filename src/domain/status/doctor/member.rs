@@ -6,7 +6,7 @@ use quorate_types::disk_space::{DiskSpace, SpaceLevel};
 
 use super::remedy::remedy;
 use super::replay;
-use super::{Diagnosis, DoctorInput};
+use super::{Diagnosis, DoctorInput, Symptom};
 use crate::duration::format_duration;
 use crate::member::standby_cluster::StandbyCluster;
 use crate::state::ClusterPhase;
@@ -36,7 +36,8 @@ fn standby_cluster_replay(
                 format!("{name} is not replaying the primary cluster's WAL"),
                 "wait if it is restoring a base backup or starting; otherwise check `hactl logs \
                  MEMBER`",
-            ),
+            )
+            .showing(Symptom::NotStreaming),
             Some(state) if state.lag_ms > STANDBY_LAG_MS_MAX => Diagnosis::problem(
                 check,
                 format!(
@@ -75,7 +76,9 @@ pub(super) fn reports(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
             member.node
         );
         findings.push(
-            Diagnosis::problem("member.reports", message, hint).for_member(name, input.state),
+            Diagnosis::problem("member.reports", message, hint)
+                .showing(Symptom::Unreachable)
+                .for_member(name, input.state),
         );
     }
 }
@@ -122,15 +125,17 @@ pub(super) fn streaming(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) 
                     total_bytes >> 20
                 );
                 let hint = "wait for pg_basebackup to finish";
-                findings
-                    .push(Diagnosis::warning(check, message, hint).for_member(name, input.state));
+                let finding =
+                    Diagnosis::warning(check, message, hint).showing(Symptom::NotStreaming);
+                findings.push(finding.for_member(name, input.state));
                 continue;
             }
             MemberCondition::Rewinding => {
                 let hint = "wait for pg_rewind to finish";
                 let message = format!("{name} is being rewound");
-                findings
-                    .push(Diagnosis::warning(check, message, hint).for_member(name, input.state));
+                let finding =
+                    Diagnosis::warning(check, message, hint).showing(Symptom::NotStreaming);
+                findings.push(finding.for_member(name, input.state));
                 continue;
             }
             MemberCondition::Primary(view) => (
@@ -166,7 +171,7 @@ pub(super) fn streaming(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) 
                 ),
                 None => Diagnosis::problem(check, message, hint),
             };
-        findings.push(finding.for_member(name, input.state));
+        findings.push(finding.showing(Symptom::NotStreaming).for_member(name, input.state));
     }
 }
 
@@ -182,7 +187,9 @@ pub(super) fn quorum_eligibility(input: &DoctorInput<'_>, findings: &mut Vec<Dia
             let hint = "wait: a re-cloned or rewound standby becomes eligible once it has caught up; if \
                  it is not streaming, check `hactl logs MEMBER`";
             findings.push(
-                Diagnosis::warning("member.counts", message, hint).for_member(name, input.state),
+                Diagnosis::warning("member.counts", message, hint)
+                    .showing(Symptom::Ineligible)
+                    .for_member(name, input.state),
             );
         }
     }
@@ -254,7 +261,9 @@ pub(super) fn space(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
             let finding = match space.level() {
                 SpaceLevel::Enough => continue,
                 SpaceLevel::Low => Diagnosis::warning("member.space", message, hint),
-                SpaceLevel::Critical => Diagnosis::problem("member.space", message, hint),
+                SpaceLevel::Critical => {
+                    Diagnosis::problem("member.space", message, hint).showing(Symptom::DiskFull)
+                }
             };
             findings.push(finding.for_member(name, input.state));
         }
@@ -283,11 +292,17 @@ pub(super) fn problems(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
             cause.kind != CauseKind::ConfigurationDiffers && !alarms.iter().any(|a| a.text == *text)
         };
         for (text, cause) in observed.report.problems_with_causes().filter(other) {
-            let hint = remedy(cause).unwrap_or(
-                "hanode retries automatically; if the error persists, check `hactl logs \
-                     MEMBER`",
-            );
-            let finding = Diagnosis::problem("member.problem", bounded(text), hint);
+            let hint = remedy(cause).unwrap_or(match cause.kind {
+                CauseKind::PostgresExited => {
+                    "fix this error (`hactl logs MEMBER` has the details); PostgreSQL then starts \
+                     automatically"
+                }
+                _ => {
+                    "hanode retries automatically; if the error persists, check `hactl logs MEMBER`"
+                }
+            });
+            let finding = Diagnosis::problem("member.problem", bounded(text), hint)
+                .showing(Symptom::of_error(cause));
             findings.push(finding.for_member(name, input.state));
         }
         if let (MemberCondition::BootstrapFailed { why: reason }, false) =

@@ -52,8 +52,8 @@ pub fn remedy(cause: Cause) -> Option<&'static str> {
              repair and remount it, then run `systemctl restart quorate`"
         }
         ErrorClass::ControlFileUnreadable => {
-            "the data directory is corrupt or partly deleted: re-clone it with `hactl reinit \
-             MEMBER`"
+            "the data directory is corrupt or partly deleted: check that its volume is mounted; \
+             if it is, re-clone the member with `hactl reinit MEMBER`"
         }
         ErrorClass::CopyChecksum => {
             "the clone's source has a corrupt page: if the source is the primary, run `hactl \

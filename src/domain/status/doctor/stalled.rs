@@ -3,7 +3,7 @@
 
 use quorate_types::WallMillis;
 
-use super::{Diagnosis, DoctorInput};
+use super::{Diagnosis, DoctorInput, Symptom};
 use crate::state::event::EventKind;
 use crate::state::live_status::PrimaryStatus;
 use crate::status::upgrade::pausing_operation;
@@ -36,7 +36,7 @@ pub(super) fn sync_change(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>
             oldest.standby_names_setting()
         ),
         "check in `hactl status` that enough standbys of the new configuration are streaming",
-    ));
+    ).showing(Symptom::FewStandbys));
 }
 
 /// Checks that the recorded primary also reports itself as primary, even while the cluster is
@@ -58,8 +58,8 @@ pub(super) fn primary_role(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis
              is waiting for"
         }
     };
-    findings
-        .push(Diagnosis::problem("member.leads", message, hint).for_member(member, input.state));
+    let finding = Diagnosis::problem("member.leads", message, hint).showing(Symptom::NoPrimary);
+    findings.push(finding.for_member(member, input.state));
 }
 
 /// Reports members that still run an old configuration revision. Members normally apply a new one

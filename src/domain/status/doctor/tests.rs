@@ -1,5 +1,8 @@
 //! Tests that each doctor check reports its problem, and reports nothing on a healthy cluster.
 
+mod outages;
+mod sizing;
+
 use std::sync::Arc;
 use std::time::Duration;
 

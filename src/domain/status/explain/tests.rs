@@ -99,6 +99,18 @@ fn data_loss_is_described_when_all_missing_members_are_unreachable() {
 }
 
 #[test]
+fn equal_errors_are_causes_on_each_member() {
+    let (bench, mut leader) = without_primary();
+    for name in ["b", "c"] {
+        let problems = vec!["PostgreSQL has ended: bad file".to_owned()];
+        leader.receive(name, MemberReport { problems, ..report(name, MemberCondition::Down) });
+    }
+    let all = reasons(&bench, &mut leader);
+    let count = |causality| all.iter().filter(|reason| reason.causality == causality).count();
+    assert_eq!([Causality::RootCause, Causality::Consequence].map(count), [3, 1], "{all:?}");
+}
+
+#[test]
 fn cluster_is_settled_unless_commits_wait() {
     let bench = Bench::active("a b c", 1);
     let mut leader = TestLeader::new();
