@@ -9,6 +9,7 @@ mod maintenance;
 mod monitoring;
 mod primary;
 mod process;
+mod source;
 mod standby;
 mod storage;
 mod upgrade;
@@ -20,6 +21,7 @@ pub use maintenance::{
 pub use monitoring::{Installation, Monitoring, ServerStatus};
 pub use primary::{PendingShutdown, PrewarmJob, PrimaryRole, StillRequested};
 pub use process::{AttachedTree, ExitProof, ProcessControl, ProcessTree, StartMode, StartedTree};
+pub use source::SourceAccess;
 pub use standby::{CopySpace, ProgressCallback, RewindOutcome, SealedWalEnd, StandbyRole};
 pub use storage::{ControlInfo, DataStorage, DiskUsage, RunRole, RunState};
 pub use upgrade::{CheckScope, MajorUpgrade};
@@ -71,6 +73,7 @@ pub trait Database:
     + PrimaryRole
     + StandbyRole
     + DataImport
+    + SourceAccess
     + MajorUpgrade
     + Monitoring
     + Maintenance
@@ -83,6 +86,7 @@ impl<D> Database for D where
         + PrimaryRole
         + StandbyRole
         + DataImport
+        + SourceAccess
         + MajorUpgrade
         + Monitoring
         + Maintenance

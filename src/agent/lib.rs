@@ -18,6 +18,7 @@
 //! - the *primary probe* connects to the primary's host if early failover is enabled;
 //! - the *connectivity check* tests the path to the primary while a standby does not stream;
 //! - the *upstream check* queries the standby that a cascaded member streams from;
+//! - the *source probe* queries the external servers that the cluster follows, or that follow it;
 //! - the *upgrade task* runs the check before a major version upgrade, and the work after it;
 //! - the *reporter* sends changed reports, and a separate task sends the *settings catalog*;
 //! - *hooks* run the operator's programs, if any are configured.
@@ -45,6 +46,7 @@ mod report;
 mod report_batch;
 mod scoped_state;
 mod shared;
+mod source_probe;
 mod state_poll;
 pub mod steps;
 mod upgrade;
@@ -267,6 +269,7 @@ where
             tasks.push(Box::pin(readiness::run::<RT, D, C>(shared.clone())));
             tasks.push(Box::pin(initdb_support::run::<RT, D, C>(shared.clone())));
         }
+        tasks.push(Box::pin(source_probe::run::<RT, D, C>(shared.clone())));
         tasks.push(Box::pin(upgrade::run::<RT, D, C>(shared.clone())));
         tasks.push(Box::pin(upstream::run::<RT, D, C>(shared.clone(), state_cache.clone())));
         if shared.has_hooks() {

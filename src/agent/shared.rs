@@ -23,6 +23,7 @@ use quorate_domain::state::observation::{
     ClientAvailability, DataDirState, MemberCondition, MemberReport, NodeInfo, PrimaryView,
     PromotionProgress, ReportSequence, RestoredData, SealedState, StandbyView,
 };
+use quorate_domain::state::source::SourceReport;
 use quorate_domain::state::{ClusterPhase, ClusterState};
 use quorate_domain::status::local_member::LocalMember;
 use quorate_host::clock::Clock;
@@ -89,6 +90,8 @@ pub(super) struct MemberRuntime {
     pub primary_probe: PrimaryProbe,
     /// A following standby's wait for more WAL.
     pub wal_wait: Option<WalWait>,
+    /// The result of the last queries of the cluster's source.
+    pub source: Option<SourceReport>,
     /// Member condition that is reported to the leader during a long-running action.
     pub busy: Option<MemberCondition>,
     /// Descriptions of the member's current problems, by topic.
@@ -139,6 +142,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             upstream: cascade::UpstreamHealth::default(),
             primary_probe: PrimaryProbe::default(),
             wal_wait: None,
+            source: None,
             busy: None,
             problems: BTreeMap::new(),
             alarms: BTreeMap::new(),
@@ -434,6 +438,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             abandoned_copy: inner.epoch_memory.abandoned_copy.clone(),
             unlogged_tables: inner.postmaster.unlogged_tables.clone(),
             keeps_unlogged: inner.postmaster.keeps_unlogged,
+            source: inner.source.clone(),
             upgrade_losses: inner.postmaster.upgrade_losses.clone(),
             archived: self.database.archived(),
             backups: self.database.backups(),

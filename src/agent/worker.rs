@@ -28,6 +28,7 @@ mod restore;
 mod retire;
 mod settings;
 mod shutdown;
+mod source;
 mod standby;
 mod upgrade;
 
@@ -357,7 +358,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let now = self.shared.clock.now();
         if !matches!(precondition, Precondition::Distrusted(_))
             && let Some(delay) = self.check_foreign_server().await
-            && state.is_none_or(|s| s.phase != ClusterPhase::AwaitingMembers)
+            && state.is_none_or(|s| {
+                s.phase != ClusterPhase::AwaitingMembers
+                    && !s.awaits_takeover(&self.shared.member.name)
+            })
         {
             return delay;
         }
@@ -384,6 +388,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     ) -> StepDelay {
         self.shared.set_problem("membership", None);
         if let Some(delay) = self.poll_standby_cluster(state).await {
+            return delay;
+        }
+        if let Some(delay) = Box::pin(self.handle_source(state, desired)).await {
             return delay;
         }
         if let Some(delay) = self.check_rolled_back(state).await {

@@ -171,6 +171,7 @@ fn required_role(method: &str) -> Option<(Role, &'static str)> {
         "UpdateSpec" => (Admin, "changing the cluster configuration"),
         "GetSnapshot" => (Admin, "a snapshot"),
         "AddNode" | "RemoveNode" => (Admin, "adding or removing nodes"),
+        "ChangeSource" => (Admin, "following, promoting or demoting a cluster"),
         "MoveNode" => (Admin, "moving a node"),
         "RemoveMember" | "PermitMember" => (Admin, "adding or removing members"),
         "CreateCluster" | "RemoveCluster" | "AdoptCluster" => {

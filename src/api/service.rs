@@ -548,6 +548,13 @@ impl ControlPlane for Api {
         Ok(Response::new(self.operations.remove_cluster(request.into_inner()).await?))
     }
 
+    async fn change_source(
+        &self,
+        request: Request<v1::ChangeSourceRequest>,
+    ) -> Result<Response<v1::ChangeSourceResponse>, Status> {
+        Ok(Response::new(self.operations.change_source(request.into_inner()).await?))
+    }
+
     async fn adopt_cluster(
         &self,
         request: Request<v1::AdoptClusterRequest>,

@@ -450,6 +450,16 @@ impl Client {
         self.check_or_change(request.dry_run, request, call).await
     }
 
+    /// Follows an external primary, or performs one step of a cutover. After an unknown outcome,
+    /// the round in the cluster's status shows whether a step was applied.
+    pub async fn change_source(
+        &mut self,
+        request: v1::ChangeSourceRequest,
+    ) -> Result<v1::ChangeSourceResponse, Error> {
+        let call = |mut c: Connection, request| async move { c.change_source(request).await };
+        self.ask(request.dry_run, &request, call).await
+    }
+
     /// Removes a cluster from the control plane, or runs the dry run.
     pub async fn remove_cluster(
         &mut self,

@@ -50,6 +50,7 @@ impl Priority {
             | Change::RecordStop { .. }
             | Change::RaiseEpoch { .. }
             | Change::CatchUp(_)
+            | Change::Source(_)
             | Change::RecordPromotion { .. }
             | Change::Activate { .. } => Self::FinishFailover,
             Change::Close { stopped: true, .. } => Self::CloseStopped,
@@ -142,6 +143,7 @@ fn change_name(change: &Change) -> &'static str {
         Change::FinishTimingChange { .. } => "finish change of lease timing",
         Change::RollBackSpec { .. } => "roll back cluster configuration",
         Change::FinishOperation { .. } => "finish operation",
+        Change::Source(_) => "change source",
         Change::Adopt(_) => "begin adoption",
         Change::Membership(MembershipChange::BeginRemoval { .. }) => "begin removal",
         Change::Membership(MembershipChange::AbandonRemoval { .. }) => "abandon removal",

@@ -107,6 +107,7 @@ pub(super) fn interval(
     let is_active = state.tenure.is_some() && state.active_primary().is_none()
         || state.running_operations().next().is_some()
         || !state.scheduled.is_empty()
+        || state.source_stage().is_some_and(|stage| stage.hold().is_some())
         || state.paused.as_ref().is_some_and(|pause| pause.until.is_some());
     let (mut deadline, mut is_suspected) = (INTERVAL_MAX, false);
     for finding in &plan.findings {

@@ -11,6 +11,7 @@ mod flushed;
 mod members;
 mod operation;
 mod recovery;
+mod source;
 mod spec;
 mod timing;
 mod upgrade;
@@ -33,6 +34,7 @@ use crate::state::command::{Change, Command, CommandReply, Grant, GrantBasis, Re
 use crate::state::event::{DataLossRisk, Event, EventKind};
 use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::{ReportSequence, SealedState};
+use crate::state::source::source_name;
 use crate::state::{
     CloseReason, ClusterPhase, ClusterState, ControlState, EpochClosure, HISTORY_MAX, Member,
     Operation, Tenure, TenureStage,
@@ -168,6 +170,7 @@ fn apply_to_cluster(
             spec::roll_back(state, at, *expect_revision, *to, &rejected)
         }
         Change::FinishTimingChange { revision } => Ok(timing::finish_change(state, at, *revision)),
+        Change::Source(change) => source::change(state, at, change),
         Change::Adopt(adoption) => adopt::begin_adoption(state, at, adoption),
         Change::Upgrade(change) => upgrade::change(state, level, at, change),
         Change::Membership(change) => members::change(state, at, change),
@@ -308,6 +311,7 @@ fn phase_name(phase: &ClusterPhase) -> String {
             format!("being adopted from the data directory of {member}")
         }
         ClusterPhase::Running => "running".to_owned(),
+        ClusterPhase::Following => "following an external primary".to_owned(),
     }
 }
 
@@ -379,6 +383,9 @@ fn register_member(
             what: what.to_owned(),
         })
     };
+    if state.source.is_some() && *member == source_name() {
+        return clash(member, "that name is reserved for the cluster's source");
+    }
     for (other, existing) in state.members.iter().filter(|(name, _)| *name != member) {
         if other.slot_name() == member.slot_name() {
             return clash(other, "both would use the same replication slot name");
@@ -654,9 +661,16 @@ fn apply_grant(
     let sealed_members: BTreeSet<&MemberName> = grant.evidence.iter().map(|s| &s.member).collect();
     let in_doubt = !candidate::missing_from_evidence(state, &sealed_members).is_empty();
     let loss = matches!(proof, GrantProof::Waived | GrantProof::WithinLagOf(_))
-        && (waived || !uncovered.is_empty() || in_doubt || grant.evidence.iter().any(has_more_wal));
+        && (waived
+            || !uncovered.is_empty()
+            || crate::protocol::source::candidate_problem(state, chosen).is_some()
+            || in_doubt
+            || grant.evidence.iter().any(has_more_wal));
     if loss {
         drop_uncovered_syncs(state, &proven, &uncovered);
+        if let Some(source) = &mut state.source {
+            source.end = None;
+        }
     }
     let primary_end = grant.within_lag_of;
     let at_stake = loss.then_some(DataLossRisk { by, uncovered, primary_end });
@@ -790,6 +804,9 @@ fn activate(
     keep_newest_sync(state);
     // The new primary's data is authoritative from now on, so verification ends.
     state.verify = None;
+    if let Some(source) = &mut state.source {
+        source.end = None;
+    }
     if let Some(tenure) = &mut state.tenure {
         tenure.stage = TenureStage::Active { postmaster_start_us };
     }

@@ -128,6 +128,7 @@ pub fn report(name: &str, condition: MemberCondition) -> MemberReport {
         old_data: None,
         unlogged_tables: Vec::new(),
         keeps_unlogged: false,
+        source: None,
         upgrade_losses: None,
         load: None,
         backups: None,
@@ -332,6 +333,7 @@ pub fn standby_duty(epoch: u64) -> StandbyDuty {
         restart: None,
         reinitialize: None,
         expendable: false,
+        external: false,
         last_replaced_epoch: Epoch(0),
     }
 }

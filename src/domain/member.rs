@@ -14,5 +14,6 @@ pub mod readiness;
 pub mod reconcile;
 pub mod replay;
 pub mod restore;
+pub mod source;
 pub mod standby_cluster;
 pub mod upgrade;

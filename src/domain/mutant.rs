@@ -292,6 +292,18 @@ pub enum Mutant {
     RegressedCounts,
     /// Injected fault: the members' flush LSNs are kept only in the Raft leader's memory.
     FlushNotRecorded,
+    /// Injected fault: the first primary after a cutover need not have the source's last record.
+    GrantBelowSourceEnd,
+    /// Injected fault: any shutdown checkpoint counts as the source's last record.
+    OldShutdownCounts,
+    /// Injected fault: commands and reports from an earlier round of a cutover are accepted.
+    SourceRoundIgnored,
+    /// Injected fault: a promotion may begin while the source is being promoted.
+    HoldWhileReleased,
+    /// Injected fault: a cutover ignores timelines of the source that the cluster never followed.
+    SourceTimelineReused,
+    /// Injected fault: a demoted cluster follows a source that lacks the end of its WAL.
+    TracksSourceBehindEnd,
     /// Injected fault: a server that streams under a member's name and replication slot is always
     /// taken for that member.
     CloneCounts,

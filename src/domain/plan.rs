@@ -27,6 +27,7 @@ mod replay;
 mod restart;
 mod restore;
 mod slots;
+mod source;
 mod spec_rollback;
 mod successors;
 mod sync;
@@ -133,6 +134,7 @@ pub fn plan(
         (_, ClusterPhase::Adopting { member, system_id, epoch, .. }) => {
             pass.plan_adoption(member, *system_id, *epoch, &mut findings)
         }
+        (_, ClusterPhase::Following) => pass.plan_following(&mut findings),
         (_, ClusterPhase::Running) => match &state.tenure {
             Some(t) if t.closed.is_none() => pass.monitor_primary(t, &mut findings),
             Some(t) => pass.plan_failover(t, &mut findings),

@@ -11,6 +11,7 @@ pub mod lineage;
 pub mod machine;
 pub mod overload;
 pub mod primary_probe;
+pub mod source;
 pub mod sync_config;
 pub mod timing_change;
 pub mod zones;

@@ -112,6 +112,11 @@ rules! {
          manages it; otherwise move the data directory away";
     "data.system-identifier" | "adopt" | "adopt.waits" => Refused "";
     "adopt.all-members" | "adopt.data" => Refused "run `hactl explain` to see what each member's data directory contains";
+    "source.round" => Stale "check `hactl status`, then run the command again";
+    "source.stage" | "source.primary" | "source.last-record" => Refused "`hactl status` shows the source's servers, and the command that continues";
+    "source.valid" => Invalid "";
+    "source.demoted" => Refused "stop that server, and keep it from starting as a primary";
+    "source.lag" => Refused "wait until replay has caught up; `hactl status` shows the lag";
     "adopt.ready" => Refused "fix the reported problems, then check again with `hactl cluster adopt --dry-run`";
     "adopt.one-cluster" | "adopt.valid" => Refused "run `hactl explain` to see what each member's data directory contains";
     "adopt.standby" => Refused "name the primary with --primary, or promote this standby first with `pg_ctl promote`";

@@ -29,6 +29,7 @@ pub mod observation;
 pub mod operation;
 pub mod recovery;
 pub mod request_token;
+pub mod source;
 pub mod stored_text;
 pub mod upgrade;
 
@@ -138,6 +139,9 @@ pub struct ClusterState {
     /// directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopted: Option<AdoptedData>,
+    /// The external servers that the cluster follows, or that follow it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<Box<source::Source>>,
     /// PostgreSQL system identifier of the cluster. Set by `initdb` or from adopted data, changed
     /// only by a major version upgrade, and checked whenever a member joins.
     #[serde(default)]
@@ -256,6 +260,7 @@ impl ClusterState {
             timing_change: None,
             phase: ClusterPhase::AwaitingMembers,
             adopted: None,
+            source: None,
             system_id: None,
             former_system_ids: Vec::new(),
             upgrade: None,
@@ -310,6 +315,7 @@ impl ClusterState {
     pub fn may_acknowledge(&self, member: &MemberName, primary: &MemberName) -> bool {
         !self.leaving.contains_key(member)
             && !self.is_kept_back(member)
+            && !self.awaits_takeover(member)
             && self.members.get(member).is_some_and(|m| m.may_acknowledge(primary))
             && self.zone_may_acknowledge(member, primary)
     }
@@ -545,6 +551,8 @@ pub enum ClusterPhase {
     },
     /// The cluster has data, and `initdb` never runs again.
     Running,
+    /// The members are standbys of an external primary, and no epoch is granted. See [`source`].
+    Following,
 }
 
 /// A registered cluster member: one PostgreSQL instance on one node.

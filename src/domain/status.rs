@@ -6,6 +6,7 @@ pub mod doctor;
 pub mod explain;
 pub mod forecast;
 pub mod local_member;
+pub mod source;
 pub mod summary;
 pub mod upgrade;
 pub mod upgrade_losses;

@@ -37,6 +37,7 @@ mod security;
 pub mod server;
 mod settings;
 mod slots;
+mod source;
 mod upgrade;
 mod virtual_ip;
 
@@ -147,6 +148,7 @@ pub struct PgDatabase {
     hooks: Arc<hooks::HookRunner>,
     local_access: local_access::SharedLocalAccess,
     upgrade_state: upgrade::UpgradeState,
+    source_state: source::SourceState,
     prewarm_client: Option<PeerClient<PrewarmRequest>>,
 }
 
@@ -400,6 +402,7 @@ impl PgDatabase {
             local_access: Arc::default(),
             upgrade_state: upgrade::UpgradeState::default(),
             prewarm_client: None,
+            source_state: source::SourceState::default(),
         };
         // A problem with the data directories concerns only this member, not the node. It is
         // reported when they are used.
@@ -449,7 +452,8 @@ impl PgDatabase {
 
     /// Discards the cached state of a process tree that has exited.
     fn reset_process_cache(&self) {
-        for slot in [&self.worker_session, &self.observer_session] {
+        for slot in [&self.worker_session, &self.observer_session, &self.source_state.local_session]
+        {
             slot.close();
         }
         self.probes.reset();

@@ -293,6 +293,7 @@ mod tests {
             has_outdated_nodes: false,
             has_active_primary: true,
             obsolete_slots: Vec::new(),
+            source: None,
             peers: vec![PeerStatus {
                 member: member("b"),
                 lsn: None,

@@ -50,6 +50,10 @@ pub mod text {
     enum_text! {
         /// Serializes a [`v1::ClusterPhase`] as text.
         cluster_phase: ClusterPhase, "CLUSTER_PHASE_";
+        /// Serializes a [`v1::SourceStage`] as text.
+        source_stage: SourceStage, "SOURCE_STAGE_";
+        /// Serializes a [`v1::SourceAction`] as text.
+        source_action: SourceAction, "SOURCE_ACTION_";
         /// Serializes a [`v1::TenureStage`], the stage of a primary's term of office, as text.
         tenure_stage: TenureStage, "TENURE_STAGE_";
         /// Serializes a [`v1::Failsafe`] as text. The failsafe option keeps a primary running while

@@ -13,5 +13,6 @@ pub mod remote;
 pub mod replay;
 pub mod session;
 pub mod slot_xmin;
+pub mod source_probe;
 pub mod status;
 pub mod xid_bound;

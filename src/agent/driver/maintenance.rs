@@ -37,6 +37,8 @@ pub struct MaintenanceInput {
     pub obsolete_slots: Vec<String>,
     /// Status of all other members, for maintaining their replication slots.
     pub peers: Vec<PeerStatus>,
+    /// The cluster's source, which has a replication slot like a member.
+    pub source: Option<PeerStatus>,
     /// The synchronous replication configuration that the primary runs with; `None` on a standby.
     pub sync: Option<SyncConfig>,
     pub spec: ClusterSpec,

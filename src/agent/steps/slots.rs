@@ -196,8 +196,9 @@ pub async fn maintain<S: SlotOps>(
     now: MonotonicTime,
     problems: &mut Vec<String>,
 ) -> Vec<String> {
-    slots.with_state(|state| state.observe(existing, &duty.peers, now));
-    for peer in &duty.peers {
+    let peers: Vec<PeerStatus> = duty.peers.iter().chain(&duty.source).cloned().collect();
+    slots.with_state(|state| state.observe(existing, &peers, now));
+    for peer in &peers {
         let name = peer.member.slot_name();
         let (idle, abandoned) =
             slots.with_state(|w| (w.idle_for(&name, now), w.abandoned_for(&name, now)));
@@ -209,7 +210,7 @@ pub async fn maintain<S: SlotOps>(
             Err(e) => problems.push(format!("could not maintain replication slot {name}: {e}")),
         }
     }
-    let wanted: BTreeSet<_> = duty.peers.iter().map(|o| o.member.slot_name()).collect();
+    let wanted: BTreeSet<_> = peers.iter().map(|o| o.member.slot_name()).collect();
     let unowned = existing.values().filter(|s| {
         s.name.starts_with(SLOT_PREFIX)
             && !wanted.contains(&s.name)
@@ -387,6 +388,7 @@ mod tests {
                 has_outdated_nodes: false,
                 has_active_primary: true,
                 obsolete_slots: Vec::new(),
+                source: None,
                 peers: vec![],
                 sync: None,
                 spec,
@@ -424,6 +426,7 @@ mod tests {
                 has_outdated_nodes: false,
                 has_active_primary: true,
                 obsolete_slots: Vec::new(),
+                source: None,
                 peers: vec![],
                 sync: None,
                 spec: spec.clone(),

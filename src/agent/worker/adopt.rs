@@ -45,7 +45,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let awaits = |s: &Arc<ClusterState>| s.phase == ClusterPhase::AwaitingMembers;
         let follows = self.shared.member.standby_cluster
             && self.snapshots.borrow().clusters.get(cluster).is_none_or(awaits);
-        let alarm = pid.filter(|_| !follows).map(|pid| {
+        let is_source =
+            self.shared.state().is_some_and(|s| s.awaits_takeover(&self.shared.member.name));
+        let alarm = pid.filter(|_| !follows && !is_source).map(|pid| {
             let text = format!(
                 "a PostgreSQL server that Quorate did not start is running on this member's data \
                  directory (PID {pid}); Quorate will not touch it, and the member waits until it \
@@ -237,7 +239,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     }
 
     /// Disables other ways of starting a server on the data directory.
-    async fn disable_autostart(&mut self) -> Result<(), Error> {
+    pub(super) async fn disable_autostart(&mut self) -> Result<(), Error> {
         let work = self.shared.database.disable_autostart();
         let done =
             self.with_timeout("disabling PostgreSQL autostart", LONG_OP_TIMEOUT, work).await?;

@@ -12,6 +12,7 @@ use quorate_domain::state::ClusterState;
 use quorate_domain::state::alarm::{AlarmCode, NoticeCode};
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::observation::ReloadResult;
+use quorate_domain::state::source::source_name;
 use quorate_host::clock::{Clock, next_tick};
 use quorate_host::runtime::Runtime;
 use quorate_types::disk_space::SpaceLevel;
@@ -105,12 +106,14 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         let addresses = state.members.values().map(|member| member.address.clone());
         self.shared.database.prefetch_addresses(&addresses.collect::<Vec<_>>());
-        let slotless = state.removed.keys().chain([&self.shared.member.name]);
+        let source = state.source.as_ref().map(|_| source_name());
+        let slotless = state.removed.keys().chain([&self.shared.member.name]).chain(&source);
         let obsolete_slots = slotless.map(MemberName::slot_name).collect();
         let maintenance_duty = MaintenanceInput {
             has_outdated_nodes: snapshot.level < FeatureLevel::FOURTH,
             obsolete_slots,
             peers: others,
+            source: self.source_peer(state),
             sync: state.current_sync().filter(|_| primary).cloned(),
             spec: state.spec.clone(),
             revision,
@@ -227,6 +230,14 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         until: Option<Lsn>,
         status: Option<&ServerStatus>,
     ) -> Result<(), Error> {
+        // It has acknowledged nothing that it could lack, and a cutover checks the end of its WAL.
+        if duty.external
+            && source == duty.epoch
+            && matches!(status, Some(ServerStatus::Standby { .. }))
+        {
+            let data = self.shared.lock().data.clone();
+            return self.update_record(|r| r.mark_intact(&data)).await;
+        }
         let Some(ServerStatus::Standby { flushed, replay, streaming: Some(timeline), .. }) = status
         else {
             return Ok(());

@@ -97,7 +97,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             self.shared.update(|inner| inner.postmaster.lineage = Some(lineage));
         }
         let adopted = state.adopted.as_ref().map(|adopted| adopted.base);
-        self.shared.database.set_imported_epoch(adopted.max(state.restored_after));
+        let followed = state.source.as_ref().and_then(|source| source.promoted_from);
+        self.shared.database.set_imported_epoch(adopted.max(state.restored_after).max(followed));
         let work = self.shared.database.promote(epoch, sync, &state.spec);
         let lineage = self.with_timeout("promotion", state.promotion_deadline(), work).await?;
         // After a restart of the agent, only the cluster's state has the announcement.

@@ -231,7 +231,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         // The member may be a failover candidate now, so refresh its disk usage.
         self.shared.wake_disk_scanner.notify_one();
-        if position.wal_epoch > self.shared.lock().record.promised {
+        // A standby follows a failover of the source before the control plane has recorded it.
+        if position.wal_epoch > self.shared.lock().record.promised
+            && state.followed_source().is_none()
+        {
             return self
                 .distrust_data(
                     "this standby has WAL from a newer timeline than the control plane assigned to \

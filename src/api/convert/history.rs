@@ -97,6 +97,7 @@ fn kind(kind: &EventKind) -> Option<Kind> {
                 by: by.clone(),
             })
         }
+        EventKind::Source { event, by } => Kind::SourceChanged(super::source::event(event, by)),
         EventKind::Adopted { member, system_id, epoch } => Kind::Adopted(v1::Adopted {
             member: member.to_string(),
             system_id: system_id.to_string(),
@@ -269,6 +270,7 @@ fn text(kind: &EventKind) -> String {
                  timeline {epoch}, requested{named} by {by}"
             )
         }
+        EventKind::Source { event, by } => super::source::event_text(event, by),
         EventKind::Adopted { member, system_id, epoch } => {
             format!(
                 "adopted the data directory of {member}, system identifier {system_id}, timeline \

@@ -43,6 +43,12 @@ pub(crate) fn routes(cluster: v1::Cluster, lsn_age: Duration) -> v1::Cluster {
         primary: cluster.primary,
         summary: cluster.summary,
         tenure: cluster.tenure,
+        source: cluster.source.map(|source| v1::Source {
+            stage: source.stage,
+            servers: source.servers.into_iter().filter(|s| s.address == source.primary).collect(),
+            primary: source.primary,
+            ..Default::default()
+        }),
         members: cluster.members.into_iter().map(member).collect(),
         host_rules: cluster.host_rules,
         upgrade_pause_limit_ms: cluster.upgrade_pause_limit_ms,
@@ -71,6 +77,9 @@ pub(crate) fn routes(cluster: v1::Cluster, lsn_age: Duration) -> v1::Cluster {
 /// Returns a cluster's routes without the fields that every commit changes.
 pub(crate) fn without_replay_lag(routes: &v1::Cluster) -> v1::Cluster {
     let mut routes = routes.clone();
+    if let Some(source) = &mut routes.source {
+        source.servers.clear();
+    }
     for member in &mut routes.members {
         member.flush_lsn.clear();
         member.replay_lsn.clear();

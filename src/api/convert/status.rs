@@ -12,6 +12,7 @@ use quorate_domain::state::observation::{
     DataDirState, Fencing, MemberCondition, Observations, PrimaryView, PromotionProgress,
 };
 use quorate_domain::state::{ClusterPhase, ClusterState, Member, Tags, Tenure, TenureStage};
+use quorate_domain::status::source::describe_following;
 use quorate_domain::status::upgrade::{pausing_operation, unpromoted_version};
 use quorate_pb::v1::{self, MemberRole};
 use quorate_types::disk_space::{DiskSpace, SetAsideDir, SpaceLevel};
@@ -102,6 +103,7 @@ pub fn cluster(
         recent_crashes: u32::try_from(state.crashes.len()).unwrap_or(u32::MAX),
         spec_revision: state.spec_revision,
         glance: None,
+        source: super::source::source(state, live),
         failover_forecast: live.as_ref().and_then(super::failover_forecast),
         backups: leader_view.and_then(backups),
         host_rules: match &standby {
@@ -260,6 +262,7 @@ pub fn committed_status_text(state: &ClusterState) -> String {
             format!("initializing the data directory on {member}")
         }
         ClusterPhase::Adopting { member, .. } => format!("adopting the data directory of {member}"),
+        ClusterPhase::Following => describe_following(state),
         ClusterPhase::Running if pausing_operation(state).is_some() => {
             "writes are paused for a change of the major version".to_owned()
         }
@@ -353,9 +356,10 @@ fn member(
     let primary = live.primary_view();
     let progress = primary.and_then(|p| p.standbys.get(name));
     let position = member_lsns(&report.condition);
+    let primary_lsn = primary.map(|view| view.flushed).or_else(|| live.source_lsn());
     let behind = |standby_lsn: Lsn| {
-        let primary = primary.filter(|_| position.is_standby && standby_lsn != Lsn(0))?;
-        Some(primary.flushed.0.saturating_sub(standby_lsn.0))
+        let primary = primary_lsn.filter(|_| position.is_standby && standby_lsn != Lsn(0))?;
+        Some(primary.0.saturating_sub(standby_lsn.0))
     };
     v1::Member {
         role: role_now.into(),
@@ -519,6 +523,7 @@ fn phase(phase: &ClusterPhase) -> v1::ClusterPhase {
         ClusterPhase::Bootstrapping { .. } => v1::ClusterPhase::Bootstrapping,
         ClusterPhase::Adopting { .. } => v1::ClusterPhase::Adopting,
         ClusterPhase::Running => v1::ClusterPhase::Running,
+        ClusterPhase::Following => v1::ClusterPhase::Following,
     }
 }
 

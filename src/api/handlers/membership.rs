@@ -17,6 +17,7 @@ use crate::handlers::status::find_cluster;
 use crate::{convert, request};
 
 mod adoption;
+mod source;
 
 /// Placeholder Raft log position for dry runs. No real entry has it.
 const DRY_RUN_POSITION: RaftPosition = RaftPosition { term: 0, index: 0 };

@@ -154,6 +154,9 @@ fn expect_standby(
     member: &MemberName,
 ) -> Result<(), Rejection> {
     expect_no_job(state, member)?;
+    if state.follows_steadily() {
+        return expect_epoch(state, epoch);
+    }
     match expect_active(state, epoch)? {
         primary if primary == member => Err(Rejection::IsPrimary { member: member.clone() }),
         _ => Ok(()),
@@ -423,7 +426,9 @@ fn next_step(
 /// Marks a reinitialization as started. From then on the member acknowledges no commits and the
 /// operation cannot be canceled, because the member may replace its data at any moment.
 fn begin_reinitialize(state: &mut ClusterState, id: u64) -> Result<CommandReply, Rejection> {
-    expect_active(state, state.epoch)?;
+    if !state.follows_steadily() {
+        expect_active(state, state.epoch)?;
+    }
     let sync_containing =
         |m: &MemberName| state.syncs.iter().find(|c| c.members.contains(m)).cloned();
     let job = state.jobs.values().find(|job| job.id == id);

@@ -26,6 +26,7 @@ pub(super) fn check_level(
             Err(Rejection::SpecFixed { key: "timing".to_owned(), why: why.to_owned() })
         }
         Change::Upgrade(_) if level < FeatureLevel::THIRD => Err(UpgradeRefusal::OlderNodes.into()),
+        Change::Source(_) if level < FeatureLevel::FOURTH => Err(UpgradeRefusal::OlderNodes.into()),
         _ => Ok(()),
     }
 }

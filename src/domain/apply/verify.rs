@@ -62,7 +62,7 @@ pub(super) fn raise_epoch(
     let highest = member_epochs.values().copied().max().unwrap_or_default();
     if state.phase != ClusterPhase::Running {
         expect_epoch(state, epoch)?;
-        if highest > Epoch(1) {
+        if state.predates_data(highest) {
             return Err(Rejection::Outlived { known: highest });
         }
         state.verify = None;

@@ -73,6 +73,8 @@ pub struct StandbyDuty {
     pub address: String,
     /// Start LSN of each epoch in the primary's WAL.
     pub lineage: Lineage,
+    /// Whether the primary belongs to the cluster's source instead of a member.
+    pub external: bool,
     /// Whether the primary is open for writes.
     pub active: bool,
     /// Whether this member is a synchronous standby.
@@ -151,7 +153,11 @@ pub fn desired(state: &ClusterState, member: &MemberName) -> DesiredState {
             false => DesiredState::Register,
         };
     }
+    if state.awaits_takeover(member) {
+        return DesiredState::Wait { reason: "the source still runs this member's server" };
+    }
     match &state.phase {
+        ClusterPhase::Following => return super::source::desired(state, member),
         ClusterPhase::AwaitingMembers => {
             return DesiredState::Wait { reason: "the cluster is not initialized yet" };
         }
@@ -219,6 +225,7 @@ pub fn desired(state: &ClusterState, member: &MemberName) -> DesiredState {
                     restart: state.guard_to_restart(member).cloned(),
                     reinitialize: state.reinit_operation_id(member),
                     expendable: expendable(state, member),
+                    external: false,
                     last_replaced_epoch: super::commits::last_replaced_epoch(state),
                 }),
                 None => DesiredState::Wait { reason: "the primary is no longer a member" },

@@ -87,6 +87,9 @@ pub struct MemberRecord {
     /// plane may have forgotten some.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub known_members: Vec<MemberName>,
+    /// Whether the cluster last followed a source. A recovered control plane may have forgotten that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub follows_source: bool,
 }
 
 /// Maximum number of past guards that a member's durable record lists as proven to have no
@@ -147,6 +150,7 @@ impl MemberRecord {
             swap: None,
             old_data: None,
             known_members: Vec::new(),
+            follows_source: false,
         }
     }
 

@@ -75,6 +75,9 @@ impl PlanPass<'_> {
         if let ControlFlow::Break(change) = self.plan_paused_upgrade(findings) {
             return change;
         }
+        if let ControlFlow::Break(change) = self.plan_release(tenure, findings) {
+            return change;
+        }
         let choice = match self.choose_successor(tenure) {
             Ok(FailoverStep::Grant(choice)) => choice,
             Ok(FailoverStep::CatchUp(order)) => {

@@ -101,6 +101,10 @@ pub enum Finding {
         refusal: CandidateRefusal,
         sealed: Vec<MemberName>,
     },
+    /// The source has no usable primary, or a cutover is under way.
+    AwaitingSource {
+        text: String,
+    },
     /// Waiting for the switchover target to be sealed.
     AwaitingTarget {
         member: MemberName,
@@ -259,6 +263,7 @@ impl Finding {
             Finding::HolderCannotCommit { .. } => rule!("takeover.silenced"),
             Finding::AwaitingPeers { .. } => rule!("failsafe.peer-sealed"),
             Finding::AwaitingCandidates { refusal, .. } => refusal.rule(),
+            Finding::AwaitingSource { .. } => rule!("source.primary"),
             Finding::AwaitingTarget { .. } => rule!("switchover.target-sealed"),
             Finding::CrashLimit { .. } => rule!("takeover.crash-bound"),
             Finding::CatchingUp { .. } => rule!("takeover.catch-up"),
@@ -466,6 +471,7 @@ impl fmt::Display for Finding {
                 }
                 write!(f, " (stopped streaming for the failover: {})", MemberName::list(sealed))
             }
+            Finding::AwaitingSource { text } => f.write_str(text),
             Finding::AwaitingTarget { member } => {
                 write!(
                     f,

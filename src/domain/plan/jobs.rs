@@ -63,9 +63,10 @@ impl PlanPass<'_> {
     /// data.
     fn job_step(&self, member: &MemberName, job: &Operation) -> Option<Change> {
         let OperationKind::Reinitialise { begun: false, .. } = job.kind else { return None };
-        let primary = self.state.active_primary()?;
+        let has_upstream = self.state.active_primary().is_some_and(|primary| primary != member)
+            || self.state.follows_steadily();
         let named = self.state.syncs.iter().any(|c| c.members.contains(member));
-        let ready = primary != member && !named && self.fresh_report(member).is_some();
+        let ready = has_upstream && !named && self.fresh_report(member).is_some();
         let step = OperationStep::Copy;
         ready.then_some(Change::StepOperation { operation: job.id, step })
     }

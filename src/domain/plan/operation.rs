@@ -574,6 +574,7 @@ pub(super) fn standby_problems(state: &ClusterState, member: &MemberName) -> Vec
         return vec![OperationProblem::Busy { member: member.clone(), id: job.id }];
     }
     match state.active_primary() {
+        None if state.follows_steadily() => Vec::new(),
         None => vec![OperationProblem::NoPrimary],
         Some(primary) if primary == member => vec![OperationProblem::IsPrimary(member.clone())],
         Some(_) => Vec::new(),

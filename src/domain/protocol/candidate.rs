@@ -135,8 +135,10 @@ pub fn evidence_problem(state: &ClusterState, sealed: &SealedState) -> Option<&'
     let recorded = state.lineage.0.iter().any(|e| e.epoch == sealed.wal_epoch);
     // A restore can bring back discarded WAL, from epochs that are no longer in the lineage.
     let restored = state.pending_restore().is_some_and(|(_, member)| *member == sealed.member);
+    // A lost source may have failed over just before.
+    let is_source = state.cutover_point().is_some_and(|end| end.at.epoch == sealed.wal_epoch);
     // An unverified state may lack the record of the promotion.
-    let known = recorded || restored || state.verify.is_some();
+    let known = recorded || is_source || restored || state.verify.is_some();
     if !known && sealed.held < sealed.wal_epoch {
         return Some("it has WAL from a timeline whose promotion was never recorded");
     }
@@ -266,6 +268,11 @@ pub fn choose<'a>(
     let none = CandidateRefusal::NoCandidate { epoch: state.epoch.next() };
     if proof == GrantProof::Waived {
         return best.ok_or(none);
+    }
+    if let Some(best) = best
+        && let Some(why) = super::source::candidate_problem(state, best)
+    {
+        return Err(CandidateRefusal::BadEvidence { member: best.member.clone(), why });
     }
     let sealed_members: BTreeSet<&MemberName> = evidence.iter().map(|s| &s.member).collect();
     let missing = missing_from_evidence(state, &sealed_members);

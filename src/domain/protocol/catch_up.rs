@@ -73,6 +73,7 @@ pub fn duty(state: &ClusterState, own: &SealedState) -> Option<StandbyDuty> {
         restart: None,
         reinitialize: None,
         expendable: false,
+        external: false,
         last_replaced_epoch: Epoch(0),
     })
 }

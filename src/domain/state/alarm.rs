@@ -120,6 +120,8 @@ pub enum AlarmCode {
     StaleData,
     /// The server writes encrypted WAL, or pages of a nonstandard size.
     UnsupportedBuild,
+    /// A server of the source accepts writes although the cluster is promoted.
+    SourceWritable,
     /// The proxy or the backup process of the member's node cannot start, or keeps exiting.
     ChildProcess,
 }
@@ -171,6 +173,7 @@ impl AlarmCode {
             AlarmCode::UpgradeLoss => "upgrade-loss",
             AlarmCode::StaleSubscriptions => "stale-subscriptions",
             AlarmCode::StaleData => "stale-data",
+            AlarmCode::SourceWritable => "source-writable",
             AlarmCode::UnsupportedBuild => "unsupported-build",
             AlarmCode::ChildProcess => "child-process",
         }
@@ -199,6 +202,7 @@ const ALARMS_OF_THIRD: &[(AlarmCode, AlarmCode)] = &[
 const ALARMS_OF_FOURTH: &[(AlarmCode, AlarmCode)] = &[
     (AlarmCode::StaleIndexes, AlarmCode::SettingsChanged),
     (AlarmCode::StaleData, AlarmCode::SettingsChanged),
+    (AlarmCode::SourceWritable, AlarmCode::ForeignServer),
     (AlarmCode::UnsupportedBuild, AlarmCode::SettingsChanged),
     (AlarmCode::ChildProcess, AlarmCode::SettingsChanged),
     (AlarmCode::NodeCopy, AlarmCode::SettingsChanged),

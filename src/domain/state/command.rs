@@ -25,6 +25,7 @@ use crate::state::nodes::NodesRejection;
 use crate::state::observation::{ReportSequence, SealedState};
 use crate::state::operation::{OperationStep, Restart, ScheduledAction};
 use crate::state::request_token::RequestToken;
+use crate::state::source::{SourceChange, SourceRefusal};
 use crate::state::upgrade::{UpgradeChange, UpgradeRefusal};
 use crate::state::{CloseReason, ClusterSpec, OperationOutcome, Tags};
 
@@ -289,6 +290,8 @@ pub enum Change {
     },
     /// Takes over an existing PostgreSQL data directory as the cluster's initial data.
     Adopt(Adoption),
+    /// A step of following an external primary, or of a cutover. Needs `FeatureLevel::FOURTH`.
+    Source(Box<SourceChange>),
     /// Changes the cluster's membership.
     Membership(MembershipChange),
     /// Creates or removes the cluster at the operator's request.
@@ -573,6 +576,9 @@ pub enum Rejection {
     /// A request to take over an existing data directory was rejected.
     #[error(transparent)]
     Adoption(#[from] AdoptionRefusal),
+    /// A step of following an external primary, or of a cutover, was rejected.
+    #[error(transparent)]
+    Source(#[from] SourceRefusal),
     /// The creation or removal of a member or cluster was rejected.
     #[error(transparent)]
     Membership(#[from] MembershipRefusal),
@@ -632,6 +638,7 @@ impl Rejection {
             Rejection::Drained { .. } => rule!("switchover.target-drained"),
             Rejection::Access(rejection) => rejection.rule(),
             Rejection::Adoption(refusal) => refusal.rule(),
+            Rejection::Source(refusal) => refusal.rule(),
             Rejection::Membership(refusal) => refusal.rule(),
             Rejection::Upgrade(refusal) => refusal.rule(),
             Rejection::Zone(refusal) => refusal.rule(),

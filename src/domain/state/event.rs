@@ -113,6 +113,8 @@ impl EventKind {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EventKind {
+    /// A step of following an external primary, or of a cutover. `by` is empty for the planner.
+    Source { event: super::source::SourceEvent, by: String },
     /// The cluster was created from a configuration.
     ClusterCreated,
     /// A member registered for the first time.

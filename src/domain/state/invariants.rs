@@ -17,6 +17,7 @@ use std::fmt;
 use quorate_types::{ClusterName, Epoch, MemberName};
 
 use crate::state::command::{Change, Command, GrantBasis};
+use crate::state::source::SourceStage;
 use crate::state::{ClusterPhase, ClusterSpec, ClusterState, ControlState, TenureStage};
 
 /// A broken invariant.
@@ -55,6 +56,7 @@ const CHECKS: &[(&str, Check)] = &[
     ),
     ("the peers of an epoch are members other than its holder", peers_are_others),
     ("the system identifier is that of the last upgrade or its reversal", system_matches_upgrade),
+    ("a cluster follows exactly while its source may accept writes", source_matches_phase),
     ("histories are bounded and numbered", histories_bounded),
     ("operations are numbered and stored by kind", operations_in_place),
     ("configuration revisions are numbered, and the newest is current", revisions_in_order),
@@ -89,6 +91,9 @@ pub fn check_step(before: &ControlState, after: &ControlState) -> Vec<InvariantV
             }
             continue;
         };
+        if old.may_return_to_repository() && new.phase == ClusterPhase::AwaitingMembers {
+            continue;
+        }
         if new.epoch < old.epoch {
             broken("epochs only grow", format!("{} after {}", new.epoch, old.epoch));
         }
@@ -96,7 +101,7 @@ pub fn check_step(before: &ControlState, after: &ControlState) -> Vec<InvariantV
         if old.system_id.is_some_and(is_replaced) {
             broken("only an upgrade changes the system identifier", format!("{:?}", new.system_id));
         }
-        if old.phase == ClusterPhase::Running && new.phase != ClusterPhase::Running {
+        if has_data(old) && !has_data(new) {
             broken("a cluster is never initialized twice", format!("{:?}", new.phase));
         }
         if let (Some(a), Some(b)) = (&old.tenure, &new.tenure) {
@@ -176,6 +181,19 @@ pub fn check_command(before: &ControlState, command: &Command) -> Vec<InvariantV
     epochs.into_iter().filter(can_acknowledge).map(broken).collect()
 }
 
+fn has_data(s: &ClusterState) -> bool {
+    matches!(s.phase, ClusterPhase::Running | ClusterPhase::Following)
+}
+
+fn source_matches_phase(s: &ClusterState) -> Result<(), String> {
+    let stage = s.source_stage();
+    let grants = matches!(stage, None | Some(SourceStage::Promoted | SourceStage::Demoting { .. }));
+    match grants == (s.phase == ClusterPhase::Following) {
+        true => Err(format!("phase {:?}, stage {stage:?}", s.phase)),
+        false => Ok(()),
+    }
+}
+
 fn tenure_is_current(s: &ClusterState) -> Result<(), String> {
     match &s.tenure {
         Some(t) if t.epoch != s.epoch => Err(format!("{} and {}", t.epoch, s.epoch)),
@@ -185,7 +203,7 @@ fn tenure_is_current(s: &ClusterState) -> Result<(), String> {
 
 fn no_tenure_without_data(s: &ClusterState) -> Result<(), String> {
     let running = s.phase == ClusterPhase::Running;
-    if running == s.tenure.is_some() && running == s.system_id.is_some() {
+    if running == s.tenure.is_some() && has_data(s) == s.system_id.is_some() {
         return Ok(());
     }
     Err(format!("phase {:?}, system identifier {:?}", s.phase, s.system_id))
@@ -206,7 +224,9 @@ fn stopped_is_closed(s: &ClusterState) -> Result<(), String> {
 }
 
 fn running_cluster_has_sync(s: &ClusterState) -> Result<(), String> {
-    if (s.phase == ClusterPhase::Running) == s.syncs.is_empty() {
+    // Until the first grant after a cutover, the end of the source's WAL protects its commits.
+    let is_cutover = s.syncs.is_empty() && s.cutover_point().is_some() && s.open_tenure().is_none();
+    if (s.phase == ClusterPhase::Running) == s.syncs.is_empty() && !is_cutover {
         return Err(format!("{} in force", s.syncs.len()));
     }
     Ok(())

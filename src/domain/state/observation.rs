@@ -185,6 +185,9 @@ pub struct MemberReport {
     /// Whether those tables keep their rows in a clean restart in place.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_unlogged: bool,
+    /// The state of the cluster's source, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<super::source::SourceReport>,
     /// On a primary: its update of [`ClusterState::upgrade_losses`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upgrade_losses: Option<LossRecord>,

@@ -95,6 +95,8 @@ impl ClusterState {
     /// Checks whether the recovered state predates the cluster's data: it was saved before the
     /// bootstrap, and a member knows later epochs.
     pub fn predates_data(&self, known: Epoch) -> bool {
-        self.verify.is_some() && self.phase != ClusterPhase::Running && known > Epoch(1)
+        self.verify.is_some()
+            && self.phase != ClusterPhase::Running
+            && known > self.lowest_source_epoch()
     }
 }

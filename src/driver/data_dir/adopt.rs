@@ -184,7 +184,7 @@ impl PgDatabase {
         self.clear_config_files().await
     }
 
-    async fn clear_config_files(&self) -> Result<()> {
+    pub(crate) async fn clear_config_files(&self) -> Result<()> {
         let (dirs, user) = (self.settings.layout.clone(), self.user.clone());
         blocking(move || adopt::clear_adopted_config(&dirs, &user)).await?.map_err(failed)
     }

@@ -61,7 +61,9 @@ impl PgDatabase {
         progress: ProgressCallback,
     ) -> Result<SystemId> {
         let mut is_untouched = true;
-        if self.may_use_backups() && !self.has_partial_member_copy().await? {
+        let is_in_backups =
+            !duty.external || self.known_source().is_some_and(|s| s.config.uses_repository);
+        if is_in_backups && self.may_use_backups() && !self.has_partial_member_copy().await? {
             let started = Instant::now();
             let copied = self.copy_member(duty, progress.clone(), true).await;
             if copied.is_ok() || started.elapsed() > BACKUP_IDLE_TIMEOUT {
@@ -164,18 +166,26 @@ impl PgDatabase {
         let pgdata = settings.layout.pgdata.clone();
         let old_major = blocking(move || data_major_version(&pgdata)).await?;
         let changes_version = old_major.unwrap_or(self.binaries.major()) != major;
-        let name = settings.member.slot_name();
+        let name = self.slot_on(address).unwrap_or_default();
         // A slot that has lost its WAL is unusable, and its server recreates it. An active slot on
         // a standby is unusable too. A temporary slot is enough there, because the WAL after the
         // clone comes from the primary.
         let found = remote.slot(&name, QUERY_TIMEOUT).await.map_err(error::sql)?;
-        let create_slot = found.is_none();
+        let create_slot = found.is_none() && !name.is_empty();
+        if create_slot && duty.external {
+            return Err(Error::Failed(format!(
+                "replication slot {name} does not exist on {address} yet"
+            )));
+        }
         // `pg_basebackup` advances its slot. An optional copy must leave the member's slot where it
         // is, so that the old data can stream again if the copy fails.
         let is_optional = duty.reinitialize.is_some();
         let is_usable =
             |slot: &RemoteSlot| !(is_optional || slot.lost || standby.is_some() && slot.active);
-        let slot = found.is_none_or(|slot| is_usable(&slot)).then_some(name);
+        let slot = found
+            .is_none_or(|slot| is_usable(&slot))
+            .then_some(name)
+            .filter(|name| !name.is_empty());
         let (layout, dirs) = self.create_copy_dirs(&remote, primary.system_id).await?;
         if dirs.is_resumed {
             info!(bytes = dirs.own.bytes, from_backups, "resuming an interrupted clone");
@@ -226,6 +236,10 @@ impl PgDatabase {
         self.state.lock_unpoisoned().rewind_changed_data = false;
         layout.clear_wal_disk().map_err(error::file)?;
         self.settings.move_to(layout);
+        if duty.external {
+            // The cluster configuration has what was imported from the source's files.
+            self.clear_config_files().await?;
+        }
         if changes_version {
             self.reset_data_cache();
         }

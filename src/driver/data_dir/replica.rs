@@ -167,6 +167,9 @@ impl PgDatabase {
 
     pub(crate) fn remote(&self, address: &str) -> Result<RemoteServer> {
         let (host, port) = host_and_port(address)?;
+        if let Some(remote) = self.source_remote(&host, port) {
+            return Ok(remote);
+        }
         let login = self.settings.keyring.logins.active().rewind.clone();
         Ok(RemoteServer { host, port, login, superuser: None, encrypted: self.requires_tls() })
     }
@@ -175,6 +178,7 @@ impl PgDatabase {
     /// a reserved connection, because the clients that hold all others may be waiting for it.
     pub(crate) fn remote_for_rejoin(&self, address: &str) -> Result<RemoteServer> {
         let superuser = Some(self.settings.keyring.logins.active().superuser.clone());
+        let superuser = superuser.filter(|_| !self.is_source(address));
         Ok(RemoteServer { superuser, ..self.remote(address)? })
     }
 
@@ -215,7 +219,9 @@ impl PgDatabase {
 
     pub(crate) async fn source(&self, address: &str, user: &str) -> Result<SourceServer> {
         let (mut host, port) = host_and_port(address)?;
-        let mut connection = quorate_postgres::config::conf::connection(self.requires_tls());
+        let remote = self.remote(address)?;
+        let user = if self.is_source(address) { remote.login.user() } else { user };
+        let mut connection = quorate_postgres::config::conf::connection(remote.encrypted);
         let addresses = self.resolve_host(&host).await;
         if !addresses.is_empty() {
             // Repeat the host name for each address, as in the walreceiver's connection string.

@@ -106,7 +106,7 @@ impl PgDatabase {
         };
         let job = rewind::RewindJob {
             source: self.source(&duty.address, crate::REWIND_USER).await?,
-            superuser: Some(settings.keyring.logins.active().superuser.clone()),
+            superuser: self.remote_for_rejoin(&duty.address)?.superuser,
             system_id: primary.system_id,
             diverged_at,
             lineage: duty.lineage.0.iter().map(|e| e.epoch.timeline()).collect(),

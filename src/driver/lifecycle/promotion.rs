@@ -45,6 +45,7 @@ impl PgDatabase {
             Box::pin(driver.write_primary(&mut server, epoch, sync, true)).await?;
         }
         Box::pin(self.record_xid_bound(&mut session)).await;
+        Box::pin(self.claim_internal_roles(&mut session)).await;
         if is_stale {
             Box::pin(self.disable_stale_subscriptions(&mut session)).await?;
         }

@@ -104,7 +104,7 @@ impl PgDatabase {
             addresses: self.resolve_host(&host).await,
             host,
             port,
-            slot: own.member.slot_name(),
+            slot: self.slot_on(duty.streams_from().1).unwrap_or_default(),
             name: own.keyring.names.application_name(&own.member, duty.private),
             fast_retry: eager,
             has_wal_space: eager && self.has_wal_headroom().await,
@@ -149,7 +149,7 @@ impl PgDatabase {
             addresses: self.resolve_host(&host).await,
             host,
             port,
-            slot: own.member.slot_name(),
+            slot: self.slot_on(address).unwrap_or_default(),
             name: own.keyring.names.application_name(&own.member, private),
             fast_retry: false,
             has_wal_space: false,
@@ -244,6 +244,11 @@ impl PgDatabase {
                 .settings_validation
                 .running_wal_level()
                 .is_some_and(|level| level != "logical");
+        let source = match &role {
+            ReplicationRole::Standby { host, port, .. } => self.source_remote(host, *port),
+            _ => None,
+        };
+        let upstream_login = source.as_ref().map_or(&credentials.replication, |s| &s.login);
         ConfigFiles {
             settings: conf::ManagedSettings {
                 cluster: own.cluster.clone(),
@@ -255,8 +260,10 @@ impl PgDatabase {
                 extra_socket_dirs: own.local_access.extra_socket_dirs.clone(),
                 log_dir: own.layout.log_dir.clone(),
                 passfile: own.passfile(),
-                replication_user: credentials.replication.user().to_owned(),
-                connection: conf::connection(self.requires_tls()),
+                replication_user: upstream_login.user().to_owned(),
+                connection: conf::connection(
+                    source.as_ref().map_or(self.requires_tls(), |s| s.encrypted),
+                ),
                 tls_files: encryption
                     .filter(|_| !operator.keys().any(|name| tls::is_operator_setting(name))),
                 major,

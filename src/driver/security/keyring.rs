@@ -154,10 +154,10 @@ impl PgDatabase {
     /// Writes the password files for PostgreSQL's programs and for the operator.
     pub(crate) async fn write_passfiles(&self) -> Result<()> {
         let (settings, user) = (self.settings.clone(), self.user.clone());
-        let owner = self.owner.clone();
+        let (owner, source) = (self.owner.clone(), self.source_login());
         let write = move || {
             let credentials = settings.keyring.logins.active();
-            credentials.write_passfile(&settings.passfile(), &user)?;
+            credentials.write_passfile_with(source.as_ref(), &settings.passfile(), &user)?;
             // With it, `hactl psql` under PostgreSQL's OS user reaches a primary on another node.
             let for_postgres = settings.layout.run_dir.join(quorate_config::LocalAccess::PASSFILE);
             match settings.local_access.superuser_peer_auth {

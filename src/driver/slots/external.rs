@@ -265,7 +265,12 @@ impl PgDatabase {
             }
         };
         // If the primary does not respond, change nothing and retry later.
-        let Ok(primary) = self.remote(&address)?.slot_entries(QUERY_TIMEOUT).await else {
+        let primary = match self.is_source(&address) {
+            // The source's slots belong to its own standbys.
+            true => Ok(Vec::new()),
+            false => self.remote(&address)?.slot_entries(QUERY_TIMEOUT).await,
+        };
+        let Ok(primary) = primary else {
             return Ok(());
         };
         let own = session.slot_entries().await.map_err(error::sql)?;

@@ -184,7 +184,18 @@ impl Credentials {
     /// Writes the libpq password file with the replication and rewind logins, with mode 0600 and
     /// owned by `user`. Returns whether it changed.
     pub fn write_passfile(&self, path: &Path, user: &OsUser) -> Result<bool, Error> {
-        Ok(files::write_if_changed(path, self.passfile().as_bytes(), 0o600, user)?)
+        self.write_passfile_with(None, path, user)
+    }
+
+    /// Like [`Self::write_passfile`], with one more login.
+    pub fn write_passfile_with(
+        &self,
+        extra: Option<&Login>,
+        path: &Path,
+        user: &OsUser,
+    ) -> Result<bool, Error> {
+        let text = self.passfile() + &extra.map(Login::passfile_line).unwrap_or_default();
+        Ok(files::write_if_changed(path, text.as_bytes(), 0o600, user)?)
     }
 }
 

@@ -24,6 +24,19 @@ pub enum Error {
     File(#[from] files::Error),
 }
 
+/// Checks whether the record that ends at `end` is a shutdown checkpoint. Unreadable WAL counts as no.
+pub fn ends_with_shutdown(wal_dir: &Path, segment_bytes: u64, end: Lsn) -> bool {
+    // With `archive_mode`, the record begins a segment, and the page before it is padding.
+    [1, 1 + PAGE_BYTES].into_iter().any(|distance| {
+        let decoder = WalDecoder::at_page_of(Lsn(end.0.saturating_sub(distance)), 0);
+        let Ok(mut reader) = WalReader::in_dir(decoder, segment_bytes, wal_dir) else {
+            return false;
+        };
+        let last = std::iter::from_fn(|| reader.next_before(end).ok()?).last();
+        last.is_some_and(|record| record.end == end && record.is_shutdown_checkpoint())
+    })
+}
+
 /// Opens a segment by its number. Returns `None` if there is no such file.
 type OpenSegment<'a> = Box<dyn Fn(u64) -> io::Result<Option<File>> + 'a>;
 

@@ -5,6 +5,7 @@ use quorate_types::Lsn;
 
 use super::layout::{RECORD_HEADER_BYTES, RM_XLOG, field, word};
 
+const XLOG_CHECKPOINT_SHUTDOWN: u8 = 0x00;
 const XLOG_SWITCH: u8 = 0x40;
 
 const XLR_BLOCK_ID_DATA_SHORT: u8 = 255;
@@ -44,6 +45,10 @@ pub struct Record {
 }
 
 impl Record {
+    pub fn is_shutdown_checkpoint(&self) -> bool {
+        (self.resource_manager, self.info) == (RM_XLOG, XLOG_CHECKPOINT_SHUTDOWN)
+    }
+
     /// Whether the rest of the segment is padding.
     pub fn is_segment_switch(&self) -> bool {
         (self.resource_manager, self.info) == (RM_XLOG, XLOG_SWITCH)

@@ -58,7 +58,8 @@ impl RouteBuilder {
         let pause = WritePause::update(self.pauses.remove(&cluster.name), cluster, now_ms);
         self.pauses.extend(pause.map(|pause| (cluster.name.clone(), pause)));
         let lag = self.lags.entry(cluster.name.clone()).or_default();
-        if let Some(flush_lsn) = holder.and_then(|m| parse_lsn(&m.flush_lsn)) {
+        let source = SourceRoute::new(cluster);
+        if let Some(flush_lsn) = holder.and_then(|m| parse_lsn(&m.flush_lsn)).or(source.flush_lsn) {
             lag.record(now_ms, flush_lsn);
         }
         let departs = |m: &v1::Member| m.drained || m.shutting_down;
@@ -116,11 +117,12 @@ impl RouteBuilder {
         let target = cluster.members.iter().find(|m| is_target(m));
         ClusterRoutes {
             epoch: cluster.epoch,
-            ended: tenure.closed.is_some(),
-            primary: holder.map(server),
-            switchover_pending: is_active
-                && !is_checkpointing
-                && (pause.is_some() || cluster.operation.as_ref().is_some_and(stops)),
+            ended: tenure.closed.is_some() || source.is_awaited,
+            primary: holder.map(server).or(source.primary),
+            switchover_pending: source.is_stopping
+                || is_active
+                    && !is_checkpointing
+                    && (pause.is_some() || cluster.operation.as_ref().is_some_and(stops)),
             primary_isolated: false,
             failover_slots: cluster.sync_policy.as_ref().is_some_and(|p| p.failover_slots),
             standbys: cluster.members.iter().filter(serves_reads).map(standby).collect(),
@@ -162,6 +164,36 @@ impl RouteBuilder {
             }
         }
         routes
+    }
+}
+
+/// The route to the external primary that a cluster follows.
+#[derive(Default)]
+struct SourceRoute {
+    primary: Option<ServerEndpoint>,
+    flush_lsn: Option<u64>,
+    /// Whether the source is being demoted.
+    is_stopping: bool,
+    /// Whether the cluster's own primary has stopped, and the source is not promoted yet.
+    is_awaited: bool,
+}
+
+impl SourceRoute {
+    fn new(cluster: &v1::Cluster) -> Self {
+        let Some(source) = &cluster.source else { return Self::default() };
+        let address = Some(source.primary.clone()).filter(|address| !address.is_empty());
+        let server = source.servers.iter().find(|server| server.address == source.primary);
+        Self {
+            flush_lsn: server
+                .filter(|_| cluster.tenure.is_none())
+                .and_then(|server| parse_lsn(&server.lsn)),
+            is_stopping: matches!(
+                source.stage(),
+                v1::SourceStage::Holding | v1::SourceStage::Fenced
+            ),
+            is_awaited: source.stage() == v1::SourceStage::Released && address.is_none(),
+            primary: address.map(|address| ServerEndpoint { name: "source".to_owned(), address }),
+        }
     }
 }
 

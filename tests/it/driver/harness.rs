@@ -237,6 +237,7 @@ impl DriverMember {
             restart: None,
             reinitialize: None,
             expendable: false,
+            external: false,
             last_replaced_epoch: Epoch(0),
         }
     }
@@ -442,6 +443,7 @@ pub fn maintenance_duty_for(others: &[(&str, bool, u64)]) -> MaintenanceInput {
         has_outdated_nodes: false,
         has_active_primary: true,
         obsolete_slots: Vec::new(),
+        source: None,
         peers: others.iter().map(other).collect(),
         sync: None,
         spec: spec(),

@@ -174,6 +174,7 @@ impl StandbyRole for HangingDatabase {
 }
 
 impl DataImport for HangingDatabase {}
+impl crate::driver::SourceAccess for HangingDatabase {}
 
 impl crate::driver::MajorUpgrade for HangingDatabase {}
 

@@ -131,6 +131,7 @@ impl StandbyRole for MockDatabase {
 }
 
 impl DataImport for MockDatabase {}
+impl crate::driver::SourceAccess for MockDatabase {}
 
 impl crate::driver::MajorUpgrade for MockDatabase {}
 

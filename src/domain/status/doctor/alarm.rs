@@ -105,6 +105,7 @@ fn severity(code: AlarmCode) -> Severity {
         | AlarmCode::AddressMissing
         | AlarmCode::Backup
         | AlarmCode::ArchiveFailing
+        | AlarmCode::SourceWritable
         | AlarmCode::StartStuck => Severity::Problem,
         _ => Severity::Warning,
     }
@@ -199,6 +200,7 @@ fn default_hint(code: AlarmCode) -> &'static str {
         }
         AlarmCode::UpstreamLost => "fix the upstream member, or change the replicatefrom tag",
         AlarmCode::NodeCopy => SEE_ALARM_TEXT,
+        AlarmCode::SourceWritable => "stop that server now, and save the rows written to it",
         AlarmCode::ChildProcess => {
             "fix the error on that node (`ss -ltnp` shows which program uses a port); the process \
              is restarted automatically"

@@ -38,6 +38,12 @@ pub(super) fn invariants(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>)
 
 pub(super) fn primary(input: &DoctorInput<'_>, findings: &mut Vec<Diagnosis>) {
     let check = "cluster.primary";
+    if input.state.phase == ClusterPhase::Following {
+        let wait = input.live_status().source_wait();
+        findings
+            .extend(wait.map(|text| Diagnosis::problem(check, text, rule!("source.primary").hint)));
+        return;
+    }
     if StandbyCluster::from_status(&input.live_status())
         .is_some_and(|standby| !standby.source.is_empty())
     {

@@ -11,8 +11,10 @@ use crate::duration::format_duration;
 use crate::member::standby_cluster::StandbyCluster;
 use crate::plan::Finding;
 use crate::state::live_status::{DISCONNECT_GRACE, PrimaryStatus};
+use crate::state::source::SourceStage;
 use crate::state::{ClusterPhase, ClusterState, Tenure, TenureStage};
 use crate::status::doctor::{self, DoctorInput, Severity};
+use crate::status::source::describe_following;
 use crate::status::upgrade::upgrade_pause;
 
 /// Time after which an unfinished failover counts as an outage. A failover that waits for the old
@@ -23,6 +25,7 @@ const FAILOVER_GRACE: Duration = Duration::from_secs(10);
 pub fn summarize(input: &DoctorInput<'_>, findings: &[Finding]) -> ClusterSummary {
     let mut summary = match &input.state.phase {
         ClusterPhase::Running => summarize_running(input, findings),
+        ClusterPhase::Following => summarize_following(input),
         _ => summarize_standby_cluster(input).unwrap_or_else(|| summarize_phase(input.state)),
     };
     if let Some(paused) = &input.state.paused {
@@ -45,6 +48,34 @@ pub fn summarize_without_leader(state: &ClusterState) -> ClusterSummary {
         ),
         _ => summarize_phase(state),
     }
+}
+
+/// Summarizes a cluster that follows an external primary.
+fn summarize_following(input: &DoctorInput<'_>) -> ClusterSummary {
+    let (state, live) = (input.state, input.live_status());
+    if let Some(wait) = live.source_wait() {
+        let is_held = state.source_stage().and_then(SourceStage::hold).is_some();
+        return labeled(if is_held { Urgency::Changing } else { Urgency::Stopped }, &wait);
+    }
+    let uses_repository = state.source.as_ref().is_some_and(|s| s.config.uses_repository);
+    let has_wal =
+        |name| live.fresh_report(name).and_then(|o| o.report.source.as_ref()?.own).is_some();
+    let replicating = state.members.keys().filter(|name| {
+        live.is_streaming(name)
+            || live.awaits_replay_delay(name)
+            || (uses_repository && has_wal(name))
+    });
+    let (count, total) = (replicating.count(), state.members.len());
+    let urgency =
+        if count < total || problem_count(input) > 0 { Urgency::Degraded } else { health(input) };
+    labeled(
+        urgency,
+        &format!(
+            "{}, {count} of {} replicating",
+            describe_following(state),
+            counted(total, "member")
+        ),
+    )
 }
 
 /// Summarizes a standby cluster. It is healthy while it follows a primary and the doctor finds no
@@ -89,6 +120,7 @@ fn summarize_phase(state: &ClusterState) -> ClusterSummary {
             let text = format!("Not initialized: waiting for {names}");
             ClusterSummary::new(Urgency::Stopped, text)
         }
+        ClusterPhase::Following => labeled(Urgency::Unknown, &describe_following(state)),
         ClusterPhase::Bootstrapping { member } => ClusterSummary::new(
             Urgency::Changing,
             format!("Initializing: creating the data directory on {member}"),
@@ -214,6 +246,9 @@ fn summarize_writable(input: &DoctorInput<'_>, member: &MemberName) -> ClusterSu
     let handover = input.state.operation.as_ref().and_then(|o| o.kind.handover_target());
     if let Some(to) = handover {
         let text = match to == member {
+            true if input.state.source_stage().is_some_and(SourceStage::is_cutover) => {
+                format!("Demoting: primary {member} is being stopped")
+            }
             true => format!("Restarting: primary {member} is being restarted"),
             false => format!("Switchover: from {member} to {to}"),
         };

@@ -54,6 +54,7 @@ pub fn local(
         displaced: None,
         swap: upgrade::swap(input, state),
         known_members: Vec::new(),
+        follows_source: false,
         old_data: upgrade::old_data(input, state),
     };
     let process_epoch = epoch(input, state.epoch);

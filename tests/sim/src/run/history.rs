@@ -105,6 +105,7 @@ pub fn describe_event(event: &Event) -> String {
         EventKind::MemberRegistered { member, .. } => format!("{member} registers"),
         EventKind::ZoneChanged { member, zone } => format!("{member} is in zone {zone:?}"),
         EventKind::MemberChanged { member } => format!("{member} has changed"),
+        EventKind::Source { event, .. } => format!("source: {event:?}"),
         EventKind::AdoptionStarted { member, .. } => {
             format!("adopting the data directory of {member}")
         }

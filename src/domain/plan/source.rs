@@ -1,0 +1,185 @@
+//! Tracks the source's primary, and completes or aborts a cutover.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use quorate_types::Lsn;
+
+use super::{Finding, PlanPass, SWITCHOVER_LAG_BYTES_MAX};
+use crate::member::data_identity::DurableLsn;
+use crate::protocol::lineage::Lineage;
+use crate::protocol::source::{
+    SourceEvidence, check_promotion, check_release, check_timeline, expect_no_primary,
+};
+use crate::state::command::Change;
+use crate::state::live_status::LiveStatus;
+use crate::state::source::{
+    Source, SourceChange, SourceRefusal, SourceServerState, SourceStage, SourceStep,
+};
+use crate::state::{OperationOutcome, SynchronousMode, Tenure};
+
+fn propose(source: &Source, step: SourceStep) -> Change {
+    Change::Source(Box::new(SourceChange { expect_round: source.round, step, by: String::new() }))
+}
+
+impl<'a> LiveStatus<'a> {
+    /// Returns the members' reports on the source from the current round.
+    pub fn source_evidence(&self) -> SourceEvidence {
+        let reports = self.state.members.keys().filter_map(|name| {
+            let report = self.fresh_report(name)?.report.source.as_ref()?;
+            self.state.source.as_ref()?.expect_round(report.round).ok()?;
+            Some((name.clone(), report.clone()))
+        });
+        reports.collect()
+    }
+
+    /// Returns the most advanced state of each server that a member reports, in any round.
+    pub fn source_servers(&self) -> BTreeMap<&'a String, &'a SourceServerState> {
+        let reports = self
+            .state
+            .members
+            .keys()
+            .filter_map(|name| self.fresh_report(name)?.report.source.as_ref());
+        let mut servers: Vec<_> = reports.flat_map(|report| &report.servers).collect();
+        servers.sort_by_key(|(_, server)| server.end);
+        servers.into_iter().collect()
+    }
+
+    /// Returns the flush LSN of the primary that the cluster follows, if it responds.
+    pub fn source_lsn(&self) -> Option<Lsn> {
+        let address = self.state.followed_source()?.primary.as_ref()?;
+        let server = self.source_servers().remove(address)?;
+        (server.lineage.is_some() && server.end.epoch == self.state.epoch).then_some(server.end.lsn)
+    }
+
+    /// Returns the address and history of the primary that members should follow, if one responds.
+    pub fn source_primary(
+        &self,
+        source: &Source,
+    ) -> Result<Option<(String, Lineage)>, SourceRefusal> {
+        let servers = self.source_evidence().into_values().flat_map(|report| report.servers);
+        let mut found: Vec<_> =
+            servers.filter_map(|(address, s)| Some((s.end, address, s.lineage?))).collect();
+        found.sort_by_key(|(end, ..)| *end);
+        let mut found: BTreeMap<_, _> =
+            found.into_iter().map(|(_, address, lineage)| (address, lineage)).collect();
+        if found.len() > 1 {
+            let addresses = found.into_keys().collect::<Vec<_>>().join(" and ");
+            return Err(SourceRefusal::Invalid {
+                why: format!("{addresses} are primaries at the same time"),
+            });
+        }
+        let Some((address, lineage)) = found.pop_first() else { return Ok(None) };
+        check_timeline(self.state, source, &lineage)?;
+        Ok(Some((address, lineage)))
+    }
+
+    /// Checks that enough members have caught up with `target` for a short pause.
+    pub fn check_hold(&self, target: Option<DurableLsn>) -> Result<(), SourceRefusal> {
+        let (state, evidence) = (self.state, self.source_evidence());
+        let ready = evidence.iter().filter(|(name, report)| {
+            let is_close = |at: DurableLsn| {
+                at.epoch == state.epoch && target.is_none_or(|target| is_near(at, target))
+            };
+            state.members[*name].is_promotable()
+                && report.own.is_some_and(|own| is_close(own.replayed))
+                && self.fresh_report(name).is_some_and(|o| !super::replay::is_slow(&o.report))
+        });
+        let standbys = match state.spec.synchronous {
+            SynchronousMode::Async => 0,
+            _ => state.spec.write_quorum_min as usize,
+        };
+        let (ready, needed) = (ready.count(), (standbys + 1).min(state.members.len()));
+        if ready >= needed {
+            return Ok(());
+        }
+        let why =
+            format!("members that have caught up with the source: {ready}, required: {needed}");
+        Err(SourceRefusal::Lagging { why })
+    }
+
+    /// Checks that the source has no primary and, unless `unconfirmed`, that it has caught up.
+    pub fn check_demotion(&self, unconfirmed: bool) -> Result<(), SourceRefusal> {
+        expect_no_primary(&self.source_evidence())?;
+        let own =
+            self.primary_view().map(|view| DurableLsn { epoch: view.epoch, lsn: view.flushed });
+        if unconfirmed || self.source_replayed().zip(own).is_some_and(|(at, own)| is_near(at, own))
+        {
+            return Ok(());
+        }
+        let why = "no server of the source has caught up with the primary".to_owned();
+        Err(SourceRefusal::Lagging { why })
+    }
+
+    /// Returns the most that a standby of the source has replayed on the cluster's timeline.
+    fn source_replayed(&self) -> Option<DurableLsn> {
+        let servers =
+            self.source_evidence().into_values().flat_map(|report| report.servers.into_values());
+        servers
+            .filter(|s| s.lineage.is_none() && s.end.epoch == self.state.epoch)
+            .map(|s| s.end)
+            .max()
+    }
+}
+
+fn is_near(at: DurableLsn, target: DurableLsn) -> bool {
+    at.epoch == target.epoch && target.lsn.0.saturating_sub(at.lsn.0) <= SWITCHOVER_LAG_BYTES_MAX
+}
+
+impl PlanPass<'_> {
+    pub(super) fn plan_following(&self, findings: &mut Vec<Finding>) -> Option<Change> {
+        let (source, live) = (self.state.followed_source()?, self.live_status());
+        findings.extend(live.source_wait().map(|text| Finding::AwaitingSource { text }));
+        if let Ok(Some((address, lineage))) = live.source_primary(source)
+            && (source.stage == SourceStage::Released
+                || source.primary.as_ref() != Some(&address)
+                || lineage != self.state.lineage)
+        {
+            return Some(propose(source, SourceStep::Track { address, lineage }));
+        }
+        let (hold, evidence) = (source.stage.hold()?, live.source_evidence());
+        let why = match (source.stage, check_promotion(self.state, &evidence, false)) {
+            _ if self.state.paused.is_some() => "the cluster is paused".to_owned(),
+            (_, Ok(_)) => {
+                return Some(propose(source, SourceStep::Promote { evidence, forced: false }));
+            }
+            (SourceStage::Holding(_), _) => {
+                "the source's demotion was not confirmed in time".to_owned()
+            }
+            (_, Err(refusal)) => refusal.to_string(),
+        };
+        // A clock that steps back must not hold clients for longer.
+        let is_overdue = self.wall.0.abs_diff(hold.since.0) >= hold.timeout_ms;
+        is_overdue.then(|| propose(source, SourceStep::Abort { why }))
+    }
+
+    /// Releases the source once the primary has stopped for a demotion. A primary that was lost
+    /// instead is replaced as usual.
+    pub(super) fn plan_release(
+        &self,
+        tenure: &Tenure,
+        findings: &mut Vec<Finding>,
+    ) -> ControlFlow<Option<Change>> {
+        let (Some(source), Some(SourceStage::Demoting { operation, timeout_ms, .. }), true) =
+            (&self.state.source, self.state.source_stage(), tenure.stopped)
+        else {
+            return ControlFlow::Continue(());
+        };
+        let (evidence, replayed) = (self.quorum_evidence(), self.live_status().source_replayed());
+        let Err(refusal) = check_release(self.state, &evidence, replayed) else {
+            return ControlFlow::Break(Some(propose(
+                source,
+                SourceStep::Release { evidence, replayed },
+            )));
+        };
+        findings.push(Finding::AwaitingSource {
+            text: format!("the demotion waits, because {refusal}"),
+        });
+        let waited = self.observed.closed_seen.map(|(_, at)| self.now.since(at));
+        let outcome =
+            OperationOutcome::Failed { why: format!("the demotion timed out: {refusal}") };
+        let is_overdue = waited >= Some(Duration::from_millis(timeout_ms));
+        ControlFlow::Break(is_overdue.then_some(Change::FinishOperation { operation, outcome }))
+    }
+}
