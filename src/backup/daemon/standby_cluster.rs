@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_domain::state::ClusterSpec;
-use quorate_domain::state::backup::{BackupCoverage, BackupStatus};
+use quorate_domain::state::backup::{BackupCoverage, BackupStatus, BaseBackupInfo};
 use quorate_host::atomic_file;
 use quorate_pb::v1::{self, ClusterPhase};
 use quorate_postgres::process::binaries::Binaries;
@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use self::monitor::{ArchiveEnd, SpecSources, StandbyMonitor};
-use self::upgrade::SourceVersion;
+use self::upgrade::{LINK_OPERATION, SourceVersion};
 use super::streaming::RemoteStreaming;
 use crate::Repositories;
 use crate::base::{BackupList, BackupSummary};
@@ -35,9 +35,9 @@ use crate::member::BackupMember;
 use crate::operations::configuration::{self, CurrentSpec};
 use crate::operations::hot_standby::{HotStandby, StandbyMode, raise_limits};
 use crate::operations::local_data::{belongs_to_lineage, restore_over};
-use crate::operations::promotion;
 use crate::operations::recover::{self, RecoveryJob, RecoveryProgress};
 use crate::operations::spool::is_in_use;
+use crate::operations::{conversion, promotion};
 use crate::repositories::OpenRepository;
 use crate::restore::{RecoveryTarget, select_backup, select_backup_in_ranges};
 use crate::scheduler::OnDeposedFn;
@@ -86,6 +86,7 @@ pub(super) struct FollowerState {
     /// according to the control plane's last response.
     awaiting_members: AtomicBool,
     failures: AtomicU32,
+    link_attempts: AtomicU32,
     /// The cluster configuration as stored in the local control plane, as opposed to the copy in
     /// the backup repository.
     configuration: Mutex<Option<CurrentSpec>>,
@@ -114,7 +115,7 @@ struct PrimaryCluster {
     owner: String,
     wal_range: WalRange,
     window: (WallMillis, WallMillis),
-    base: Option<quorate_domain::state::backup::BaseBackupInfo>,
+    base: Option<BaseBackupInfo>,
     backups: Vec<BackupSummary>,
 }
 
@@ -308,6 +309,9 @@ impl StandbyClusterTask {
             return Ok(());
         }
         let user = OsUser::resolve(self.settings.run_as.as_deref()).map_err(error_text)?;
+        conversion::clean_up(&self.settings.data_dir, LINK_OPERATION, &user)
+            .await
+            .map_err(error_text)?;
         let found = self.inspect_data(&user).await?;
         let own_system = found.as_ref().map(|(_, control)| control.system_id);
         let mut system = match own_system {
@@ -317,6 +321,13 @@ impl StandbyClusterTask {
         let (mut found, mut upgrade_problem) = (found, None);
         match self.source_version(&system, &user).await? {
             SourceVersion::Same => {}
+            SourceVersion::Linkable(upgrade) => {
+                if let Some((_, control)) = &found
+                    && self.link_upgrade(&upgrade, control, &user).await?
+                {
+                    return Ok(());
+                }
+            }
             SourceVersion::Changed(current) => (system, found) = (current, None),
             SourceVersion::Blocked(problem) => upgrade_problem = Some(problem),
         }
@@ -475,22 +486,21 @@ impl StandbyClusterTask {
             .await
             .map_err(error_text)?
             .readable;
-        let choice =
-            select_backup(&backups, &wal_range, &RecoveryTarget::Latest).map_err(error_text)?;
-        let window = choice.window.times;
-        let base = quorate_domain::state::backup::BaseBackupInfo {
-            ended: choice.backup.ended,
-            bytes: choice.backup.data_bytes,
+        let (window, base) = match select_backup(&backups, &wal_range, &RecoveryTarget::Latest) {
+            Ok(choice) => {
+                let (ended, bytes) = (choice.backup.ended, choice.backup.data_bytes);
+                (choice.window.times, Some(BaseBackupInfo { ended, bytes }))
+            }
+            // Linked data needs no base backup of the new version, which may take hours.
+            Err(refusal) => match repository.upgrades().await.map_err(error_text)?.origin(system) {
+                Some(upgrade) if wal_range.from <= upgrade.start => {
+                    ((upgrade.at, wal_range.until), None)
+                }
+                _ => return Err(refusal.to_string()),
+            },
         };
         let leader = owner.control_plane;
-        Ok(Some(PrimaryCluster {
-            repository,
-            owner: leader,
-            wal_range,
-            window,
-            base: Some(base),
-            backups,
-        }))
+        Ok(Some(PrimaryCluster { repository, owner: leader, wal_range, window, base, backups }))
     }
 
     /// Checks whether the archived WAL continues from the end of this data directory.
@@ -526,6 +536,7 @@ impl StandbyClusterTask {
             .await
             .map_err(error_text)?;
         self.state.failures.store(0, Ordering::Relaxed);
+        self.state.link_attempts.store(0, Ordering::Relaxed);
         *self.state.fallback.lock_unpoisoned() = None;
         Ok(())
     }

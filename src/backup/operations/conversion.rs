@@ -4,9 +4,10 @@
 //! checkpoint, it links its files under the upgrade's package as the members did, and can then
 //! replay the WAL of the new version.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use quorate_domain::member::upgrade::RetainedFiles;
+use quorate_domain::state::upgrade::StopCheckpoint;
 use quorate_postgres::config::conf::MANAGED_FILE;
 use quorate_postgres::data_dir::layout::Layout;
 use quorate_postgres::files;
@@ -14,7 +15,7 @@ use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::tools::controldata;
 use quorate_postgres::upgrade::link::LinkMode;
-use quorate_postgres::upgrade::paths::UpgradePaths;
+use quorate_postgres::upgrade::paths::{self, UpgradePaths};
 use quorate_postgres::upgrade::{cleanup, package as package_file, stage, swap};
 use quorate_types::{SystemId, Timeline};
 use tokio::task::spawn_blocking;
@@ -88,10 +89,6 @@ impl Conversion {
             "the target is before the first base backup after the {upgrade}: restoring the old \
              version and converting it"
         ))?;
-        // Only the data directory matters here.
-        let unused = || PathBuf::from("/nonexistent");
-        let layout = Layout::new(to.data.clone(), unused(), unused(), unused());
-        let layout = layout.and_then(|layout| layout.resolve_symlink()).map_err(failed)?;
         let old_options = RestoreOptions {
             target: RecoveryTarget::Lsn(upgrade.checkpoint),
             inclusive: true,
@@ -113,33 +110,73 @@ impl Conversion {
         let binaries = Binaries::find(to.bin_dir.as_deref(), Some(upgrade.from), user).await;
         let control = controldata::read(&binaries.map_err(failed)?, user, &to.data).await;
         let stopped_at = control.map_err(failed)?.stop_checkpoint();
-        let (operation, leftovers) = (upgrade.operation, (layout.clone(), user.clone()));
-        blocking(move || remove_upgrade_files(&leftovers.0, operation, &leftovers.1)).await?;
-        let file = UpgradePaths::new(&layout, operation).package_file();
-        package::download(repository, upgrade, &file, user).await.map_err(failed)?;
-        let user = user.clone();
-        blocking(move || {
-            let (_, package) = package_file::describe(&file).map_err(failed)?;
-            if stopped_at != Some(package.checkpoint) {
-                return Err(failed(format!(
-                    "the restored data did not stop at the upgrade's checkpoint {}",
-                    package.checkpoint.lsn
-                )));
-            }
-            // Members write this file before each start. Here it has the backup's settings.
-            let managed = layout.pgdata.join(MANAGED_FILE);
-            let settings = files::read_if_exists(&managed);
-            let settings = settings.map_err(failed)?.unwrap_or_default();
-            stage::unpack(&layout, operation, &package, now(), &user).map_err(failed)?;
-            let mode = stage::link(&layout, operation, &package, &user).map_err(failed)?;
-            swap::forward(&layout, operation, package.system_id, mode == LinkMode::HardLink)
-                .map_err(failed)?;
-            let write = || files::write_atomic(&managed, &settings, 0o600, &user);
-            files::as_user(&user, &managed, write).map_err(failed)?;
-            remove_upgrade_files(&layout, operation, &user)
-        })
-        .await
+        convert(repository, upgrade, upgrade.operation, &to.data, stopped_at, user).await
     }
+}
+
+/// Links stopped data of the old version under the upgrade's package, which is in `repository`.
+/// `operation` names the temporary files.
+pub(crate) async fn convert(
+    repository: &OpenRepository,
+    upgrade: &UpgradeRecord,
+    operation: u64,
+    data: &Path,
+    stopped_at: Option<StopCheckpoint>,
+    user: &OsUser,
+) -> Result<(), Error> {
+    let layout = layout_of(data)?;
+    let leftovers = (layout.clone(), user.clone());
+    blocking(move || remove_upgrade_files(&leftovers.0, operation, &leftovers.1)).await?;
+    let file = UpgradePaths::new(&layout, operation).package_file();
+    package::download(repository, upgrade, &file, user).await.map_err(failed)?;
+    let user = user.clone();
+    blocking(move || {
+        let (_, package) = package_file::describe(&file).map_err(failed)?;
+        if stopped_at != Some(package.checkpoint) {
+            return Err(failed(format!(
+                "the restored data did not stop at the upgrade's checkpoint {}",
+                package.checkpoint.lsn
+            )));
+        }
+        // Members write this file before each start. Here it has the backup's settings.
+        let managed = layout.pgdata.join(MANAGED_FILE);
+        let settings = files::read_if_exists(&managed);
+        let settings = settings.map_err(failed)?.unwrap_or_default();
+        stage::unpack(&layout, operation, &package, now(), &user).map_err(failed)?;
+        let mode = stage::link(&layout, operation, &package, &user).map_err(failed)?;
+        swap::forward(&layout, operation, package.system_id, mode == LinkMode::HardLink)
+            .map_err(failed)?;
+        let write = || files::write_atomic(&managed, &settings, 0o600, &user);
+        files::as_user(&user, &managed, write).map_err(failed)?;
+        remove_upgrade_files(&layout, operation, &user)
+    })
+    .await
+}
+
+/// Cleans up after an interrupted [`convert`]. If the exchange of the directories had begun, it is
+/// completed.
+pub(crate) async fn clean_up(data: &Path, operation: u64, user: &OsUser) -> Result<(), Error> {
+    let (layout, user) = (layout_of(data)?, user.clone());
+    blocking(move || {
+        if !paths::list_operations(&layout).map_err(failed)?.contains(&operation) {
+            return Ok(());
+        }
+        let staged = UpgradePaths::new(&layout, operation).staged_dir();
+        if !files::exists(&layout.pgdata.join("global/pg_control")).map_err(failed)?
+            && let Some(system) = controldata::stored_system_id(&staged).map_err(failed)?
+        {
+            swap::forward(&layout, operation, system, true).map_err(failed)?;
+        }
+        remove_upgrade_files(&layout, operation, &user)
+    })
+    .await
+}
+
+fn layout_of(data: &Path) -> Result<Layout, Error> {
+    // Only the data directory matters here.
+    let unused = || PathBuf::from("/nonexistent");
+    let layout = Layout::new(data.to_owned(), unused(), unused(), unused());
+    layout.and_then(|layout| layout.resolve_symlink()).map_err(failed)
 }
 
 fn remove_upgrade_files(layout: &Layout, operation: u64, user: &OsUser) -> Result<(), Error> {

@@ -395,7 +395,10 @@ mod major_upgrade {
         assert_eq!(on_node(&first, &["backup", "now", "--fast"]).await.code, 0);
         write_file(&key, &on_node(&first, &["backup", "key"]).await.stdout, 0o600);
         second.nodes.iter().for_each(|node| node.start());
-        wait_for_status("the standby cluster replays WAL", &is_replaying).await;
+        wait_for_status("the standby cluster replays WAL", &|cluster| {
+            cluster["standby"]["members_serving_reads"] == 2
+        })
+        .await;
 
         eprintln!("-- without the new binaries, the standby cluster says what to do");
         first.install_postgres(to);
@@ -428,6 +431,10 @@ mod major_upgrade {
             is_new && is_replaying(cluster) && !cluster.to_string().contains(&hint)
         })
         .await;
+        for node in &second.nodes {
+            let restores = node.daemon_log().matches("restoring a base backup for the").count();
+            assert_eq!(restores, 1, "{} copied the data again", node.member);
+        }
         for node in first.member_nodes() {
             node.kill_everything().await;
         }

@@ -267,6 +267,14 @@ impl StandbyMonitor<'_> {
             let system = repository.repositories.system();
             match self.follower.source_version(system, self.server.user).await {
                 Ok(SourceVersion::Changed(_)) => return,
+                Ok(SourceVersion::Linkable(upgrade)) => {
+                    let state = &mut *shared.lock_unpoisoned();
+                    let is_stalled = state.progress.advanced_at.elapsed() > 2 * WAL_INTERVAL_MAX;
+                    if state.progress.replayed > upgrade.checkpoint || is_stalled {
+                        return;
+                    }
+                    state.polling.expect_change(Instant::now());
+                }
                 Ok(SourceVersion::Same) => shared.lock_unpoisoned().upgrade_problem = None,
                 Ok(SourceVersion::Blocked(problem)) => {
                     let state = &mut *shared.lock_unpoisoned();

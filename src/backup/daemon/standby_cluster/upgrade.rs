@@ -1,23 +1,37 @@
 //! Follows the primary cluster through a major version upgrade or its reversal.
 //!
-//! The member keeps replaying and serving reads until the repositories have a base backup of the
-//! other version and this node has its binaries. Then that backup replaces its data.
+//! The member replays the old version's WAL to its end, and links its files under the upgrade's
+//! package as the primary cluster's members did. If that is impossible, as after a reversal, a base
+//! backup of the other version replaces its data. It serves reads while it waits for either.
+
+use std::sync::atomic::Ordering;
 
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::tools::controldata::ControlData;
+use tracing::info;
 
 use super::{StandbyClusterTask, error_text};
 use crate::Repositories;
 use crate::base::BackupList;
+use crate::operations::conversion;
 use crate::repositories::OpenRepository;
 use crate::restore::{RecoveryTarget, select_backup};
-use crate::upgrade::record_names;
+use crate::upgrade::{UpgradeRecord, package, record_names};
+
+/// Names the files of a conversion. The agent deletes those of its own control plane's operations,
+/// whose IDs are lower.
+pub(super) const LINK_OPERATION: u64 = 999_999_999_999_999_999;
+/// Number of attempts to reach an upgrade's checkpoint or to link, before a backup is used instead.
+const LINK_ATTEMPTS_MAX: u32 = 4;
 
 /// The relation between a member's data and the primary cluster's present data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum SourceVersion {
     /// Both have the same system identifier.
     Same,
+    /// The member can link its data under this upgrade's package once it has replayed all WAL.
+    Linkable(Box<UpgradeRecord>),
     /// The primary cluster has this other system identifier, and the member can restore it.
     Changed(String),
     /// The member cannot follow the change yet. The text says why, and what to do.
@@ -86,12 +100,63 @@ impl StandbyClusterTask {
         }))
     }
 
+    /// Checks whether the repositories have the package and the WAL on both sides of the upgrade.
+    async fn is_linkable(
+        &self,
+        old: &OpenRepository,
+        upgrade: &UpgradeRecord,
+        user: &OsUser,
+    ) -> Result<bool, crate::Error> {
+        let new = old.for_system(&upgrade.new_system);
+        Ok(self.state.link_attempts.load(Ordering::Relaxed) < LINK_ATTEMPTS_MAX
+            && Binaries::find(self.settings.bin_dir.as_deref(), Some(upgrade.to), user)
+                .await
+                .is_ok()
+            && package::is_stored(&new.repositories, upgrade).await?
+            && old.latest_wal_range().await?.is_some_and(|wal| wal.to > upgrade.checkpoint)
+            && new.latest_wal_range().await?.is_some_and(|wal| wal.from <= upgrade.start))
+    }
+
+    /// Converts the data to the new version. Returns `false` if it has WAL to replay first.
+    pub(super) async fn link_upgrade(
+        &self,
+        upgrade: &UpgradeRecord,
+        control: &ControlData,
+        user: &OsUser,
+    ) -> Result<bool, String> {
+        self.state.link_attempts.fetch_add(1, Ordering::Relaxed);
+        let stopped_at = control.stop_checkpoint();
+        if stopped_at.is_none_or(|at| at.lsn != upgrade.checkpoint) {
+            return Ok(false);
+        }
+        info!(member = self.member.name, %upgrade, "converting the standby cluster's data");
+        let repositories = self.repositories.skip_unreachable();
+        let new = self.open_system(&repositories, &upgrade.new_system).await?;
+        conversion::convert(
+            &new,
+            upgrade,
+            LINK_OPERATION,
+            &self.settings.data_dir,
+            stopped_at,
+            user,
+        )
+        .await
+        .map_err(|error| format!("could not follow the {upgrade}: {error}"))?;
+        self.state.link_attempts.store(0, Ordering::Relaxed);
+        Ok(true)
+    }
+
     async fn find_successor(&self, system: &str, user: &OsUser) -> Result<SourceVersion, String> {
         let repository = self.open_system(&self.repositories.skip_unreachable(), system).await?;
         let chain = repository.upgrades().await.map_err(error_text)?;
         let (Some(why), current) = (chain.why_former(system), chain.current()) else {
             return Ok(SourceVersion::Same);
         };
+        if let Some(upgrade) = chain.successor(system)
+            && self.is_linkable(&repository, upgrade, user).await.map_err(error_text)?
+        {
+            return Ok(SourceVersion::Linkable(Box::new(upgrade.clone())));
+        }
         let major = match chain.origin(current) {
             Some(upgrade) => Some(upgrade.to),
             None => chain.upgrades().first().map(|upgrade| upgrade.from),
