@@ -1,6 +1,6 @@
 //! Tests the Debian package: builds it from the binaries under test, installs it in a separate
 //! root, upgrades it under a running cluster and purges it. The checks are in
-//! `tests/package/lifecycle.sh`. `tests/package/hosts.sh` follows the manual on several hosts.
+//! `tests/package/lifecycle.sh`. `hosts.sh` and `manual.sh` beside it use several virtual hosts.
 
 #![allow(clippy::disallowed_methods)] // a script is waited for
 
@@ -49,21 +49,37 @@ fn installed_upgraded_and_purged_without_an_outage() {
     run(Command::new(root.join("tests/package/root.sh")).arg(old).arg(new));
 }
 
-fn follow_the_manual(flags: &[&str]) {
+fn on_virtual_hosts(script: &str) -> Command {
     quorate_testkit::Capability::Mounts.require();
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/package/hosts.sh");
-    run(Command::new(script).arg(env!("CARGO_BIN_EXE_hanode")).args(flags));
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/package").join(script);
+    let mut command = Command::new(script);
+    command.arg(env!("CARGO_BIN_EXE_hanode"));
+    command
+}
+
+#[test]
+fn the_quick_start_works() {
+    run(on_virtual_hosts("manual.sh").arg("install"));
+}
+
+#[test]
+#[ignore = "takes minutes: make test-packages"]
+fn every_example_of_the_manual_works() {
+    let Some(binaries) = quorate_testkit::majors::bin_dir(18) else {
+        quorate_testkit::skip!("needs PostgreSQL 18");
+    };
+    run(on_virtual_hosts("manual.sh").env("PGBIN_18", binaries));
 }
 
 #[test]
 fn local_tools_work_after_init_and_join() {
-    follow_the_manual(&[]);
+    run(&mut on_virtual_hosts("hosts.sh"));
 }
 
 #[test]
 #[ignore = "waits for two rotations of the secret: make test-packages"]
 fn peer_authentication_does_not_hide_the_operators_password() {
-    follow_the_manual(&["--rotate-secret"]);
+    run(on_virtual_hosts("hosts.sh").arg("--rotate-secret"));
 }
 
 #[test]

@@ -10,27 +10,56 @@ use quorate_domain::status::doctor;
 
 use crate::{Cli, failure};
 
+fn root() -> &'static Path {
+    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
+}
+
+/// Returns the path and content of every text file at or under `path`.
+fn text_files(path: &Path) -> Vec<(PathBuf, String)> {
+    if path.is_dir() {
+        let entries = std::fs::read_dir(path).unwrap();
+        return entries.flat_map(|entry| text_files(&entry.unwrap().path())).collect();
+    }
+    let text = String::from_utf8(std::fs::read(path).unwrap());
+    text.map(|text| (path.to_owned(), text)).into_iter().collect()
+}
+
 /// Returns the path and text of the README and of every page under `docs/`.
 fn pages() -> Vec<(PathBuf, String)> {
-    let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
-    let mut paths = vec![root.join("README.md")];
-    let mut dirs = vec![root.join("docs")];
-    while let Some(dir) = dirs.pop() {
-        for path in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
-            if path.is_dir() {
-                dirs.push(path);
-            } else if path.extension().is_some_and(|end| end == "md") {
-                paths.push(path);
-            }
-        }
-    }
-    paths.sort();
-    paths.into_iter().map(|p| (p.clone(), std::fs::read_to_string(&p).unwrap())).collect()
+    let mut files = ["README.md", "docs"].map(|name| text_files(&root().join(name))).concat();
+    files.retain(|(path, _)| path.extension().is_some_and(|end| end == "md"));
+    files.sort();
+    files
 }
 
 fn page(name: &str) -> String {
-    let found = pages().into_iter().find(|(path, _)| path.ends_with(name));
-    found.unwrap_or_else(|| panic!("{name} is missing")).1
+    std::fs::read_to_string(root().join("docs").join(name)).expect(name)
+}
+
+fn links(text: &str) -> impl Iterator<Item = &str> {
+    text.split("](").skip(1).filter_map(|rest| rest.split(')').next())
+}
+
+/// Returns the name and text of the pages that the index lists before the reference.
+fn user_pages() -> Vec<(String, String)> {
+    let index = page("README.md");
+    let (contents, _) = index.split_once("## Reference").unwrap();
+    links(contents).map(|name| (name.to_owned(), page(name))).collect()
+}
+
+fn anchor(heading: &str) -> String {
+    let text = heading.trim_start_matches('#').trim().to_lowercase();
+    let kept = text.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
+    kept.map(|c| if c == ' ' { '-' } else { c }).collect()
+}
+
+/// Checks whether a link in the file `from` leads to a file, and to a heading if it names one.
+fn resolves(from: &Path, link: &str) -> bool {
+    let (file, part) = link.split_once('#').unwrap_or((link, ""));
+    let target = if file.is_empty() { from.to_owned() } else { from.with_file_name(file) };
+    let is_heading = |line: &str| line.starts_with('#') && anchor(line) == part;
+    target.exists()
+        && (part.is_empty() || std::fs::read_to_string(&target).unwrap().lines().any(is_heading))
 }
 
 /// Splits a line like a shell, as far as the docs need it. Stops at a comment or an output
@@ -141,53 +170,52 @@ fn every_alarm_and_notice_is_documented() {
         let arms = source.lines().filter(|l| l.trim().starts_with(&format!("{enum_name}::")));
         arms.filter_map(|l| Some(l.split_once("=> \"")?.1.split('"').next()?.to_owned())).collect()
     };
-    let trouble = page("troubleshooting.md");
+    let reference = page("reference/alarms.md");
     let (alarms, notices) = (names("AlarmCode"), names("NoticeCode"));
     assert!(alarms.len() >= 27 && notices.len() >= 19, "{alarms:?} {notices:?}");
     for name in alarms {
-        assert!(trouble.contains(&format!("| `{name}` |")), "alarm {name} in troubleshooting.md");
+        assert!(reference.contains(&format!("| `{name}` |")), "alarm {name} in alarms.md");
     }
     for name in notices {
-        assert!(trouble.contains(&format!("`{name}`")), "notice {name} in troubleshooting.md");
+        assert!(reference.contains(&format!("`{name}`")), "notice {name} in alarms.md");
     }
 }
 
 #[test]
 fn every_rule_is_documented() {
-    let trouble = page("troubleshooting.md");
-    let missing = Rule::ALL.iter().filter(|rule| !trouble.contains(&format!("`{}`", rule.name)));
+    let reference = page("reference/rules.md");
+    let missing = Rule::ALL.iter().filter(|rule| !reference.contains(&format!("`{}`", rule.name)));
     assert_no_problems(
-        &missing
-            .map(|rule| format!("rule {} in troubleshooting.md", rule.name))
-            .collect::<Vec<_>>(),
+        &missing.map(|rule| format!("rule {} in rules.md", rule.name)).collect::<Vec<_>>(),
     );
     // Conversely, the first column of the rule tables must list only existing rules.
-    let tables = trouble.split("## Messages of hactl explain").nth(1).unwrap();
+    let tables = reference.split("## Messages of hactl explain").nth(1).unwrap();
     let names = tables.lines().filter_map(|line| line.strip_prefix("| `")?.split(" |").next());
     let unknown = names.flat_map(|cell| cell.trim_end_matches('`').split("`, `"));
     let unknown = unknown.filter(|name| Rule::ALL.iter().all(|rule| rule.name != *name));
     assert_no_problems(
-        &unknown.map(|name| format!("{name} in troubleshooting.md is no rule")).collect::<Vec<_>>(),
+        &unknown.map(|name| format!("{name} in rules.md is no rule")).collect::<Vec<_>>(),
     );
 }
 
 #[test]
 fn every_doctor_check_is_documented() {
-    let trouble = page("troubleshooting.md");
-    let missing = doctor::CHECK_NAMES.iter().filter(|name| !trouble.contains(&format!("`{name}`")));
+    let reference = page("reference/alarms.md");
+    let missing =
+        doctor::CHECK_NAMES.iter().filter(|name| !reference.contains(&format!("`{name}`")));
     assert_no_problems(
-        &missing.map(|name| format!("check {name} in troubleshooting.md")).collect::<Vec<_>>(),
+        &missing.map(|name| format!("check {name} in alarms.md")).collect::<Vec<_>>(),
     );
 }
 
 #[test]
 fn every_managed_parameter_is_documented() {
-    let reference = page("reference.md");
+    let reference = page("reference/configuration.md");
     let all =
         MANAGED_SETTINGS.iter().chain(FORMERLY_CONFIGURABLE.iter().map(|(setting, _)| setting));
     let missing = all.filter(|setting| !reference.contains(&format!("`{}`", setting.name)));
     assert_no_problems(
-        &missing.map(|s| format!("setting {} in reference.md", s.name)).collect::<Vec<_>>(),
+        &missing.map(|s| format!("setting {} in configuration.md", s.name)).collect::<Vec<_>>(),
     );
 }
 
@@ -209,25 +237,102 @@ fn documented_scripts_have_valid_syntax() {
 
 #[test]
 fn internal_links_resolve() {
-    let anchor = |heading: &str| -> String {
-        let text = heading.trim_start_matches('#').trim().to_lowercase();
-        let kept = text.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
-        kept.map(|c| if c == ' ' { '-' } else { c }).collect()
-    };
-    let mut problems: Vec<String> = Vec::new();
+    let mut problems = Vec::new();
     for (path, text) in pages() {
-        for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
-            if link.contains("://") {
+        let broken = links(&text).filter(|link| !link.contains("://") && !resolves(&path, link));
+        problems.extend(broken.map(|link| format!("{}: {link}", path.display())));
+    }
+    assert_no_problems(&problems);
+}
+
+#[test]
+fn links_in_messages_and_alerts_resolve() {
+    let sources = ["src", "proto", "packaging", "scripts", "cluster-configs", "examples"];
+    let mut count = 0;
+    let mut problems = Vec::new();
+    for (path, text) in sources.iter().flat_map(|dir| text_files(&root().join(dir))) {
+        for (at, _) in text.match_indices("docs/") {
+            let is_end = |c: char| !c.is_ascii_alphanumeric() && !"/.#_-".contains(c);
+            let link = text[at..].split(is_end).next().unwrap().trim_end_matches('.');
+            if !link.contains(".md") {
                 continue;
             }
-            let (file, part) = link.split_once('#').unwrap_or((link, ""));
-            let at = if file.is_empty() { path.clone() } else { path.parent().unwrap().join(file) };
-            let heading = |l: &str| l.starts_with('#') && anchor(l) == part;
-            let target = || std::fs::read_to_string(&at).unwrap_or_default();
-            if !at.exists() || (!part.is_empty() && !target().lines().any(heading)) {
+            // A message names a section as: "Heading" in PAGE.
+            let heading = text[..at].strip_suffix("\" in ").and_then(|s| s.rsplit('"').next());
+            let link = heading.map_or(link.to_owned(), |h| format!("{link}#{}", anchor(h)));
+            count += 1;
+            if !resolves(&root().join("README.md"), &link) {
                 problems.push(format!("{}: {link}", path.display()));
             }
         }
     }
+    assert!(count > 40, "only {count} links were found");
+    assert_no_problems(&problems);
+}
+
+#[test]
+fn pages_that_releases_name_can_be_found() {
+    let index = page("README.md");
+    let names = include_str!("../../../tests/released/pages.txt").lines();
+    let moved = names.filter(|name| !root().join("docs").join(name).exists());
+    let lost = moved.filter(|name| !index.contains(&format!("`{name}`")));
+    assert_no_problems(&lost.map(|name| format!("the index lacks {name}")).collect::<Vec<_>>());
+}
+
+#[test]
+fn the_index_lists_every_page() {
+    let index = page("README.md");
+    let listed: Vec<_> = links(&index).map(|link| root().join("docs").join(link)).collect();
+    let paths = pages().into_iter().map(|(path, _)| path);
+    let missing = paths.filter(|path| !path.ends_with("README.md") && !listed.contains(path));
+    assert_no_problems(&missing.map(|path| path.display().to_string()).collect::<Vec<_>>());
+}
+
+#[test]
+fn the_manual_is_short() {
+    let words: usize = user_pages().iter().map(|(_, text)| text.split_whitespace().count()).sum();
+    assert!(words <= 25_000, "the user pages have {words} words: move rare cases to the reference");
+}
+
+/// Returns the shell and SQL blocks of a page: the name that `tests/package/manual.sh` uses for
+/// each, and the line above it.
+fn examples<'a>(page: &str, text: &'a str) -> Vec<(String, &'a str)> {
+    let mut found = Vec::new();
+    let (mut section, mut count, mut in_block, mut above) = (String::new(), 0, false, "");
+    for line in text.lines().map(str::trim) {
+        if line.starts_with('#') && !in_block {
+            (section, count) = (format!("{}#{}", page.trim_end_matches(".md"), anchor(line)), 0);
+        } else if matches!(line, "```sh" | "```sql") {
+            count += 1;
+            let name = if count > 1 { format!("{section}:{count}") } else { section.clone() };
+            found.push((name, above));
+        }
+        in_block ^= line.starts_with("```");
+        above = line;
+    }
+    found
+}
+
+#[test]
+fn every_example_is_run_or_says_why_not() {
+    let script = std::fs::read_to_string(root().join("tests/package/manual.sh")).unwrap();
+    let pages = user_pages();
+    let blocks: Vec<_> = pages.iter().flat_map(|(name, text)| examples(name, text)).collect();
+    let is_block_name = |word: &&str| {
+        word.split_once('#').is_some_and(|(page, _)| {
+            pages.iter().any(|(name, _)| name.trim_end_matches(".md") == page)
+        })
+    };
+    let run: Vec<&str> = script.split([' ', '\n', ';', ')']).filter(is_block_name).collect();
+    let gone = run.iter().filter(|name| blocks.iter().all(|(block, _)| block != **name));
+    let mut problems: Vec<_> = gone.map(|name| format!("manual.sh: no block {name}")).collect();
+    for (name, above) in &blocks {
+        let marker = |start: &str| above.strip_prefix(start)?.strip_suffix(" -->");
+        let is_tested = marker("<!-- tested by ").is_some_and(|file| root().join(file).is_file());
+        if !is_tested && marker("<!-- not run: ").is_none() && !run.contains(&name.as_str()) {
+            problems.push(format!("{name}: see \"Examples in the manual\" in docs/develop.md"));
+        }
+    }
+    assert!(blocks.len() > 50, "only {} blocks were found", blocks.len());
     assert_no_problems(&problems);
 }
