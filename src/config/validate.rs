@@ -146,25 +146,7 @@ fn check_data_dir_overlap(
 pub(super) fn check_consistency(config: &Config, problems: &mut Vec<ConfigProblem>) {
     check_controllers(config, problems);
     check_members(config, problems);
-    check_standby_cluster_members(config, problems);
     check_proxy_role(config, problems);
-}
-
-/// Checks that standby cluster members have a repository to get WAL from.
-fn check_standby_cluster_members(config: &Config, problems: &mut Vec<ConfigProblem>) {
-    if config.backup.as_ref().is_some_and(|backup| !backup.repositories.is_empty()) {
-        return;
-    }
-    for member in config.members.iter().filter(|member| member.follow) {
-        let hint = "add the primary cluster's repository as a [[backup.repository]] section";
-        let problem = "a standby cluster requires a backup repository to restore from";
-        problems.push(ConfigProblem::new(
-            member.option_key("standby_cluster"),
-            "true",
-            problem,
-            hint,
-        ));
-    }
 }
 
 fn check_proxy_role(config: &Config, problems: &mut Vec<ConfigProblem>) {
