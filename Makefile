@@ -21,7 +21,7 @@ require-test = cargo test $(ALL) $(1) --list | grep ': test$$' >/dev/null \
 # Without server headers or write access, the pool runs without its library, and the tests of that are skipped.
 try-pool-library = scripts/pool-library.sh install || [ $$? -eq 3 ]
 
-.PHONY: help setup pool-library native build release demo demo-tour demo-stop clean-demo check lint test test-all test-rest test-release test-slow test-background test-simulated test-majors test-packages test-s3 test-upgrade verify fix bench compare chaos ledger differential marathon storm model sim mutants teeth fuzz install deb dist lint-packaging lint-scripts
+.PHONY: help setup pool-library native build release demo demo-tour demo-stop clean-demo check lint test test-all test-rest test-release test-slow test-background test-simulated test-majors test-packages test-s3 test-upgrade verify fix bench compare chaos ledger differential marathon storm model sim mutants teeth fuzz install deb dist dist-native dist-arm64 deny lint-packaging lint-scripts
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -106,7 +106,7 @@ test-majors: setup native ## run the tests that start servers against other majo
 test-s3: native ## test backups against a real S3 server: MinIO, which is downloaded if necessary
 	minio=$$(scripts/get-minio.sh) && MINIO_BIN=$$minio scripts/nextest.sh --run-ignored only -E 'test(/(^|::)minio::/)'
 
-test-packages: setup native dist ## install and run the packages, image, role and chart: ONLY="rpm tarball ansible image helm cargo"
+test-packages: setup native dist-native ## install and run the packages, image, role and chart: ONLY="rpm tarball ansible image helm helm-recovery helm-rendered cargo"
 	scripts/setup.sh test-packages
 	tests/package/run.sh dist $(ONLY)
 ifndef ONLY
@@ -120,8 +120,11 @@ lint: ## check format and run clippy
 	cargo fmt --all --check
 	cargo clippy $(ALL) $(LINT_FEATURES) --all-targets -- -D warnings
 
-lint-packaging: ## lint the Ansible role and the Helm chart
+lint-packaging: ## lint the Ansible role, the Helm chart and the workflow
 	scripts/lint-packaging.sh
+
+deny: ## check the dependencies' advisories, licenses and sources; OFFLINE=1 uses the advisories fetched earlier
+	prefix=$$(scripts/get-conda.sh cargo-deny cargo-deny=0.19) && $$prefix/bin/cargo-deny --locked --workspace check $(if $(OFFLINE),--disable-fetch)
 
 lint-scripts: ## lint the shell scripts, Python and JavaScript
 	scripts/lint-scripts.sh
@@ -216,7 +219,15 @@ deb: ## build the Debian package into dist/
 	scripts/pool-library.sh build "$(CARGO_TARGET_DIR)/release/pool" || [ $$? -eq 3 ]
 	scripts/deb.sh release dist
 
-dist: ## build the .deb, the .rpm and the tarball for glibc 2.28 and later into dist/
+dist: dist-native $(if $(filter x86_64,$(shell uname -m)),dist-arm64) ## build the .deb, the .rpm and the tarball for glibc 2.28 and later, for this machine and arm64
+
+dist-native: ## build those for this machine's architecture into dist/
 	scripts/setup.sh dist
 	scripts/build-portable.sh
 	scripts/dist.sh portable dist
+
+dist-arm64: export QUORATE_ARCH := aarch64
+dist-arm64: ## cross-build those for arm64 into dist/arm64/
+	scripts/setup.sh dist
+	scripts/build-portable.sh
+	scripts/dist.sh portable dist/arm64

@@ -5,6 +5,7 @@
 # With --unconfigured, the example is not copied to hanode.toml.
 # The pool's libraries in BINARY_DIRECTORY/pool are linked into the installed PostgreSQL versions. A package sets
 # PG_LIBDIR, with MAJOR in place of the version, to link all of them.
+# QUORATE_EMULATOR runs binaries of another architecture.
 set -euo pipefail
 
 [[ $# -eq 1 || ($# -eq 2 && $2 == --unconfigured) ]] || {
@@ -32,8 +33,7 @@ for library in "$programs"/pool/*/*.so; do
 done
 manual=$(mktemp -d)
 trap 'rm -rf "$manual"' EXIT
-"$programs/hactl" manual "$manual"
-"$programs/hanode" manual "$manual"
+for program in hactl hanode; do ${QUORATE_EMULATOR:+"$QUORATE_EMULATOR"} "$programs/$program" manual "$manual"; done
 for page in "$manual"/man?/*; do
   section=${page##*.}
   install -d -m 0755 "$dest/usr/share/man/man$section"

@@ -11,7 +11,7 @@ shopt -s nullglob
 
 # Lines such as "ring v0.17.14|Apache-2.0 AND ISC". A crate of this workspace has its path in parentheses.
 crates=$(cargo tree --frozen --color never --package quorate --features otel --edges normal,no-proc-macro \
-  --prefix none --format '{p}|{l}' | sed 's/ (\*)$//' | grep -v '^[^|]*(' | sort -u)
+  --target "$target_arch-unknown-linux-gnu" --prefix none --format '{p}|{l}' | sed 's/ (\*)$//' | grep -v '^[^|]*(' | sort -u)
 
 full=${1:-}
 if [ -z "$full" ]; then

@@ -17,6 +17,9 @@ done
 for program in hanode hactl; do
   [ -x "$programs/$program" ] || die "$programs/$program does not exist" "build it first, or run: make deb"
 done
+select_target_tools
+architecture=$(dpkg --print-architecture)
+! is_cross_build || architecture=$(dpkg-architecture --host-type "$target_arch-linux-gnu" --query DEB_HOST_ARCH 2>/dev/null)
 version=${3:-$(package_version "$programs/hanode")}
 
 work=$(mktemp -d)
@@ -54,7 +57,7 @@ pack() {
   mkdir -p "$files" "$output"
   size=$(du -sk --apparent-size --exclude=DEBIAN "$1" | cut -f1)
   { cat && printf '%s\n' "Version: $version" "Installed-Size: $size" \
-    "Architecture: $(dpkg --print-architecture)"; } >"$files/control"
+    "Architecture: $architecture"; } >"$files/control"
   (cd "$1" && find . -path ./DEBIAN -prune -o -type f -printf '%P\0' | sort -z | xargs -0 md5sum) >"$files/md5sums"
   (cd "$1" && find etc -type f -printf '/%p\n' 2>/dev/null | sort) >"$files/conffiles" || true
   [ -s "$files/conffiles" ] || rm "$files/conffiles"
@@ -72,7 +75,7 @@ if [ "$profile" != dev ]; then
   [ -n "$id" ] || die "$programs/hanode has no build ID, which debuggers need to find its debug symbols"
   debug=$symbols/usr/lib/debug/.build-id/${id:0:2}/${id:2}.debug
   install -d -m 0755 "${debug%/*}"
-  objcopy --only-keep-debug --compress-debug-sections=zlib "$program" "$debug"
+  "${binutils}objcopy" --only-keep-debug --compress-debug-sections=zlib "$program" "$debug"
   chmod 0644 "$debug"
   compression=(-Znone)
   pack "$symbols" <<END
@@ -84,7 +87,7 @@ Depends: quorate (= $version)
 Description: debug symbols for quorate
 END
 fi
-strip --strip-unneeded "$program"
+"${binutils}strip" --strip-unneeded "$program"
 compression=(-Zxz)
 [ "$profile" != dev ] || compression=(-Zgzip -z1)
 
@@ -92,9 +95,12 @@ compression=(-Zxz)
 printf 'Source: quorate\n\nPackage: quorate\nArchitecture: any\n' >"$work/debian/control"
 install -d -m 0755 "$tree/DEBIAN"
 install -m 0755 packaging/debian/* "$tree/DEBIAN"
-libraries=$(cd "$work" && dpkg-shlibdeps -O "$program")
 # dpkg-shlibdeps knows only the host's packages, and would ask for newer ones than a portable program needs.
-if scripts/check-portable.sh "$program" 2>/dev/null; then libraries='=libc6 (>= 2.28), libgcc-s1 | libgcc1'; fi
+if scripts/check-portable.sh "$program" 2>/dev/null; then
+  libraries='=libc6 (>= 2.28), libgcc-s1 | libgcc1'
+else
+  libraries=$(cd "$work" && dpkg-shlibdeps -O "$program")
+fi
 pack "$tree" < <(sed "/^#/d; s/@LIBRARIES@/${libraries#*=}/" packaging/control)
 print_line "$version" >"$output/VERSION"
-print_line "$output/quorate_${version}_$(dpkg --print-architecture).deb"
+print_line "$output/quorate_${version}_$architecture.deb"

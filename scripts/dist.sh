@@ -10,6 +10,7 @@ command -v rpmbuild >/dev/null || die "rpmbuild not found" "run: scripts/setup.s
 profile=$1 output=$(realpath -m "$2")
 cd "$root"
 umask 022
+select_target_tools
 SOURCE_DATE_EPOCH=$(source_date)
 export SOURCE_DATE_EPOCH
 work=$(mktemp -d)
@@ -18,9 +19,9 @@ trap 'rm -rf "$work"' EXIT
 scripts/deb.sh "$profile" "$work/out" >/dev/null
 version=$(cat "$work/out/VERSION")
 
-name=quorate-${version%-1}-linux-$(uname -m)
+name=quorate-${version%-1}-linux-$target_arch
 tree=$work/$name
-install -D -s -m 0755 "$(programs_dir "$profile")/hanode" "$tree/bin/hanode"
+install -D -s --strip-program "${binutils}strip" -m 0755 "$(programs_dir "$profile")/hanode" "$tree/bin/hanode"
 ln -s hanode "$tree/bin/hactl"
 [ ! -d "$(programs_dir "$profile")/pool" ] || cp -r "$(programs_dir "$profile")/pool" "$tree/bin"
 cp -r LICENSE README.md cluster-configs docs packaging "$tree"
@@ -33,7 +34,7 @@ level=9 payload=w6.xzdio
 tar -C "$work" --sort=name --owner=0 --group=0 --numeric-owner --mode=go=rX --mtime="@$SOURCE_DATE_EPOCH" -c "$name" |
   gzip -n"$level" >"$work/out/$name.tar.gz"
 
-rpmbuild --quiet -bb packaging/rpm/quorate.spec --define "tree $name" \
+rpmbuild --quiet -bb --target "$target_arch-linux" packaging/rpm/quorate.spec --define "tree $name" \
   --define "quorate_version ${version%-*}" --define "quorate_release ${version##*-}" \
   --define "_topdir $work/rpm" --define "_dbpath $work/rpm/db" --define "_sourcedir $work/out" \
   --define "_buildhost localhost" --define "_binary_payload $payload" \

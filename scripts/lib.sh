@@ -84,13 +84,17 @@ native_dir() {
   printf '%s/quorate/native/librocksdb-sys-%s\n' "${XDG_CACHE_HOME:-$HOME/.cache}" "$version"
 }
 
+# The commit of the latest release.
+# shellcheck disable=SC2034 # used by the scripts that source this file
+latest_release=c8ca20c1
+
 product_version() { awk -F'"' '/^version =/ { print $2; exit }' "$root/Cargo.toml"; }
 
 # Prints VERSION-REVISION for the packages of a program: package_version HANODE
 # The revision identifies the other packaged files, unless they are from the program's commit.
 package_version() {
   local version files
-  version=$("$1" --version) || return
+  version=$(${QUORATE_EMULATOR:+"$QUORATE_EMULATOR"} "$1" --version) || return
   files=$("$root/scripts/source-id.sh" LICENSE README.md cluster-configs docs packaging scripts) || return
   if [ "${version#*+}" = "$files" ]; then print_line "${version#* }-1"; else print_line "${version#* }-1.$files"; fi
 }
@@ -100,11 +104,15 @@ source_date() {
   print_line "${SOURCE_DATE_EPOCH:-$(git -C "$root" log -1 --format=%ct 2>/dev/null || stat -c %Y "$root/Cargo.toml")}"
 }
 
+# The architecture to build and package for, as `uname -m` names it.
+target_arch=${QUORATE_ARCH:-$(uname -m)}
+is_cross_build() { [ "$target_arch" != "$(uname -m)" ]; }
+
 # Prints the directory of the programs of a cargo profile, or of "portable": programs_dir PROFILE
 programs_dir() {
   case $1 in
   dev) print_line "$CARGO_TARGET_DIR/debug" ;;
-  portable) print_line "$CARGO_TARGET_DIR/portable/release" ;;
+  portable) print_line "$CARGO_TARGET_DIR/portable$(! is_cross_build || echo "/$target_arch-unknown-linux-gnu")/release" ;;
   *) print_line "$CARGO_TARGET_DIR/$1" ;;
   esac
 }
@@ -115,7 +123,22 @@ ansible_prefix() { "$root/scripts/get-conda.sh" ansible ansible-core ansible-lin
 
 # Prints the prefix of a compiler for glibc 2.28.
 toolchain_prefix() {
-  local platform
-  platform=linux-$(uname -m | sed s/x86_//)
-  "$root/scripts/get-conda.sh" toolchain "gxx_impl_$platform=14" "sysroot_$platform=2.28"
+  local platform=linux-${target_arch#x86_} name=toolchain
+  ! is_cross_build || name+=-$target_arch
+  "$root/scripts/get-conda.sh" "$name" "gxx_impl_$platform=14" "sysroot_$platform=2.28"
+}
+
+# Sets `binutils` to the prefix of the names of strip and its like. For a cross build, also selects the emulator,
+# because packaging runs the program for its version and its manual pages.
+select_target_tools() {
+  local toolchain
+  binutils=
+  is_cross_build || return 0
+  toolchain=$(toolchain_prefix)
+  # shellcheck disable=SC2034 # used by the caller
+  binutils=$toolchain/bin/$target_arch-conda-linux-gnu-
+  export QUORATE_EMULATOR=qemu-$target_arch QEMU_LD_PREFIX=$toolchain/$target_arch-conda-linux-gnu/sysroot
+  QEMU_SET_ENV=LD_LIBRARY_PATH=$(dirname "$("${binutils}gcc" -print-file-name=libgcc_s.so.1)")
+  export QEMU_SET_ENV
+  has "$QUORATE_EMULATOR" || die "$QUORATE_EMULATOR not found" "install qemu-user"
 }

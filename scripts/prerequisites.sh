@@ -138,7 +138,10 @@ probe_compare() {
 
 probe_package() { programs required dpkg-deb:dpkg dpkg-shlibdeps:dpkg-dev; }
 
-probe_dist() { programs required rpmbuild:rpm; }
+probe_dist() {
+  programs required rpmbuild:rpm
+  ! is_cross_build || programs required "qemu-$target_arch:qemu-user"
+}
 
 probe_test_packages() {
   local plugin

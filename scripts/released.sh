@@ -6,7 +6,7 @@ set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 cd "$root"
 
-released=${RELEASED:-c8ca20c1}
+released=${RELEASED:-$latest_release}
 prefix=$CARGO_TARGET_DIR/released-$released
 if [ -z "${QUORATE_RELEASED_BIN:-}" ] && [ ! -x "$prefix/target/debug/hanode" ]; then
   warn "Building release $released in $prefix."

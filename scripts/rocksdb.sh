@@ -12,7 +12,7 @@ cd "$root"
 target=$1
 files_per_unit=25
 
-case "$(uname -s)-$(uname -m)" in
+case "$(uname -s)-$target_arch" in
   # The features of rustc's default target CPU, as the crate passes them.
   Linux-x86_64) cpu_flags=(-msse2) ;;
   Linux-aarch64) cpu_flags=() ;;
@@ -55,12 +55,12 @@ printf '%s\0' "${units[@]}" | xargs -0 -P "$(nproc)" -I '{}' bash -c '
 ' unit '{}' "${options[@]}"
 
 rm -f "$work/librocksdb.a"
-ar crs "$work/librocksdb.a" "$work"/unit-*.o
+"${AR:-ar}" crs "$work/librocksdb.a" "$work"/unit-*.o
 
 # Check that the library defines every RocksDB symbol that it references, and the whole C API.
 missing=$(
   {
-    nm -g "$work/librocksdb.a" 2>/dev/null
+    "${NM:-nm}" -g "$work/librocksdb.a" 2>/dev/null
     grep -oE '^extern ROCKSDB_LIBRARY_API [^(]*\(' "$source/rocksdb/include/rocksdb/c.h" |
       grep -oE 'rocksdb_[a-z0-9_]+\($' | sed 's/($//; s/^/U /'
   } | awk '
