@@ -1,19 +1,23 @@
 #!/usr/bin/env bash
-# Lints the Ansible role and the Helm chart. `make test-packages` runs them.
+# Lints the Ansible role, the Helm chart and the workflow. `make test-packages` runs the first two.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 
-if ! helm=$(helm_prefix) || ! ansible=$(ansible_prefix); then
-  [ -z "${QUORATE_NO_SKIP:-}" ] || die "Helm and ansible-lint are not available"
-  warn "Helm and ansible-lint are not available: skipping the chart and the role"
+if ! helm=$(helm_prefix) || ! ansible=$(ansible_prefix) || ! actionlint=$("$root/scripts/get-conda.sh" actionlint actionlint); then
+  [ -z "${QUORATE_NO_SKIP:-}" ] || die "Helm, ansible-lint and actionlint are not available"
+  warn "Helm, ansible-lint and actionlint are not available: skipping the chart, the role and the workflow"
   exit
 fi
 PATH=$helm/bin:$ansible/bin:$PATH
 
+"$actionlint/bin/actionlint" "$root"/.github/workflows/*.yml
+
 chart=$root/packaging/helm/quorate
 grep -qxF "appVersion: \"$(product_version)\"" "$chart/Chart.yaml" || die "appVersion in Chart.yaml differs from Cargo.toml"
 for values in instances=3 instances=2,antiAffinity=preferred \
+  instances=1,sizing=true,podMonitor.enabled=true,tls.existingSecret=tls,podSecurityContext.runAsUser=1000 \
+  bootstrap.restore.enabled=true,bootstrap.restore.repository.address=s3://bucket \
   instances=5,zones.enabled=true,backup.repository.address=s3://bucket,backup.existingSecret=s3; do
   helm lint --strict --quiet "$chart" --set "image.repository=quorate,$values"
   # The linter ignores the chart's own checks.

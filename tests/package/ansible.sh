@@ -19,6 +19,7 @@ quorate:
     quorate_package: $(realpath earlier/quorate_*.deb)
     quorate_backup_repository: {address: /mnt/backup}
     quorate_parameters: {work_mem: 8MB, jit: off, random_page_cost: 1.1, log_line_prefix: "%m 'ü' \"\$HOME\" "}
+    quorate_sizing_options: {memory: 1GB}
     quorate_wait_seconds: 120
   hosts:
 END
@@ -30,10 +31,13 @@ eventually is_healthy 3
 refuses access.closed release/bin/hactl --endpoint 10.77.0.1:7400 status
 create_application
 prints "%m 'ü' \"\$HOME\" " sql 10.77.0.2:6434 'SHOW log_line_prefix'
+prints 256MB sql 10.77.0.2:6434 'SHOW shared_buffers'
+prints "$(on n1 nproc)" jq .sizing.cpus n1/etc/quorate/founders.json
 eventually hactl backup now --fast
 hactl backup check
 
-step "a second run changes nothing"
+step "a second run changes nothing, and does not size the cluster again"
+sed -i /quorate_sizing_options/d inventory.yml
 changes_nothing
 
 step "a new package and a new parameter reach every node without an outage"

@@ -20,11 +20,12 @@ network_config_dir = "$PWD/networks"
 END
 printf '[storage]\ndriver = "overlay"\ngraphroot = "%s/storage"\nrunroot = "/run/storage"\n' "$PWD" >storage.conf
 
+# shellcheck disable=SC2120 # further options of buildah are optional
 build_image() {
   tar -C "$BASE/minimal" -cf base.tar .
   podman import --quiet --change 'ENV PATH=/usr/sbin:/usr/bin' base.tar localhost/debian >/dev/null
   buildah build --isolation chroot --pull-never --build-arg BASE=localhost/debian --volume "$BASE/repository:/srv/repository:ro" \
-    --build-arg VERSION="$(cat dist/VERSION)" \
+    --build-arg VERSION="$(cat dist/VERSION)" "$@" \
     --tag localhost/quorate --file release/packaging/container/Containerfile dist >build.log 2>&1 || fail "$(tail build.log)"
   prints "$(cat dist/VERSION)" podman image inspect --format '{{index .Labels "org.opencontainers.image.version"}}' localhost/quorate
 }

@@ -1,54 +1,37 @@
 #!/usr/bin/env bash
 # Runs the Helm chart on a real kubelet, under the "restricted" Pod Security Standard, with backups to MinIO.
-# shellcheck source=tests/package/kubernetes.sh
-. tests/kubernetes.sh
+# shellcheck source=tests/package/chart.sh
+. tests/chart.sh
 
-hactl() { kubectl exec db-0 -- hactl "$@"; }
-show_logs() {
-  kubectl get pods || true
-  kubectl events --types Warning | tail -n 8
-  hactl status || true
-  for pod in $(kubectl get pods -o name); do echo "$pod" && kubectl logs --tail 12 "$pod"; done
-}
-deploy() { helm upgrade --install db release/packaging/helm/quorate --reuse-values --timeout 5m "$@" >/dev/null; }
-service() { kubectl get service "db-$1" -o jsonpath='{.spec.clusterIP}'; }
 proxy_of() { kubectl get pod "$1" -o jsonpath='{.status.podIP}:6432'; }
-make_primary() { [ "$(cluster .primary)" = "$1" ] || eventually hactl switchover --yes --to "$1"; }
-is_ready() { is_healthy "$1" && kubectl rollout status statefulset/db --timeout 2s; }
 
 step "start Kubernetes and MinIO"
 build_image
 start_control_plane
 start_node
 create_volumes 6
-mkdir -p minio/backups
-MINIO_UPDATE=off MINIO_BROWSER=off MINIO_ROOT_USER=account MINIO_ROOT_PASSWORD=secret-of-the-test \
-  background minio server minio --address "$NODE_IP:9000"
-kubectl create secret generic store --from-literal secret=secret-of-the-test
+start_minio
 
-step "install"
-cat >values.yaml <<END
-image: {repository: localhost/quorate, tag: latest, pullPolicy: Never}
-seccompProfile: {type: Localhost, localhostProfile: quorate.json}
-antiAffinity: preferred
+step "install the released chart, and upgrade it with its values"
+cat backup.yaml - >>values.yaml <<END
+resources: {requests: {memory: 1Gi}}
 zones: {enabled: true}
 parameters: {work_mem: 8MB, max_connections: 150, effective_cache_size: 1000000}
 preloadLibraries: [pg_stat_statements]
 initdb: {wal_segment_bytes: 4MB}
 database: {extensions: [pg_stat_statements]}
-backup:
-  existingSecret: store
-  repository: {address: "s3://backups/db", endpoint: "http://$NODE_IP:9000", plain_http: true, account: account}
 END
 refuses 'prevents fencing' deploy --values values.yaml --set seccompProfile.type=RuntimeDefault
-deploy --values values.yaml
+chart=earlier/packaging/helm/quorate deploy --values values.yaml
 eventually is_ready 3
-PGPASSWORD=$(kubectl get secret db -o jsonpath='{.data.password}' | base64 -d)
-export PGPASSWORD
+PGPASSWORD=$(password)
+deploy
+eventually is_ready 3
 rw=$(service rw)
 eventually prints 'f|t' sql "$rw" 'SELECT pg_is_in_recovery(), count(*) > 0 FROM pg_stat_statements'
 eventually prints t sql "$(service ro)" 'SELECT pg_is_in_recovery()'
 prints 8MB sql "$(service pool)" 'SHOW work_mem'
+prints 128MB sql "$rw" 'SHOW shared_buffers'
 prints zone-a cluster '.members[0].zone'
 eventually prints 1 kubectl get pdb db -o jsonpath='{.status.disruptionsAllowed}'
 
@@ -138,3 +121,4 @@ helm uninstall db
 kubectl wait --for delete pod/db-{0,1,2} --timeout 3m
 deploy --values values.yaml
 eventually has_all_rows "$(service rw)"
+prints 128MB sql "$(service rw)" 'SHOW shared_buffers'

@@ -7,6 +7,7 @@ readonly NODE_IP=10.78.0.1
 export KUBECONFIG=$PWD/kubeconfig PATH=$BASE/containerd/usr/bin:$PATH
 
 background() { "$@" >"$1.log" 2>&1 & }
+import_images() { podman save --quiet --multi-image-archive "$@" | ctr -n k8s.io images import - >/dev/null; }
 
 start_control_plane() {
   ip link add node up type bridge
@@ -23,11 +24,12 @@ END
   sed -i '1i ---' kubeconfig
   background etcd --data-dir etcd
   background kube-apiserver --etcd-servers http://127.0.0.1:2379 --advertise-address "$NODE_IP" --cert-dir certs \
-    --token-auth-file tokens.csv --service-cluster-ip-range 10.96.0.0/24 --service-account-issuer https://sandbox \
+    --authorization-mode RBAC --token-auth-file tokens.csv --service-cluster-ip-range 10.96.0.0/24 --service-account-issuer https://sandbox \
     --service-account-key-file accounts.key --service-account-signing-key-file accounts.key \
     --kubelet-preferred-address-types InternalIP --feature-gates PodTopologyLabelsAdmission=true
   eventually kubectl get --raw /readyz
-  background kube-controller-manager --kubeconfig kubeconfig --leader-elect=false --secure-port 0 --flex-volume-plugin-dir plugins
+  background kube-controller-manager --kubeconfig kubeconfig --leader-elect=false --secure-port 0 --flex-volume-plugin-dir plugins \
+    --root-ca-file certs/apiserver.crt
   background kube-scheduler --kubeconfig kubeconfig --leader-elect=false --secure-port 0
   printf '.:53 {\n bind %s\n kubernetes cluster.local {\n  kubeconfig %s test\n }\n}\n' "$NODE_IP" "$KUBECONFIG" >Corefile
   background coredns
@@ -57,7 +59,7 @@ END
   builder=$(buildah from --pull-never localhost/quorate)
   buildah config --cmd 'sleep infinity' "$builder"
   buildah commit --quiet "$builder" localhost/pause >/dev/null
-  podman save --quiet --multi-image-archive localhost/quorate localhost/pause | ctr -n k8s.io images import - >/dev/null
+  import_images localhost/quorate localhost/pause
 
   # The kubelet insists on these settings of the whole machine, so it is shown files with its values.
   for setting in vm/overcommit_memory=1 vm/panic_on_oom=0 kernel/panic=10 kernel/panic_on_oops=1 \

@@ -10,7 +10,7 @@ here=$root/tests/package
 [ "$(id -u)" -eq 0 ] || die "the package tests need root"
 dist=$(realpath "$1")
 shift
-[ $# -gt 0 ] || set -- tarball rpm ansible image helm cargo
+[ $# -gt 0 ] || set -- tarball rpm ansible image helm helm-recovery helm-rendered cargo
 
 BASE=$("$here/base-system.sh")
 export BASE
@@ -39,17 +39,21 @@ for name in "$@"; do
   started=$SECONDS
   case $name in
   cargo) "$here/cargo.sh" ;;
-  tarball | rpm | ansible | image | helm)
+  tarball | rpm | ansible | image | helm | helm-recovery | helm-rendered)
     tools=/usr/sbin
     case $name in
     tarball) TOOLCHAIN=$(toolchain_prefix) && export TOOLCHAIN ;;
     ansible) tools=$(ansible_prefix)/bin ;;
     image) tools=$("$root/scripts/get-conda.sh" compose docker-compose)/bin ;;
-    helm)
+    helm*)
       tools=$("$root/scripts/get-conda.sh" kubernetes kubernetes-{server,node,client}=1.34 etcd coredns)/bin
       tools+=:$(helm_prefix)/bin
       tools+=:$("$root/scripts/get-minio.sh")
       ;;
+    esac
+    case $name in
+    helm) git -C "$root" archive "$latest_release" packaging/helm | tar -x -C "$earlier" ;;
+    helm-recovery) next_postgres=$("$root/scripts/get-conda.sh" next-postgres postgresql=18) ;;
     esac
     work=$(mktemp -d /var/tmp/quorate-XXXXXX)
     cgroup=$(findmnt -n -t cgroup2 -o TARGET | head -n 1)/${work##*/}
@@ -57,13 +61,13 @@ for name in "$@"; do
     (
       echo 0 >"$cgroup/cgroup.procs"
       exec env -i BASE="$BASE" TOOLCHAIN="${TOOLCHAIN:-}" QUORATE_TEST_KEEP="${QUORATE_TEST_KEEP:-}" LC_ALL=C.UTF-8 \
-        PATH="$tools:/usr/sbin:/usr/bin" \
+        NEXT_POSTGRES="${next_postgres:-}" PATH="$tools:/usr/sbin:/usr/bin" \
         unshare --mount --net --ipc --uts --cgroup --pid --fork --kill-child --mount-proc \
         "$here/sandbox.sh" "$root" "$dist" "$work" "$name" "$earlier"
     )
     clean_up
     ;;
-  *) die "unknown test: $name" "choose from: tarball rpm ansible image helm cargo" ;;
+  *) die "unknown test: $name" "choose from: tarball rpm ansible image helm helm-recovery helm-rendered cargo" ;;
   esac
   print_line "==> $name passed in $((SECONDS - started)) s"
 done

@@ -38,7 +38,10 @@ remove_surplus_members() {
 check_controller_ids() {
   local found
   found=$(hactl node list -o json | jq -c '.nodes | sort_by(.name) | map(select(.id > 0).id)')
-  if [ "$found" != "$CONTROLLER_IDS" ]; then
+  if [[ $found != "$CONTROLLER_IDS" && ($INSTANCES == 1 || $found != *,*) ]]; then
+    echo "instances cannot change between 1 and more: restore a backup into a new release" >&2
+    return 1
+  elif [ "$found" != "$CONTROLLER_IDS" ]; then
     echo "controllerIds is $CONTROLLER_IDS, but the cluster has $found: set it to these" >&2
     return 1
   fi
@@ -54,6 +57,12 @@ wait_for_rollout() {
     sleep 2
   done
 }
+
+# The lookup in between tells missing Services from a failure of DNS.
+if [ "$MAY_BE_NEW" = true ] && ! getent hosts "$RELEASE-0" && getent hosts kubernetes.default && ! getent hosts "$RELEASE-rw"; then
+  echo "$RELEASE is not installed yet"
+  exit 0
+fi
 
 hanode check --config /etc/quorate/hanode.toml
 case $1 in

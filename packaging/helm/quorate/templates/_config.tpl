@@ -11,8 +11,8 @@
 {{- define "quorate.replication" -}}
 {{- $sync := .Values.synchronous }}
 {{- $min := kindIs "invalid" $sync.minStandbys | ternary (min 1 (sub .Values.instances 2)) $sync.minStandbys }}
-{{- $isAsync := eq $sync.mode "async" -}}
-synchronous={{ toJson $sync.mode }}
+{{- $isAsync := or (eq $sync.mode "async") (eq (int .Values.instances) 1) -}}
+synchronous={{ ternary "async" $sync.mode $isAsync | toJson }}
 write_quorum={{ ternary 0 $sync.standbys $isAsync }}
 write_quorum_min={{ ternary 0 $min $isAsync }}
 {{- end }}
@@ -46,8 +46,11 @@ password_file = "/etc/quorate/secrets/password"
 {{/* The hanode.toml of a pod. Arguments: the root context, and the pod's ordinal. */}}
 {{- define "quorate.nodeConfig" -}}
 {{- $root := first . }}{{ $ordinal := last . }}{{ $values := $root.Values }}
-{{- $release := $root.Release.Name }}{{ $pod := printf "%s-%d" $release $ordinal }}
-{{- $isController := lt $ordinal 3 }}{{ $isMember := lt $ordinal (int $values.instances) -}}
+{{- $release := include "quorate.name" $root }}{{ $pod := printf "%s-%d" $release $ordinal }}
+{{- $isController := lt $ordinal 3 }}{{ $isMember := lt $ordinal (int $values.instances) }}
+{{- $adopts := (($values.bootstrap).restore).enabled }}
+{{- /* Restored data starts with its stored parameters, and the hook sizes it afterward. */}}
+{{- $sizing := and $isMember (not $adopts) (include "quorate.sizing" $root) -}}
 control_plane = "{{ $release }}"
 secret_file = "/etc/quorate/secrets/secret"
 initial_access = "closed"
@@ -69,7 +72,7 @@ run_dir = "/run/quorate"
 node_id = {{ $id }}
 join = {{ gt $id 3 }}
 {{- end }}
-{{- range $i, $id := $values.controllerIds }}
+{{- range $i, $id := slice $values.controllerIds 0 (include "quorate.controllers" $root | int) }}
 
 [[controller]]
 id = {{ $id }}
@@ -78,7 +81,11 @@ address = "{{ $release }}-{{ $i }}:7400"
 {{- end }}
 
 [proxy]
-{{- include "quorate.options" $values.proxy }}
+{{- $proxy := empty $sizing | ternary (dict "pool_size" 20 "servers_max" 25) dict }}
+{{- if ($values.tls).existingSecret }}
+{{- $proxy = merge $proxy (dict "certificate_file" "/etc/quorate/tls/tls.crt" "key_file" "/etc/quorate/tls/tls.key") }}
+{{- end }}
+{{- include "quorate.options" (include "quorate.override" (list $proxy $values.proxy) | fromJson) }}
 
 [[proxy.cluster]]
 name = "main"
@@ -92,6 +99,11 @@ auto_port = 6435
 name = "main"
 bootstrap_members = [{{ range until (int $values.instances) }}"{{ $release }}-{{ . }}", {{ end }}]
 {{ include "quorate.clusterConfig" (list $root "cluster.") }}
+{{- with $sizing }}
+
+[cluster.sizing]
+{{- . }}
+{{- end }}
 
 [[member]]
 cluster = "main"
@@ -100,10 +112,17 @@ address = "{{ $pod }}:5432"
 data_dir = "/var/lib/quorate/node/main"
 extra_socket_dirs = ["/run/postgresql"]
 superuser_peer_auth = true
+{{- if $adopts }}
+adopt = true
+{{- end }}
 certificate_names = [
 {{- range list "rw" "ro" "pool" }}
   {{- $service := printf "%s-%s" $release . }}{{ $namespace := $root.Release.Namespace }}
   "{{ $service }}", "{{ $service }}.{{ $namespace }}", "{{ $service }}.{{ $namespace }}.svc",
+  "{{ $service }}.{{ $namespace }}.svc.{{ $values.clusterDomain | default "cluster.local" }}",
+{{- end }}
+{{- range ($values.tls).extraNames }}
+  {{ toJson . }},
 {{- end }}
 ]
 tags.revision = "${env:REVISION}"
@@ -118,5 +137,32 @@ tags.revision = "${env:REVISION}"
 secret_file = "/etc/quorate/backup/secret"
 {{- end }}
 {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The file that the hook passes to `hactl config apply`. */}}
+{{- define "quorate.appliedConfig" -}}
+{{ include "quorate.clusterConfig" (list . "") }}
+{{- with include "quorate.sizing" . }}
+
+[sizing]
+{{- . }}
+{{- end }}
+{{- end }}
+
+{{/* The file from which `hactl restore` learns the repository. */}}
+{{- define "quorate.restoreConfig" -}}
+{{- $restore := .Values.bootstrap.restore -}}
+secret_file = "/etc/quorate/secrets/secret"
+
+[backup]
+{{- include "quorate.options" (pick (.Values.backup.options | default dict) "threads") }}
+
+[[backup.repository]]
+{{- include "quorate.options" ($restore.repository | default .Values.backup.repository) }}
+{{- if $restore.existingSecret }}
+secret_file = "/etc/quorate/restore/secret"
+{{- else if and .Values.backup.existingSecret (not $restore.repository) }}
+secret_file = "/etc/quorate/backup/secret"
 {{- end }}
 {{- end }}

@@ -1,8 +1,9 @@
+{{- $name := include "quorate.name" . }}
 {{- if .Values.disruptionBudget }}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
   labels: {{- include "quorate.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1

@@ -1,9 +1,10 @@
-{{- if not .Values.existingSecret }}
-{{- $stored := (lookup "v1" "Secret" .Release.Namespace .Release.Name).data | default dict }}
+{{- $name := include "quorate.name" . }}
+{{- if and (not .Values.existingSecret) (include "quorate.canLookUp" .) }}
+{{- $stored := (lookup "v1" "Secret" .Release.Namespace $name).data | default dict }}
 apiVersion: v1
 kind: Secret
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
   labels: {{- include "quorate.labels" . | nindent 4 }}
   annotations:
     # The volumes and the backups outlive the release, and need this secret.

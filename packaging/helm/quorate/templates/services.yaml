@@ -1,14 +1,18 @@
+{{- $name := include "quorate.name" . }}
 {{- /* Every pod's proxy routes to the right server, so no selector changes in a failover. */}}
 {{- range list "rw" "ro" "pool" }}
 ---
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ $.Release.Name }}-{{ . }}
+  name: {{ $name }}-{{ . }}
   labels: {{- include "quorate.labels" $ | nindent 4 }}
   annotations: {{ toJson $.Values.service.annotations }}
 spec:
   type: {{ $.Values.service.type }}
+  {{- with $.Values.service.loadBalancerSourceRanges }}
+  loadBalancerSourceRanges: {{ toJson . }}
+  {{- end }}
   selector: {{- include "quorate.selector" $ | nindent 4 }}
   ports:
     - {name: postgresql, port: 5432, targetPort: {{ . }}}
@@ -22,12 +26,12 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ $.Release.Name }}-{{ . }}
+  name: {{ $name }}-{{ . }}
   labels: {{- include "quorate.labels" $ | nindent 4 }}
 spec:
   publishNotReadyAddresses: true
   selector:
-    statefulset.kubernetes.io/pod-name: {{ $.Release.Name }}-{{ . }}
+    statefulset.kubernetes.io/pod-name: {{ $name }}-{{ . }}
   ports:
     - {name: api, port: 7400}
     - {name: postgresql, port: 5432}
@@ -36,7 +40,7 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-nodes
+  name: {{ $name }}-nodes
   labels: {{- include "quorate.labels" . | nindent 4 }}
 spec:
   clusterIP: None

@@ -1,13 +1,14 @@
+{{- $name := include "quorate.name" . }}
 {{- $selector := dict "matchLabels" (include "quorate.selector" . | fromYaml) }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
   labels: {{- include "quorate.labels" . | nindent 4 }}
   annotations:
     quorate/storage: {{ toJson .Values.storage | quote }}
 spec:
-  serviceName: {{ .Release.Name }}-nodes
+  serviceName: {{ $name }}-nodes
   replicas: {{ include "quorate.replicas" . }}
   # No pod becomes ready before a majority runs.
   podManagementPolicy: Parallel
@@ -15,48 +16,52 @@ spec:
   selector: {{ toJson $selector }}
   template:
     metadata:
-      labels: {{- include "quorate.selector" . | nindent 8 }}
-      annotations: {{ toJson .Values.podAnnotations }}
+      labels: {{ merge dict $selector.matchLabels (.Values.podLabels | default dict) | toJson }}
+      annotations: {{ merge dict (.Values.podAnnotations | default dict) (dict "kubectl.kubernetes.io/default-container" "quorate") | toJson }}
     spec:
       {{- include "quorate.pod" . | nindent 6 }}
+      automountServiceAccountToken: false
       serviceAccountName: {{ quote .Values.serviceAccountName }}
-      priorityClassName: {{ quote .Values.priorityClassName }}
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
+      {{- range $key, $value := pick .Values "schedulerName" "runtimeClassName" "dnsConfig" "hostAliases" }}
+      {{- if $value }}
+      {{ $key }}: {{ toJson $value }}
+      {{- end }}
+      {{- end }}
+      {{- $affinity := .Values.affinity | default dict | deepCopy }}
       {{- if ne .Values.antiAffinity "none" }}
       {{- $term := dict "labelSelector" $selector "topologyKey" "kubernetes.io/hostname" }}
-      affinity:
-        podAntiAffinity:
-          {{- if eq .Values.antiAffinity "required" }}
-          requiredDuringSchedulingIgnoredDuringExecution: [{{ toJson $term }}]
-          {{- else }}
-          preferredDuringSchedulingIgnoredDuringExecution: [{weight: 100, podAffinityTerm: {{ toJson $term }}}]
-          {{- end }}
+      {{- if eq .Values.antiAffinity "preferred" }}{{ $term = dict "weight" 100 "podAffinityTerm" $term }}{{ end }}
+      {{- $key := print .Values.antiAffinity "DuringSchedulingIgnoredDuringExecution" }}
+      {{- $terms := append (dig "podAntiAffinity" $key list $affinity) $term }}
+      {{- $_ := set $affinity "podAntiAffinity" (set ($affinity.podAntiAffinity | default dict) $key $terms) }}
       {{- end }}
-      {{- if .Values.zones.enabled }}
+      affinity: {{ toJson $affinity }}
+      {{- if or .Values.zones.enabled .Values.topologySpreadConstraints }}
       topologySpreadConstraints:
+        {{- if .Values.zones.enabled }}
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
           whenUnsatisfiable: DoNotSchedule
           labelSelector: {{ toJson $selector }}
+        {{- end }}
+        {{- include "quorate.items" .Values.topologySpreadConstraints | nindent 8 }}
+      {{- end }}
+      {{- $restore := (.Values.bootstrap).restore | default dict }}
+      {{- if or $restore.enabled .Values.extraInitContainers }}
+      initContainers:
+        {{- include "quorate.items" .Values.extraInitContainers | nindent 8 }}
+        {{- if $restore.enabled }}
+        - name: restore
+          {{- include "quorate.nodeContainer" . | nindent 10 }}
+          command: {{ include "quorate.script" (list . "restore.sh") }}
+          args: {{ $restore.args | default list | toJson }}
+        {{- end }}
       {{- end }}
       containers:
         - name: quorate
-          {{- include "quorate.container" . | nindent 10 }}
-          command:
-            - sh
-            - -ec
-            - |
-              # Some volume drivers apply fsGroup at every mount, and PostgreSQL refuses group-writable data.
-              if [ -n "`find /var/lib/quorate -maxdepth 1 -name node -perm -g+w`" ]; then
-                find /var/lib/quorate/node -depth ! -type l -exec chmod g-rwxs {} +
-              fi
-              exec hanode run --container --config /etc/quorate/hanode.toml
-          env:
-            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            - {name: REVISION, value: {{ include "quorate.revision" . | quote }}}
-            {{- if .Values.zones.enabled }}
-            - {name: POD_ZONE_LABEL, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
-            {{- end }}
+          {{- include "quorate.nodeContainer" . | nindent 10 }}
+          command: {{ include "quorate.script" (list . "start.sh") }}
           ports:
             - {name: postgresql, containerPort: 5432}
             - {name: rw, containerPort: 6432}
@@ -74,42 +79,25 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            {{- if ge (int .Values.instances) 3 }}
-            httpGet: {path: /readiness, port: http}
-            {{- else }}
             exec:
-              command:
-                - sh
-                - -c
-                - case $POD_NAME in *-2) hactl node list ;; *) curl -fs http://127.0.0.1:8008/readiness ;; esac
-            {{- end }}
-            # Standbys do not stream during a failover, but their proxies must stay in the Services to hold clients.
+              command: {{ include "quorate.script" (list . "ready.sh") }}
             periodSeconds: 2
-            timeoutSeconds: 2
+            timeoutSeconds: 10
+            # After a failover, the standbys need a moment to stream again.
             failureThreshold: 8
           lifecycle:
             # The Services must stop sending new clients before the proxy closes its ports.
             preStop: {exec: {command: [sleep, "5"]}}
-          resources: {{ toJson .Values.resources }}
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/quorate}
-            - {name: config, mountPath: /etc/quorate/hanode.toml, subPathExpr: $(POD_NAME).toml}
-            - {name: secrets, mountPath: /etc/quorate/secrets}
-            {{- if .Values.backup.existingSecret }}
-            - {name: backup, mountPath: /etc/quorate/backup}
-            {{- end }}
-            - {name: run, mountPath: /run}
-            - {name: shm, mountPath: /dev/shm}
-            - {name: tmp, mountPath: /tmp}
+        {{- include "quorate.items" .Values.extraContainers | nindent 8 }}
       volumes:
-        - {name: config, configMap: {name: {{ .Release.Name }}}}
-        - {name: secrets, secret: {secretName: {{ include "quorate.secretName" . }}, defaultMode: 0440}}
-        {{- with .Values.backup.existingSecret }}
-        - {name: backup, secret: {secretName: {{ . }}, defaultMode: 0440}}
+        - {name: config, configMap: {name: {{ $name }}}}
+        {{- range $dir, $secret := include "quorate.secrets" . | fromJson }}
+        - {name: {{ $dir }}, secret: {secretName: {{ $secret }}, defaultMode: 0440}}
         {{- end }}
         - {name: run, emptyDir: {medium: Memory}}
         - {name: shm, emptyDir: {medium: Memory, sizeLimit: {{ .Values.sharedMemory }}}}
         - {name: tmp, emptyDir: {}}
+        {{- include "quorate.items" .Values.extraVolumes | nindent 8 }}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

@@ -11,6 +11,11 @@ quorate_postgresql_version: 15
 quorate_extra_packages: []
 quorate_data_dir: /var/lib/quorate/{{ quorate_cluster }}
 
+# Whether a new cluster's memory, WAL, worker and pool settings are sized. An existing cluster never changes by this.
+quorate_sizing: true
+# Options of [cluster.sizing], such as {memory: 16GB, storage: 500GB}. Default: the memory and CPUs of the smallest database host.
+quorate_sizing_options: {}
+
 # These three are also applied to a running cluster. A removed parameter or option keeps its value.
 quorate_hba: [host all all samenet scram-sha-256]
 quorate_parameters: {}
@@ -20,7 +25,7 @@ quorate_cluster_options: {early_failover: true}
 quorate_initdb_options: {}
 quorate_member_options: {}
 quorate_proxy: true
-quorate_proxy_options: {pool_size: 20, servers_max: 25}
+quorate_proxy_options: "{{ {} if quorate_founders.sizing is defined else {'pool_size': 20, 'servers_max': 25} }}"
 quorate_backup_options: {keep_days: 14}
 # Without a repository, there are no backups.
 quorate_backup_repository: {}

@@ -38,7 +38,18 @@
       register: quorate_files
       no_log: true
 
-    - name: Use them, or generate them for a new cluster
+    # In a container, the facts describe the whole machine.
+    - name: Measure the database hosts of a new cluster
+      ansible.builtin.shell: |
+        nproc && awk -v limit="$(cat /sys/fs/cgroup/memory.max 2>/dev/null)" \
+          '/^MemTotal:/ { kb = limit / 1024; print int((kb > 0 && kb < $2 ? kb : $2) / 1024) }' /proc/meminfo
+      delegate_to: "{{ item }}"
+      loop: "{{ quorate_inventory | rejectattr('witness') | map(attribute='host') | list }}"
+      when: quorate_configured | length == 0
+      register: quorate_sizes
+      changed_when: false
+
+    - name: Use the founding nodes and the secret, or generate them for a new cluster
       ansible.builtin.set_fact:
         quorate_contact: "{{ (quorate_joined | select('in', quorate_running) | list + quorate_joined + ['']) | first }}"
         quorate_founders: >-

@@ -48,6 +48,15 @@
 - name: Find the controllers
   ansible.builtin.import_tasks: controllers.yml
 
+# The sizing is recorded with the founding nodes, where a later run could not correct it.
+- name: Check the sizing of a new cluster
+  ansible.builtin.shell: |
+    dir=$(mktemp -d) && trap 'rm -r "$dir"' EXIT &&
+    hactl init --node n1=127.0.0.1 --out "$dir/unused" </dev/null \
+      {% for name, value in quorate_founders.sizing.items() %} --{{ name | quote }}={{ value | quote }}{% endfor %}
+  when: quorate_configured | length == 0 and quorate_founders.sizing is defined
+  changed_when: false
+
 # An existing secret may be in the middle of a rotation.
 - name: Write the shared secret and the founding nodes
   ansible.builtin.copy:

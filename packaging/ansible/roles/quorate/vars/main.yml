@@ -6,6 +6,9 @@ quorate_founders_file: /etc/quorate/founders.json
 quorate_cached_package: /var/cache/quorate/quorate.{{ 'deb' if ansible_facts.os_family == 'Debian' else 'rpm' }}
 # Exists once the node has been healthy. It tells a stopped cluster from one that is still being created.
 quorate_joined_file: /var/lib/quorate/ansible-joined
+# Adopted data and standby clusters keep the settings of their source, and are not sized.
+quorate_has_source: >-
+  {{ quorate_member_options | dict2items | selectattr('key', 'in', ['adopt', 'standby_cluster', 'follow']) | selectattr('value') | list | length > 0 }}
 
 # Its result is registered as quorate_health.
 quorate_health_command: >-

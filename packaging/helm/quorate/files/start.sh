@@ -1,0 +1,24 @@
+#!/usr/bin/env bash
+# The command of a node's container.
+set -euo pipefail
+volume=/var/lib/quorate
+
+# Some volume drivers apply fsGroup at every mount, and PostgreSQL refuses group-writable data.
+if [ -n "$(find "$volume" -maxdepth 1 -name node -perm -g+w)" ]; then
+  find "$volume/node" -depth ! -type l -exec chmod g-rwxs {} +
+fi
+
+# A hook could not do this: with --wait, Helm runs it only once the pods are ready.
+finish_restore() {
+  until [ "$(hactl status -o json | jq -r '.clusters[0].phase')" = running ]; do
+    hactl cluster adopt --yes --primary "$POD_NAME" || sleep 5
+  done
+  if [ "${ORIGINAL_IS_LOST:-}" = true ]; then
+    until hactl backup resume --yes ${KEY_FILE:+--key-file "$KEY_FILE"}; do sleep 5; done
+    until hactl backup now --fast; do sleep 30; done
+  fi
+  rm "$volume/restore-unfinished"
+}
+if [ -e "$volume/restore-unfinished" ]; then finish_restore & fi
+
+exec hanode run --container --config /etc/quorate/hanode.toml
