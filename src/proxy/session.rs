@@ -515,6 +515,11 @@ async fn complete_startup(
     }
     let mut timeline = None;
     if keys.is_some() && startup.replication == ReplicationMode::No {
+        if target.epoch.is_some() {
+            let scans = port.scans.of(&port.cluster.name, &startup.database());
+            let refresh = Box::pin(scans.refresh_code_version(&mut server));
+            login::within_login_timeout(port, refresh).await?;
+        }
         timeline = migration::read_timeline(port, role, &mut server, &mut startup_messages).await?;
     }
     let secret_bytes = key.as_ref().map_or(4, |key| key.secret.len());
@@ -671,6 +676,10 @@ async fn run(mut session: DedicatedSession, port: &ProxyPort) {
                 // After a failure, the next change of the routes causes another attempt.
                 if moved { signals::CHECK_ROUTES } else { 0 }
             }
+            RelayEvent::WriteRefused => {
+                Box::pin(session.relay.explain_refused_write()).await;
+                0
+            }
             RelayEvent::HeldTooLong(error) => {
                 increment(&port.cluster.counters.ended);
                 return session.relay.terminate(&error.encode()).await;
@@ -819,14 +828,18 @@ impl DedicatedSession {
     fn record_state(&mut self, rows: Option<Vec<Row>>) {
         self.state_deadline = None;
         let Some(migration) = &mut self.migration else { return };
+        let earlier_mark = migration.state.take().and_then(|state| state.delivery_mark);
         migration.state =
             rows.map(|rows| SessionSnapshot::from_rows(&rows, &migration.startup.user));
+        if let Some(state) = migration.state.as_mut().filter(|state| state.was_asked_for_mark) {
+            state.delivery_mark = state.delivery_mark.take().or(earlier_mark);
+        }
         let (state, status) = (migration.state.as_ref(), &self.registration.control.status);
         self.relay
             .statements
             .captured(&state.map(SessionSnapshot::parse_messages).unwrap_or_default());
         status.listens(state.is_some_and(|state| state.listens() && state.pin_reason.is_none()));
-        if state.is_some_and(|state| state.delivery_mark.is_some()) {
+        if state.is_some_and(|state| state.was_asked_for_mark) {
             status.marked(true);
         }
         if let (Some(state), Some(tracker)) = (&migration.state, &mut self.relay.tracker) {

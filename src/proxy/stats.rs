@@ -66,6 +66,8 @@ pub struct ClusterStats {
     /// Epoch (term number) of the old primary in a switchover, set once the proxy has drained it:
     /// no session needs that primary any more, or the drain timeout has expired.
     pub drained_epoch: Option<u64>,
+    /// The oldest epoch on whose primary a session has `LISTEN` channels with which it can migrate.
+    pub listener_epoch: Option<u64>,
 }
 
 /// Cumulative counts for a cluster's clients since the proxy started.
@@ -120,8 +122,17 @@ pub struct StatsHandle {
 }
 
 impl StatsHandle {
-    /// Waits until [`ClusterStats::drained_epoch`] changes, which must be reported without delay.
-    /// Cancel safe.
+    /// Records the other proxies' oldest [`ClusterStats::listener_epoch`] of each cluster. Returns
+    /// whether transactions are waiting for listeners.
+    pub fn set_other_listeners(&self, epoch_of: impl Fn(&str) -> Option<u64>) -> bool {
+        for cluster in &self.cluster_handles {
+            cluster.listener_epochs.lock_unpoisoned().others = epoch_of(&cluster.name);
+        }
+        self.cluster_handles.iter().any(|cluster| cluster.snapshot().awaits_listeners)
+    }
+
+    /// Waits for progress of a drain or of the listeners' migration, which must be reported without
+    /// delay. Cancel safe.
     pub async fn drain_changed(&mut self) {
         if self.drain_changed.changed().await.is_err() {
             std::future::pending().await
@@ -139,7 +150,13 @@ impl StatsHandle {
             let tally = cluster.counters.snapshot();
             let (drain, drained) = (self.drain_timeout, *cluster.drained_epoch.lock_unpoisoned());
             let discards = self.pools.discards(&cluster.name);
+            let states = [ListenerState::Listening, ListenerState::MarkDue, ListenerState::Marked];
+            let has_listeners =
+                !drain.is_zero() && self.sessions.has_listener(&cluster.name, &states);
+            let migrates_from = cluster.listener_epochs.lock_unpoisoned().own;
             ClusterStats {
+                listener_epoch: has_listeners
+                    .then(|| migrates_from.unwrap_or(routes.cluster.epoch)),
                 discarded: discards.total(),
                 discarded_recently: discards.recent(),
                 paused_databases: self.pools.paused(&cluster.name).len(),

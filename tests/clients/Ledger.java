@@ -31,7 +31,7 @@ class Ledger implements Runnable {
   }
 
   static boolean keepsSession(SQLException error) {
-    return "40001".equals(error.getSQLState()) || "25006".equals(error.getSQLState());
+    return "40001".equals(error.getSQLState());
   }
 
   void connect() throws SQLException {

@@ -67,7 +67,7 @@ async def run_session(name, port):
         except Exception as error:
             # asyncpg wraps the error that ends a session.
             result, message = getattr(error.__cause__ or error, "sqlstate", None) or "none", repr(str(error))
-            if is_connected and (result not in ("40001", "25006") or step == "connect"):
+            if is_connected and (result != "40001" or step == "connect"):
                 await driver.close()
                 is_connected = False
         os.write(1, f"{name} {n} {step} {result} {message}\n".encode())

@@ -67,10 +67,12 @@ impl Conn {
         // The task exits when the client is dropped.
         tokio::spawn(async move {
             while let Some(Ok(message)) = poll_fn(|cx| connection.poll_message(cx)).await {
-                if let AsyncMessage::Notice(notice) = message {
-                    let text = format!("{}: {}", notice.severity(), notice.message());
-                    sink.lock_unpoisoned().push(text);
-                }
+                let text = match message {
+                    AsyncMessage::Notice(it) => format!("{}: {}", it.severity(), it.message()),
+                    AsyncMessage::Notification(it) => format!("{}: {}", it.channel(), it.payload()),
+                    _ => continue,
+                };
+                sink.lock_unpoisoned().push(text);
             }
         });
         Ok(Conn { client, notices })
@@ -80,7 +82,7 @@ impl Conn {
         self.client.is_closed()
     }
 
-    /// Returns the notices received since the last call.
+    /// Returns the notices and notifications received since the last call.
     pub fn take_notices(&self) -> Vec<String> {
         std::mem::take(&mut self.notices.lock_unpoisoned())
     }

@@ -132,30 +132,44 @@ async fn clients_follow_the_primary() {
     assert!(first.daemon().is_alive());
 }
 
-/// The proxy recognizes the commits that the agents make during a switchover.
+/// The senders use other proxies, which wait for the listeners too.
 #[tokio::test(flavor = "multi_thread")]
 async fn listeners_survive_a_switchover() {
     let cluster = start("listeners_survive").await;
-    // A health probe of the old primary can disconnect them.
-    for _ in 0..8 {
+    // On a busy machine, listeners can miss their time limits.
+    for attempt in 1..=4 {
+        eprintln!("-- switchover {attempt}");
         cluster.wait_healthy().await;
-        let target = cluster.standbys().await[0];
+        let (target, other) = (cluster.standbys().await[0], cluster.standbys().await[1]);
         let listeners =
-            [connect_client(port(target, RW)).await, connect_client(port(target, POOL)).await];
+            [connect_client(port(target, RW)).await, connect_client(port(other, POOL)).await];
         for listener in &listeners {
             listener.must("LISTEN news").await;
         }
-        let answer = cluster.switchover(&target.member).await;
-        assert_eq!(answer.code, 0, "{answer:?}");
-        let channels = "SELECT pg_listening_channels()";
-        if let (Ok(rw), Ok(pool)) =
-            (listeners[0].rows(channels).await, listeners[1].rows(channels).await)
-        {
-            assert_eq!([&rw[0][0], &pool[0][0]], ["news"; 2]);
+        let sender = connect_client(port(cluster.primary().await, RW)).await;
+        let mut sent = Vec::new();
+        let send = async {
+            while !sender.must(SERVER_NAME_SQL).await.ends_with(&target.member) {
+                for _ in 0..20 {
+                    sender.must(&format!("NOTIFY news, '{}'", sent.len())).await;
+                    sent.push(format!("news: {}", sent.len()));
+                }
+            }
+        };
+        let switch = async { assert_eq!(cluster.switchover(&target.member).await.code, 0) };
+        tokio::join!(send, switch);
+        let mut survivors = 0;
+        for listener in &listeners {
+            if listener.rows("SELECT").await.is_ok() {
+                assert_eq!(listener.take_notices(), sent);
+                survivors += 1;
+            }
+        }
+        if survivors == listeners.len() {
             return;
         }
     }
-    panic!("every switchover disconnected the listeners");
+    panic!("every switchover disconnected a listener");
 }
 
 /// The primary waits for a proxy on an application host even though no node runs one.

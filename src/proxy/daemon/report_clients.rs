@@ -21,6 +21,8 @@ use crate::{
 };
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(3);
+/// Interval of the reports while transactions wait for listeners, whose progress the replies show.
+const LISTENER_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Retry delay if the control plane is too old to accept the proxy's client statistics.
 const UNSUPPORTED_BACKOFF: Duration = Duration::from_secs(60);
 
@@ -79,7 +81,10 @@ pub(super) async fn run(
                         }
                     });
                 }
-                REPORT_INTERVAL
+                let awaits_listeners = stats.set_other_listeners(|cluster| {
+                    Some(response.listener_epochs.iter().find(|l| l.cluster == cluster)?.epoch)
+                });
+                if awaits_listeners { LISTENER_POLL_INTERVAL } else { REPORT_INTERVAL }
             }
             Err(error) => {
                 debug!(%error, "could not report client statistics to the control plane");
@@ -188,7 +193,7 @@ pub(super) fn cluster_message(account: ClusterStats) -> v1::ProxyCluster {
         resolved_aborted_total: account.counters.resolved_aborted,
         drain_ms: u64::try_from(account.drain_timeout.as_millis()).unwrap_or(u64::MAX),
         drained_epoch: account.drained_epoch.unwrap_or_default(),
-        listener_epoch: 0,
+        listener_epoch: account.listener_epoch.unwrap_or_default(),
         pinned: reason_counts(account.pinned, PinReason::label),
         unpooled: reason_counts(account.unpooled, UnpooledReason::label),
         discarded_total: reason_counts(account.discarded, DiscardReason::label),

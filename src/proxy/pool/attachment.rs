@@ -28,7 +28,7 @@ use super::routing::Route;
 use super::server::PooledServer;
 use super::session_state::Mobility;
 use crate::auth::login::LoginFailure;
-use crate::recovery::{LossCause, REQUEST_BYTES_MAX};
+use crate::recovery::{LossCause, LostTransaction, REQUEST_BYTES_MAX};
 use crate::routing::cluster::LoadGuard;
 use crate::session::ProxyPort;
 use crate::session::buffer::WriteBuffer;
@@ -98,10 +98,7 @@ pub(super) struct Attachment<'a> {
     /// Whether the open transaction is read-only on a standby, and can still move to another server
     /// between two batches of messages.
     is_movable: bool,
-    /// Whether the client has yet to end a transaction that was lost with its server.
-    is_lost: bool,
-    /// Whether a rollback of that transaction is on its way. The client may only be preparing it.
-    is_rolling_back: bool,
+    lost_transaction: LostTransaction,
     /// Whether the backend has been seen waiting for synchronous standbys to acknowledge a commit.
     /// It must not be canceled then.
     awaits_standbys: bool,
@@ -156,8 +153,7 @@ impl<'a> Attachment<'a> {
             splits_message: false,
             is_held: false,
             is_movable: false,
-            is_lost: false,
-            is_rolling_back: false,
+            lost_transaction: LostTransaction::None,
             awaits_standbys: false,
             is_broken: false,
             uninspected_since: None,
@@ -188,6 +184,11 @@ impl<'a> Attachment<'a> {
                 ForwardEvent::Release => self.release().await,
                 ForwardEvent::Route => Box::pin(self.route()).await,
                 ForwardEvent::LostTransaction => Box::pin(self.reject_lost()).await,
+                ForwardEvent::WriteRefused => {
+                    let PooledClient { guard, to_client, .. } = &mut *self.client;
+                    Box::pin(guard.explain_refused_write(to_client)).await;
+                    Ok(())
+                }
                 ForwardEvent::MarkDue => Box::pin(self.take_delivery_mark()).await,
                 ForwardEvent::Interrupted(interruption) => {
                     Err(Box::pin(self.on_interruption(interruption)).await)

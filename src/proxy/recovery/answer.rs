@@ -9,7 +9,7 @@ use quorate_pgwire::protocol::{backend, frontend, transaction_status};
 use quorate_pgwire::sql::split_cstring;
 use tokio::time::timeout;
 
-use super::StatementTexts;
+use super::{RequestLog, StatementTexts};
 use crate::message_stream::{MessageStream, messages};
 use crate::session::buffer::WriteBuffer;
 use crate::session::relay::MAX_RESPONSE_BYTES;
@@ -18,6 +18,16 @@ use crate::stream::Stream;
 
 /// Timeout for sending an answer, and for reading the rest of the batch that it rejects.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The client's side of a pooled or dedicated session.
+pub(crate) struct ClientLink<'a> {
+    pub(crate) request: &'a mut RequestLog,
+    pub(crate) stream: &'a mut Stream,
+    /// The client's unprocessed messages.
+    pub(crate) input: &'a mut Vec<u8>,
+    /// The replies that it has not accepted yet.
+    pub(crate) backlog: &'a mut WriteBuffer,
+}
 
 pub(crate) struct Answer {
     replies: Vec<u8>,
@@ -51,13 +61,10 @@ impl Answer {
         Self { replies, skips_batch, in_transaction }
     }
 
-    /// Sends the answer after the `backlog`. `input` has the client's unprocessed messages.
-    pub(crate) async fn send(
-        &self,
-        stream: &mut Stream,
-        input: &mut Vec<u8>,
-        backlog: &mut WriteBuffer,
-    ) -> io::Result<()> {
+    /// Completes the client's request with this answer.
+    pub(crate) async fn send(&self, client: ClientLink<'_>) -> io::Result<()> {
+        let ClientLink { request, stream, input, backlog } = client;
+        request.close();
         let mut client = MessageStream { stream, unread: std::mem::take(input) };
         let send = async {
             client.send(&[std::mem::take(backlog).remaining(), &self.replies].concat()).await?;
@@ -74,16 +81,36 @@ impl Answer {
         *input = client.unread;
         sent?
     }
+}
+
+/// Whether a client has yet to end a transaction that was lost with its server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LostTransaction {
+    None,
+    /// The client's next batch must go to [`Self::reject`].
+    Open,
+    /// A rollback is on its way to the server. The client may only be preparing it.
+    RollingBack,
+}
+
+impl LostTransaction {
+    /// Records the transaction status once the client has all its replies.
+    pub(crate) fn answered(&mut self, status: u8) {
+        if *self == Self::RollingBack {
+            *self = if status == transaction_status::FAILED { Self::Open } else { Self::None };
+        }
+    }
 
     /// Rejects the next batch of a lost transaction. Returns `None` for a rollback, which goes to
     /// the server. If the answer ends the transaction block, the caller must end the server's.
     ///
     /// One error is not enough. Drivers ignore those of their own requests, and the server would
     /// then answer a `COMMIT` without any.
-    pub(crate) fn for_lost_transaction(
+    pub(crate) fn reject(
+        &mut self,
         input: &[u8],
         statements: &impl StatementTexts,
-    ) -> Option<Self> {
+    ) -> Option<Answer> {
         let batch = &input[..first_batch_end(input).unwrap_or(input.len())];
         let kind = messages(batch).find_map(|(tag, body)| {
             let second = split_cstring(split_cstring(body).1).0;
@@ -96,18 +123,18 @@ impl Answer {
                 _ => None,
             }
         });
-        match kind {
-            Some(StatementKind::Rollback) => None,
-            _ if batch.first() == Some(&frontend::SYNC) => {
-                Some(Self { replies: Vec::new(), skips_batch: true, in_transaction: true })
-            }
+        *self = match kind {
+            Some(StatementKind::Rollback) => Self::RollingBack,
             // Drivers do not roll back after a failed commit.
-            _ => Some(Self::failure(
-                ErrorResponse::transaction_lost(),
-                0,
-                true,
-                kind != Some(StatementKind::Commit),
-            )),
-        }
+            Some(StatementKind::Commit) => Self::None,
+            _ => Self::Open,
+        };
+        let in_transaction = *self == Self::Open;
+        (*self != Self::RollingBack).then(|| match batch.first() {
+            Some(&frontend::SYNC) => {
+                Answer { replies: Vec::new(), skips_batch: true, in_transaction }
+            }
+            _ => Answer::failure(ErrorResponse::transaction_lost(), 0, true, in_transaction),
+        })
     }
 }

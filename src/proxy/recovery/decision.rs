@@ -1,6 +1,6 @@
 //! The decisions about an interrupted request, as pure functions.
 
-use quorate_pgwire::error_response::error_field;
+use quorate_pgwire::error_response::{ErrorResponse, error_field};
 use quorate_pgwire::frames::HEADER_BYTES;
 use quorate_pgwire::protocol::field;
 
@@ -46,6 +46,21 @@ pub(super) struct RequestFacts {
     pub(super) cause: LossCause,
 }
 
+impl RequestFacts {
+    /// Returns the error for [`ResendDecision::Fail`].
+    pub(super) fn error(self) -> ErrorResponse {
+        if self.is_canceled {
+            return ErrorResponse::query_canceled();
+        }
+        let mut error = ErrorResponse::transaction_lost();
+        if self.cause == LossCause::Closed && !self.calls_code {
+            error.message =
+                "the query was not resent because it may have crashed its server".to_owned();
+        }
+        error
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ResendDecision {
     Resend,
@@ -68,10 +83,30 @@ pub(super) fn decide_resend(facts: RequestFacts) -> ResendDecision {
     }
 }
 
-/// Returns the transaction ID that is above all surviving commits of `old_epoch`, and not above any
-/// that `epoch` assigns. `promotion` is the setting `quorate.promotion`: `epoch:parent:bound`.
-pub(super) fn xid_bound(promotion: &str, old_epoch: u64, epoch: u64) -> Option<u64> {
-    promotion.strip_prefix(&format!("{epoch}:{old_epoch}:"))?.parse().ok()
+/// A transaction ID above all surviving commits of an epoch, and not above any later epoch's IDs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct XidBound {
+    pub(super) xid: u64,
+    /// Whether no other primary came between that epoch and the current one.
+    pub(super) is_direct: bool,
+}
+
+impl XidBound {
+    /// Follows the ancestors of `epoch` back to `old_epoch`. `promotions` lists them as
+    /// `epoch:parent:bound`, newest first. A restore or an adoption has no entry, and ends the search.
+    pub(super) fn find(promotions: &str, old_epoch: u64, epoch: u64) -> Option<Self> {
+        let mut child = epoch;
+        for entry in promotions.split(' ') {
+            let Some(rest) = entry.strip_prefix(&format!("{child}:")) else { continue };
+            let (parent, xid) = rest.split_once(':')?;
+            let parent = parent.parse().ok()?;
+            if parent == old_epoch {
+                return Some(Self { xid: xid.parse().ok()?, is_direct: child == epoch });
+            }
+            child = parent;
+        }
+        None
+    }
 }
 
 /// The evidence about a commit that was sent, once the next primary has passed its barrier.
@@ -81,7 +116,7 @@ pub(super) struct CommitFacts<'a> {
     pub(super) xid: Option<u64>,
     /// Whether the commit itself may have assigned one, as for `NOTIFY` or a cursor `WITH HOLD`.
     pub(super) may_write_at_commit: bool,
-    /// See [`xid_bound`].
+    /// See [`XidBound`].
     pub(super) bound: Option<u64>,
     /// The result of `pg_xact_status` on the new primary.
     pub(super) status: &'a str,
@@ -157,10 +192,12 @@ mod tests {
     }
 
     #[test]
-    fn the_bound_applies_only_to_the_parent_epoch() {
-        assert_eq!(xid_bound("3:1:700", 1, 3), Some(700));
-        for promotion in ["", "3:2:900", "2:1:700", "4:1:700", "3:3:700", "3:1:x", "3:1"] {
-            assert_eq!(xid_bound(promotion, 1, 3), None, "{promotion}");
+    fn a_bound_requires_an_unbroken_line_of_promotions() {
+        let find = |promotions| XidBound::find(promotions, 1, 4).map(|b| (b.xid, b.is_direct));
+        assert_eq!(find("4:1:700"), Some((700, true)));
+        assert_eq!(find("4:2:900 quorate.promotion 4:2:900 2:1:700"), Some((700, false)));
+        for broken in ["", "4:3:900 2:1:700", "2:1:700", "14:1:700", "4:4:700", "4:1:x", "4:1"] {
+            assert_eq!(find(broken), None, "{broken}");
         }
     }
 

@@ -11,8 +11,8 @@ use quorate_types::lock::MutexExt;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::InterruptedSession;
-use super::decision::{CommitFacts, CommitOutcome, decide_commit, xid_bound};
+use super::decision::{CommitFacts, CommitOutcome, XidBound, decide_commit};
+use super::{CodeVersion, InterruptedSession};
 use crate::pool::PRIMARY_ONLY_QUERY;
 use crate::routing::cluster::RouteSnapshot;
 use crate::session::RETRY_BACKOFF;
@@ -23,6 +23,9 @@ const CHECK_TTL: Duration = Duration::from_secs(1);
 /// The setting that the agent has published, unless that of a role or database may hide it.
 const PROMOTION: &str = "(SELECT current_setting('quorate.promotion', true) WHERE NOT EXISTS \
     (SELECT FROM pg_db_role_setting, unnest(setconfig) c WHERE c ILIKE 'quorate.promotion=%'))";
+
+/// The earlier values of that setting (`postgres/sql/xid_bound.rs`).
+const EARLIER_PROMOTIONS: &str = "shobj_description(1664, 'pg_tablespace')";
 
 const HAS_FOREIGN_TABLES: &str = "EXISTS (SELECT FROM pg_foreign_table \
     JOIN pg_foreign_server s ON s.oid = ftserver JOIN pg_foreign_data_wrapper w ON w.oid = srvfdw \
@@ -37,15 +40,11 @@ const HAS_IMPLICIT_CODE: &str = "EXISTS (SELECT FROM pg_proc p \
       OR classid = 'pg_proc'::regclass AND objid IN (SELECT aggfnoid::oid FROM pg_aggregate) \
       OR classid = 'pg_constraint'::regclass AND objid IN (SELECT oid FROM pg_constraint WHERE contypid <> 0)))";
 
-/// Whether any of the names `$1` leads to stored code. Nothing shows whether that was replaced on
-/// the old primary after the read began.
+/// Whether any of the names `$1` leads to stored code. Even an immutable function can call one that
+/// writes.
 const NAMES_CODE: &str = "EXISTS (SELECT FROM pg_class WHERE relname = ANY ($1) AND oid >= 16384 \
     AND (relhasrules OR relrowsecurity) \
     UNION ALL SELECT FROM pg_proc WHERE proname = ANY ($1) AND oid >= 16384 AND prolang NOT IN (12, 13))";
-
-/// The latest transaction that has changed one of the relations `$1`.
-const LATEST_DDL: &str = "(SELECT xmin FROM pg_class WHERE relname = ANY ($1) AND oid >= 16384 \
-    AND age(xmin) BETWEEN 0 AND 1000000000 ORDER BY age(xmin) LIMIT 1)";
 
 type StartedCheck = (Instant, Arc<OnceCell<bool>>);
 
@@ -58,7 +57,7 @@ impl SharedChecks {
         self.0.lock_unpoisoned().clear();
     }
 
-    pub(super) async fn run(&self, key: String, check: impl Future<Output = bool>) -> bool {
+    pub(crate) async fn run(&self, key: String, check: impl Future<Output = bool>) -> bool {
         let result = {
             let (mut checks, now) = (self.0.lock_unpoisoned(), Instant::now());
             checks.retain(|_, (started, _)| now < *started + CHECK_TTL);
@@ -69,16 +68,19 @@ impl SharedChecks {
 }
 
 impl InterruptedSession<'_> {
-    /// Evaluates SQL expressions on the next primary, and returns them after the lost epoch's
-    /// [`xid_bound`]. NULL is an empty string.
+    /// Evaluates SQL expressions on the next primary, after the statements `setup`. Returns them with
+    /// the lost epoch's bound. NULL is an empty string.
     pub(super) async fn query_next_primary<const N: usize>(
         &self,
+        setup: &str,
         columns: [&str; N],
         deadline: Instant,
-    ) -> Option<(Option<u64>, [String; N])> {
-        let (cluster, old_epoch) = (&self.port.cluster, self.server.epoch?);
+    ) -> Option<(Option<XidBound>, [String; N])> {
+        // Any primary will do for a session that has lost a standby.
+        let (cluster, old_epoch) = (&self.port.cluster, self.server.epoch.unwrap_or(0));
         let sql = format!(
-            "SET jit = off; SELECT {}, {PROMOTION} WHERE NOT pg_is_in_recovery()",
+            "SET jit = off; {setup}; SELECT {}, {PROMOTION} || concat(' ', {EARLIER_PROMOTIONS}) \
+             WHERE NOT pg_is_in_recovery()",
             columns.join(", ")
         );
         // The routes name a primary only after its barrier. Until then another failover could
@@ -98,12 +100,12 @@ impl InterruptedSession<'_> {
                     () = cluster.wait_for_epoch_end(epoch) => continue,
                 };
                 if let Ok(rows) = response
-                    && let Some(row) = rows?.pop()
+                    && let Some(row) = rows?.pop().filter(|row| row.len() == N + 1)
                 {
                     let text =
                         |value: Option<Vec<u8>>| String::from_utf8(value.unwrap_or_default()).ok();
                     let mut values: Vec<_> = row.into_iter().map(text).collect::<Option<_>>()?;
-                    let bound = xid_bound(&values.pop()?, old_epoch, epoch);
+                    let bound = XidBound::find(&values.pop()?, old_epoch, epoch);
                     return Some((bound, values.try_into().ok()?));
                 }
                 sleep(RETRY_BACKOFF).await;
@@ -112,7 +114,7 @@ impl InterruptedSession<'_> {
         tokio::select! {
             result = timeout_at(deadline, query) => result.ok()?,
             // The backend may still be running there, or waiting for standbys.
-            true = self.server.stays_primary(self.port, self.startup) => None,
+            true = self.server.stays_primary(self.port, self.startup), if self.server.epoch.is_some() => None,
         }
     }
 
@@ -129,11 +131,11 @@ impl InterruptedSession<'_> {
                  THEN pg_xact_status('{xid}') ELSE 'aborted' END"
             )
         });
-        match self.query_next_primary([&status, HAS_FOREIGN_TABLES], deadline).await {
+        match self.query_next_primary("", [&status, HAS_FOREIGN_TABLES], deadline).await {
             Some((bound, [status, foreign])) => decide_commit(CommitFacts {
                 xid,
                 may_write_at_commit,
-                bound,
+                bound: bound.map(|bound| bound.xid),
                 status: &status,
                 has_foreign_tables: foreign != "f",
             }),
@@ -141,8 +143,13 @@ impl InterruptedSession<'_> {
         }
     }
 
-    /// Checks that a read with these identifiers had no side effect on the lost primary.
-    pub(super) async fn prove_read(&self, names: &BTreeSet<Vec<u8>>, deadline: Instant) -> bool {
+    /// Checks that a read with these identifiers had no side effect on the lost server.
+    pub(super) async fn prove_read(
+        &self,
+        names: &BTreeSet<Vec<u8>>,
+        sent_at: Instant,
+        deadline: Instant,
+    ) -> bool {
         // Only ASCII reads the same in the client's encoding and the server's.
         if !names.iter().all(|name| name.is_ascii()) {
             return false;
@@ -150,22 +157,36 @@ impl InterruptedSession<'_> {
         let names: Vec<_> =
             names.iter().map(|name| quote::literal(&String::from_utf8_lossy(name))).collect();
         let names = format!("ARRAY[{}]::name[]", names.join(", "));
-        let check = async {
-            let may_write =
-                format!("EXISTS ({PRIMARY_ONLY_QUERY}) OR {NAMES_CODE} OR {HAS_IMPLICIT_CODE}");
-            let columns = [&may_write, LATEST_DDL].map(|sql| sql.replace("$1", &names));
-            let found = self.query_next_primary(columns.each_ref().map(String::as_str), deadline);
-            let Some((bound, [may_write, latest_ddl])) = found.await else {
-                return false;
-            };
-            // The catalogs must be those that the read has used. They store 32 bits of an ID.
-            let is_unchanged = match (bound, latest_ddl.parse::<u32>()) {
-                (Some(bound), Ok(xid)) => xid.wrapping_sub(bound as u32).cast_signed() < 0,
-                _ => latest_ddl.is_empty(),
-            };
-            may_write == "f" && is_unchanged
+        let database = self.startup.database();
+        let version =
+            self.port.scans.of(&self.port.cluster.name, &database).code_version.before(sent_at);
+        // The version comes first, because other queries can remove the index entries that it counts.
+        let setup = format!(
+            "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; {}; \
+             SELECT set_config('quorate.code_version', {}, true); \
+             SET LOCAL enable_seqscan = on; SET LOCAL enable_indexscan = on",
+            CodeVersion::PLANNER_SETTINGS,
+            CodeVersion::EXPRESSION
+        );
+        let mut has_effect = format!("EXISTS ({PRIMARY_ONLY_QUERY}) OR {HAS_IMPLICIT_CODE}");
+        let setup = match (self.server.epoch, &version) {
+            // A standby writes nothing. Only code that reaches outside the database matters there.
+            (None, _) => "",
+            (Some(_), None) => return false,
+            (Some(_), Some(version)) => {
+                let version = quote::literal(version);
+                has_effect += &format!(
+                    " OR {NAMES_CODE} OR current_setting('quorate.code_version') <> {version}"
+                );
+                &setup
+            }
         };
-        let key = (self.server.epoch, &self.startup.user, self.startup.database(), &names);
+        let check = async {
+            let has_effect = has_effect.replace("$1", &names);
+            let found = self.query_next_primary(setup, [&has_effect], deadline).await;
+            found.is_some_and(|(_, [has_effect])| has_effect == "f")
+        };
+        let key = (self.server.epoch, &self.startup.user, &database, &version, &names);
         self.port.cluster.checks.run(format!("{key:?}"), check).await
     }
 }

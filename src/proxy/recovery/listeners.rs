@@ -3,9 +3,9 @@
 //! A transaction that notifies has an ID. So a listener has missed nothing if only the new
 //! primary's agent has committed while it was not listening.
 //!
-//! 1. Once the proxy has drained, each listener takes a [`DeliveryMark`] on the old primary.
-//!    It renews the mark until that server stops.
-//! 2. On the new primary, a [`ListenerHold`] keeps the proxy's other clients waiting.
+//! 1. Once the proxy has drained, each listener polls the old primary for a [`DeliveryMark`]. That
+//!    server's agent allows one just before the shutdown.
+//! 2. On the new primary, a [`ListenerHold`] keeps the other clients of every proxy waiting.
 //! 3. Each listener listens again, and then looks for commits after its mark.
 
 use std::time::Duration;
@@ -34,12 +34,12 @@ pub(crate) enum ListenerState {
     Listening,
     /// A switchover waits for the session's mark.
     MarkDue,
-    /// The session has a mark, and has not migrated yet.
+    /// The session has asked for a mark, and has not migrated yet.
     Marked,
 }
 
-/// A snapshot that a listener's backend has taken outside a transaction block. It sends the
-/// notifications of all transactions that the snapshot sees before it becomes idle.
+/// A snapshot that a listener's backend has taken outside a transaction block, after all commits in
+/// it have signaled their listeners. The backend sends those notifications before it becomes idle.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DeliveryMark {
     xmax: u64,
@@ -47,10 +47,14 @@ pub(crate) struct DeliveryMark {
 }
 
 impl DeliveryMark {
-    /// Starts the query for a mark. An agent that sees it in `pg_stat_activity` pauses between its
-    /// last commit and the shutdown.
-    pub(crate) const COMMENT: &str = "/* delivery mark */";
-    pub(crate) const EXPRESSION: &str = "pg_catalog.pg_current_snapshot()::pg_catalog.text";
+    /// Empty until the agent declares that the signals are sent (`postgres/sql/notifications.rs`).
+    pub(crate) const EXPRESSION: &str = "pg_catalog.concat((\
+        SELECT s FROM pg_catalog.pg_current_snapshot() s, pg_catalog.pg_lock_status() l, \
+          pg_catalog.pg_stat_get_activity(l.pid) a, pg_catalog.pg_roles r \
+        WHERE r.rolsuper AND (r.oid, l.locktype, l.classid, l.objid) OPERATOR(pg_catalog.=) \
+          (a.usesysid, 'advisory', 1903521651, pg_catalog.mod(\
+            pg_catalog.pg_snapshot_xmax(s)::pg_catalog.text::bigint OPERATOR(pg_catalog.-) \
+            (SELECT pg_catalog.count(*) FROM pg_catalog.pg_snapshot_xip(s)), 2147483648)) LIMIT 1))";
 
     pub(crate) fn parse(snapshot: &[u8]) -> Option<Self> {
         let mut numbers =
@@ -79,22 +83,34 @@ impl InterruptedSession<'_> {
         let is_complete = format!("{end} <= {limit}");
         match self
             .query_next_primary(
+                "",
                 [&committed, AGENT_TRANSACTIONS, &is_complete],
                 self.port.deadline(),
             )
             .await
         {
-            Some((Some(bound), [committed, declared, is_complete])) if is_complete == "t" => {
+            Some((Some(bound), [committed, declared, is_complete]))
+                if bound.is_direct && is_complete == "t" =>
+            {
                 let parse = |list: &str| {
                     list.split_whitespace().map(|n| n.parse().ok()).collect::<Option<Vec<u64>>>()
                 };
                 parse(&committed).zip(parse(&declared)).is_some_and(|(committed, declared)| {
-                    mark.excludes_gap(bound, &committed, &declared)
+                    mark.excludes_gap(bound.xid, &committed, &declared)
                 })
             }
             _ => false,
         }
     }
+}
+
+/// The oldest epochs from whose primaries listeners have yet to migrate.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct ListenerEpochs {
+    /// Of this process, during a switchover.
+    pub(crate) own: Option<u64>,
+    /// Of the other proxies, according to the Raft leader.
+    pub(crate) others: Option<u64>,
 }
 
 /// Keeps new transactions from the next primary until the listeners have migrated.
@@ -110,20 +126,23 @@ impl ListenerHold {
         Self { marked_epoch: Some(epoch), deadline: None }
     }
 
-    /// Returns whether transactions must wait now.
+    /// Returns whether transactions must wait now, and updates `epochs.own`.
     pub(crate) fn update(
         &mut self,
         cluster: &ClusterRoutes,
         now: Instant,
+        epochs: &mut ListenerEpochs,
         has_marked: impl FnOnce() -> bool,
     ) -> bool {
+        epochs.own = self.marked_epoch.filter(|_| has_marked());
         if cluster.primary.is_none() || self.marked_epoch.is_none_or(|epoch| cluster.epoch <= epoch)
         {
             return false;
         }
-        let holds = now < *self.deadline.get_or_insert(now + HOLD_TIMEOUT) && has_marked();
+        let is_awaited = epochs.own.is_some() || epochs.others == self.marked_epoch;
+        let holds = is_awaited && now < *self.deadline.get_or_insert(now + HOLD_TIMEOUT);
         if !holds {
-            *self = Self::default();
+            (*self, epochs.own) = (Self::default(), None);
         }
         holds
     }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_pgwire::frames::HEADER_BYTES;
 use quorate_pgwire::protocol::{backend, frontend};
 use quorate_pgwire::sql::{NAME_MAX, split_cstring};
+use tokio::time::Instant;
 
 use crate::message_stream::messages;
 use crate::routing::read_classifier::{self, ReadClass};
@@ -27,6 +28,8 @@ pub(crate) struct RequestLog {
     bytes: Vec<u8>,
     is_truncated: bool,
     pub(crate) is_open: bool,
+    /// When a request outside a transaction block was first sent.
+    pub(super) sent_at: Option<Instant>,
     /// Whether a transaction block was open before the request.
     pub(crate) in_transaction: bool,
     /// Whether the session had uncaptured state before the request.
@@ -42,6 +45,7 @@ impl RequestLog {
     pub(crate) fn open(&mut self, in_transaction: bool, is_dirty: bool) {
         if !std::mem::replace(&mut self.is_open, true) {
             (self.in_transaction, self.was_dirty) = (in_transaction, is_dirty);
+            self.sent_at = (!in_transaction).then(Instant::now);
         }
     }
 
@@ -168,8 +172,10 @@ pub(crate) struct RequestEffect {
     pub(super) may_commit: bool,
     /// Whether it may call a function whose effects no rollback undoes, such as `dblink_exec`.
     pub(super) calls_code: bool,
-    /// The identifiers of its reads outside a transaction block. They could lead to code that writes.
+    /// The identifiers of its reads. They could lead to code with side effects.
     pub(super) names: BTreeSet<Vec<u8>>,
+    /// Whether one of those reads runs outside a transaction block, and so commits such effects.
+    pub(super) commits_read: bool,
     /// Whether it plans and runs no statement other than `BEGIN`.
     pub(super) is_trivial: bool,
     /// The number of ReadyForQuery messages that answer it.
@@ -196,13 +202,16 @@ impl RequestEffect {
             StatementKind::Begin { .. } => (self.in_block, self.ends_in_transaction) = (true, true),
             StatementKind::Commit => self.ends_in_transaction = false,
             StatementKind::Empty | StatementKind::SessionOnly | StatementKind::Rollback => {}
-            StatementKind::Data | StatementKind::Other if self.in_block => {}
             StatementKind::Data | StatementKind::Other => {
                 let mut names = Vec::new();
-                self.may_commit |= !matches!(
+                let is_read = matches!(
                     read_classifier::classify(text, &mut names),
                     ReadClass::Query | ReadClass::TimeDependent | ReadClass::Introspection
                 );
+                // A write can fire a trigger.
+                self.calls_code |= !is_read;
+                self.may_commit |= !is_read && !self.in_block;
+                self.commits_read |= !self.in_block;
                 self.names.extend(names.into_iter().map(Into::into));
             }
         }

@@ -22,7 +22,7 @@ use tracing::info;
 use crate::auth::credentials::CredentialRegistry;
 use crate::auth::local_catalog::LocalCatalog;
 use crate::frontend::startup::StartupMessage;
-use crate::recovery::{ListenerHold, ListenerState, ProbeRefusals, SharedChecks};
+use crate::recovery::{ListenerEpochs, ListenerHold, ListenerState, ProbeRefusals, SharedChecks};
 use crate::routing::cancel::RemoteCancel;
 use crate::routing::read_consistency::{LsnTracker, ReadWatermark};
 use crate::routing::routes::{ClusterRoutes, Routes, ServerEndpoint};
@@ -46,6 +46,8 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const MARK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval at which they renew their marks until the primary stops.
 const MARK_INTERVAL: Duration = Duration::from_millis(20);
+/// Interval at which requests on a server outside the routes check that it still responds.
+const UNLISTED_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Snapshot of a cluster's routing state, on which sessions base their decisions.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -133,6 +135,7 @@ pub(crate) struct ClusterHandle {
     pub(crate) replies: ReplyGate,
     /// See [`crate::ClusterStats::drained_epoch`].
     pub(crate) drained_epoch: Mutex<Option<u64>>,
+    pub(crate) listener_epochs: Mutex<ListenerEpochs>,
     snapshot: watch::Sender<Arc<RouteSnapshot>>,
     session_counts: Mutex<BTreeMap<String, usize>>,
     watermarks: Mutex<BTreeMap<UserDatabase, Weak<Mutex<ReadWatermark>>>>,
@@ -169,6 +172,7 @@ impl ClusterHandle {
             remote_cancels: OnceLock::new(),
             replies: ReplyGate::default(),
             drained_epoch: Mutex::default(),
+            listener_epochs: Mutex::default(),
             watermarks: Mutex::default(),
         }
     }
@@ -420,9 +424,15 @@ pub(crate) async fn watch_routes(
     drain_changed: watch::Sender<()>,
 ) {
     let mut states = vec![GateStates::default(); handles.len()];
+    let mut unlisted_check = Instant::now();
     loop {
         let latest = routes.borrow_and_update().clone();
-        let (now, mut next) = (Instant::now(), None);
+        let now = Instant::now();
+        if now >= unlisted_check {
+            unlisted_check = now + UNLISTED_CHECK_INTERVAL;
+            sessions.signal_unlisted(&latest);
+        }
+        let mut next = unlisted_check;
         for (handle, GateStates { writes, reads, hold, listeners }) in
             handles.iter().zip(&mut states)
         {
@@ -437,12 +447,14 @@ pub(crate) async fn watch_routes(
             if handle.snapshot().is_reverted_by(&cluster) {
                 sessions.terminate_reverted(name);
             }
-            let has_marked = || {
-                [ListenerState::MarkDue, ListenerState::Marked]
-                    .into_iter()
-                    .any(|state| sessions.has_listener(name, state))
+            let has_marked =
+                || sessions.has_listener(name, &[ListenerState::MarkDue, ListenerState::Marked]);
+            let (awaits_listeners, have_listeners_changed) = {
+                let mut epochs = handle.listener_epochs.lock_unpoisoned();
+                let before = (handle.snapshot().awaits_listeners, epochs.own);
+                let awaits = listeners.update(&cluster, now, &mut epochs, has_marked);
+                (awaits, before != (awaits, epochs.own))
             };
-            let awaits_listeners = listeners.update(&cluster, now, has_marked);
             if handle.update_routes(cluster, closed_until, hold, awaits_listeners) {
                 sessions.signal_cluster(name, signals::CHECK_ROUTES);
             }
@@ -454,7 +466,7 @@ pub(crate) async fn watch_routes(
                     *listeners = ListenerHold::after_epoch(gate.epoch);
                 }
                 gate.is_drained = now >= *gate.mark_deadline.get_or_insert(now + MARK_TIMEOUT)
-                    || !sessions.has_listener(name, ListenerState::MarkDue);
+                    || !sessions.has_listener(name, &[ListenerState::MarkDue]);
             }
             let renews_marks = writes
                 .is_some_and(|gate| gate.is_drained && gate.closed_until(now).is_some())
@@ -470,23 +482,19 @@ pub(crate) async fn watch_routes(
             }
             let gate = writes.or(*reads);
             let drained = gate.filter(|gate| gate.is_drained).map(|gate| gate.epoch);
-            if std::mem::replace(&mut *handle.drained_epoch.lock_unpoisoned(), drained) != drained {
+            if std::mem::replace(&mut *handle.drained_epoch.lock_unpoisoned(), drained) != drained
+                || have_listeners_changed
+            {
                 drain_changed.send_replace(());
             }
             let check = gate.and_then(|gate| gate.next_check(now));
             let poll = awaits_listeners.then(|| now + DRAIN_POLL_INTERVAL);
             let renewal = renews_marks.then(|| now + MARK_INTERVAL);
-            next = [next, check, hold, poll, renewal].into_iter().flatten().min();
+            next = [check, hold, poll, renewal].into_iter().flatten().fold(next, Instant::min);
         }
-        let opens = async {
-            match next {
-                Some(until) => sleep_until(until).await,
-                None => std::future::pending().await,
-            }
-        };
         tokio::select! {
             changed = routes.changed() => if changed.is_err() { return },
-            () = opens => {}
+            () = sleep_until(next) => {}
         }
     }
 }

@@ -22,6 +22,7 @@
 //! | a ReadyForQuery leaves nothing outstanding | [`all_answered`](CommitGuard::settle), before `intercept` |
 //! | after reading replies and before writing them | [`intercept`](CommitGuard::intercept); if `true`, do not write them |
 //! | in each poll, and after `intercept` kept something | [`poll_release`](CommitGuard::poll_release); write what it returns |
+//! | before writing replies | [`has_refused_write`](CommitGuard::has_refused_write); if `true`, buffer them and call `explain_refused_write` |
 //! | before reading from the server | [`is_full`](CommitGuard::is_full); if `true`, do not read |
 //! | to cancel, also for a client that has left | [`cancel`](CommitGuard::cancel); an error ends the session |
 //! | to cancel when the server has answered already | [`cancel_held`](CommitGuard::cancel_held) |
@@ -36,6 +37,7 @@
 mod barrier;
 mod gate;
 mod logical_stream;
+mod refused_write;
 mod side_connection;
 
 use std::pin::Pin;
@@ -114,6 +116,10 @@ pub(crate) struct CommitGuard {
     in_transaction: bool,
     cancel: Option<ForwardedCancel>,
     held: Option<Box<HeldReplies>>,
+    /// Whether the client's port promises a server that accepts writes.
+    expects_writes: bool,
+    /// The errors 25006 among the replies that the client has not been sent.
+    refused_writes: Vec<Vec<u8>>,
 }
 
 /// Epoch value for a connection whose replies are never held, such as one to a standby. Higher than
@@ -156,6 +162,8 @@ impl CommitGuard {
             in_transaction: false,
             cancel: None,
             held: None,
+            expects_writes: !port.is_read_only(),
+            refused_writes: Vec::new(),
         }
     }
 
@@ -166,6 +174,7 @@ impl CommitGuard {
     /// Sets the epoch of the server that replies come from; `None` for a standby.
     pub(crate) fn attach(&mut self, epoch: Option<u64>) {
         self.abandon_cancel();
+        self.refused_writes.clear();
         self.epoch = epoch.filter(|_| !self.is_exempt).unwrap_or(NOT_GUARDED);
         self.stream.iter_mut().for_each(|stream| stream.epoch = epoch);
     }
@@ -179,6 +188,7 @@ impl CommitGuard {
     pub(crate) fn observe(&mut self, tag: u8, body: &[u8]) {
         match tag {
             backend::READY_FOR_QUERY => self.in_transaction = body != [transaction_status::IDLE],
+            backend::ERROR_RESPONSE => self.observe_error(body),
             backend::NOTICE_RESPONSE if is_interrupted_wait(body) => self.wait_interrupted(),
             _ => {}
         }

@@ -107,6 +107,7 @@ impl Scanner {
         let server = connector.connect_as(address, &self.startup, &self.keys).await?;
         let mut server = login::reauthenticate(server, &self.startup, &self.keys).await?.server;
         let stored = self.scan(&mut server).await;
+        self.scans.refresh_code_version(&mut server).await?;
         let _ = server.send(&message(frontend::TERMINATE, b"")).await;
         stored
     }

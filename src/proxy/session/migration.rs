@@ -90,7 +90,7 @@ pub(crate) async fn migrate_session(
             return None;
         }
     };
-    let runs_again = session.relay.recover_request(port, &server, startup, cause).await.ok()?;
+    let runs_again = session.relay.abandon_server(port, &server, startup, cause).await.ok()?;
     let Some(loss) = session.relay.loss() else {
         end_with_unknown_outcome(session, port).await;
         return None;

@@ -279,6 +279,21 @@ impl SessionRegistry {
         in_cluster.for_each(|entry| entry.control.send_signal(order));
     }
 
+    /// Wakes the busy sessions whose server is not in the routes. No change of the routes would
+    /// tell them that its host is lost.
+    pub(crate) fn signal_unlisted(&self, routes: &crate::Routes) {
+        for entry in self.lock().open.values() {
+            let status = &entry.control.status;
+            if status.state().0 == crate::ClientState::Active
+                && let Some((address, _)) = status.attached_backend()
+                && let Some(cluster) = routes.clusters.get(&*entry.cluster)
+                && cluster.servers().all(|server| server.address != address)
+            {
+                entry.control.send_signal(signals::CHECK_ROUTES);
+            }
+        }
+    }
+
     /// Checks whether the cluster's primary can stop without any session losing work.
     pub(crate) fn are_drained(&self, cluster: &str) -> bool {
         let inner = self.lock();
@@ -298,12 +313,12 @@ impl SessionRegistry {
         }
     }
 
-    pub(crate) fn has_listener(&self, cluster: &str, state: ListenerState) -> bool {
+    pub(crate) fn has_listener(&self, cluster: &str, states: &[ListenerState]) -> bool {
         let inner = self.lock();
-        inner
-            .open
-            .values()
-            .any(|entry| entry.control.status.is_listener(state) && *entry.cluster == *cluster)
+        inner.open.values().any(|entry| {
+            states.iter().any(|state| entry.control.status.is_listener(*state))
+                && *entry.cluster == *cluster
+        })
     }
 
     /// Checks whether every session that can migrate has left the servers for whose address

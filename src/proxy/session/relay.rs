@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use crate::auth::login::parse_data_row;
 use crate::backend::own_query::{OwnQuery, QueryProgress};
 use crate::message_stream::{MessageStream, send_and_close};
-use crate::recovery::{CommitProbe, ProbeStep, RequestLog};
+use crate::recovery::{CommitProbe, LostTransaction, ProbeStep, RequestLog};
 use crate::routing::read_consistency::ReadWatermark;
 use crate::session::buffer::{READ_BUFFER, WriteBuffer, poll_read_some};
 use crate::session::commit_guard::{CommitGuard, needs_body};
@@ -74,6 +74,8 @@ pub(crate) enum RelayEvent {
     /// The commit guard has held back the server's replies for too long. The session ends with this
     /// error.
     HeldTooLong(Box<ErrorResponse>),
+    /// The client's next replies wait for [`Relay::explain_refused_write`].
+    WriteRefused,
     /// The client violated the protocol.
     ProtocolViolation,
 }
@@ -220,10 +222,7 @@ pub(crate) struct Relay {
     /// Whether the relay has already told the session that its state, such as settings, may have
     /// changed and must be queried.
     is_change_reported: bool,
-    /// Whether the client has yet to end a transaction that was lost with its server.
-    is_transaction_lost: bool,
-    /// Whether a rollback of that transaction is on its way. The client may only be preparing it.
-    is_rolling_back: bool,
+    lost_transaction: LostTransaction,
     /// Whether the client's partly received request was canceled before it reached a server.
     is_canceled: bool,
     pub(crate) guard: CommitGuard,
@@ -245,14 +244,13 @@ impl Relay {
             (Direction::with_pending(client.unread), Direction::with_pending(server.unread));
         let (client, server) = (client.stream, server.stream);
         let (protocol, trace) = (ProtocolState::default(), None);
-        let (is_held, is_change_reported, is_transaction_lost) = (false, false, false);
         Self {
             client,
             server,
             to_server: up,
             to_client: down,
             protocol,
-            is_held,
+            is_held: false,
             wants_move: false,
             tracker: trace,
             assembler: StatementAssembler::default(),
@@ -265,9 +263,8 @@ impl Relay {
             is_canceled: false,
             is_state_query_due: false,
             is_description_due: false,
-            is_change_reported,
-            is_transaction_lost,
-            is_rolling_back: false,
+            is_change_reported: false,
+            lost_transaction: LostTransaction::None,
             guard,
             withheld: Withheld::default(),
             internal_query: None,
@@ -278,6 +275,12 @@ impl Relay {
     /// Relays bytes until an event needs handling.
     pub(crate) async fn next_event(&mut self) -> RelayEvent {
         poll_fn(|cx| READ_BUFFER.with_borrow_mut(|buffer| self.poll(cx, buffer))).await
+    }
+
+    pub(crate) async fn explain_refused_write(&mut self) {
+        // These are the replies that the commit probe may be waiting for.
+        self.is_blocked = false;
+        self.guard.explain_refused_write(&mut self.to_client.backlog).await;
     }
 
     fn poll(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<RelayEvent> {
@@ -295,6 +298,9 @@ impl Relay {
                 Poll::Ready(Ok(())) => true,
                 Poll::Pending => false,
             };
+            if self.guard.has_refused_write() {
+                return Poll::Ready(RelayEvent::WriteRefused);
+            }
             if let Poll::Ready(released) = self.guard.poll_release(cx) {
                 let released = match released {
                     Ok(released) => released,
@@ -373,8 +379,8 @@ impl Relay {
         }
         let (mut is_rejected, mut step) = (false, ProbeStep::Forward);
         let inspect = |tag, body: &[u8], is_whole| {
-            is_rejected =
-                (self.is_canceled || self.is_transaction_lost) && tag != frontend::TERMINATE;
+            is_rejected = (self.is_canceled || self.lost_transaction == LostTransaction::Open)
+                && tag != frontend::TERMINATE;
             if is_rejected {
                 return ScanAction::Stop;
             }
@@ -538,6 +544,11 @@ impl Relay {
             self.withheld.splits_message |= is_first && summary.splits_message;
             return Ok(());
         }
+        if self.guard.has_refused_write() {
+            self.to_client.backlog.bytes.extend_from_slice(bytes);
+            self.note_delivery(bytes);
+            return Ok(());
+        }
         let sent = self.to_client.backlog.send(bytes, &mut self.client, cx);
         self.note_delivery(bytes);
         sent.map_err(|_| RelayEvent::ClientClosed)
@@ -546,9 +557,8 @@ impl Relay {
     fn note_delivery(&mut self, replies: &[u8]) {
         let is_complete = !self.protocol.is_busy();
         self.request.delivered(replies, is_complete);
-        if is_complete && std::mem::take(&mut self.is_rolling_back) {
-            self.is_transaction_lost =
-                self.protocol.settled_status() == Some(transaction_status::FAILED);
+        if let Some(status) = self.protocol.settled_status() {
+            self.lost_transaction.answered(status);
         }
         if is_complete || self.request.has_replied {
             self.statements.delivered(is_complete);
@@ -699,8 +709,8 @@ impl Relay {
         }
         if let MigrationLoss::Transaction { awaited } = loss {
             (0..awaited).for_each(|_| for_client.extend(transaction_lost_response()));
-            (self.protocol, self.is_transaction_lost) =
-                (ProtocolState::in_failed_transaction(), true);
+            (self.protocol, self.lost_transaction) =
+                (ProtocolState::in_failed_transaction(), LostTransaction::Open);
             self.tracker.iter_mut().for_each(|trace| trace.all_answered(false));
         }
         for_client.splice(..0, self.to_client.backlog.remaining().iter().copied());

@@ -56,7 +56,6 @@ UNION ALL SELECT 'pin', 'it holds an advisory lock', '', '' FROM pg_catalog.pg_l
 pub(crate) fn query_messages(tracker: &SessionTracker, takes_mark: bool) -> Vec<u8> {
     let mut sql = STATE_QUERY.to_owned();
     if takes_mark {
-        sql.insert_str(0, DeliveryMark::COMMENT);
         sql.push_str(&format!(" UNION ALL SELECT 'mark', {}, '', ''", DeliveryMark::EXPRESSION));
     }
     for name in tracker.names.iter().map(|name| quote::literal(name)) {
@@ -93,6 +92,7 @@ pub(crate) struct SessionSnapshot {
     /// The result types of `statements`, which are read only before a major version upgrade.
     result_types: Vec<Option<ResultTypes>>,
     channels: Vec<String>,
+    pub(super) was_asked_for_mark: bool,
     pub(super) delivery_mark: Option<DeliveryMark>,
     /// Reason why the state cannot be restored on another server.
     pub(crate) pin_reason: Option<String>,
@@ -143,7 +143,10 @@ impl SessionSnapshot {
                     state.statements.push((name, sql, types.collect()));
                 }
                 ("channel", _) => state.channels.push(name),
-                ("mark", _) => state.delivery_mark = DeliveryMark::parse(name.as_bytes()),
+                ("mark", _) => {
+                    state.was_asked_for_mark = true;
+                    state.delivery_mark = DeliveryMark::parse(name.as_bytes());
+                }
                 ("pin", _) => state.pin_reason = Some(name),
                 _ => {}
             }

@@ -26,7 +26,7 @@ use crate::pool::server::timed_out;
 use crate::pool::session_state::{Mobility, SessionState};
 use crate::pool::slot::SlotUsage;
 use crate::reasons::PinReason;
-use crate::recovery::CommitProbe;
+use crate::recovery::{CommitProbe, LostTransaction};
 use crate::routing::read_consistency::wait_for_catch_up;
 use crate::session::registry::signals;
 use crate::session::relay::{enter_failed_transaction, transaction_lost_response};
@@ -147,6 +147,12 @@ impl Attachment<'_> {
                     && self.is_reported_unchanged()
             }
         };
+        // The inspection then shows the client's last statement in `pg_stat_activity` again.
+        let is_version_due = !is_final && self.is_code_version_due();
+        if is_version_due {
+            Box::pin(self.read_code_version()).await?;
+        }
+        let is_unchanged = is_unchanged && !is_version_due;
         if is_unchanged {
             self.server.slot.pool.counters.count_skipped_inspection();
             let SessionState { trace, statements, custom_settings, .. } = &mut self.client.session;
@@ -212,7 +218,23 @@ impl Attachment<'_> {
         }
     }
 
+    fn is_code_version_due(&self) -> bool {
+        self.server.epoch.is_some() && self.server.slot.pool.group.scans.code_version.is_due()
+    }
+
+    async fn read_code_version(&mut self) -> Result<(), Error> {
+        let (backend, server, mut notifications) = (self.backend(), &mut *self.server, Vec::new());
+        let scans = &server.slot.pool.group.scans;
+        let read =
+            scans.read_code_version(&mut server.wire, &mut server.backend, &mut notifications);
+        let result = backend.with_timeout(self.port, read).await;
+        self.after_internal(notifications, result)
+    }
+
     pub(super) async fn prepare_unused_backend(&mut self) -> Result<(), AttachmentEnd> {
+        if self.is_code_version_due() {
+            self.read_code_version().await.map_err(|_| AttachmentEnd::Discard)?;
+        }
         if self.client.session.probe.is_some() && self.server.epoch.is_some() {
             match self.query_once(CommitProbe::TIMELINE_QUERY).await {
                 Ok(results) => {
@@ -667,7 +689,7 @@ impl Attachment<'_> {
         if let ResumeTransaction::Lost(awaited) = resume {
             (0..awaited)
                 .for_each(|_| self.client.to_client.bytes.extend(transaction_lost_response()));
-            self.is_lost = true;
+            self.lost_transaction = LostTransaction::Open;
         }
         Ok(())
     }

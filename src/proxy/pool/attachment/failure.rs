@@ -5,19 +5,18 @@ use quorate_pgwire::error_response::{ErrorResponse, error_field};
 use quorate_pgwire::frames::{self, HEADER_BYTES};
 use quorate_pgwire::protocol::{field, frontend, transaction_status};
 use quorate_pgwire::sql::{Lexer, split_cstring};
-use quorate_types::lock::MutexExt;
 use tokio::time::Instant;
 use tracing::warn;
 
 use super::{Attachment, AttachmentEnd, ClientPhase};
 use crate::auth::login::LoginFailure;
-use crate::pool::client::ResumeTransaction;
+use crate::pool::client::{PooledClient, ResumeTransaction};
 use crate::pool::exchange::Interruption;
 use crate::pool::internal::{Error, InternalBatch};
 use crate::pool::session_state::Mobility;
 use crate::recovery::{
-    Answer, CommitProgress, InterruptedRequest, InterruptedSession, LossCause, LostServer,
-    NOTIFICATION_GAP, Recovery,
+    ClientLink, InterruptedRequest, InterruptedSession, LossCause, LostServer, NOTIFICATION_GAP,
+    Recovery,
 };
 use crate::session::buffer::WriteBuffer;
 use crate::session::snapshot::unrestorable;
@@ -38,6 +37,10 @@ pub(super) const NOT_CAPTURED: &str = "its latest session state had not been cap
 pub(super) fn cannot_migrate(reason: &str) -> AttachmentEnd {
     let text = format!("the session lost its server connection and cannot be migrated: {reason}");
     ErrorResponse::primary_changed(text).into()
+}
+
+fn client_closed(_: std::io::Error) -> AttachmentEnd {
+    AttachmentEnd::Session(LoginFailure::ClientClosed)
 }
 
 pub(super) fn sqlstate(error: &[u8]) -> &str {
@@ -206,22 +209,15 @@ impl Attachment<'_> {
         }
     }
 
-    async fn answer(&mut self, answer: &Answer) -> Result<(), AttachmentEnd> {
-        let client = &mut *self.client;
-        client.request.close();
-        let sent =
-            answer.send(&mut client.wire.stream, &mut client.wire.unread, &mut client.to_client);
-        sent.await.map_err(|_| AttachmentEnd::Session(LoginFailure::ClientClosed))
-    }
-
     /// Reports a lost transaction to the client when it tries to continue it.
     pub(super) async fn reject_lost(&mut self) -> Result<(), AttachmentEnd> {
-        let answer =
-            Answer::for_lost_transaction(&self.client.wire.unread, &self.client.session.statements);
-        self.is_lost = answer.as_ref().is_some_and(|answer| answer.in_transaction);
-        self.is_rolling_back = answer.is_none();
-        let Some(answer) = answer else { return Ok(()) };
-        self.answer(&answer).await?;
+        let PooledClient { request, wire, to_client: backlog, session, .. } = &mut *self.client;
+        let Some(answer) = self.lost_transaction.reject(&wire.unread, &session.statements) else {
+            return Ok(());
+        };
+        let client =
+            ClientLink { request, stream: &mut wire.stream, input: &mut wire.unread, backlog };
+        answer.send(client).await.map_err(client_closed)?;
         if !answer.in_transaction {
             // The next poll finishes the transaction.
             self.phase = ClientPhase::Busy;
@@ -232,66 +228,55 @@ impl Attachment<'_> {
         Ok(())
     }
 
-    /// Requeues or answers the request that the lost server leaves unanswered, if that is safe.
+    /// Has the unanswered request recovered, and forgets that it was sent to the lost server.
     /// Returns whether it will run again.
-    async fn recover_request(&mut self, cause: LossCause) -> Result<bool, AttachmentEnd> {
+    async fn abandon_server(&mut self, cause: LossCause) -> Result<bool, AttachmentEnd> {
         let (server, client) = (self.as_lost(), &mut *self.client);
         client.open.control.status.needs_primary(false);
-        let session = &mut client.session;
-        let request = InterruptedRequest {
-            log: &client.request,
-            effect: client.request.effect(&session.statements),
-            commit: session
-                .probe
-                .as_mut()
-                .map_or(CommitProgress::Untracked, |probe| probe.interrupt()),
-            cause,
+        let PooledClient { request, wire, to_client: backlog, session, guard, .. } = client;
+        let may_continue =
+            cause != LossCause::Closed && !request.is_canceled && !request.was_resent;
+        let interrupted = InterruptedRequest {
+            effect: request.effect(&session.statements),
             is_dirty: session.trace.is_dirty,
+            client: ClientLink {
+                request,
+                stream: &mut wire.stream,
+                input: &mut wire.unread,
+                backlog,
+            },
+            watermark: client.watermark.as_deref(),
+            probe: session.probe.as_deref_mut(),
+            cause,
         };
-        let (startup, guard) = (&*self.server.class.start, &client.guard);
-        let interrupted = InterruptedSession { port: self.port, server: &server, startup, guard };
-        let mut runs_again = false;
-        let in_transaction = match interrupted.recover(request, &client.open.control).await {
-            Recovery::Unknown => {
-                session.statements.rollback();
-                return Ok(false);
-            }
-            Recovery::Resend => {
-                let in_transaction = client.request.in_transaction;
+        let startup = &*self.server.class.start;
+        let lost = InterruptedSession { port: self.port, server: &server, startup, guard };
+        let recovery =
+            lost.recover(interrupted, &client.open.control).await.map_err(client_closed)?;
+        if recovery != Recovery::Committed {
+            session.statements.rollback();
+        }
+        match recovery {
+            Recovery::Unknown => return Ok(false),
+            Recovery::Requeued { .. } => {
                 // A read-only transaction continues on the next server.
-                self.is_movable &= cause != LossCause::Closed
-                    && !client.request.is_canceled
-                    && !client.request.was_resent;
-                runs_again = !in_transaction || self.is_movable;
-                session.statements.rollback();
-                client.request.requeue(&mut client.wire.unread);
-                (client.request.was_resent, client.needs_primary) = (runs_again, true);
-                in_transaction
+                self.is_movable &= may_continue;
+                request.was_resent |= self.is_movable;
+                client.needs_primary = true;
             }
-            Recovery::Committed(answer) => {
-                self.exchange.observed.touched_and_committed |= session.trace.is_dirty;
-                client
-                    .watermark
-                    .iter()
-                    .for_each(|mark| mark.lock_unpoisoned().record_primary_use());
-                self.answer(&answer).await?;
-                false
+            Recovery::Committed => {
+                self.exchange.observed.touched_and_committed |= session.trace.is_dirty
             }
-            Recovery::Failed(answer) => {
-                session.statements.rollback();
-                self.is_movable &= !answer.in_transaction;
-                self.answer(&answer).await?;
-                answer.in_transaction
-            }
-        };
-        self.exchange.abandon_requests(match in_transaction {
+            Recovery::Failed { in_transaction } => self.is_movable &= !in_transaction,
+        }
+        self.exchange.abandon_requests(match recovery.in_transaction() {
             true if self.is_movable => self.exchange.status,
             true => transaction_status::FAILED,
             false => transaction_status::IDLE,
         });
         self.to_server = WriteBuffer::default();
         self.client.guard.discard_held();
-        Ok(runs_again)
+        Ok(self.client.request.was_resent)
     }
 
     /// Handles a broken connection, or a fatal `error` from the server.
@@ -350,7 +335,7 @@ impl Attachment<'_> {
         }
         let mut runs_again = false;
         if self.client.request.is_open && (!self.exchange.is_settled() || withholds_replies(self)) {
-            match self.recover_request(cause).await {
+            match self.abandon_server(cause).await {
                 Ok(is_resent) => runs_again = is_resent,
                 Err(end) => return end,
             }

@@ -17,7 +17,7 @@ use crate::pool::exchange::{Interruption, SendStop};
 use crate::pool::library::flag;
 use crate::pool::session_state::Mobility;
 use crate::pool::slot::SlotUsage;
-use crate::recovery::ListenerState;
+use crate::recovery::{ListenerState, LostTransaction};
 use crate::session::StandbyRouting;
 use crate::session::buffer::{READ_BUFFER, WriteBuffer, poll_read_some};
 use crate::session::registry::signals;
@@ -44,6 +44,8 @@ pub(super) enum ForwardEvent {
     LostTransaction,
     /// A switchover waits for the listener's delivery mark.
     MarkDue,
+    /// The client's next replies wait until it is known why the primary has refused a write.
+    WriteRefused,
     Interrupted(Interruption),
     ServerLost,
     End(LoginFailure),
@@ -89,6 +91,9 @@ impl Attachment<'_> {
 
         loop {
             let has_received = self.poll_replies(cx, buffer, out)?.is_ready();
+            if self.client.guard.has_refused_write() {
+                return Err(ForwardEvent::WriteRefused);
+            }
             if self.phase == ClientPhase::Busy && self.is_settled() {
                 self.finish_batch()?;
             }
@@ -260,15 +265,17 @@ impl Attachment<'_> {
             // The next poll registers for their release.
             return cx.waker().wake_by_ref();
         }
-        if client.to_client.send(replies, &mut client.wire.stream, cx).is_err() {
+        if client.guard.has_refused_write() {
+            client.to_client.bytes.extend_from_slice(replies);
+        } else if client.to_client.send(replies, &mut client.wire.stream, cx).is_err() {
             self.note_disconnect();
         }
         self.note_delivery(replies);
     }
 
     fn note_delivery(&mut self, replies: &[u8]) {
-        if self.exchange.is_settled() && std::mem::take(&mut self.is_rolling_back) {
-            self.is_lost = self.exchange.status == transaction_status::FAILED;
+        if self.exchange.is_settled() {
+            self.lost_transaction.answered(self.exchange.status);
         }
         let request = &mut self.client.request;
         request.delivered(replies, self.exchange.is_settled());
@@ -354,7 +361,7 @@ impl Attachment<'_> {
                 }
             }
         }
-        if self.is_lost {
+        if self.lost_transaction == LostTransaction::Open {
             return Err(ForwardEvent::LostTransaction);
         }
         if self.is_routed() && (self.phase == ClientPhase::Idle || self.is_movable) {

@@ -7,16 +7,15 @@ use crate::recovery::{DeliveryMark, InterruptedSession, NOTIFICATION_GAP};
 
 impl Attachment<'_> {
     pub(super) async fn take_delivery_mark(&mut self) -> Result<(), AttachmentEnd> {
-        let mark = match self
-            .query_once(&format!("{} SELECT {}", DeliveryMark::COMMENT, DeliveryMark::EXPRESSION))
-            .await
-        {
+        let mark = match self.query_once(&format!("SELECT {}", DeliveryMark::EXPRESSION)).await {
             Ok(results) => results.value(0, 0).and_then(DeliveryMark::parse),
             Err(Error::Statement(_)) => None,
             Err(error) => return Err(self.on_internal_error(error).await),
         };
-        self.client.open.control.status.marked(mark.is_some());
-        self.client.session.delivery_mark = mark.map(|mark| Box::new((self.as_lost(), mark)));
+        self.client.open.control.status.marked(true);
+        if let Some(mark) = mark {
+            self.client.session.delivery_mark = Some(Box::new((self.as_lost(), mark)));
+        }
         Ok(())
     }
 

@@ -14,15 +14,23 @@ use super::{
 };
 use crate::auth::login::LoginFailure;
 use crate::message_stream::MessageStream;
-use crate::pool::internal::{self, Error, InternalBatch};
+use crate::pool::internal::{self, Error, InternalBatch, column};
 use crate::pool::session_state::BackendState;
+use crate::recovery::CodeVersion;
 use crate::sql::stored_settings::{self, PG_PROC_SUBSTITUTE, PLANNER_SETTINGS, StoredSettings};
 
 /// The scans of the databases that have clients, by cluster and database.
 #[derive(Debug)]
 pub(crate) struct ScanRegistry {
     stateless_extensions: Arc<[String]>,
-    databases: Mutex<BTreeMap<[String; 2], Weak<DatabaseScans>>>,
+    databases: Mutex<BTreeMap<[String; 2], RegisteredDatabase>>,
+}
+
+#[derive(Debug, Default)]
+struct RegisteredDatabase {
+    scans: Weak<DatabaseScans>,
+    /// Outlives the last client, so that short sessions do not each read it.
+    code_version: Arc<CodeVersion>,
 }
 
 impl ScanRegistry {
@@ -33,11 +41,15 @@ impl ScanRegistry {
     pub(crate) fn of(&self, cluster: &str, database: &str) -> Arc<DatabaseScans> {
         let (key, mut databases) =
             ([cluster, database].map(str::to_owned), self.databases.lock_unpoisoned());
-        databases.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let stateless_extensions = self.stateless_extensions.clone();
-            let scans = Arc::new(DatabaseScans { stateless_extensions, latest: Mutex::default() });
-            databases.retain(|_, scans| scans.strong_count() > 0);
-            databases.insert(key, Arc::downgrade(&scans));
+        databases.get(&key).and_then(|known| known.scans.upgrade()).unwrap_or_else(|| {
+            databases.retain(|_, old| old.scans.strong_count() > 0 || !old.code_version.is_due());
+            let entry = databases.entry(key).or_default();
+            let scans = Arc::new(DatabaseScans {
+                stateless_extensions: self.stateless_extensions.clone(),
+                latest: Mutex::default(),
+                code_version: entry.code_version.clone(),
+            });
+            entry.scans = Arc::downgrade(&scans);
             scans
         })
     }
@@ -47,9 +59,47 @@ impl ScanRegistry {
 pub(crate) struct DatabaseScans {
     stateless_extensions: Arc<[String]>,
     latest: Mutex<Option<Arc<CatalogScan>>>,
+    pub(crate) code_version: Arc<CodeVersion>,
 }
 
 impl DatabaseScans {
+    /// Updates [`Self::code_version`], unless the server refuses. The caller sets the deadline.
+    pub(in crate::pool) async fn read_code_version(
+        &self,
+        wire: &mut MessageStream,
+        backend: &mut BackendState,
+        for_client: &mut Vec<u8>,
+    ) -> Result<(), Error> {
+        self.code_version.requested();
+        let read = async {
+            if query(wire, backend, &[PG_PROC_PRIVILEGE_QUERY], for_client).await?.is_empty() {
+                return Ok(Vec::new());
+            }
+            let sql = format!("SELECT {}", CodeVersion::EXPRESSION);
+            query(wire, backend, &[CodeVersion::PLANNER_SETTINGS, &sql], for_client).await
+        };
+        match read.await {
+            Ok(rows) => rows.iter().for_each(|row| self.code_version.received(column(row, 0))),
+            Err(Error::Statement(_)) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Updates [`Self::code_version`] if that is due, on a connection outside the pools. The caller
+    /// sets the deadline.
+    pub(crate) async fn refresh_code_version(
+        &self,
+        wire: &mut MessageStream,
+    ) -> Result<(), LoginFailure> {
+        if self.code_version.is_due() {
+            let mut backend = BackendState::default();
+            let read = self.read_code_version(wire, &mut backend, &mut Vec::new()).await;
+            finish_unpooled(wire, backend, read).await?;
+        }
+        Ok(())
+    }
+
     /// Returns a scan that matches a server's catalogs. `previous` is the last one that did. The
     /// caller sets the deadline.
     pub(super) async fn scan(
@@ -72,6 +122,7 @@ impl DatabaseScans {
         {
             return Ok(scan);
         }
+        self.read_code_version(wire, backend, for_client).await?;
         let sql = with(PG_PROC_SUBSTITUTE, LIBRARIES_QUERY);
         let libraries = query(wire, backend, &[&sql], for_client).await?;
         let scan = CatalogScan::of_libraries(&libraries, &self.stateless_extensions);
@@ -90,19 +141,26 @@ impl DatabaseScans {
         &self,
         wire: &mut MessageStream,
     ) -> Result<Option<Arc<StoredSettings>>, LoginFailure> {
-        let (mut backend, mut ignored) = (BackendState::default(), Vec::new());
-        let scanned = async {
-            let scan = self.scan(wire, &mut backend, None, &mut ignored).await?;
-            let mut cleanup = InternalBatch::default();
-            backend.internal.take_names().for_each(|name| cleanup.close(name.as_bytes()));
-            internal::run(wire, &mut backend, cleanup, &mut ignored).await.map(|_| scan)
-        };
-        match scanned.await {
-            Ok(scan) => Ok(Some(scan.settings.clone())),
-            Err(Error::Statement(_)) => Ok(None),
-            Err(Error::Connection(failure)) => {
-                Err(LoginFailure::TryNextServer(failure.to_string()))
-            }
-        }
+        let mut backend = BackendState::default();
+        let scanned = self.scan(wire, &mut backend, None, &mut Vec::new()).await;
+        Ok(finish_unpooled(wire, backend, scanned).await?.map(|scan| scan.settings.clone()))
+    }
+}
+
+/// Closes the statements that have produced `result`. `None` if the server has refused one.
+async fn finish_unpooled<T>(
+    wire: &mut MessageStream,
+    mut backend: BackendState,
+    result: Result<T, Error>,
+) -> Result<Option<T>, LoginFailure> {
+    let closed = async {
+        let (value, mut cleanup) = (result?, InternalBatch::default());
+        backend.internal.take_names().for_each(|name| cleanup.close(name.as_bytes()));
+        internal::run(wire, &mut backend, cleanup, &mut Vec::new()).await.map(|_| value)
+    };
+    match closed.await {
+        Ok(value) => Ok(Some(value)),
+        Err(Error::Statement(_)) => Ok(None),
+        Err(Error::Connection(failure)) => Err(LoginFailure::TryNextServer(failure.to_string())),
     }
 }

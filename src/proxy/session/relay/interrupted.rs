@@ -5,21 +5,20 @@ use std::io;
 use quorate_pgwire::error_response::ErrorResponse;
 use quorate_pgwire::frames::message;
 use quorate_pgwire::protocol::frontend;
-use quorate_types::lock::MutexExt;
 
 use super::{Direction, Relay, Withheld};
 use crate::backend::own_query::OwnQuery;
 use crate::frontend::startup::StartupMessage;
 use crate::recovery::{
-    Answer, CommitProgress, InterruptedRequest, InterruptedSession, LossCause, LostServer, Recovery,
+    Answer, ClientLink, InterruptedRequest, InterruptedSession, LossCause, LostServer, Recovery,
 };
 use crate::session::ProxyPort;
 use crate::session::protocol_state::ProtocolState;
 
 impl Relay {
-    /// Requeues or answers the request that a lost server leaves unanswered, if that is safe.
+    /// Has the unanswered request recovered, and forgets that it was sent to the lost server.
     /// Returns whether it will run again. An error means that the client is gone.
-    pub(crate) async fn recover_request(
+    pub(crate) async fn abandon_server(
         &mut self,
         port: &ProxyPort,
         server: &LostServer,
@@ -29,42 +28,35 @@ impl Relay {
         if !self.request.is_open || !self.is_client_at_boundary() {
             return Ok(false);
         }
+        let (has_replied, was_dirty) = (self.request.has_replied, self.request.was_dirty);
         let request = InterruptedRequest {
-            log: &self.request,
             effect: self.request.effect(&self.statements),
-            commit: self
-                .probe
-                .as_mut()
-                .map_or(CommitProgress::Untracked, |probe| probe.interrupt()),
-            cause,
             is_dirty: self.has_unknown_state(),
+            client: ClientLink {
+                request: &mut self.request,
+                stream: &mut self.client,
+                input: &mut self.to_server.pending,
+                backlog: &mut self.to_client.backlog,
+            },
+            watermark: self.watermark.as_deref(),
+            probe: self.probe.as_deref_mut(),
+            cause,
         };
         let session = InterruptedSession { port, server, startup, guard: &self.guard };
-        let recovery = session.recover(request, &self.control).await;
-        if self.request.has_replied || matches!(recovery, Recovery::Committed(_)) {
+        let recovery = session.recover(request, &self.control).await?;
+        if has_replied || recovery == Recovery::Committed {
             self.statements.delivered(true);
-        } else if let (Some(tracker), Recovery::Resend | Recovery::Failed(_)) =
-            (&mut self.tracker, &recovery)
+        } else if let Some(tracker) =
+            self.tracker.as_mut().filter(|_| recovery != Recovery::Unknown)
         {
             // As far as the client can tell, the request has never run.
-            tracker.is_dirty = self.request.was_dirty;
+            tracker.is_dirty = was_dirty;
         }
         self.statements.discard_pending();
-        let in_transaction = match recovery {
-            Recovery::Unknown => return Ok(false),
-            Recovery::Resend => {
-                let in_transaction = self.request.in_transaction;
-                self.request.requeue(&mut self.to_server.pending);
-                self.request.was_resent = !in_transaction;
-                in_transaction
-            }
-            Recovery::Committed(answer) | Recovery::Failed(answer) => {
-                self.watermark.iter().for_each(|mark| mark.lock_unpoisoned().record_primary_use());
-                self.answer(&answer).await?;
-                answer.in_transaction
-            }
-        };
-        self.protocol = match in_transaction {
+        if recovery == Recovery::Unknown {
+            return Ok(false);
+        }
+        self.protocol = match recovery.in_transaction() {
             true => ProtocolState::in_failed_transaction(),
             false => ProtocolState::default(),
         };
@@ -77,10 +69,13 @@ impl Relay {
     }
 
     async fn answer(&mut self, answer: &Answer) -> io::Result<()> {
-        self.request.close();
-        answer
-            .send(&mut self.client, &mut self.to_server.pending, &mut self.to_client.backlog)
-            .await?;
+        let client = ClientLink {
+            request: &mut self.request,
+            stream: &mut self.client,
+            input: &mut self.to_server.pending,
+            backlog: &mut self.to_client.backlog,
+        };
+        answer.send(client).await?;
         self.to_server.needs_scan = !self.to_server.pending.is_empty();
         Ok(())
     }
@@ -92,9 +87,7 @@ impl Relay {
                 .answer(&Answer::failure(ErrorResponse::query_canceled(), 0, true, false))
                 .await;
         }
-        let answer = Answer::for_lost_transaction(&self.to_server.pending, &self.statements);
-        self.is_transaction_lost = answer.as_ref().is_some_and(|answer| answer.in_transaction);
-        self.is_rolling_back = answer.is_none();
+        let answer = self.lost_transaction.reject(&self.to_server.pending, &self.statements);
         let Some(answer) = answer else { return Ok(()) };
         if !answer.in_transaction {
             self.protocol = ProtocolState::default();

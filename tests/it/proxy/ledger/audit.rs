@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use quorate_harness::Cluster;
 
 use super::clients::{Key, Reply};
-use super::faults::{Fault, InDoubt, Lookup, Round};
+use super::faults::{InDoubt, Round};
 
 /// Counts that must stay 0.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -28,10 +28,6 @@ pub struct Audit {
     pub reused_ids: usize,
     /// Reads that got 40001 because they might have crashed their server.
     reads_not_resent: usize,
-    /// Writes that got 25006 from a primary that had noticed its partition.
-    refused_as_read_only: usize,
-    /// Commits that got 08007 because a primary can vouch only for the IDs of its predecessor.
-    unknown_after_two_failovers: usize,
 }
 
 impl Audit {
@@ -49,17 +45,10 @@ impl Audit {
             if is_ok || (is_aborted && (step == "insert" || step == "commit")) {
                 continue;
             }
-            if result == "08007" && step == "commit" && round.2 == Lookup::AfterSecondFailover {
-                self.unknown_after_two_failovers += 1;
-                continue;
-            }
-            if result == "25006" && round.0 == Fault::Partition {
-                self.refused_as_read_only += 1;
-                continue;
-            }
             // JDBC sends BEGIN together with a read.
             let reads = step == "read" || (step == "begin" && key.0.starts_with("jdbc/"));
-            if is_aborted && reads && round.closes_connections() {
+            let is_suspect = message.contains("may have crashed its server");
+            if is_aborted && reads && is_suspect && round.closes_connections() {
                 self.reads_not_resent += 1;
                 continue;
             }
@@ -87,7 +76,7 @@ pub async fn count_wrong_outcomes(cluster: &Cluster, replies: &[Reply]) -> usize
         let is_right = match (&*reply.step, &*reply.result) {
             (_, "mismatch") => false,
             ("commit", "ok") => count == 1,
-            (_, "40001" | "25006") => count == 0,
+            (_, "40001") => count == 0,
             ("commit", _) => count <= 1,
             _ => count == 0,
         };

@@ -2,7 +2,7 @@
 //!
 //! A session is named `DRIVER/PORT/KIND` and numbers its requests. After each, it prints
 //! `SESSION NUMBER STEP RESULT [MESSAGE]`. It never repeats a request, and reconnects after any
-//! error except 40001 and 25006. Its rows take its name from a setting, so lost state shows too.
+//! error except 40001. Its rows take its name from a setting, so lost state shows too.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -133,9 +133,6 @@ impl Round {
         // A session's first success may be a reply from before the fault.
         clients.wait_for_successes(2).await;
         repair(cluster, node).await;
-        if lookup == Lookup::AfterSecondFailover {
-            clients.wait_until_established().await;
-        }
         in_doubt
     }
 }

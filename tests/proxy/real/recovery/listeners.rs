@@ -15,6 +15,22 @@ async fn commit_and_replay(failover: &Failover, expression: &str) {
         .await;
 }
 
+/// Declares, as the agent does, that all commits have signaled, and waits until `count` listeners
+/// have seen that.
+async fn allow_marks(failover: &Failover, count: usize) {
+    let declare = "SELECT clock_timestamp()::text FROM pg_advisory_lock_shared(1903521651, \
+        pg_snapshot_xmax(pg_current_snapshot())::text::int)";
+    for sql in [declare, "SELECT now()::text", "SELECT now()::text"] {
+        let now = query_value(&failover.admin, sql).await;
+        until_backends(
+            &failover.admin,
+            count,
+            &format!("query_start > '{now}'::timestamptz + '30 ms'"),
+        )
+        .await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn listeners_migrate_before_senders_continue() {
     let failover = Failover::start(false, "").await;
@@ -32,11 +48,7 @@ async fn listeners_migrate_before_senders_continue() {
         sender.start("Q NOTIFY news, 'after'").await;
     }
     commit_and_replay(&failover, "'the agent'").await;
-    let now = query_value(&failover.admin, "SELECT now()::text").await;
-    let renewed = format!(
-        "query LIKE '/* delivery mark */%' AND query_start > '{now}'::timestamptz + '50 ms'"
-    );
-    until_backends(&failover.admin, listeners.len(), &renewed).await;
+    allow_marks(&failover, listeners.len()).await;
     failover.old.stop();
     let _agent = failover.promote().await;
     failover.activate();
@@ -55,9 +67,12 @@ async fn listeners_migrate_before_senders_continue() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_listener_that_may_have_missed_a_notification_is_disconnected() {
-    for (is_planned, on_old, on_new) in
-        [(false, "", ""), (true, "pg_notify('news', '')", ""), (true, "", "NOTIFY news")]
-    {
+    for (is_planned, has_signaled, on_old, on_new) in [
+        (false, false, "", ""),
+        (true, false, "", ""),
+        (true, true, "pg_notify('news', '')", ""),
+        (true, true, "", "NOTIFY news"),
+    ] {
         let failover = Failover::start(false, "").await;
         let mut listeners = Vec::new();
         for port in failover.ports {
@@ -67,6 +82,9 @@ async fn a_listener_that_may_have_missed_a_notification_is_disconnected() {
             failover.proxy.drain(routes_with_primary(1, &failover.link.endpoint)).await;
         } else {
             until_backends(&failover.admin, 3, "state = 'idle' AND query = '-- LISTEN news'").await;
+        }
+        if has_signaled {
+            allow_marks(&failover, listeners.len()).await;
         }
         failover.link.cut();
         if !on_old.is_empty() {

@@ -229,3 +229,30 @@ async fn a_revoked_probe_fails_one_commit() {
     }
     assert_eq!(query_value(&failover.admin, "SELECT count(*)::text FROM t").await, "6");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_on_a_cut_off_primary_can_be_retried() {
+    let failover = Failover::start(true, "").await;
+    let mut clients = Vec::new();
+    for port in failover.ports {
+        let mut client = RawClient::after(port, "Q BEGIN READ ONLY").await;
+        assert_eq!(client.run("Q DELETE FROM t").await, "[25006]<E>");
+        clients.push(client);
+    }
+    for sql in [
+        "SET quorate.read_only = ''",
+        "ALTER SYSTEM SET quorate.read_only = on",
+        "ALTER SYSTEM SET default_transaction_read_only = on",
+        "SELECT pg_reload_conf()",
+    ] {
+        failover.admin.batch_execute(sql).await.expect(sql);
+    }
+    for client in &mut clients {
+        client.run("Q ROLLBACK").await;
+        until("the write fails with 40001", async || {
+            client.run("P :DELETE FROM t|B|E|S").await == "12[40001]<I>"
+        })
+        .await;
+        assert_eq!(client.run("Q BEGIN; DELETE FROM t").await, "C[40001]<E>");
+    }
+}

@@ -57,7 +57,9 @@ async fn harmless_requests_are_resent() {
     let long = format!("Q SELECT '{}'", "x".repeat(150_000));
     let cases = [
         ("Q", "Q BEGIN", "C<T>"),
-        ("Q", "P :BEGIN|B|E|P s:DELETE FROM t|B s|E|S", "12C12C<T>"),
+        ("Q", "P :BEGIN|B|E|P s:DELETE FROM t|B s|E|S", "[40001]<E>"),
+        ("Q", "P :BEGIN|B|E|P s:TABLE t|B s|E|S", "12C12C<T>"),
+        ("Q", "P :BEGIN|B|E|P s:TABLE claims|B s|E|S", "[40001]<E>"),
         ("Q", "Q BEGIN; SELECT claim()", "[40001]<E>"),
         ("Q", "P s:DELETE FROM t|S", "1<I>"),
         ("Q", "Q TABLE t", "TC<I>"),
@@ -103,18 +105,43 @@ async fn assert_replies(clients: &mut [RawClient], expected: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_that_may_write_is_not_resent() {
-    for (on_old, ddl) in [
-        ("CREATE OR REPLACE FUNCTION claim() RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT 1'", ""),
-        ("", "DROP VIEW claims; CREATE TABLE claims ()"),
+    let view = "CREATE VIEW v AS SELECT claim(); GRANT ALL ON v TO app";
+    let secured = "CREATE TABLE r AS SELECT 1; CREATE POLICY p ON r USING (claim() = 0); \
+        ALTER TABLE r ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY";
+    let function = "CREATE FUNCTION f(one) RETURNS int LANGUAGE sql AS 'SELECT claim()'";
+    for (at_start, after_login, read, before_reply) in [
+        ("", "", "TABLE claims", ""),
+        ("", "", "TABLE claims", "DROP VIEW claims; CREATE TABLE claims ()"),
+        (secured, "", "TABLE r", "ALTER TABLE r DISABLE ROW LEVEL SECURITY"),
+        ("", view, "TABLE v", "DROP VIEW v"),
+        ("", function, "SELECT one.f FROM one", "DROP FUNCTION f"),
     ] {
-        let failover = Failover::start(false, SCHEMA).await;
-        let requests = [", claim()", " FROM claims", ""].map(|rest| format!("Q {SLOW_READ}{rest}"));
-        let mut clients = start_sleeping(&failover, &requests.each_ref().map(String::as_str)).await;
-        failover.admin.batch_execute(on_old).await.expect(on_old);
+        let schema = format!("{SCHEMA}; CREATE TABLE one AS SELECT 1; {at_start}");
+        let failover = Failover::start(false, &schema).await;
+        let mut clients = Vec::new();
+        for port in failover.ports {
+            clients.push(RawClient::connect(port).await);
+        }
+        // Each pooled client gets a connection of its own.
+        for script in ["Q BEGIN", "Q ROLLBACK"] {
+            for client in &mut clients {
+                client.run(script).await;
+            }
+        }
+        failover.admin.batch_execute(after_login).await.expect(after_login);
+        // The proxy cannot tell a lost request from a lost reply.
+        failover.link.cut();
+        for client in &mut clients {
+            client.start(&format!("Q {read}")).await;
+        }
+        failover.link.until_swallowed(clients.len()).await;
+        failover.admin.batch_execute(before_reply).await.expect(before_reply);
         until_replayed(&failover.old, &failover.new).await;
-        failover.promote().await.batch_execute(ddl).await.expect(ddl);
+        failover.promote().await;
         failover.activate();
-        assert_replies(&mut clients, &["[08007]", "[08007]", "TDC<I>"]).await;
+        for client in &mut clients {
+            assert_eq!(client.replies().await, "[08007]", "{read}; {before_reply}");
+        }
     }
 }
 
@@ -227,10 +254,22 @@ async fn readers_survive_the_loss_and_the_promotion_of_their_standby() {
     reader.start("Q SELECT 1").await;
     pooled.start("Q SELECT 1").await;
     link.until_swallowed(2).await;
-    proxy.set_routes(routes(failover.new.endpoint()));
+    let next = Link::to(&failover.new).await;
+    proxy.set_routes(routes(next.endpoint.clone()));
     assert_eq!(reader.replies().await, "TDC<I>");
     assert_eq!(pooled.replies().await, "TDC<T>");
     assert_eq!(open.run("Q COMMIT").await, "[40001]<I>");
+
+    // No route changes when a host is lost after its standby has dropped out.
+    proxy.set_routes(routes(failover.new.endpoint()));
+    for client in [&mut reader, &mut open] {
+        assert_eq!(client.run(on_standby).await, "TDC<I>");
+    }
+    next.cut();
+    for client in [&mut reader, &mut open] {
+        client.start("Q SELECT 1").await;
+    }
+    assert_eq!([reader.replies().await, open.replies().await], ["TDC<I>"; 2]);
 
     let mut reader = RawClient::connect(proxy.ro).await;
     reader.start(&format!("Q {SLOW_READ}")).await;
