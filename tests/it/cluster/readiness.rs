@@ -183,3 +183,28 @@ async fn standbys_check_readiness_and_restart_after_an_update() {
     assert_eq!(answer.code, 0, "{answer:?}");
     assert_eq!(cluster.primary().await.member, paused.member);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sized_cluster_starts_on_a_host_without_pg_stat_statements() {
+    let options = Options {
+        prepared: false,
+        cluster: vec!["sizing = { memory = \"1Gi\", cpus = 2 }".to_owned()],
+        parameters: vec!["max_parallel_workers = 1024".to_owned()],
+        ..Options::default()
+    };
+    let cluster = Cluster::prepare("sized", &options);
+    let lacking = &cluster.nodes[2];
+    let library = Installation::link(&cluster, lacking).libdir.join("pg_stat_statements.so");
+    let hidden = library.with_extension("hidden");
+    std::fs::rename(&library, &hidden).expect("hide the library");
+    cluster.bring_up(&options).await;
+    for (index, preloaded) in [(0, "pg_stat_statements"), (2, "")] {
+        let conn = cluster.superuser(index).await;
+        assert_eq!(conn.must("SHOW effective_cache_size").await, "768MB");
+        assert_eq!(conn.must("SHOW shared_preload_libraries").await, preloaded);
+    }
+    let missing = format!("{}: pg_stat_statements is not installed", lacking.member);
+    wait_for_output(&cluster, &["doctor"], &[&missing, "= 1024 is far too large"]).await;
+    std::fs::rename(&hidden, &library).expect("install the library");
+    wait_for_output(&cluster, &["doctor"], &["pending-restart", "shared_preload_libraries"]).await;
+}

@@ -31,7 +31,8 @@ fn each_failed_standby_has_one_cause() {
     assert_eq!(case.with_causality(Causality::Independent), ["member.alarm b"]);
     assert!(case.findings().iter().any(|d| last_resort(&d.hint).starts_with("let commits")));
 
-    let full = DiskSpace { free_bytes: 0, total_bytes: 1 << 30, ..Default::default() };
+    let full =
+        DiskSpace { free_bytes: 0, total_bytes: 1 << 30, inodes: None, wal_segment_bytes: None };
     case.edit_report("c", |r| r.disks.data = Some(full));
     assert_eq!(case.with_causality(Causality::RootCause), ["member.reports b", "member.space c"]);
 }
