@@ -291,11 +291,7 @@ pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
     if let Some(file) = pause_file {
         tokio::spawn(pause_file::keep_current(file, settings.paused.clone(), proxy.stats()));
     }
-    for cluster in &settings.clusters {
-        let [rw, ro] =
-            [cluster.rw, cluster.ro].map(|a| a.map(|a| a.to_string()).unwrap_or_default());
-        info!(cluster = cluster.name, rw, ro, "listening for client connections");
-    }
+    log_ports(&settings);
     let mut successor = None;
     let reloads = async {
         if let Some(program) = program {
@@ -312,18 +308,7 @@ pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
     if is_graceful {
         proxy.stop_accepting();
         drop(lock);
-        info!(
-            clients = proxy.client_count(),
-            "stopped accepting connections; waiting for clients to disconnect"
-        );
-        if let Some(delay) = settings.retire_after {
-            let stats = proxy.stats();
-            tokio::spawn(async move {
-                tokio::time::sleep(delay).await;
-                info!("retire_ms has passed; disconnecting clients between transactions");
-                stats.retire(None).await;
-            });
-        }
+        schedule_retirement(&proxy, settings.retire_after);
         tokio::select! {
             // A command may have disconnected the last client.
             () = proxy.wait_until_empty() => {
@@ -343,6 +328,30 @@ pub async fn run(config: ProxyProcessConfig) -> Result<(), Error> {
     let client = leader.borrow().clone();
     report_clients::report_shutdown(client, &name).await;
     Ok(())
+}
+
+fn log_ports(settings: &Settings) {
+    for cluster in &settings.clusters {
+        let [rw, ro] =
+            [cluster.rw, cluster.ro].map(|a| a.map(|a| a.to_string()).unwrap_or_default());
+        info!(cluster = cluster.name, rw, ro, "listening for client connections");
+    }
+}
+
+/// Starts the time after which a replaced process disconnects its clients.
+fn schedule_retirement(proxy: &Proxy, retire_after: Option<Duration>) {
+    info!(
+        clients = proxy.client_count(),
+        "stopped accepting connections; waiting for clients to disconnect"
+    );
+    if let Some(delay) = retire_after {
+        let stats = proxy.stats();
+        tokio::spawn(async move {
+            tokio::time::sleep(delay).await;
+            info!("retire_ms has passed; disconnecting clients between transactions");
+            stats.retire(None).await;
+        });
+    }
 }
 
 /// Makes the proxy the first process that the kernel kills when memory runs out.

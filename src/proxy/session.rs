@@ -140,7 +140,7 @@ pub(crate) struct MigrationState {
 pub(crate) struct ChosenBackend {
     pub(crate) name: String,
     pub(crate) address: String,
-    /// The server's epoch (its term number as primary); `None` for a standby.
+    /// The server's epoch; `None` for a standby.
     pub(crate) epoch: Option<u64>,
     /// See [`RouteSnapshot::generation`].
     pub(crate) generation: u64,
@@ -430,8 +430,8 @@ pub(crate) fn no_server_error(port: &ProxyPort, last_error: Option<String>) -> E
     ErrorResponse::no_server(text)
 }
 
-/// Waits until the primary's term of office, `epoch`, has ended. Never returns if `epoch` is
-/// `None`, as for a session on a standby.
+/// Waits until `epoch` has ended. Never returns if `epoch` is `None`, as for a session on a
+/// standby.
 pub(crate) async fn wait_for_epoch_end(cluster: &ClusterHandle, epoch: Option<u64>) {
     match epoch {
         Some(epoch) => cluster.wait_for_epoch_end(epoch).await,
@@ -537,8 +537,8 @@ async fn complete_startup(
     Ok(Established { server, registration: open, backend: target, cancel_key: key, keys, timeline })
 }
 
-/// Waits for the routing table to list `address` as the primary, and returns its epoch (term
-/// number). Returns `None` on timeout, or if the primary may not serve read-only clients.
+/// Waits for the routing table to list `address` as the primary, and returns its epoch. Returns
+/// `None` on timeout, or if the primary may not serve read-only clients.
 async fn wait_for_promotion(port: &ProxyPort, address: &str) -> Option<u64> {
     if port.cluster.settings.primary_reads == PrimaryReads::Never {
         return None;
@@ -570,69 +570,9 @@ async fn run(mut session: DedicatedSession, port: &ProxyPort) {
                 .await;
         }
         if signals & signals::CHECK_ROUTES != 0 {
-            session.registration.control.status.needs_primary(!session.is_replication);
-            let snapshot = port.cluster.snapshot();
-            reader_move::follow_promotion(&mut session, port, &snapshot);
-            if session.backend.epoch.is_some_and(|epoch| snapshot.cluster.has_epoch_ended(epoch))
-                || (session.backend.epoch.is_none()
-                    && Box::pin(reader_move::has_lost_standby(&session, port)).await)
-            {
-                match Box::pin(migration::migrate_session(session, port, true)).await {
-                    Some(moved) => session = moved,
-                    None => return,
-                }
-                signals = signals::CHECK_ROUTES;
-                continue;
-            }
-            // Data from before an upgrade must not answer even an open transaction.
-            if session.backend.epoch.is_none() && session.backend.generation != snapshot.generation
-            {
-                match Box::pin(upgrade_move::migrate_reader(session, port)).await {
-                    Some(moved) => session = moved,
-                    None => return,
-                }
-                signals = signals::CHECK_ROUTES;
-                continue;
-            }
-            if session.backend.epoch.is_none()
-                && let Some(epoch) = snapshot.cluster.primary_epoch_at(&session.backend.address)
-            {
-                // The standby was promoted, so the session now belongs to that epoch.
-                if port.cluster.settings.primary_reads == PrimaryReads::Never {
-                    let name = &session.backend.name;
-                    let text =
-                        format!("{name} was promoted to primary, and primary_reads is \"never\"");
-                    increment(&port.cluster.counters.ended);
-                    return session
-                        .relay
-                        .terminate(&ErrorResponse::no_longer_standby(text).encode())
-                        .await;
-                }
-                session.backend.epoch = Some(epoch);
-                session.record_backend();
-                session.publish_mobility(port);
-            }
-            if session.backend.epoch.is_none() {
-                // Its standby may be the target of a switchover that is about to begin.
-                let may_follow =
-                    !snapshot.cluster.departing.is_empty() && !snapshot.holds_statements();
-                session.registration.control.status.needs_primary(may_follow);
-            }
-            session.prepare_for_upgrade(port, &snapshot);
-            session.relay.wants_move = match upgrade_move::must_leave(&session, &snapshot) {
-                true => migration::unmovable_reason(&session).is_none(),
-                false => reader_move::should_move(&session, port, &snapshot),
-            };
-            session.relay.is_held = session.relay.wants_move
-                || (snapshot.holds_statements() && session.backend.epoch.is_some());
-            session.relay.is_state_query_due |= session.is_mark_due();
-            session.relay.offer_barrier();
-            let is_planned = session.relay.is_held
-                && !snapshot.cluster.primary_isolated
-                && !snapshot.awaits_listeners;
-            let leaving = is_planned.then_some(session.backend.epoch);
-            if std::mem::replace(&mut prepared_epoch, leaving) != leaving && is_planned {
-                Box::pin(hidden_settings::prepare_move(&mut session, port)).await;
+            match Box::pin(follow_routes(session, port, &mut prepared_epoch)).await {
+                Some(current) => session = current,
+                None => return,
             }
         }
         signals = match session.next_event(port).await {
@@ -713,7 +653,76 @@ async fn run(mut session: DedicatedSession, port: &ProxyPort) {
     }
 }
 
+/// Brings a session in line with the routes, on another server if necessary. Returns `None` if it
+/// has ended. `prepared_epoch` is that of the server which it has prepared to leave.
+async fn follow_routes(
+    mut session: DedicatedSession,
+    port: &ProxyPort,
+    prepared_epoch: &mut Option<Option<u64>>,
+) -> Option<DedicatedSession> {
+    let snapshot = loop {
+        session.registration.control.status.needs_primary(!session.is_replication);
+        let snapshot = port.cluster.snapshot();
+        reader_move::follow_promotion(&mut session, port, &snapshot);
+        let is_lost = match session.backend.epoch {
+            Some(epoch) => snapshot.cluster.has_epoch_ended(epoch),
+            None => Box::pin(reader_move::has_lost_standby(&session, port)).await,
+        };
+        if is_lost {
+            session = Box::pin(migration::migrate_session(session, port, true)).await?;
+        } else if session.backend.epoch.is_none()
+            && session.backend.generation != snapshot.generation
+        {
+            // Data from before an upgrade must not answer even an open transaction.
+            session = Box::pin(upgrade_move::migrate_reader(session, port)).await?;
+        } else {
+            break snapshot;
+        }
+    };
+    if session.backend.epoch.is_none()
+        && let Some(epoch) = snapshot.cluster.primary_epoch_at(&session.backend.address)
+    {
+        // The standby was promoted, so the session now belongs to that epoch.
+        if port.cluster.settings.primary_reads == PrimaryReads::Never {
+            let name = &session.backend.name;
+            let text = format!("{name} was promoted to primary, and primary_reads is \"never\"");
+            increment(&port.cluster.counters.ended);
+            session.relay.terminate(&ErrorResponse::no_longer_standby(text).encode()).await;
+            return None;
+        }
+        session.backend.epoch = Some(epoch);
+        session.record_backend();
+        session.publish_mobility(port);
+    }
+    session.apply_holds(port, &snapshot);
+    let is_planned =
+        session.relay.is_held && !snapshot.cluster.primary_isolated && !snapshot.awaits_listeners;
+    let leaving = is_planned.then_some(session.backend.epoch);
+    if std::mem::replace(prepared_epoch, leaving) != leaving && is_planned {
+        Box::pin(hidden_settings::prepare_move(&mut session, port)).await;
+    }
+    Some(session)
+}
+
 impl DedicatedSession {
+    /// Decides whether the next transaction waits, and what the session must do meanwhile.
+    fn apply_holds(&mut self, port: &ProxyPort, snapshot: &RouteSnapshot) {
+        if self.backend.epoch.is_none() {
+            // Its standby may be the target of a switchover that is about to begin.
+            let may_follow = !snapshot.cluster.departing.is_empty() && !snapshot.holds_statements();
+            self.registration.control.status.needs_primary(may_follow);
+        }
+        self.prepare_for_upgrade(port, snapshot);
+        self.relay.wants_move = match upgrade_move::must_leave(self, snapshot) {
+            true => migration::unmovable_reason(self).is_none(),
+            false => reader_move::should_move(self, port, snapshot),
+        };
+        self.relay.is_held =
+            self.relay.wants_move || (snapshot.holds_statements() && self.backend.epoch.is_some());
+        self.relay.is_state_query_due |= self.is_mark_due();
+        self.relay.offer_barrier();
+    }
+
     fn as_lost(&self) -> LostServer {
         let ChosenBackend { address, epoch, generation, .. } = &self.backend;
         LostServer {

@@ -63,8 +63,8 @@ pub struct ClusterStats {
     pub counters: SessionCounters,
     /// Time that open transactions get to finish before a switchover.
     pub drain_timeout: Duration,
-    /// Epoch (term number) of the old primary in a switchover, set once the proxy has drained it:
-    /// no session needs that primary any more, or the drain timeout has expired.
+    /// Epoch of the old primary in a switchover, set once the proxy has drained it: no session
+    /// needs that primary any more, or the drain timeout has expired.
     pub drained_epoch: Option<u64>,
     /// The oldest epoch on whose primary a session has `LISTEN` channels with which it can migrate.
     pub listener_epoch: Option<u64>,

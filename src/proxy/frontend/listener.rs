@@ -128,20 +128,7 @@ impl Proxy {
                 connector.clone(),
                 pools.clone(),
             )));
-            let sharing =
-                |spread| Some(PortPooling { pools: pools.clone(), standby_routing: spread });
-            let (reads, readers) = match cluster.consistency {
-                Consistency::Session => (PortKind::Ro, None),
-                // A session pinned to one standby could only wait for it to catch up, so each
-                // transaction is routed separately.
-                Consistency::User => (PortKind::Rw, sharing(StandbyRouting::All)),
-            };
-            for (name, kind, address, sharing) in [
-                ("rw", PortKind::Rw, cluster.rw, None),
-                ("ro", reads, cluster.ro, readers),
-                ("pool", PortKind::Rw, cluster.pool, sharing(StandbyRouting::Nothing)),
-                ("auto", PortKind::Rw, cluster.auto, sharing(StandbyRouting::Reads)),
-            ] {
+            for (name, kind, address, sharing) in port_modes(cluster, &pools) {
                 let Some(address) = address else { continue };
                 let failed =
                     |source| StartError::Listen { address, cluster: cluster.name.clone(), source };
@@ -288,6 +275,26 @@ fn redirect_to_successor(listener: &TcpListener) -> io::Result<()> {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
+}
+
+/// Returns the name, kind, address and pooling of each port that a cluster can have.
+fn port_modes(
+    cluster: &crate::ClusterSettings,
+    pools: &Arc<Pools>,
+) -> [(&'static str, PortKind, Option<SocketAddr>, Option<PortPooling>); 4] {
+    let sharing = |spread| Some(PortPooling { pools: pools.clone(), standby_routing: spread });
+    let (reads, readers) = match cluster.consistency {
+        Consistency::Session => (PortKind::Ro, None),
+        // A session pinned to one standby could only wait for it to catch up, so each
+        // transaction is routed separately.
+        Consistency::User => (PortKind::Rw, sharing(StandbyRouting::All)),
+    };
+    [
+        ("rw", PortKind::Rw, cluster.rw, None),
+        ("ro", reads, cluster.ro, readers),
+        ("pool", PortKind::Rw, cluster.pool, sharing(StandbyRouting::Nothing)),
+        ("auto", PortKind::Rw, cluster.auto, sharing(StandbyRouting::Reads)),
+    ]
 }
 
 /// Main function of a worker thread: accepts clients until the ports close, then runs until the

@@ -2,7 +2,7 @@
 //! it cannot read.
 //!
 //! The proxy can send such a client no messages, and its session cannot migrate to another server.
-//! The connection is closed when the server's epoch (its term as primary) ends.
+//! The connection is closed when the server's epoch ends.
 
 use std::future::poll_fn;
 use std::io;
@@ -77,7 +77,7 @@ pub(crate) async fn open(
 
 impl TlsTunnel {
     /// Forwards the bytes of a TLS passthrough connection until either side disconnects or the
-    /// server's epoch (its term as primary) ends.
+    /// server's epoch ends.
     pub(crate) async fn run(
         mut self,
         mut client: MessageStream,

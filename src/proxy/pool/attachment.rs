@@ -363,8 +363,8 @@ impl<'a> Attachment<'a> {
         };
     }
 
-    /// Whether this connection's server was the primary and its epoch (term as primary) has ended,
-    /// or an upgrade has replaced the server's data.
+    /// Whether this connection's server was the primary and its epoch has ended, or an upgrade has
+    /// replaced the server's data.
     fn is_epoch_over(&self) -> bool {
         let routes = self.port.cluster.snapshot();
         routes.generation != self.server.generation

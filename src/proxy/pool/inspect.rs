@@ -197,10 +197,24 @@ impl Inspection<'_> {
             .trace
             .names
             .drop_unset_guesses(|name| custom.iter().any(|(set, _)| set == name.as_bytes()));
-        let (trace, mut has_computed) = (&mut self.session.trace, false);
-        if let Some(stored) =
-            catalog.as_ref().filter(|_| !is_fully_listed).map(|catalog| &catalog.settings)
-        {
+        let has_computed =
+            catalog.as_ref().is_some_and(|scan| self.record_stored_code(scan, is_fully_listed));
+        placeholders::record(self.server, self.session, &pool.group, &custom, has_computed);
+        self.session.isolation = Isolation::parse(value(summary::ISOLATION));
+        let role = value(summary::ROLE);
+        self.session.role = (role != self.server.initial_role).then(|| role.to_vec());
+
+        let pin = self.fetch_details(&results, first, custom).await?;
+        let is_stateful = catalog.is_some_and(|catalog| !catalog.stateful.is_empty());
+        self.decide_mobility((&results, first), pin, has_lock, is_stateful);
+        Ok(())
+    }
+
+    /// Records what stored code may have done to the session's settings. Returns whether it may have
+    /// changed one locally under a computed name.
+    fn record_stored_code(&mut self, scan: &catalog::CatalogScan, is_fully_listed: bool) -> bool {
+        let (trace, stored, mut has_computed) = (&mut self.session.trace, &scan.settings, false);
+        if !is_fully_listed {
             let names = &mut trace.names;
             // Earlier statements must not pin a client to a standby, where it cannot write.
             names.computes_name |= stored.computes_name(&names.mentions)
@@ -214,15 +228,18 @@ impl Inspection<'_> {
             }
             trace.check_names();
         }
-        if let Some(catalog) = &catalog {
-            trace.names.mentions.covered_by = catalog.settings.number;
-        }
-        placeholders::record(self.server, self.session, &pool.group, &custom, has_computed);
-        self.session.isolation = Isolation::parse(value(summary::ISOLATION));
-        let role = value(summary::ROLE);
-        self.session.role = (role != self.server.initial_role).then(|| role.to_vec());
+        trace.names.mentions.covered_by = stored.number;
+        has_computed
+    }
 
-        let mut pin = self.fetch_details(&results, first, custom).await?;
+    /// Decides whether the session can leave its connection, and another client can use that.
+    fn decide_mobility(
+        &mut self,
+        (results, first): (&BatchResults, usize),
+        mut pin: Option<(PinReason, String)>,
+        has_lock: bool,
+        is_stateful: bool,
+    ) {
         let has_notice = |text: &str| results.notices.iter().any(|notice| notice == text);
         let backend = &self.server.backend;
         if let Some(cursor) = results.value(first, summary::CURSOR) {
@@ -245,7 +262,7 @@ impl Inspection<'_> {
         });
         if has_notice(catalog::HAS_REMOTE) {
             self.server.taint = Some(DiscardReason::ForeignConnection);
-        } else if catalog.is_some_and(|catalog| !catalog.stateful.is_empty()) {
+        } else if is_stateful {
             self.server.taint = Some(DiscardReason::Extension);
         }
         let session = &mut *self.session;
@@ -256,7 +273,6 @@ impl Inspection<'_> {
             (None, Some(reason)) if self.server.epoch.is_some() => Mobility::Sticky(reason),
             (None, _) => Mobility::Free,
         };
-        Ok(())
     }
 
     /// Returns the custom settings to read, if the server library has listed them.

@@ -115,7 +115,7 @@ impl SessionIdentity {
 pub(super) struct ConnectTarget<'a> {
     pub(super) connector: &'a BackendConnector,
     pub(super) address: &'a str,
-    /// The server's epoch (its term number as primary); `None` for a standby.
+    /// The server's epoch; `None` for a standby.
     pub(super) epoch: Option<u64>,
     /// See [`crate::routing::cluster::RouteSnapshot::generation`].
     pub(super) generation: u64,
@@ -187,7 +187,7 @@ pub(super) struct PooledServer {
     pub(super) wire: MessageStream,
     pub(super) backend: BackendState,
     pub(super) class: Arc<ConnectionClass>,
-    /// The server's epoch (its term number as primary); `None` for a standby.
+    /// The server's epoch; `None` for a standby.
     pub(super) epoch: Option<u64>,
     /// See [`crate::routing::cluster::RouteSnapshot::generation`].
     pub(super) generation: u64,

@@ -177,8 +177,8 @@ impl ClusterHandle {
         }
     }
 
-    /// Returns the read watermark (the LSN that a standby must have replayed to serve reads) shared
-    /// by all clients with this user and database, on any port. `None` if each session has its own.
+    /// Returns the read watermark shared by all clients with this user and database, on any port.
+    /// `None` if each session has its own.
     pub(crate) fn user_watermark(
         &self,
         start: &StartupMessage,
@@ -235,7 +235,7 @@ impl ClusterHandle {
         self.wait_for(deadline, open).await
     }
 
-    /// Waits until the primary of `epoch` (a primary's term number) has lost its role.
+    /// Waits until the primary of `epoch` has lost its role.
     pub(crate) async fn wait_for_epoch_end(&self, epoch: u64) {
         let mut snapshot = self.snapshot.subscribe();
         if snapshot.wait_for(|snapshot| snapshot.cluster.has_epoch_ended(epoch)).await.is_err() {
@@ -325,7 +325,7 @@ impl ClusterHandle {
 /// The server chosen for a read-only client.
 pub(crate) struct ReadTarget {
     pub(crate) server: ServerEndpoint,
-    /// The chosen server's epoch (its term number as primary); `None` for a standby.
+    /// The chosen server's epoch; `None` for a standby.
     pub(crate) epoch: Option<u64>,
     /// See [`RouteSnapshot::generation`].
     pub(crate) generation: u64,

@@ -439,9 +439,8 @@ pub(crate) async fn wait_for_catch_up(
     true
 }
 
-/// Locks a read watermark (the LSN that a standby must have replayed to serve reads). If the user
-/// may have written through another proxy process on the same port, first advances it as after a
-/// statement on the primary.
+/// Locks a read watermark. If the user may have written through another proxy process on the same
+/// port, first advances it as after a statement on the primary.
 fn lock_watermark<'a>(
     handle: &ClusterHandle,
     watermark: &'a Mutex<ReadWatermark>,

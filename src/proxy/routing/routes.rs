@@ -17,8 +17,7 @@ pub struct Routes {
 /// Routing information for one cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterRoutes {
-    /// The cluster's latest epoch: the number of a primary's term, equal to its timeline ID. 0
-    /// before the first primary is chosen.
+    /// The cluster's latest epoch. 0 before the first primary is chosen.
     pub epoch: u64,
     /// Whether the lease of the cluster's latest primary is no longer renewed, so that sessions
     /// must leave that server.
@@ -81,8 +80,8 @@ pub struct StandbyRoute {
 }
 
 impl ClusterRoutes {
-    /// Checks whether the primary of `epoch` (a primary's term number) has lost its role, in which
-    /// case sessions must leave it.
+    /// Checks whether the primary of `epoch` has lost its role, in which case sessions must leave
+    /// it.
     pub(crate) fn has_epoch_ended(&self, epoch: u64) -> bool {
         self.epoch > epoch || (self.epoch == epoch && self.ended)
     }

@@ -71,7 +71,7 @@ const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(2), Duration
 /// Time limit for delivering a cancel request.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long held replies wait for the outcome of a cancel request before the proxy also tries a
-/// barrier (a synchronous commit that proves earlier WAL is replicated).
+/// barrier.
 const OUTCOME_TIMEOUT: Duration = Duration::from_millis(100);
 /// Minimum interval between cancel requests forwarded for one statement. Each one makes the proxy
 /// hold the primary's replies to all clients.
@@ -105,8 +105,7 @@ fn is_interrupted_wait(notice: &[u8]) -> bool {
 /// synchronous standbys have not flushed.
 pub(crate) struct CommitGuard {
     connector: Arc<SideConnector>,
-    /// The epoch (term number) of the primary that the client is connected to; [`NOT_GUARDED`] on a
-    /// standby.
+    /// The epoch of the primary that the client is connected to; [`NOT_GUARDED`] on a standby.
     epoch: u64,
     /// Whether this is a replication session. Its replies never wait for a barrier, because the
     /// barrier commit may be waiting for this session.
@@ -267,8 +266,8 @@ impl CommitGuard {
         }
     }
 
-    /// Withholds the primary's replies from all clients until a barrier (a synchronous commit that
-    /// proves earlier WAL is replicated) has started at `due` or later and completed.
+    /// Withholds the primary's replies from all clients until a barrier has started at `due` or
+    /// later and completed.
     fn hold(&self, hold: Option<HoldId>, due: Instant) -> HoldId {
         let (hold, needs_worker) = self.gate().hold(self.epoch, hold, due, &self.connector);
         // A guard is also dropped when its runtime shuts down.
@@ -461,9 +460,8 @@ impl CommitGuard {
         BackendInspector::new(&self.connector, address, epoch).query_as_client(sql).await
     }
 
-    /// Returns a barrier (a synchronous commit that proves earlier WAL is replicated) to run on
-    /// this client's idle server connection, if the commit guard cannot open a connection of its
-    /// own.
+    /// Returns a barrier to run on this client's idle server connection, if the commit guard cannot
+    /// open a connection of its own.
     pub(crate) fn take_barrier(&self) -> Option<Barrier> {
         let is_wanted = self.gate().accept_volunteer(self.epoch);
         is_wanted.then(|| Barrier::start(self.connector.cluster.clone(), self.epoch))

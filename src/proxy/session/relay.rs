@@ -211,8 +211,7 @@ pub(crate) struct Relay {
     pub(super) timeline: Option<u64>,
     /// Whether the commit probe keeps the client's next message waiting for replies.
     is_blocked: bool,
-    /// The read watermark (the LSN that a standby must have replayed to serve reads) shared by this
-    /// user's sessions, if they must see this session's writes.
+    /// The read watermark shared by this user's sessions, if they must see this session's writes.
     pub(crate) watermark: Option<Arc<Mutex<ReadWatermark>>>,
     /// Whether the proxy must query the session's state before the next transaction, however soon
     /// that starts.
@@ -652,8 +651,8 @@ impl Relay {
         self.start_internal_query(OwnQuery::describe(count), messages);
     }
 
-    /// Runs a barrier (a synchronous commit that proves earlier WAL is replicated) on the session's
-    /// server connection, if that is idle and the commit guard needs one.
+    /// Runs a barrier on the session's server connection, if that is idle and the commit guard
+    /// needs one.
     pub(crate) fn offer_barrier(&mut self) {
         if self.can_run_internal_query()
             && let Some(barrier) = self.guard.take_barrier()

@@ -51,7 +51,7 @@ struct BackendRef {
 
 impl BackendRef {
     /// Runs the proxy's own queries on a server connection, and aborts them after
-    /// [`INTERNAL_TIMEOUT`] or when the server's epoch (its term as primary) ends.
+    /// [`INTERNAL_TIMEOUT`] or when the server's epoch ends.
     async fn with_timeout<T>(
         self,
         port: &ProxyPort,
@@ -503,8 +503,8 @@ impl Attachment<'_> {
         }
     }
 
-    /// Runs a barrier (a synchronous commit that proves earlier WAL is replicated) on the client's
-    /// idle server connection, if the proxy needs one and cannot open a separate connection for it.
+    /// Runs a barrier on the client's idle server connection, if the proxy needs one and cannot
+    /// open a separate connection for it.
     pub(super) async fn offer_barrier(&mut self) -> Result<(), AttachmentEnd> {
         // The client may be waiting for this very barrier. It would lose notifications that arrive
         // during it.

@@ -183,6 +183,18 @@ impl Exchange {
                     .then_some(true);
             }
         }
+        self.complete_request(tag, body, session, backend, out)
+    }
+
+    /// Removes the oldest request after its last reply. The result is that of [`Self::match_reply`].
+    fn complete_request(
+        &mut self,
+        tag: u8,
+        body: &[u8],
+        session: &mut SessionState,
+        backend: &mut BackendState,
+        out: &mut Vec<u8>,
+    ) -> Option<bool> {
         let is_description = matches!(tag, backend::ROW_DESCRIPTION | backend::NO_DATA);
         let is_for_client = match (self.pending.pop_front()?, tag) {
             (PendingRequest::Parse(name, source), backend::PARSE_COMPLETE) => {

@@ -161,7 +161,7 @@ impl Exchange {
         one_batch: bool,
         out: &mut Vec<u8>,
     ) -> Result<MessageAction, FramingError> {
-        let ClientMessage { tag, body, is_whole, .. } = message;
+        let tag = message.tag;
         let is_copy =
             matches!(tag, frontend::COPY_DATA | frontend::COPY_DONE | frontend::COPY_FAIL);
         if self.resync.is_some() {
@@ -222,6 +222,18 @@ impl Exchange {
         if !self.passes_probe(message, session, out) {
             return Ok(MessageAction::Wait);
         }
+        self.admit_request(message, session, backend, out)
+    }
+
+    /// Loads the statements that a message needs, and records its effects once it can be forwarded.
+    fn admit_request(
+        &mut self,
+        message: ClientMessage<'_>,
+        session: &mut SessionState,
+        backend: &mut BackendState,
+        out: &mut Vec<u8>,
+    ) -> Result<MessageAction, FramingError> {
+        let ClientMessage { tag, body, is_whole, .. } = message;
         let (first, rest) = split_cstring(body);
         let (mut used, mut source, mut effect) = (None, None, StatementEffect::default());
         let mut referenced = Vec::new();
@@ -316,6 +328,12 @@ impl Exchange {
             self.refuse_null_value(body, session, out);
         }
         Self::report_to_probe(message, session);
+        self.queue_request(tag, first, source);
+        Ok(if resets { MessageAction::Drop } else { MessageAction::Forward })
+    }
+
+    /// Queues the request of a forwarded message, whose body starts with the string `first`.
+    fn queue_request(&mut self, tag: u8, first: &[u8], source: Option<Arc<StatementSource>>) {
         let request = match tag {
             frontend::QUERY => PendingRequest::Query,
             frontend::PARSE => PendingRequest::Parse(truncate_statement_name(first).into(), source),
@@ -335,7 +353,6 @@ impl Exchange {
         );
         self.in_batch = !request.ends_batch();
         self.push(request);
-        Ok(if resets { MessageAction::Drop } else { MessageAction::Forward })
     }
 
     /// Returns whether the commit probe lets a message pass. Otherwise it may send its own.

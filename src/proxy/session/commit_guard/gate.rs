@@ -24,8 +24,8 @@ pub(super) struct HoldId(u64);
 /// that a failover would lose.
 #[derive(Debug, Default)]
 pub(crate) struct ReplyGate {
-    /// The lowest epoch (a primary's term number) whose replies may be sent to clients. Replies
-    /// from primaries of lower epochs are withheld. Forwarding a reply reads only this field.
+    /// The lowest epoch whose replies may be sent to clients. Replies from primaries of lower
+    /// epochs are withheld. Forwarding a reply reads only this field.
     lowest_open_epoch: AtomicU64,
     pub(super) state: watch::Sender<GateState>,
     pub(super) side_connections: SideConnections,
@@ -33,16 +33,15 @@ pub(crate) struct ReplyGate {
 
 #[derive(Debug, Default)]
 pub(super) struct GateState {
-    /// The latest epoch (a primary's term number) in which the primary's replies were withheld from
-    /// clients. Replies from all earlier epochs stay withheld.
+    /// The latest epoch in which the primary's replies were withheld from clients. Replies from all
+    /// earlier epochs stay withheld.
     pub(super) epoch: u64,
     /// Whether the primary of `epoch` has lost its role, in which case its withheld replies are
     /// never sent to clients.
     pub(super) has_ended: bool,
     is_cut_off: bool,
     /// The active reasons to withhold the primary's replies from clients. Each is cleared by a
-    /// barrier (a synchronous commit that proves earlier WAL is replicated) that starts at the
-    /// stored time or later.
+    /// barrier that starts at the stored time or later.
     holds: BTreeMap<HoldId, Instant>,
     next_hold: HoldId,
     /// Logins of the clients whose replies are held, newest last, for opening a connection that
@@ -55,8 +54,8 @@ pub(super) struct GateState {
 }
 
 impl GateState {
-    /// Advances the gate that withholds the primary's replies to `epoch` (a primary's term number).
-    /// Returns `false` if the gate is already at a later epoch.
+    /// Advances the gate that withholds the primary's replies to `epoch`. Returns `false` if the
+    /// gate is already at a later epoch.
     fn enter(&mut self, epoch: u64) -> bool {
         if epoch > self.epoch {
             *self = Self { epoch, next_hold: self.next_hold, ..Self::default() };
@@ -72,15 +71,13 @@ impl GateState {
         self.connectors.push(connector.clone());
     }
 
-    /// When the next barrier (a synchronous commit that proves earlier WAL is replicated) must
-    /// start; `None` if no withheld replies are waiting for one.
+    /// When the next barrier must start; `None` if no withheld replies are waiting for one.
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.holds.values().min().copied()
     }
 
-    /// Records that a barrier (a synchronous commit that proves earlier WAL is replicated) has
-    /// completed. Removes each reason to withhold replies for which a barrier begun at `started` is
-    /// recent enough.
+    /// Records that a barrier has completed. Removes each reason to withhold replies for which a
+    /// barrier begun at `started` is recent enough.
     pub(super) fn barrier_completed(&mut self, started: Instant) {
         self.holds.retain(|_, due| *due > started);
     }
@@ -115,8 +112,8 @@ impl ReplyGate {
     }
 
     /// Updates from the cluster's routing state whether the primary's replies are withheld from
-    /// clients. They are while the primary is cut off, and those still withheld when its epoch
-    /// (term as primary) ends are never released.
+    /// clients. They are while the primary is cut off, and those still withheld when its epoch ends
+    /// are never released.
     pub(crate) fn apply_cluster_state(&self, cluster: &ClusterRoutes) {
         self.update(|state| {
             // The cluster was removed and created again.
@@ -189,9 +186,8 @@ impl ReplyGate {
         }
     }
 
-    /// Picks one session to run a barrier (a synchronous commit that proves earlier WAL is
-    /// replicated) on its own server connection, when that is needed. Returns `true` to exactly one
-    /// caller.
+    /// Picks one session to run a barrier on its own server connection, when that is needed.
+    /// Returns `true` to exactly one caller.
     pub(super) fn accept_volunteer(&self, epoch: u64) -> bool {
         let is_wanted = |state: &GateState| state.epoch == epoch && state.wants_volunteer;
         if self.is_open(epoch) || !is_wanted(&self.state.borrow()) {
