@@ -137,8 +137,9 @@ pub(super) fn decide_commit(facts: CommitFacts<'_>) -> CommitOutcome {
         (None, _) => !facts.may_write_at_commit,
         // The new primary assigns these IDs again, so their status is another transaction's.
         (Some(xid), Some(bound)) if xid >= bound => true,
-        (_, Some(_)) if facts.status == "committed" => return CommitOutcome::Committed,
-        // Whichever transaction has the ID now, this one has not survived.
+        // No barrier of this cluster has made the status final, as on an external primary.
+        (_, None) => false,
+        _ if facts.status == "committed" => return CommitOutcome::Committed,
         _ => facts.status == "aborted",
     };
     match is_aborted && !facts.has_foreign_tables {
@@ -217,7 +218,7 @@ mod tests {
             (CommitFacts { has_foreign_tables: true, ..replayed }, Committed),
             (reused, Aborted),
             (CommitFacts { status: "aborted", ..replayed }, Aborted),
-            (CommitFacts { bound: None, status: "aborted", ..replayed }, Aborted),
+            (CommitFacts { bound: None, status: "aborted", ..replayed }, Unknown),
             (CommitFacts { xid: None, ..replayed }, Aborted),
             (CommitFacts { status: "in progress", ..replayed }, Unknown),
             (CommitFacts { bound: None, ..replayed }, Unknown),

@@ -100,11 +100,15 @@ async fn commits_are_resolved_although_their_ids_are_reused() {
             failover.old.crash();
         }
         // No outcome is final before the barrier.
-        failover.proxy.set_routes(ClusterRoutes { epoch: 2, ..ClusterRoutes::default() });
+        let standbys = vec![standby_route(failover.new.endpoint())];
+        failover.proxy.set_routes(ClusterRoutes { epoch: 2, standbys, ..ClusterRoutes::default() });
         until("all clients wait", async || {
             failover.proxy.inner.stats().cluster_stats()[0].waiting == clients.len()
         })
         .await;
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        let early = failover.counters();
+        assert_eq!(early.resolved_committed + early.resolved_aborted, 0);
         failover.activate();
         assert_outcomes(&mut clients).await;
         assert_eq!(
