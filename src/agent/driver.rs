@@ -22,7 +22,9 @@ pub use monitoring::{Installation, Monitoring, ServerStatus};
 pub use primary::{PendingShutdown, PrewarmJob, PrimaryRole, StillRequested};
 pub use process::{AttachedTree, ExitProof, ProcessControl, ProcessTree, StartMode, StartedTree};
 pub use source::SourceAccess;
-pub use standby::{CopySpace, ProgressCallback, RewindOutcome, SealedWalEnd, StandbyRole};
+pub use standby::{
+    CopySpace, ProgressCallback, ReplayTask, RewindOutcome, SealedWalEnd, StandbyRole,
+};
 pub use storage::{ControlInfo, DataStorage, DiskUsage, RunRole, RunState};
 pub use upgrade::{CheckScope, MajorUpgrade};
 

@@ -30,6 +30,7 @@ mod settings;
 mod shutdown;
 mod source;
 mod standby;
+mod standby_cluster;
 mod upgrade;
 
 use std::collections::BTreeMap;
@@ -203,6 +204,8 @@ struct RunningServer {
     announced_lineage: Option<Lineage>,
     /// The epoch that an upgrade has closed while this standby was running.
     paused_epoch: Option<Epoch>,
+    /// Whether a `restore_command` was wanted when the server was found to need no restart for that.
+    replay_checked: Option<bool>,
     replay_wait: Option<pre_shutdown::ReplayWait>,
     prewarm: Option<prewarm::PrewarmWait>,
 }
@@ -387,7 +390,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         now: BootTime,
     ) -> StepDelay {
         self.shared.set_problem("membership", None);
-        if let Some(delay) = self.poll_standby_cluster(state).await {
+        if let Some(delay) = Box::pin(self.step_standby_cluster(state, desired)).await {
             return delay;
         }
         if let Some(delay) = Box::pin(self.handle_source(state, desired)).await {

@@ -1,7 +1,7 @@
 //! The `hanode backup` process.
 //!
 //! This module starts the tasks of each member of the node. Its submodules run test
-//! restores and keep the members of standby clusters replaying. Nothing that a node needs to renew
+//! restores and supply standby clusters with data and WAL. Nothing that a node needs to renew
 //! a lease or to fence runs in this process. It does not depend on the control plane: it gets the
 //! state it needs from the member's server.
 
@@ -20,6 +20,8 @@ use std::sync::Arc;
 
 use quorate_config::Config;
 use quorate_host::fs;
+use quorate_postgres::data_dir::replay_plan::ReplayFiles;
+use tokio::sync::watch;
 
 use crate::member::node_config::{
     Error, backup_policy, endpoints, members, open_repositories, read_key_file,
@@ -57,19 +59,22 @@ pub async fn run(config: &Config) -> Result<(), Error> {
         // path fails at startup.
         backup.key_file.as_deref().map(read_key_file).transpose()?;
         for (member, settings) in members(config)?.into_iter().zip(&config.members) {
-            if settings.follow {
-                tokio::spawn(standby_cluster::run(StandbyClusterTask {
-                    member: member.clone(),
-                    settings: settings.clone(),
-                    threads: backup.threads,
-                    repositories: repositories.clone(),
-                    key_file: backup.key_file.clone(),
-                    state_dir: config.member_state_dir(settings),
-                    archive_interval: backup.archive_interval,
-                    endpoints: endpoints(config),
-                    state: Arc::default(),
-                }));
-            }
+            let files = ReplayFiles::in_dir(&config.member_state_dir(settings));
+            // Backups do not wait for the control plane, so the last known role counts until then.
+            let was_standby = files.read_plan().is_ok_and(|plan| plan.is_some());
+            let standby = Arc::new(StandbyClusterTask {
+                member: member.clone(),
+                settings: settings.clone(),
+                threads: backup.threads,
+                repositories: repositories.clone(),
+                key_file: backup.key_file.clone(),
+                files,
+                archive_interval: backup.archive_interval,
+                endpoints: endpoints(config),
+                is_standby: watch::Sender::new(was_standby),
+                state: Default::default(),
+            });
+            tokio::spawn(standby_cluster::run(standby.clone()));
             let initial = config.clusters.get(&settings.cluster).cloned();
             tokio::spawn(configuration::back_up_revisions(
                 member.clone(),
@@ -80,15 +85,24 @@ pub async fn run(config: &Config) -> Result<(), Error> {
             let env = test_restore::TestRestoreEnv::new(settings, config, backup);
             tokio::spawn(test_restore::free_space_when_low(env.clone()));
             let test_restore = test_restore::scheduler_callback(env);
-            let demote = standby_cluster::on_remote_promotion(endpoints(config), settings.follow);
+            let is_standby = standby.is_standby.subscribe();
+            let demote = standby_cluster::on_remote_promotion(standby);
             let signals = schedulers.signals(&member, endpoints(config));
-            schedulers.tasks.spawn(scheduler::run_scheduler(
-                member,
-                repositories.clone(),
-                policy.clone(),
-                test_restore,
-                demote,
+            let inputs = (member, repositories.clone(), policy.clone(), test_restore, demote);
+            schedulers.tasks.spawn(signals::run_unless_standby(
                 signals,
+                is_standby,
+                move |signals| {
+                    let (member, repositories, policy, test_restore, demote) = inputs.clone();
+                    scheduler::run_scheduler(
+                        member,
+                        repositories,
+                        policy,
+                        test_restore,
+                        demote,
+                        signals,
+                    )
+                },
             ));
         }
     } else {

@@ -38,6 +38,7 @@ pub mod server;
 mod settings;
 mod slots;
 mod source;
+mod standby_cluster;
 mod upgrade;
 mod virtual_ip;
 
@@ -49,8 +50,9 @@ use std::time::{Duration, Instant};
 use quorate_agent::driver::{
     AttachedTree, ControlInfo, CopySpace, DataImport, DataStorage, DiskUsage, Error, ExitProof,
     Installation, Maintenance, MaintenanceInput, MaintenanceResult, Monitoring, PendingShutdown,
-    PrewarmJob, PrimaryRole, ProcessControl, ProcessTree, ProgressCallback, RewindOutcome, RunRole,
-    RunState, SealedWalEnd, ServerStatus, StandbyRole, StartMode, StartedTree, StillRequested,
+    PrewarmJob, PrimaryRole, ProcessControl, ProcessTree, ProgressCallback, ReplayTask,
+    RewindOutcome, RunRole, RunState, SealedWalEnd, ServerStatus, StandbyRole, StartMode,
+    StartedTree, StillRequested,
 };
 use quorate_agent::hooks::Hooks;
 use quorate_agent::steps::following::FollowProgress;
@@ -178,6 +180,8 @@ struct DriverState {
     raised: std::collections::BTreeMap<String, u64>,
     /// State of the operator's WAL archive.
     archive: archive::ArchiveState,
+    /// Why the server of a standby cluster did not start with the cluster's parameters.
+    replay_failure: Option<String>,
     /// State of the copies of logical replication slots.
     logical_slots: slots::logical::LogicalSlotState,
     /// The logical slots of a primary that is about to be upgraded.
@@ -222,6 +226,8 @@ struct ProcessCache {
     xid_bound: lifecycle::xid_bound::XidBoundState,
     /// The `ANALYZE` after the promotion, once it is scheduled.
     analyze: Option<lifecycle::analyze::AnalyzeJob>,
+    /// Keeps other processes from the data directory of a standby cluster's member.
+    replay_lock: Option<quorate_host::fs::File>,
     /// Whether this agent started the server, rather than reattaching to it.
     started: bool,
     /// The running standby's upstream, and the progress of streaming from it.
@@ -630,6 +636,22 @@ impl PrimaryRole for PgDatabase {
 }
 
 impl StandbyRole for PgDatabase {
+    async fn replay_task(&self) -> Result<ReplayTask> {
+        self.replay_task().await
+    }
+
+    async fn start_replay(&self, source: Option<&StandbyDuty>) -> Result<StartedTree> {
+        Box::pin(self.start_replay(source)).await
+    }
+
+    async fn configure_replay(&self, source: Option<&StandbyDuty>, is_cutover: bool) -> Result<()> {
+        Box::pin(self.configure_replay(source, is_cutover)).await
+    }
+
+    async fn needs_restart_for_replay(&self, wanted: bool) -> Result<bool> {
+        self.needs_restart_for_replay(wanted).await
+    }
+
     async fn seal_early(&self, promise: Epoch, spec: &ClusterSpec) -> Result<Option<SealedWalEnd>> {
         self.seal_early(promise, spec).await
     }
@@ -786,18 +808,6 @@ impl Monitoring for PgDatabase {
 
     fn server(&self) -> ServerDetails {
         self.state.lock_unpoisoned().process.server.clone()
-    }
-
-    async fn standby_cluster_problems(&self) -> Result<Vec<String>> {
-        self.read_backup_status().await;
-        // The backup process runs the server, with this member's certificate and log directory.
-        let log_dir = self.settings.layout.log_dir.clone();
-        if !blocking(move || log_dir.is_dir()).await? {
-            self.prepare_dirs().await?;
-        }
-        self.prepare_tls().await;
-        let state = self.state.lock_unpoisoned();
-        Ok(state.archive.backup.as_ref().map(|note| note.problems.clone()).unwrap_or_default())
     }
 
     fn backups(&self) -> Option<BackupCoverage> {

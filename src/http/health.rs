@@ -4,6 +4,7 @@
 //! Patroni. Differences are on the safe side: a member counts as primary only while it accepts
 //! writes and its lease is valid.
 
+use quorate_domain::state::ClusterPhase;
 use quorate_domain::status::local_member::LocalMember;
 use serde_json::Value;
 
@@ -95,6 +96,10 @@ impl HealthCheck {
         let primary = role == PatroniRole::Primary;
         let running = state == PatroniState::Running;
         let serves_reads = patroni::standby_cluster_replay(local).map(|state| state.serves_reads);
+        // The lag of a standby cluster's member is unknown while its backup process is down.
+        let cluster = snapshot.clusters.get(&local.cluster);
+        let has_no_source = cluster.is_some_and(|c| c.state.phase == ClusterPhase::AwaitingMembers);
+        let serves_reads = serves_reads.or(has_no_source.then_some(false));
         let has_sync_state = |how| snapshot.sync_state(local) == Some(how);
         let behind = |bytes_max: Option<u64>| {
             let lag = snapshot.lag(local).map_or(0, |(_, replayed)| replayed);

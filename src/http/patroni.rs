@@ -135,13 +135,10 @@ pub(crate) fn is_streaming(local: &LocalMember) -> bool {
 }
 
 /// Returns the WAL replay status of a member of a standby (disaster recovery) cluster. Returns
-/// `None` once the agent itself runs the member's PostgreSQL server.
+/// `None` once its PostgreSQL server is promoted.
 pub(crate) fn standby_cluster_replay(local: &LocalMember) -> Option<&StandbyClusterMember> {
-    let is_idle = matches!(
-        local.report.condition,
-        MemberCondition::Down | MemberCondition::Adoptable(_) | MemberCondition::Unknown
-    );
-    StandbyClusterMember::from_report(&local.report).filter(|_| is_idle)
+    let is_standby = !matches!(local.report.condition, MemberCondition::Primary(_));
+    StandbyClusterMember::from_report(&local.report).filter(|_| is_standby)
 }
 
 /// Builds the `tags` object. As in Patroni, tags with default values are omitted.

@@ -12,6 +12,7 @@ pub mod origins;
 pub mod page;
 pub mod partial_copy;
 pub mod prewarm;
+pub mod replay_plan;
 pub mod restore_swap;
 pub mod set_aside;
 pub mod slot_image;

@@ -131,12 +131,6 @@ pub trait Monitoring: Send + Sync + 'static {
         ServerDetails::default()
     }
 
-    /// Returns the problems that a member of a standby cluster has in replicating from the primary
-    /// cluster, as reported by the process that runs it.
-    fn standby_cluster_problems(&self) -> impl Future<Output = Result<Vec<String>>> + Send {
-        async { Ok(Vec::new()) }
-    }
-
     /// Returns the status of the cluster's backups, for display.
     fn backups(&self) -> Option<BackupCoverage> {
         None

@@ -8,7 +8,21 @@ use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::state::ClusterSpec;
 use quorate_types::{Epoch, Lsn, SystemId};
 
-use super::{Error, Result};
+use super::{Error, Result, StartedTree};
+
+/// What the backup process and `hactl` ask of a standby cluster's member.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ReplayTask {
+    /// The system identifier and the newest epoch in the backup repositories, once they are known.
+    pub target: Option<(SystemId, Epoch)>,
+    /// Whether the archived WAL is known to continue from the stopped data.
+    pub may_start: bool,
+    /// Whether another process needs the data directory.
+    pub must_stop: bool,
+    /// Whether PostgreSQL runs with the cluster's parameters, which a promotion requires.
+    pub has_parameters: bool,
+    pub problems: Vec<String>,
+}
 
 /// The final end of WAL of a standby that has stopped receiving WAL for a failover (is sealed).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -145,4 +159,32 @@ pub trait StandbyRole: Send + Sync + 'static {
     /// Checks whether a clone of the primary fits next to the existing data. If not, removes
     /// replaced data directories as far as their retention limits allow. Changes nothing else.
     fn space_for_copy(&self, duty: &StandbyDuty) -> impl Future<Output = Result<CopySpace>> + Send;
+
+    /// Returns the current task of a standby cluster's member.
+    fn replay_task(&self) -> impl Future<Output = Result<ReplayTask>> + Send {
+        async { Ok(ReplayTask::default()) }
+    }
+
+    /// Starts a standby that replays WAL from the backup repositories, and streams from `source`.
+    fn start_replay(
+        &self,
+        _source: Option<&StandbyDuty>,
+    ) -> impl Future<Output = Result<StartedTree>> + Send {
+        async { Err(Error::Host("standby clusters are not supported".to_owned())) }
+    }
+
+    /// Keeps the settings of such a standby current. During a cutover it only streams, so that its
+    /// seal waits for no repository.
+    fn configure_replay(
+        &self,
+        _source: Option<&StandbyDuty>,
+        _is_cutover: bool,
+    ) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
+    }
+
+    /// Whether only a restart can turn the running server's `restore_command` on or off as `wanted`.
+    fn needs_restart_for_replay(&self, _wanted: bool) -> impl Future<Output = Result<bool>> + Send {
+        async { Ok(false) }
+    }
 }

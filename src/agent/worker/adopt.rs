@@ -40,7 +40,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             Ok(found) => found,
             Err(error) => return Some(self.handle_outcome(Err(error))),
         };
-        // The server of a standby cluster is expected here. `inspect_adoptable` inspects its data.
+        // The promotion of a standby cluster runs a server. `inspect_adoptable` inspects its data.
         let cluster = &self.shared.member.cluster;
         let awaits = |s: &Arc<ClusterState>| s.phase == ClusterPhase::AwaitingMembers;
         let follows = self.shared.member.standby_cluster
@@ -87,38 +87,6 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         });
         self.shared.set_problem("rollback", problem);
         marker.map(|_| StepDelay::For(INSPECT_INTERVAL))
-    }
-
-    /// Reports the replication problems of a standby cluster, whose data the backup process creates
-    /// and maintains. Once the data is present, it is inspected like any adoptable data.
-    pub(super) async fn poll_standby_cluster(&mut self, state: &ClusterState) -> Option<StepDelay> {
-        const PROBLEM_KEY: &str = "follow";
-        if !self.shared.member.standby_cluster || state.phase != ClusterPhase::AwaitingMembers {
-            self.shared.set_problem(PROBLEM_KEY, None);
-            return None;
-        }
-        let database = self.shared.database.clone();
-        let result = self
-            .with_timeout(
-                "checking the standby cluster's replication",
-                SHORT_OP_TIMEOUT,
-                database.standby_cluster_problems(),
-            )
-            .await;
-        let problems = result.unwrap_or_else(|error| vec![error.to_string()]);
-        let problem = (!problems.is_empty()).then(|| problems.join("; "));
-        self.shared.set_problem(PROBLEM_KEY, problem);
-        // A restore in progress has no control file.
-        match self
-            .with_timeout("inspecting the data directory", SHORT_OP_TIMEOUT, database.inspect())
-            .await
-        {
-            Ok(DataDirState::Present { .. }) => None,
-            _ => {
-                self.shared.update_if(|inner| inner.busy.take());
-                Some(StepDelay::For(INSPECT_INTERVAL))
-            }
-        }
     }
 
     /// Inspects an existing data directory, not created by Quorate, while it waits for the operator

@@ -153,7 +153,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
 
     /// Describes the source like a member, so that its replication slot is maintained like one.
     pub(super) fn source_peer(&self, state: &ClusterState) -> Option<PeerStatus> {
-        state.attached_source()?;
+        // A standby cluster gets the WAL that it misses from the repositories.
+        state.attached_source().filter(|source| !source.config.uses_repository)?;
         let inner = self.shared.lock();
         let servers = inner.source.iter().flat_map(|report| &report.servers);
         let lsn = servers.map(|(_, s)| s.end.lsn).max();

@@ -125,7 +125,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 self.shared.database.start(&mode, &state.spec),
             )
             .await;
-        let StartedTree { guard, fencing } = match started {
+        let tree = match started {
             Ok(started) => started,
             Err(error) => {
                 // Remove any remains of this attempt before the next one.
@@ -144,6 +144,15 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 (process, RunRole::Following { epoch, address })
             }
         };
+        self.record_started(tree, process, role).await
+    }
+
+    pub(super) async fn record_started(
+        &mut self,
+        StartedTree { guard, fencing }: StartedTree,
+        process: ProcessState,
+        role: RunRole,
+    ) -> Result<(), Error> {
         // Persist the guard ID before reporting it, so that no epoch is granted to a guard whose
         // exit could not be proven.
         let running = Some(guard.clone());

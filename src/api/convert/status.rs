@@ -137,8 +137,8 @@ fn standby_rules(standby: &StandbyCluster<'_>) -> Option<v1::HostRules> {
     }
 }
 
-/// Adjusts the status of a standby cluster member. Its agent reports it as down, because the backup
-/// process runs its server.
+/// Adjusts the status of a standby cluster member. Only its backup process knows the lag, and the
+/// agent of an earlier release reports it as down.
 fn standby_cluster_member(member: v1::Member, state: &StandbyClusterMember) -> v1::Member {
     let StandbyClusterMember { streaming, serves_reads, lag_ms, .. } = *state;
     v1::Member {

@@ -71,6 +71,33 @@ impl BackupSchedulers {
     }
 }
 
+/// Runs a member's scheduler except while its cluster is a standby cluster, which must not write to
+/// the repositories. A demoted primary first archives its last WAL.
+pub(super) async fn run_unless_standby<F: Future<Output = ()>>(
+    signals: SchedulerSignals,
+    mut is_standby: watch::Receiver<bool>,
+    run: impl Fn(SchedulerSignals) -> F,
+) {
+    let SchedulerSignals { refresh_token, stopping: mut exiting } = signals;
+    loop {
+        tokio::select! {
+            biased;
+            _ = exiting.wait_for(|exiting| *exiting) => return,
+            _ = is_standby.wait_for(|is_standby| !is_standby) => {}
+        }
+        let (stop, stopping) = watch::channel(false);
+        let stopper = async {
+            tokio::select! {
+                _ = exiting.wait_for(|exiting| *exiting) => {}
+                Ok(_) = is_standby.wait_for(|is_standby| *is_standby) => {}
+            }
+            stop.send_replace(true);
+        };
+        let signals = SchedulerSignals { refresh_token: refresh_token.clone(), stopping };
+        tokio::join!(run(signals), stopper);
+    }
+}
+
 async fn wait_for_signal(kind: SignalKind) {
     match signal(kind) {
         Ok(mut signal) => signal.recv().await.unwrap_or_default(),

@@ -1,48 +1,53 @@
-//! Runs a member of a standby cluster: it replays the WAL of a cluster in another control plane,
-//! from the repository or by streaming, and serves reads.
+//! Supplies a member of a standby cluster with data and WAL from the backup repositories.
 //!
-//! This happens only while the local cluster is awaiting its members. Once the cluster is adopted,
-//! the agent owns the data.
+//! The agent runs the server, as this module's `ReplayPlan` says. Before each start, the data is
+//! compared with the repositories, and restored or upgraded if necessary.
 
+mod fallback;
 mod monitor;
+mod role;
 mod upgrade;
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_client::Client;
-use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::backup::{BackupCoverage, BackupStatus, BaseBackupInfo};
 use quorate_host::atomic_file;
-use quorate_pb::v1::{self, ClusterPhase};
+use quorate_postgres::data_dir::replay_plan::{ReplayFiles, ReplayLock};
+use quorate_postgres::data_dir::standalone;
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::tools::controldata::{self, ControlData, DataDirectory};
+use quorate_postgres::wal::timeline_history;
+use quorate_postgres::wal::wal_truncate::truncate_ancestors;
 use quorate_types::lock::MutexExt as _;
-use quorate_types::{SystemId, WallMillis, backoff};
+use quorate_types::{SystemId, WallMillis};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use self::monitor::{ArchiveEnd, SpecSources, StandbyMonitor};
+use self::fallback::SettingsFallback;
+use self::monitor::{ArchiveEnd, ReplayEnd, StandbyMonitor};
+pub(super) use self::role::on_remote_promotion;
 use self::upgrade::{LINK_OPERATION, SourceVersion};
-use super::streaming::RemoteStreaming;
 use crate::Repositories;
 use crate::base::{BackupList, BackupSummary};
 use crate::member::BackupMember;
-use crate::operations::configuration::{self, CurrentSpec};
-use crate::operations::hot_standby::{HotStandby, StandbyMode, raise_limits};
+use crate::operations::configuration::CurrentSpec;
 use crate::operations::local_data::{belongs_to_lineage, restore_over};
+use crate::operations::promotion::FollowerPause;
 use crate::operations::recover::{self, RecoveryJob, RecoveryProgress};
-use crate::operations::spool::is_in_use;
-use crate::operations::{conversion, promotion};
+use crate::operations::rehearsal_settings::raise_limits;
+use crate::operations::{conversion, fetch, spool, work_dir};
 use crate::repositories::OpenRepository;
-use crate::restore::{RecoveryTarget, select_backup, select_backup_in_ranges};
-use crate::scheduler::OnDeposedFn;
-use crate::wal::{WalRange, now};
+use crate::restore::{RecoveryTarget, select_backup, select_backup_in_ranges, server_in};
+use crate::wal::{WalFetcher, WalRange, now};
 
+/// Interval between checks whether the server has stopped, or the data is available.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between checks with the control plane that the cluster is still a standby cluster.
 const CONTROL_POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// Timeout for requests to PostgreSQL and to the control plane.
@@ -50,12 +55,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum backoff between failed attempts to follow the primary cluster. Each attempt reads the
 /// backup repository.
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// Bounds of the backoff before a server that failed to start with the cluster's settings tries
-/// them again.
-const READS_BACKOFF_MIN: Duration = Duration::from_secs(30);
-const READS_BACKOFF_MAX: Duration = Duration::from_secs(3600);
-/// Maximum number of characters of a requester's name that are recorded in the event history.
-const REQUESTER_CHARS_MAX: usize = 90;
 /// Number of failed PostgreSQL starts after which the member's data is restored from a backup
 /// again.
 const FAILURES_MAX: u32 = 2;
@@ -69,42 +68,33 @@ pub(super) struct StandbyClusterTask {
     /// File with the exported encryption key. It is read on each attempt, so a new key needs no
     /// restart.
     pub(super) key_file: Option<PathBuf>,
-    /// The member's state directory.
-    pub(super) state_dir: PathBuf,
+    pub(super) files: ReplayFiles,
     /// The shortest time between two polls of the repository.
     pub(super) archive_interval: Duration,
     /// Control plane endpoints.
     pub(super) endpoints: Vec<String>,
-    pub(super) state: Arc<FollowerState>,
+    /// Whether the local cluster is a standby cluster, by the control plane's last response.
+    pub(super) is_standby: watch::Sender<bool>,
+    pub(super) state: FollowerState,
 }
 
 /// State of a standby cluster member that persists across its attempts to follow the primary
 /// cluster.
 #[derive(Default)]
 pub(super) struct FollowerState {
-    /// Whether the local cluster is still a standby cluster (in the phase `AwaitingMembers`),
-    /// according to the control plane's last response.
-    awaiting_members: AtomicBool,
+    /// Whether the control plane tracks the primary cluster as its source, for planned switchovers.
+    has_source: AtomicBool,
+    /// Whether the running server must stop, so that its data can be compared with the repositories.
+    needs_inspection: AtomicBool,
     failures: AtomicU32,
     link_attempts: AtomicU32,
     /// The cluster configuration as stored in the local control plane, as opposed to the copy in
     /// the backup repository.
     configuration: Mutex<Option<CurrentSpec>>,
-    fallback: Mutex<Option<SettingsFallback>>,
+    fallback: Mutex<SettingsFallback>,
     /// The highest values of server limits, such as `max_connections`, that the replayed WAL has
     /// required.
     required_limits: Mutex<BTreeMap<&'static str, u64>>,
-}
-
-/// Retry state of a standby whose PostgreSQL failed to start with the cluster's settings, and now
-/// replays WAL without them.
-struct SettingsFallback {
-    mode: StandbyMode,
-    reason: String,
-    /// When to try again to start PostgreSQL with the cluster's settings. `backoff` is the length
-    /// of that delay.
-    retry_at: Instant,
-    backoff: Duration,
 }
 
 /// The primary cluster to follow, and the WAL and backups that its repository has.
@@ -139,69 +129,9 @@ impl PrimaryCluster {
     }
 }
 
-/// Replicates from the primary cluster whenever the local cluster is a standby cluster (in the
-/// phase `AwaitingMembers`), and retries with backoff.
-pub(super) async fn run(follower: StandbyClusterTask) {
-    let (member, mut delay) = (&follower.member, CONTROL_POLL_INTERVAL);
-    loop {
-        let started = Instant::now();
-        let attempt = match follower.is_awaiting_members().await {
-            true => follower.follow().await,
-            false => Ok(()),
-        };
-        if attempt.is_ok() || started.elapsed() > RETRY_BACKOFF_MAX {
-            delay = CONTROL_POLL_INTERVAL;
-        }
-        if let Err(reason) = attempt {
-            warn!(
-                cluster = member.cluster,
-                member = member.name,
-                reason,
-                "could not follow the primary cluster"
-            );
-            follower
-                .write_status(BackupStatus { problems: vec![reason], ..BackupStatus::default() })
-                .await;
-            delay = (delay + delay / 4).min(RETRY_BACKOFF_MAX);
-        }
-        sleep(delay).await;
-    }
-}
-
-/// Returns the callback that runs when a standby cluster in another data center has been promoted.
-/// It removes the local cluster, which stops PostgreSQL and keeps all data.
-///
-/// The callback acts only if `follows` is set, because otherwise the local configuration does not
-/// mention another data center.
-pub(super) fn on_remote_promotion(endpoints: Vec<String>, follows: bool) -> OnDeposedFn {
-    Arc::new(move |member, new_owner| {
-        let endpoints = endpoints.clone();
-        Box::pin(async move {
-            if !follows {
-                return;
-            }
-            let (cluster, requester) = (member.cluster, format!("the promotion in {new_owner}"));
-            warn!(
-                cluster,
-                control_plane = new_owner,
-                "the cluster was promoted in another data center; removing it from this control \
-                 plane"
-            );
-            let request = v1::RemoveClusterRequest {
-                cluster,
-                force: true,
-                requested_by: requester.chars().take(REQUESTER_CHARS_MAX).collect(),
-                dry_run: false,
-            };
-            let Ok(mut client) = Client::new(&endpoints, REQUEST_TIMEOUT) else { return };
-            let call = |mut c: quorate_client::Connection, request| async move {
-                c.remove_cluster(request).await
-            };
-            if let Err(error) = client.ask(false, &request, call).await {
-                warn!(%error, "could not remove the cluster from this control plane yet");
-            }
-        })
-    })
+/// Supplies the member whenever its cluster is a standby cluster.
+pub(super) async fn run(follower: Arc<StandbyClusterTask>) {
+    tokio::join!(follower.watch_role(), follower.follow_with_retries());
 }
 
 fn error_text(error: impl std::fmt::Display) -> String {
@@ -209,84 +139,64 @@ fn error_text(error: impl std::fmt::Display) -> String {
 }
 
 impl StandbyClusterTask {
-    /// Checks whether the local cluster is still a standby cluster (in the phase
-    /// `AwaitingMembers`), and refreshes the cached configuration. Returns the last known value if
-    /// the control plane is unreachable.
-    async fn is_awaiting_members(&self) -> bool {
-        let name = &self.member.cluster;
-        if let Ok(mut client) = Client::new(&self.endpoints, REQUEST_TIMEOUT)
-            && let Ok(status) = client.status("").await
-        {
-            let cluster = status.clusters.iter().find(|cluster| cluster.name == *name);
-            let cluster = cluster.filter(|c| c.phase() == ClusterPhase::AwaitingMembers);
-            self.state.awaiting_members.store(cluster.is_some(), Ordering::Relaxed);
-            let cached = self
-                .local_configuration()
-                .map(|local| (local.revision, local.spec.bootstrap_members.len()));
-            match cluster.map(|cluster| (cluster.spec_revision, cluster.members.len())) {
-                None => *self.state.configuration.lock_unpoisoned() = None,
-                current if current == cached => {}
-                Some(_) => {
-                    if let Ok(local) = CurrentSpec::fetch(&mut client, name).await {
-                        *self.state.configuration.lock_unpoisoned() = Some(local);
-                    }
+    async fn follow_with_retries(&self) {
+        let (member, mut backoff) = (&self.member, CONTROL_POLL_INTERVAL);
+        let mut is_standby = self.is_standby.subscribe();
+        loop {
+            if !self.is_standby() {
+                if let Err(error) = self.files.remove_plan() {
+                    warn!(%error, "could not remove the replay plan");
                 }
+                self.state.needs_inspection.store(false, Ordering::Relaxed);
+                drop(is_standby.wait_for(|is_standby| *is_standby).await);
             }
+            let started = Instant::now();
+            let attempt = Box::pin(self.follow()).await;
+            if attempt.is_ok() || started.elapsed() > RETRY_BACKOFF_MAX {
+                backoff = CONTROL_POLL_INTERVAL;
+            }
+            let Err(reason) = attempt else {
+                sleep(POLL_INTERVAL).await;
+                continue;
+            };
+            let (cluster, member) = (&member.cluster, &member.name);
+            warn!(cluster, member, reason, "could not follow the primary cluster");
+            self.write_status(BackupStatus { problems: vec![reason], ..BackupStatus::default() })
+                .await;
+            backoff = (backoff + backoff / 4).min(RETRY_BACKOFF_MAX);
+            sleep(backoff).await;
         }
-        self.state.awaiting_members.load(Ordering::Relaxed)
+    }
+
+    fn is_standby(&self) -> bool {
+        *self.is_standby.borrow()
+    }
+
+    /// Whether the member should replay: no promotion is running or has completed.
+    fn is_wanted(&self) -> bool {
+        self.is_standby() && !self.files.is_locked(ReplayLock::Promotion)
+    }
+
+    fn has_server(&self) -> bool {
+        server_in(&self.settings.data_dir).is_some()
     }
 
     fn local_configuration(&self) -> Option<CurrentSpec> {
         self.state.configuration.lock_unpoisoned().clone()
     }
 
-    /// Decides whether a standby that only replays WAL, and serves no reads, should restart with
-    /// the cluster's PostgreSQL settings to serve them.
-    fn retries_reads(&self, has_changed: bool, is_known: bool) -> bool {
-        match self.state.fallback.lock_unpoisoned().as_mut() {
-            Some(fallback) if is_known && (has_changed || fallback.retry_at <= Instant::now()) => {
-                fallback.mode = StandbyMode::Reads;
-                true
-            }
-            Some(_) => false,
-            None => is_known,
-        }
-    }
-
-    fn reads_problem(&self) -> Option<String> {
-        let fallback = self.state.fallback.lock_unpoisoned();
-        let reason =
-            &fallback.as_ref().filter(|fallback| fallback.mode != StandbyMode::Reads)?.reason;
-        Some(format!(
-            "PostgreSQL does not start with the cluster's parameters, so this member serves no \
-             reads and cannot be promoted: {reason}. Hint: fix the cause, or override the \
-             parameter with `hactl config set`"
-        ))
-    }
-
-    /// Falls back to a mode with fewer of the cluster's settings after PostgreSQL failed to start
-    /// in mode `failed`. Returns false if no such mode is left.
-    fn fall_back(&self, failed: StandbyMode, reason: &str, log: &str) -> bool {
-        let mode = match failed {
-            StandbyMode::Reads | StandbyMode::Rehearsal => StandbyMode::ReplayOnly,
-            StandbyMode::ReplayOnly => StandbyMode::NoLibraries,
-            StandbyMode::NoLibraries => return false,
-        };
-        let mut fallback = self.state.fallback.lock_unpoisoned();
-        let backoff = fallback.as_ref().map_or(READS_BACKOFF_MIN, |old| {
-            backoff::exponential(old.backoff, READS_BACKOFF_MAX, 1)
-        });
-        let fatal =
-            log.lines().rev().find_map(|line| Some(line.split_once("FATAL:")?.1.trim().to_owned()));
-        let reason = fatal.unwrap_or_else(|| {
-            format!("{reason}; see the server log in {}", self.settings.log_dir.display())
-        });
-        *fallback =
-            Some(SettingsFallback { mode, reason, retry_at: Instant::now() + backoff, backoff });
-        true
+    /// Returns the control plane that the member follows, given the owner of the repositories. A
+    /// cluster that a switchover has demoted owns them until the other one takes them over.
+    fn leader(&self, owner: String) -> String {
+        let is_demoted = self.state.has_source.load(Ordering::Relaxed);
+        if is_demoted && owner == self.member.control_plane { String::new() } else { owner }
     }
 
     async fn write_status(&self, status: BackupStatus) {
+        // After a promotion, the file is the scheduler's.
+        if !self.is_standby() {
+            return;
+        }
         let path = self.member.status_file.clone();
         let write = move || {
             let text = serde_json::to_string(&status).unwrap_or_default();
@@ -298,145 +208,195 @@ impl StandbyClusterTask {
     }
 
     async fn follow(&self) -> Result<(), String> {
-        let Some(_lock) = promotion::lock_for_follower(&self.state_dir).map_err(error_text)? else {
-            return Ok(());
-        };
-        // After a demotion the agent may still be stopping its server. The agent reports any other
-        // server.
-        if is_in_use(&self.settings.data_dir)
-            && crate::restore::server_in(&self.settings.data_dir).is_some()
-        {
+        if !self.is_wanted() || self.local_configuration().is_none() {
             return Ok(());
         }
+        // A server that is already running keeps its clients, unless it proves unable to continue.
+        let mut pause = None;
+        if self.state.needs_inspection.swap(false, Ordering::Relaxed) || !self.has_server() {
+            let request = async {
+                let pause = FollowerPause::request(&self.files, ReplayLock::Inspection).await;
+                while pause.is_ok() && self.has_server() {
+                    sleep(POLL_INTERVAL).await;
+                }
+                pause
+            };
+            let unwanted = async {
+                while self.is_wanted() {
+                    sleep(POLL_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                requested = request => pause = Some(requested.map_err(error_text)?),
+                () = unwanted => return Ok(()),
+            }
+        }
         let user = OsUser::resolve(self.settings.run_as.as_deref()).map_err(error_text)?;
-        conversion::clean_up(&self.settings.data_dir, LINK_OPERATION, &user)
-            .await
-            .map_err(error_text)?;
-        let found = self.inspect_data(&user).await?;
+        let Some((primary, upgrade_problem)) = self.prepare_data(&user, pause.is_some()).await?
+        else {
+            drop(pause);
+            sleep(CONTROL_POLL_INTERVAL).await;
+            return Ok(());
+        };
+        let end = self.supply_wal(&primary, upgrade_problem, &user, pause).await?;
+        let ReplayEnd::Exited { has_responded } = end else {
+            let needs_inspection = end == ReplayEnd::Inspect;
+            self.state.needs_inspection.store(needs_inspection, Ordering::Relaxed);
+            self.state.failures.store(0, Ordering::Relaxed);
+            return Ok(());
+        };
+        // PostgreSQL 13 exits where the WAL requires higher limits.
+        if self.inspect_data(&user).await?.is_some_and(|(_, control)| self.raise_limits(&control)) {
+            return Ok(());
+        }
+        // Suspect the settings before suspecting the data.
+        if has_responded || !self.state.fallback.lock_unpoisoned().reduce(Instant::now()) {
+            self.state.failures.fetch_add(1, Ordering::Relaxed);
+        }
+        Err(format!("PostgreSQL exited; see the server log in {}", self.settings.log_dir.display()))
+    }
+
+    fn raise_limits(&self, control: &ControlData) -> bool {
+        raise_limits(&mut self.state.required_limits.lock_unpoisoned(), &control.floor)
+    }
+
+    /// Finds the primary cluster, and why the member cannot follow its upgrade. If the server
+    /// `is_stopped`, also brings the data to a state from which the archived WAL continues. Returns
+    /// `None` if there is nothing to replay now.
+    async fn prepare_data(
+        &self,
+        user: &OsUser,
+        is_stopped: bool,
+    ) -> Result<Option<(PrimaryCluster, Option<String>)>, String> {
+        if is_stopped {
+            let cleaned = conversion::clean_up(&self.settings.data_dir, LINK_OPERATION, user);
+            cleaned.await.map_err(error_text)?;
+        }
+        let (mut found, mut upgrade_problem) = (self.inspect_data(user).await?, None);
         let own_system = found.as_ref().map(|(_, control)| control.system_id);
         let mut system = match own_system {
             Some(system) => system.to_string(),
             None => self.initial_system().await?,
         };
-        let (mut found, mut upgrade_problem) = (found, None);
-        match self.source_version(&system, &user).await? {
+        match self.source_version(&system, user).await? {
+            SourceVersion::Blocked(problem) => upgrade_problem = Some(problem),
             SourceVersion::Same => {}
+            _ if !is_stopped => {}
             SourceVersion::Linkable(upgrade) => {
+                self.detach_source().await?;
                 if let Some((_, control)) = &found
-                    && self.link_upgrade(&upgrade, control, &user).await?
+                    && self.link_upgrade(&upgrade, control, user).await?
                 {
-                    return Ok(());
+                    return Ok(None);
                 }
             }
-            SourceVersion::Changed(current) => (system, found) = (current, None),
-            SourceVersion::Blocked(problem) => upgrade_problem = Some(problem),
+            SourceVersion::Changed(current) => {
+                self.detach_source().await?;
+                (system, found) = (current, None);
+            }
         }
         let reachable = self.repositories.skip_unreachable();
         let primary = match self.find_primary_cluster(&reachable, &system).await {
             Ok(Some(primary)) => primary,
             // Without a problem, the cluster was promoted here and is about to be adopted.
-            Ok(None) => return upgrade_problem.map_or(Ok(()), Err),
+            Ok(None) => {
+                self.state.needs_inspection.store(true, Ordering::Relaxed);
+                return upgrade_problem.map_or(Ok(None), Err);
+            }
             Err(reason) => return Err(upgrade_problem.unwrap_or(reason)),
         };
-        let can_continue = match &found {
-            Some((binaries, control)) => {
+        let continues = |primary: &PrimaryCluster| {
+            found.as_ref().is_some_and(|(binaries, control)| {
                 self.can_continue_replay(binaries, control, &primary.wal_range)
-            }
-            None => false,
+            })
         };
-        if !can_continue {
+        if is_stopped && !continues(&primary) {
             // This data may be the last copy of WAL that only an unreachable repository had. All
             // repositories must respond before it is overwritten.
-            if let Some((binaries, control)) = &found
-                && self.find_primary_cluster(&self.repositories, &system).await?.is_none_or(
-                    |from_all| self.can_continue_replay(binaries, control, &from_all.wal_range),
-                )
-            {
-                return Ok(());
+            if found.is_some() {
+                let from_all = self.find_primary_cluster(&self.repositories, &system).await?;
+                if from_all.as_ref().is_none_or(continues) {
+                    return Ok(None);
+                }
+                if primary.owner.is_empty() && self.state.has_source.load(Ordering::Relaxed) {
+                    return Err("this member must be restored, but may have WAL that is not \
+                                archived; it waits until a cluster is promoted"
+                        .to_owned());
+                }
             }
-            self.write_status(BackupStatus {
-                coverage: primary.coverage(&primary.owner),
-                ..BackupStatus::default()
-            })
-            .await;
-            self.restore_newest_backup(&primary, &user, own_system).await?;
+            if !self.is_standby() {
+                return Ok(None);
+            }
+            let coverage = primary.coverage(&primary.owner);
+            self.write_status(BackupStatus { coverage, ..BackupStatus::default() }).await;
+            self.restore_newest_backup(&primary, user, own_system).await?;
         }
+        Ok(Some((primary, upgrade_problem)))
+    }
+
+    /// Serves the WAL of the primary cluster's newest timeline. With a `pause`, the agent starts the
+    /// server first.
+    async fn supply_wal(
+        &self,
+        primary: &PrimaryCluster,
+        upgrade_problem: Option<String>,
+        user: &OsUser,
+        pause: Option<FollowerPause>,
+    ) -> Result<ReplayEnd, String> {
         let (binaries, control) =
-            self.inspect_data(&user).await?.ok_or("the data directory is missing or empty")?;
-        let timeline = primary.wal_range.timeline();
-        let program = std::env::current_exe().map_err(error_text)?;
+            self.inspect_data(user).await?.ok_or("the data directory is missing or empty")?;
+        self.raise_limits(&control);
+        let (data, timeline) = (&self.settings.data_dir, primary.wal_range.timeline());
+        let (program, segment_bytes) = (std::env::current_exe(), control.segment_bytes);
         let job = RecoveryJob {
-            data: &self.settings.data_dir,
+            data,
             others: &[],
             target: RecoveryTarget::Latest,
             inclusive: true,
             cut: None,
             timeline,
-            segment_bytes: control.segment_bytes,
+            segment_bytes,
             binaries: &binaries,
-            user: &user,
-            program: &program,
+            user,
+            program: &program.map_err(error_text)?,
         };
+        let (spool, OpenRepository { repositories, cipher, .. }) =
+            (spool::path_for(data), primary.repository.clone());
+        let fetcher = WalFetcher::new(repositories, cipher, timeline, segment_bytes, spool.clone());
+        let fetcher = fetcher.await.map_err(error_text)?;
+        if !self.is_wanted() {
+            return Ok(ReplayEnd::Reread);
+        }
+        let _lock = spool::acquire(user, &spool).await.map_err(error_text)?;
+        let listener = recover::listen(user, &spool).map_err(error_text)?;
+        if pause.is_some() {
+            let truncate =
+                || truncate_ancestors(&data.join("pg_wal"), fetcher.history(), segment_bytes);
+            user.run_as(truncate).map_err(error_text)?.map_err(error_text)?;
+            spool::clear_stale_lock_file(user, data).map_err(error_text)?;
+            standalone::detach(data, user, None).map_err(error_text)?;
+        }
         let (cluster, control_plane) = (&self.member.cluster, &primary.owner);
         info!(cluster, member = self.member.name, control_plane, %timeline, "replaying WAL from the primary cluster");
-        let (stored, _) =
-            configuration::read_newest(&primary.repository).await.map_err(error_text)?;
-        let sources = SpecSources { local: self.local_configuration(), stored };
-        let spec = sources.merged();
-        let mode = self
-            .state
-            .fallback
-            .lock_unpoisoned()
-            .as_ref()
-            .map_or(StandbyMode::Reads, |fallback| fallback.mode);
-        let mode = if spec.is_some() { mode } else { mode.max(StandbyMode::ReplayOnly) };
-        let spec = spec.unwrap_or_else(|| ClusterSpec::new(Vec::new()));
-        let server =
-            HotStandby { member: &self.settings, state_dir: &self.state_dir, user: &user, mode };
-        raise_limits(&mut self.state.required_limits.lock_unpoisoned(), &control.floor);
-        let floor = self.state.required_limits.lock_unpoisoned().clone();
-        let adjust = |spool: &Path, options: &mut Vec<(String, String)>| {
-            server.adjust_options(spool, &spec, &floor, options);
-            server.write_files(spool, &spec, self.archive_interval).map(drop)
-        };
-        let (progress, responded) = (RecoveryProgress::default(), AtomicBool::new(false));
+        let recovery = RecoveryProgress::for_member();
         let monitor = StandbyMonitor {
             follower: self,
-            primary: &primary,
-            server: &server,
-            recovery: &progress,
-            sources: &sources,
-            start: control.redo,
-            upgrade_problem,
-            responded: &responded,
+            primary,
+            job: &job,
+            recovery: &recovery,
+            control: &control,
+            is_inspected: pause.is_some(),
         };
-        let supervise = |spool: PathBuf| -> futures_util::future::BoxFuture<'_, ()> {
-            let stream = self.settings.stream.as_ref().map(|settings| RemoteStreaming {
-                settings,
-                member: &self.settings,
-                job: &job,
-                system: control.system_id,
-                spool: spool.clone(),
-                state: Default::default(),
-            });
-            Box::pin(monitor.run(spool, stream))
+        let end = tokio::select! {
+            end = monitor.run(&spool, upgrade_problem, pause) => end,
+            failed = fetch::serve_member(listener, fetcher, &job, &recovery) => {
+                failed.map(|()| ReplayEnd::Reread).map_err(error_text)
+            }
         };
-        let result =
-            recover::run_standby(&job, &primary.repository, &progress, &floor, &adjust, supervise)
-                .await;
-        let (failures, responded) = (&self.state.failures, responded.load(Ordering::Relaxed));
-        if responded && server.serves_reads() {
-            *self.state.fallback.lock_unpoisoned() = None;
-        }
-        match &result {
-            Ok(()) => failures.store(0, Ordering::Relaxed),
-            // Suspect the settings before suspecting the data.
-            Err(recover::Error::Recovery { reason, log })
-                if !responded && self.fall_back(mode, reason, log) => {}
-            Err(recover::Error::Recovery { .. }) => drop(failures.fetch_add(1, Ordering::Relaxed)),
-            Err(_) => {}
-        }
-        result.map_err(error_text)
+        self.files.revoke_start().map_err(error_text)?;
+        // The next attempt empties what a canceled download may still write.
+        _ = work_dir::remove(user, &spool);
+        end
     }
 
     /// Returns the PostgreSQL binaries that match the data directory, and its `pg_control` data;
@@ -472,7 +432,8 @@ impl StandbyClusterTask {
                  identifier yet"
             ));
         };
-        if owner.control_plane == self.member.control_plane {
+        let leader = self.leader(owner.control_plane);
+        if leader == self.member.control_plane {
             return Ok(None);
         }
         let repository = self.open_system(repositories, system).await?;
@@ -499,7 +460,6 @@ impl StandbyClusterTask {
                 _ => return Err(refusal.to_string()),
             },
         };
-        let leader = owner.control_plane;
         Ok(Some(PrimaryCluster { repository, owner: leader, wal_range, window, base, backups }))
     }
 
@@ -510,9 +470,17 @@ impl StandbyClusterTask {
         control: &ControlData,
         wal_range: &WalRange,
     ) -> bool {
+        let (data, archived) = (&self.settings.data_dir, wal_range.timeline());
+        // Streaming may have brought a timeline that is not archived yet.
+        let own = timeline_history::read(&data.join("pg_wal"), control.newest_timeline());
+        let is_ahead = control.state.is_standby()
+            && own
+                .ok()
+                .flatten()
+                .is_some_and(|own| own.entries.iter().any(|e| e.timeline == archived));
         self.state.failures.load(Ordering::Relaxed) < FAILURES_MAX
             && wal_range.from <= control.redo
-            && belongs_to_lineage(&wal_range.lineage, &self.settings.data_dir, binaries, control)
+            && (is_ahead || belongs_to_lineage(&wal_range.lineage, data, binaries, control))
     }
 
     /// Restores the newest usable backup.
@@ -537,7 +505,7 @@ impl StandbyClusterTask {
             .map_err(error_text)?;
         self.state.failures.store(0, Ordering::Relaxed);
         self.state.link_attempts.store(0, Ordering::Relaxed);
-        *self.state.fallback.lock_unpoisoned() = None;
+        *self.state.fallback.lock_unpoisoned() = SettingsFallback::default();
         Ok(())
     }
 }

@@ -14,12 +14,10 @@ use quorate_postgres::auth::credentials::{Login, Password};
 use quorate_postgres::config::conf;
 use quorate_postgres::files;
 use quorate_postgres::process::os_user::Command;
-use quorate_postgres::sql::session::SqlSession;
 use quorate_types::SystemId;
 use quorate_types::pg_status::STANDBY_CLUSTER_APPLICATION_NAME;
-use tracing::info;
 
-use crate::operations::recover::{CONNINFO_FILE, RecoveryJob};
+use crate::operations::recover::RecoveryJob;
 
 /// Timeout for querying a member in the other data center.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -27,7 +25,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// remote switchover raises no alarm here.
 const FAILURES_MAX: u32 = 2;
 
-/// Manages the `primary_conninfo` of one running server.
+/// Finds the `primary_conninfo` of one running server.
 pub(super) struct RemoteStreaming<'a> {
     pub(super) settings: &'a quorate_config::StreamConfig,
     pub(super) member: &'a quorate_config::MemberConfig,
@@ -40,35 +38,20 @@ pub(super) struct RemoteStreaming<'a> {
 
 #[derive(Default)]
 pub(super) struct StreamingState {
-    /// The `primary_conninfo` that was last written.
-    conninfo: String,
-    /// Whether PostgreSQL may not have reloaded the last written `primary_conninfo` yet.
-    reload_pending: bool,
     failures: u32,
     last_error: String,
 }
 
 impl RemoteStreaming<'_> {
-    /// Points a server that is not streaming at the primary if streaming is `wanted`. Otherwise
-    /// clears its `primary_conninfo`.
-    pub(super) async fn reconcile(
-        &mut self,
-        session: &mut SqlSession,
-        wanted: bool,
-        is_streaming: bool,
-    ) {
-        let found = match (wanted, is_streaming) {
-            (false, _) => Ok(String::new()),
-            (true, true) => Ok(self.state.conninfo.clone()),
-            (true, false) => self.find_primary().await,
+    /// Returns the `primary_conninfo` for a server that is not streaming; empty if no primary is
+    /// found.
+    pub(super) async fn search(&mut self) -> String {
+        let found = self.find_primary().await;
+        self.state = match found.clone() {
+            Ok(_) => StreamingState::default(),
+            Err(last_error) => StreamingState { failures: self.state.failures + 1, last_error },
         };
-        let applied = self.set_conninfo(session, found.as_deref().unwrap_or_default()).await;
-        match found.and(applied) {
-            Ok(()) => self.state.failures = 0,
-            Err(reason) => {
-                (self.state.failures, self.state.last_error) = (self.state.failures + 1, reason)
-            }
-        }
+        found.unwrap_or_default()
     }
 
     /// Returns why the server is not streaming, once the failure has persisted.
@@ -81,23 +64,6 @@ impl RemoteStreaming<'_> {
                  other data center"
             )
         })
-    }
-
-    async fn set_conninfo(
-        &mut self,
-        session: &mut SqlSession,
-        conninfo: &str,
-    ) -> Result<(), String> {
-        if self.state.conninfo == conninfo && !self.state.reload_pending {
-            return Ok(());
-        }
-        (self.state.conninfo, self.state.reload_pending) = (conninfo.to_owned(), true);
-        let value = conf::quote(conninfo).ok_or("a path contains a line break")?;
-        self.write(CONNINFO_FILE, &format!("primary_conninfo = {value}\n"))?;
-        session.reload().await.map_err(|error| error.to_string())?;
-        info!(member = %self.member.name, conninfo, "changed primary_conninfo for streaming from the primary cluster");
-        self.state.reload_pending = false;
-        Ok(())
     }
 
     fn write(&self, name: &str, text: &str) -> Result<PathBuf, String> {

@@ -73,6 +73,12 @@ pub enum Refusal {
     #[error("the repositories have a different history for timeline {0}")]
     TimelineConflict(Timeline),
 
+    #[error("a switchover has demoted cluster {cluster}, and may have promoted the other one")]
+    SwitchoverPending { cluster: String },
+    #[error(
+        "the repositories lack recent WAL or the configuration of control plane {control_plane}"
+    )]
+    NotArchiving { control_plane: String },
     #[error("member {member} is not configured for a standby cluster")]
     NotStandbyCluster { member: String },
     #[error("the data of member {member} has not been restored yet")]
@@ -149,6 +155,10 @@ impl Refusal {
                 "if the cluster that wrote that timeline is gone, restore again; otherwise give \
                  this cluster another path in `address`"
             }
+            Self::SwitchoverPending { .. } => {
+                "run the switchover again, or use --accept-data-loss if the other data center is lost"
+            }
+            Self::NotArchiving { .. } => "see `hactl status` there, and retry once WAL is archived",
             Self::NotStandbyCluster { .. } => {
                 "set standby_cluster = true in [[member]] on every node of the cluster, and \
                  restart hanode on each"

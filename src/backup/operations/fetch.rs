@@ -9,9 +9,11 @@ use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::ExitCode;
+use std::sync::atomic::Ordering;
 
 use quorate_host::fs::{self, File};
 use quorate_postgres::wal::Segment;
+use quorate_postgres::wal::timeline_history::{self, TimelineHistory};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixListener;
 
@@ -150,6 +152,30 @@ fn trim_trailing_zeros(mut segment: &[u8]) -> &[u8] {
     segment
 }
 
+/// Serves the WAL requests of a standby cluster's member until dropped.
+pub(crate) async fn serve_member(
+    listener: UnixListener,
+    fetcher: WalFetcher,
+    job: &RecoveryJob<'_>,
+    progress: &RecoveryProgress,
+) -> io::Result<()> {
+    serve(listener, fetcher, job, progress, true, None).await
+}
+
+/// Leads a server that seeks the latest timeline to that of `history` and no further. It probes
+/// consecutive IDs, so those in between need a file. Returns the response, if there is a fixed one.
+fn steer_to(history: &TimelineHistory, name: &str) -> Option<Vec<u8>> {
+    let timeline = timeline_history::parse_file_name(name)?;
+    if timeline > history.timeline {
+        return Some(vec![NOT_FOUND]);
+    }
+    let is_skipped = timeline < history.timeline
+        && history.entries.first().is_some_and(|first| first.timeline < timeline)
+        && history.entries.iter().all(|entry| entry.timeline != timeline);
+    let text = is_skipped.then(|| TimelineHistory::placeholder(timeline).render())?;
+    Some(format!("+{}\n{text}", text.len()).into_bytes())
+}
+
 /// Serves the WAL requests of PostgreSQL's `restore_command` until dropped.
 ///
 /// With `follows`, errors are reported as a missing file: a standby then retries, whereas an error
@@ -167,6 +193,7 @@ pub(super) async fn serve(
     limits: Option<&ReplayLimits>,
 ) -> io::Result<()> {
     let (mut has_replayed, mut drop_scan) = (false, DropScan::default());
+    let mut is_ahead = false;
     loop {
         let (stream, _) = listener.accept().await?;
         let mut stream = tokio::io::BufReader::new(stream);
@@ -174,6 +201,16 @@ pub(super) async fn serve(
         stream.read_line(&mut name).await?;
         let name = name.trim();
         let segment = Segment::parse(name, job.segment_bytes);
+        if progress.seeks_latest {
+            // The server has learned of a later timeline by streaming. The archived one may go on
+            // past the switch point, with a deposed primary's WAL.
+            is_ahead |= segment.is_some_and(|segment| segment.timeline > job.timeline);
+            let withheld = is_ahead.then(|| vec![NOT_FOUND]);
+            if let Some(response) = withheld.or_else(|| steer_to(fetcher.history(), name)) {
+                let _ = stream.write_all(&response).await;
+                continue;
+            }
+        }
         // After the last record, PostgreSQL asks for history files to find a free timeline.
         let is_promoting =
             std::mem::replace(&mut has_replayed, segment.is_some()) && segment.is_none();
@@ -192,6 +229,8 @@ pub(super) async fn serve(
             Ok(Some(path)) => {
                 if let Some(segment) = segment {
                     progress.count_segment(segment.number);
+                    let is_target = segment.timeline == job.timeline;
+                    progress.has_target_timeline.fetch_or(is_target, Ordering::Relaxed);
                 }
                 let is_stale = match segment {
                     Some(segment) => has_longer_segment(job, segment, &path).unwrap_or(false),

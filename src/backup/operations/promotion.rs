@@ -1,9 +1,9 @@
 //! The first phase of promoting a standby cluster: a test start before it takes ownership of the
 //! repositories.
 //!
-//! `hactl` pauses the member's follower task and starts PostgreSQL itself: as a standby, at the
-//! member's address, with the settings that it will have as the primary, until it has replayed all
-//! WAL. The data directory remains a standby's, so after a refusal the member resumes following.
+//! `hactl` has the agent stop the member's server, and starts PostgreSQL itself: as a standby, at
+//! the member's address, with the settings that it will have as the primary, until it has replayed
+//! all WAL. The data directory remains a standby's, so after a refusal the member resumes following.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,26 +12,22 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate_domain::state::ClusterSpec;
-use quorate_host::fs::{self, File, TryLockError};
+use quorate_host::fs::File;
+use quorate_postgres::data_dir::replay_plan::{ReplayFiles, ReplayLock};
 use quorate_postgres::sql::connection;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::controldata;
 use quorate_types::Lsn;
 use tokio::time::{Instant, sleep};
 
-use super::hot_standby::{HotStandby, StandbyMode, raise_limits};
 use super::recover::{self, RecoveryJob, RecoveryProgress};
+use super::rehearsal_settings::{RehearsalSettings, raise_limits};
 use super::replay_state::{ReplayProgress, ReplaySample};
 use crate::repositories::OpenRepository;
 
-/// Lock files in the member's state directory. A lock is released when its process exits, so a
-/// killed promotion leaves nothing behind.
-const PROMOTION_LOCK: &str = "promotion.lock";
-const FOLLOWER_LOCK: &str = "follower.lock";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for acquiring the promotion lock. The standby cluster's follower task holds it briefly
-/// when testing it.
+/// Timeout for acquiring a request lock. Other processes hold it briefly when testing it.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a standby cluster member's PostgreSQL to stop, which includes writing a
 /// restartpoint.
@@ -71,55 +67,37 @@ pub enum Error {
     },
 }
 
-/// Tries to lock the file at `path`; `None` if another process holds the lock.
-fn try_lock(path: &Path) -> io::Result<Option<File>> {
-    let file =
-        fs::OpenOptions::new().own_file().create(true).append(true).mode(0o600).open(path)?;
-    match file.try_lock() {
-        Ok(()) => Ok(Some(file)),
-        Err(TryLockError::WouldBlock) => Ok(None),
-        Err(TryLockError::Error(error)) => Err(error),
-    }
-}
-
-async fn lock_within(path: &Path, timeout: Duration) -> io::Result<Option<File>> {
+async fn lock_within(
+    files: &ReplayFiles,
+    lock: ReplayLock,
+    timeout: Duration,
+) -> io::Result<Option<File>> {
     let started = Instant::now();
     loop {
-        match try_lock(path)? {
+        match files.try_lock(lock)? {
             None if started.elapsed() < timeout => sleep(POLL_INTERVAL).await,
             lock => return Ok(lock),
         }
     }
 }
 
-/// Checks whether a promotion has requested the member's data directory.
-pub(crate) fn is_requested(state_dir: &Path) -> bool {
-    matches!(try_lock(&state_dir.join(PROMOTION_LOCK)), Ok(None))
-}
-
-/// Takes the lock that a standby cluster's follower task holds while it uses the data directory;
-/// `None` during a promotion.
-pub(crate) fn lock_for_follower(state_dir: &Path) -> io::Result<Option<File>> {
-    if is_requested(state_dir) { Ok(None) } else { try_lock(&state_dir.join(FOLLOWER_LOCK)) }
-}
-
-/// Keeps a standby cluster's follower task from using the member's data directory until dropped.
+/// Keeps other processes from using the data directory of a standby cluster's member until dropped.
 #[derive(Debug)]
 pub struct FollowerPause {
     _locks: [File; 2],
 }
 
 impl FollowerPause {
-    /// Asks the task that replicates from the primary cluster to stop using the member's data
-    /// directory, and waits until it has.
+    /// Asks the agent to stop the server, and waits until it has released the data directory.
     ///
     /// # Errors
-    /// Another promotion is running, or the task does not stop.
-    pub async fn request(state_dir: &Path) -> Result<Self, Error> {
-        let request = lock_within(&state_dir.join(PROMOTION_LOCK), LOCK_TIMEOUT).await?;
-        let request = request.ok_or(Error::Busy)?;
-        let data = lock_within(&state_dir.join(FOLLOWER_LOCK), STOP_TIMEOUT).await?;
-        Ok(Self { _locks: [request, data.ok_or(Error::StillFollowing)?] })
+    /// Another process has made the same request, or the server does not stop.
+    pub async fn request(files: &ReplayFiles, request: ReplayLock) -> Result<Self, Error> {
+        let request = lock_within(files, request, LOCK_TIMEOUT).await?.ok_or(Error::Busy)?;
+        let data = lock_within(files, ReplayLock::Data, STOP_TIMEOUT).await?;
+        let data = data.ok_or(Error::StillFollowing)?;
+        files.revoke_start()?;
+        Ok(Self { _locks: [request, data] })
     }
 }
 
@@ -150,14 +128,14 @@ impl PromotionRehearsal<'_> {
         recovery: &RecoveryProgress,
     ) -> Result<(), Error> {
         let (member, state_dir) = (self.member, self.state_dir);
-        let server = HotStandby { member, state_dir, user: job.user, mode: StandbyMode::Rehearsal };
+        let server = RehearsalSettings { member, state_dir, user: job.user };
         let required =
             async || controldata::read(job.binaries, job.user, job.data).await.map(|c| c.floor);
         let mut floor = required().await?;
         loop {
             let adjust = |spool: &Path, options: &mut Vec<(String, String)>| {
                 server.adjust_options(spool, self.spec, &floor, options);
-                server.write_files(spool, self.spec, Duration::from_secs(1)).map(drop)
+                server.write_files(spool, self.spec)
             };
             let watch = |spool: PathBuf| -> BoxFuture<'_, Result<Option<Lsn>, Error>> {
                 Box::pin(self.wait_for_end_of_wal(
@@ -239,19 +217,20 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn promotion_and_wal_fetching_are_mutually_exclusive() {
         let dir = tempfile::tempdir().unwrap();
-        let following = lock_for_follower(dir.path()).unwrap().unwrap();
-        let follower = async {
-            while !is_requested(dir.path()) {
+        let files = ReplayFiles::in_dir(dir.path());
+        let following = files.try_lock(ReplayLock::Data).unwrap().unwrap();
+        files.permit_start().unwrap();
+        let agent = async {
+            while !files.is_locked(ReplayLock::Promotion) {
                 sleep(POLL_INTERVAL).await;
             }
             drop(following);
         };
-        let (pause, ()) = tokio::join!(FollowerPause::request(dir.path()), follower);
-        assert!(pause.is_ok() && lock_for_follower(dir.path()).unwrap().is_none());
-        assert!(matches!(FollowerPause::request(dir.path()).await, Err(Error::Busy)));
+        let request = || FollowerPause::request(&files, ReplayLock::Promotion);
+        let (pause, ()) = tokio::join!(request(), agent);
+        assert!(pause.is_ok() && files.is_locked(ReplayLock::Data) && !files.may_start());
+        assert!(matches!(request().await, Err(Error::Busy)));
         drop(pause);
-        assert!(
-            lock_within(&dir.path().join(FOLLOWER_LOCK), STOP_TIMEOUT).await.unwrap().is_some()
-        );
+        assert!(lock_within(&files, ReplayLock::Data, STOP_TIMEOUT).await.unwrap().is_some());
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! PostgreSQL runs as a standalone server: no client can connect, and it does not archive. At the
 //! target it is either promoted and shut down ([`recover`]), or stopped with its WAL ending there
-//! ([`recover_and_truncate`], [`recover_and_pause`]). Only the server of a standby cluster keeps
-//! replaying, and may stream.
+//! ([`recover_and_truncate`], [`recover_and_pause`]). Only the test start before the promotion of a
+//! standby cluster remains a standby.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read as _};
@@ -16,7 +16,6 @@ use futures_util::future::BoxFuture;
 use quorate_host::fs;
 use quorate_postgres::auth::credentials::{Login, Password};
 use quorate_postgres::auth::login_fallback::{DEFAULT_DATABASE, LoginFallback};
-use quorate_postgres::config::conf;
 use quorate_postgres::data_dir::{external_dirs, standalone};
 use quorate_postgres::files;
 use quorate_postgres::process::binaries::Binaries;
@@ -58,9 +57,6 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(30);
 const WAL_SOCKET: &str = "log.sock";
 /// The server's client authentication file in the spool directory.
 const HBA_FILE: &str = "pg_hba.conf";
-/// File with the `primary_conninfo` of a standby cluster's server. Unlike a command-line option, it
-/// is reread on reload.
-pub(crate) const CONNINFO_FILE: &str = "source.conf";
 /// Port number in the name of the server's socket.
 pub(crate) const PORT: &str = standalone::PORT;
 /// A recovery target LSN so high that replay never reaches it.
@@ -115,6 +111,10 @@ pub struct RecoveryProgress {
     /// Start LSN of the last record, if the WAL ended before the target.
     last_record: Mutex<Option<Lsn>>,
     finished: AtomicBool,
+    /// Whether the server has `recovery_target_timeline = latest`, as every member has.
+    pub(super) seeks_latest: bool,
+    /// Whether the server has received a segment of the job's timeline.
+    pub(crate) has_target_timeline: AtomicBool,
     /// Set if damaged WAL ends the replay instead of failing it.
     damage: Option<DamageStop>,
     /// If set, the replay fails instead of entering a drop after this LSN that contains its target.
@@ -126,6 +126,11 @@ pub struct RecoveryProgress {
 }
 
 impl RecoveryProgress {
+    /// Creates the progress tracker for a server that the agent runs.
+    pub(crate) fn for_member() -> Self {
+        Self { seeks_latest: true, ..Self::default() }
+    }
+
     /// Creates the progress tracker for a replay that treats damaged WAL as the end of the WAL. The
     /// caller must check `stop` afterwards.
     pub fn stopping_at_damage(stop: &DamageStop) -> Self {
@@ -501,8 +506,8 @@ async fn replay_once<'a, T>(
     }
     standalone::detach(job.data, job.user, None)?;
     limits.include_settings(&standalone::read_set_overrides(job.data)?);
-    let (listener, conf) = prepare_files(job, &spool, follows)?;
-    let listener = UnixListener::from_std(listener).map_err(file_error(&spool))?;
+    prepare_files(job, &spool, follows)?;
+    let listener = listen(job.user, &spool)?;
     let (repositories, cipher) = (repository.repositories.clone(), repository.cipher.clone());
     let wal_dir = isolation_dir.unwrap_or(&spool).to_owned();
     let log =
@@ -513,9 +518,8 @@ async fn replay_once<'a, T>(
     let mut server =
         Command::new(&job.binaries.program("postgres"), job.user, RECOVERY_TIMEOUT).arg("-D");
     server = server.arg(job.data);
-    let options = server_options(job, &program, &spool, conf.as_deref(), mode)
-        .into_iter()
-        .chain(limits.parameters());
+    let options =
+        server_options(job, &program, &spool, mode).into_iter().chain(limits.parameters());
     let mut options: Vec<_> = options.map(|(name, value)| (name.to_owned(), value)).collect();
     if let ReplayMode::Standby(adjust) = mode {
         adjust(&spool, &mut options).map_err(file_error(&spool))?;
@@ -632,12 +636,7 @@ fn file_error(path: &Path) -> impl FnOnce(io::Error) -> Error {
 }
 
 /// Creates the files that the server needs besides its data, with the privileges of its OS user.
-/// Returns the listener for WAL requests and, for a standby cluster, the main configuration file.
-fn prepare_files(
-    job: &RecoveryJob<'_>,
-    spool: &Path,
-    follows: bool,
-) -> Result<(std::os::unix::net::UnixListener, Option<PathBuf>), Error> {
+fn prepare_files(job: &RecoveryJob<'_>, spool: &Path, follows: bool) -> Result<(), Error> {
     let write = |path: PathBuf, text: &str| fs::write(&path, text).map_err(file_error(&path));
     let prepared = job.user.run_as(|| {
         let (signal, other) = match follows {
@@ -651,29 +650,32 @@ fn prepare_files(
             }
             _ => write(job.data.join(signal), "")?,
         }
-        write(spool.join(HBA_FILE), "local all all trust\n")?;
-        let conf = spool.join("postgresql.conf");
-        if follows {
-            let main_conf = job.data.join("postgresql.conf");
-            let main_conf = conf::quote(&main_conf.to_string_lossy()).unwrap_or_default();
-            write(spool.join(CONNINFO_FILE), "primary_conninfo = ''\n")?;
-            write(
-                conf.clone(),
-                &format!("include_if_exists {main_conf}\ninclude '{CONNINFO_FILE}'\n"),
-            )?;
-        }
-        let socket = spool.join(WAL_SOCKET);
-        let listener =
-            std::os::unix::net::UnixListener::bind(&socket).map_err(file_error(&socket))?;
-        listener.set_nonblocking(true).map_err(file_error(&socket))?;
-        Ok((listener, follows.then_some(conf)))
+        write(spool.join(HBA_FILE), "local all all trust\n")
     });
     prepared.map_err(file_error(spool))?
 }
 
+/// Opens the socket on which PostgreSQL requests WAL.
+pub(crate) fn listen(user: &OsUser, spool: &Path) -> Result<UnixListener, Error> {
+    let socket = spool.join(WAL_SOCKET);
+    let bound = user.run_as(|| std::os::unix::net::UnixListener::bind(&socket)).flatten();
+    let register = |listener: std::os::unix::net::UnixListener| {
+        listener.set_nonblocking(true).and_then(|()| UnixListener::from_std(listener))
+    };
+    bound.and_then(register).map_err(file_error(&socket))
+}
+
+/// Returns the `restore_command` that requests WAL on that socket.
+pub(crate) fn restore_command(program: &Path, spool: &Path) -> String {
+    // PostgreSQL substitutes `%` placeholders, and a shell runs the command.
+    let quoted = |path: &Path| shell::quote(&path.to_string_lossy()).replace('%', "%%");
+    let (program, socket) = (quoted(program), quoted(&spool.join(WAL_SOCKET)));
+    format!("{program} {} {socket} %f %p", fetch::SUBCOMMAND)
+}
+
 /// Returns a path at which PostgreSQL's OS user can run this program. If the original is
 /// inaccessible, for example in another user's home directory, it is copied to the spool directory.
-async fn ensure_runnable(job: &RecoveryJob<'_>, spool: &Path) -> Result<PathBuf, Error> {
+pub(crate) async fn ensure_runnable(job: &RecoveryJob<'_>, spool: &Path) -> Result<PathBuf, Error> {
     let runs = async |program: &Path| {
         Command::new(program, job.user, VERSION_TIMEOUT).arg("--version").run_ok().await.map(drop)
     };
@@ -763,17 +765,13 @@ fn server_options(
     job: &RecoveryJob<'_>,
     program: &Path,
     spool: &Path,
-    conf: Option<&Path>,
     mode: ReplayMode<'_>,
 ) -> Vec<(&'static str, String)> {
-    // PostgreSQL substitutes `%` placeholders, and a shell runs the command.
-    let quoted = |path: &Path| shell::quote(&path.to_string_lossy()).replace('%', "%%");
-    let (program, socket) = (quoted(program), quoted(&spool.join(WAL_SOCKET)));
     let recovery = RecoverySettings {
         target: job.target.clone(),
         inclusive: job.inclusive,
         timeline: job.timeline,
-        command: format!("{program} {} {socket} %f %p", fetch::SUBCOMMAND),
+        command: restore_command(program, spool),
         action: if matches!(mode, ReplayMode::Pause) {
             TargetAction::Pause
         } else {
@@ -818,14 +816,12 @@ fn server_options(
     }
     if matches!(mode, ReplayMode::Standby(_)) {
         all.push(("wal_retrieve_retry_interval", "1s".to_owned()));
-        // Time to wait for an unresponsive primary before falling back to the repositories.
-        all.push(("wal_receiver_timeout", "10s".to_owned()));
+        all.push(("primary_conninfo", String::new()));
     }
     // A configuration file may name the original data directory.
     all.push(("data_directory", text(job.data)));
     all.push(("unix_socket_directories", text(spool)));
     all.push(("hba_file", text(&spool.join(HBA_FILE))));
-    all.extend(conf.map(|conf| ("config_file", text(conf))));
     all.extend(recovery.settings());
     all
 }

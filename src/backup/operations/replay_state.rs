@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use quorate_postgres::sql::connection;
 use quorate_postgres::sql::session::SqlSession;
-use quorate_types::{Lsn, WallMillis};
+use quorate_types::{Lsn, Timeline, WallMillis};
 use tokio::time::Instant;
 
 const QUERY: &str = "SELECT r AS recovery, coalesce(pg_last_wal_replay_lsn(), '0/0') AS replayed, \
     CASE WHEN r THEN pg_is_wal_replay_paused() ELSE false END AS paused, \
     (SELECT coalesce(latest_end_lsn, '0/0') FROM pg_stat_wal_receiver WHERE status = 'streaming') AS source_end, \
+    (SELECT received_tli FROM pg_stat_wal_receiver WHERE status = 'streaming') AS source_timeline, \
     (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::bigint AS committed, \
     EXISTS (SELECT FROM pg_stat_activity WHERE backend_type = 'startup' \
         AND wait_event IN ('RecoveryRetrieveRetryInterval', 'RecoveryWalStream')) AS waits_for_wal \
@@ -26,6 +27,8 @@ pub(crate) struct ReplaySample {
     pub(crate) replayed: Lsn,
     /// End of the primary's WAL, while the server streams.
     pub(crate) source_end: Option<Lsn>,
+    /// The timeline that the server streams.
+    pub(crate) source_timeline: Option<Timeline>,
     /// Time of the last replayed commit.
     pub(crate) committed: Option<WallMillis>,
     /// Whether the startup process has replayed all that it could get.
@@ -40,6 +43,7 @@ impl ReplaySample {
             paused: row.flag("paused")?,
             replayed: row.lsn("replayed")?,
             source_end: row.parse_optional("source_end")?,
+            source_timeline: row.parse_optional("source_timeline")?.map(Timeline),
             committed: row.parse_optional("committed")?.map(WallMillis),
             waits_for_wal: row.flag("waits_for_wal")?,
         })

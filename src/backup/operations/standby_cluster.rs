@@ -7,6 +7,7 @@
 //! data.
 
 mod preflight;
+pub mod switchover;
 mod upgrade;
 
 use std::cmp::Ordering::{Equal, Greater, Less};
@@ -17,6 +18,7 @@ use quorate_client::{Client, Connection};
 use quorate_config::{Config, MemberConfig};
 use quorate_pb::v1::{self, ClusterPhase};
 use quorate_postgres::data_dir::adopt::end_of_checkpoint;
+use quorate_postgres::data_dir::replay_plan::{ReplayFiles, ReplayLock};
 use quorate_postgres::data_dir::stale_subscriptions;
 use quorate_postgres::data_dir::standalone::{self, SetOverrides};
 use quorate_postgres::process::binaries::{Binaries, data_major_version};
@@ -225,18 +227,29 @@ impl<'a> Promotion<'a> {
     ) -> Result<Self, Error> {
         let (cluster, member) = (settings.cluster.to_string(), settings.name.to_string());
         let status = client.status(&cluster).await?;
-        if status.clusters.first().is_some_and(|c| c.phase() != ClusterPhase::AwaitingMembers) {
+        let has_source = status.clusters.first().is_some_and(|c| {
+            c.phase() == ClusterPhase::Following && switchover::shares_repositories(c)
+        });
+        if !has_source && status.clusters.iter().any(|c| c.phase() != ClusterPhase::AwaitingMembers)
+        {
             return Err(Refusal::AlreadyPromoted { cluster }.into());
         }
         if !options.dry_run && settings.follow && restore::is_unfinished(&settings.data_dir) {
             let finished = finish_restore(context, settings);
             reporter.track(finished, Step::FinishRestore).await?;
         }
-        let local = LocalClusterMember::load(context, Some(&cluster), Some(&member)).await?;
+        let mut local = LocalClusterMember::load(context, Some(&cluster), Some(&member)).await?;
         local.repository.keys.require_newest().map_err(failed)?;
         upgrade::check_version(context, &local, options).await?;
         let archived = archived_wal_range(&local.repository).await?;
         let control_plane = local.node.control_plane.clone();
+        if has_source && local.owning_control_plane() == control_plane {
+            // The other cluster may be promoted, and about to take the repositories over.
+            if !options.accept_data_loss {
+                return Err(Refusal::SwitchoverPending { cluster }.into());
+            }
+            local.owner = Some(local.owner(""));
+        }
         if local.owning_control_plane() != control_plane {
             check_may_promote(&local, options, &archived)?;
         }
@@ -272,8 +285,8 @@ impl<'a> Promotion<'a> {
         let Self { context, options, local, mut configuration, .. } = self;
         let (cluster, member) = (local.cluster.clone(), local.member.name.to_string());
         let control_plane = local.node.control_plane.clone();
-        let state_dir = local.node.member_state_dir(local.member);
-        let pause = FollowerPause::request(&state_dir);
+        let files = ReplayFiles::in_dir(&local.node.member_state_dir(local.member));
+        let pause = FollowerPause::request(&files, ReplayLock::Promotion);
         let _pause = reporter.track(pause, Step::PauseFollower).await.map_err(failed)?;
         local.wait_until_stopped(reporter).await?;
         if local.owning_control_plane() != control_plane {
@@ -365,6 +378,15 @@ async fn run_preflight(
     configuration.submit(client, &local.cluster, true).await?;
     let required = options.token.map_or(Lsn(0), |token| token.end);
     preflight::rehearse(local, configuration, &archived, required, reporter).await?;
+    let (repositories, own) =
+        (&local.repository.repositories, local.owner(&local.node.control_plane));
+    if repositories.owner().await.map_err(failed)?.as_ref() == Some(&own)
+        && switchover::is_following(client, &local.cluster).await?
+    {
+        // Without its source, a demoted owner would look like an interrupted promotion.
+        repositories.release_ownership(own).await.map_err(failed)?;
+    }
+    switchover::detach(client, &local.cluster).await?;
     preflight::check_adoption(client, local, &options.requested_by).await?;
     // The replay may have taken hours, in which the cluster was promoted elsewhere.
     let owner = local.repository.repositories.owner().await.map_err(failed)?;
@@ -700,7 +722,7 @@ async fn cluster_exists(client: &mut Client, cluster: &str) -> Result<bool, Erro
     let status = client.status("").await?;
     let mut found = status.clusters.iter().filter(|c| c.name == cluster);
     match found.next().map(v1::Cluster::phase) {
-        Some(ClusterPhase::AwaitingMembers) => {
+        Some(ClusterPhase::AwaitingMembers | ClusterPhase::Following) => {
             Err(Refusal::NotPromoted { cluster: cluster.to_owned() }.into())
         }
         found => Ok(found.is_some()),

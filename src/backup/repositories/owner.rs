@@ -270,6 +270,16 @@ impl Repositories {
         self.change_owner(owner, self.free_timeline(newest).await?.into()).await
     }
 
+    /// Transfers ownership to the cluster that a switchover has promoted to timeline `first`. The
+    /// previous owner is demoted, so no timelines are reserved for it.
+    pub(crate) async fn succeed_owner(
+        &self,
+        owner: RepositoryOwner,
+        first: u32,
+    ) -> Result<(), Error> {
+        self.change_owner(owner, first.into()).await.map(drop)
+    }
+
     /// Returns the first timeline ID after `newest` that is not reserved for the control plane that
     /// currently writes to the repositories.
     ///

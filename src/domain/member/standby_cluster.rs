@@ -1,8 +1,7 @@
 //! A standby cluster: members that replay the WAL of a cluster in another control plane.
 //!
-//! The backup process runs their PostgreSQL, so their agents report it as down. This module reads
-//! the backup process's part of a report instead. It is for display and for routing reads; no
-//! leadership decision uses it.
+//! Their lag is measured against the backup repositories, so this module reads the backup process's
+//! part of a report. It is for display and for routing reads; no leadership decision uses it.
 
 use quorate_types::{Lsn, MemberName, Timeline};
 use serde::{Deserialize, Serialize};
@@ -60,7 +59,8 @@ pub struct StandbyCluster<'a> {
 impl<'a> StandbyCluster<'a> {
     /// Builds the view of a standby cluster; `None` for any other cluster.
     pub fn from_status(status: &LiveStatus<'a>) -> Option<Self> {
-        if status.state.phase != ClusterPhase::AwaitingMembers {
+        let has_source = status.state.followed_source().is_some_and(|s| s.config.uses_repository);
+        if status.state.phase != ClusterPhase::AwaitingMembers && !has_source {
             return None;
         }
         let source = BackupCoverage::from_observations(status.observations)?.follows?;

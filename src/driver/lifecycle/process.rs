@@ -19,6 +19,7 @@ use quorate_guard::{
 };
 use quorate_postgres::config::conf;
 use quorate_postgres::data_dir::origins;
+use quorate_postgres::data_dir::replay_plan::ReplayPlan;
 use quorate_postgres::files;
 use quorate_postgres::process::shared_memory;
 use quorate_postgres::process::start::{self, ServerRunState, SignalFile};
@@ -169,6 +170,16 @@ impl PgDatabase {
     }
 
     pub(crate) async fn start(&self, mode: &StartMode, spec: &ClusterSpec) -> Result<StartedTree> {
+        self.start_with(mode, spec, None).await
+    }
+
+    /// Starts PostgreSQL. With a `plan`, it also replays WAL from the backup repositories.
+    pub(crate) async fn start_with(
+        &self,
+        mode: &StartMode,
+        spec: &ClusterSpec,
+        plan: Option<&ReplayPlan>,
+    ) -> Result<StartedTree> {
         if self.client().is_some() {
             return Err(Error::Failed("PostgreSQL is already running".to_owned()));
         }
@@ -206,6 +217,10 @@ impl PgDatabase {
         }
         self.prepare_tls().await;
         let mut files = self.config_files_at_start(role, self.standby_sync(), spec).await?;
+        if let Some(plan) = plan {
+            files = files.for_replay(plan, true);
+            plan.raise_limits(&mut control.floor);
+        }
         files.settings.startup_diagnostics = last_start_failed;
         if last_start_failed {
             // Rule out the certificate as the cause. TLS is enabled again once the server runs.
@@ -261,7 +276,10 @@ impl PgDatabase {
             }
             self.state.lock_unpoisoned().raised = raised;
         }
-        let mut arguments = self.save_unlogged_tables(&control).await?;
+        let mut arguments = match plan {
+            Some(plan) => self.replay_arguments(plan),
+            None => self.save_unlogged_tables(&control).await?,
+        };
         arguments.extend(Box::pin(self.stale_subscription_arguments()).await?);
 
         self.reset_process_cache();
@@ -270,7 +288,7 @@ impl PgDatabase {
         {
             let mut memory = self.state.lock_unpoisoned();
             memory.segment_bytes = control.segment_bytes;
-            memory.process.only_sealed = following.is_none();
+            memory.process.only_sealed = following.is_none() && plan.is_none();
             memory.process.following = following;
             memory.process.installed = Some(installed);
             memory.process.started = true;

@@ -220,6 +220,13 @@ pub enum ReplicationRole {
         /// `recovery_min_apply_delay`). With 0, the operator's own setting applies.
         delay_ms: u64,
     },
+    /// A member of a standby cluster, which replays WAL from the backup repositories and may stream.
+    StandbyCluster {
+        epoch: Epoch,
+        restore_command: String,
+        primary_conninfo: String,
+        retry_ms: u32,
+    },
     /// The primary, or a standby about to be promoted.
     Primary {
         epoch: Epoch,
@@ -234,7 +241,9 @@ impl ReplicationRole {
     pub fn epoch(&self) -> Epoch {
         match self {
             Self::Sealed { promised } | Self::SealedIdle { promised } => *promised,
-            Self::Standby { epoch, .. } | Self::Primary { epoch, .. } => *epoch,
+            Self::Standby { epoch, .. }
+            | Self::StandbyCluster { epoch, .. }
+            | Self::Primary { epoch, .. } => *epoch,
         }
     }
 
@@ -247,10 +256,15 @@ impl ReplicationRole {
         self
     }
 
+    /// Whether the server may have a `primary_conninfo`.
+    pub(crate) fn receives_wal(&self) -> bool {
+        matches!(self, Self::Standby { .. } | Self::StandbyCluster { .. })
+    }
+
     fn name(&self) -> &'static str {
         match self {
             Self::Sealed { .. } | Self::SealedIdle { .. } => "sealed",
-            Self::Standby { .. } => "standby",
+            Self::Standby { .. } | Self::StandbyCluster { .. } => "standby",
             Self::Primary { .. } => "primary",
         }
     }
@@ -523,6 +537,11 @@ pub fn render(settings: &ManagedSettings) -> Result<String, Error> {
                 all.insert("recovery_min_apply_delay", format!("{delay_ms}ms"));
             }
         }
+        ReplicationRole::StandbyCluster { restore_command, retry_ms: wanted, .. } => {
+            retry_ms = *wanted;
+            all.insert("restore_command", restore_command.clone());
+            all.extend(standby_cluster_settings(&settings.operator));
+        }
         // A standby is read-only anyway. The default of `true` covers one that was promoted
         // manually.
         ReplicationRole::Primary { epoch, read_only: wanted } => {
@@ -542,10 +561,30 @@ pub fn render(settings: &ManagedSettings) -> Result<String, Error> {
     // Sessions can override the setting above. This one shows the value in the files.
     all.insert("quorate.read_only", on(read_only));
     let mut text = lines(all)?;
-    if matches!(settings.role, ReplicationRole::Standby { .. }) {
+    if settings.role.receives_wal() {
         text.push_str(&format!("include_if_exists = '{REPLICATION_FILE}'\n"));
     }
     Ok(text)
+}
+
+/// Returns the settings that keep a standby cluster from falling behind, and from affecting the
+/// primary cluster or its WAL archive.
+fn standby_cluster_settings(operator: &BTreeMap<String, String>) -> Vec<(&'static str, String)> {
+    let mut all = vec![
+        (HOT_STANDBY_FEEDBACK, "off"),
+        ("archive_cleanup_command", ""),
+        ("recovery_min_apply_delay", "0"),
+        // Time to wait for an unresponsive primary before falling back to the repositories.
+        ("wal_receiver_timeout", "10s"),
+    ];
+    for name in ["max_standby_archive_delay", "max_standby_streaming_delay"] {
+        let bounded = operator.get(name).filter(|value| !value.trim().starts_with('-'));
+        all.push((name, bounded.map_or("30s", String::as_str)));
+    }
+    let archive_mode = operator.get("archive_mode").map_or("off", String::as_str);
+    let is_always = archive_mode.eq_ignore_ascii_case("always");
+    all.push(("archive_mode", if is_always { "on" } else { archive_mode }));
+    all.into_iter().map(|(name, value)| (name, value.to_owned())).collect()
 }
 
 /// Renders [`REPLICATION_FILE`]: a standby's upstream server, `application_name` and slot.
@@ -607,7 +646,10 @@ pub fn connection(encrypted: bool) -> BTreeMap<String, String> {
 
 /// Returns the walreceiver's connection string. Timeouts are short, because an unreachable primary
 /// must be detected within the duration of its lease.
-fn primary_conninfo(settings: &ManagedSettings, options: Option<&str>) -> String {
+pub fn primary_conninfo(settings: &ManagedSettings, options: Option<&str>) -> String {
+    if let ReplicationRole::StandbyCluster { primary_conninfo, .. } = &settings.role {
+        return primary_conninfo.clone();
+    }
     let ReplicationRole::Standby { host, addresses, port, name, .. } = &settings.role else {
         return String::new();
     };

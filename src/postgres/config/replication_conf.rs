@@ -61,9 +61,7 @@ fn render(
         quoted(FLOOR_FILE)?
     );
     let mut rendered = vec![(config_file(layout), main)];
-    if server == ServerRunState::Stopped
-        || matches!(settings.role, conf::ReplicationRole::Standby { .. })
-    {
+    if server == ServerRunState::Stopped || settings.role.receives_wal() {
         let identity =
             match server == ServerRunState::Running && lacks_sender_timeout(layout, settings)? {
                 true => conf::render_former_replication(settings)?,

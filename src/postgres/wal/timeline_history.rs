@@ -192,7 +192,8 @@ impl TimelineHistory {
         Some(TimelineHistory { timeline, entries: self.entries.get(..at)?.to_vec() })
     }
 
-    fn placeholder(timeline: Timeline) -> Self {
+    /// Returns the history of a timeline that was never written.
+    pub fn placeholder(timeline: Timeline) -> Self {
         let reason = PLACEHOLDER_REASON.to_owned();
         Self {
             timeline,

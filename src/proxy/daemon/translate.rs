@@ -81,7 +81,9 @@ impl RouteBuilder {
                 && !is_target(m)
                 && !m.former_data
                 && !stops_for_upgrade(m)
-                && m.following.is_none_or(|following| following.serves_reads)
+                && m.following.map_or(cluster.phase() != v1::ClusterPhase::AwaitingMembers, |f| {
+                    f.serves_reads
+                })
         };
         // An upgrade leaves no primary to compare with, and no WAL that a member could lack unless
         // another has it.

@@ -1,32 +1,39 @@
-//! Monitors the running server of a standby cluster member: reports its state, keeps its
-//! configuration current, and returns when it must stop or restart.
+//! Compares a standby cluster member's replay with the repositories: reports its lag, keeps the
+//! agent's plan current, and returns when the data or the repositories must be inspected again.
 //!
-//! The server, the control plane and the repository are each polled in their own loop, so a slow
-//! one does not delay the others.
+//! The server, the primary and the repositories are each polled in their own loop, so a slow one
+//! does not delay the others.
 
-use std::path::PathBuf;
+use std::convert::Infallible;
+use std::path::Path;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_domain::member::standby_cluster::StandbyClusterMember;
 use quorate_domain::spec::StoredSpec;
 use quorate_domain::state::ClusterSpec;
-use quorate_domain::state::backup::{BackupCoverage, BackupStatus};
+use quorate_domain::state::backup::BackupStatus;
+use quorate_postgres::data_dir::adopt;
+use quorate_postgres::data_dir::replay_plan::{ReplayLock, ReplayPlan};
+use quorate_postgres::files;
+use quorate_postgres::process::autostart::HostServices;
 use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::tools::controldata::ControlData;
 use quorate_types::lock::MutexExt as _;
 use quorate_types::{Lsn, WallMillis, backoff};
 use tokio::time::{Instant, sleep};
-use tracing::warn;
 
 use super::upgrade::SourceVersion;
-use super::{CONTROL_POLL_INTERVAL, PrimaryCluster, REQUEST_TIMEOUT, StandbyClusterTask};
+use super::{
+    CONTROL_POLL_INTERVAL, PrimaryCluster, REQUEST_TIMEOUT, StandbyClusterTask, error_text,
+};
 use crate::daemon::polling::{PollSchedule, WAL_INTERVAL_MAX};
 use crate::daemon::streaming::RemoteStreaming;
-use crate::operations::configuration::CurrentSpec;
-use crate::operations::hot_standby::HotStandby;
-use crate::operations::promotion;
-use crate::operations::recover::RecoveryProgress;
+use crate::member::node_config::SUPERUSER;
+use crate::operations::configuration::read_newest;
+use crate::operations::promotion::FollowerPause;
+use crate::operations::recover::{self, RecoveryJob, RecoveryProgress};
 use crate::operations::replay_state::{ReplayProgress, ReplaySample};
 use crate::repositories::configuration;
 use crate::wal::{IDLE_UPLOAD_INTERVAL, now, timelines};
@@ -41,215 +48,302 @@ const GAP_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 /// How long a failed WAL download is still reported after the next repository poll, which itself
 /// retries for 30 s.
 const ERROR_GRACE: Duration = Duration::from_secs(45);
+/// Time that a running server gets to take up the repositories' timeline, once it has no other WAL.
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The two sources of a standby cluster's configuration: the backup repository and the local
-/// control plane.
-#[derive(Debug, Clone, Default)]
-pub(super) struct SpecSources {
-    pub(super) local: Option<CurrentSpec>,
-    pub(super) stored: Option<StoredSpec>,
+/// Drops the slots of a demoted cluster's members, which would retain WAL forever.
+const DROP_SLOTS: &str = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots \
+    WHERE slot_type = 'physical' AND NOT active AND starts_with(slot_name, 'quorate_') \
+    AND pg_is_in_recovery()";
+
+/// Why the supply of WAL has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReplayEnd {
+    /// The repositories must be read again. The server may keep running.
+    Reread,
+    /// The server must stop, so that its data can be inspected.
+    Inspect,
+    /// The server exited before it had replayed the available WAL.
+    Exited { has_responded: bool },
 }
 
-impl SpecSources {
-    /// Returns the configuration that promoting this standby cluster would give it: the one in the
-    /// backup repository merged with the local control plane's. `None` unless both are known,
-    /// because the `pg_hba.conf` rules depend on both.
-    pub(super) fn merged(&self) -> Option<ClusterSpec> {
-        Some(self.stored.as_ref()?.merge_into(self.local.as_ref()?.destination()).spec)
-    }
-}
-
-/// State shared by the loops that poll the standby server, the control plane and the backup
-/// repository.
+/// State shared by the loops.
 struct MonitorState {
-    sources: SpecSources,
-    /// The cluster configuration, merged from the backup repository and the local control plane.
-    spec: Option<ClusterSpec>,
+    /// The primary cluster's configuration in the repositories.
+    stored: Option<StoredSpec>,
     /// Name of the control plane that is allowed to write to the backup repository.
     owner: String,
     polling: PollSchedule,
     progress: ReplayProgress,
-    streaming: bool,
+    /// The last sample, and its time.
+    sample: Option<(ReplaySample, Instant)>,
+    /// Whether the server is known to be able to replay the repositories' timeline.
+    is_on_timeline: bool,
+    conninfo: String,
+    fetch_error: Option<(String, Instant)>,
     stream_problem: Option<String>,
     /// Why the member cannot follow a major version upgrade of the primary cluster.
     upgrade_problem: Option<String>,
 }
 
-/// Monitors the PostgreSQL server of a standby cluster member from its start until it must stop.
+/// Monitors a standby cluster member while it is supplied with one timeline.
 pub(super) struct StandbyMonitor<'a> {
     pub(super) follower: &'a StandbyClusterTask,
     pub(super) primary: &'a PrimaryCluster,
-    pub(super) server: &'a HotStandby<'a>,
+    pub(super) job: &'a RecoveryJob<'a>,
     pub(super) recovery: &'a RecoveryProgress,
-    pub(super) sources: &'a SpecSources,
-    /// LSN at which replay started.
-    pub(super) start: Lsn,
-    /// Why the member could not follow a major version upgrade when it started.
-    pub(super) upgrade_problem: Option<String>,
-    /// Set once the server has responded to a query.
-    pub(super) responded: &'a AtomicBool,
+    /// The control file at the start.
+    pub(super) control: &'a ControlData,
+    /// Whether the stopped data was compared with the repositories.
+    pub(super) is_inspected: bool,
 }
 
 impl StandbyMonitor<'_> {
-    pub(super) async fn run(&self, spool: PathBuf, stream: Option<RemoteStreaming<'_>>) {
+    pub(super) async fn run(
+        &self,
+        spool: &Path,
+        upgrade_problem: Option<String>,
+        pause: Option<FollowerPause>,
+    ) -> Result<ReplayEnd, String> {
+        let (stored, _) = read_newest(&self.primary.repository).await.map_err(error_text)?;
+        let plan = self.first_plan(spool, stored.as_ref()).await?;
+        self.follower.files.write_plan(&plan).map_err(error_text)?;
+        if let Some(_pause) = pause {
+            self.follower.files.permit_start().map_err(error_text)?;
+        }
         let shared = Mutex::new(MonitorState {
-            sources: self.sources.clone(),
-            spec: self.sources.merged(),
+            stored,
             owner: self.primary.owner.clone(),
             polling: PollSchedule::new(self.follower.archive_interval, Instant::now()),
             progress: ReplayProgress::new(Instant::now()),
-            streaming: false,
+            sample: None,
+            is_on_timeline: self.is_inspected,
+            conninfo: String::new(),
+            fetch_error: None,
             stream_problem: None,
-            upgrade_problem: self.upgrade_problem.clone(),
+            upgrade_problem,
         });
-        tokio::select! {
-            () = self.watch_server(&shared, spool.clone()) => {}
-            () = self.watch_control_plane(&shared, spool, stream) => {}
-            () = self.watch_repository(&shared) => {}
+        let end = tokio::select! {
+            end = self.watch_server(&shared, plan) => end?,
+            never = self.watch_primary(&shared, spool) => match never {},
+            end = self.watch_repository(&shared) => end,
+        };
+        if end != ReplayEnd::Reread || !self.follower.is_wanted() {
+            // Health checks fail before the server stops.
+            let coverage = self.primary.coverage(&shared.lock_unpoisoned().owner);
+            self.follower.write_status(BackupStatus { coverage, ..BackupStatus::default() }).await;
         }
-        // Health checks fail before the server stops.
-        let coverage = self.primary.coverage(&shared.lock_unpoisoned().owner);
-        self.follower.write_status(BackupStatus { coverage, ..BackupStatus::default() }).await;
+        Ok(end)
     }
 
-    async fn watch_server(&self, shared: &Mutex<MonitorState>, spool: PathBuf) {
-        let follower = self.follower;
-        let mut session = SqlSession::new(self.server.target(spool.clone()), REQUEST_TIMEOUT);
-        let (mut fetch_error, mut reload_due) = (None::<(String, Instant)>, false);
-        let (mut last, initial) = (None::<(ReplaySample, Instant)>, self.sources.merged());
-        while !promotion::is_requested(&follower.state_dir) {
-            let sample = ReplaySample::take(&mut session).await.ok();
-            let at = Instant::now();
-            if let Some(sample) = sample {
-                self.responded.store(true, Ordering::Relaxed);
-                if !sample.in_recovery {
-                    warn!(
-                        member = follower.member.name,
-                        "the standby was promoted outside Quorate; stopping it"
-                    );
-                }
-                if sample.paused || !sample.in_recovery {
-                    return;
-                }
-                let state = &mut *shared.lock_unpoisoned();
-                let advanced = state.progress.record(&sample, at);
-                state.streaming = sample.source_end.is_some();
-                state.polling.record(advanced, state.streaming, at);
-                fetch_error.take_if(|_| advanced);
-                last = Some((sample, at));
-            }
-            let (spec, repository_owner, progress, interval, stream_problem) = {
-                let state = shared.lock_unpoisoned();
-                let interval = state.polling.wal_interval(at);
-                (
-                    state.spec.clone(),
-                    state.owner.clone(),
-                    state.progress,
-                    interval,
-                    state.stream_problem.clone(),
-                )
-            };
-            // The next attempt reads the key file again, and reports a key that is too old.
-            if self.primary.repository.keys.require_newest().is_err() {
-                return;
-            }
-            let is_promoted_here = repository_owner == follower.member.control_plane;
-            if is_promoted_here && progress.advanced_at.elapsed() > END_OF_WAL_TIMEOUT {
-                return;
-            }
-            if !self.server.serves_reads()
-                && follower.retries_reads(spec != initial, spec.is_some())
-            {
-                return;
-            }
-            fetch_error = self.recovery.take_error().map(|reason| (reason, at)).or(fetch_error);
-            fetch_error.take_if(|(_, since)| since.elapsed() > interval + ERROR_GRACE);
-            let mut problems: Vec<_> =
-                fetch_error.iter().map(|(reason, _)| reason.clone()).collect();
-            let upgrade_problem = shared.lock_unpoisoned().upgrade_problem.clone();
-            let is_superseded = upgrade_problem.is_some();
-            // The stream cannot work until the member has the other version.
-            problems.extend(upgrade_problem.or(stream_problem));
-            problems.extend(follower.reads_problem());
-
-            let spec = spec.unwrap_or_else(|| ClusterSpec::new(Vec::new()));
-            match self.server.write_files(&spool, &spec, interval) {
-                Ok(changed) => reload_due |= changed,
-                Err(error) => {
-                    problems.push(format!("could not update the standby's configuration: {error}"))
-                }
-            }
-            if reload_due && sample.is_some() {
-                reload_due = session.reload().await.is_err();
-            }
-
-            let mut coverage = self.primary.coverage(&repository_owner);
-            // One failed sample does not take the member out of a load balancer.
-            if let Some((sample, _)) = last.filter(|(_, at)| at.elapsed() < 2 * REQUEST_TIMEOUT) {
-                let quiet_period = 2 * follower.archive_interval + SAMPLE_INTERVAL;
-                let is_exhausted = fetch_error.is_none()
-                    && !is_superseded
-                    && progress.is_exhausted_for(quiet_period, at);
-                let (lag_bytes, lag_ms) = lag(
-                    &sample,
-                    self.primary.archive_end(),
-                    is_exhausted,
-                    repository_owner.is_empty(),
-                    now(),
-                );
-                coverage.until = coverage.until.max(sample.committed);
-                coverage.streams = sample.source_end.is_some();
-                coverage = BackupCoverage {
-                    following: Some(StandbyClusterMember {
-                        timeline: Some(self.primary.wal_range.timeline()),
-                        replayed: sample.replayed,
-                        lag_bytes,
-                        lag_ms,
-                        streaming: coverage.streams,
-                        serves_reads: self.server.serves_reads(),
-                        hba: spec.hba,
-                    }),
-                    ..coverage
-                };
-            }
-            follower
-                .write_status(BackupStatus { coverage, problems, ..BackupStatus::default() })
-                .await;
-            sleep(SAMPLE_INTERVAL).await;
-        }
+    /// Returns the configuration that a promotion would give the cluster.
+    fn merged_spec(&self, stored: Option<&StoredSpec>) -> Option<ClusterSpec> {
+        Some(stored?.merge_into(self.follower.local_configuration()?.destination()).spec)
     }
 
-    async fn watch_control_plane(
+    async fn first_plan(
+        &self,
+        spool: &Path,
+        stored: Option<&StoredSpec>,
+    ) -> Result<ReplayPlan, String> {
+        let (job, state, spec) = (self.job, &self.follower.state, self.merged_spec(stored));
+        let program = recover::ensure_runnable(job, spool).await.map_err(error_text)?;
+        let overrides = match self.is_inspected {
+            true => state.fallback.lock_unpoisoned().overrides(spec.is_some()),
+            false => {
+                let running = self.follower.files.read_plan().ok().flatten();
+                running.map(|plan| plan.overrides).unwrap_or_default()
+            }
+        };
+        // The agent rewrites the base backup's files, from which a promotion would then take these.
+        let from_files = || {
+            let config = adopt::locate_config(job.data, &HostServices::default());
+            let mut found = adopt::read(job.data, &config)?;
+            found.skip_generated_rules(SUPERUSER, "quorate_replication", "quorate_rewind");
+            let (parameters, hba, ident) = (found.parameters, found.hba, found.ident);
+            Ok::<_, adopt::Error>(ClusterSpec {
+                parameters,
+                hba,
+                ident,
+                ..ClusterSpec::new(Vec::new())
+            })
+        };
+        let spec = spec.map_or_else(|| files::as_user(job.user, job.data, from_files), Ok);
+        let limits = state.required_limits.lock_unpoisoned().clone();
+        Ok(ReplayPlan {
+            system_id: self.control.system_id,
+            timeline: job.timeline,
+            spec: spec.map_err(error_text)?,
+            // The server outlives this process, so a failed request must not abort its recovery.
+            restore_command: format!("{} || exit 1", recover::restore_command(&program, spool)),
+            retry_ms: millis(self.follower.archive_interval),
+            primary_conninfo: String::new(),
+            limits: limits.into_iter().map(|(name, limit)| (name.to_owned(), limit)).collect(),
+            overrides,
+        })
+    }
+
+    async fn watch_server(
         &self,
         shared: &Mutex<MonitorState>,
-        spool: PathBuf,
-        mut stream: Option<RemoteStreaming<'_>>,
-    ) {
-        let follower = self.follower;
-        let mut session = SqlSession::new(self.server.target(spool), REQUEST_TIMEOUT);
-        loop {
-            sleep(CONTROL_POLL_INTERVAL).await;
-            if !follower.is_awaiting_members().await {
-                return;
-            }
-            let (repository_owner, streaming) = {
-                let state = &mut *shared.lock_unpoisoned();
-                state.sources.local = follower.local_configuration();
-                state.spec = state.sources.merged();
-                (state.owner.clone(), state.streaming)
+        mut plan: ReplayPlan,
+    ) -> Result<ReplayEnd, String> {
+        let (follower, mut target) = (self.follower, self.follower.member.server.clone());
+        target.fallback = target.fallback.with_major(self.job.binaries.major());
+        let (mut session, mut has_slots) = (SqlSession::new(target, REQUEST_TIMEOUT), true);
+        // The next attempt reads the key file again, and reports a key that is too old.
+        while follower.is_wanted() && self.primary.repository.keys.require_newest().is_ok() {
+            let sample = ReplaySample::take(&mut session).await.ok();
+            let has_exited = sample.is_none()
+                && !follower.files.may_start()
+                && !follower.files.is_locked(ReplayLock::Data)
+                && !follower.has_server();
+            let (wanted, status, is_succeeded) = {
+                let (state, at) = (&mut *shared.lock_unpoisoned(), Instant::now());
+                if has_exited {
+                    // The crash of a client's backend says nothing about the data.
+                    let was_waiting = state.sample.is_some_and(|(last, _)| last.waits_for_wal);
+                    return Ok(match was_waiting || !self.is_inspected {
+                        true => ReplayEnd::Inspect,
+                        false => ReplayEnd::Exited { has_responded: state.sample.is_some() },
+                    });
+                }
+                self.record(state, sample, at);
+                let spec = self.merged_spec(state.stored.as_ref());
+                if self.must_stop(state, &plan, spec.as_ref(), at) {
+                    return Ok(ReplayEnd::Inspect);
+                }
+                let wanted = ReplayPlan {
+                    spec: spec.unwrap_or_else(|| plan.spec.clone()),
+                    retry_ms: millis(state.polling.wal_interval(at)),
+                    primary_conninfo: state.conninfo.clone(),
+                    ..plan.clone()
+                };
+                let status = self.status(state, &wanted, at);
+                (wanted, status, state.is_on_timeline && !state.owner.is_empty())
             };
-            if let Some(stream) = stream.as_mut().filter(|_| self.responded.load(Ordering::Relaxed))
-            {
-                // A data center that was declared lost may still be writing.
-                let wanted = !repository_owner.is_empty()
-                    && repository_owner != follower.member.control_plane;
-                stream.reconcile(&mut session, wanted, streaming).await;
-                shared.lock_unpoisoned().stream_problem = stream.problem();
+            if wanted != plan {
+                follower.files.write_plan(&wanted).map_err(error_text)?;
+                plan = wanted;
             }
+            if has_slots && is_succeeded && sample.is_some() {
+                has_slots = session.query(DROP_SLOTS).await.is_err();
+            }
+            follower.write_status(status).await;
+            sleep(SAMPLE_INTERVAL).await;
+        }
+        Ok(ReplayEnd::Reread)
+    }
+
+    fn record(&self, state: &mut MonitorState, sample: Option<ReplaySample>, at: Instant) {
+        if let Some(sample) = sample {
+            let advanced = state.progress.record(&sample, at);
+            state.polling.record(advanced, sample.source_end.is_some(), at);
+            state.fetch_error.take_if(|_| advanced);
+            state.sample = Some((sample, at));
+            state.is_on_timeline |= sample.source_timeline >= Some(self.job.timeline)
+                || self.recovery.has_target_timeline.load(Ordering::Relaxed);
+        }
+        if let Some(reason) = self.recovery.take_error() {
+            state.fetch_error = Some((reason, at));
+        }
+        let limit = state.polling.wal_interval(at) + ERROR_GRACE;
+        state.fetch_error.take_if(|(_, since)| since.elapsed() > limit);
+    }
+
+    fn must_stop(
+        &self,
+        state: &MonitorState,
+        plan: &ReplayPlan,
+        spec: Option<&ClusterSpec>,
+        at: Instant,
+    ) -> bool {
+        let (follower, progress) = (self.follower, &state.progress);
+        let is_promoted_here = state.owner == follower.member.control_plane;
+        // PostgreSQL refuses a timeline that forked before its replay LSN. A demoted cluster waits
+        // for a new one.
+        let timeout = SWITCH_TIMEOUT + 2 * follower.archive_interval;
+        let is_stuck = progress.is_exhausted_for(timeout, at)
+            || (state.sample.is_none() && progress.advanced_at.elapsed() > GAP_INTERVAL_MIN);
+        let may_have_diverged = !state.is_on_timeline
+            && !state.owner.is_empty()
+            && state.fetch_error.is_none()
+            && is_stuck;
+        let mut fallback = follower.state.fallback.lock_unpoisoned();
+        if plan.overrides.is_empty() && state.sample.is_some() {
+            *fallback = Default::default();
+        }
+        state.sample.is_some_and(|(sample, _)| sample.paused || !sample.in_recovery)
+            || (is_promoted_here && progress.advanced_at.elapsed() > END_OF_WAL_TIMEOUT)
+            || may_have_diverged
+            || (!plan.overrides.is_empty()
+                && spec.is_some_and(|s| fallback.retry(*s != plan.spec, at)))
+    }
+
+    fn status(&self, state: &MonitorState, plan: &ReplayPlan, at: Instant) -> BackupStatus {
+        let mut problems: Vec<_> = state.fetch_error.iter().map(|(text, _)| text.clone()).collect();
+        // The stream cannot work until the member has the other version.
+        problems.extend(state.upgrade_problem.clone().or(state.stream_problem.clone()));
+        let mut coverage = self.primary.coverage(&state.owner);
+        // One failed sample does not take the member out of a load balancer.
+        if let Some((sample, _)) = state.sample.filter(|(_, at)| at.elapsed() < 2 * REQUEST_TIMEOUT)
+        {
+            let quiet_period = 2 * self.follower.archive_interval + SAMPLE_INTERVAL;
+            let is_exhausted = state.fetch_error.is_none()
+                && state.upgrade_problem.is_none()
+                && (state.is_on_timeline || state.owner.is_empty())
+                && state.progress.is_exhausted_for(quiet_period, at);
+            let end = self.primary.archive_end();
+            let (lag_bytes, lag_ms) =
+                lag(&sample, end, is_exhausted, state.owner.is_empty(), now());
+            coverage.until = coverage.until.max(sample.committed);
+            coverage.streams = sample.source_end.is_some();
+            coverage.following = Some(StandbyClusterMember {
+                timeline: sample.source_timeline.max(Some(plan.timeline)),
+                replayed: sample.replayed,
+                lag_bytes,
+                lag_ms,
+                streaming: coverage.streams,
+                serves_reads: plan.overrides.is_empty(),
+                hba: plan.spec.hba.clone(),
+            });
+        }
+        // After a switchover, the new primary retains its WAL until it owns the repositories.
+        let has_source = self.follower.state.has_source.load(Ordering::Relaxed);
+        let log_wanted = has_source.then_some(self.primary.wal_range.to);
+        BackupStatus { log_wanted, coverage, problems, ..BackupStatus::default() }
+    }
+
+    /// Searches `[member.stream]` for the primary whenever the server is not streaming.
+    async fn watch_primary(&self, shared: &Mutex<MonitorState>, spool: &Path) -> Infallible {
+        let (member, job) = (&self.follower.settings, self.job);
+        let Some(settings) = &member.stream else { return std::future::pending().await };
+        let (system, spool) = (self.control.system_id, spool.to_owned());
+        let mut stream =
+            RemoteStreaming { settings, member, job, system, spool, state: Default::default() };
+        loop {
+            let (is_wanted, is_streaming) = {
+                let state = shared.lock_unpoisoned();
+                // A data center that was declared lost may still be writing.
+                let is_wanted =
+                    !state.owner.is_empty() && state.owner != self.follower.member.control_plane;
+                (is_wanted, state.sample.is_some_and(|(sample, _)| sample.source_end.is_some()))
+            };
+            let conninfo = if is_wanted && !is_streaming {
+                Some(stream.search().await)
+            } else {
+                stream.state = Default::default();
+                (!is_wanted).then(String::new)
+            };
+            if let Some(conninfo) = conninfo {
+                shared.lock_unpoisoned().conninfo = conninfo;
+            }
+            shared.lock_unpoisoned().stream_problem = stream.problem();
+            sleep(CONTROL_POLL_INTERVAL).await;
         }
     }
 
-    async fn watch_repository(&self, shared: &Mutex<MonitorState>) {
+    async fn watch_repository(&self, shared: &Mutex<MonitorState>) -> ReplayEnd {
         let (repository, timeline) = (&self.primary.repository, self.primary.wal_range.timeline());
         let (mut gap_searched_at, mut gap_interval) = (Instant::now(), GAP_INTERVAL_MIN);
         let mut version = None;
@@ -259,19 +353,19 @@ impl StandbyMonitor<'_> {
                 continue;
             }
             if let Ok(Some(owner)) = repository.repositories.owner().await {
-                shared.lock_unpoisoned().owner = owner.control_plane;
+                shared.lock_unpoisoned().owner = self.follower.leader(owner.control_plane);
             }
             if shared.lock_unpoisoned().owner == self.follower.member.control_plane {
                 continue;
             }
             let system = repository.repositories.system();
-            match self.follower.source_version(system, self.server.user).await {
-                Ok(SourceVersion::Changed(_)) => return,
+            match self.follower.source_version(system, self.job.user).await {
+                Ok(SourceVersion::Changed(_)) => return ReplayEnd::Inspect,
                 Ok(SourceVersion::Linkable(upgrade)) => {
                     let state = &mut *shared.lock_unpoisoned();
                     let is_stalled = state.progress.advanced_at.elapsed() > 2 * WAL_INTERVAL_MAX;
                     if state.progress.replayed > upgrade.checkpoint || is_stalled {
-                        return;
+                        return ReplayEnd::Inspect;
                     }
                     state.polling.expect_change(Instant::now());
                 }
@@ -286,7 +380,7 @@ impl StandbyMonitor<'_> {
             if timelines(&repository.repositories).await.ok().and_then(|mut all| all.pop_last())
                 > Some(timeline)
             {
-                return;
+                return ReplayEnd::Reread;
             }
             // An unreachable repository may hide the newest version: never go back to an older one.
             let newest = configuration::names(&repository.repositories)
@@ -298,9 +392,7 @@ impl StandbyMonitor<'_> {
                     configuration::read(&repository.repositories, &repository.cipher, &name).await
             {
                 version = Some(name);
-                let state = &mut *shared.lock_unpoisoned();
-                state.sources.stored = Some(stored);
-                state.spec = state.sources.merged();
+                shared.lock_unpoisoned().stored = Some(stored);
             }
             let progress = shared.lock_unpoisoned().progress;
             if progress.advanced_at.elapsed() > GAP_INTERVAL_MIN
@@ -309,10 +401,10 @@ impl StandbyMonitor<'_> {
                 (gap_searched_at, gap_interval) =
                     (Instant::now(), backoff::exponential(gap_interval, GAP_INTERVAL_MAX, 1));
                 let wal_range = repository.latest_wal_range().await.ok().flatten();
-                if wal_range
-                    .is_some_and(|wal_range| progress.replayed.max(self.start) < wal_range.from)
-                {
-                    return;
+                if wal_range.is_some_and(|wal_range| {
+                    progress.replayed.max(self.control.redo) < wal_range.from
+                }) {
+                    return ReplayEnd::Inspect;
                 }
             }
         }
@@ -350,8 +442,12 @@ fn lag(
     match sample.source_end {
         Some(_) if bytes == 0 => (0, 0),
         None if is_exhausted && is_idle => (0, 0),
-        _ => (bytes, u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
+        _ => (bytes, millis(age)),
     }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

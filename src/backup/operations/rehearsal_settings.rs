@@ -1,4 +1,4 @@
-//! The PostgreSQL settings of a member of a standby cluster.
+//! The PostgreSQL settings of the test start before a standby cluster's promotion.
 //!
 //! The server reads a configuration file in the recovery directory instead of the base backup's, so
 //! it has the cluster's current parameters and rules and this node's certificate. Its only Unix
@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use quorate_domain::state::ClusterSpec;
 use quorate_host::fs;
@@ -16,7 +15,7 @@ use quorate_postgres::files;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::sql::connection::LocalTarget;
 
-use super::recover::{CONNINFO_FILE, connection_target};
+use super::recover::connection_target;
 
 const CONFIG_FILE: &str = "standby.conf";
 const HBA_FILE: &str = "standby_hba.conf";
@@ -26,11 +25,10 @@ const DEFAULT_RULE: &str = "host all all all scram-sha-256";
 /// Replaces an unlimited `max_standby_*_delay`, with which one query could stop replay for good.
 const CONFLICT_DELAY: &str = "30s";
 const REPLICATION_SLOTS_MIN: u32 = 32;
-const RETRY_INTERVAL_PARAMETER: &str = "wal_retrieve_retry_interval";
 
 /// The PostgreSQL options of a replay-only recovery that also apply to a standby that serves
 /// clients.
-const RECOVERY_OPTIONS: [&str; 15] = [
+const RECOVERY_OPTIONS: [&str; 17] = [
     "archive_cleanup_command",
     "archive_mode",
     "data_directory",
@@ -39,52 +37,29 @@ const RECOVERY_OPTIONS: [&str; 15] = [
     "lc_messages",
     "log_destination",
     "log_min_messages",
+    "logging_collector",
     "max_logical_replication_workers",
+    "primary_conninfo",
     "primary_slot_name",
     "recovery_end_command",
     "recovery_min_apply_delay",
     "restore_command",
     "unix_socket_directories",
-    "wal_receiver_timeout",
+    "wal_retrieve_retry_interval",
 ];
 
-/// How much of the cluster's configuration the server runs with.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum StandbyMode {
-    /// PostgreSQL runs with the full cluster configuration and serves reads at the member's
-    /// address.
-    Reads,
-    /// PostgreSQL runs with the full cluster configuration, and logs to standard error so that
-    /// `hactl` can show why a start failed.
-    Rehearsal,
-    /// PostgreSQL only replays WAL: it accepts no clients and uses little memory.
-    ReplayOnly,
-    /// PostgreSQL only replays WAL, and preloads no libraries.
-    NoLibraries,
-}
-
-/// PostgreSQL settings for one start of a standby cluster member.
-pub(crate) struct HotStandby<'a> {
+/// PostgreSQL settings for a promotion's test start.
+pub(crate) struct RehearsalSettings<'a> {
     pub(crate) member: &'a quorate_config::MemberConfig,
     /// The member's state directory, where its agent keeps the certificate.
     pub(crate) state_dir: &'a Path,
     pub(crate) user: &'a OsUser,
-    pub(crate) mode: StandbyMode,
 }
 
-impl HotStandby<'_> {
-    /// Whether clients can connect.
-    pub(crate) fn serves_reads(&self) -> bool {
-        self.mode <= StandbyMode::Rehearsal
-    }
-
+impl RehearsalSettings<'_> {
     /// Returns the connection target for the server's private socket.
     pub(crate) fn target(&self, spool: PathBuf) -> LocalTarget {
-        let private = connection_target(spool);
-        match self.serves_reads() {
-            true => LocalTarget { port: self.member.address.port(), ..private },
-            false => private,
-        }
+        LocalTarget { port: self.member.address.port(), ..connection_target(spool) }
     }
 
     /// Adapts the command-line options of a replay-only recovery for a standby cluster member.
@@ -97,15 +72,12 @@ impl HotStandby<'_> {
         options: &mut Vec<(String, String)>,
     ) {
         let path = |path: &Path| path.to_string_lossy().into_owned();
-        options.retain(|(name, _)| match self.serves_reads() {
-            true => {
-                RECOVERY_OPTIONS.contains(&name.as_str())
-                    || name.starts_with("recovery_target")
-                    || floor.contains_key(name.as_str())
-            }
-            false => name != "config_file" && name != RETRY_INTERVAL_PARAMETER,
+        options.retain(|(name, _)| {
+            RECOVERY_OPTIONS.contains(&name.as_str())
+                || name.starts_with("recovery_target")
+                || floor.contains_key(name.as_str())
         });
-        for (name, value) in options.iter_mut().filter(|_| self.serves_reads()) {
+        for (name, value) in options.iter_mut() {
             let configured = spec.parameters.get(name).and_then(|text| text.parse::<u64>().ok());
             if floor.contains_key(name.as_str()) && configured > value.parse().ok() {
                 *value = configured.unwrap_or_default().to_string();
@@ -113,13 +85,6 @@ impl HotStandby<'_> {
         }
         let mut set = |name: &str, value: &str| options.push((name.to_owned(), value.to_owned()));
         set("config_file", &path(&spool.join(CONFIG_FILE)));
-        if self.mode == StandbyMode::NoLibraries {
-            set("shared_preload_libraries", "");
-            set("session_preload_libraries", "");
-        }
-        if !self.serves_reads() {
-            return;
-        }
         set("listen_addresses", &self.member.listen_addresses);
         set("port", &self.member.address.port().to_string());
         set("unix_socket_permissions", "0700");
@@ -141,53 +106,33 @@ impl HotStandby<'_> {
             let bounded = spec.parameters.get(name).filter(|value| !value.trim().starts_with('-'));
             set(name, bounded.map_or(CONFLICT_DELAY, String::as_str));
         }
-        let has_log = self.mode == StandbyMode::Reads && self.member.log_dir.is_dir();
-        set("logging_collector", if has_log { "on" } else { "off" });
-        set("log_directory", &path(&self.member.log_dir));
     }
 
-    /// Writes the PostgreSQL configuration files of a standby cluster member. Returns whether any
-    /// changed, which requires a reload.
-    pub(crate) fn write_files(
-        &self,
-        spool: &Path,
-        spec: &ClusterSpec,
-        poll_interval: Duration,
-    ) -> io::Result<bool> {
+    /// Writes the server's configuration files.
+    pub(crate) fn write_files(&self, spool: &Path, spec: &ClusterSpec) -> io::Result<()> {
         let quoted = |path: &Path| {
             conf::quote(&path.to_string_lossy())
                 .ok_or_else(|| io::Error::other("a path contains a line break"))
         };
-        let base = if self.serves_reads() { "postgresql.base.conf" } else { "postgresql.conf" };
-        let mut text = format!("include_if_exists {}\n", quoted(&self.member.data_dir.join(base))?);
-        if self.serves_reads() {
-            text += &conf::render_operator(&spec.parameters).map_err(io::Error::other)?;
-            let tls::CertificateFiles { certificate, key } =
-                tls::CertificateFiles::in_dir(self.state_dir);
-            let written = fs::metadata(&certificate).and_then(|file| file.modified());
-            if let Ok(written) = written
-                && !spec.parameters.keys().any(|name| tls::is_operator_setting(name))
-            {
-                // The modification time makes this file change when the certificate is renewed.
-                let (certificate, key) = (quoted(&certificate)?, quoted(&key)?);
-                text += &format!(
-                    "# {written:?}\nssl = on\nssl_cert_file = {certificate}\nssl_key_file = {key}\n"
-                );
-            }
+        let base = quoted(&self.member.data_dir.join("postgresql.base.conf"))?;
+        let mut text = format!("include_if_exists {base}\n");
+        text += &conf::render_operator(&spec.parameters).map_err(io::Error::other)?;
+        let tls::CertificateFiles { certificate, key } =
+            tls::CertificateFiles::in_dir(self.state_dir);
+        if fs::metadata(&certificate).is_ok()
+            && !spec.parameters.keys().any(|name| tls::is_operator_setting(name))
+        {
+            let (certificate, key) = (quoted(&certificate)?, quoted(&key)?);
+            text += &format!("ssl = on\nssl_cert_file = {certificate}\nssl_key_file = {key}\n");
         }
-        text += &format!(
-            "{RETRY_INTERVAL_PARAMETER} = {}\ninclude '{CONNINFO_FILE}'\n",
-            poll_interval.as_millis()
-        );
         let contents = [
             (HBA_FILE, render_hba(&spec.hba)),
             (IDENT_FILE, spec.ident.join("\n") + "\n"),
             (CONFIG_FILE, text),
         ];
         let write = || {
-            contents.iter().try_fold(false, |changed, (name, text)| {
-                let path = spool.join(name);
-                Ok(files::write_if_changed(&path, text.as_bytes(), 0o600, self.user)? | changed)
+            contents.iter().try_for_each(|(name, text)| {
+                files::write_atomic(&spool.join(name), text.as_bytes(), 0o600, self.user)
             })
         };
         files::as_user::<_, files::Error>(self.user, spool, write).map_err(io::Error::other)
