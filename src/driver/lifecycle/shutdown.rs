@@ -3,8 +3,6 @@
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use std::time::Duration;
-
 use quorate_agent::driver::{PendingShutdown, StillRequested};
 use quorate_agent::steps::{CheckpointSample, Postmaster, PreCheckpoint, pre_checkpoint, stop};
 use quorate_domain::plan::ReplayQuorum;
