@@ -304,6 +304,10 @@ pub enum Mutant {
     SourceTimelineReused,
     /// Injected fault: a demoted cluster follows a source that lacks the end of its WAL.
     TracksSourceBehindEnd,
+    /// Injected fault: the source may be promoted although the primary is not proven to have stopped.
+    ReleaseWithoutStop,
+    /// Injected fault: the source may be promoted before it has replayed the primary's last record.
+    ReleaseBeforeReplay,
     /// Injected fault: a server that streams under a member's name and replication slot is always
     /// taken for that member.
     CloneCounts,

@@ -177,7 +177,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
 
     async fn advance_cascaded_slots(&mut self, state: &ClusterState, peers: &[PeerStatus]) {
         let database = self.shared.database.clone();
-        let cascaded = cascaded_members(state, peers);
+        let mut cascaded = cascaded_members(state, peers);
+        // The source may stream without its slot.
+        cascaded.extend(self.source_peer(state).and_then(|peer| Some((peer.member, peer.lsn?))));
         let work = database.advance_slots(&cascaded);
         if !cascaded.is_empty()
             && let Err(error) =

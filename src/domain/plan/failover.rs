@@ -187,6 +187,9 @@ impl PlanPass<'_> {
     /// Chooses the next primary, or a standby that must first fetch missing WAL from another
     /// member.
     fn choose_successor(&self, tenure: &Tenure) -> Result<FailoverStep, Box<Finding>> {
+        if let Some(finding) = self.writable_source() {
+            return Err(Box::new(finding));
+        }
         if let Some((op, member)) = self.state.pending_restore() {
             let restored = self.restored_candidate(op, member)?;
             let uncounted = BTreeSet::from([member.clone()]);

@@ -8,6 +8,7 @@ use quorate_types::Lsn;
 
 use super::{Finding, PlanPass, SWITCHOVER_LAG_BYTES_MAX};
 use crate::member::data_identity::DurableLsn;
+use crate::mutant::{Mutant, without};
 use crate::protocol::lineage::Lineage;
 use crate::protocol::source::{
     SourceEvidence, check_promotion, check_release, check_timeline, expect_no_primary,
@@ -104,7 +105,9 @@ impl<'a> LiveStatus<'a> {
         expect_no_primary(&self.source_evidence())?;
         let own =
             self.primary_view().map(|view| DurableLsn { epoch: view.epoch, lsn: view.flushed });
-        if unconfirmed || self.source_replayed().zip(own).is_some_and(|(at, own)| is_near(at, own))
+        if unconfirmed
+            || self.state.followed_source().is_some()
+            || self.source_replayed().zip(own).is_some_and(|(at, own)| is_near(at, own))
         {
             return Ok(());
         }
@@ -154,6 +157,13 @@ impl PlanPass<'_> {
         is_overdue.then(|| propose(source, SourceStep::Abort { why }))
     }
 
+    /// Returns a finding if the source has a primary again before the first grant after a cutover.
+    pub(super) fn writable_source(&self) -> Option<Finding> {
+        self.state.cutover_point()?;
+        let refusal = expect_no_primary(&self.live_status().source_evidence()).err()?;
+        Some(Finding::AwaitingSource { text: format!("no member is promoted while {refusal}") })
+    }
+
     /// Releases the source once the primary has stopped for a demotion. A primary that was lost
     /// instead is replaced as usual.
     pub(super) fn plan_release(
@@ -161,9 +171,11 @@ impl PlanPass<'_> {
         tenure: &Tenure,
         findings: &mut Vec<Finding>,
     ) -> ControlFlow<Option<Change>> {
-        let (Some(source), Some(SourceStage::Demoting { operation, timeout_ms, .. }), true) =
-            (&self.state.source, self.state.source_stage(), tenure.stopped)
-        else {
+        let (Some(source), Some(SourceStage::Demoting { operation, timeout_ms, .. }), true) = (
+            &self.state.source,
+            self.state.source_stage(),
+            tenure.stopped || without(Mutant::ReleaseWithoutStop),
+        ) else {
             return ControlFlow::Continue(());
         };
         let (evidence, replayed) = (self.quorum_evidence(), self.live_status().source_replayed());

@@ -155,7 +155,8 @@ fn check_last_record(
     let servers = || evidence.values().flat_map(|report| &report.servers);
     let members = evidence.values().filter_map(|report| report.own);
     let received = members.map(|own| DurableLsn { lsn: own.flushed, ..own.replayed });
-    let known = servers().map(|(_, server)| server.end).chain(received).chain(stated_end);
+    let known =
+        servers().map(|(_, server)| server.end).chain(received).chain(stated_end).chain(hold.after);
     if let Some(end) = known.max().filter(|end| *end > at) {
         return missing_wal(format!("no member has replayed the WAL up to {}", describe(end)));
     }
@@ -173,13 +174,16 @@ fn check_last_record(
     }
     // Every restart writes such a record, and the members may have been cut off since.
     let is_new = hold.after.is_some_and(|after| after.epoch == at.epoch && after.lsn < at.lsn);
-    let is_confirmed = servers().any(|(address, server)| {
-        source.primary.as_ref() == Some(address) && server.lineage.is_none() && server.end == at
-    });
+    // A server that does not answer may have become the primary after that checkpoint.
+    let all_answer = source.config.addresses.iter().all(|a| servers().any(|(seen, _)| seen == a));
+    let is_confirmed = all_answer
+        && servers().any(|(address, server)| {
+            source.primary.as_ref() == Some(address) && server.lineage.is_none() && server.end == at
+        });
     if !is_new && !is_confirmed && !without(Mutant::OldShutdownCounts) {
         return missing_wal(format!(
-            "the shutdown checkpoint at {} may not be the source's last record; start its former \
-             primary as a standby",
+            "the shutdown checkpoint at {} may not be the source's last record; start all its \
+             servers as standbys",
             describe(at)
         ));
     }
@@ -206,7 +210,9 @@ pub fn check_release(
     let Some(SourceStage::Demoting { unconfirmed, .. }) = state.source_stage() else {
         return Err(wrong_stage(state));
     };
-    let Some(tenure) = state.tenure.as_ref().filter(|tenure| tenure.stopped) else {
+    let Some(tenure) =
+        state.tenure.as_ref().filter(|t| t.stopped || without(Mutant::ReleaseWithoutStop))
+    else {
         return missing_wal("the primary is not confirmed stopped");
     };
     let best = candidate::choose(state, evidence, None, GrantProof::Quorum)
@@ -215,7 +221,10 @@ pub fn check_release(
     if unconfirmed && !evidence.iter().any(|sealed| sealed.member == tenure.member) {
         return missing_wal(format!("{} has not reported the end of its WAL", tenure.member));
     }
-    if !unconfirmed && !replayed.is_some_and(|at| at.epoch == end.epoch && at >= end) {
+    if !unconfirmed
+        && !replayed.is_some_and(|at| at.epoch == end.epoch && at >= end)
+        && !without(Mutant::ReleaseBeforeReplay)
+    {
         return missing_wal(format!("the source has not replayed the WAL up to {}", describe(end)));
     }
     Ok(end)

@@ -152,9 +152,7 @@ fn parse_step(
 fn check_readiness(step: &SourceStep, live: &LiveStatus<'_>) -> Result<(), SourceRefusal> {
     match step {
         SourceStep::Hold { after, .. } => live.check_hold(*after),
-        SourceStep::Demote { unconfirmed, .. } if live.state.followed_source().is_none() => {
-            live.check_demotion(*unconfirmed)
-        }
+        SourceStep::Demote { unconfirmed, .. } => live.check_demotion(*unconfirmed),
         _ => Ok(()),
     }
 }

@@ -217,6 +217,7 @@ fn next_step(input: &DoctorInput<'_>, tenure: &Tenure, findings: &[Finding]) -> 
             finding,
             Finding::AwaitingCandidates { .. }
                 | Finding::AwaitingPeers { .. }
+                | Finding::AwaitingSource { .. }
                 | Finding::AwaitingSpace { .. }
                 | Finding::CatchingUp { .. }
                 | Finding::BelowFloor { .. }
