@@ -99,7 +99,7 @@ enum BackupCommand {
 pub(super) struct BackupConfigArgs {
     /// This node's hanode.toml, or a file with only a [backup] section
     #[arg(long, global = true, value_name = "FILE", default_value = DEFAULT_CONFIG_PATH)]
-    config: PathBuf,
+    pub(crate) config: PathBuf,
     /// File with the encryption key from `hactl backup key`. Needed if the shared secret is lost
     #[arg(long, global = true, value_name = "FILE")]
     key_file: Option<PathBuf>,
@@ -130,6 +130,10 @@ pub(super) fn failed(error: impl std::fmt::Display) -> Failure {
 }
 
 impl BackupConfigArgs {
+    pub(super) fn for_node(config: &std::path::Path) -> Self {
+        Self { config: config.to_owned(), key_file: None, repository: None }
+    }
+
     /// Reads the backup configuration for a command that writes to the repositories.
     pub(super) fn read(&self) -> Result<BackupContext, Failure> {
         match &self.repository {

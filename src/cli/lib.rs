@@ -7,6 +7,7 @@
 mod backup;
 mod config;
 mod confirm;
+mod cutover;
 mod datetime;
 mod failure;
 mod help;
@@ -149,7 +150,7 @@ enum Command {
     /// List, add and remove the members (PostgreSQL instances) of a cluster
     #[command(subcommand)]
     Member(operate::member::MemberCommand),
-    /// List, create, adopt and remove clusters; promote or demote a standby cluster
+    /// List, create, adopt and remove clusters; follow another primary, and cut over
     #[command(subcommand)]
     Cluster(operate::clusters::ClusterCommand),
     /// Explain what a cluster is waiting for, and what to do about it
@@ -374,10 +375,10 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Access(args) => operate::access::run(reading()?, &args).await,
         Command::Config(args) => config::run(operating()?, &args).await,
         Command::Member(command) => operate::member::run(operating()?, &command).await,
-        Command::Cluster(command) if command.waits_for_nodes() => {
-            operate::clusters::run(operating()?, &command).await
+        Command::Cluster(command) => {
+            Box::pin(operate::clusters::run(with_timeout(command.default_timeout())?, &command))
+                .await
         }
-        Command::Cluster(command) => operate::clusters::run(reading()?, &command).await,
         Command::Explain(_) => inspect::explain::run(reading()?).await,
         Command::Doctor(args) => inspect::doctor::run(reading()?, &args).await,
         Command::Backup(args) => backup::run(&args, common.cluster.as_deref(), common.output).await,

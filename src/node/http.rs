@@ -31,6 +31,7 @@ use quorate_http::{
 };
 use quorate_net::{Listener, NodeIdentity, PeerTransport};
 use quorate_pb::v1;
+use quorate_postgres::data_dir::adopt::belongs_to_patroni;
 use quorate_types::{BootTime, ClusterName, WallMillis};
 use tracing::{error, info, warn};
 
@@ -94,7 +95,14 @@ pub(super) fn start(
         return;
     }
     identity.set_https_names(certificate_names(&endpoints));
+    let adoptable = config.members.iter().filter(|member| member.adopt);
+    let adoptable: Vec<_> = adoptable.map(|member| member.data_dir.clone()).collect();
+    let is_alone = config.members.len() == 1;
     let serve = move || {
+        // Patroni usually has the same port, and could not restart if we took it in the meantime.
+        while is_alone && adoptable.iter().any(|dir| belongs_to_patroni(dir)) {
+            std::thread::sleep(Duration::from_secs(1));
+        }
         let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => runtime,
             Err(error) => {

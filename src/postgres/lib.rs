@@ -16,6 +16,7 @@ pub mod data_dir;
 pub mod files;
 pub mod process;
 pub mod scratch_space;
+pub mod source;
 pub mod sql;
 pub mod tools;
 pub mod upgrade;

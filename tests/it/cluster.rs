@@ -19,6 +19,7 @@ mod closed_api;
 mod config_input;
 mod configuration;
 mod container;
+mod cutover;
 mod demo;
 mod disk_full;
 mod disks;

@@ -54,7 +54,7 @@ impl HactlSettings {
         }
     }
 
-    fn read_first(paths: &[PathBuf]) -> Result<HactlSettings, Failure> {
+    pub(crate) fn read_first(paths: &[PathBuf]) -> Result<HactlSettings, Failure> {
         for path in paths {
             match fs::read_own_to_string(path) {
                 Ok(text) => {

@@ -182,12 +182,13 @@ pub(crate) fn control_plane_line(status: &v1::Status) -> String {
 }
 
 pub(crate) fn cluster_lines(cluster: &v1::Cluster, from_leader: bool) -> String {
-    if cluster.standby.is_some() {
+    if cluster.standby.is_some() || cluster.phase() == v1::ClusterPhase::Following {
         let backups = cluster.backups.iter().map(|backups| format!("  {}\n", backups.summary));
         return format!(
-            "cluster {}: {}\n{}",
+            "cluster {}: {}\n{}{}",
             cluster.name,
             cluster.summary,
+            source_lines(cluster),
             backups.collect::<String>()
         );
     }
@@ -219,6 +220,7 @@ pub(crate) fn cluster_lines(cluster: &v1::Cluster, from_leader: bool) -> String 
     }
     out.push_str(&format!("  replication: {}\n", sync_text(cluster)));
     out.extend(zones_line(cluster));
+    out.push_str(&source_lines(cluster));
     if let Some(change) = cluster.timing.as_ref().and_then(|timing| timing.change.as_ref()) {
         out.push_str(&format!("  {}\n", crate::config::timing::describe(change)));
     }
@@ -239,6 +241,21 @@ pub(crate) fn cluster_lines(cluster: &v1::Cluster, from_leader: bool) -> String 
         out.push_str(&format!("  {}, requested by {}\n", format_operation(o), o.requested_by));
     }
     out
+}
+
+/// Describes each server of the cluster's source, and what a cutover waits for.
+fn source_lines(cluster: &v1::Cluster) -> String {
+    let Some(source) = &cluster.source else { return String::new() };
+    let servers = source.servers.iter().filter(|server| !server.address.is_empty()).map(|server| {
+        let v1::SourceServer { address, error, timeline, lsn, .. } = server;
+        let role = if server.is_primary { "primary" } else { "standby" };
+        match error.is_empty() {
+            true => format!("  source {address}: {role}, timeline {timeline}, LSN {lsn}\n"),
+            false => format!("  source {address}: {error}\n"),
+        }
+    });
+    let is_new = !cluster.summary.contains(&source.waiting_for);
+    servers.chain(is_new.then(|| format!("  {}\n", source.waiting_for))).collect()
 }
 
 /// Says whether commits leave the primary's zone. Returns `None` for a cluster without zones.

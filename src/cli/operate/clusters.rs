@@ -12,9 +12,9 @@ use tokio::time::{Instant, sleep};
 use crate::CommandContext;
 use crate::config::file;
 use crate::confirm::Consent;
+use crate::cutover::{self, demote, follow, promote};
 use crate::failure::Failure;
 use crate::operate::switchover::{print_checks, refuse_on_problems, requested_by};
-use crate::recovery::standby_cluster::{self, DemoteArgs, PromoteArgs};
 use crate::render::output;
 use crate::render::table::{CellText, Column, Screen, render};
 
@@ -29,18 +29,27 @@ pub(crate) enum ClusterCommand {
     Adopt(adopt::AdoptArgs),
     /// Remove a cluster from the control plane. Its PostgreSQL is stopped, and all data is kept
     Remove(RemoveArgs),
-    /// Promote this standby cluster to replace the cluster in another data center. Run it on the
-    /// node of the member that becomes the primary
-    Promote(PromoteArgs),
-    /// Demote this cluster to a standby cluster, so that another data center can be promoted. Run
-    /// it on the node of its primary
-    Demote(DemoteArgs),
+    /// Make a cluster the standby of a running PostgreSQL primary, its source. Run it as root on a
+    /// node
+    Follow(follow::FollowArgs),
+    /// Promote this cluster to replace its source, or the cluster in another data center. Run it as
+    /// root on a node; with --token, on that of the member that becomes the primary
+    Promote(promote::PromoteArgs),
+    /// Demote this cluster in favor of its source, or of another data center. Run it as root on the
+    /// node of its primary
+    Demote(demote::DemoteArgs),
+    /// Stop retaining WAL for the former source of a promoted cluster
+    Detach(cutover::DetachArgs),
 }
 
 impl ClusterCommand {
-    /// Whether the command usually follows the start of the nodes, and needs the longer timeout.
-    pub(crate) fn waits_for_nodes(&self) -> bool {
-        matches!(self, Self::Create(_) | Self::Adopt(_))
+    pub(crate) fn default_timeout(&self) -> Duration {
+        match self {
+            Self::List | Self::Remove(_) | Self::Detach(_) => crate::READ_TIMEOUT,
+            Self::Follow(_) => crate::COPY_TIMEOUT,
+            Self::Create(_) | Self::Adopt(_) => crate::OPERATION_TIMEOUT,
+            Self::Promote(_) | Self::Demote(_) => cutover::WAIT_TIMEOUT,
+        }
     }
 }
 
@@ -88,8 +97,10 @@ pub(crate) async fn run(context: CommandContext, command: &ClusterCommand) -> Re
         ClusterCommand::Create(args) => create(context, args).await,
         ClusterCommand::Adopt(args) => adopt::run(context, args).await,
         ClusterCommand::Remove(args) => remove(context, args).await,
-        ClusterCommand::Promote(args) => standby_cluster::promote(context, args).await,
-        ClusterCommand::Demote(args) => standby_cluster::demote(context, args).await,
+        ClusterCommand::Promote(args) => promote::run(context, args).await,
+        ClusterCommand::Demote(args) => demote::run(context, args).await,
+        ClusterCommand::Follow(args) => follow::run(context, args).await,
+        ClusterCommand::Detach(args) => cutover::detach(context, args).await,
     }
 }
 
@@ -109,6 +120,12 @@ async fn await_startup(context: &mut CommandContext) {
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Like [`await_startup`], and waits for the first member to register, which creates the cluster.
+pub(crate) async fn await_cluster(context: &mut CommandContext) {
+    await_startup(context).await;
+    adopt::await_status(context, "", crate::READ_TIMEOUT, |_| true).await;
 }
 
 async fn list(mut context: CommandContext) -> Result<(), Failure> {

@@ -19,10 +19,12 @@ use clap::Args;
 use clap::builder::ArgPredicate;
 use quorate_config::{Address, Config, HTTP_PORT, NewClusterOptions};
 use quorate_host::fs;
+use quorate_postgres::auth::credentials::Password;
 use quorate_types::NodeName;
 
 use super::initdb_args::InitdbArgs;
 use crate::confirm;
+use crate::cutover::patroni_api::CREDENTIALS_FILE;
 use crate::failure::Failure;
 use crate::render::output;
 
@@ -55,7 +57,7 @@ pub(crate) struct InitArgs {
     /// Port for traffic between the nodes
     #[arg(long, default_value_t = 7400, value_name = "PORT")]
     port: u16,
-    /// Port of PostgreSQL
+    /// Port of PostgreSQL. Hosts that are taken from Patroni keep theirs
     #[arg(long, default_value_t = 5432, value_name = "PORT")]
     postgres_port: u16,
     /// PostgreSQL data directory on the nodes. Default: /var/lib/quorate/CLUSTER
@@ -67,6 +69,15 @@ pub(crate) struct InitArgs {
     /// Prepare the nodes to adopt the existing servers in --data-dir, with their access rules
     #[arg(long, requires = "data_dir", conflicts_with = "clients")]
     adopt: bool,
+    /// Prepare new nodes to copy a running server with `hactl cluster follow`
+    #[arg(long, conflicts_with_all = ["adopt", "clients", "from_patroni"])]
+    #[arg(requires = "superuser_password_file")]
+    follow: bool,
+    /// File with the password of the superuser postgres, which is copied to the nodes
+    #[arg(long, value_name = "FILE")]
+    superuser_password_file: Option<PathBuf>,
+    #[arg(skip)]
+    superuser_password: Option<Password>,
     #[command(flatten)]
     patroni: patroni::PatroniArgs,
     #[arg(skip)]
@@ -89,19 +100,29 @@ pub(crate) struct InitArgs {
 
 impl InitArgs {
     /// Completes the command line from the cluster of `--from-patroni`.
-    pub(crate) async fn read_source(self) -> Result<Self, Failure> {
-        Ok(match self.patroni.read(self.data_dir.as_deref()).await? {
+    pub(crate) async fn read_source(mut self) -> Result<Self, Failure> {
+        let password = self.superuser_password_file.as_deref().map(Password::load).transpose();
+        self.superuser_password = password.map_err(|e| Failure::Usage(e.to_string()))?;
+        // New nodes do not use the paths of Patroni's members.
+        let unused = (!self.nodes.is_empty()).then_some(Path::new("/"));
+        Ok(match self.patroni.read(self.data_dir.as_deref().or(unused)).await? {
             Some(source) => self.with_source(source),
             None => self,
         })
     }
 
-    fn with_source(mut self, source: patroni::PatroniCluster) -> Self {
+    fn with_source(mut self, mut source: patroni::PatroniCluster) -> Self {
         if self.cluster_name.is_empty() {
             self.cluster_name.clone_from(&source.name);
         }
-        let nodes = source.members.iter().map(|m| format!("{}={}", m.name, m.host)).collect();
-        Self { nodes, adopt: true, closed: !self.open, source: Some(Box::new(source)), ..self }
+        let password = source.members.iter().find_map(|m| m.superuser_password.clone());
+        self.superuser_password = self.superuser_password.or(password.and_then(Password::new));
+        let follow = !self.nodes.is_empty();
+        if follow {
+            source.members.clear();
+        }
+        self.nodes.extend(source.members.iter().map(|m| format!("{}={}", m.name, m.host)));
+        Self { follow, adopt: !follow, closed: !self.open, source: Some(Box::new(source)), ..self }
     }
 
     fn source_member(&self, node: &InitNode) -> Option<&patroni::PatroniMember> {
@@ -112,6 +133,22 @@ impl InitArgs {
     /// for it, because existing scripts rely on an open API.
     fn is_closed(&self) -> bool {
         self.closed || (self.is_prompted() && !self.open)
+    }
+
+    /// Whether the cluster gets its data and configuration from existing servers.
+    fn imports(&self) -> bool {
+        self.adopt || self.follow
+    }
+
+    /// Renders the options of `[[member]]` that concern existing servers.
+    fn import_options(&self) -> String {
+        let password = format!("superuser_password_file = \"{}\"\n", patroni::PASSWORD_FILE);
+        let lines = [
+            (self.adopt, "adopt = true\n"),
+            (self.follow, "standby_cluster = true\n"),
+            (self.superuser_password.is_some(), password.as_str()),
+        ];
+        lines.iter().filter(|(is_set, _)| *is_set).map(|(_, line)| *line).collect()
     }
 
     fn is_prompted(&self) -> bool {
@@ -131,7 +168,7 @@ struct InitNode {
 
 pub(crate) fn run(args: &InitArgs) -> Result<(), Failure> {
     args.initdb.check()?;
-    if args.adopt && args.setup.sizing.size().is_some() {
+    if args.imports() && args.setup.sizing.size().is_some() {
         return Err(Failure::Usage(
             "--memory is for new clusters, and would override the parameters of the existing \
              servers: omit it. `hactl doctor` reports parameters that do not fit the hosts"
@@ -164,9 +201,12 @@ pub(crate) fn run(args: &InitArgs) -> Result<(), Failure> {
         write(&dir.join("hanode.toml"), config, 0o644)?;
         write(&dir.join("hactl.toml"), &client, 0o644)?;
         write(&dir.join("secret"), &secret, 0o600)?;
-        if let Some(password) = args.source_member(node).and_then(|m| m.superuser_password.as_ref())
-        {
-            write(&dir.join(patroni::PASSWORD_FILE), &format!("{password}\n"), 0o600)?;
+        if let Some(password) = args.superuser_password.as_ref().filter(|_| node.has_postgres) {
+            write(&dir.join(patroni::PASSWORD_FILE), &format!("{}\n", password.reveal()), 0o600)?;
+        }
+        if let Some(source) = args.source.as_ref().filter(|_| node.has_postgres) {
+            let json = serde_json::to_string(&source.api_credentials).map_err(io::Error::other)?;
+            write(&dir.join(CREDENTIALS_FILE), &json, 0o600)?;
         }
         for file in copied.iter().filter(|_| node.has_postgres) {
             write(&dir.join(file.name), &file.content, file.mode)?;
@@ -190,7 +230,7 @@ fn with_answers(args: &InitArgs, nodes: &[InitNode], ask: Ask<'_>) -> Result<Ini
         (0..nodes.len()).try_for_each(|at| validated_config(&with(setup), nodes, at).map(drop))
     };
     let mut setup = args.setup.prompt(nodes, ask, check)?;
-    if !args.adopt {
+    if !args.imports() {
         setup.sizing.prompt(ask)?;
     }
     Ok(with(&setup))
@@ -340,8 +380,9 @@ fn config_file(args: &InitArgs, nodes: &[InitNode], this: usize) -> String {
     let members = list(databases.map(|n| quoted(&n.name)).collect());
     let networks = args.setup.networks(&args.clients, nodes);
     let rules = networks.iter().map(|c| quoted(&format!("host all all {c} scram-sha-256")));
-    let mut cluster_options = match args.adopt {
-        true => "# `hactl cluster adopt` imports the parameters and access rules.\n".to_owned(),
+    let mut cluster_options = match args.imports() {
+        true => "# `hactl cluster follow` or `adopt` imports the parameters and access rules.\n"
+            .to_owned(),
         false => format!(
             "# Client authentication rules, as in pg_hba.conf.\nhba = {}\n",
             list(rules.collect())
@@ -386,9 +427,7 @@ fn config_file(args: &InitArgs, nodes: &[InitNode], this: usize) -> String {
         quoted(&host_port(&local.host, source.map_or(args.postgres_port, |m| m.port))),
         quoted(&data_dir.to_string_lossy()),
     );
-    if args.adopt {
-        out.push_str("adopt = true\n");
-    }
+    out.push_str(&args.import_options());
     out.extend(source.map(|member| option_lines(&member.options)));
     if let Some(port) = source.and_then(|m| m.http_port).filter(|port| *port != HTTP_PORT) {
         let _ = write!(out, "\n[http]\nlisten = \"0.0.0.0:{port}\"\n");
@@ -410,7 +449,7 @@ fn client_file(args: &InitArgs, nodes: &[InitNode]) -> String {
 }
 
 /// Formats `host:port`, with an IPv6 address in brackets.
-fn host_port(host: &str, port: u16) -> String {
+pub(crate) fn host_port(host: &str, port: u16) -> String {
     match host.parse::<std::net::Ipv6Addr>() {
         Ok(_) => format!("[{host}]:{port}"),
         Err(_) => format!("{host}:{port}"),
@@ -448,7 +487,11 @@ fn next_steps(args: &InitArgs, nodes: &[InitNode]) -> String {
         "\nThen, on every node:\n  hanode check --config /etc/quorate/hanode.toml\n  \
          systemctl enable --now quorate quorate-members\n\nAnd on any of them:\n  hactl status\n",
     );
-    if args.adopt {
+    if args.source.is_some() {
+        text.push_str("  hactl cluster follow --from-patroni URL --dry-run\n");
+    } else if args.follow {
+        text.push_str("  hactl cluster follow --from HOST:PORT --dry-run\n");
+    } else if args.adopt {
         text.push_str("  hactl cluster adopt --dry-run\n");
     }
     text.push_str(match args.is_closed() {
@@ -459,7 +502,7 @@ fn next_steps(args: &InitArgs, nodes: &[InitNode]) -> String {
         false => "  hactl access close\n",
     });
     text.push_str(&args.setup.next_steps(nodes));
-    if !args.adopt && args.setup.sizing.size().is_none() {
+    if !args.imports() && args.setup.sizing.size().is_none() {
         text.push_str("\nWithout --memory, PostgreSQL runs with 128MB of shared_buffers.\n");
     }
     if nodes.len() == 2 {

@@ -15,47 +15,49 @@ use crate::render::output;
 
 /// Arguments of `hactl cluster promote`.
 #[derive(Debug, Args)]
+#[group(skip)]
 pub(crate) struct PromoteArgs {
     /// Cluster name. Default: --cluster, or the cluster of this node's member
-    name: Option<String>,
+    pub name: Option<String>,
     /// The token that `hactl cluster demote` printed in the other data center
     #[arg(long, value_name = "TOKEN", value_parser = DemotionToken::parse, conflicts_with = "accept_data_loss")]
-    token: Option<DemotionToken>,
-    /// Promote without a token because the other data center is lost. Commits that have not arrived
+    pub token: Option<DemotionToken>,
+    /// Promote although the source or the other data center is lost. Commits that have not arrived
     /// here are lost
     #[arg(long)]
-    accept_data_loss: bool,
+    pub accept_data_loss: bool,
     /// The member of this node that becomes the primary, if there are several
     #[arg(long, value_name = "MEMBER")]
-    member: Option<String>,
+    pub member: Option<String>,
     /// Set a PostgreSQL parameter of the promoted cluster, such as shared_buffers=2GB. May be
     /// repeated
     #[arg(long, value_name = "NAME=VALUE")]
-    set: Vec<String>,
-    /// Only check the token and the configuration, without a test start of PostgreSQL
+    pub set: Vec<String>,
+    /// Run the checks without changing anything, and without a test start of PostgreSQL
     #[arg(long)]
-    dry_run: bool,
+    pub dry_run: bool,
     #[command(flatten)]
-    consent: Consent,
+    pub consent: Consent,
     #[command(flatten)]
-    file: BackupConfigArgs,
+    pub file: BackupConfigArgs,
 }
 
 /// Arguments of `hactl cluster demote`.
 #[derive(Debug, Args)]
+#[group(skip)]
 pub(crate) struct DemoteArgs {
     /// Cluster name. Default: --cluster, or the cluster of this node's member
-    name: Option<String>,
+    pub name: Option<String>,
     /// The member of this node, if there are several
     #[arg(long, value_name = "MEMBER")]
-    member: Option<String>,
+    pub member: Option<String>,
     /// Run the checks without changing anything
     #[arg(long)]
-    dry_run: bool,
+    pub dry_run: bool,
     #[command(flatten)]
-    consent: Consent,
+    pub consent: Consent,
     #[command(flatten)]
-    file: BackupConfigArgs,
+    pub file: BackupConfigArgs,
 }
 
 /// Output of `hactl cluster promote` or its dry run.

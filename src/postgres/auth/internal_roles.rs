@@ -14,7 +14,7 @@ use crate::sql::session::SqlSession;
 /// Functions that the rewind user must be able to execute: those that `pg_rewind` needs (PostgreSQL
 /// manual, "pg_rewind", Notes) and those that [`crate::sql::remote`] calls. Most are granted to
 /// PUBLIC by default, but that can be revoked.
-const REWIND_FUNCTIONS: [&str; 18] = [
+pub(crate) const REWIND_FUNCTIONS: [&str; 18] = [
     "pg_ls_dir(text, boolean, boolean)",
     "pg_stat_file(text, boolean)",
     "pg_read_binary_file(text)",
@@ -36,7 +36,7 @@ const REWIND_FUNCTIONS: [&str; 18] = [
 ];
 
 /// Number of leading entries in `REWIND_FUNCTIONS` that only a superuser may execute by default.
-const RESTRICTED_FUNCTION_COUNT: usize = 4;
+pub(crate) const RESTRICTED_FUNCTION_COUNT: usize = 4;
 
 /// The definition of an internal role.
 struct InternalRole<'a> {

@@ -28,6 +28,7 @@ use crate::wal::layout::{RECORD_ALIGNMENT, spans};
 
 mod auth_files;
 mod parameters;
+pub mod remote;
 pub mod running_server;
 mod saved_config;
 mod start_options;
@@ -49,7 +50,8 @@ const BYTES_MAX: usize = 16 << 20;
 /// `max_replication_slots` and `max_wal_senders` of every member, unless the operator asks for more.
 const MANAGED_SLOTS: u64 = 32;
 /// The `pg_hba.conf` rules that a member gets when the operator has configured none.
-const DEFAULT_RULES: [&str; 2] = ["local all all scram-sha-256", "host all all all scram-sha-256"];
+pub const DEFAULT_RULES: [&str; 2] =
+    ["local all all scram-sha-256", "host all all all scram-sha-256"];
 
 /// Errors from adopting (taking over) an existing data directory that Quorate did not create.
 #[derive(Debug, thiserror::Error)]
@@ -290,7 +292,7 @@ pub fn read(pgdata: &Path, paths: &ConfigPaths) -> Result<AdoptedConfig, Error> 
         config.skipped.push(format!("ssl, ssl_cert_file, ssl_key_file: {reason}"));
     }
     let mut reader = AuthFileReader::default();
-    if let Err(error) = read_access_rules(&mut reader, paths, &mut config) {
+    if let Err(error) = read_access_rules(&mut reader, &paths.hba, &paths.ident, &mut config) {
         config.problems.push(format!("cannot import the access rules: {error}"));
     }
     if !all.is_generated {
@@ -315,19 +317,20 @@ pub fn read(pgdata: &Path, paths: &ConfigPaths) -> Result<AdoptedConfig, Error> 
 /// restore adds, and the default rules that Quorate writes when none are configured.
 fn read_access_rules(
     reader: &mut AuthFileReader,
-    paths: &ConfigPaths,
+    hba: &Path,
+    ident: &Path,
     config: &mut AdoptedConfig,
 ) -> Result<(), Error> {
-    let mut rules = reader.read(&paths.hba, 0)?;
+    let mut rules = reader.read(hba, 0)?;
     rules.retain(|rule| rule.text != standalone::HBA_RULE);
     let texts = rules.iter().map(|rule| rule.text.as_str());
-    if is_generated_file(&paths.hba)
+    if reader.content(hba)?.is_some_and(|text| text.starts_with(conf::HEADER.as_bytes()))
         && texts.filter(|rule| !standalone::is_member_rule(rule)).eq(DEFAULT_RULES)
     {
         rules.retain(|rule| !DEFAULT_RULES.contains(&rule.text.as_str()));
     }
-    let mut maps = match files::exists(&paths.ident)? {
-        true => reader.read(&paths.ident, 0)?,
+    let mut maps = match reader.content(ident)?.is_some() {
+        true => reader.read(ident, 0)?,
         false => Vec::new(),
     };
     maps.retain(|map| !map.text.starts_with(standalone::IDENT_MAP));
@@ -345,6 +348,12 @@ fn read_access_rules(
         }
     }
     Ok(())
+}
+
+/// Checks whether Patroni has run this data directory, and no member has since.
+pub fn belongs_to_patroni(pgdata: &Path) -> bool {
+    files::exists(&pgdata.join("patroni.dynamic.json")).unwrap_or(false)
+        && !is_generated_file(&pgdata.join("postgresql.conf"))
 }
 
 fn is_generated_file(path: &Path) -> bool {

@@ -34,7 +34,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Query for the databases that the readiness checks connect to. Skips those being dropped
 /// (`datconnlimit` is -2) and those in MULE_INTERNAL, which has no conversion to the UTF8 of our
 /// sessions. A name is not converted at login, so in other encodings only ASCII names work.
-const DATABASES: &str = "\
+pub(crate) const DATABASES: &str = "\
 SELECT datname FROM pg_database
 WHERE datallowconn AND datconnlimit <> -2 AND pg_encoding_to_char(encoding) <> 'MULE_INTERNAL'
  AND (getdatabaseencoding() IN ('UTF8', 'SQL_ASCII') OR datname ~ '^[ -~]*$')";
@@ -56,7 +56,7 @@ SELECT e.extname, e.extversion, a.name IS NOT NULL AS available, a.default_versi
 FROM pg_extension e LEFT JOIN pg_available_extensions() a ON a.name = e.extname
 WHERE e.oid >= 16384 ORDER BY e.oid";
 
-const LIBRARIES: &str = "\
+pub(crate) const LIBRARIES: &str = "\
 SELECT DISTINCT probin, current_setting('dynamic_library_path') AS path
 FROM pg_proc WHERE oid >= 16384 AND probin IS NOT NULL
  AND prolang = (SELECT oid FROM pg_language WHERE lanname = 'c') ORDER BY probin";

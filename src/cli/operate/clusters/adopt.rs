@@ -7,7 +7,7 @@ use quorate_client::TRANSIENT_RULES;
 use quorate_pb::v1;
 use tokio::time::{Instant, sleep};
 
-use super::{POLL_INTERVAL, await_startup};
+use super::{POLL_INTERVAL, await_cluster};
 use crate::CommandContext;
 use crate::confirm::Consent;
 use crate::failure::{Failure, REFUSED};
@@ -39,9 +39,7 @@ pub(super) async fn run(mut context: CommandContext, args: &AdoptArgs) -> Result
     if !args.dry_run {
         args.consent.require_promptable()?;
     }
-    await_startup(&mut context).await;
-    // The first member that registers creates the cluster.
-    await_status(&mut context, "", crate::READ_TIMEOUT, |_| true).await;
+    await_cluster(&mut context).await;
     let cluster = match &args.name {
         Some(name) => name.clone(),
         None => context.cluster().await?,
@@ -81,7 +79,7 @@ pub(super) async fn run(mut context: CommandContext, args: &AdoptArgs) -> Result
 }
 
 /// Waits for a cluster that satisfies `is_ready`, at most for the command's timeout.
-async fn await_status(
+pub(super) async fn await_status(
     context: &mut CommandContext,
     cluster: &str,
     limit: Duration,

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_config::hba::split_fields;
 
+use super::remote::RemoteFiles;
 use super::{BYTES_MAX, DEPTH_MAX, Error, FILES_MAX, conf_files};
 use crate::files;
 
@@ -20,12 +21,26 @@ pub(super) struct AuthFileReader {
     /// All files and directories that were read.
     pub sources: Vec<PathBuf>,
     bytes: usize,
+    /// The server through which the files are read, if they are not on this host.
+    remote: Option<RemoteFiles>,
 }
 
 impl AuthFileReader {
+    pub fn remote(files: RemoteFiles) -> Self {
+        Self { remote: Some(files), ..Self::default() }
+    }
+
+    /// Returns the content of a file, if it exists.
+    pub fn content(&self, path: &Path) -> Result<Option<Vec<u8>>, Error> {
+        match &self.remote {
+            Some(remote) => remote.read(path),
+            None => Ok(files::read_if_exists(path)?),
+        }
+    }
+
     pub fn read(&mut self, path: &Path, depth: usize) -> Result<Vec<AuthLine>, Error> {
         let bad = |why: &str| Error::Conf { path: path.to_owned(), why: why.to_owned() };
-        let content = files::read_if_exists(path)?.ok_or_else(|| bad("no such file"))?;
+        let content = self.content(path)?.ok_or_else(|| bad("no such file"))?;
         self.sources.push(path.to_owned());
         self.bytes += content.len();
         if depth > DEPTH_MAX || self.sources.len() > FILES_MAX || self.bytes > BYTES_MAX {
@@ -60,12 +75,15 @@ impl AuthFileReader {
             [] => Vec::new(),
             [word, name] if word == "include" => vec![target(name)],
             [word, name] if word == "include_if_exists" => {
-                let exists = files::exists(&target(name)).map_err(Error::from)?;
+                let exists = self.content(&target(name))?.is_some();
                 Vec::from_iter(exists.then(|| target(name)))
             }
             [word, name] if word == "include_dir" => {
                 self.sources.push(target(name));
-                conf_files(&target(name))?
+                match &self.remote {
+                    Some(remote) => remote.conf_files(&target(name))?,
+                    None => conf_files(&target(name))?,
+                }
             }
             _ => {
                 let mut expanded = Vec::new();

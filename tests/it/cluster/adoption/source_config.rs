@@ -3,7 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
-use quorate_harness::{CLUSTER, Cluster, HEAL_TIMEOUT, SUPERUSER_PASSWORD, until, write_file};
+use quorate_harness::config::write_file;
+use quorate_harness::{CLUSTER, Cluster, HEAL_TIMEOUT, SUPERUSER_PASSWORD, until};
 
 use super::migration::write_as_postgres;
 use super::unmanaged::{UnmanagedServer, path, postgres};

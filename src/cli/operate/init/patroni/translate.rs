@@ -15,6 +15,7 @@ use quorate_types::MemberName;
 use serde_json::{Map, Value};
 use toml::Table;
 
+use crate::cutover::patroni_api::{ApiCredentials, text};
 use crate::failure::Failure;
 
 /// Name of the file with the superuser's password, beside `hanode.toml`.
@@ -30,6 +31,7 @@ pub(crate) struct PatroniCluster {
     pub members: Vec<PatroniMember>,
     /// Options of `[[cluster]]`.
     pub options: Table,
+    pub api_credentials: ApiCredentials,
     /// Reasons by key.
     untranslated: BTreeMap<String, String>,
     notes: BTreeSet<String>,
@@ -99,7 +101,10 @@ impl PatroniCluster {
         for PatroniMember { name, host, port, data_dir, .. } in &self.members {
             lines.push(format!("  {name}: host {host}, port {port}, data in {data_dir}"));
         }
-        lines.push("The adoption imports the parameters, pg_hba and pg_ident.".to_owned());
+        if self.members.is_empty() {
+            lines = vec!["The new nodes get none of the members' paths and tags.".to_owned()];
+        }
+        lines.push("The parameters, pg_hba and pg_ident are imported later.".to_owned());
         lines
             .extend(self.untranslated.iter().map(|(k, why)| format!("Not translated: {k}: {why}")));
         lines.extend(self.notes.iter().map(|note| format!("Note: {note}.")));
@@ -170,11 +175,9 @@ impl PatroniCluster {
             host,
             data_dir,
         };
-        if member.superuser_password.is_some() {
-            member.options.insert("superuser_password_file".into(), PASSWORD_FILE.into());
-        } else {
+        if member.superuser_password.is_none() {
             let note = "the password of the role postgres is unknown, so the adoption changes it; to \
-                        keep it, give --patroni-config or set superuser_password_file";
+                        keep it, give --patroni-config or --superuser-password-file";
             self.notes.insert(note.to_owned());
         }
         if let Some(dir) = setting("bin_dir").filter(|dir| !dir.is_empty()) {
@@ -379,13 +382,4 @@ fn custom_tag(name: &str, value: &Value) -> Option<toml::Value> {
 fn entries(value: &Value) -> impl Iterator<Item = (&str, &Value)> {
     let all = value.as_object().into_iter().flatten();
     all.filter(|(_, value)| !value.is_null()).map(|(key, value)| (key.as_str(), value))
-}
-
-/// Returns a scalar as text. YAML makes a number of a name or password that looks like one.
-fn text(value: &Value) -> Option<String> {
-    match value {
-        Value::String(text) => Some(text.clone()),
-        Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
-        _ => None,
-    }
 }

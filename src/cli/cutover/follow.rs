@@ -1,0 +1,366 @@
+//! `hactl cluster follow`: makes a cluster the standby of an external primary.
+
+use std::io::ErrorKind;
+use std::path::PathBuf;
+
+use clap::Args;
+use quorate_domain::state::ClusterSpec;
+use quorate_domain::state::adoption::import::access_difference;
+use quorate_driver::REPLICATION_USER;
+use quorate_pb::v1::{self, SourceAction, SourceStage};
+use tokio::net::TcpStream;
+
+use super::import::{self, CHECKSUM_KEY, Preview};
+use super::patroni::{self, Patroni};
+use super::servers::{LocalMember, Server, Servers};
+use super::site::{Site, parse_address};
+use super::{KIND_KEY, SourceKind, checks, print_result, quorate};
+use crate::CommandContext;
+use crate::confirm::Consent;
+use crate::failure::Failure;
+use crate::inspect::ps::DEFAULT_CONFIG_PATH;
+use crate::render::output;
+
+const SLOT_PREFIX: &str = "follow_";
+
+/// Arguments of `hactl cluster follow`.
+#[derive(Debug, Args)]
+pub(crate) struct FollowArgs {
+    /// Cluster name. Default: --cluster, or the only cluster
+    name: Option<String>,
+    /// Follow the Patroni cluster with this REST API, such as `http://10.0.0.1:8008`
+    #[arg(long, value_name = "URL", group = "source")]
+    from_patroni: Option<String>,
+    /// Follow the primary among these servers. List every server that can become primary
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', group = "source")]
+    from: Vec<String>,
+    /// Follow the Quorate cluster of this hactl.toml, which has its endpoints and an admin token
+    #[arg(long, value_name = "FILE", group = "source")]
+    source_config: Option<PathBuf>,
+    /// Let these members take over the data of the source's standbys on their hosts. Stop and
+    /// disable those first
+    #[arg(long, value_name = "MEMBER", value_delimiter = ',', group = "source")]
+    take_over: Vec<String>,
+    /// A patroni.yml with the credentials of Patroni's REST API. Default: those that `hactl init`
+    /// saved
+    #[arg(long, value_name = "FILE")]
+    patroni_config: Option<PathBuf>,
+    /// This node's hanode.toml
+    #[arg(long, value_name = "FILE", default_value = DEFAULT_CONFIG_PATH)]
+    config: PathBuf,
+    /// Show the import and run the checks without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not wait until the members stream
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+/// A source that is being set up.
+struct Setup {
+    config: v1::SourceConfig,
+    patroni: Option<Patroni>,
+    quorate: Option<Site>,
+    preview: Preview,
+}
+
+pub(crate) async fn run(mut context: CommandContext, args: &FollowArgs) -> Result<(), Failure> {
+    if !args.dry_run {
+        args.consent.require_promptable()?;
+    }
+    // Only the copy may take long.
+    let copy_timeout = context.timeout;
+    context.timeout = copy_timeout.min(crate::OPERATION_TIMEOUT);
+    crate::operate::clusters::await_cluster(&mut context).await;
+    let mut site = Site::open(&mut context, args.name.as_deref()).await?;
+    let local = LocalMember::load(&args.config, site.name())?;
+    if !args.take_over.is_empty() {
+        site.timeout = copy_timeout;
+        return take_over(site, &local, args).await;
+    }
+    site.wait_for("all members to register", |site| {
+        let has = |name: &String| site.status.members.iter().any(|member| member.name == *name);
+        !site.status.system_id.is_empty() || local.bootstrap_members.iter().all(has)
+    })
+    .await?;
+    let mut setup = Setup::discover(&context, &site, &local, args).await?;
+    let servers = Servers::connect(&local, &site, &setup.config.addresses).await?;
+    if site.status.source.is_none() {
+        servers.require_all()?;
+    }
+    setup.preview.warnings.extend(servers.errors.iter().cloned());
+    let (mut spec, revision) = site.spec().await?;
+    let mut inventory = None;
+    if let Some(primary) = servers.primary() {
+        setup.import(&site, &local, &servers, primary, &mut spec).await?;
+        let found = inventory.insert(primary.session.inventory().await?);
+        let Preview { problems, warnings, .. } = &mut setup.preview;
+        problems.extend(checks::wildcard_standbys(&servers).await?);
+        problems.extend(
+            checks::local_host(&local, primary.state.major, found, &spec.parameters).await?,
+        );
+        warnings.extend(checks::losses(found, false));
+    } else if site.status.source.is_none() {
+        return Err(Failure::refused("the source has no primary", "list all of its servers"));
+    }
+    if args.dry_run {
+        output::value(context.format, &setup.preview, || setup.preview.text())?;
+        return checks::refuse_any(&setup.preview.problems);
+    }
+    output::note(&setup.preview.text())?;
+    checks::refuse_any(&setup.preview.problems)?;
+    let addresses = setup.config.addresses.join(", ");
+    args.consent.ask(&format!("Follow {addresses}, and add roles and pg_hba.conf rules there?"))?;
+
+    let found = servers.reached.first().map(|server| server.state.system_id.to_string());
+    let mut request = site.request(SourceAction::Configure);
+    request.config = Some(setup.config.clone());
+    if setup.config.uses_repository {
+        request.take_over = site.status.members.iter().map(|member| member.name.clone()).collect();
+    }
+    request.system_id = found.unwrap_or(site.status.system_id.clone());
+    site.await_ready(&request).await?;
+    setup.admit(&site, &local, &servers).await?;
+    site.update_spec(&spec, revision).await?;
+    site.send(request).await?;
+    site.refresh().await?;
+    if let Some(inventory) = inventory.filter(|_| !args.no_wait) {
+        site.timeout = copy_timeout;
+        site.wait_for("the members to stream; see `hactl status`", |site| {
+            !site.source().primary.is_empty() && site.own_members().all(|member| member.streaming)
+        })
+        .await?;
+        checks::refuse_any(&checks::members(&local, &site, &inventory).await?)?;
+    }
+    print_result(context.format, &site, &format!("has the source {addresses}"))
+}
+
+impl Setup {
+    /// Finds the source's servers. Without an option, it is the source that the cluster has.
+    async fn discover(
+        context: &CommandContext,
+        site: &Site,
+        local: &LocalMember,
+        args: &FollowArgs,
+    ) -> Result<Self, Failure> {
+        let mut config = site.config();
+        let kind = match (&args.from_patroni, &args.source_config, &args.from[..]) {
+            (Some(_), ..) => SourceKind::Patroni,
+            (_, Some(_), _) => SourceKind::Quorate,
+            (.., [_, ..]) => SourceKind::Command,
+            _ => SourceKind::of(&config).ok_or_else(|| {
+                Failure::Usage("give --from-patroni, --from or --source-config".to_owned())
+            })?,
+        };
+        config.manager.insert(KIND_KEY.to_owned(), kind.name().to_owned());
+        REPLICATION_USER.clone_into(&mut config.user);
+        config.uses_repository |= kind == SourceKind::Quorate && site.status.standby.is_some();
+        if !config.uses_repository {
+            SLOT_PREFIX.clone_into(&mut config.slot_prefix);
+        }
+        let (mut patroni, mut quorate, mut preview) = (None, None, Preview::default());
+        match kind {
+            SourceKind::Patroni => {
+                let (url, file) = (args.from_patroni.as_deref(), args.patroni_config.as_deref());
+                let found = patroni.insert(Patroni::open(url, &config, local, file).await?);
+                found.describe(site, &mut config);
+                preview.problems = found.problems(site, &config).await;
+            }
+            SourceKind::Quorate => {
+                let found = quorate
+                    .insert(quorate::open(context, site, args.source_config.as_deref()).await?);
+                config.addresses =
+                    found.own_members().map(|member| member.address.clone()).collect();
+                config.user = quorate::role_of(site);
+            }
+            SourceKind::Command if args.from.is_empty() => {}
+            SourceKind::Command => {
+                let parsed = args.from.iter().map(|text| Ok(parse_address(text)?.to_string()));
+                config.addresses = parsed.collect::<Result<_, Failure>>()?;
+            }
+        }
+        config.addresses.sort();
+        config.addresses.dedup();
+        Ok(Self { config, patroni, quorate, preview })
+    }
+
+    /// Merges the source's configuration into `spec`.
+    async fn import(
+        &mut self,
+        site: &Site,
+        local: &LocalMember,
+        servers: &Servers,
+        primary: &Server,
+        spec: &mut ClusterSpec,
+    ) -> Result<(), Failure> {
+        let (before, address) = (spec.clone(), &primary.session.address);
+        if site.status.phase() == v1::ClusterPhase::Running {
+            let message = format!("both {address} and cluster {} accept writes", site.name());
+            return Err(Failure::refused(message, "stop one of them"));
+        }
+        if let Some(other) = &mut self.quorate {
+            let (theirs, _) = other.spec().await?;
+            if self.config.uses_repository {
+                // The configuration keeps coming from the repositories.
+                self.config.encryption_required = theirs.encryption_required;
+                return Ok(());
+            }
+            spec.parameters.extend(theirs.parameters);
+            (spec.hba, spec.ident) = (theirs.hba, theirs.ident);
+            spec.encryption_required |= theirs.encryption_required;
+            quorate::admit(spec, other).await?;
+        } else if primary.state.is_member {
+            // Our passwords for the internal roles would lock its own members out.
+            return Err(Failure::refused(format!("Quorate runs {address}"), "use --source-config"));
+        } else {
+            self.import_foreign(site, local, servers, primary, spec).await?;
+        }
+        if spec
+            .parameters
+            .get("archive_mode")
+            .is_some_and(|mode| mode.eq_ignore_ascii_case("always"))
+        {
+            let text = "archive_mode is always, so members would write to the source's archive while \
+                        they follow; set it to on";
+            self.preview.problems.push(text.to_owned());
+        }
+        self.config.encryption_required = spec.encryption_required;
+        self.preview.compare(&before, spec);
+        Ok(())
+    }
+
+    async fn import_foreign(
+        &mut self,
+        site: &Site,
+        local: &LocalMember,
+        servers: &Servers,
+        primary: &Server,
+        spec: &mut ClusterSpec,
+    ) -> Result<(), Failure> {
+        let (preview, mut data) = (&mut self.preview, import::read(local, primary).await?);
+        preview.problems.append(&mut data.problems);
+        for server in servers.reached.iter().filter(|server| !server.state.is_primary) {
+            let (standby, address) = (import::read(local, server).await?, &server.session.address);
+            let difference = access_difference(&data, &standby);
+            preview.warnings.extend(difference.map(|text| format!("{address}: {text}")));
+            preview.problems.extend(standby.problems);
+        }
+        if let Some(patroni) = &self.patroni {
+            let minimum = patroni.write_quorum_min().unwrap_or(data.source.write_quorum);
+            data.source.write_quorum_min = minimum.min(data.source.write_quorum);
+            if !patroni.has_dynamic_rules() && primary.session.has_generated_rules().await? {
+                let text = "pg_hba is in patroni.yml, so Patroni removes the members' rules when it \
+                            restarts PostgreSQL; run this command again after that";
+                preview.warnings.push(text.to_owned());
+            }
+        }
+        let shares_hosts =
+            site.status.members.iter().any(|m| self.config.addresses.contains(&m.address));
+        if shares_hosts && data.source.write_quorum > 0 {
+            let effect =
+                if data.source.write_quorum_min > 0 { "BLOCK" } else { "are asynchronous" };
+            preview
+                .warnings
+                .push(format!("the source's commits {effect} once its last standby is stopped"));
+        }
+        let checksum = import::checksum(&data);
+        let last = self.config.manager.insert(CHECKSUM_KEY.to_owned(), checksum.clone());
+        if last != Some(checksum) {
+            preview.merge(spec, &data, last.is_none());
+        }
+        Ok(())
+    }
+
+    /// Creates the roles and access rules on the source.
+    async fn admit(
+        &mut self,
+        site: &Site,
+        local: &LocalMember,
+        servers: &Servers,
+    ) -> Result<(), Failure> {
+        if let Some(Server { session, .. }) = servers.primary() {
+            match &mut self.quorate {
+                Some(other) => quorate::prepare(other, session, site).await?,
+                None => session.create_internal_roles(&local.credentials).await?,
+            }
+            let verifier = local.credentials.replication.password().verifier();
+            session.create_follower_role(&self.config.user, &verifier).await?;
+        }
+        if self.quorate.is_none() {
+            let rules = servers.admit(site, &self.config).await?;
+            if let Some(patroni) = &mut self.patroni {
+                patroni.admit(site, SLOT_PREFIX, &rules).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Hands the data directories of stopped standbys to the members on their hosts.
+async fn take_over(mut site: Site, local: &LocalMember, args: &FollowArgs) -> Result<(), Failure> {
+    let (source, config) = (site.source(), site.config());
+    let has_primary = match site.stage() {
+        SourceStage::Following => source.servers.iter().any(|server| server.is_primary),
+        SourceStage::Promoted => true,
+        _ => false,
+    };
+    if !has_primary {
+        let hint = "follow a running source, or finish the cutover, first";
+        return Err(Failure::refused("there is no primary for the members to follow", hint));
+    }
+    let new: Vec<_> =
+        args.take_over.iter().filter(|name| !source.taken_over.contains(name)).collect();
+    for name in &new {
+        let member = site.status.members.iter().find(|member| member.name == **name);
+        let member = member.ok_or_else(|| Failure::Usage(format!("there is no member {name}")))?;
+        if site.stage() == SourceStage::Following && member.address == source.primary {
+            let hint = "take it over after `hactl cluster promote`";
+            return Err(Failure::refused(format!("{name} has the source's primary"), hint));
+        }
+        if let Some(url) = patroni::stored_url(&config, &member.address) {
+            let (host, port) = (url.host_str(), url.port_or_known_default());
+            let api = format!("{}:{}", host.unwrap_or_default(), port.unwrap_or_default());
+            require_stopped("Patroni", &api).await?;
+        }
+        require_stopped("PostgreSQL", &member.address).await?;
+    }
+    let names = args.take_over.join(", ");
+    if args.dry_run {
+        return print_result(site.format, &site, &format!("would take over the data of {names}"));
+    }
+    if !new.is_empty() {
+        args.consent
+            .ask(&format!("Take over the data of {names}? Nothing else may start it again."))?;
+        let mut request = site.request(SourceAction::Configure);
+        (request.config, request.take_over) = (Some(config), args.take_over.clone());
+        request.system_id.clone_from(&site.status.system_id);
+        site.send(request).await?;
+    }
+    site.wait_for(&format!("{names} to stream"), |site| {
+        let mut taken = site.status.members.iter().filter(|m| args.take_over.contains(&m.name));
+        args.no_wait || taken.all(|member| member.streaming || member.name == site.status.primary)
+    })
+    .await?;
+    let members = &site.status.members;
+    for taken in members.iter().filter(|m| m.streaming && args.take_over.contains(&m.name)) {
+        // Patroni keeps a slot for each member on its standbys too. Nothing advances them now.
+        let session = local.connect(&taken.address).await?.session;
+        for slot in members.iter().map(|member| member.name.replace('-', "_")) {
+            session.drop_unused_slot(&slot).await?;
+            session.drop_unused_slot(&format!("{SLOT_PREFIX}{slot}")).await?;
+        }
+    }
+    print_result(site.format, &site, &format!("has taken over the data of {names}"))
+}
+
+/// Only a refused connection proves that nothing listens.
+async fn require_stopped(program: &str, address: &str) -> Result<(), Failure> {
+    let state = match tokio::time::timeout(crate::READ_TIMEOUT, TcpStream::connect(address)).await {
+        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return Ok(()),
+        Ok(Ok(_)) => "still runs",
+        _ => "may still run, and is unreachable",
+    };
+    Err(Failure::refused(format!("{program} {state} at {address}"), "stop and disable it first"))
+}

@@ -1,0 +1,117 @@
+//! Imports a running source's parameters and access rules, by the rules of an adoption.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::spec::{redacted_value, without_auth_options};
+use quorate_domain::state::ClusterSpec;
+use quorate_domain::state::adoption::{AdoptableData, LastRole, import};
+use quorate_domain::state::feature_level::FeatureLevel;
+use quorate_driver::{REPLICATION_USER, REWIND_USER, SUPERUSER};
+use quorate_postgres::data_dir::adopt::remote;
+use quorate_types::Epoch;
+
+use super::servers::{LocalMember, Server};
+use crate::failure::Failure;
+
+/// Key in `SourceConfig.manager` of the [`checksum`] of the last import.
+pub(super) const CHECKSUM_KEY: &str = "imported";
+
+/// Reads the configuration that a server runs with.
+pub(super) async fn read(local: &LocalMember, server: &Server) -> Result<AdoptableData, Failure> {
+    let mut found = remote::read(&server.session).await?;
+    let left_out = found.skipped.clone();
+    found.skip_generated_rules(SUPERUSER, REPLICATION_USER, REWIND_USER);
+    found.check_listen_addresses(&local.config.listen_addresses);
+    if !local.config.local_access.extra_socket_dirs.is_empty() {
+        found.check_shared_socket();
+    }
+    let address = &server.session.address;
+    Ok(AdoptableData {
+        system_id: server.state.system_id,
+        epoch: Epoch(server.state.timeline),
+        end: server.state.lsn,
+        was: LastRole::Unclear,
+        lineage: Lineage::default(),
+        problems: found.problems.iter().map(|problem| format!("{address}: {problem}")).collect(),
+        steps: Vec::new(),
+        parameters: found.parameters,
+        left_out,
+        hba: found.hba,
+        ident: found.ident,
+        standby: !server.state.is_primary,
+        seen: Epoch(0),
+        known: Epoch(0),
+        life: 0,
+        stored: None,
+        source: Box::new(found.source),
+    })
+}
+
+/// Returns a checksum that reveals a change on the source. It is short because viewers can read it,
+/// and the values can contain passwords.
+pub(super) fn checksum(data: &AdoptableData) -> String {
+    let mut hasher = DefaultHasher::new();
+    (&data.parameters, &data.source.conditional_parameters, &data.hba, &data.ident)
+        .hash(&mut hasher);
+    format!("{:06x}", hasher.finish() >> 40)
+}
+
+/// What `hactl cluster follow` shows before it changes anything.
+#[derive(Debug, Default, serde::Serialize)]
+pub(super) struct Preview {
+    pub changes: Vec<String>,
+    pub left_out: Vec<String>,
+    pub warnings: Vec<String>,
+    pub problems: Vec<String>,
+}
+
+impl Preview {
+    /// Gives `spec` exactly the source's access rules, and its parameters. The first import keeps
+    /// configured parameters that are not weaker. A later one cannot tell them from imported ones.
+    pub fn merge(&mut self, spec: &mut ClusterSpec, data: &AdoptableData, is_first: bool) {
+        if !is_first {
+            let conditional = &data.source.conditional_parameters;
+            spec.parameters.retain(|name, _| {
+                !data.parameters.contains_key(name) && !conditional.contains_key(name)
+            });
+        }
+        spec.hba.clone_from(&data.hba);
+        spec.ident.clone_from(&data.ident);
+        let members = spec.bootstrap_members.len();
+        let planned = import::plan_import(spec, members, FeatureLevel::FOURTH, data);
+        spec.parameters.extend(planned.parameters);
+        self.left_out.extend(data.left_out.iter().cloned().chain(planned.left_out));
+        self.problems.extend(planned.problems);
+    }
+
+    /// Lists the differences between two cluster configurations, without secrets.
+    pub fn compare(&mut self, old: &ClusterSpec, new: &ClusterSpec) {
+        for (name, value) in &new.parameters {
+            if old.parameters.get(name) != Some(value) {
+                self.changes.push(format!("parameter {name} = {}", redacted_value(name, value)));
+            }
+        }
+        for (what, old, new) in
+            [("hba rule", &old.hba, &new.hba), ("ident map", &old.ident, &new.ident)]
+        {
+            for line in new.iter().filter(|_| old != new) {
+                self.changes.push(format!("{what} {}", without_auth_options(line)));
+            }
+            for line in old.iter().filter(|line| !new.contains(line)) {
+                self.changes.push(format!("removed: {what} {}", without_auth_options(line)));
+            }
+        }
+    }
+
+    pub fn text(&self) -> String {
+        let groups = [
+            ("", &self.changes),
+            ("not imported: ", &self.left_out),
+            ("warning: ", &self.warnings),
+        ];
+        let lines =
+            groups.iter().flat_map(|(label, all)| all.iter().map(move |l| format!("{label}{l}")));
+        lines.collect::<Vec<_>>().join("\n")
+    }
+}

@@ -1,0 +1,44 @@
+//! What demotes and promotes a source that Quorate does not run.
+
+use super::patroni::Patroni;
+use super::servers::{LocalMember, Servers};
+use super::site::Site;
+use super::{CutoverOptions, SourceKind, checks};
+use crate::failure::Failure;
+
+pub(super) enum Manager {
+    Patroni(Patroni),
+    /// The name of an option, and the shell command that it gives.
+    Command(&'static str, String),
+}
+
+impl Manager {
+    /// Fails unless the source is ready for a cutover.
+    pub async fn open(
+        site: &Site,
+        local: &LocalMember,
+        kind: SourceKind,
+        options: &CutoverOptions,
+        (option, line): (&'static str, &Option<String>),
+    ) -> Result<Self, Failure> {
+        if kind == SourceKind::Command {
+            let line = line.clone().filter(|line| !line.trim().is_empty());
+            let missing = || Failure::Usage(format!("this source needs {option}"));
+            return Ok(Self::Command(option, line.ok_or_else(missing)?));
+        }
+        let (config, file) = (site.config(), options.patroni_config.as_deref());
+        let patroni = Patroni::open(None, &config, local, file).await?;
+        checks::refuse_any(&patroni.problems(site, &config).await)?;
+        Ok(Self::Patroni(patroni))
+    }
+
+    /// Restores the members' access, which a restart or a new member may have left incomplete.
+    pub async fn admit(&mut self, site: &Site, servers: &Servers) -> Result<(), Failure> {
+        let config = site.config();
+        let rules = servers.admit(site, &config).await?;
+        match self {
+            Self::Patroni(patroni) => patroni.admit(site, &config.slot_prefix, &rules).await,
+            Self::Command(..) => Ok(()),
+        }
+    }
+}

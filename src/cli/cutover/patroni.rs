@@ -1,0 +1,298 @@
+//! Demotes and promotes a Patroni cluster, by making it a standby cluster of ours and back.
+//!
+//! The setting is in Patroni's DCS, so it holds for all members and across restarts. Stopping
+//! PostgreSQL would not do: Patroni starts it again as a primary.
+
+use std::path::Path;
+
+use quorate_config::Address;
+use quorate_domain::spec::settings_catalog::parse_bool;
+use quorate_domain::state::source::source_name;
+use quorate_pb::v1;
+use reqwest::Url;
+use serde_json::{Value, json};
+
+use super::patroni_api::{ApiCredentials, PatroniApi, parse_url, read_yaml, text};
+use super::servers::LocalMember;
+use super::site::{Site, parse_address};
+use crate::failure::Failure;
+
+/// Prefix of the keys in `SourceConfig.manager` that have the API URL of each server address.
+const URL_PREFIX: &str = "patroni ";
+/// Earlier versions demote with an immediate shutdown, which can leave commits unsent.
+const VERSION_MIN: [u32; 2] = [4, 1];
+
+/// A member as Patroni's DCS lists it.
+pub(super) struct PatroniMember {
+    /// `host:port` of its PostgreSQL.
+    pub address: String,
+    url: Url,
+    is_leader: bool,
+    /// Whether it runs and may become the leader.
+    pub is_candidate: bool,
+}
+
+/// A Patroni cluster as of the last [`Patroni::refresh`].
+pub(super) struct Patroni {
+    api: PatroniApi,
+    urls: Vec<Url>,
+    pub members: Vec<PatroniMember>,
+    config: Value,
+    /// Whether a switchover or restart is pending, whose shutdown would look like the demotion.
+    has_schedule: bool,
+}
+
+fn is_on(value: &Value) -> bool {
+    text(value).is_some_and(|word| word == "quorum" || parse_bool(&word) == Some(true))
+}
+
+/// Returns the API URL of the Patroni that runs the server at `address`.
+pub(super) fn stored_url(config: &v1::SourceConfig, address: &str) -> Option<Url> {
+    config.manager.get(&format!("{URL_PREFIX}{address}"))?.parse().ok()
+}
+
+impl Patroni {
+    /// Reads the cluster from `url`, or else from the source's servers.
+    pub async fn open(
+        url: Option<&str>,
+        config: &v1::SourceConfig,
+        local: &LocalMember,
+        file: Option<&Path>,
+    ) -> Result<Self, Failure> {
+        let urls = match url {
+            Some(url) => vec![parse_url(url)?],
+            None => config.addresses.iter().filter_map(|at| stored_url(config, at)).collect(),
+        };
+        let first =
+            urls.first().ok_or_else(|| Failure::refused("the source has no server left", ""))?;
+        let credentials = match file {
+            Some(file) => ApiCredentials::from_config(&read_yaml(file)?, first)?,
+            None => ApiCredentials::load(&local.file)?,
+        };
+        let api = PatroniApi::new(first, &credentials)?;
+        let mut patroni =
+            Self { api, urls, members: Vec::new(), config: Value::Null, has_schedule: false };
+        patroni.refresh().await?;
+        Ok(patroni)
+    }
+
+    pub async fn refresh(&mut self) -> Result<(), Failure> {
+        for _ in 1..self.urls.len() {
+            if self.read().await.is_ok() {
+                return Ok(());
+            }
+            self.urls.rotate_left(1);
+        }
+        self.read().await
+    }
+
+    async fn read(&mut self) -> Result<(), Failure> {
+        let url = &self.urls[0];
+        let (cluster, config) =
+            tokio::try_join!(self.api.get(url, "cluster"), self.api.get(url, "config"))?;
+        let member = |listed: &Value| {
+            let port = text(&listed["port"]).and_then(|port| port.parse().ok()).unwrap_or(5432);
+            let address = crate::operate::init::host_port(listed["host"].as_str()?, port);
+            let is_leader = listed["role"] == "leader" || listed["role"] == "standby_leader";
+            let is_excluded = is_on(&listed["tags"]["nofailover"])
+                || listed["tags"]["failover_priority"].as_i64().is_some_and(|rank| rank <= 0)
+                || listed["state"] == "stopped";
+            Some(PatroniMember {
+                address: parse_address(&address).ok()?.to_string(),
+                url: listed["api_url"].as_str()?.parse().ok()?,
+                is_leader,
+                is_candidate: is_leader || !is_excluded,
+            })
+        };
+        self.members =
+            cluster["members"].as_array().into_iter().flatten().filter_map(member).collect();
+        self.config = config;
+        let mut listed = cluster["members"].as_array().into_iter().flatten();
+        self.has_schedule = !cluster["scheduled_switchover"].is_null()
+            || listed.any(|member| !member["scheduled_restart"].is_null());
+        Ok(())
+    }
+
+    /// Only the member that receives a change acts on it at once, so it is sent to the leader.
+    async fn patch(&mut self, patch: Value) -> Result<(), Failure> {
+        let leader = self.members.iter().find(|member| member.is_leader);
+        let url = leader.map_or(&self.urls[0], |leader| &leader.url);
+        self.config = self.api.patch_config(url, &patch).await?;
+        Ok(())
+    }
+
+    pub fn has_leader(&self) -> bool {
+        self.members.iter().any(|member| member.is_leader)
+    }
+
+    pub fn is_standby_cluster(&self) -> bool {
+        ["host", "port", "restore_command"]
+            .iter()
+            .any(|key| !self.config["standby_cluster"][key].is_null())
+    }
+
+    /// Returns the number of standbys that Patroni insists on, if it chooses the synchronous ones.
+    pub fn write_quorum_min(&self) -> Option<u32> {
+        let is_strict = is_on(&self.config["synchronous_mode_strict"]);
+        is_on(&self.config["synchronous_mode"]).then_some(is_strict.into())
+    }
+
+    pub fn has_dynamic_rules(&self) -> bool {
+        self.config["postgresql"]["pg_hba"].as_array().is_some_and(|rules| !rules.is_empty())
+    }
+
+    /// Returns the members, except those that were taken over. Patroni lists them until their TTL ends.
+    fn remaining<'a>(&'a self, site: &'a Site) -> impl Iterator<Item = &'a PatroniMember> {
+        let taken = site.source().taken_over;
+        self.members.iter().filter(move |listed| {
+            let is_taken =
+                |own: &v1::Member| own.address == listed.address && taken.contains(&own.name);
+            !site.status.members.iter().any(is_taken)
+        })
+    }
+
+    /// Records the members in `config`. A server that shares a member's address stays listed until it
+    /// is taken over.
+    pub fn describe(&self, site: &Site, config: &mut v1::SourceConfig) {
+        config.addresses.retain(|at| site.status.members.iter().any(|own| own.address == *at));
+        for PatroniMember { address, url, .. } in self.remaining(site) {
+            config.manager.insert(format!("{URL_PREFIX}{address}"), url.to_string());
+            config.addresses.push(address.clone());
+        }
+    }
+
+    /// Lists the reasons why a cutover would fail, or would not be safe.
+    pub async fn problems(&self, site: &Site, config: &v1::SourceConfig) -> Vec<String> {
+        let mut found =
+            Vec::from_iter(self.require_active().err().map(|failure| failure.summary()));
+        for member in self.remaining(site) {
+            let address = &member.address;
+            if !config.addresses.contains(address) {
+                found.push(format!(
+                    "Patroni has the new member {address}; run `hactl cluster follow`"
+                ));
+            }
+            match self.api.get(&member.url, "patroni").await {
+                Ok(status) => {
+                    found.extend(version_problem(&status).map(|p| format!("{address} {p}")))
+                }
+                Err(failure) if member.is_leader => found.push(failure.summary()),
+                Err(_) => {}
+            }
+        }
+        if self.has_schedule {
+            found.push(
+                "Patroni has a scheduled switchover or restart; run `patronictl flush`".to_owned(),
+            );
+        }
+        let upstream = &self.config["standby_cluster"];
+        let own = site.own_addresses().unwrap_or_default();
+        let hosts = upstream["host"].as_str().unwrap_or_default();
+        let is_ours = upstream["primary_slot_name"] == source_name().slot_name()
+            && hosts.split(',').any(|host| own.iter().any(|address| address.host() == host));
+        if self.is_standby_cluster() && !is_ours {
+            found.push(format!("Patroni is a standby cluster of another primary ({hosts})"));
+        }
+        if own.windows(2).any(|pair| pair[0].port() != pair[1].port()) {
+            found.push(
+                "Patroni can follow the members only if they all use the same port".to_owned(),
+            );
+        }
+        found
+    }
+
+    fn require_active(&self) -> Result<(), Failure> {
+        match is_on(&self.config["pause"]) {
+            true => Err(Failure::refused("Patroni is paused; run `patronictl resume`", "")),
+            false => Ok(()),
+        }
+    }
+
+    /// Keeps Patroni from removing the members' access rules and replication slots. This also
+    /// proves, before any pause, that we may change its configuration.
+    pub async fn admit(
+        &mut self,
+        site: &Site,
+        prefix: &str,
+        rules: &[String],
+    ) -> Result<(), Failure> {
+        self.refresh().await?;
+        let naming = quorate_domain::state::source::SourceConfig {
+            slot_prefix: prefix.to_owned(),
+            ..Default::default()
+        };
+        let slots =
+            site.status.members.iter().filter_map(|m| naming.slot_name(&m.name.parse().ok()?));
+        let slots = slots.map(|name| json!({"name": name, "type": "physical"}));
+        let mut patch = json!({"ignore_slots": prepended(slots, &self.config["ignore_slots"])});
+        if self.has_dynamic_rules() {
+            let rules = rules.iter().map(|rule| json!(rule));
+            patch["postgresql"]["pg_hba"] = prepended(rules, &self.config["postgresql"]["pg_hba"]);
+        }
+        self.patch(patch).await
+    }
+
+    /// Sets parameters, which take effect with the restart of the demotion.
+    pub async fn set_parameters(&mut self, values: &[(&str, u64)]) -> Result<(), Failure> {
+        for &(name, value) in values {
+            self.patch(json!({"postgresql": {"parameters": {name: value}}})).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns before PostgreSQL has stopped.
+    pub async fn demote(&mut self, upstream: &[Address]) -> Result<(), Failure> {
+        let hosts: Vec<_> = upstream.iter().map(Address::host).collect();
+        self.patch(json!({"standby_cluster": {
+            "host": hosts.join(","),
+            "port": upstream.first().map(Address::port),
+            "primary_slot_name": source_name().slot_name(),
+        }}))
+        .await?;
+        match self.is_standby_cluster() {
+            true => self.require_active(),
+            false => Err(Failure::refused("Patroni did not store standby_cluster", "")),
+        }
+    }
+
+    /// Returns before PostgreSQL is promoted.
+    pub async fn promote(&mut self) -> Result<(), Failure> {
+        self.patch(json!({"standby_cluster": null})).await?;
+        self.require_active()
+    }
+}
+
+fn prepended(items: impl Iterator<Item = Value>, list: &Value) -> Value {
+    let old = list.as_array().map_or(&[][..], Vec::as_slice);
+    items.filter(|item| !old.contains(item)).chain(old.iter().cloned()).collect()
+}
+
+/// `status` is a member's response to `GET /patroni`.
+fn version_problem(status: &Value) -> Option<String> {
+    if !status["quorate"].is_null() {
+        return Some("is run by Quorate; use --source-config".to_owned());
+    }
+    let version = status["patroni"]["version"].as_str().unwrap_or("of an unknown version");
+    let numbers: Vec<u32> = version.split('.').map_while(|part| part.parse().ok()).collect();
+    (numbers[..] < VERSION_MIN[..]).then(|| {
+        format!(
+            "runs Patroni {version}, which cannot demote a cluster cleanly; upgrade it to 4.1, or use \
+             `hactl cluster adopt`"
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_versions_that_demote_cleanly_are_accepted() {
+        for (version, is_accepted) in
+            [("3.3.8", false), ("4.0.7", false), ("", false), ("4.1.0", true), ("10.0", true)]
+        {
+            let problem = version_problem(&json!({"patroni": {"version": version}}));
+            assert_eq!(problem.is_none(), is_accepted, "{version}");
+        }
+    }
+}

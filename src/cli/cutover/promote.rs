@@ -1,0 +1,294 @@
+//! `hactl cluster promote`: demotes the source for good, and then promotes the cluster.
+
+use clap::Args;
+use quorate_pb::v1::{self, SourceAction, SourceStage};
+use quorate_postgres::source::SourceSession;
+
+use super::import::{self, CHECKSUM_KEY};
+use super::manager::Manager;
+use super::patroni::Patroni;
+use super::servers::{LocalMember, Server, Servers};
+use super::site::Site;
+use super::{CutoverOptions, SourceKind, checks, command, find_source, print_result, quorate};
+use crate::CommandContext;
+use crate::failure::Failure;
+use crate::recovery::standby_cluster;
+use crate::render::output;
+
+/// A standby does not run with lower values than its primary.
+const STANDBY_LIMITS: [&str; 5] = [
+    "max_connections",
+    "max_locks_per_transaction",
+    "max_prepared_transactions",
+    "max_wal_senders",
+    "max_worker_processes",
+];
+const RESUME_HINT: &str = "the source may be demoted, so that neither side accepts writes: run the \
+    command again to continue, or `hactl cluster demote` to return to the source";
+
+/// Arguments of `hactl cluster promote`.
+#[derive(Debug, Args)]
+pub(crate) struct PromoteArgs {
+    #[command(flatten)]
+    common: standby_cluster::PromoteArgs,
+    /// For a source other than Patroni or Quorate: a shell command that disables its failover, and
+    /// restarts its primary as a standby in fast mode
+    #[arg(long, value_name = "COMMAND", conflicts_with_all = ["token", "accept_data_loss", "source_config"])]
+    stop_command: Option<String>,
+    #[command(flatten)]
+    options: CutoverOptions,
+}
+
+pub(crate) async fn run(mut context: CommandContext, args: &PromoteArgs) -> Result<(), Failure> {
+    let PromoteArgs { common, stop_command, options } = args;
+    let (name, file) = (common.name.as_deref(), &common.file.config);
+    let found = find_source(&mut context, name, file, options, stop_command.is_some()).await?;
+    let Some((mut site, kind)) = found else {
+        return standby_cluster::promote(context, common).await;
+    };
+    if common.token.is_some() || common.member.is_some() || !common.set.is_empty() {
+        let message =
+            "--token, --member and --set apply only to a promotion from a backup repository";
+        return Err(Failure::Usage(message.to_owned()));
+    }
+    let consent = (!common.dry_run).then_some(common.consent);
+    consent.as_ref().map_or(Ok(()), |consent| consent.require_promptable())?;
+    let local = LocalMember::load(file, site.name())?;
+    if site.stage() == SourceStage::Promoted {
+        await_primary(&mut site).await?;
+    } else if common.accept_data_loss {
+        force(&mut site, &local, kind, args).await?;
+    } else if kind == SourceKind::Quorate {
+        let mut other = quorate::open(&context, &site, options.source_config.as_deref()).await?;
+        quorate::switch_over([&mut other, &mut site], &local, options, consent).await?;
+    } else {
+        replace_foreign(&mut site, &local, kind, args).await?;
+    }
+    let text = match site.primary() {
+        Some(primary) => format!("was promoted: {} is its primary", primary.name),
+        None => "would be promoted".to_owned(),
+    };
+    print_result(context.format, &site, &text)
+}
+
+async fn replace_foreign(
+    site: &mut Site,
+    local: &LocalMember,
+    kind: SourceKind,
+    PromoteArgs { common, stop_command, options }: &PromoteArgs,
+) -> Result<(), Failure> {
+    let (config, upstream) = (site.config(), site.own_addresses()?);
+    let mut manager =
+        Manager::open(site, local, kind, options, ("--stop-command", stop_command)).await?;
+    let servers = Servers::connect(local, site, &config.addresses).await?;
+    // Without a primary, this continues a cutover that has passed the checks.
+    if servers.primary().is_none() && site.source().servers.iter().any(|server| server.is_primary) {
+        servers.require_all()?;
+    }
+    if let Manager::Patroni(patroni) = &manager
+        && servers.primary().is_none()
+        && !patroni.is_standby_cluster()
+    {
+        return Err(Failure::refused(
+            "the source has no primary",
+            "wait until Patroni has one again",
+        ));
+    }
+    if !common.dry_run {
+        manager.admit(site, &servers).await?;
+    }
+    await_members(site, options, common.dry_run).await?;
+    if let Some(primary) = servers.primary() {
+        check_primary(site, local, primary, options).await?;
+    }
+    if common.dry_run {
+        return Ok(());
+    }
+    common.consent.ask(&format!("Demote the source, and promote cluster {}?", site.name()))?;
+    let primary = servers.primary().map(|server| &*server.session);
+    if let Some(primary) = primary {
+        let limits = missing_limits(site, local, primary).await?;
+        match &mut manager {
+            Manager::Patroni(patroni) => patroni.set_parameters(&limits).await?,
+            Manager::Command(..) => {
+                for Server { session, .. } in &servers.reached {
+                    for (name, value) in &limits {
+                        session.alter_system(name, &value.to_string()).await?;
+                    }
+                }
+                let login = &local.credentials.replication;
+                command::set_upstream(primary, &upstream, login, config.encryption_required)
+                    .await?;
+            }
+        }
+        // The second one writes what was changed during the first.
+        primary.checkpoint(site.timeout).await?;
+        primary.checkpoint(site.timeout).await?;
+    }
+    // A command may merely stop or restart the primary, so that must prove to be a standby.
+    let trusted = primary.filter(|_| kind == SourceKind::Patroni);
+    cut_over(site, options, trusted, async |site: &Site| {
+        // A source that has crashed or failed over during the drain is left to recover.
+        if let Some(primary) = primary
+            && primary.state().await?.timeline != site.status.epoch
+        {
+            return Err(Failure::refused("the source has changed its timeline", ""));
+        }
+        match &mut manager {
+            Manager::Patroni(patroni) => patroni.demote(&upstream).await?,
+            Manager::Command(option, line) => command::run(option, line, options.max_pause).await?,
+        }
+        Ok((String::new(), 0))
+    })
+    .await
+}
+
+async fn check_primary(
+    site: &Site,
+    local: &LocalMember,
+    primary: &Server,
+    options: &CutoverOptions,
+) -> Result<(), Failure> {
+    let inventory = primary.session.inventory().await?;
+    let mut problems = checks::losses(&inventory, options.discard_unlogged);
+    problems.extend(checks::members(local, site, &inventory).await?);
+    let checksum = import::checksum(&import::read(local, primary).await?);
+    if site.config().manager.get(CHECKSUM_KEY) != Some(&checksum) {
+        let text = "the source's parameters or access rules have changed since their import; run \
+                    `hactl cluster follow` again";
+        problems.push(text.to_owned());
+    }
+    checks::refuse_any(&problems)
+}
+
+/// Returns the parameters that the source must raise to follow the cluster.
+async fn missing_limits(
+    site: &Site,
+    local: &LocalMember,
+    primary: &SourceSession,
+) -> Result<Vec<(&'static str, u64)>, Failure> {
+    let mut missing = Vec::new();
+    let Some(member) = site.own_members().find(|member| member.streaming) else {
+        return Ok(missing);
+    };
+    let member = local.connect(&member.address).await?.session;
+    for name in STANDBY_LIMITS {
+        let values = [member.setting(name).await?, primary.setting(name).await?];
+        let [needed, found] = values.map(|value| value.parse::<u64>().unwrap_or(0));
+        missing.extend((found < needed).then_some((name, needed)));
+    }
+    Ok(missing)
+}
+
+fn hold_request(site: &Site, options: &CutoverOptions) -> v1::ChangeSourceRequest {
+    v1::ChangeSourceRequest { timeout_ms: options.timeout_ms(), ..site.request(SourceAction::Hold) }
+}
+
+/// Waits until enough members have caught up. A dry run fails instead.
+pub(super) async fn await_members(
+    site: &mut Site,
+    options: &CutoverOptions,
+    dry_run: bool,
+) -> Result<(), Failure> {
+    site.await_ready(&v1::ChangeSourceRequest { dry_run, ..hold_request(site, options) }).await
+}
+
+/// Holds the proxies' clients, demotes the source, and waits for the cluster's primary. `demote`
+/// returns the LSN and timeline at which the source's WAL ends, or empty values if it does not know.
+///
+/// With a session on the source's `primary`, its next shutdown checkpoint suffices. Otherwise the
+/// control plane also waits until it answers as a standby, which takes Patroni several seconds.
+pub(super) async fn cut_over(
+    site: &mut Site,
+    options: &CutoverOptions,
+    primary: Option<&SourceSession>,
+    demote: impl AsyncFnOnce(&Site) -> Result<(String, u64), Failure>,
+) -> Result<(), Failure> {
+    await_members(site, options, false).await?;
+    let mut hold = hold_request(site, options);
+    if let Some(primary) = primary {
+        let state = primary.state().await?;
+        (hold.lsn, hold.timeline) = (state.lsn.to_string(), state.timeline);
+    }
+    let mut expect_round = site.send(hold).await.map_err(|failure| {
+        let hint = "the source was not changed, and proxies release their clients after --max-pause; \
+                    run the command again";
+        Failure::refused(failure.summary(), hint)
+    })?;
+    let step = |action| v1::ChangeSourceRequest { expect_round, ..site.request(action) };
+    let (abort, mut confirm) = (step(SourceAction::Abort), step(SourceAction::ConfirmFenced));
+    match demote(site).await {
+        Ok(end) => (confirm.lsn, confirm.timeline) = end,
+        Err(failure) => {
+            // If this fails too, the control plane aborts at the time limit.
+            _ = site.send(abort).await;
+            return Err(Failure::refused(failure.summary(), RESUME_HINT));
+        }
+    }
+    // If the server stopped before the demotion was stored, it may have accepted writes again.
+    if let Some(primary) = primary
+        && primary.setting("port").await.is_err()
+    {
+        output::note("the source's primary has already stopped; waiting until it is a standby")?;
+        let hold = v1::ChangeSourceRequest { expect_round, ..hold_request(site, options) };
+        let held = site.send(hold).await;
+        expect_round = held.map_err(|failure| Failure::refused(failure.summary(), RESUME_HINT))?;
+        confirm.expect_round = expect_round;
+    }
+    // A step names its round, so it is safe to repeat. The status shows its outcome.
+    for _ in 0..3 {
+        if site.send(confirm.clone()).await.is_ok() {
+            break;
+        }
+    }
+    let mut obstacle = String::new();
+    site.wait_for("the source's last WAL record", |site| {
+        let is_waiting = matches!(site.stage(), SourceStage::Holding | SourceStage::Fenced);
+        if is_waiting || obstacle.is_empty() {
+            obstacle = site.source().waiting_for;
+        }
+        !is_waiting && site.source().round > expect_round
+    })
+    .await?;
+    match site.stage() {
+        SourceStage::Promoted => await_primary(site).await,
+        _ => Err(Failure::refused(format!("the promotion was aborted: {obstacle}"), RESUME_HINT)),
+    }
+}
+
+pub(super) async fn await_primary(site: &mut Site) -> Result<(), Failure> {
+    site.wait_for("the new primary", |site| site.primary().is_some()).await
+}
+
+/// Promotes without the source's last record.
+async fn force(
+    site: &mut Site,
+    local: &LocalMember,
+    kind: SourceKind,
+    PromoteArgs { common, options, .. }: &PromoteArgs,
+) -> Result<(), Failure> {
+    // The members may merely be cut off from it.
+    if let Some(primary) = Servers::connect(local, site, &site.config().addresses).await?.primary()
+    {
+        let message = format!("{} of the source accepts writes", primary.session.address);
+        return Err(Failure::refused(message, "promote without --accept-data-loss"));
+    }
+    let request = site.request(SourceAction::ForcePromote);
+    site.await_ready(&v1::ChangeSourceRequest { dry_run: common.dry_run, ..request.clone() })
+        .await?;
+    if common.dry_run {
+        return Ok(());
+    }
+    let question = "Promote without the source? Commits that no member has received are lost. \
+                    Its servers must be down and STAY DOWN, or there will be two primaries.";
+    common.consent.ask_for_name(question, site.name())?;
+    if kind == SourceKind::Patroni {
+        // A Patroni that still runs would elect another primary.
+        match Patroni::open(None, &site.config(), local, options.patroni_config.as_deref()).await {
+            Ok(mut patroni) => patroni.demote(&site.own_addresses()?).await?,
+            Err(e) => output::note(&format!("warning: Patroni was not demoted: {}", e.summary()))?,
+        }
+    }
+    site.send(request).await?;
+    await_primary(site).await
+}

@@ -1,0 +1,176 @@
+//! A source that is a cluster of another Quorate control plane. Its demotion states where its WAL ends.
+
+use std::path::Path;
+
+use quorate_backup::operations::standby_cluster::switchover;
+use quorate_domain::state::ClusterSpec;
+use quorate_driver::REPLICATION_USER;
+use quorate_pb::v1::{self, SourceAction, SourceStage};
+use quorate_postgres::source::{SourceSession, access};
+
+use super::servers::LocalMember;
+use super::site::Site;
+use super::{CutoverOptions, checks, demote, promote};
+use crate::CommandContext;
+use crate::backup::BackupConfigArgs;
+use crate::config::settings::{self, HactlSettings};
+use crate::confirm::Consent;
+use crate::failure::Failure;
+use crate::render::output;
+
+/// Key in `SourceConfig.manager` of the only control plane that may continue after a demotion.
+const SUCCESSOR_KEY: &str = "successor";
+
+/// Connects to the other control plane.
+pub(super) async fn open(
+    context: &CommandContext,
+    own: &Site,
+    file: Option<&Path>,
+) -> Result<Site, Failure> {
+    let usage =
+        || Failure::Usage("--source-config: give a hactl.toml with the source's endpoints".into());
+    let file = HactlSettings::read_first(&[file.ok_or_else(usage)?.to_owned()])?;
+    if file.endpoints.iter().all(|endpoint| endpoint.trim().is_empty()) {
+        return Err(usage());
+    }
+    let client = settings::client(&file.endpoints, &file, crate::READ_TIMEOUT)?;
+    let other =
+        Site::connect(client, file.cluster.unwrap_or(own.name().to_owned()), context).await?;
+    if role_of(&other) == role_of(own) {
+        let message = format!("both control planes are named {}", own.control_plane);
+        return Err(Failure::refused(
+            message,
+            "give the other one's hactl.toml; each needs its own name",
+        ));
+    }
+    let (expected, found) = (&own.status.system_id, &other.status.system_id);
+    if !expected.is_empty() && found != expected {
+        let message = format!("the source has system identifier {found}, expected {expected}");
+        return Err(Failure::refused(message, "check `cluster` in the file of --source-config"));
+    }
+    Ok(other)
+}
+
+/// Returns the role with which a site follows another. The internal roles have the passwords of the
+/// site that has the primary.
+pub(super) fn role_of(site: &Site) -> String {
+    let name = site.control_plane.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+    format!("quorate_site_{name:.50}").to_ascii_lowercase()
+}
+
+/// Adds the rules for the members of `follower`.
+pub(super) async fn admit(spec: &mut ClusterSpec, follower: &Site) -> Result<(), Failure> {
+    // Without rules, every role may log in with its password, but not for replication.
+    if spec.hba.is_empty() {
+        spec.hba = quorate_postgres::data_dir::adopt::DEFAULT_RULES.map(str::to_owned).into();
+    }
+    let ips = follower.member_ips().await?;
+    let mut rules = access::member_rules(&role_of(follower), &ips, spec.encryption_required);
+    rules.retain(|rule| !spec.hba.contains(rule));
+    spec.hba.splice(..0, rules);
+    Ok(())
+}
+
+/// Lets `follower` connect to `source`, and creates the role for the other direction.
+pub(super) async fn prepare(
+    source: &mut Site,
+    primary: &SourceSession,
+    follower: &Site,
+) -> Result<(), Failure> {
+    let verifier = primary.password_verifier(REPLICATION_USER).await?.unwrap_or_default();
+    primary.create_follower_role(&role_of(source), &verifier).await?;
+    let (mut spec, revision) = source.spec().await?;
+    admit(&mut spec, follower).await?;
+    if follower.status.standby.is_some() {
+        // The follower gets its rules from the source, through the repositories.
+        admit(&mut spec, source).await?;
+    }
+    source.update_spec(&spec, revision).await
+}
+
+/// Moves the primary role between two sites. `consent` is `None` for a dry run.
+pub(super) async fn switch_over(
+    [old, new]: [&mut Site; 2],
+    local: &LocalMember,
+    options: &CutoverOptions,
+    consent: Option<Consent>,
+) -> Result<(), Failure> {
+    if new.stage() == SourceStage::Promoted {
+        return promote::await_primary(new).await;
+    }
+    let is_running = matches!(old.stage(), SourceStage::Unspecified | SourceStage::Promoted);
+    if !is_running {
+        require_successor(old, new)?;
+    }
+    let mut primary = None;
+    if let Some(member) = old.primary() {
+        match local.connect(&member.address).await {
+            Ok(server) => primary = Some(server.session),
+            // A standby cluster of a backup repository need not know the superuser's password.
+            Err(failure) if new.config().uses_repository => output::note(&format!(
+                "warning: the switchover empties unlogged tables and loses logical slots, and could \
+                 not look for them: {}",
+                failure.summary()
+            ))?,
+            Err(failure) => return Err(failure),
+        }
+    }
+    if let Some(primary) = &primary {
+        let inventory = primary.inventory().await?;
+        checks::refuse_any(&checks::losses(&inventory, options.discard_unlogged))?;
+        checks::refuse_any(&checks::members(local, new, &inventory).await?)?;
+    }
+    let mut merged = None;
+    if is_running && new.config().uses_repository {
+        let backups = BackupConfigArgs::for_node(&local.file).read()?;
+        let (spec, source) = (old.spec().await?.0, (&old.status, old.control_plane.as_str()));
+        merged = Some(switchover::prepare(&backups, &mut new.client, source, spec).await?);
+    }
+    promote::await_members(new, options, consent.is_none()).await?;
+    let Some(consent) = consent else { return Ok(()) };
+    let (from, to) = (&old.control_plane, &new.control_plane);
+    consent.ask(&format!("Move the primary of {} from {from} to {to}?", new.name()))?;
+    if is_running {
+        if let Some((spec, revision)) = merged {
+            new.update_spec(&spec, revision).await?;
+        }
+        name_successor(old, new).await?;
+        if let Some(primary) = &primary {
+            primary.checkpoint(old.timeout).await?;
+        }
+        old.await_ready(&demote::request(old, options)).await?;
+    }
+    promote::cut_over(new, options, None, async |new: &Site| {
+        demote::release(old, options).await?;
+        require_successor(old, new)?;
+        Ok((old.source().end_lsn, old.status.epoch))
+    })
+    .await
+}
+
+/// Two standby clusters must not both continue from one demotion.
+fn require_successor(old: &Site, new: &Site) -> Result<(), Failure> {
+    let is_demoted = matches!(old.stage(), SourceStage::Demoting | SourceStage::Released);
+    if is_demoted && old.config().manager.get(SUCCESSOR_KEY) == Some(&new.control_plane) {
+        return Ok(());
+    }
+    let (from, to) = (&old.control_plane, &new.control_plane);
+    Err(Failure::refused(
+        format!("control plane {from} has no primary, and was not demoted in favor of {to}"),
+        "run `hactl status` there to find the primary, or the cutover to finish first",
+    ))
+}
+
+/// Makes `new` the source of `old`, in the way in which it follows `old` now.
+async fn name_successor(old: &mut Site, new: &Site) -> Result<(), Failure> {
+    let mut config = new.config();
+    config.addresses = new.own_members().map(|member| member.address.clone()).collect();
+    config.manager.insert(SUCCESSOR_KEY.to_owned(), new.control_plane.clone());
+    if !config.user.is_empty() {
+        config.user = role_of(old);
+    }
+    let (config, system_id) = (Some(config), old.status.system_id.clone());
+    old.send(v1::ChangeSourceRequest { config, system_id, ..old.request(SourceAction::Configure) })
+        .await?;
+    Ok(())
+}

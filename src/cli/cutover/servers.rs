@@ -1,0 +1,139 @@
+//! The superuser's sessions on the servers of a source, with this node's credentials.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use quorate_config::{Config, MemberConfig, NodeSecrets};
+use quorate_pb::v1;
+use quorate_postgres::auth::credentials::Credentials;
+use quorate_postgres::source::{ServerState, SourceSession, access};
+use quorate_postgres::sql::connection;
+
+use super::site::{Site, parse_address};
+use crate::failure::Failure;
+
+const LOGIN_HINT: &str = "the server must admit the superuser postgres from this host, with the \
+    password in superuser_password_file of the [[member]] section";
+
+impl From<connection::Error> for Failure {
+    fn from(error: connection::Error) -> Self {
+        Self::refused(error.to_string(), "")
+    }
+}
+
+/// The cluster's member on this node.
+pub(super) struct LocalMember {
+    pub config: MemberConfig,
+    pub credentials: Credentials,
+    /// The members with which the node's file starts the cluster.
+    pub bootstrap_members: Vec<String>,
+    /// Path of the node's file.
+    pub file: PathBuf,
+}
+
+impl LocalMember {
+    pub fn load(file: &Path, cluster: &str) -> Result<Self, Failure> {
+        let unusable = |why: &dyn std::fmt::Display| {
+            Failure::refused(why.to_string(), "run this as root on a node of the cluster")
+        };
+        let node = Config::load(file).map_err(|e| unusable(&e))?;
+        let member = node.members.iter().find(|member| member.cluster.as_str() == cluster);
+        let member = member.ok_or_else(|| unusable(&"this node has no member of the cluster"))?;
+        let secret = NodeSecrets::load(&node).map_err(|e| unusable(&e))?.active;
+        let listed =
+            node.clusters.get(&member.cluster).into_iter().flat_map(|c| &c.bootstrap_members);
+        Ok(Self {
+            credentials: quorate_driver::credentials(&node, member, &secret)
+                .map_err(|e| unusable(&e))?,
+            config: member.clone(),
+            bootstrap_members: listed.map(ToString::to_string).collect(),
+            file: file.to_owned(),
+        })
+    }
+
+    pub async fn connect(&self, address: &str) -> Result<Server, Failure> {
+        let failed = |error| Failure::refused(format!("{address}: {error}"), LOGIN_HINT);
+        let session =
+            SourceSession::open(&parse_address(address)?, &self.credentials.superuser).await;
+        let session = Arc::new(session.map_err(failed)?);
+        Ok(Server { state: session.state().await.map_err(failed)?, session })
+    }
+}
+
+/// A server that has answered.
+pub(super) struct Server {
+    pub session: Arc<SourceSession>,
+    pub state: ServerState,
+}
+
+/// The servers of a source.
+pub(super) struct Servers {
+    pub reached: Vec<Server>,
+    /// Why each other server did not answer.
+    pub errors: Vec<String>,
+}
+
+impl Servers {
+    /// Fails unless the servers that answer have the cluster's data, and at most one is a primary.
+    pub async fn connect(
+        local: &LocalMember,
+        site: &Site,
+        addresses: &[String],
+    ) -> Result<Self, Failure> {
+        let mut all = Self { reached: Vec::new(), errors: Vec::new() };
+        let mut expected = Some(site.status.system_id.clone()).filter(|id| !id.is_empty());
+        for address in addresses {
+            let server = match local.connect(address).await {
+                Ok(server) => server,
+                Err(failure) => {
+                    all.errors.push(failure.summary());
+                    continue;
+                }
+            };
+            let found = server.state.system_id.to_string();
+            let expected = expected.get_or_insert_with(|| found.clone());
+            if found != *expected {
+                return Err(Failure::refused(
+                    format!("{address} has system identifier {found}, expected {expected}"),
+                    "list only servers of one cluster; new nodes need `hactl init --follow`",
+                ));
+            }
+            if let Some(other) = all.primary().filter(|_| server.state.is_primary) {
+                let message = format!("both {} and {address} are primaries", other.session.address);
+                return Err(Failure::refused(message, "list each server once, or stop one"));
+            }
+            all.reached.push(server);
+        }
+        Ok(all)
+    }
+
+    pub fn primary(&self) -> Option<&Server> {
+        self.reached.iter().find(|server| server.state.is_primary)
+    }
+
+    pub fn require_all(&self) -> Result<(), Failure> {
+        match self.errors.is_empty() {
+            true => Ok(()),
+            false => Err(Failure::refused(self.errors.join("; "), LOGIN_HINT)),
+        }
+    }
+
+    /// Adds the members' rules wherever they are missing, and returns them.
+    pub async fn admit(
+        &self,
+        site: &Site,
+        config: &v1::SourceConfig,
+    ) -> Result<Vec<String>, Failure> {
+        let ips = site.member_ips().await?;
+        let rules = access::member_rules(&config.user, &ips, config.encryption_required);
+        for Server { session, .. } in &self.reached {
+            session.prepend_rules(&rules).await.map_err(|error| {
+                Failure::refused(
+                    format!("could not change pg_hba.conf of {}: {error}", session.address),
+                    format!("put these lines at its start, and reload:\n{}", rules.join("\n")),
+                )
+            })?;
+        }
+        Ok(rules)
+    }
+}

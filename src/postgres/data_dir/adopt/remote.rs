@@ -1,0 +1,97 @@
+//! Reads the configuration of a running server on another host, through SQL.
+//!
+//! A base backup lacks the files outside the data directory, as in Debian's layout.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use quorate_pgwire::quote;
+use tokio::runtime::Handle;
+
+use super::auth_files::AuthFileReader;
+use super::{AdoptedConfig, Error, read_access_rules};
+use crate::source::SourceSession;
+use crate::sql::connection;
+
+/// The last value of a name is in force. `pg_settings` alone lacks custom parameters, and shows the
+/// overrides of the session, its role and its database.
+const SETTINGS: &str = "\
+SELECT lower(name) AS name, setting, sourcefile FROM pg_file_settings WHERE name IS NOT NULL ORDER BY seqno;
+SELECT lower(name) AS name, CASE vartype WHEN 'string' THEN reset_val ELSE current_setting(name) END
+ AS setting, NULL AS sourcefile FROM pg_settings
+WHERE pending_restart OR source = 'command line' OR name = 'DateStyle' AND source = 'environment variable'";
+
+const INVALID_LINES: &str = "\
+SELECT format('%s: line %s: %s', f.sourcefile, f.sourceline, error) AS value
+FROM pg_file_settings f LEFT JOIN pg_settings s ON lower(s.name) = lower(f.name)
+WHERE error IS NOT NULL AND NOT coalesce(pending_restart OR source = 'command line', false)
+UNION ALL SELECT format('line %s of %s is invalid', line_number, current_setting('hba_file'))
+FROM pg_hba_file_rules WHERE type IS NULL";
+
+/// Blocking access to a server's files.
+pub(super) struct RemoteFiles(Arc<SourceSession>, Handle);
+
+impl RemoteFiles {
+    pub fn read(&self, path: &Path) -> Result<Option<Vec<u8>>, Error> {
+        let content = self.1.block_on(self.0.read_file(&path.to_string_lossy()));
+        content.map_err(|e| Error::Conf { path: path.to_owned(), why: e.to_string() })
+    }
+
+    /// See [`super::conf_files`].
+    pub fn conf_files(&self, dir: &Path) -> Result<Vec<PathBuf>, Error> {
+        let literal = quote::literal(&dir.to_string_lossy());
+        let sql = format!(
+            "SELECT value FROM pg_ls_dir({literal}) value WHERE value ~ '^[^.].*[.]conf$' \
+             AND NOT (pg_stat_file({literal} || '/' || value)).isdir ORDER BY value COLLATE \"C\""
+        );
+        let names = self.1.block_on(self.0.values(&sql));
+        let names = names.map_err(|e| Error::Conf { path: dir.to_owned(), why: e.to_string() })?;
+        Ok(names.iter().map(|name| dir.join(name)).collect())
+    }
+}
+
+/// Returns the configuration that the server runs with.
+pub async fn read(session: &Arc<SourceSession>) -> Result<AdoptedConfig, connection::Error> {
+    let (hba, ident) = (session.setting("hba_file").await?, session.setting("ident_file").await?);
+    let mut reader = AuthFileReader::remote(RemoteFiles(session.clone(), Handle::current()));
+    let rules = tokio::task::spawn_blocking(move || {
+        let mut config = AdoptedConfig::default();
+        if let Err(e) = read_access_rules(&mut reader, hba.as_ref(), ident.as_ref(), &mut config) {
+            config.problems.push(format!("cannot import the access rules: {e}"));
+        }
+        (config, BTreeSet::from_iter(reader.sources))
+    });
+    let (mut config, mut files) =
+        rules.await.map_err(|e| connection::Error::ConnectionLost(e.to_string()))?;
+    let mut values = BTreeMap::new();
+    for row in session.query(SETTINGS).await? {
+        values.insert(row.parse("name")?, row.optional("setting")?.unwrap_or_default().to_owned());
+        files.extend(row.optional("sourcefile")?.map(PathBuf::from));
+    }
+    config.problems.extend(session.values(INVALID_LINES).await?);
+    let files: Vec<_> = files.iter().map(|path| quote::literal(&path.to_string_lossy())).collect();
+    let changed = format!(
+        "SELECT value FROM unnest(ARRAY[{}]::text[]) value, pg_stat_file(value, true) \
+         WHERE modification BETWEEN pg_conf_load_time() AND now()",
+        files.join(",")
+    );
+    config.problems.extend(session.values(&changed).await?.iter().map(|path| {
+        format!(
+            "{path} was changed after the server loaded it; review it, and run SELECT \
+             pg_reload_conf()"
+        )
+    }));
+    config.source.is_foreign = true;
+    config.check_managed(&values);
+    config.source.write_quorum_min = config.source.write_quorum;
+    // The modes of the other host's directories are unknown, except for the usual ones.
+    let is_usual =
+        |dir: &str| ["/tmp", "/run/postgresql", "/var/run/postgresql"].contains(&dir.trim());
+    config.had_private_sockets |=
+        values.get("unix_socket_directories").is_some_and(|dirs| !dirs.split(',').any(is_usual));
+    for (name, value) in values {
+        config.add_parameter(name, value);
+    }
+    Ok(config)
+}

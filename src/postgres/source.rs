@@ -1,0 +1,131 @@
+//! A superuser's session on a server that a cluster follows, or is about to follow.
+//!
+//! Everything goes through SQL, because the server may be on a host without Quorate.
+
+pub mod access;
+pub mod inventory;
+
+use std::time::Duration;
+
+use quorate_config::Address;
+use quorate_pgwire::quote;
+use quorate_types::{Lsn, SystemId};
+use tokio_postgres::Config;
+
+use crate::auth::credentials::Login;
+use crate::auth::login_fallback::DEFAULT_DATABASE;
+use crate::config::tls;
+use crate::sql::connection::{APPLICATION_NAME, Connection, Error, Row};
+use crate::sql::session::single_row;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Overrides the settings of the role and the database that would change our statements.
+const OPTIONS: &str = "-c search_path=pg_catalog -c role=none -c standard_conforming_strings=on \
+    -c statement_timeout=0 -c lock_timeout=10000 -c default_transaction_read_only=off \
+    -c default_transaction_isolation=read\\ committed -c synchronous_commit=local";
+
+/// A standby's timeline is that of its minimum recovery point or last restartpoint.
+const STATE: &str = "\
+SELECT system_identifier AS id, NOT pg_is_in_recovery() AS is_primary,
+ current_setting('server_version_num')::int / 10000 AS major,
+ CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END AS lsn,
+ CASE WHEN pg_is_in_recovery() THEN greatest(timeline_id, min_recovery_end_timeline)
+  ELSE ('x' || substr(pg_walfile_name(pg_current_wal_flush_lsn()), 1, 8))::bit(32)::bigint END AS timeline,
+ coalesce(current_setting('quorate.role', true), '') <> '' AS is_member
+FROM pg_control_system(), pg_control_checkpoint(), pg_control_recovery()";
+
+/// A server's identity, role and progress.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ServerState {
+    pub system_id: SystemId,
+    pub major: u32,
+    pub is_primary: bool,
+    /// Whether Quorate runs the server.
+    pub is_member: bool,
+    /// The primary's timeline, or a lower bound of the one that a standby replays.
+    pub timeline: u64,
+    /// The primary's flush LSN, or a standby's replay LSN.
+    pub lsn: Lsn,
+}
+
+/// A superuser's connection over TCP.
+pub struct SourceSession {
+    pub address: Address,
+    login: Login,
+    connection: Connection,
+}
+
+impl SourceSession {
+    /// Connects to the database `postgres`, with TLS if the server offers it.
+    pub async fn open(address: &Address, login: &Login) -> Result<Self, Error> {
+        Self::open_database(address, login, DEFAULT_DATABASE).await
+    }
+
+    async fn open_database(address: &Address, login: &Login, name: &str) -> Result<Self, Error> {
+        let mut config = Config::new();
+        config.host(address.host()).port(address.port()).dbname(name).options(OPTIONS);
+        config.user(login.user()).password(login.password().reveal());
+        config.application_name(APPLICATION_NAME);
+        let connection = Connection::dial(&config, tls::client(), CONNECT_TIMEOUT).await?;
+        Ok(Self { address: address.clone(), login: login.clone(), connection })
+    }
+
+    pub(crate) async fn query(&self, sql: &str) -> Result<Vec<Row>, Error> {
+        self.connection.query(sql, QUERY_TIMEOUT).await
+    }
+
+    /// Returns the column `value` of every row.
+    pub(crate) async fn values(&self, sql: &str) -> Result<Vec<String>, Error> {
+        self.query(sql).await?.iter().map(|row| row.parse("value")).collect()
+    }
+
+    pub async fn setting(&self, name: &str) -> Result<String, Error> {
+        let sql = format!("SELECT current_setting({}) AS value", quote::literal(name));
+        single_row(self.query(&sql).await?)?.parse("value")
+    }
+
+    pub async fn state(&self) -> Result<ServerState, Error> {
+        let row = single_row(self.connection.query(STATE, CONNECT_TIMEOUT).await?)?;
+        Ok(ServerState {
+            system_id: SystemId(row.parse::<i64>("id")?.cast_unsigned()),
+            major: row.parse("major")?,
+            is_primary: row.flag("is_primary")?,
+            is_member: row.flag("is_member")?,
+            timeline: row.parse("timeline")?,
+            lsn: row.lsn("lsn")?,
+        })
+    }
+
+    /// Reads a file on the server's host. Returns `None` if it does not exist.
+    pub(crate) async fn read_file(&self, path: &str) -> Result<Option<Vec<u8>>, Error> {
+        let path = quote::literal(path);
+        let sql = format!(
+            "SELECT encode(pg_read_binary_file({path}, 0, size, true), 'hex') AS value \
+             FROM pg_stat_file({path}, true) WHERE size IS NOT NULL"
+        );
+        let invalid = || Error::InvalidColumn("value".to_owned());
+        let decode = |text: String| quorate_types::hex::decode(&text).ok_or_else(invalid);
+        self.values(&sql).await?.pop().map(decode).transpose()
+    }
+
+    /// Writes all dirty buffers, so that a shutdown has few left.
+    pub async fn checkpoint(&self, timeout: Duration) -> Result<(), Error> {
+        self.connection.query("CHECKPOINT", timeout).await.map(drop)
+    }
+
+    /// Drops a physical replication slot, if it exists and is not in use.
+    pub async fn drop_unused_slot(&self, name: &str) -> Result<(), Error> {
+        let sql = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots \
+                   WHERE slot_type = 'physical' AND NOT active AND slot_name =";
+        self.query(&format!("{sql} {}", quote::literal(name))).await.map(drop)
+    }
+
+    /// Sets a parameter with `ALTER SYSTEM`, and reloads the configuration.
+    pub async fn alter_system(&self, name: &'static str, value: &str) -> Result<(), Error> {
+        self.hide_statements().await?;
+        self.query(&format!("ALTER SYSTEM SET {name} = {}", quote::literal(value))).await?;
+        self.query("SELECT pg_reload_conf()").await.map(drop)
+    }
+}

@@ -1,0 +1,92 @@
+//! Admits a cluster's members to a source: the internal roles and their `pg_hba.conf` rules.
+
+use std::net::IpAddr;
+
+use quorate_pgwire::quote;
+
+use super::SourceSession;
+use crate::auth::credentials::Credentials;
+use crate::auth::internal_roles;
+use crate::sql::connection::Error;
+
+/// Replaces a file with standard input. The rename keeps a crash or a full disk from leaving the
+/// server without rules. A symbolic link, and the file's mode, are kept.
+const REPLACE_FILE: &str = "set -e; f=$(readlink -f -- \"$f\"); cp -p -- \"$f\" \"$f.quorate\"; \
+    base64 -d >\"$f.quorate\"; sync \"$f.quorate\"; mv -f -- \"$f.quorate\" \"$f\"";
+
+/// Returns the rules for members at `addresses` that log in as `user`. An import omits those of the
+/// internal replication role.
+pub fn member_rules(user: &str, addresses: &[IpAddr], tls: bool) -> Vec<String> {
+    let kind = if tls { "hostssl" } else { "host" };
+    let rules = addresses.iter().flat_map(|address| {
+        let bits = if address.is_ipv4() { 32 } else { 128 };
+        ["replication", "postgres"]
+            .map(|database| format!("{kind} {database} \"{user}\" {address}/{bits} scram-sha-256"))
+    });
+    rules.collect()
+}
+
+impl SourceSession {
+    /// Creates or repairs the internal roles on a primary. The superuser keeps its password.
+    pub async fn create_internal_roles(&self, credentials: &Credentials) -> Result<(), Error> {
+        self.hide_statements().await?;
+        self.query(&internal_roles::setup_statements(credentials).concat()).await.map(drop)
+    }
+
+    /// Creates or repairs a role that may stream, clone and rewind.
+    pub async fn create_follower_role(&self, name: &str, verifier: &str) -> Result<(), Error> {
+        let (role, verifier) = (quote::identifier(name), quote::literal(verifier));
+        let verb = if self.password_verifier(name).await?.is_some() { "ALTER" } else { "CREATE" };
+        let sql = format!(
+            "{verb} ROLE {role} LOGIN REPLICATION PASSWORD {verifier}; \
+             GRANT CONNECT ON DATABASE postgres TO {role}; \
+             GRANT EXECUTE ON FUNCTION {} TO {role}",
+            internal_roles::REWIND_FUNCTIONS[..internal_roles::RESTRICTED_FUNCTION_COUNT]
+                .join(", ")
+        );
+        self.hide_statements().await?;
+        self.query(&sql).await.map(drop)
+    }
+
+    /// Returns the stored password of a role, or `None` if there is no such role.
+    pub async fn password_verifier(&self, name: &str) -> Result<Option<String>, Error> {
+        let sql = "SELECT coalesce(rolpassword, '') AS value FROM pg_authid WHERE rolname =";
+        Ok(self.values(&format!("{sql} {}", quote::literal(name))).await?.pop())
+    }
+
+    /// Whether Patroni writes `pg_hba.conf`, and so discards other changes.
+    pub async fn has_generated_rules(&self) -> Result<bool, Error> {
+        let text = self.read_file(&self.setting("hba_file").await?).await?.unwrap_or_default();
+        Ok(String::from_utf8_lossy(&text).contains("overwritten by Patroni"))
+    }
+
+    /// Puts the missing ones of `rules` at the start of `pg_hba.conf`, and reloads it. It also works
+    /// on a standby.
+    pub async fn prepend_rules(&self, rules: &[String]) -> Result<(), Error> {
+        let path = self.setting("hba_file").await?;
+        let old = self.read_file(&path).await?.ok_or_else(|| Error::InvalidColumn(path.clone()))?;
+        let text = String::from_utf8_lossy(&old);
+        let missing = rules.iter().filter(|rule| !text.lines().any(|line| line == *rule));
+        let added: String = missing.map(|rule| format!("{rule}\n")).collect();
+        if added.is_empty() {
+            return Ok(());
+        }
+        let content = quorate_types::hex::encode([added.as_bytes(), &old].concat());
+        let program = format!("f={}; {REPLACE_FILE}", quorate_types::shell::quote(&path));
+        let sql = format!(
+            "COPY (SELECT replace(encode(decode('{content}', 'hex'), 'base64'), chr(10), '')) \
+             TO PROGRAM {}; SELECT pg_reload_conf()",
+            quote::literal(&program)
+        );
+        // Rules can contain passwords.
+        self.hide_statements().await?;
+        self.query(&sql).await.map(drop)
+    }
+
+    /// Keeps this session's statements out of the server log.
+    pub(super) async fn hide_statements(&self) -> Result<(), Error> {
+        let sql = "SET log_statement = none; SET log_min_error_statement = panic; \
+                   SET log_min_duration_statement = -1; SET pg_stat_statements.track = none";
+        self.query(sql).await.map(drop)
+    }
+}

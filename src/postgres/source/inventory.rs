@@ -1,0 +1,150 @@
+//! Lists what a server's data needs from its host, and what physical replication does not copy.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::time::Duration;
+
+use super::SourceSession;
+use crate::config::libraries;
+use crate::process::binaries::Binaries;
+use crate::process::os_user::{Command, OsUser};
+use crate::sql::connection::Error;
+use crate::sql::readiness::{DATABASES, LIBRARIES};
+
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(10);
+
+const LOGICAL_SLOTS: &str = "SELECT slot_name AS value FROM pg_replication_slots \
+    WHERE slot_type = 'logical' AND NOT temporary ORDER BY 1";
+
+/// A sequence is listed only if no table owns it.
+const UNLOGGED: &str = "\
+SELECT current_database() || '.' || oid::regclass AS value FROM pg_class c
+WHERE relpersistence = 'u' AND (relkind = 'r' OR relkind = 'S' AND NOT EXISTS (SELECT
+ FROM pg_depend d JOIN pg_class t ON t.oid = refobjid WHERE objid = c.oid AND t.relpersistence = 'u'))
+ORDER BY 1";
+
+const COLLATIONS: &str = "\
+SELECT collname AS name, collprovider = 'c' AS is_libc, pg_collation_actual_version(oid) AS version
+FROM pg_collation WHERE collprovider <> 'd' AND oid IN
+ (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_collation'::regclass)";
+
+const DEFAULT_COLLATION: &str = "\
+SELECT 'default', datlocprovider = 'c', pg_database_collation_actual_version(oid)
+FROM pg_database WHERE datname = current_database()";
+
+/// Before PostgreSQL 15, only named collations have a version. It is the same for all of libc.
+const DEFAULT_COLLATION_BEFORE_15: &str = "\
+SELECT 'default', true, (SELECT max(pg_collation_actual_version(oid)) FROM pg_collation
+ WHERE collprovider = 'c')
+FROM pg_database WHERE datname = current_database() AND datcollate !~ '^(C|POSIX|C[.].*)$'";
+
+const EXTENSIONS: &str =
+    "SELECT extname AS value FROM pg_extension JOIN pg_available_extensions() ON name = extname";
+
+/// The contents of all databases of a server that matter when its data moves to another host.
+#[derive(Debug, Default)]
+pub struct Inventory {
+    pub logical_slots: Vec<String>,
+    /// Unlogged tables and sequences, each qualified with its database.
+    pub unlogged: Vec<String>,
+    /// The version that the host provides of each collation in use, and whether it is libc's.
+    collations: BTreeMap<String, (String, bool)>,
+    /// Extensions in use whose files the host has.
+    extensions: BTreeSet<String>,
+    /// Libraries of C functions, each with its search path.
+    libraries: BTreeSet<(String, String)>,
+}
+
+impl SourceSession {
+    /// Connects to each database in turn.
+    pub async fn inventory(&self) -> Result<Inventory, Error> {
+        let logical_slots = self.values(LOGICAL_SLOTS).await?;
+        let mut all = Inventory { logical_slots, ..Inventory::default() };
+        let has_default = self.state().await?.major >= 15;
+        let default = if has_default { DEFAULT_COLLATION } else { DEFAULT_COLLATION_BEFORE_15 };
+        for row in self.query(DATABASES).await? {
+            let database = row.text("datname")?;
+            let session = Self::open_database(&self.address, &self.login, database).await?;
+            all.unlogged.extend(session.values(UNLOGGED).await?);
+            all.extensions.extend(session.values(EXTENSIONS).await?);
+            for row in session.query(LIBRARIES).await? {
+                all.libraries.insert((row.parse("probin")?, row.parse("path")?));
+            }
+            for row in session.query(&format!("{COLLATIONS} UNION ALL {default}")).await? {
+                let name = format!("collation \"{}\" of database {database}", row.text("name")?);
+                let version = row.optional("version")?.unwrap_or_default().to_owned();
+                all.collations.insert(name, (version, row.flag("is_libc")?));
+            }
+        }
+        Ok(all)
+    }
+}
+
+fn collation_problem(name: &str, expected: &str, found: &str) -> String {
+    format!(
+        "{name} has version \"{found}\", but \"{expected}\" on the primary, so its indexes could \
+         give wrong results; use the same operating system release, or see docs/reference/migrate-logical.md"
+    )
+}
+
+impl Inventory {
+    /// Lists the reasons why the host of `standby` cannot run this primary's data.
+    pub fn problems_of(&self, standby: &Self) -> Vec<String> {
+        let collation = self.collations.iter().find_map(|(name, (expected, _))| {
+            let (found, _) = standby.collations.get(name)?;
+            (found != expected).then(|| collation_problem(name, expected, found))
+        });
+        let missing = self.extensions.difference(&standby.extensions);
+        missing.map(|name| format!("extension {name} is not installed")).chain(collation).collect()
+    }
+
+    /// Lists the reasons why this host cannot run the data, as far as they show without a copy of it.
+    pub async fn local_problems(
+        &self,
+        binaries: &Binaries,
+        user: &OsUser,
+        pgdata: &Path,
+    ) -> Vec<String> {
+        let mut problems = Vec::new();
+        if let Some(libdir) = libraries::find_libdir(binaries) {
+            for (name, path) in &self.libraries {
+                let names = [name.as_str(), name.trim_start_matches("$libdir/")];
+                if names.iter().all(|name| libraries::find(name, path, &libdir, pgdata).is_none()) {
+                    problems.push(format!("library {name} is not installed"));
+                }
+            }
+        }
+        let getconf = Command::new(Path::new("/usr/bin/getconf"), user, PROGRAM_TIMEOUT);
+        if let Ok(output) = getconf.arg("GNU_LIBC_VERSION").run_ok().await {
+            let found = output.stdout.trim().trim_start_matches("glibc ");
+            problems.extend(self.collations.iter().find_map(|(name, (expected, is_libc))| {
+                let differs = *is_libc && !expected.is_empty() && expected != found;
+                differs.then(|| collation_problem(name, expected, found))
+            }));
+        }
+        problems
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_collation_version_or_a_missing_extension_is_a_problem() {
+        let host = |version: &str, extension: &str| Inventory {
+            collations: [("en_US".to_owned(), (version.to_owned(), true))].into(),
+            extensions: [extension.to_owned()].into(),
+            ..Inventory::default()
+        };
+        let primary = host("2.27", "postgis");
+        assert!(primary.problems_of(&host("2.27", "postgis")).is_empty());
+        for (standby, expected) in [
+            (host("2.28", "postgis"), "en_US"),
+            (host("", "postgis"), "en_US"),
+            (host("2.27", "plpgsql"), "postgis"),
+        ] {
+            assert!(primary.problems_of(&standby)[0].contains(expected));
+        }
+    }
+}

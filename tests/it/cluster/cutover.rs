@@ -1,0 +1,63 @@
+//! Cutovers between a cluster and a real source, on hosts that are network and mount namespaces.
+
+use std::process::Command;
+
+use quorate_testkit::Capability;
+
+/// Runs a function of `cutover/scenarios.py`.
+fn run(scenario: &str) {
+    Capability::Root.require();
+    Capability::PidNamespaces.require();
+    let mut command = Command::new("python3");
+    command.args(["-B", "tests/it/cluster/cutover/scenarios.py", scenario]);
+    command.args([quorate_harness::hanode_bin(), quorate_harness::hactl_bin()]);
+    command.arg(quorate_harness::postgres_program("postgres").parent().expect("a directory"));
+    assert!(command.current_dir(env!("CARGO_MANIFEST_DIR")).status().expect("python3").success());
+}
+
+#[test]
+fn a_single_server_is_replaced_only_when_that_is_safe() {
+    run("single_server");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn the_manual_migrates_patroni_on_the_same_hosts() {
+    run("patroni_same_hosts");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn the_manual_migrates_patroni_to_new_hosts() {
+    run("patroni_new_hosts");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn another_control_plane_is_followed_without_a_repository() {
+    run("quorate_source");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn hactl_is_killed_at_each_step() {
+    run("kill_hactl");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn the_raft_leader_is_killed_at_each_step() {
+    run("kill_leader");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn the_candidate_is_killed_at_each_step() {
+    run("kill_candidate");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn the_source_is_killed_at_each_step() {
+    run("kill_source");
+}

@@ -1,0 +1,337 @@
+"""Cutovers with real sources. Run as root in the checkout: scenarios.py SCENARIO HANODE HACTL POSTGRES_BIN_DIR"""
+
+import json
+import os
+import re
+import statistics
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+
+import hosts
+from clients import Load, sql, try_sql
+from hosts import ADDRESSES, AS_POSTGRES, ROOT, attempt, run, until
+
+OLD, NEW = ["pg1", "pg2", "pg3"], ["n1", "n2", "n3"]
+# Debian's layout: the configuration is outside the data directory.
+DATA, CONFIG = "/var/lib/postgresql/data", "/etc/postgresql/main"
+RULES = ["local all all peer", "host all leaver all reject", "host all all 10.0.0.0/24 scram-sha-256"]
+SCHEMA = "CREATE ROLE app LOGIN PASSWORD 'secret'; CREATE TABLE ledger (id int PRIMARY KEY); GRANT ALL ON ledger TO app"
+PG_CTL = f"{AS_POSTGRES} pg_ctl -s -D {DATA} -l /var/lib/postgresql/log -o --config-file={CONFIG}/postgresql.conf"
+STOP = f'ssh pg1 "{AS_POSTGRES} touch {DATA}/standby.signal && {PG_CTL} restart -m fast"'
+PROMOTE = f"ssh pg1 {PG_CTL} promote"
+
+
+def manual(heading):
+    """Returns the shell blocks under a heading of the migration page."""
+    section = Path("docs/migrate.md").read_text().split(f"# {heading}\n")[1].split("\n#")[0]
+    return [textwrap.dedent(block) for block in re.findall(r"```sh\n(.*?) *```", section, re.DOTALL)]
+
+
+def refused(host, script, *expected):
+    succeeded, output = attempt(host, script)
+    assert not succeeded and all(text in output for text in expected), f"{script}\n{output}"
+
+
+def primaries(servers):
+    return [host for host in servers if try_sql(host, "SELECT pg_is_in_recovery()") == ["f"]]
+
+
+def assert_imported(host):
+    assert sql(host, "SELECT current_setting('work_mem') || current_setting('shop.region')") == ["17MBeu"]
+    assert sql(host, "SELECT user_name FROM pg_hba_file_rules WHERE auth_method = 'reject'") == ["{leaver}"]
+
+
+def round_trips(load, host, promote, demote, count):
+    pauses = {promote: [], demote: []}
+    for command in [promote, demote] * int(os.environ.get("ROUNDS", count)):
+        pauses[command].append(load.measure(lambda line=command: run(host, line)))
+        print(f"{command.split()[2]}: writes paused for {pauses[command][-1]:.2f} s, no client error")
+    for command, times in pauses.items():
+        print(f"{command.split()[2]}: median {statistics.median(times):.2f} s, longest {max(times):.2f} s")
+
+
+def patronictl(arguments):
+    return run("pg1", f"patronictl -c /etc/patroni/patroni.yml {arguments}")
+
+
+def start_patroni(rules_in_dcs):
+    urls = "--listen-client-urls http://10.0.0.100:2379 --advertise-client-urls http://10.0.0.100:2379"
+    hosts.shell(f"etcd --data-dir {ROOT}/etcd {urls} >{ROOT}/etcd.log 2>&1 &")
+    parameters = {"work_mem": "17MB", "shared_buffers": "16MB", "shop.region": "eu", "password_encryption": "scram-sha-256"}
+    rules = [*RULES, "host replication replicator 10.0.0.0/24 scram-sha-256"]
+    dynamic = {"use_pg_rewind": True, "parameters": parameters} | ({"pg_hba": rules} if rules_in_dcs else {})
+    for host in OLD:
+        api, server = f"{ADDRESSES[host]}:8008", f"{ADDRESSES[host]}:5432"
+        config = {
+            "scope": "shop",
+            "name": host,
+            "restapi": {"listen": api, "connect_address": api, "authentication": {"username": "a", "password": "b"}},
+            "etcd3": {"host": "10.0.0.100:2379"},
+            "watchdog": {"mode": "off"},
+            "bootstrap": {
+                "initdb": ["data-checksums", "no-sync", {"encoding": "UTF8"}, {"wal-segsize": "1"}],
+                "dcs": {"loop_wait": 3, "synchronous_mode": "quorum", "postgresql": dynamic},
+            },
+            "postgresql": {
+                "listen": server,
+                "connect_address": server,
+                "data_dir": DATA,
+                "config_dir": CONFIG,
+                "basebackup": {"checkpoint": "fast"},
+                "authentication": {
+                    "superuser": {"username": "postgres", "password": "secret"},
+                    "replication": {"username": "replicator", "password": "other"},
+                },
+            },
+        }
+        Path(f"{ROOT}/{host}/etc/patroni/patroni.yml").write_text(json.dumps(config))
+        write_config(host, {"postgresql.conf": [], "pg_hba.conf": rules})
+        run(host, "systemctl enable --now patroni")
+        until("Patroni has a primary", lambda: primaries(["pg1"]))
+    await_quorum("pg1")
+    sql("pg1", SCHEMA)
+
+
+def await_quorum(primary):
+    query = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'"
+    until("Patroni has two standbys", lambda: try_sql(primary, query) == ["2"])
+
+
+def write_config(host, files):
+    for name, lines in files.items():
+        Path(f"{ROOT}/{host}{CONFIG}/{name}").write_text("\n".join(lines) + "\n")
+    run(host, f"chown -R postgres {CONFIG}")
+
+
+def kill_at(host, command, text, action=subprocess.Popen.kill):
+    """Runs `action` once the command prints `text`, or else when it has finished."""
+    process = hosts.start(host, f"exec {command}")
+    is_reached = any(text in line for line in process.stdout)
+    action(process)
+    process.wait(timeout=400)
+    print(f"{text}: {'reached' if is_reached else 'not reached'}, exit code {process.returncode}")
+
+
+def patroni_same_hosts():
+    install, follow, take_over, promote, finish = manual("From Patroni")
+    (demote,) = manual("Go back to Patroni")
+    hosts.create(*OLD)
+    start_patroni(rules_in_dcs=True)
+    print(run("pg1", install + follow))
+    load = Load(["pg1", "pg2"], OLD)
+    for host in OLD:
+        run(host, f"{AS_POSTGRES} touch {DATA}/kept-{host}")
+    refused("pg1", "hactl cluster follow --take-over pg2", "Patroni still runs")
+    refused("pg1", "hactl cluster follow --take-over pg1", "the source's primary")
+    load.measure(lambda: run("pg1", take_over))
+    round_trips(load, "pg1", promote, demote, 10)
+    load.measure(lambda: run("pg1", promote))
+    load.verify(OLD)
+    load.measure(lambda: run("pg1", finish))
+    load.measure(lambda: run("pg1", "hactl switchover --to pg1 --yes"))
+    load.verify(OLD)
+    for host in OLD:
+        run(host, f"test -e {DATA}/kept-{host}")
+        assert_imported(host)
+        assert sql(host, "SELECT slot_name FROM pg_replication_slots WHERE slot_name !~ '^quorate'") == []
+
+
+def patroni_new_hosts():
+    _, follow, _, promote, _ = manual("From Patroni")
+    (demote,), (install, finish) = manual("Go back to Patroni"), manual("On new hosts")
+    hosts.create(*OLD, *NEW)
+    start_patroni(rules_in_dcs=False)
+    print(run("pg1", install), run("n1", follow))
+    load = Load(["n1", "n2"], OLD + NEW)
+    patronictl("switchover --candidate pg2 --force")
+    await_quorum("pg2")
+    load.await_writes()
+    load.verify(NEW)
+    patronictl("pause --wait")
+    refused("n1", promote, "Patroni is paused")
+    patronictl("resume --wait")
+    round_trips(load, "n1", promote, demote, 10)
+    for command, text, side in [(promote, "last WAL record", NEW), (demote, "primary to stop", OLD)]:
+        kill_at("n1", command, text)
+        run("n1", command)
+        assert len(primaries(OLD + NEW)) == len(primaries(side)) == 1
+    load.measure(lambda: run("n1", promote))
+    load.verify(OLD + NEW)
+    load.measure(lambda: run("n1", finish))
+    load.verify(NEW)
+    assert_imported("n2")
+
+
+def start_quorate(nodes, options):
+    listed = " ".join(f"--node {host}={ADDRESSES[host]}" for host in nodes)
+    run(nodes[0], "(umask 077; echo secret >password)")
+    run(nodes[0], f"hactl init --superuser-password-file password --proxy {listed} {options}")
+    for host in nodes:
+        run(nodes[0], f"scp quorate-nodes/{host}/* {host}:/etc/quorate/; ssh {host} systemctl enable --now quorate")
+
+
+def start_single_server(nodes):
+    hosts.create("pg1", *nodes)
+    run("pg1", f"echo secret >password; {AS_POSTGRES} initdb -kN --wal-segsize 1 -A scram-sha-256 --pwfile password {DATA}")
+    settings = [f"hba_file = '{CONFIG}/rules'", "listen_addresses = '*'", "shared_buffers = 16MB", "work_mem = 16MB"]
+    settings += ["shop.region = eu", "wal_level = logical", "password_encryption = 'scram-sha-256'"]
+    rules = [rule.replace("leaver", "@blocked") for rule in RULES]
+    write_config("pg1", {"postgresql.conf": settings, "rules": rules, "blocked": ["leaver"]})
+    run("pg1", f"{PG_CTL} start")
+    sql("pg1", SCHEMA)
+    start_quorate(nodes, "--follow --closed")
+
+
+def alter_system(change):
+    sql("pg1", f"ALTER SYSTEM {change}")
+    sql("pg1", "SELECT pg_reload_conf()")
+
+
+def promote_with(command):
+    return f"hactl cluster promote --stop-command '{command}'"
+
+
+def demote_with(command):
+    return f"hactl cluster demote --promote-command '{command}'"
+
+
+def single_server():
+    start_single_server(["n1"])
+    follow, both = "hactl cluster follow --from 10.0.0.1", ["pg1", "n1"]
+    alter_system("SET synchronous_standby_names = '*'")
+    refused("n1", follow, "contains *")
+    assert sql("pg1", "SELECT rolname FROM pg_roles WHERE rolname ~ 'quorate'") == []
+    alter_system("RESET synchronous_standby_names")
+    print(run("n1", follow))
+    sql("pg1", "SELECT pg_create_logical_replication_slot('cdc', 'pgoutput'); CREATE UNLOGGED TABLE cache ()")
+    alter_system("SET work_mem = '17MB'")
+    refused("n1", promote_with(STOP), "slots: cdc", "postgres.public.cache", "changed since their import")
+    sql("pg1", "SELECT pg_drop_replication_slot('cdc'); DROP TABLE cache")
+    run("n1", "hactl cluster follow")
+    load = Load(["n1"], both)
+
+    print("-- a command that does nothing, a crash, and a command that fails after a clean stop")
+    refused("n1", promote_with("true") + " --max-pause 2s")
+    assert primaries(both) == ["pg1"]
+    refused("n1", promote_with(f"ssh pg1 {PG_CTL} stop -m immediate") + " --max-pause 3s")
+    assert primaries(["n1"]) == []
+    run("pg1", f"{PG_CTL} restart")
+    load.await_writes()
+    refused("n1", promote_with(f"{STOP}; false"), "--stop-command failed", "hactl cluster demote")
+    assert primaries(both) == []
+    run("n1", demote_with(PROMOTE))
+
+    print("-- once the source may be promoted, the cluster may not")
+    load.measure(lambda: run("n1", promote_with(STOP)))
+    assert_imported("n1")
+    refused("n1", demote_with("false"), "--promote-command failed")
+    refused("n1", promote_with(STOP), "source.stage")
+    run("n1", demote_with(PROMOTE))
+    load.await_writes()
+    assert primaries(both) == ["pg1"]
+    load.verify(both)
+
+
+def quorate_source():
+    hosts.create("pg1", "n1")
+    start_quorate(["pg1"], "--open --control-plane east")
+    start_quorate(["n1"], "--follow --closed --control-plane west")
+    until("the source accepts writes", lambda: try_sql("pg1", SCHEMA) == [])
+    refused("n1", "hactl cluster follow --from 10.0.0.1", "use --source-config")
+    (ROOT / "east.toml").write_text('endpoints = ["10.0.0.1:7400"]')
+    follow, promote, demote = (f"hactl cluster {verb} --source-config {ROOT}/east.toml" for verb in ("follow", "promote", "demote"))
+    print(run("n1", follow))
+    load = Load(["pg1", "n1"], ["pg1", "n1"])
+    round_trips(load, "n1", promote, demote, 10)
+    kill_at("n1", promote, "primary to stop")
+    run("n1", promote)
+    load.await_writes()
+    load.verify(["pg1", "n1"])
+
+
+def kill_at_each_step(choose_victim):
+    """Crashes the host that `choose_victim` picks from the status, or hactl if it picks none."""
+    start_single_server(NEW)
+    run("n1", "hactl cluster follow --from 10.0.0.1")
+    servers, limits = ["pg1", *NEW], " --max-pause 15s --timeout 40s"
+    load, proceed = Load(["n1"], servers), ROOT / "proceed"
+    pause = f"until [ -e {proceed} ]; do sleep 0.1; done"
+    steps = [
+        ("clients held", promote_with(f"echo clients held; {pause}; {STOP}")),
+        ("primary to stop", demote_with(PROMOTE)),
+        ("source stopped", promote_with(f"{STOP}; echo source stopped; {pause}")),
+        ("cluster demoted", demote_with(f"echo cluster demoted; {pause}; {PROMOTE}")),
+        ("last WAL record", promote_with(STOP)),
+        ("source promoted", demote_with(f"{PROMOTE}; echo source promoted; {pause}")),
+        ("the new primary", promote_with(STOP)),
+    ]
+    for text, command in steps:
+        proceed.unlink(missing_ok=True)
+        victim = choose_victim(json.loads(run("n1", "hactl status -o json")))
+
+        def kill(process, victim=victim):
+            if victim:
+                hosts.crash(victim, spared=process.pid)
+            else:
+                process.kill()
+                # This ends only if the shell command was killed with it.
+                process.communicate(timeout=60)
+            proceed.touch()
+
+        kill_at("n1", command + limits, text, kill)
+        assert len(primaries(servers)) <= 1
+        if victim == "pg1":
+            run("pg1", f"{PG_CTL} status >/dev/null || {PG_CTL} start")
+        elif victim:
+            run(victim, "systemctl enable --now quorate")
+        if (victim, text) == ("pg1", "clients held"):
+            assert primaries(NEW) == [], "a crashed source must not promote"
+            run("n1", demote_with(PROMOTE))
+        is_promotion = "--stop-command" in command
+        run("n1", promote_with(STOP) if is_promotion else demote_with(PROMOTE))
+        load.await_writes()
+        load.verify(servers)
+        assert len(primaries(servers)) == len(primaries(NEW if is_promotion else ["pg1"])) == 1
+
+
+def kill_hactl():
+    kill_at_each_step(lambda _: None)
+
+
+def kill_leader():
+    kill_at_each_step(lambda status: status["raft"]["leader"])
+
+
+def kill_candidate():
+    # Among equal members, the first by name is promoted.
+    kill_at_each_step(lambda status: status["clusters"][0].get("primary") or "n1")
+
+
+def kill_source():
+    kill_at_each_step(lambda _: "pg1")
+
+
+def main():
+    scenario, hanode, hactl, bin_dir = sys.argv[1:]
+    if "TEST_HANODE" not in os.environ:
+        path = f"{ROOT}/bin:{bin_dir}:{os.environ['PATH']}"
+        if scenario.startswith("patroni"):
+            peers = subprocess.check_output(["scripts/get-ha-systems.sh"], text=True).strip()
+            path += f":{peers}/usr/bin:{peers}/patroni/bin"
+        environment = {"PATH": path, "TEST_HANODE": hanode, "TEST_HACTL": hactl}
+        environment |= {name: value for name, value in os.environ.items() if name == "ROUNDS"}
+        # The namespaces end every process and discard every file. The shell reaps orphans.
+        isolate = ["timeout", "-s", "KILL", "1500", "unshare", "--net", "--ipc", "--pid", "--kill-child", "--mount-proc"]
+        os.execvpe("timeout", [*isolate, "bash", "-c", '"$@"; exit', "-", sys.executable, "-Bu", *sys.argv], environment)
+    try:
+        globals()[scenario]()
+    except Exception:
+        print(attempt("n1" if (ROOT / "n1").exists() else "pg1", "hactl status || :; hactl history")[1])
+        hosts.print_logs()
+        raise
+
+
+if __name__ == "__main__":
+    main()
