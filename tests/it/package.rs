@@ -68,7 +68,7 @@ fn every_example_of_the_manual_works() {
     let Some(binaries) = quorate_testkit::majors::bin_dir(18) else {
         quorate_testkit::skip!("needs PostgreSQL 18");
     };
-    run(on_virtual_hosts("manual.sh").env("PGBIN_18", binaries));
+    run(on_virtual_hosts("manual.sh").env("UPGRADE_BIN_DIR", binaries));
 }
 
 #[test]

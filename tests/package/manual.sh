@@ -3,7 +3,7 @@
 #   manual.sh HANODE [PART...]
 # The quick start creates the cluster, and the parts continue with it. The default is all parts.
 # A block is named PAGE#ANCHOR, with :2 for the second under that heading.
-# `upgrade` needs the binaries of PostgreSQL 18 in PGBIN_18.
+# `upgrade` needs the binaries of PostgreSQL 18 in UPGRADE_BIN_DIR.
 set -Eeuo pipefail
 # shellcheck source=tests/package/virtual-hosts.sh
 . "$(dirname "$0")/virtual-hosts.sh"
@@ -22,7 +22,7 @@ block() {
     END { exit !found }' "$here/../../docs/${1%#*}.md"
 }
 
-# What the reader does besides typing a block: confirm, accept the doctor's warnings, and log in to other hosts.
+# What the reader does besides typing a block: confirm, accept the doctor's warnings, and enter passwords.
 cat >"$WORK/reader" <<'END'
 hactl() {
   case " $* " in
@@ -31,9 +31,9 @@ hactl() {
     *) if [[ $(command hactl "$@" -h) = *' --yes '* ]]; then command hactl "$@" --yes; else command hactl "$@"; fi ;;
   esac
 }
+psql() { PGPASSWORD=choose-one command psql "$@"; }
 scp() { local to=${!#}; to=${to#root@}; cp -p "${@:1:$#-1}" "$WORK/${to/:/}"; }
 END
-(umask 077 && echo '*:*:*:app:choose-one' >"$WORK/.pgpass")
 export no_proxy='*'
 major=$(find /usr/lib/postgresql/*/bin/postgres | cut -d / -f 5 | sort -n | tail -n 1)
 
@@ -52,6 +52,7 @@ run_sql() {
 printed() { grep -qE -- "$1" "$WORK/last"; }
 quietly() { "$@" >"$WORK/last" 2>&1; }
 sql() { on n1 hactl psql -- -XAtq -v ON_ERROR_STOP=1 -c "$1"; }
+app_psql() { on n1 env PGPASSWORD=choose-one psql "$@"; }
 # Waits for a primary with this many synchronous standbys.
 healthy() {
   eventually shows "ANY 1 \(n.(, n.){$((${1:-2} - 1))}\), ${1:-2} streaming" on n1 hactl status
@@ -125,9 +126,9 @@ part_connect() {
   run n1 routing#what-clients-see-in-a-failover-or-switchover
   run n1 routing#connection-pooling
   run n1 routing#inspect-and-control-the-pools
-  run_sql routing#read-from-standbys on n1 psql 'host=10.0.0.1 port=6435 user=app dbname=shop'
+  run_sql routing#read-from-standbys app_psql 'host=10.0.0.1 port=6435 user=app dbname=shop'
   run n1 routing#connect-without-the-proxy
-  shows '^f$' on n1 psql "$(head -n 1 "$WORK/last")" -Atc 'SELECT pg_is_in_recovery()'
+  shows '^f$' app_psql "$(head -n 1 "$WORK/last")" -Atc 'SELECT pg_is_in_recovery()'
 
   boot 5
   run n1 routing#run-the-proxy-on-an-application-host
@@ -185,7 +186,7 @@ part_operate() {
   make_primary n1
   run n1 operations#maintenance-mode
   run n1 operations#reinitialize-a-standby
-  printed 'main.aside-'
+  eventually shows main.aside- on n1 hactl old-data
 }
 
 part_back_up() {
@@ -224,12 +225,12 @@ part_secure() {
   printed grafana
   run n1 security#tls-for-postgresql
   local verified='host=10.0.0.2 user=app dbname=shop sslmode=verify-full sslrootcert=ca.crt'
-  quietly on n1 psql "$verified" -c ''
+  quietly app_psql "$verified" -c ''
   run n1 security#change-the-superuser-password
   run n1 security#rotate-the-shared-secret
   for host in n1 n2 n3; do run $host security#rotate-the-shared-secret:2; done
   eventually grep -qs 'rotated the passwords' "$WORK"/10.0.0.[123]/var/log/quorate.service.log
-  on n1 psql "$verified" -c '' || echo "CA CHANGED"
+  app_psql "$verified" -c '' || echo "CA CHANGED"
 }
 
 part_nodes() {
@@ -252,7 +253,7 @@ part_upgrade() {
   mv "$postgres.new" "$postgres"
   eventually shows binaries-replaced on n1 hactl doctor
   run n1 upgrade#minor-upgrade-of-postgresql
-  ln -s "${PGBIN_18%/bin}" /usr/lib/postgresql/18
+  ln -s "${UPGRADE_BIN_DIR%/bin}" /usr/lib/postgresql/18
   make_primary n1
   run n1 upgrade#major-upgrade-of-postgresql
   run n1 upgrade#major-upgrade-of-postgresql:2
