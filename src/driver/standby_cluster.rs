@@ -146,6 +146,7 @@ impl PgDatabase {
             process.known_status.answered
         };
         let Some(plan) = plan.filter(|_| has_answered) else { return Ok(()) };
+        self.discard_saved_unlogged_tables();
         let role = match source {
             Some(duty) => self.standby_role(duty, false).await?,
             None => ReplicationRole::Sealed { promised: plan.timeline.epoch() },

@@ -15,7 +15,7 @@ use quorate_host::runtime::Runtime;
 use quorate_types::{Epoch, SystemId};
 
 use super::{LONG_OP_TIMEOUT, SHORT_OP_TIMEOUT, StepDelay, TICK_INTERVAL, Worker};
-use crate::driver::{Database, Error, RunRole};
+use crate::driver::{Database, Error, MAINTENANCE_ALARMS, RunRole};
 
 const PROBLEM_KEY: &str = "follow";
 
@@ -37,13 +37,28 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             self.replay_repository(state, desired).await
         } else {
             self.shared.set_problem(PROBLEM_KEY, None);
-            let follows = matches!(self.shared.lock().process, ProcessState::Following { .. });
-            match follows && state.source.is_some() {
-                true => self.restart_for_replay(false).await,
+            match uses_repository {
+                true => self.end_replay().await,
                 false => Ok(None),
             }
         };
         outcome.unwrap_or_else(|error| Some(self.handle_outcome(Err(error))))
+    }
+
+    /// Holds a member of a promoted cluster back until the repositories can no longer change its data.
+    async fn end_replay(&mut self) -> Result<Option<StepDelay>, Error> {
+        let process = self.shared.lock().process.clone();
+        match process {
+            ProcessState::Following { .. } => self.restart_for_replay(false).await,
+            // The backup process takes its lock before it checks the cluster's phase.
+            ProcessState::Down => {
+                let work = self.shared.database.replay_task();
+                let task =
+                    self.with_timeout("reading the replay plan", SHORT_OP_TIMEOUT, work).await?;
+                Ok(task.must_stop.then_some(StepDelay::For(TICK_INTERVAL)))
+            }
+            _ => Ok(None),
+        }
     }
 
     async fn replay_repository(
@@ -127,7 +142,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         .await?;
         let work = self.shared.database.start_replay(source);
         let started = self.with_timeout("starting PostgreSQL", LONG_OP_TIMEOUT, work).await;
-        let tree = started.inspect_err(|_| self.mark_stopping(false))?;
+        if !matches!(started, Ok(_) | Err(Error::NotReady(_))) {
+            // Remove any remains of this attempt before the next one.
+            self.mark_stopping(false);
+        }
+        let tree = started?;
         self.shared.lock().data = DataDirState::Present { system_id };
         self.running.replay_checked = Some(true);
         let (process, role) = following(epoch, source);
@@ -155,6 +174,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let (process, role) = following(epoch, source);
         if self.shared.lock().process != process {
             self.shared.update(|inner| inner.process = process);
+            // Nothing else clears what was found before a demotion.
+            self.shared.set_alarms(MAINTENANCE_ALARMS, Vec::new());
+            self.shared.set_problem("maintenance", None);
             self.persist_run_state(role).await?;
         }
         let is_cutover =

@@ -230,6 +230,9 @@ impl StandbyClusterTask {
                 requested = request => pause = Some(requested.map_err(error_text)?),
                 () = unwanted => return Ok(()),
             }
+            if !self.confirm_standby().await? {
+                return Ok(());
+            }
         }
         let user = OsUser::resolve(self.settings.run_as.as_deref()).map_err(error_text)?;
         let Some((primary, upgrade_problem)) = self.prepare_data(&user, pause.is_some()).await?

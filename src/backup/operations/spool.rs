@@ -82,6 +82,22 @@ pub(crate) fn clear_stale_lock_file(user: &OsUser, data: &Path) -> io::Result<St
     })?
 }
 
+/// Removes the lock file that a power loss has left of the agent's server, whose socket was in
+/// `socket_dir`. The caller keeps the agent from starting another.
+pub(crate) fn clear_member_lock_file(
+    user: &OsUser,
+    data: &Path,
+    socket_dir: &Path,
+) -> io::Result<()> {
+    let (file, is_unused) = (data.join(LOCK_FILE), server_in(data).is_none());
+    user.run_as(|| match read_lock_file(&file)? {
+        Some(text) if is_unused && text.lines().nth(4).map(Path::new) == Some(socket_dir) => {
+            fs::remove_file(&file)
+        }
+        _ => Ok(()),
+    })?
+}
+
 /// Reads `postmaster.pid` without blocking on a FIFO that PostgreSQL's OS user may have put in its
 /// place.
 fn read_lock_file(file: &Path) -> io::Result<Option<String>> {

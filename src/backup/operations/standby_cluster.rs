@@ -35,7 +35,7 @@ use super::local_data::{belongs_to_lineage, restore_over};
 use super::promotion::FollowerPause;
 use super::recover::{RecoveryJob, RecoveryProgress, recover};
 use super::restore::archived_wal_range;
-use super::spool::is_in_use;
+use super::spool::{clear_member_lock_file, is_in_use};
 use super::{BackupContext, ProgressReporter, Step};
 use crate::base::BackupList;
 use crate::repositories::OpenRepository;
@@ -288,6 +288,7 @@ impl<'a> Promotion<'a> {
         let files = ReplayFiles::in_dir(&local.node.member_state_dir(local.member));
         let pause = FollowerPause::request(&files, ReplayLock::Promotion);
         let _pause = reporter.track(pause, Step::PauseFollower).await.map_err(failed)?;
+        clear_member_lock_file(&local.user, &local.member.data_dir, &local.member.socket_dir)?;
         local.wait_until_stopped(reporter).await?;
         if local.owning_control_plane() != control_plane {
             let checked =

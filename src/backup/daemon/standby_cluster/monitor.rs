@@ -56,6 +56,8 @@ const DROP_SLOTS: &str = "SELECT pg_drop_replication_slot(slot_name) FROM pg_rep
     WHERE slot_type = 'physical' AND NOT active AND starts_with(slot_name, 'quorate_') \
     AND pg_is_in_recovery()";
 
+const PENDING_RESTART: &str = "SELECT name FROM pg_settings WHERE pending_restart";
+
 /// Why the supply of WAL has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReplayEnd {
@@ -228,6 +230,12 @@ impl StandbyMonitor<'_> {
             }
             if has_slots && is_succeeded && sample.is_some() {
                 has_slots = session.query(DROP_SLOTS).await.is_err();
+                // Restarting `hanode` is how the operator applies such parameters.
+                if !self.is_inspected
+                    && session.query(PENDING_RESTART).await.is_ok_and(|rows| !rows.is_empty())
+                {
+                    return Ok(ReplayEnd::Inspect);
+                }
             }
             follower.write_status(status).await;
             sleep(SAMPLE_INTERVAL).await;

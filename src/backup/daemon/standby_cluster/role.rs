@@ -80,6 +80,16 @@ impl StandbyClusterTask {
         }
     }
 
+    /// Checks that no switchover has promoted the cluster since the last poll. The repositories show
+    /// any other promotion in time.
+    pub(super) async fn confirm_standby(&self) -> Result<bool, String> {
+        match self.cluster(&mut self.client()?).await {
+            Ok(cluster) => Ok(cluster.is_some_and(|cluster| self.is_standby_in(&cluster))),
+            Err(error) if self.state.has_source.load(Ordering::Relaxed) => Err(error),
+            Err(_) => Ok(true),
+        }
+    }
+
     /// Publishes the role, and caches the configuration of a `standby` cluster.
     async fn set_role(&self, client: &mut Client, standby: Option<v1::Cluster>) {
         let cached = self.local_configuration();
