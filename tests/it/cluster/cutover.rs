@@ -61,3 +61,15 @@ fn the_candidate_is_killed_at_each_step() {
 fn the_source_is_killed_at_each_step() {
     run("kill_source");
 }
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn two_data_centers_switch_over_without_a_client_error() {
+    run("sites_switchover");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn a_standby_cluster_keeps_its_readers_and_undoes_a_manual_promotion() {
+    run("sites_faults");
+}

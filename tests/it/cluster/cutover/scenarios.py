@@ -1,5 +1,6 @@
 """Cutovers with real sources. Run as root in the checkout: scenarios.py SCENARIO HANODE HACTL POSTGRES_BIN_DIR"""
 
+import importlib
 import json
 import os
 import re
@@ -311,6 +312,14 @@ def kill_candidate():
 
 def kill_source():
     kill_at_each_step(lambda _: "pg1")
+
+
+def sites_switchover():
+    importlib.import_module("sites").switchover()
+
+
+def sites_faults():
+    importlib.import_module("sites").faults()
 
 
 def main():
