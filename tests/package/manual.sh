@@ -230,7 +230,7 @@ part_secure() {
   run n1 security#rotate-the-shared-secret
   for host in n1 n2 n3; do run $host security#rotate-the-shared-secret:2; done
   eventually grep -qs 'rotated the passwords' "$WORK"/10.0.0.[123]/var/log/quorate.service.log
-  app_psql "$verified" -c '' || echo "CA CHANGED"
+  quietly app_psql "$verified" -c ''
 }
 
 part_nodes() {
@@ -268,6 +268,7 @@ part_upgrade() {
 part_disaster() {
   run n1 operations#change-the-lease-timing
   run n1 disaster-recovery#prepare
+  make_primary n1
   power_off n2
   power_off n3
   run n1 disaster-recovery#two-of-three-nodes-are-lost
