@@ -7,6 +7,7 @@ release=db chart=release/packaging/helm/quorate
 
 hactl() { kubectl exec "$release-0" -- hactl "$@"; }
 show_logs() {
+  [ -e "$KUBECONFIG" ] || return 0
   kubectl get pods || true
   kubectl events --types Warning | tail -n 8
   hactl status || true

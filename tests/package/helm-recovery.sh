@@ -79,6 +79,8 @@ step "the last pod serves reads without a quorum"
 make_primary db-1
 eventually is_ready 3
 kubectl cordon sandbox
+# Otherwise a switchover would begin, whose target serves no reads.
+hactl pause --yes
 kubectl delete pod db-1 db-2 --grace-period 1
 eventually kubectl exec db-0 -- sh -c '! curl -fs http://127.0.0.1:8008/readiness'
 eventually kubectl exec db-0 -- bash -c "$(<"$chart/files/ready.sh")"
@@ -101,7 +103,7 @@ step "a major upgrade holds its clients"
 # Debian has one major version, and the sandbox cannot reach PGDG.
 builder=$(buildah from --pull-never localhost/quorate)
 buildah copy --quiet "$builder" "$NEXT_POSTGRES" "$NEXT_POSTGRES"
-buildah run --isolation chroot --user 0 "$builder" ln -s "$NEXT_POSTGRES" /usr/lib/postgresql/18
+buildah run --isolation chroot --user 0 "$builder" ln -s "$NEXT_POSTGRES/bin" /usr/lib/postgresql/18/bin
 buildah commit --quiet "$builder" localhost/quorate:both >/dev/null
 import_images localhost/quorate:both
 start_writer fresh "$rw"

@@ -15,13 +15,13 @@ mkdir -p "$volume"/{node,restored}
 chmod -R g-rwxs "$volume"/{node,restored}
 
 # An empty volume can also replace a lost one in a running cluster. That member must be cloned instead.
-if [ -n "$PEERS" ]; then
+if [ "$CONTROLLERS" -gt 1 ]; then
   # A new control plane responds only once all its controllers have started.
   sed -e 's/^roles = .*/roles = ["controller"]/' -e '/^\[proxy\]/,$d' /etc/quorate/hanode.toml >/tmp/controller.toml
   hanode run --config /tmp/controller.toml &
   trap 'kill $! 2>/dev/null || true; wait' EXIT
-  until phase=$(hactl status --endpoint "$PEERS" -o json | jq -er '.clusters[0].phase'); do
-    echo "waiting for $PEERS to tell whether the cluster has data"
+  until phase=$(hactl status -o json | jq -er '.clusters[0].phase'); do
+    echo "waiting for the control plane to tell whether the cluster has data"
     sleep 2
   done
   if [ "$phase" != awaiting-members ]; then

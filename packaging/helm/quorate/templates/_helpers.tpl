@@ -111,7 +111,8 @@ env:
   - {name: READY_LAG, value: {{ quote . }}}
   {{- end }}
   {{- if $restore.enabled }}
-  - {name: PEERS, value: "{{ if gt (int .Values.instances) 1 }}{{ $name }}-1:7400,{{ $name }}-2:7400{{ end }}"}
+  - {name: CONTROLLERS, value: {{ include "quorate.controllers" . | quote }}}
+  - {name: OWNER, value: {{ quote .Values.database.owner }}}
   - {name: KEY_FILE, value: "{{ if $restore.keySecret }}/etc/quorate/restore-key/key{{ end }}"}
   - {name: ORIGINAL_IS_LOST, value: "{{ $restore.originalIsLost }}"}
   - {name: ACCEPT_INCOMPLETE, value: "{{ $restore.acceptIncomplete }}"}
