@@ -21,6 +21,11 @@ fn a_single_server_is_replaced_only_when_that_is_safe() {
 }
 
 #[test]
+fn members_follow_a_failover_of_the_source() {
+    run("source_failover");
+}
+
+#[test]
 #[ignore = "slow: make test-slow"]
 fn the_manual_migrates_patroni_on_the_same_hosts() {
     run("patroni_same_hosts");

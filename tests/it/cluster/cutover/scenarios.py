@@ -11,7 +11,7 @@ import textwrap
 from pathlib import Path
 
 import hosts
-from clients import Load, sql, try_sql
+from clients import Connection, Load, sql, try_sql
 from hosts import ADDRESSES, AS_POSTGRES, ROOT, attempt, run, until
 
 OLD, NEW = ["pg1", "pg2", "pg3"], ["n1", "n2", "n3"]
@@ -173,8 +173,8 @@ def start_quorate(nodes, options):
         run(nodes[0], f"scp quorate-nodes/{host}/* {host}:/etc/quorate/; ssh {host} systemctl enable --now quorate")
 
 
-def start_single_server(nodes):
-    hosts.create("pg1", *nodes)
+def start_single_server(nodes, spare_hosts=()):
+    hosts.create("pg1", *nodes, *spare_hosts)
     run("pg1", f"echo secret >password; {AS_POSTGRES} initdb -kN --wal-segsize 1 -A scram-sha-256 --pwfile password {DATA}")
     settings = [f"hba_file = '{CONFIG}/rules'", "listen_addresses = '*'", "shared_buffers = 16MB", "work_mem = 16MB"]
     settings += ["shop.region = eu", "wal_level = logical", "password_encryption = 'scram-sha-256'"]
@@ -233,6 +233,45 @@ def single_server():
     load.await_writes()
     assert primaries(both) == ["pg1"]
     load.verify(both)
+
+
+def source_failover():
+    members = ["n1", "n2"]
+    start_single_server(members, spare_hosts=["pg2"])
+    run("pg1", f"echo host replication postgres 10.0.0.2/32 trust >>{CONFIG}/rules; cp {CONFIG}/* {ROOT}/pg2{CONFIG}")
+    alter_system("SET wal_keep_size = '64MB'")
+    run("pg2", f"chown -R postgres {CONFIG}; {AS_POSTGRES} pg_basebackup -RN -c fast -h 10.0.0.1 -D {DATA}; {PG_CTL} start")
+    run("n1", "hactl cluster follow --from 10.0.0.1,10.0.0.2")
+
+    def await_status(text):
+        until(text, lambda: text in attempt("n1", "hactl status -o json")[1])
+
+    def await_rows(servers, rows):
+        until(f"{servers} have {rows}", lambda: all(try_sql(host, "TABLE ledger ORDER BY 1") == rows for host in servers))
+
+    print("-- members keep WAL that only one of two primaries has, and are rewound once that one is gone")
+    run("pg2", f"{PG_CTL} promote")
+    sql("pg2", "CHECKPOINT")
+    await_status("primaries at the same time")
+    Connection("n1", 6432, "app").query("INSERT INTO ledger VALUES (1)")
+    await_rows(members, ["1"])
+    run("pg1", f"{PG_CTL} stop -m immediate")
+    await_rows(members, [])
+    Connection("n1", 6432, "app").query("INSERT INTO ledger VALUES (2)")
+    await_rows(members, ["2"])
+    until("both members were rewound", lambda: run("n1", "hactl history").count("rewound with pg_rewind") == 2)
+    until("a member serves reads", lambda: Connection("n1", 6433, "app").query("SELECT pg_is_in_recovery()") == ["t"])
+
+    print("-- the source follows the promoted cluster, and its promotion raises an alarm")
+    run("n1", "hactl cluster follow --from 10.0.0.2")
+    run("n1", promote_with(STOP.replace("pg1", "pg2")))
+    (primary,) = primaries(members)
+    sql(primary, "INSERT INTO ledger VALUES (3)")
+    await_rows(["pg2", *members], ["2", "3"])
+    assert sql(primary, "SELECT active FROM pg_replication_slots WHERE slot_name = 'quorate_source'") == ["t"]
+    until("the members' slots are dropped", lambda: sql("pg2", "TABLE pg_replication_slots") == [])
+    run("pg2", f"{PG_CTL} promote")
+    await_status("source-writable")
 
 
 def quorate_source():
