@@ -271,8 +271,9 @@ part_disaster() {
   make_primary n1
   power_off n2
   power_off n3
+  eventually shows 'no response' on n1 pg_isready
   run n1 disaster-recovery#two-of-three-nodes-are-lost
-  eventually shows 'recovery\.' on n1 hactl explain
+  eventually shows 'hactl failover --accept-data-loss' on n1 hactl explain
   run n1 disaster-recovery#two-of-three-nodes-are-lost:2
   # That block ends with this one, which cannot run twice.
   [[ $(block disaster-recovery#two-of-three-nodes-are-lost:2) = *"$(block troubleshooting#force-a-failover-and-accept-data-loss)" ]]
@@ -289,7 +290,9 @@ part_disaster() {
 part_migrate() {
   for i in 1 2 3; do power_off n$i && boot $i; done
   rm -f /usr/lib/postgresql/18
-  quietly on n1 pg_createcluster "$major" main --start -- --no-sync
+  quietly on n1 pg_createcluster "$major" main -- --no-sync
+  echo 'host all all samenet scram-sha-256' >>"$WORK/10.0.0.1/etc/postgresql/$major/main/pg_hba.conf"
+  on n1 pg_ctlcluster "$major" main start
   quietly as_postgres n1 psql -c "SELECT pg_create_physical_replication_slot('old_standby', true)"
   run n1 migrate#adopt-an-existing-server
   start_nodes
