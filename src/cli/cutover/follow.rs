@@ -8,6 +8,7 @@ use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::adoption::import::access_difference;
 use quorate_driver::REPLICATION_USER;
 use quorate_pb::v1::{self, SourceAction, SourceStage};
+use quorate_postgres::data_dir::replay_plan::ReplayFiles;
 use tokio::net::TcpStream;
 
 use super::import::{self, CHECKSUM_KEY, Preview};
@@ -157,6 +158,12 @@ impl Setup {
         config.manager.insert(KIND_KEY.to_owned(), kind.name().to_owned());
         REPLICATION_USER.clone_into(&mut config.user);
         config.uses_repository |= kind == SourceKind::Quorate && site.status.standby.is_some();
+        let node = quorate_config::Config::load(&local.file).ok();
+        let files = node.map(|node| ReplayFiles::in_dir(&node.member_state_dir(&local.config)));
+        if !config.uses_repository && files.is_some_and(|f| matches!(f.read_plan(), Ok(Some(_)))) {
+            let hint = "use --source-config, once `hactl status` shows that the members replicate";
+            return Err(Failure::refused("the cluster follows a backup repository", hint));
+        }
         if !config.uses_repository {
             SLOT_PREFIX.clone_into(&mut config.slot_prefix);
         }

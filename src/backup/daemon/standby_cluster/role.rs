@@ -5,9 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use quorate_client::Client;
-use quorate_domain::protocol::lineage::{Lineage, WalRelation};
 use quorate_pb::v1::{self, ClusterPhase};
-use quorate_postgres::wal::timeline_history;
 use quorate_types::Epoch;
 use quorate_types::lock::MutexExt as _;
 use tokio::time::sleep;
@@ -17,11 +15,21 @@ use super::{CONTROL_POLL_INTERVAL, REQUEST_TIMEOUT, StandbyClusterTask, error_te
 use crate::operations::configuration::CurrentSpec;
 use crate::operations::standby_cluster::switchover::{self, shares_repositories};
 use crate::scheduler::OnDeposedFn;
-use crate::wal::WalRange;
 use crate::{Keys, RepositoryOwner};
 
 /// Maximum number of characters of a requester's name that are recorded in the event history.
 const REQUESTER_CHARS_MAX: usize = 90;
+
+/// The owner of the repositories, as a primary cluster sees it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Ownership {
+    Unused,
+    Own,
+    /// The cluster that a switchover has demoted in favor of this one.
+    Predecessor,
+    /// Any other. The first timeline of a later owner is above the last one of the predecessor.
+    Other,
+}
 
 /// Returns the callback that runs when another control plane owns the repositories. Unless that is
 /// part of a switchover, it removes the local cluster, which stops PostgreSQL and keeps all data.
@@ -63,7 +71,7 @@ impl StandbyClusterTask {
         let mut owned_epoch = 0;
         loop {
             if let Ok(cluster) = self.cluster(&mut client).await {
-                if let Some(cluster) = cluster.as_ref().filter(|c| shares_repositories(c))
+                if let Some(cluster) = cluster.as_ref().filter(|c| self.promoted_from(c).is_some())
                     && cluster.primary == self.member.name
                     && cluster.epoch != owned_epoch
                 {
@@ -112,12 +120,44 @@ impl StandbyClusterTask {
         if !self.state.has_source.load(Ordering::Relaxed) {
             return Ok(());
         }
+        if !self.settings.follow {
+            return Err(
+                "the primary cluster has another major version. Hint: set standby_cluster = \
+                        true in [[member]] on every node, and restart hanode"
+                    .to_owned(),
+            );
+        }
         switchover::detach(&mut self.client()?, &self.member.cluster).await.map_err(error_text)
+    }
+
+    /// Returns the last timeline of the cluster that a switchover has demoted in favor of this one.
+    fn promoted_from(&self, cluster: &v1::Cluster) -> Option<u64> {
+        let timeline = cluster.source.as_ref()?.promoted_from_timeline;
+        (timeline > 0 && (self.settings.follow || shares_repositories(cluster))).then_some(timeline)
+    }
+
+    /// Reads who owns the repositories. This needs no encryption key.
+    async fn ownership(&self, cluster: &v1::Cluster) -> Result<Ownership, String> {
+        let prefix = format!("{}/{}", cluster.name, cluster.system_id);
+        let repositories = self.repositories.skip_unreachable().with_prefix(&prefix);
+        // In this order, a concurrent takeover by this control plane is not mistaken for another's.
+        let first = repositories.first_timeline().await.map_err(error_text)?;
+        Ok(match repositories.owner().await.map_err(error_text)? {
+            None => Ownership::Unused,
+            Some(owner) if owner.control_plane == self.member.control_plane => Ownership::Own,
+            Some(_) if Some(u64::from(first)) <= self.promoted_from(cluster) => {
+                Ownership::Predecessor
+            }
+            Some(_) => Ownership::Other,
+        })
     }
 
     /// On the primary, takes the repositories over from the cluster that a switchover has demoted.
     /// Returns whether this control plane owns them.
     async fn take_over(&self, cluster: &v1::Cluster) -> Result<bool, String> {
+        if matches!(self.ownership(cluster).await?, Ownership::Unused | Ownership::Other) {
+            return Ok(false);
+        }
         let reachable = self.repositories.skip_unreachable();
         let repository = self.open_system(&reachable, &cluster.system_id).await?;
         let (repositories, timeline) = (&repository.repositories, Epoch(cluster.epoch).timeline());
@@ -126,16 +166,7 @@ impl StandbyClusterTask {
             system: cluster.system_id.clone(),
             control_plane: self.member.control_plane.clone(),
         };
-        if repositories.owner().await.map_err(error_text)?.as_ref() != Some(&own) {
-            let wal = self.settings.data_dir.join("pg_wal");
-            let history = timeline_history::read(&wal, timeline).map_err(error_text)?;
-            let lineage = history.ok_or("the primary has no timeline history")?.lineage();
-            let archived = repository.latest_wal_range().await.map_err(error_text)?;
-            let first = repositories.first_timeline().await.map_err(error_text)?;
-            if !archived.is_some_and(|archived| succeeds(&lineage, &archived, first)) {
-                // The other task may have taken them over meanwhile.
-                return Ok(repositories.owner().await.map_err(error_text)? == Some(own));
-            }
+        if self.ownership(cluster).await? == Ownership::Predecessor {
             repositories.succeed_owner(own.clone(), timeline.0).await.map_err(error_text)?;
             info!(cluster = cluster.name, "took over the backup repositories after the switchover");
         }
@@ -153,14 +184,13 @@ impl StandbyClusterTask {
     async fn remove_deposed(&self, new_owner: &str) -> Result<(), String> {
         let mut client = self.client()?;
         let Some(cluster) = self.cluster(&mut client).await? else { return Ok(()) };
-        let is_deposed = match shares_repositories(&cluster) {
-            _ if self.is_standby_in(&cluster) => false,
-            // Only the primary is sure to have the timeline history that decides.
-            true => cluster.primary == self.member.name && !self.may_own(&cluster).await?,
-            // Otherwise the local configuration does not mention another data center.
-            false => self.settings.follow,
-        };
-        if !is_deposed {
+        // Without either, nothing here mentions another data center.
+        let has_peer = self.settings.follow || shares_repositories(&cluster);
+        if !has_peer
+            || matches!(cluster.phase(), ClusterPhase::AwaitingMembers | ClusterPhase::Following)
+            || (self.promoted_from(&cluster).is_some()
+                && self.ownership(&cluster).await? != Ownership::Other)
+        {
             return Ok(());
         }
         warn!(
@@ -176,48 +206,5 @@ impl StandbyClusterTask {
             dry_run: false,
         };
         client.remove_cluster(&request).await.map(drop).map_err(error_text)
-    }
-
-    /// Like [`Self::take_over`], but needs no encryption key to notice a later promotion.
-    async fn may_own(&self, cluster: &v1::Cluster) -> Result<bool, String> {
-        let prefix = format!("{}/{}", cluster.name, cluster.system_id);
-        let repositories = self.repositories.skip_unreachable().with_prefix(&prefix);
-        let first = repositories.first_timeline().await.map_err(error_text)?;
-        Ok(u64::from(first) <= cluster.epoch && self.take_over(cluster).await?)
-    }
-}
-
-/// Checks whether `lineage` continues all WAL of the repositories' owner, whose timelines begin at
-/// `first`. That of a deposed cluster never does: it lacks its successor's timelines.
-fn succeeds(lineage: &Lineage, archived: &WalRange, first: u32) -> bool {
-    let newest = archived.timeline();
-    newest.0 >= first
-        && lineage.last().is_some_and(|own| own.epoch > newest.epoch())
-        && lineage.relation_of(&archived.lineage, newest.epoch(), archived.to)
-            == WalRelation::Prefix
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_types::{Lsn, WallMillis};
-
-    use super::*;
-
-    #[test]
-    fn only_the_owners_successor_takes_the_repositories() {
-        let old = Lineage::root(Epoch(1)).with(Epoch(2), Lsn(100));
-        let archived = |lineage: &Lineage, to| WalRange {
-            lineage: lineage.clone(),
-            from: Lsn(0),
-            to: Lsn(to),
-            until: WallMillis(0),
-            ends_at_gap: false,
-        };
-        let new = old.with(Epoch(11), Lsn(200));
-        assert!(succeeds(&new, &archived(&old, 150), 2) && succeeds(&new, &archived(&old, 200), 0));
-        assert!(!succeeds(&new, &archived(&old, 201), 2), "the owner kept writing");
-        assert!(!succeeds(&old, &archived(&old, 150), 2), "there was no promotion");
-        assert!(!succeeds(&new, &archived(&old, 150), 10), "a new owner has not archived yet");
-        assert!(!succeeds(&new, &archived(&old.with(Epoch(10), Lsn(150)), 160), 10));
     }
 }
