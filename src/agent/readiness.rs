@@ -109,7 +109,7 @@ async fn watch_installation<RT: Runtime, D: Database, C: Clock>(
             due = shared.clock.now().plus(delay);
             continue;
         };
-        let awaited = state.active_primary().is_none();
+        let awaited = state.active_primary().is_none() && !state.follows_steadily();
         let stuck = now.since(since) >= STREAM_TIMEOUT;
         let urgent = match found.receiver_error {
             Some(_) => awaited || stuck,
@@ -171,7 +171,8 @@ async fn run_checks<RT: Runtime, D: Database, C: Clock>(
         // Checks continue during a rolling restart, which waits for a standby that passes them.
         let in_switchover =
             state.operation.as_ref().is_some_and(|op| op.kind.handover_target().is_some());
-        let is_settled = state.active_primary().is_some() && !in_switchover;
+        let is_settled =
+            (state.active_primary().is_some() && !in_switchover) || state.follows_steadily();
         let now = shared.clock.now();
         if is_settled && now.since(planned_at) >= RECHECK_DELAY {
             let found = installation.borrow().clone().unwrap_or_default();
@@ -179,6 +180,9 @@ async fn run_checks<RT: Runtime, D: Database, C: Clock>(
                 found.databases.into_iter().map(ReadinessCheck::Database).collect();
             if server.is_standby {
                 checks.extend([ReadinessCheck::Replay, ReadinessCheck::Write]);
+            }
+            // Until a promotion, the internal roles may have another cluster's passwords.
+            if server.is_standby && state.followed_source().is_none() {
                 checks.extend(replication_checks(shared, &state, &schedule));
             }
             schedule.set_checks(checks);

@@ -250,6 +250,10 @@ impl DesiredKey {
 }
 
 fn tenure_of(state: Option<&Arc<ClusterState>>) -> Option<(Epoch, bool, TenureStage)> {
+    if state?.followed_source().is_some() {
+        // The source counts as a promoted primary, so that its failover voids earlier failures.
+        return Some((state?.epoch, false, TenureStage::Promoted));
+    }
     let tenure = state?.tenure.as_ref()?;
     Some((tenure.epoch, tenure.closed.is_some(), tenure.stage))
 }

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use quorate_agent::driver::Error;
 use quorate_config::{BACKUP_STATUS_FILE, COMMAND_STATUS_FILE};
-use quorate_domain::state::alarm::{Alarm, AlarmCode};
+use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
 use quorate_domain::state::archive::{ArchiveGap, ArchiveProgress};
 use quorate_domain::state::backup::{BackupCommandStatus, BackupStatus};
 use quorate_domain::state::feature_level::FeatureLevel;
@@ -106,6 +106,8 @@ pub(super) struct ArchiveState {
     /// Whether this standby's `archive_status` files still have to be updated, after its start,
     /// with what other primaries have archived.
     needs_reconcile: bool,
+    /// Whether the primary is external. It archives its own WAL, and reports no progress.
+    follows_source: bool,
     /// Status of the backup process, which keeps its own WAL archive.
     pub(super) backup: Option<BackupStatus>,
 }
@@ -125,6 +127,7 @@ impl ArchiveState {
     /// after it restarts as a standby.
     pub(super) fn retention(&self, end: Lsn) -> WalRetention {
         let by_command = match (self.mode, self.progress()) {
+            _ if self.follows_source => WalRetention::Nothing,
             (Some(ArchiveMode::Off | ArchiveMode::Always), _) => WalRetention::Nothing,
             (Some(ArchiveMode::On), Some(progress)) => {
                 let hole = progress.hole.0.filter(|_| !self.lacks_hole);
@@ -218,7 +221,12 @@ impl PgDatabase {
         self.read_backup_status().await;
         let mut session = self.take_worker_session();
         let mode = self.archive_mode(&mut session).await?;
-        if mode == ArchiveMode::Off {
+        let source = self.known_source().filter(|source| source.primary.is_some());
+        self.state.lock_unpoisoned().archive.follows_source = source.is_some();
+        if let Some(end) = source.as_ref().and_then(|source| source.end) {
+            self.report_unarchived_wal(end.at.lsn).await?;
+        }
+        if mode == ArchiveMode::Off || source.is_some() {
             self.worker_session.put(session);
             let system_id = self.archive_record().await?.system_id;
             return self
@@ -251,6 +259,22 @@ impl PgDatabase {
         }
         self.worker_session.put(session);
         self.save_archive_record(record).await
+    }
+
+    /// Reports the WAL that a demoted primary has left unarchived. The source does not archive it.
+    async fn report_unarchived_wal(&self, end: Lsn) -> Result<()> {
+        let last = self.archive_record().await?.known.filter(|progress| progress.ended);
+        let Some(from) = last.map(|last| last.hole.0.map_or(last.until, |hole| hole.from)) else {
+            return Ok(());
+        };
+        if end.0.saturating_sub(from.0) >= self.segment_bytes().await? {
+            let text = format!(
+                "WAL from LSN {from} to {end} was not archived before the demotion, and is no longer \
+                 retained; take a new base backup"
+            );
+            self.queue_notice(NoticeCode::SlotDropped, text);
+        }
+        Ok(())
     }
 
     /// Reads the status of the backup process. If it is unreadable, the previous status is kept, so

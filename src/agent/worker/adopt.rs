@@ -62,10 +62,14 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Waits while the data belongs to its former manager again. That manager may have written on
     /// any member since, and resuming the cluster would rewind those commits.
     pub(super) async fn check_rolled_back(&mut self, state: &ClusterState) -> Option<StepDelay> {
+        let source = state
+            .source
+            .as_ref()
+            .filter(|s| s.life > 0 && s.taken_over.contains(&self.shared.member.name));
+        let life = state.adopted.as_ref().map(|adopted| adopted.life).or(source.map(|s| s.life));
         let would_resume = {
             let inner = self.shared.lock();
-            inner.process == ProcessState::Down
-                && state.adopted.as_ref().is_some_and(|adopted| adopted.life == inner.record.life)
+            inner.process == ProcessState::Down && life == Some(inner.record.life)
         };
         if would_resume && let Err(error) = self.shared.database.permit_rollback(false).await {
             return Some(self.handle_outcome(Err(error)));

@@ -357,6 +357,10 @@ fn release_old_data(state: &mut ClusterState, at: WallMillis, by: &str) -> Reply
 
 /// Checks the preconditions for reverting the last upgrade in the replicated state, and returns it.
 pub(crate) fn check_revert_start(state: &ClusterState) -> Result<&CommittedUpgrade, Rejection> {
+    // The reversal would wait for the next promotion, and then discard the source's commits.
+    if state.followed_source().is_some() || state.cutover_point().is_some() {
+        return Err(crate::protocol::source::wrong_stage(state).into());
+    }
     // An upgrade whose new version does not start must not delay the way back.
     let is_starting = matches!(
         state.operation.as_ref().map(|op| &op.kind),

@@ -130,6 +130,8 @@ pub(super) fn failover_deadline(op: &Operation) -> Duration {
 pub enum OperationProblem {
     #[error("the cluster has no active primary")]
     NoPrimary,
+    #[error("the cluster follows an external primary until `hactl cluster promote` is run")]
+    Following,
     #[error("member {0} does not exist")]
     UnknownMember(MemberName),
     #[error("{0} is already the primary")]
@@ -226,6 +228,7 @@ impl OperationProblem {
     pub fn rule(&self) -> Rule {
         match self {
             OperationProblem::NoPrimary => rule!("switchover.primary"),
+            OperationProblem::Following => rule!("source.stage"),
             OperationProblem::UnknownMember(_) => rule!("member.exists"),
             OperationProblem::AlreadyPrimary(_) => rule!("switchover.target-is-standby"),
             OperationProblem::OperationInProgress(_) => rule!("operation.one-at-a-time"),
@@ -290,8 +293,11 @@ pub enum SlotPolicy {
     AllowLoss,
 }
 
-/// Checks that no cluster-wide operation is running and the cluster is not paused.
+/// Checks that no cluster-wide operation is running, and the cluster is neither paused nor following.
 pub(super) fn ensure_idle(state: &ClusterState) -> Result<(), Vec<OperationProblem>> {
+    if state.followed_source().is_some() {
+        return Err(vec![OperationProblem::Following]);
+    }
     if let Some(op) = &state.operation {
         return Err(vec![OperationProblem::OperationInProgress(op.id)]);
     }

@@ -133,14 +133,18 @@ fn is_near(at: DurableLsn, target: DurableLsn) -> bool {
 impl PlanPass<'_> {
     pub(super) fn plan_following(&self, findings: &mut Vec<Finding>) -> Option<Change> {
         let (source, live) = (self.state.followed_source()?, self.live_status());
-        findings.extend(live.source_wait().map(|text| Finding::AwaitingSource { text }));
+
         if let Ok(Some((address, lineage))) = live.source_primary(source)
             && (source.stage == SourceStage::Released
                 || source.primary.as_ref() != Some(&address)
                 || lineage != self.state.lineage)
         {
+            findings.push(Finding::AwaitingSource {
+                text: format!("{address} is the source's primary"),
+            });
             return Some(propose(source, SourceStep::Track { address, lineage }));
         }
+        findings.extend(live.source_wait().map(|text| Finding::AwaitingSource { text }));
         let (hold, evidence) = (source.stage.hold()?, live.source_evidence());
         let why = match (source.stage, check_promotion(self.state, &evidence, false)) {
             _ if self.state.paused.is_some() => "the cluster is paused".to_owned(),
@@ -180,6 +184,8 @@ impl PlanPass<'_> {
         };
         let (evidence, replayed) = (self.quorum_evidence(), self.live_status().source_replayed());
         let Err(refusal) = check_release(self.state, &evidence, replayed) else {
+            findings
+                .push(Finding::AwaitingSource { text: "the source can be promoted".to_owned() });
             return ControlFlow::Break(Some(propose(
                 source,
                 SourceStep::Release { evidence, replayed },

@@ -5,6 +5,7 @@ use crate::state::command::Change;
 use crate::state::membership::MembershipChange;
 use crate::state::nodes::{NodesAction, NodesCommand};
 use crate::state::operation::{Restart, ScheduledAction};
+use crate::state::source::SourceStep;
 use crate::state::upgrade::UpgradeChange;
 
 impl Change {
@@ -55,6 +56,20 @@ impl Change {
             Self::UpdateSpec { expect_revision, .. } => {
                 format!("changed revision {expect_revision} of the specification")
             }
+            Self::Source(change) => match change.step {
+                SourceStep::Configure { .. } => "configured the source",
+                SourceStep::Track { .. } => "recorded the source's primary",
+                SourceStep::Hold { .. } => "started the cluster's promotion",
+                SourceStep::ConfirmFenced { .. } => "confirmed the source's demotion",
+                SourceStep::Abort { .. } => "aborted the cluster's promotion",
+                SourceStep::Promote { forced: true, .. } => {
+                    "promoted the cluster, data loss accepted"
+                }
+                SourceStep::Promote { .. } => "promoted the cluster",
+                SourceStep::Demote { .. } | SourceStep::Release { .. } => "demoted the cluster",
+                SourceStep::Detach => "detached the source",
+            }
+            .to_owned(),
             Self::Adopt(_) => "took data over".to_owned(),
             Self::Membership(change) => match change {
                 MembershipChange::BeginRemoval { member, .. } => format!("removal of {member}"),
