@@ -120,8 +120,16 @@ async fn await_candidates(
     manager: &mut Manager,
 ) -> Result<Option<Vec<String>>, Failure> {
     let (started, mut progress) = (Instant::now(), Progress::new(site.format));
+    // A small lag proves nothing: replay pauses until a restart if a limit such as max_wal_senders is
+    // too low.
+    let flushed =
+        |site: &Site| site.primary().and_then(|primary| primary.flush_lsn.parse::<Lsn>().ok());
+    let mut target = None;
     loop {
         site.refresh().await?;
+        target = target.or(flushed(site));
+        let written =
+            flushed(site).zip(target).map_or(0, |(now, then)| now.0.saturating_sub(then.0));
         let mut candidates = site.config().addresses;
         let servers = Servers::connect(local, site, &candidates).await?;
         // A server that restarts meanwhile fails this, and is waited for below.
@@ -145,7 +153,9 @@ async fn await_candidates(
             }
             (false, _) => {}
         }
-        let Some(obstacle) = obstacle.or_else(|| behind(site, &candidates, LAG_BYTES_MAX)) else {
+        let Some(obstacle) =
+            obstacle.or_else(|| behind(site, &candidates, written.min(LAG_BYTES_MAX)))
+        else {
             return Ok(Some(candidates));
         };
         if started.elapsed() > site.timeout {

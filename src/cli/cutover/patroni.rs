@@ -21,6 +21,8 @@ use crate::failure::Failure;
 const URL_PREFIX: &str = "patroni ";
 /// Earlier versions demote with an immediate shutdown, which can leave commits unsent.
 const VERSION_MIN: [u32; 2] = [4, 1];
+/// Patroni does nothing for a second after it reloads PostgreSQL. That must not fall into the pause.
+const RELOAD_DELAY: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// A member as Patroni's DCS lists it.
 pub(super) struct PatroniMember {
@@ -236,6 +238,7 @@ impl Patroni {
     pub async fn set_parameters(&mut self, values: &[(&str, u64)]) -> Result<(), Failure> {
         for &(name, value) in values {
             self.patch(json!({"postgresql": {"parameters": {name: value}}})).await?;
+            tokio::time::sleep(RELOAD_DELAY).await;
         }
         Ok(())
     }

@@ -57,10 +57,14 @@ def patronictl(arguments):
     return run("pg1", f"patronictl -c /etc/patroni/patroni.yml {arguments}")
 
 
-def start_patroni(rules_in_dcs):
+def start_patroni(rules_in_dcs, tls):
     urls = "--listen-client-urls http://10.0.0.100:2379 --advertise-client-urls http://10.0.0.100:2379"
     hosts.shell(f"etcd --data-dir {ROOT}/etcd {urls} >{ROOT}/etcd.log 2>&1 &")
     parameters = {"work_mem": "17MB", "shared_buffers": "16MB", "shop.region": "eu", "password_encryption": "scram-sha-256"}
+    if tls:
+        hosts.shell(f"""cd {ROOT}; openssl req -x509 -nodes -subj /CN=shop -keyout key -out crt 2>/dev/null
+            chown postgres key crt""")
+        parameters |= {"ssl": "on", "ssl_cert_file": f"{ROOT}/crt", "ssl_key_file": f"{ROOT}/key"}
     rules = [*RULES, "host replication replicator 10.0.0.0/24 scram-sha-256"]
     dynamic = {"use_pg_rewind": True, "parameters": parameters} | ({"pg_hba": rules} if rules_in_dcs else {})
     for host in OLD:
@@ -119,7 +123,7 @@ def patroni_same_hosts():
     install, follow, take_over, promote, finish = manual("From Patroni")
     (demote,) = manual("Go back to Patroni")
     hosts.create(*OLD)
-    start_patroni(rules_in_dcs=True)
+    start_patroni(rules_in_dcs=True, tls=True)
     print(run("pg1", install + follow))
     load = Load(["pg1", "pg2"], OLD)
     for host in OLD:
@@ -143,7 +147,7 @@ def patroni_new_hosts():
     _, follow, _, promote, _ = manual("From Patroni")
     (demote,), (install, finish) = manual("Go back to Patroni"), manual("On new hosts")
     hosts.create(*OLD, *NEW)
-    start_patroni(rules_in_dcs=False)
+    start_patroni(rules_in_dcs=False, tls=False)
     print(run("pg1", install), run("n1", follow))
     load = Load(["n1", "n2"], OLD + NEW)
     patronictl("switchover --candidate pg2 --force")
@@ -169,6 +173,7 @@ def start_quorate(nodes, options):
     listed = " ".join(f"--node {host}={ADDRESSES[host]}" for host in nodes)
     run(nodes[0], "(umask 077; echo secret >password)")
     run(nodes[0], f"hactl init --superuser-password-file password --proxy {listed} {options}")
+    run(nodes[0], f"sed -i '/^listen_addresses/a failover_priority = 9' quorate-nodes/{nodes[-1]}/hanode.toml")
     for host in nodes:
         run(nodes[0], f"scp quorate-nodes/{host}/* {host}:/etc/quorate/; ssh {host} systemctl enable --now quorate")
 
@@ -345,8 +350,7 @@ def kill_leader():
 
 
 def kill_candidate():
-    # Among equal members, the first by name is promoted.
-    kill_at_each_step(lambda status: status["clusters"][0].get("primary") or "n1")
+    kill_at_each_step(lambda status: status["clusters"][0].get("primary") or "n3")
 
 
 def kill_source():
