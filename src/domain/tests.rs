@@ -13,6 +13,7 @@ mod overload;
 pub(crate) mod partition;
 pub(crate) mod plan_modes;
 mod replay_lag;
+mod source;
 pub(crate) mod spec;
 pub(crate) mod sync_property;
 mod upgrade;

@@ -12,9 +12,11 @@
 
 #![forbid(unsafe_code)]
 
+mod cutover;
 mod data;
 mod lease;
 mod report;
+mod search;
 mod upgrade;
 
 use std::process::ExitCode;
@@ -23,12 +25,13 @@ use report::{Expected, ExplorationResult, Scale, Selection};
 
 type ExploreFn = fn(Scale) -> Vec<ExplorationResult>;
 
-const GROUPS: [(&str, ExploreFn); 7] = [
+const GROUPS: [(&str, ExploreFn); 8] = [
     ("lease", lease::run),
     ("data", data::run),
     ("timing", lease::timing_change::run),
     ("failsafe", lease::failsafe_quorum::run),
     ("upgrade", upgrade::run),
+    ("cutover", cutover::run),
     ("lease-mutants", lease::mutations),
     ("data-mutants", data::mutations),
 ];

@@ -11,11 +11,12 @@ mod explore;
 mod leader;
 mod member;
 
-use quorate_domain::mutant::{self, Mutant};
+use quorate_domain::mutant::Mutant;
 use quorate_domain::state::upgrade::{Package, StopCheckpoint};
 use quorate_types::{Epoch, Lsn, MemberName, SystemId};
 
-use crate::report::{self, Expected, ExplorationResult, Scale};
+use crate::report::{ExplorationResult, Scale};
+use crate::search::{Violation, run_cases};
 
 const OLD: SystemId = SystemId(15);
 const NEW: SystemId = SystemId(18);
@@ -30,9 +31,6 @@ const WAL_END: Lsn = Lsn(400);
 const RESTORED_END: Lsn = Lsn(150);
 /// The member that restores.
 const RESTORER: usize = 1;
-
-/// Name of the violated property.
-type Violation = &'static str;
 
 /// Returns the name of a member. Member 0 is the old primary.
 fn name(index: usize) -> MemberName {
@@ -80,7 +78,6 @@ const NOSYNC: Bounds = Bounds { nosync: true, has_operator: false, ..INEXACT };
 /// No standby has the shutdown checkpoint, so the upgrade must be aborted.
 const NONE_EXACT: Bounds = Bounds { wal_ends: [WAL_END, COMMIT_END, Lsn(200)], ..EXACT };
 
-/// Runs the explorations one at a time, because the mutant switch is process-wide.
 pub fn run(scale: Scale) -> Vec<ExplorationResult> {
     let crashes = u8::from(scale == Scale::Full);
     let crash = Bounds { crashes: crashes + 1, has_operator: false, ..INEXACT };
@@ -104,13 +101,5 @@ pub fn run(scale: Scale) -> Vec<ExplorationResult> {
         ("upgrade-without-wait-for-commit", Some(Mutant::SwapsBeforeCommit), INEXACT),
         ("upgrade-without-lost-way-back", Some(Mutant::LinkedDataIsWayBack), INEXACT),
     ];
-    let explore = |(name, mutant, bounds): (&str, Option<Mutant>, Bounds)| {
-        let expected = if mutant.is_some() { Expected::Violated } else { Expected::Holds };
-        mutant::disable_rule(mutant);
-        let outcome = explore::explore(name, bounds, expected);
-        mutant::disable_rule(None);
-        outcome.print();
-        outcome
-    };
-    cases.into_iter().filter(|(name, ..)| report::is_selected(name)).map(explore).collect()
+    run_cases(cases, explore::explore)
 }

@@ -24,7 +24,7 @@ macro_rules! groups {
 }
 
 mod quick {
-    groups!(lease, data, timing, failsafe, upgrade);
+    groups!(lease, data, timing, failsafe, upgrade, cutover);
 }
 
 mod gate {

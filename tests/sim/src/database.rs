@@ -21,6 +21,8 @@ mod replication_links;
 mod seal;
 mod settings;
 mod shutdown;
+mod source_access;
+mod source_manager;
 mod step_driver;
 mod upgrade;
 mod zones;
@@ -64,6 +66,7 @@ use crate::node::NodeLocation;
 use crate::world::Observer;
 
 pub use machine::Machine;
+pub use source_manager::SourceManager;
 
 type Result<T> = std::result::Result<T, Error>;
 
@@ -139,7 +142,7 @@ pub struct SimMachines {
 }
 
 impl SimMachines {
-    /// Creates a machine for each node that has a member.
+    /// Creates a machine for each node that runs PostgreSQL.
     pub fn new(topology: &Topology, places: &[NodeLocation], observer: &Observer) -> Self {
         let registry = registry::Registry::default();
         let machine = |node: NodeIndex| {
@@ -148,7 +151,7 @@ impl SimMachines {
             machine.lock().can_clone_files = topology.file_clones.contains(&node);
             (node, machine)
         };
-        let machines = Arc::new(topology.members().into_iter().map(machine).collect());
+        let machines = Arc::new(topology.servers().into_iter().map(machine).collect());
         Self { registry, machines, zones: topology.zones.clone().into() }
     }
 

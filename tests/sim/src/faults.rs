@@ -7,6 +7,7 @@
 //! Submodules cover network faults, node faults, background load, target and trigger resolution, operator actions,
 //! and wipes that rule out an automatic failover.
 
+mod cutover;
 mod load;
 mod machines;
 mod network;
@@ -24,6 +25,7 @@ use quorate_world::schedule::{
     self, FaultKind, FaultPlan, NodeSelector, Roles, Traffic, Trigger, TriggerEvent, WipeScope,
 };
 
+use crate::database::SourceManager;
 use crate::node::SimNode;
 use crate::world::{Observer, cluster_name};
 use machines::MachineFaults;
@@ -45,6 +47,7 @@ struct Inner {
     nodes: Vec<SimNode>,
     clients: Vec<MachineId>,
     observer: Observer,
+    source: Option<SourceManager>,
     state: Mutex<FaultState>,
     waiting: Mutex<Vec<PendingTrigger>>,
 }
@@ -84,6 +87,7 @@ impl FaultInjector {
             nodes: nodes.to_vec(),
             clients,
             observer,
+            source: SourceManager::new(&plan.topology, nodes[0].databases()),
             state: Mutex::new(state),
             waiting: Mutex::default(),
         }))
@@ -103,6 +107,12 @@ impl FaultInjector {
 
     /// Schedules every fault and operator action of the plan.
     pub fn start(&self) {
+        if let Some(manager) = &self.0.source {
+            // No hanode ever starts there.
+            self.0.plan.topology.source.iter().for_each(|node| self.0.nodes[*node].hold(true));
+            drop(exec::spawn_on(exec::ScopeId::WORLD, manager.clone().run()));
+            drop(exec::spawn_on(exec::ScopeId::WORLD, self.clone().attend_source(manager.clone())));
+        }
         for (index, fault) in self.0.plan.faults.iter().enumerate() {
             let injector = self.clone();
             let on = fault.on;

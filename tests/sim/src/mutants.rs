@@ -85,6 +85,8 @@ pub enum Precondition {
     Zones,
     /// Major version upgrades.
     Upgrades,
+    /// A source, and cutovers in both directions.
+    Cutovers,
     /// More calls than the Raft leader can serve.
     Overload,
     /// Timing too precise for generated plans. The plan named after the mutant in `directed/` runs
@@ -787,6 +789,11 @@ pub const CASES: &[MutantCase] = &[
         "As with timing-shortened-at-once, after a second change between two short leases.",
     )
     .with(Precondition::TimingChanges),
+// ---- cutovers ----
+case(Mutant::GrantBelowSourceEnd, ExpectedChecker::Kept, RunKind::Fast, "A member that was cut off from the source is sealed first, and gets the epoch.").with(Precondition::Cutovers),
+case(Mutant::OldShutdownCounts, ExpectedChecker::Kept, RunKind::Fast, "The members were cut off at a restart of the source, which has taken writes since.").with(Precondition::Cutovers),
+case(Mutant::HoldWhileReleased, ExpectedChecker::OneWriter, RunKind::Fast, "The cluster is promoted while another command is about to promote the source.").with(Precondition::Cutovers),
+case(Mutant::ReleaseBeforeReplay, ExpectedChecker::Heals, RunKind::Fast, "The source misses the last commits, and no primary is left to send them.").with(Precondition::Cutovers),
     // ---- major version upgrades ----
     case(
         Mutant::InexactIsLinked,
@@ -869,6 +876,14 @@ pub const DETECTED_ELSEWHERE: &[(Mutant, &str)] = &[
     (Mutant::HeldDataIsUpgraded, MODEL),
     (Mutant::SupersededDataCounts, MODEL),
     (Mutant::GrantedRestoreRollsBack, MODEL),
+    (Mutant::GrantBelowSourceEnd, MODEL),
+    (Mutant::OldShutdownCounts, MODEL),
+    (Mutant::SourceRoundIgnored, MODEL),
+    (Mutant::HoldWhileReleased, MODEL),
+    (Mutant::SourceTimelineReused, MODEL),
+    (Mutant::TracksSourceBehindEnd, MODEL),
+    (Mutant::ReleaseWithoutStop, MODEL),
+    (Mutant::ReleaseBeforeReplay, MODEL),
     (Mutant::LateReplyConfirms, "the Raft group test with slow replies"),
     (Mutant::BarrierShared, "the test of `raft::barrier`"),
     (Mutant::ChangedReportConfirmed, "the tests of `agent_rpc::reports`"),

@@ -13,8 +13,10 @@ use quorate_controller::Consensus as _;
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::command::Change;
 use quorate_domain::state::invariants::spec_problem;
+use quorate_domain::state::live_status::LiveStatus;
 use quorate_domain::state::membership::MembershipChange;
 use quorate_domain::state::nodes::{NodeChange, NodesAction, NodesCommand};
+use quorate_domain::state::source::{SourceChange, SourceStep};
 use quorate_domain::state::upgrade::{UpgradeChange, UpgradeRequest};
 use quorate_domain::status::view::ClusterView;
 use quorate_domain::{Command, CommandReply, ControlState, plan};
@@ -83,6 +85,8 @@ pub enum OperatorRequest {
     RevertUpgrade,
     /// Releases the data from before the last upgrade.
     FinishUpgrade,
+    /// Takes a step of following or of a cutover, if the cluster is still in `round`.
+    ChangeSource { round: u64, step: SourceStep },
     /// Transfers the Raft leadership.
     TransferLeadership {
         /// Raft ID of the new leader.
@@ -217,6 +221,9 @@ pub async fn execute(
             let change = Change::Upgrade(UpgradeChange::Finish { by: actor() });
             propose(controller, clock, cluster, change).await
         }
+        OperatorRequest::ChangeSource { round, step } => {
+            change_source(controller, clock, cluster, round, step).await
+        }
         OperatorRequest::TransferLeadership { to } => {
             match controller.raft.transfer_leadership(to, TRANSFER_TIMEOUT).await {
                 Ok(()) => OperatorOutcome::Accepted { text: format!("controller {to} is leader") },
@@ -323,6 +330,26 @@ async fn switchover(
         let checked = plan::check_switchover(committed, &view.observations, target.as_ref(), now);
         let target = checked.map_err(|problems| join_problems(&problems))?;
         Ok(Change::StartSwitchover { expect_epoch: committed.epoch, target, by: actor() })
+    })
+    .await
+}
+
+async fn change_source(
+    controller: &ActiveController,
+    clock: &SimClock,
+    cluster: &ClusterName,
+    expect_round: u64,
+    step: SourceStep,
+) -> OperatorOutcome {
+    check_and_propose(controller, clock, cluster, |state, view, now| {
+        let live = LiveStatus { state, observations: &view.observations, lease_age: None, now };
+        let readiness = match step {
+            SourceStep::Hold { after, .. } => live.check_hold(after),
+            SourceStep::Demote { unconfirmed, .. } => live.check_demotion(unconfirmed),
+            _ => Ok(()),
+        };
+        readiness.map_err(|refusal| refusal.to_string())?;
+        Ok(Change::Source(Box::new(SourceChange { expect_round, step, by: actor() })))
     })
     .await
 }

@@ -282,7 +282,7 @@ impl Sim {
                 priority: member.priority,
                 tags: member.tags.clone(),
                 adopt: false,
-                standby_cluster: false,
+                standby_cluster: !plan.topology.source.is_empty(),
                 spec: settings.spec.clone(),
                 sets_failsafe: true,
             });

@@ -4,6 +4,7 @@
 //! Defines faults, their targets, operator actions, the guarantees that hold under a plan, its text
 //! format, and the seeded generator. Nothing here executes a plan.
 
+mod cutover;
 mod degraded;
 mod display;
 mod failsafe;
@@ -32,7 +33,9 @@ pub use fault_target::{
 };
 pub use generate::{Profile, generate, generate_with};
 pub use json::{ReadError, read, write};
-pub use operation::{OperatorAction, PlannedOperation, SpecChange, Trigger, TriggerEvent};
+pub use operation::{
+    CommandRun, OperatorAction, PlannedOperation, SpecChange, Trigger, TriggerEvent,
+};
 pub use options::OptionSet;
 pub use plan::{
     CallCosts, ClockClass, ControllerRole, DiskClass, FailoverBounds, FaultPlan, Guarantees,

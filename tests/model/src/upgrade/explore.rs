@@ -1,48 +1,18 @@
-//! Breadth-first search of the upgrade model, and the properties that concern several members.
+//! The steps of the upgrade model, and the properties that concern several members.
 //!
 //! A state consists of indexes into tables of distinct values, and each step of a member or the
 //! leader is computed once.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
-use std::rc::Rc;
-use std::time::Instant;
 
 use quorate_domain::ControlState;
 use quorate_domain::member::reconcile::ProcessState;
 
 use super::leader::{self, cluster};
 use super::member::{Member, Reports};
-use super::{Bounds, NEW, Violation, name};
-use crate::report::{Counterexample, Expected, ExplorationResult};
-
-type Id = u32;
-
-/// Number of states at which a search is abandoned as incomplete.
-const STATES_MAX: usize = 20_000_000;
-
-/// Numbers distinct values.
-struct Table<T> {
-    ids: BTreeMap<String, Id>,
-    values: Vec<T>,
-}
-
-impl<T: Debug> Table<T> {
-    fn new() -> Self {
-        Self { ids: BTreeMap::new(), values: Vec::new() }
-    }
-
-    fn id(&mut self, value: T) -> Id {
-        *self.ids.entry(format!("{value:?}")).or_insert_with(|| {
-            self.values.push(value);
-            self.values.len() as Id - 1
-        })
-    }
-
-    fn get(&self, id: Id) -> &T {
-        &self.values[id as usize]
-    }
-}
+use super::{Bounds, NEW, name};
+use crate::report::{Expected, ExplorationResult};
+use crate::search::{Id, Model, Step, Table, Violation, search};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct State {
@@ -51,15 +21,6 @@ struct State {
     /// The control state that each member last received.
     views: [Id; 3],
     crashes_left: u8,
-}
-
-/// The outcome of a step: the next value, or the property that the step violates.
-#[derive(Clone)]
-struct Step<T> {
-    label: Rc<str>,
-    next: Result<T, Violation>,
-    /// Whether the step is certain to happen eventually, unlike a crash or an operator's request.
-    is_automatic: bool,
 }
 
 struct Explorer {
@@ -124,6 +85,10 @@ impl Explorer {
         self.leader_steps.insert(key, steps.clone());
         steps
     }
+}
+
+impl Model for Explorer {
+    type State = State;
 
     fn successors(&mut self, state: State) -> Vec<Step<State>> {
         let mut found = Vec::new();
@@ -153,7 +118,6 @@ impl Explorer {
         found
     }
 
-    /// Checks a state. It is `settled` if nothing happens without a crash or an operator.
     fn check(&self, state: State, settled: bool) -> Option<Violation> {
         let cluster = cluster(self.controls.get(state.control));
         let members = state.members.map(|id| self.members.get(id));
@@ -188,9 +152,7 @@ impl Explorer {
     }
 }
 
-#[allow(clippy::disallowed_methods)] // the duration is only printed
 pub fn explore(name: &str, bounds: Bounds, expected: Expected) -> ExplorationResult {
-    let started = Instant::now();
     let mut explorer = Explorer {
         bounds,
         controls: Table::new(),
@@ -203,50 +165,5 @@ pub fn explore(name: &str, bounds: Bounds, expected: Expected) -> ExplorationRes
     let control = explorer.controls.id(leader::initial_state(&bounds));
     let members = [0, 1, 2].map(|index| explorer.member_id(Member::new(index, &bounds)));
     let first = State { control, members, views: [control; 3], crashes_left: bounds.crashes };
-    // Each state with its predecessor and the step between them.
-    let mut seen: BTreeMap<State, Option<(State, Rc<str>)>> = BTreeMap::from([(first, None)]);
-    let (mut level, mut depth, mut violation) = (vec![first], 0, None);
-    'search: while !level.is_empty() && seen.len() < STATES_MAX {
-        depth += 1;
-        for state in std::mem::take(&mut level) {
-            let steps = explorer.successors(state);
-            let settled = steps.iter().all(|step| !step.is_automatic);
-            if let Some(property) = explorer.check(state, settled) {
-                violation = Some((property, state, None));
-                break 'search;
-            }
-            for Step { label, next, .. } in steps {
-                match next {
-                    Ok(next) => {
-                        seen.entry(next).or_insert_with(|| {
-                            level.push(next);
-                            Some((state, label))
-                        });
-                    }
-                    Err(property) => {
-                        violation = Some((property, state, Some(label)));
-                        break 'search;
-                    }
-                }
-            }
-        }
-    }
-    let counterexample = violation.map(|(property, mut state, last)| {
-        let mut trace: Vec<String> = last.iter().map(ToString::to_string).collect();
-        while let Some(Some((before, label))) = seen.get(&state) {
-            trace.push(label.to_string());
-            state = *before;
-        }
-        trace.reverse();
-        Counterexample { property: property.to_owned(), steps: trace.len(), trace }
-    });
-    ExplorationResult {
-        name: name.to_owned(),
-        expected,
-        complete: counterexample.is_none() && level.is_empty(),
-        counterexample,
-        states: seen.len(),
-        depth,
-        seconds: started.elapsed().as_secs_f64(),
-    }
+    search(name, explorer, first, expected)
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use quorate_domain::fixture::TERM;
 use quorate_domain::protocol::candidate::{self, GrantProof};
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
@@ -9,16 +10,13 @@ use quorate_domain::state::command::{Change, Grant, GrantBasis};
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::observation::SealedState;
 use quorate_domain::state::upgrade::{Assessment, UpgradeChange, UpgradeRequest};
-use quorate_domain::state::{
-    CloseReason, ClusterSpec, OperationOutcome, SynchronousMode, Tags, invariants,
-};
-use quorate_domain::{ClusterState, Command, CommandReply, ControlState, RaftPosition, apply};
+use quorate_domain::state::{CloseReason, ClusterSpec, OperationOutcome, SynchronousMode, Tags};
+use quorate_domain::{ClusterState, ControlState};
 use quorate_types::{ClusterName, Epoch, Lsn, MemberName, NodeName, WallMillis};
 
 use super::member::{Reports, guard};
 use super::{Bounds, CHECKPOINT, NEW, OLD, RESTORED_END, RESTORER, Violation, name};
-
-const TERM: u64 = 1;
+use crate::search::applied;
 
 pub fn cluster_name() -> ClusterName {
     ClusterName::new("main").expect("a valid name")
@@ -39,26 +37,6 @@ pub struct Decision {
     pub result: Result<ControlState, Violation>,
     /// Whether the leader is certain to propose it eventually, unlike an operator's request.
     pub is_automatic: bool,
-}
-
-/// Returns the state after `change`, or `None` if it is rejected or has no effect.
-fn applied(before: &ControlState, change: Change) -> Option<Result<ControlState, Violation>> {
-    let command = Command { cluster: cluster_name(), at: WallMillis(0), change };
-    let mut after = before.clone();
-    let reply = apply(&mut after, RaftPosition { term: TERM, index: 1 }, &command);
-    if !matches!(reply, CommandReply::Applied { .. }) {
-        return None;
-    }
-    if !invariants::check(&after).is_empty() || !invariants::check_step(before, &after).is_empty() {
-        return Some(Err("invariants"));
-    }
-    // No decision depends on the histories, and they would tell equal states apart.
-    after.clusters.update_all(|state| {
-        state.history.clear();
-        state.finished.clear();
-        state.next_event = 1;
-    });
-    Some(Ok(after))
 }
 
 fn grant(state: &ClusterState, evidence: Vec<SealedState>, proof: GrantProof) -> Option<Grant> {

@@ -10,6 +10,7 @@ use quorate_agent::driver::Error;
 use quorate_agent::steps::MonotonicTime;
 use quorate_agent::steps::following::FollowProgress;
 use quorate_agent::steps::source::RemoteQuery;
+use quorate_domain::state::source::SourceServerState;
 use quorate_types::pg_status::{UpstreamInfo, WalPosition, WritePosition};
 use quorate_types::{BootTime, Lsn, SystemId, Timeline};
 use quorate_world::exec::{MachineId, ScopeId};
@@ -34,6 +35,8 @@ pub(super) enum RemoteRequest {
     Place,
     /// Gets the server's role, epoch and WAL receiver state.
     Standing,
+    /// Gets the state of a server of the source, and creates a missing slot on a primary.
+    SourceState { slot: Option<String> },
     /// Gets the state of a replication slot.
     Slot { name: String },
     /// Checks whether the server has the WAL segment that contains an LSN.
@@ -60,6 +63,7 @@ pub(super) enum RemoteResponse {
     Standing(UpstreamInfo),
     Slot(Option<RemoteSlot>),
     HasWal(bool),
+    SourceState(SourceServerState),
     Done,
     /// ID of a value in the registry.
     Value(u64),
@@ -151,6 +155,13 @@ fn build_response(
                 active: slot.active_pid.is_some(),
                 lost: slot.restart_lsn.is_some_and(|restart| restart < dir.wal.oldest()),
             }))
+        }
+        RemoteRequest::SourceState { slot } => {
+            let state = super::source_access::server_state(&status, dir);
+            if let Some(slot) = slot.filter(|_| !status.in_recovery) {
+                _ = server.create_slot(&slot, true);
+            }
+            RemoteResponse::SourceState(state)
         }
         RemoteRequest::HasWal { lsn } => RemoteResponse::HasWal(dir.wal.has_segment(lsn)),
         RemoteRequest::MakeSlot { name } => match server.create_slot(&name, true) {
@@ -250,6 +261,17 @@ impl<'a> Remote<'a> {
     pub async fn upstream_info(&self, deadline: Duration) -> Result<UpstreamInfo, Error> {
         match self.send_request(RemoteRequest::Standing, deadline).await? {
             RemoteResponse::Standing(info) => Ok(info),
+            _ => Self::unexpected_response(),
+        }
+    }
+
+    pub async fn source_state(
+        &self,
+        slot: Option<String>,
+        deadline: Duration,
+    ) -> Result<SourceServerState, Error> {
+        match self.send_request(RemoteRequest::SourceState { slot }, deadline).await? {
+            RemoteResponse::SourceState(state) => Ok(state),
             _ => Self::unexpected_response(),
         }
     }

@@ -102,6 +102,9 @@ impl FaultInjector {
             OperatorAction::FinishUpgrade => {
                 self.retry_briefly(OperatorRequest::FinishUpgrade).await
             }
+            OperatorAction::Promote { .. }
+            | OperatorAction::Demote { .. }
+            | OperatorAction::StopSource { .. } => self.act_on_source(&action).await,
             OperatorAction::ShutDown { node } => {
                 self.0.nodes[node.resolve(&roles)].signal(Signal::HandOver);
                 OperatorOutcome::Accepted { text: "shutting the node down".to_owned() }
@@ -134,7 +137,7 @@ impl FaultInjector {
     }
 
     /// Sends a request to the current Raft leader and runs it as a task of that daemon.
-    async fn send_to_leader(&self, request: OperatorRequest) -> OperatorOutcome {
+    pub(super) async fn send_to_leader(&self, request: OperatorRequest) -> OperatorOutcome {
         let Some(leader) = self.roles().leader else { return OperatorOutcome::NotLeader };
         let node = &self.0.nodes[leader];
         let (Some(controller), Some(scope)) = (node.active_controller(), node.daemon()) else {

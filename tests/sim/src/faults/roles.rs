@@ -1,6 +1,7 @@
 //! Resolves fault targets and trigger events from the committed control state, as seen by an
 //! omniscient observer.
 
+use quorate_domain::state::source::SourceStage;
 use quorate_domain::state::upgrade::UpgradeStage;
 use quorate_domain::state::{ClusterState, TenureStage};
 use quorate_world::schedule::{FaultKind, NodeIndex, NodeSelector, Roles, Topology, TriggerEvent};
@@ -23,12 +24,17 @@ pub fn roles(observed: &Observed, members: Vec<NodeIndex>, controllers: Vec<Node
 
 /// Returns the events between two committed cluster states, in protocol order.
 pub fn events(before: Option<&ClusterState>, after: &ClusterState) -> Vec<TriggerEvent> {
-    let mut found = Vec::new();
+    let cutover = cutover_event(after);
+    let mut found = Vec::from_iter(cutover.filter(|_| cutover != before.and_then(cutover_event)));
     let old = before.and_then(|cluster| cluster.tenure.as_ref());
     let Some(new) = &after.tenure else { return found };
     let old = match old {
         Some(old) if old.epoch == new.epoch => Some(old),
         _ => {
+            // A cutover closes an epoch that was never granted.
+            if after.source.is_some() && after.syncs.is_empty() {
+                return vec![TriggerEvent::Closed];
+            }
             found.push(TriggerEvent::Granted);
             None
         }
@@ -57,6 +63,15 @@ pub fn events(before: Option<&ClusterState>, after: &ClusterState) -> Vec<Trigge
     let upgrade = upgrade_event(after);
     found.extend(upgrade.filter(|_| upgrade != before.and_then(upgrade_event)));
     found
+}
+
+fn cutover_event(cluster: &ClusterState) -> Option<TriggerEvent> {
+    match cluster.source_stage()? {
+        SourceStage::Holding(_) => Some(TriggerEvent::Holding),
+        SourceStage::Fenced { .. } => Some(TriggerEvent::Fenced),
+        SourceStage::Released => Some(TriggerEvent::Released),
+        _ => None,
+    }
 }
 
 /// Returns the latest step of an upgrade that the state records.

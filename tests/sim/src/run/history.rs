@@ -4,6 +4,7 @@
 //! applied at once, but it cannot miss an event.
 
 use quorate_domain::state::event::{DataLossRisk, Event, EventKind};
+use quorate_domain::state::source::SourceEvent;
 use quorate_domain::state::{ClusterState, OperationKind, OperationOutcome, TenureStage};
 use quorate_types::Epoch;
 use quorate_world::check::SyncCoverage;
@@ -15,6 +16,9 @@ pub struct PrimaryChanges {
     pub failovers: u64,
     /// Number of switchovers that completed as requested.
     pub switchovers: u64,
+    /// Number of cutovers from the source, and back to it.
+    pub promotions: u64,
+    pub demotions: u64,
 }
 
 /// A newly observed history event.
@@ -67,6 +71,10 @@ impl HistoryReader {
     fn count_event(&mut self, event: &Event) {
         match &event.kind {
             EventKind::Activated { .. } => self.activations += 1,
+            EventKind::Source { event: SourceEvent::Promoted { .. }, .. } => {
+                self.counts.promotions += 1
+            }
+            EventKind::Source { event: SourceEvent::Released, .. } => self.counts.demotions += 1,
             EventKind::OperationStarted {
                 operation,
                 kind: OperationKind::Switchover { .. },

@@ -82,6 +82,7 @@ pub fn profiles(case: &MutantCase) -> &'static [Profile] {
         Precondition::TimingChanges => &[Profile::Timing],
         Precondition::Zones => &[Profile::Zones],
         Precondition::Upgrades => &[Profile::Upgrade],
+        Precondition::Cutovers => &[Profile::Cutover],
         Precondition::Overload => &[Profile::Overload],
         Precondition::Failsafe => &[Profile::Failsafe],
         Precondition::Openings => &[Profile::Openings],

@@ -42,6 +42,9 @@ pub struct RunOutcome {
     pub upgrades: u64,
     /// Number of reverted upgrades.
     pub reverts: u64,
+    /// Number of cutovers from the source, and back to it.
+    pub promotions: u64,
+    pub demotions: u64,
     /// Number of acknowledged writes.
     pub acknowledged: u64,
     /// Number of refused writes.
@@ -69,6 +72,8 @@ pub struct CampaignStats {
     switchovers: u64,
     upgrades: u64,
     reverts: u64,
+    promotions: u64,
+    demotions: u64,
     acknowledged: u64,
     refused: u64,
     unknown: u64,
@@ -86,6 +91,8 @@ impl CampaignStats {
         self.switchovers += outcome.switchovers;
         self.upgrades += outcome.upgrades;
         self.reverts += outcome.reverts;
+        self.promotions += outcome.promotions;
+        self.demotions += outcome.demotions;
         self.acknowledged += outcome.acknowledged;
         self.refused += outcome.refused;
         self.unknown += outcome.unknown;
@@ -101,14 +108,18 @@ impl CampaignStats {
     pub fn summary(&self, wall_s: f64) -> String {
         let hours = self.simulated_ms as f64 / 3_600_000.0;
         let mean = self.healed_ms.0.checked_div(self.healed).unwrap_or(0);
+        let cutovers = match self.promotions {
+            0 => String::new(),
+            count => format!("{count} cutovers from the source, {} back\n", self.demotions),
+        };
         let upgrades = match self.upgrades {
             0 => String::new(),
             count => format!("{count} upgrades committed, {} reverted\n", self.reverts),
         };
         format!(
             "{} seeds, {hours:.2} simulated hours, {} failovers and {} switchovers, writes: {} \
-             acknowledged, {} unknown, {} refused\n{upgrades}recovered in {mean} ms on average, \
-             {} ms at most; {} violations\n{wall_s:.1} s of wall time, \
+             acknowledged, {} unknown, {} refused\n{upgrades}{cutovers}recovered in {mean} ms on \
+             average, {} ms at most; {} violations\n{wall_s:.1} s of wall time, \
              {:.1} cluster-hours per minute, {} polls, hash {:016x}",
             self.runs,
             self.primary_changes - self.switchovers.min(self.primary_changes),

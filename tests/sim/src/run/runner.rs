@@ -116,7 +116,7 @@ pub fn run_plan_with<S: Servers>(
         sim.world().print_trace();
     }
     let members: Vec<(NodeIndex, MachineId)> =
-        plan.topology.members().iter().map(|n| (*n, sim.nodes()[*n].location().machine)).collect();
+        plan.topology.servers().iter().map(|n| (*n, sim.nodes()[*n].location().machine)).collect();
     for (node, machine) in &members {
         let node = sim.nodes()[*node].clone();
         drop(exec::spawn_on(ScopeId::WORLD, keep_listening(servers.clone(), node, *machine)));
@@ -321,6 +321,8 @@ impl ActiveRun {
             switchovers: changes.switchovers,
             upgrades: self.upgrades.upgrades,
             reverts: self.upgrades.reverts,
+            promotions: changes.promotions,
+            demotions: changes.demotions,
             acknowledged: counts.acknowledged,
             refused: counts.refused,
             unknown: counts.unknown,
@@ -387,7 +389,14 @@ fn check_step(
     for (node, row) in databases.take_single_zone_commits() {
         observed.checker.acknowledged_in_one_zone(at, node, row);
     }
-    observed.checker.check_writers(at, &databases.writers());
+    let writers = databases.writers();
+    observed.checker.check_writers(at, &writers);
+    if let Some((node, _)) =
+        writers.iter().find(|(node, _)| sim.plan().topology.source.contains(node))
+        && observed.newest.state.cluster(&cluster_name()).is_some_and(|c| c.tenure.is_some())
+    {
+        observed.checker.source_writable(at, *node);
+    }
     match observed.checker.violation() {
         Some(violation) => ControlFlow::Break(violation.to_string()),
         None => ControlFlow::Continue(()),

@@ -33,6 +33,7 @@ impl UpgradeMonitor {
     ) {
         match &event.kind {
             EventKind::BootstrapFinished { system_id, .. } => self.current = Some(*system_id),
+            EventKind::Source { .. } => self.current = self.current.or(state.system_id),
             EventKind::Upgrade(UpgradeEvent::Committed { system_id, .. }) => {
                 (self.current, self.upgraded_in) = (Some(*system_id), event.epoch);
                 self.upgrades += 1;

@@ -31,7 +31,11 @@ fn next_event(event: TriggerEvent) -> Option<TriggerEvent> {
         TriggerEvent::Linked => TriggerEvent::Upgraded,
         TriggerEvent::Upgraded => TriggerEvent::Swapping,
         TriggerEvent::Swapping => TriggerEvent::Reverted,
-        TriggerEvent::HandOver | TriggerEvent::Reverted => return None,
+        TriggerEvent::SourceStopping => TriggerEvent::SourceStopped,
+        TriggerEvent::SourceStopped => TriggerEvent::Holding,
+        TriggerEvent::Holding => TriggerEvent::Fenced,
+        TriggerEvent::Fenced => TriggerEvent::Released,
+        TriggerEvent::HandOver | TriggerEvent::Reverted | TriggerEvent::Released => return None,
     })
 }
 
@@ -63,6 +67,29 @@ fn upgrade_and_its_reversal_complete_and_trigger_their_faults() {
     let plan = FaultPlan { faults, operations, horizon_ms: 30_000, ..plan };
     let FinishedRun { outcome, report, .. } = run_plan(&plan, Verbosity::Report);
     assert_eq!((outcome.upgrades, outcome.reverts, outcome.found), (1, 1, None), "{report}");
+    assert_triggered(&events, &report);
+}
+
+#[test]
+fn cutovers_complete_and_trigger_their_faults() {
+    let ((events, faults), run) =
+        (triggered_faults(TriggerEvent::SourceStopping), Default::default());
+    let operations = [
+        (12_000, OperatorAction::StopSource { clean: true, fails_over: true, standby_lags: false }),
+        (17_000, OperatorAction::Promote { run, waits_for_stop: false }),
+        (22_000, OperatorAction::Demote { run }),
+        (27_000, OperatorAction::Promote { run, waits_for_stop: true }),
+    ]
+    .map(|(at_ms, what)| PlannedOperation { at_ms, on: None, what })
+    .to_vec();
+    let plan = FaultPlan {
+        faults,
+        operations,
+        horizon_ms: 32_000,
+        ..generate(8, Profile::Cutover).fast(true)
+    };
+    let FinishedRun { outcome, report, .. } = run_plan(&plan, Verbosity::Report);
+    assert_eq!((outcome.promotions, outcome.demotions, outcome.found), (2, 1, None), "{report}");
     assert_triggered(&events, &report);
 }
 

@@ -30,6 +30,7 @@ mod profile {
         timing_fast: "--profile timing --fast" [1, 3, 6],
         maintenance_fast: "--profile maintenance --fast" [1, 4, 8],
         upgrade_fast: "--profile upgrade --fast" [1, 4, 8],
+        cutover_fast: "--profile cutover --fast" [1, 3, 8],
         settings_fast: "--profile settings --fast" [1, 4, 8],
         rude_fast: "--profile rude --fast" [1, 4, 8],
         operator_fast: "--profile operator --fast" [1, 4, 8],

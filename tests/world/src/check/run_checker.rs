@@ -99,6 +99,13 @@ impl RunChecker {
         self.violations.extend(violation.filter(|_| self.guarantees.one_open));
     }
 
+    /// Records that a server of the source accepts writes while the cluster may grant epochs.
+    pub fn source_writable(&mut self, at: Micros, node: NodeIndex) {
+        let message =
+            format!("m{node} of the source accepts writes although the cluster is promoted");
+        self.violations.push(Violation::new(CheckRule::OneWriter, at, &[node], message));
+    }
+
     /// Checks a controller's state after it has applied all entries up to `index`.
     pub fn check_applied(
         &mut self,

@@ -220,6 +220,11 @@ impl fmt::Display for TriggerEvent {
             TriggerEvent::Upgraded => "an upgrade is committed",
             TriggerEvent::Swapping => "an exchange of a data directory starts",
             TriggerEvent::Reverted => "an upgrade is reverted",
+            TriggerEvent::Holding => "the cluster's promotion begins",
+            TriggerEvent::SourceStopping => "the source's primary starts to stop",
+            TriggerEvent::SourceStopped => "the source's primary is down",
+            TriggerEvent::Fenced => "the source's demotion is confirmed",
+            TriggerEvent::Released => "the source may be promoted",
         })
     }
 }
@@ -262,6 +267,12 @@ impl fmt::Display for OperatorAction {
             OperatorAction::Cancel => f.write_str("cancel the running operation"),
             OperatorAction::RevertUpgrade => f.write_str("revert the upgrade"),
             OperatorAction::FinishUpgrade => f.write_str("finish the upgrade"),
+            OperatorAction::Promote { .. } => f.write_str("promote the cluster"),
+            OperatorAction::Demote { .. } => f.write_str("demote the cluster"),
+            OperatorAction::StopSource { fails_over: true, .. } => {
+                f.write_str("replace the source's primary")
+            }
+            OperatorAction::StopSource { .. } => f.write_str("restart the source's primary"),
             OperatorAction::ShutDown { node } => write!(f, "shut down {node}"),
             OperatorAction::RestartDaemon { node } => write!(f, "restart hanode on {node}"),
             OperatorAction::TransferLeadership { to } => {

@@ -84,6 +84,8 @@ pub enum Profile {
     Overload,
     /// Slow replay, recovery conflicts and dropped large packets, beside other faults.
     Replay,
+    /// The cluster follows a source, and is promoted and demoted, with faults at each step.
+    Cutover,
 }
 
 impl Profile {
@@ -118,6 +120,7 @@ impl Profile {
         ("upgrade", Profile::Upgrade),
         ("overload", Profile::Overload),
         ("replay", Profile::Replay),
+        ("cutover", Profile::Cutover),
     ];
 
     pub fn from_name(name: &str) -> Option<Profile> {
@@ -152,6 +155,7 @@ impl Profile {
             Profile::Calm => &[Operator],
             Profile::Degraded | Profile::Replay | Profile::Maintenance | Profile::Zones => &[],
             Profile::Witnesses | Profile::Timing | Profile::Upgrade | Profile::Overload => &[],
+            Profile::Cutover => &[],
             Profile::Network => &[Lossy, Delays, Cuts, Partitions],
             Profile::Crashes => &[Daemons, Machines, Postgres, Pauses, Scenarios],
             Profile::Clocks => &[Clocks, Pauses, Cuts, Partitions, Scenarios],
@@ -222,6 +226,9 @@ pub(super) fn base_plan(seed: u64, profile: Profile) -> FaultPlan {
     }
     if profile == Profile::Upgrade {
         return super::upgrade::plan(seed);
+    }
+    if profile == Profile::Cutover {
+        return super::cutover::plan(seed);
     }
     if profile == Profile::Overload {
         return super::overload::plan(seed);

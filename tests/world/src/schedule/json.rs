@@ -37,8 +37,11 @@ fn field<T: Serialize>(name: &str, values: &[T]) -> String {
 /// Serializes a plan.
 pub fn write(plan: &FaultPlan) -> String {
     let FaultPlan { seed, horizon_ms, heal_ms, topology, settings, faults, operations } = plan;
-    let Topology { nodes, zones, file_clones } = topology;
-    let topology = list(nodes) + &field("zones", zones) + &field("file_clones", file_clones);
+    let Topology { nodes, zones, file_clones, source } = topology;
+    let topology = list(nodes)
+        + &field("zones", zones)
+        + &field("file_clones", file_clones)
+        + &field("source", source);
     format!(
         "{{\n  \"seed\": {seed},\n  \"horizon_ms\": {horizon_ms},\n  \"heal_ms\": {heal_ms},\n  \
          \"topology\": {{\"nodes\": {topology}}},\n  \"settings\": {},\n  \"faults\": {},\n  \

@@ -54,6 +54,16 @@ pub enum TriggerEvent {
     Swapping,
     /// The reversal of an upgrade is committed.
     Reverted,
+    /// The promotion of a following cluster begins.
+    Holding,
+    /// The source's primary starts to shut down.
+    SourceStopping,
+    /// The source's primary is down for a restart or failover.
+    SourceStopped,
+    /// The demotion of the source is confirmed.
+    Fenced,
+    /// The source may be promoted.
+    Released,
 }
 
 /// An event and a delay after which a fault or operation starts.
@@ -94,6 +104,17 @@ impl SpecChange {
         }
         spec
     }
+}
+
+/// How a command of several steps runs.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CommandRun {
+    /// Time between two steps.
+    pub step_ms: u64,
+    /// The step before which the command is killed, counted from 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dies_at_step: Option<u64>,
 }
 
 /// An operator's action.
@@ -148,6 +169,21 @@ pub enum OperatorAction {
     RevertUpgrade,
     /// Releases the data from before the last upgrade.
     FinishUpgrade,
+    /// Demotes the source, and promotes the cluster.
+    Promote {
+        run: CommandRun,
+        /// Whether the demotion returns only once the source runs as a standby, unlike Patroni's.
+        waits_for_stop: bool,
+    },
+    /// Demotes the cluster, and promotes the source.
+    Demote { run: CommandRun },
+    /// Has the source's own manager restart or replace its primary.
+    StopSource {
+        clean: bool,
+        fails_over: bool,
+        /// Whether its standby misses the shutdown, so that members can be ahead of it.
+        standby_lags: bool,
+    },
     /// Transfers Raft leadership.
     TransferLeadership { to: NodeSelector },
     /// Makes a node's controller a voter, under an identity that was never used.

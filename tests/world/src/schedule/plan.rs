@@ -51,6 +51,10 @@ pub struct Topology {
     /// The nodes whose file system can clone files. The others use hard links in an upgrade.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub file_clones: Vec<NodeIndex>,
+    /// The nodes that run a server of the source that the cluster follows, and nothing else. The
+    /// first has its primary.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub source: Vec<NodeIndex>,
 }
 
 impl Topology {
@@ -63,7 +67,7 @@ impl Topology {
 
     /// Creates a topology without zones.
     pub fn new(nodes: Vec<NodePlan>) -> Self {
-        Self { nodes, zones: Vec::new(), file_clones: Vec::new() }
+        Self { nodes, zones: Vec::new(), file_clones: Vec::new(), source: Vec::new() }
     }
 
     pub fn zone(&self, node: NodeIndex) -> Option<&ZoneName> {
@@ -98,6 +102,11 @@ impl Topology {
     /// Returns the nodes that have a member.
     pub fn members(&self) -> Vec<NodeIndex> {
         (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect()
+    }
+
+    /// Returns the nodes that run PostgreSQL: the members, and then the source.
+    pub fn servers(&self) -> Vec<NodeIndex> {
+        [self.members(), self.source.clone()].concat()
     }
 
     /// Returns the nodes whose controller votes from the start.
@@ -389,6 +398,10 @@ impl FaultPlan {
             if node.is_none_or(|n| n.member.is_none()) {
                 return Some(format!("initial member {name} is not in the topology"));
             }
+        }
+        let is_bare = |n: &NodePlan| n.member.is_none() && n.controller == ControllerRole::No;
+        if !self.topology.source.iter().all(|n| self.topology.nodes.get(*n).is_some_and(is_bare)) {
+            return Some("a server of the source needs a node of its own".to_owned());
         }
         let late =
             self.faults.iter().map(|f| f.at_ms).chain(self.operations.iter().map(|o| o.at_ms));

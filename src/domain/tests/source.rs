@@ -1,0 +1,149 @@
+//! Cutovers beside other operations, and the planner's waits. The model checker covers the rest.
+
+use quorate_types::{Epoch, Lsn};
+
+use crate::fixture::*;
+use crate::member::data_identity::DurableLsn;
+use crate::protocol::lineage::Lineage;
+use crate::state::SynchronousMode;
+use crate::state::command::Change;
+use crate::state::feature_level::FeatureLevel;
+use crate::state::observation::MemberReport;
+use crate::state::source::{
+    FollowerWal, SourceChange, SourceConfig, SourceReport, SourceServerState, SourceStage,
+    SourceStep,
+};
+use crate::state::upgrade::{UpgradeChange, UpgradeRequest};
+
+const ADDRESSES: [&str; 2] = ["first:5432", "second:5432"];
+/// The end of the source's shutdown checkpoint.
+const END: DurableLsn = DurableLsn { epoch: Epoch(1), lsn: Lsn(500) };
+const TIMEOUT_MS: u64 = 1000;
+
+fn round(bench: &Bench) -> u64 {
+    bench.state().source.as_ref().map_or(0, |source| source.round)
+}
+
+fn change(bench: &Bench, step: SourceStep) -> Change {
+    Change::Source(Box::new(SourceChange { expect_round: round(bench), step, by: String::new() }))
+}
+
+fn configure() -> SourceStep {
+    let (addresses, user) = (ADDRESSES.map(str::to_owned).into(), "follower".to_owned());
+    let config = SourceConfig { addresses, user, ..SourceConfig::default() };
+    SourceStep::Configure { config, system_id: SYSTEM, take_over: names(""), life: 0 }
+}
+
+fn following() -> Bench {
+    let mut bench = Bench::registered("a b", SynchronousMode::Quorum, 1);
+    bench.control.level = FeatureLevel::FOURTH;
+    bench.ok(change(&bench, configure()));
+    let (address, lineage) = (ADDRESSES[0].to_owned(), Lineage::root(END.epoch));
+    bench.ok(change(&bench, SourceStep::Track { address, lineage }));
+    bench
+}
+
+fn fenced() -> Bench {
+    let mut bench = following();
+    bench.ok(change(&bench, SourceStep::Hold { after: None, timeout_ms: TIMEOUT_MS }));
+    bench.ok(change(&bench, SourceStep::ConfirmFenced { stated_end: None }));
+    bench
+}
+
+/// Plans for members at [`END`]. `primaries` says of each server that answers whether it is one.
+fn proposal(bench: &Bench, primaries: &[bool]) -> Option<Change> {
+    let servers = ADDRESSES.into_iter().zip(primaries).map(|(address, is_primary)| {
+        let lineage = is_primary.then(|| Lineage::root(END.epoch));
+        (address.to_owned(), SourceServerState { end: END, highest: END.epoch, lineage })
+    });
+    let own = Some(FollowerWal {
+        replayed: END,
+        flushed: END.lsn,
+        is_shutdown: true,
+        highest: END.epoch,
+    });
+    let source = SourceReport {
+        round: round(bench),
+        servers: servers.collect(),
+        own,
+        ..SourceReport::default()
+    };
+    let mut leader = TestLeader::new();
+    for name in ["a", "b"] {
+        let report = sealed_report(&sealed(name, 2, END.epoch.0, END.lsn.0));
+        leader.receive(name, MemberReport { source: Some(source.clone()), ..report });
+    }
+    leader.plan(bench).proposal
+}
+
+#[test]
+fn source_needs_its_feature_level() {
+    let mut bench = Bench::registered("a b", SynchronousMode::Quorum, 1);
+    bench.control.level = FeatureLevel::THIRD;
+    bench.rejected(change(&bench, configure()));
+}
+
+#[test]
+fn no_operation_gives_a_following_cluster_a_primary() {
+    let (mut bench, expect_epoch, by) = (following(), END.epoch, String::new);
+    let request = UpgradeRequest { to: 18, ..UpgradeRequest::default() };
+    for change in [
+        Change::BeginBootstrap { member: m("a") },
+        Change::StartSwitchover { expect_epoch, target: m("a"), by: by() },
+        Change::StartFailover {
+            expect_epoch,
+            target: None,
+            accept_data_loss: true,
+            primary_is_down: true,
+            by: by(),
+        },
+        Change::StartRestore { expect_epoch, member: m("a"), by: by() },
+        Change::Upgrade(UpgradeChange::Start {
+            expect_epoch,
+            request,
+            from: 15,
+            rehearser: m("b"),
+            by: by(),
+        }),
+        grant(&bench, "a", vec![sealed("a", 2, 1, 500)], any(2, 1, "b")),
+    ] {
+        bench.rejected(change);
+    }
+}
+
+#[test]
+fn promotion_without_an_lsn_waits_for_every_server_until_its_timeout() {
+    let mut bench = fenced();
+    assert_eq!(proposal(&bench, &[false]), None);
+    bench.wall.0 += TIMEOUT_MS;
+    bench.ok(proposal(&bench, &[false]).unwrap());
+    assert_eq!(bench.state().source_stage(), Some(SourceStage::Following));
+}
+
+#[test]
+fn source_that_restarts_as_a_primary_stops_the_promotion_and_the_grant() {
+    let mut bench = fenced();
+    assert_eq!(proposal(&bench, &[true, false]), None);
+    bench.ok(proposal(&bench, &[false, false]).unwrap());
+    assert_eq!(bench.state().source_stage(), Some(SourceStage::Promoted));
+    assert_eq!(proposal(&bench, &[true, false]), None);
+    assert!(matches!(proposal(&bench, &[false, false]), Some(Change::Grant(_))));
+}
+
+#[test]
+fn first_grant_needs_exactly_the_sources_wal() {
+    let mut bench = fenced();
+    bench.ok(proposal(&bench, &[false, false]).unwrap());
+    let [behind, ahead, exact] =
+        [499, 501, 500].map(|lsn| grant(&bench, "a", vec![sealed("a", 2, 1, lsn)], any(2, 1, "b")));
+    bench.rejected(behind);
+    bench.rejected(ahead);
+    bench.ok(exact);
+}
+
+#[test]
+fn neither_of_two_primaries_is_followed() {
+    let bench = following();
+    assert_eq!(proposal(&bench, &[true, true]), None);
+    assert!(proposal(&bench, &[false, true]).is_some());
+}
