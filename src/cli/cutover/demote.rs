@@ -75,7 +75,7 @@ async fn return_to_foreign(
     mut manager: Manager,
     DemoteArgs { common, options, .. }: &DemoteArgs,
 ) -> Result<(), Failure> {
-    if let Some(member) = site.primary() {
+    if let Some(member) = site.primary().filter(|_| site.stage() == SourceStage::Promoted) {
         let inventory = local.connect(&member.address).await?.session.inventory().await?;
         checks::refuse_any(&checks::losses(&inventory, options.discard_unlogged))?;
     }

@@ -103,7 +103,7 @@ pub(super) async fn switch_over(
         require_successor(old, new)?;
     }
     let mut primary = None;
-    if let Some(member) = old.primary() {
+    if let Some(member) = old.primary().filter(|_| is_running) {
         match local.connect(&member.address).await {
             Ok(server) => primary = Some(server.session),
             // A standby cluster of a backup repository need not know the superuser's password.

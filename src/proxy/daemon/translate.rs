@@ -134,7 +134,10 @@ impl RouteBuilder {
             summary: cluster.summary.clone(),
             hba: cluster.host_rules.as_ref().map(|rules| rules.lines.clone()),
             system_id: cluster.system_id.clone(),
-            upgrade_pause: pause.map(|pause| pause.limit),
+            // Like an upgrade, a cutover is aborted if the primary does not stop. That can take seconds.
+            upgrade_pause: pause
+                .map(|pause| pause.limit)
+                .or(source.is_stopping.then_some(Duration::ZERO)),
             reader_drain_epoch: pause.and_then(|pause| pause.reader_drain_epoch(cluster)),
             reverted_upgrade: cluster.upgrade.as_ref().filter(|u| u.reverted).map(|u| u.operation),
         }

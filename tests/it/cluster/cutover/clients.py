@@ -68,7 +68,7 @@ class Load:
             try:
                 connection = connection or Connection(*target, user="app")
                 if is_proxy or connection.query("SHOW transaction_read_only") == ["off"]:
-                    row = next(self.ids)
+                    row = -next(self.ids) if is_proxy else next(self.ids)
                     connection.query(f"INSERT INTO ledger VALUES ({row})")
                     self.acknowledged.append(row)
                     self.times.get(target, []).append(time.monotonic())

@@ -230,7 +230,9 @@ def single_server():
     run("n1", demote_with(PROMOTE))
 
     print("-- once the source may be promoted, the cluster may not")
-    load.measure(lambda: run("n1", promote_with(STOP)))
+    # Clients stay held for longer than in a switchover.
+    count = "psql -At postgresql://app:secret@10.0.0.1/postgres -c \"SELECT count(*) FROM ledger WHERE id < 0\""
+    load.measure(lambda: run("n1", promote_with(f'n=$({count}); sleep 4; [ $n = $({count}) ]; {STOP}')))
     assert_imported("n1")
     refused("n1", demote_with("false"), "--promote-command failed")
     refused("n1", promote_with(STOP), "source.stage")
