@@ -191,6 +191,12 @@ impl PgDatabase {
         session.query(&changes.concat()).await.map_err(error::sql)?;
         info!("rotated the passwords of the internal roles to match the new secret");
         logins.finish_rotation();
+        // The change reaches the source by replication. The operator may have dropped that role.
+        if let Some(login) = self.source_login()
+            && let Err(error) = session.query(&renew(&login)).await
+        {
+            tracing::warn!(role = login.user(), %error, "could not rotate the password for the source");
+        }
         self.write_passfiles().await
     }
 

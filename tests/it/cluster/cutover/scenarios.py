@@ -246,7 +246,9 @@ def source_failover():
     members = ["n1", "n2"]
     start_single_server(members, spare_hosts=["pg2"])
     run("pg1", f"echo host replication postgres 10.0.0.2/32 trust >>{CONFIG}/rules; cp {CONFIG}/* {ROOT}/pg2{CONFIG}")
-    alter_system("SET wal_keep_size = '64MB'")
+    for setting in ("wal_keep_size = '64MB'", "archive_mode = on", "archive_command = '/bin/true'"):
+        alter_system(f"SET {setting}")
+    run("pg1", f"{PG_CTL} restart")
     run("pg2", f"chown -R postgres {CONFIG}; {AS_POSTGRES} pg_basebackup -RN -c fast -h 10.0.0.1 -D {DATA}; {PG_CTL} start")
     run("n1", "hactl cluster follow --from 10.0.0.1,10.0.0.2")
 
@@ -277,6 +279,11 @@ def source_failover():
     await_rows(["pg2", *members], ["2", "3"])
     assert sql(primary, "SELECT active FROM pg_replication_slots WHERE slot_name = 'quorate_source'") == ["t"]
     until("the members' slots are dropped", lambda: sql("pg2", "TABLE pg_replication_slots") == [])
+    archive_slot = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'quorate__archive'"
+    until("the primary retains WAL for the archive", lambda: sql(primary, archive_slot) == ["1"])
+    run("n1", demote_with(PROMOTE.replace("pg1", "pg2")))
+    until("a follower retains no WAL for the archive", lambda: try_sql(primary, archive_slot) == ["0"], seconds=60)
+    run("n1", promote_with(STOP.replace("pg1", "pg2")))
     run("pg2", f"{PG_CTL} promote")
     await_status("source-writable")
 
