@@ -257,11 +257,15 @@ impl Setup {
         if let Some(patroni) = &self.patroni {
             let minimum = patroni.write_quorum_min().unwrap_or(data.source.write_quorum);
             data.source.write_quorum_min = minimum.min(data.source.write_quorum);
-            if !patroni.has_dynamic_rules() && primary.session.has_generated_rules().await? {
+            if !patroni.has_dynamic_rules() && primary.session.is_patronis_file("hba_file").await? {
                 let text = "pg_hba is in patroni.yml, so Patroni removes the members' rules when it \
                             restarts PostgreSQL; run this command again after that";
                 preview.warnings.push(text.to_owned());
             }
+        } else if primary.session.is_patronis_file("config_file").await? {
+            let text = "Patroni runs the source, and would promote it again after a stop command; use \
+                        --from-patroni";
+            preview.problems.push(text.to_owned());
         }
         let shares_hosts =
             site.status.members.iter().any(|m| self.config.addresses.contains(&m.address));

@@ -240,6 +240,8 @@ pub(super) async fn cut_over(
         if site.send(confirm.clone()).await.is_ok() {
             break;
         }
+        // A read waits for the next Raft leader.
+        _ = site.refresh().await;
     }
     let mut obstacle = String::new();
     site.wait_for("the source's last WAL record", |site| {

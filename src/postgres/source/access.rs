@@ -54,9 +54,9 @@ impl SourceSession {
         Ok(self.values(&format!("{sql} {}", quote::literal(name))).await?.pop())
     }
 
-    /// Whether Patroni writes `pg_hba.conf`, and so discards other changes.
-    pub async fn has_generated_rules(&self) -> Result<bool, Error> {
-        let text = self.read_file(&self.setting("hba_file").await?).await?.unwrap_or_default();
+    /// Whether Patroni writes the file that the parameter `name` points to, and so discards other changes.
+    pub async fn is_patronis_file(&self, name: &str) -> Result<bool, Error> {
+        let text = self.read_file(&self.setting(name).await?).await?.unwrap_or_default();
         Ok(String::from_utf8_lossy(&text).contains("overwritten by Patroni"))
     }
 

@@ -121,6 +121,7 @@ migrate 2
 
 echo '-- roll back'
 "$hactl" cluster remove shop --force --yes
+for i in 1 2; do await test ! -e "pg/data$i/postmaster.pid"; done
 for node in pg1 pg2 w; do "$hanode" stop --config "$dir/nodes/$node/hanode.toml"; done
 for i in 1 2; do sh "pg$i/member/shop.pg$i/adopted/undo.sh"; done
 "${as_postgres[@]}" pg_ctl restart -s -D $dir/pg/data1 -l pg/restart.log

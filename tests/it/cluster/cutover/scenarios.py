@@ -115,7 +115,7 @@ def kill_at(host, command, text, action=subprocess.Popen.kill):
     process = hosts.start(host, f"exec {command}")
     is_reached = any(text in line for line in process.stdout)
     action(process)
-    process.wait(timeout=400)
+    print(process.communicate(timeout=400)[0], end="")
     print(f"{text}: {'reached' if is_reached else 'not reached'}, exit code {process.returncode}")
 
 
@@ -331,7 +331,7 @@ def kill_at_each_step(choose_victim):
             else:
                 process.kill()
                 # This ends only if the shell command was killed with it.
-                process.communicate(timeout=60)
+                process.stdout.read()
             proceed.touch()
 
         kill_at("n1", command + limits, text, kill)
