@@ -813,7 +813,10 @@ impl Monitoring for PgDatabase {
     fn backups(&self) -> Option<BackupCoverage> {
         let note =
             self.state.lock_unpoisoned().archive.backup.as_ref().map(|note| note.coverage.clone());
-        note.filter(BackupCoverage::is_known)
+        let mut note = note.filter(BackupCoverage::is_known)?;
+        // The status file outlives the server that it describes.
+        note.following.take_if(|_| !self.state.lock_unpoisoned().process.known_status.answered);
+        Some(note)
     }
 }
 

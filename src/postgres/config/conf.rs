@@ -581,9 +581,9 @@ fn standby_cluster_settings(operator: &BTreeMap<String, String>) -> Vec<(&'stati
         let bounded = operator.get(name).filter(|value| !value.trim().starts_with('-'));
         all.push((name, bounded.map_or("30s", String::as_str)));
     }
-    let archive_mode = operator.get("archive_mode").map_or("off", String::as_str);
-    let is_always = archive_mode.eq_ignore_ascii_case("always");
-    all.push(("archive_mode", if is_always { "on" } else { archive_mode }));
+    if operator.get("archive_mode").is_some_and(|mode| mode.eq_ignore_ascii_case("always")) {
+        all.push(("archive_mode", "on"));
+    }
     all.into_iter().map(|(name, value)| (name, value.to_owned())).collect()
 }
 

@@ -3,12 +3,13 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_pb::v1::{self, ClusterPhase};
 use quorate_types::Epoch;
 use quorate_types::lock::MutexExt as _;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use super::{CONTROL_POLL_INTERVAL, REQUEST_TIMEOUT, StandbyClusterTask, error_text};
@@ -19,6 +20,9 @@ use crate::{Keys, RepositoryOwner};
 
 /// Maximum number of characters of a requester's name that are recorded in the event history.
 const REQUESTER_CHARS_MAX: usize = 90;
+/// Time after a switchover for which backups wait for the takeover of the repositories, instead of
+/// raising an alarm about their owner.
+const TAKEOVER_GRACE: Duration = Duration::from_secs(15);
 
 /// The owner of the repositories, as a primary cluster sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,21 +72,39 @@ impl StandbyClusterTask {
     /// Polls the control plane. While it is unreachable, the role stays as it is.
     pub(super) async fn watch_role(&self) {
         let Ok(mut client) = self.client() else { return };
-        let mut owned_epoch = 0;
+        let (mut owned_epoch, mut last_standby) = (0, Instant::now());
         loop {
-            if let Ok(cluster) = self.cluster(&mut client).await {
-                if let Some(cluster) = cluster.as_ref().filter(|c| self.promoted_from(c).is_some())
-                    && cluster.primary == self.member.name
-                    && cluster.epoch != owned_epoch
-                {
-                    self.set_role(&mut client, None).await;
-                    match self.take_over(cluster).await {
-                        Ok(true) => owned_epoch = cluster.epoch,
-                        Ok(false) => {}
-                        Err(error) => warn!(error, "could not take over the backup repositories"),
+            match self.cluster(&mut client).await {
+                Ok(Some(cluster)) if self.promoted_from(&cluster).is_some() => {
+                    let grace = TAKEOVER_GRACE.saturating_sub(last_standby.elapsed());
+                    let is_due =
+                        cluster.primary == self.member.name && cluster.epoch != owned_epoch;
+                    let take = async {
+                        let taken = if is_due { self.take_over(&cluster).await } else { Ok(false) };
+                        match taken {
+                            Ok(true) => owned_epoch = cluster.epoch,
+                            Ok(false) => {}
+                            Err(error) => {
+                                warn!(error, "could not take over the backup repositories")
+                            }
+                        }
+                        self.is_standby()
+                            && self.ownership(&cluster).await == Ok(Ownership::Predecessor)
+                    };
+                    let mut take = std::pin::pin!(take);
+                    let is_pending = timeout(grace, &mut take).await.ok();
+                    if is_pending != Some(true) || grace.is_zero() {
+                        self.set_role(&mut client, None).await;
+                    }
+                    if is_pending.is_none() {
+                        take.await;
                     }
                 }
-                self.set_role(&mut client, cluster.filter(|c| self.is_standby_in(c))).await;
+                Ok(cluster) => {
+                    last_standby = Instant::now();
+                    self.set_role(&mut client, cluster.filter(|c| self.is_standby_in(c))).await;
+                }
+                Err(_) => {}
             }
             sleep(CONTROL_POLL_INTERVAL).await;
         }

@@ -95,8 +95,12 @@ def start_sites():
     (ROOT / "east.toml").write_text('endpoints = ["10.0.0.1:7400", "10.0.0.2:7400"]')
 
 
+def log(host):
+    return (ROOT / host / "var/log/hanode.log").read_text()
+
+
 def restores(host):
-    return (ROOT / host / "var/log/hanode.log").read_text().count("restoring a base backup for the standby")
+    return log(host).count("restoring a base backup for the standby")
 
 
 def switchover():
@@ -118,6 +122,8 @@ def switchover():
     load.await_writes()
     load.verify(EAST + WEST)
     assert sql(primaries(WEST)[0], "SHOW work_mem") == ["17MB"]
+    alarms = [line for host in EAST + WEST for line in log(host).splitlines() if 'alarm="pending-restart"' in line]
+    assert not alarms, alarms
     assert [restores(host) for host in EAST + WEST] == [0, 0, 1, 1]
     until("the demoted site retains no WAL", lambda: not any(sql(host, "TABLE pg_replication_slots") for host in EAST))
 
