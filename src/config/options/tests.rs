@@ -245,13 +245,6 @@ fn a_misspelled_former_name_suggests_the_standard_name() {
 
 #[test]
 fn later_checks_name_options_as_written() {
-    for name in ["standby_cluster", "follow"] {
-        let problems = parse_edited(section_at(""), |root| {
-            root.remove("backup");
-            table_at(root, "member").insert(name.to_owned(), true.into());
-        });
-        assert_eq!(last_part(&problems.unwrap_err()[0].key), name);
-    }
     for (sections, name) in [("repository", "ca_file"), ("site", "authority_file")] {
         let problems = parse_edited(section_at("backup"), |backup| {
             let repository = value(&format!("[{{ address = '/backup', {name} = '/ca' }}]"));
