@@ -54,6 +54,11 @@ pub(crate) async fn run(mut context: CommandContext, args: &PromoteArgs) -> Resu
     let consent = (!common.dry_run).then_some(common.consent);
     consent.as_ref().map_or(Ok(()), |consent| consent.require_promptable())?;
     let local = LocalMember::load(file, site.name())?;
+    if site.stage() == SourceStage::Fenced && !common.dry_run {
+        // The control plane finishes or aborts an interrupted run that got this far.
+        site.wait_for("the promotion in progress", |site| site.stage() != SourceStage::Fenced)
+            .await?;
+    }
     if site.stage() == SourceStage::Promoted {
         await_primary(&mut site).await?;
     } else if common.accept_data_loss {

@@ -154,6 +154,7 @@ def patroni_new_hosts():
     await_quorum("pg2")
     load.await_writes()
     load.verify(NEW)
+    refused("n1", "hactl cluster follow --from 10.0.0.2", "use --from-patroni")
     patronictl("pause --wait")
     refused("n1", promote, "Patroni is paused")
     patronictl("resume --wait")
@@ -240,6 +241,12 @@ def single_server():
     load.await_writes()
     assert primaries(both) == ["pg1"]
     load.verify(both)
+
+    print("-- only a source that is down can be abandoned")
+    refused("n1", "hactl cluster promote --accept-data-loss", "accepts writes")
+    hosts.crash("pg1")
+    until("the forced promotion", lambda: attempt("n1", "hactl cluster promote --accept-data-loss")[0], 30)
+    load.await_writes()
 
 
 def source_failover():
