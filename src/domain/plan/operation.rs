@@ -492,7 +492,7 @@ pub fn check_failover(
     {
         problems.push(OperationProblem::Outdated(target.clone()));
     }
-    if state.tenure.is_none() {
+    if state.tenure.is_none() && state.followed_source().is_none() {
         problems.push(OperationProblem::NoPrimary);
     }
     // A primary is healthy if it renews its lease and reports itself as primary.

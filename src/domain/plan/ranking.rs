@@ -27,6 +27,9 @@ pub const CATCH_UP_START_TIMEOUT: Duration = Duration::from_secs(3);
 /// from another member.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// How long the first grant after a cutover waits for the other members' seals.
+const CUTOVER_SEAL_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// Reasons not to promote a member, from least to most serious.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Handicap {
@@ -244,7 +247,13 @@ impl PlanPass<'_> {
     pub(super) fn awaited_better_candidate(&self, chosen: &MemberName) -> Option<Finding> {
         let (_, closed) = self.observed.closed_seen?;
         let handicap = self.handicap(chosen);
-        if handicap == Handicap::None || self.now.since(closed) >= TARGET_SEAL_TIMEOUT {
+        // One seal is enough after a cutover, but would leave no choice and no synchronous standby.
+        let awaits_all = self.state.syncs.is_empty()
+            && self.state.cutover_point().is_some()
+            && self.now.since(closed) < CUTOVER_SEAL_TIMEOUT;
+        if (handicap == Handicap::None && !awaits_all)
+            || self.now.since(closed) >= TARGET_SEAL_TIMEOUT
+        {
             return None;
         }
         let is_sealing = |name: &MemberName| {
@@ -259,7 +268,8 @@ impl PlanPass<'_> {
         };
         let eligible = self.state.members.iter().filter(|(_, member)| member.is_promotable());
         let mut names = eligible.map(|(name, _)| name);
-        let fitter = names.find(|name| is_sealing(name) && self.handicap(name) < handicap)?;
+        let fitter = names
+            .find(|name| is_sealing(name) && (awaits_all || self.handicap(name) < handicap))?;
         Some(Finding::AwaitingTarget { member: fitter.clone() })
     }
 }

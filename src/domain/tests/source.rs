@@ -131,6 +131,18 @@ fn source_that_restarts_as_a_primary_stops_the_promotion_and_the_grant() {
 }
 
 #[test]
+fn first_grant_waits_briefly_for_the_other_members() {
+    let mut bench = fenced();
+    bench.ok(proposal(&bench, &[false, false]).unwrap());
+    let mut leader = TestLeader::new();
+    leader.receive("a", sealed_report(&sealed("a", 2, 1, END.lsn.0)));
+    leader.receive("b", standby("b", 1, END.lsn.0));
+    assert_eq!(leader.plan(&bench).proposal, None);
+    leader.advance_ms(500);
+    assert!(matches!(leader.plan(&bench).proposal, Some(Change::Grant(_))));
+}
+
+#[test]
 fn first_grant_needs_exactly_the_sources_wal() {
     let mut bench = fenced();
     bench.ok(proposal(&bench, &[false, false]).unwrap());
