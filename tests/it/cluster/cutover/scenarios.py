@@ -252,6 +252,8 @@ def single_server():
 def source_failover():
     members = ["n1", "n2"]
     start_single_server(members, spare_hosts=["pg2"])
+    # Some builds default to /tmp, which the hosts share.
+    alter_system("SET unix_socket_directories = '/run/postgresql'")
     run("pg1", f"echo host replication postgres 10.0.0.2/32 trust >>{CONFIG}/rules; cp {CONFIG}/* {ROOT}/pg2{CONFIG}")
     for setting in ("wal_keep_size = '64MB'", "archive_mode = on", "archive_command = '/bin/true'"):
         alter_system(f"SET {setting}")
