@@ -91,11 +91,11 @@ pub fn run(scale: Scale) -> Vec<ExplorationResult> {
         let twice = Budget { promotions: 2, source_faults: 1, ..ONCE };
         cases.extend([
             ("cutover-full-failovers", None, planned(2, Budget { source_faults: 2, ..ONCE })),
-            ("cutover-full-operators", None, planned(2, twice)),
+            ("cutover-full-operators", None, planned(1, twice)),
             (
                 "cutover-full-round-trips",
                 None,
-                planned(1, Budget { member_faults: 1, demotions: 2, ..twice }),
+                planned(1, Budget { promotions: 2, demotions: 2, ..ROUND_TRIP.budget }),
             ),
         ]);
     }

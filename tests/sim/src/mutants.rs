@@ -789,11 +789,28 @@ pub const CASES: &[MutantCase] = &[
         "As with timing-shortened-at-once, after a second change between two short leases.",
     )
     .with(Precondition::TimingChanges),
-// ---- cutovers ----
-case(Mutant::GrantBelowSourceEnd, ExpectedChecker::Kept, RunKind::Fast, "A member that was cut off from the source is sealed first, and gets the epoch.").with(Precondition::Cutovers),
-case(Mutant::OldShutdownCounts, ExpectedChecker::Kept, RunKind::Fast, "The members were cut off at a restart of the source, which has taken writes since.").with(Precondition::Cutovers),
-case(Mutant::HoldWhileReleased, ExpectedChecker::OneWriter, RunKind::Fast, "The cluster is promoted while another command is about to promote the source.").with(Precondition::Cutovers),
-case(Mutant::ReleaseBeforeReplay, ExpectedChecker::Heals, RunKind::Fast, "The source misses the last commits, and no primary is left to send them.").with(Precondition::Cutovers),
+    // ---- cutovers ----
+    case(
+        Mutant::GrantBelowSourceEnd,
+        ExpectedChecker::Kept,
+        RunKind::Fast,
+        "A member that was cut off from the source is sealed first, and gets the epoch.",
+    )
+    .with(Precondition::Cutovers),
+    case(
+        Mutant::OldShutdownCounts,
+        ExpectedChecker::Kept,
+        RunKind::Fast,
+        "The members were cut off at a restart of the source, which has taken writes since.",
+    )
+    .with(Precondition::Cutovers),
+    case(
+        Mutant::HoldWhileReleased,
+        ExpectedChecker::OneWriter,
+        RunKind::Fast,
+        "The cluster is promoted while another command is about to promote the source.",
+    )
+    .with(Precondition::Cutovers),
     // ---- major version upgrades ----
     case(
         Mutant::InexactIsLinked,

@@ -213,8 +213,7 @@ impl RunningServer<'_> {
         self.begin_writing_wal(startup.last, startup.replay_timeline, startup.replay);
         self.run.pages.discard_uncommitted();
         self.dir.control.state = DbState::InProduction;
-        self.dir.control.min_recovery = Lsn(0);
-        self.dir.control.min_recovery_timeline = Timeline(0);
+        // Until the checkpoint, only the minimum recovery point may name a promotion's timeline.
         self.run.phase = ServerPhase::Primary;
         self.begin_checkpoint(CheckpointKind::Online, true);
         Ok(())
