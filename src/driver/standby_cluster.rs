@@ -14,6 +14,8 @@ use crate::{PgDatabase, blocking};
 
 /// The first major version in which a reload changes `restore_command`.
 const RELOADABLE_MAJOR: u32 = 14;
+/// Interval between attempts to stream while clients wait for the source's last record.
+const CUTOVER_RETRY_MS: u32 = 100;
 
 impl ConfigFiles {
     /// Turns the files of a sealed or streaming standby into those of a standby cluster's member.
@@ -27,7 +29,10 @@ impl ConfigFiles {
             } else {
                 source
             },
-            retry_ms: u32::try_from(plan.retry_ms).unwrap_or(u32::MAX),
+            retry_ms: match restores {
+                true => u32::try_from(plan.retry_ms).unwrap_or(u32::MAX),
+                false => CUTOVER_RETRY_MS,
+            },
         };
         // A parameter that this host rejects must not keep a removed access rule in force.
         self.rules.operator.clone_from(&plan.spec.hba);

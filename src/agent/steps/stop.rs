@@ -145,7 +145,11 @@ async fn await_standbys<RT: Runtime, P: Postmaster, S: Server>(
                 .iter()
                 .any(|w| postmaster.serves(w, target) && w.flush.is_some_and(|f| f >= lsn));
         let waited = server.now().since(started);
-        if reached && (behind.is_empty() || waited >= OTHERS_ACK_TIMEOUT) {
+        // A distant successor that is cut off gets the last record only after a restart.
+        let successors = status.walsenders.iter().filter(|w| postmaster.serves_successor(w));
+        let lacks_successor = successors.map(|w| w.flush).max().is_some_and(|f| f < Some(lsn));
+        let limit = if lacks_successor { TARGET_ACK_TIMEOUT } else { OTHERS_ACK_TIMEOUT };
+        if reached && (behind.is_empty() || waited >= limit) {
             return Ok(behind);
         }
         if waited >= TARGET_ACK_TIMEOUT {

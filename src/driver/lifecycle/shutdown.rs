@@ -99,6 +99,11 @@ impl Postmaster for PgDatabase {
         &self.settings.member
     }
 
+    fn serves_successor(&self, walsender: &Walsender) -> bool {
+        self.known_source().is_some_and(|source| source.stage.is_cutover())
+            && self.settings.keyring.names.served_member(walsender).is_none()
+    }
+
     fn serves(&self, walsender: &Walsender, member: &MemberName) -> bool {
         self.settings.keyring.names.served_member(walsender).as_ref() == Some(member)
     }

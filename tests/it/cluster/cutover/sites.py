@@ -5,6 +5,7 @@ import fcntl
 import json
 import os
 import queue
+import re
 import signal
 import struct
 import threading
@@ -122,7 +123,7 @@ def switchover():
     load.await_writes()
     load.verify(EAST + WEST)
     assert sql(primaries(WEST)[0], "SHOW work_mem") == ["17MB"]
-    alarms = [line for host in EAST + WEST for line in log(host).splitlines() if 'alarm="pending-restart"' in line]
+    alarms = [line for host in EAST + WEST for line in log(host).splitlines() if re.search('alarm="(pending-restart|backup)"', line)]
     assert not alarms, alarms
     assert [restores(host) for host in EAST + WEST] == [0, 0, 1, 1]
     until("the demoted site retains no WAL", lambda: not any(sql(host, "TABLE pg_replication_slots") for host in EAST))
@@ -139,7 +140,7 @@ def switchover():
     assert rows <= set(sql("pg1", "TABLE ledger"))
     for host in WEST:
         run(host, "systemctl enable --now quorate")
-    until("the lost site removes its cluster", lambda: "promotion in east" in attempt("n1", "hactl cluster list")[1])
+    until("the lost site removes its cluster", lambda: "no clusters" in attempt("n1", "hactl status")[1])
     until("one primary is left", lambda: primaries(EAST + WEST) == ["pg1"])
     print(run("pg1", "hactl backup check"))
 
