@@ -268,6 +268,11 @@ pub trait Postmaster: Sync {
     /// Checks whether this walsender serves the walreceiver of `member`.
     fn serves(&self, walsender: &Walsender, member: &MemberName) -> bool;
 
+    /// Checks whether this walsender may serve the source that a running demotion will promote.
+    fn serves_successor(&self, _walsender: &Walsender) -> bool {
+        false
+    }
+
     /// Returns a separate session for checkpoints.
     fn checkpoints(&self) -> Self::Checkpoints;
 
