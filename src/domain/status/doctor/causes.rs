@@ -41,7 +41,13 @@ pub enum Symptom {
 
 impl Symptom {
     pub(super) fn of_error(cause: Cause) -> Self {
-        if cause.error == ErrorClass::DiskFull { Self::WriteError } else { Self::Error }
+        match (cause.kind, cause.error) {
+            // A promotion that crashes on a full disk reports only a closed connection.
+            (_, ErrorClass::DiskFull) | (CauseKind::PromotionFailed, ErrorClass::Other) => {
+                Self::WriteError
+            }
+            _ => Self::Error,
+        }
     }
 }
 

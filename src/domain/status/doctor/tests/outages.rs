@@ -34,6 +34,7 @@ fn each_failed_standby_has_one_cause() {
     let full =
         DiskSpace { free_bytes: 0, total_bytes: 1 << 30, inodes: None, wal_segment_bytes: None };
     case.edit_report("c", |r| r.disks.data = Some(full));
+    case.edit_report("c", |r| r.problems.push("promotion failed: connection closed".into()));
     assert_eq!(case.with_causality(Causality::RootCause), ["member.reports b", "member.space c"]);
 }
 
