@@ -36,7 +36,7 @@ struct Command<'a> {
 
 impl FaultInjector {
     /// Makes the cluster follow its source. After the horizon, finishes any cutover that has left
-    /// both sides without a primary, in the direction that the seed chooses.
+    /// both sides without a primary, trying each direction in turn.
     pub(super) async fn attend_source(self, manager: SourceManager) {
         let command = Command { injector: &self, manager: &manager, run: CommandRun::default() };
         while command.status().is_err() {
@@ -44,20 +44,19 @@ impl FaultInjector {
             _ = command.follow().await;
         }
         exec::sleep(Duration::from_nanos(self.horizon().saturating_sub(exec::now()))).await;
-        for turn in self.0.plan.seed % 2.. {
+        let mut promotes = self.0.plan.seed.is_multiple_of(2);
+        loop {
             exec::sleep(Duration::from_millis(PAUSE_MS_MAX)).await;
             let stage = command.status().map(|(source, _)| source.stage);
             if manager.is_demoted()
                 && matches!(stage, Ok(SourceStage::Following | SourceStage::Released))
             {
-                let result = if turn % 2 == 0 {
-                    command.promote(false).await
-                } else {
-                    command.demote().await
-                };
+                let result =
+                    if promotes { command.promote(false).await } else { command.demote().await };
                 self.0
                     .observer
                     .log_operation(self.0.plan.operations.len(), || format!("rerun: {result:?}"));
+                promotes = !promotes;
             }
         }
     }
