@@ -29,7 +29,7 @@ hactl dsn --root-cert /tmp/ca.crt
 kubectl exec db-0 -- cat /tmp/ca.crt >ca.crt
 verifies db-rw.default.svc.cluster.local ca.crt
 eventually hactl backup now --fast
-hactl backup key >key
+hactl backup key >key.txt
 start_writer fresh "$rw"
 stop_writers "$rw"
 
@@ -57,7 +57,7 @@ step "a copy is restored to a point in time, beside the original"
 target=$(sql "$rw" 'SELECT now()')
 sql "$rw" 'DROP TABLE held'
 eventually hactl backup now --fast
-kubectl create secret generic key --from-file key
+kubectl create secret generic key --from-file key=key.txt
 release=copy
 refuses 'would take over the backups' deploy --values values.yaml --set bootstrap.restore.enabled=true
 cat >copy.yaml <<END

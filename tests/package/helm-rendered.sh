@@ -75,6 +75,8 @@ echo '{apiVersion: v2, name: shop, version: 1.0.0, dependencies: [{name: quorate
 sed -e '1i quorate:' -e 's/^/  /' values.yaml >shop/values.yaml
 prints "$(render)" render
 prints '' render --set quorate.enabled=false
+# With access to the cluster, Helm creates the Secret itself, even in a namespace that does not exist yet.
+mentions 'kind: Secret' render --dry-run=server --namespace new
 refuses 'nothing is mounted' render --set quorate.backup.repository.address=/mnt/backup2
 
 step "install"
