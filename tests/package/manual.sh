@@ -26,7 +26,14 @@ block() {
 cat >"$WORK/reader" <<'END'
 hactl() {
   case " $* " in
-    ' doctor '*) command hactl "$@" || [ $? = 1 ] ;;
+    ' doctor '*)
+      # The members report the effect of the previous command a moment after it returns.
+      until command hactl "$@" >"$WORK/doctor" || [ $? = 1 ]; do
+        cat "$WORK/doctor" >&3
+        [ "$SECONDS" -lt 60 ] || return
+        sleep 1
+      done
+      ;;
     ' psql '* | *' --dry-run '* | *' --check '*) command hactl "$@" ;;
     *) if [[ $(command hactl "$@" -h) = *' --yes '* ]]; then command hactl "$@" --yes; else command hactl "$@"; fi ;;
   esac
@@ -38,11 +45,12 @@ export no_proxy='*'
 major=$(find /usr/lib/postgresql/*/bin/postgres | cut -d / -f 5 | sort -n | tail -n 1)
 
 # Runs a shell block. A sed script replaces its example values: run HOST BLOCK [SED]
+# `|| return` delays the error trap until its output is no longer redirected.
 run() {
   step "$2 on $1"
   local script
   script=$(block "$2" | sed -e "s|/root/|$WORK/|g; s|postgresql/15/|postgresql/$major/|g" -e "${3:-}") || fail "there is no such block"
-  on "$1" env BASH_ENV="$WORK/reader" timeout 600 bash -eu -o pipefail -c "$script" </dev/null >"$WORK/last" 2>&1
+  on "$1" env BASH_ENV="$WORK/reader" timeout 600 bash -eu -o pipefail -c "$script" 3>&2 </dev/null >"$WORK/last" 2>&1 || return
 }
 # Runs an SQL block: run_sql BLOCK PSQL-COMMAND...
 run_sql() {
@@ -50,7 +58,7 @@ run_sql() {
   block "$1" | "${@:2}" -X -v ON_ERROR_STOP=1 >"$WORK/last" 2>&1
 }
 printed() { grep -qE -- "$1" "$WORK/last"; }
-quietly() { "$@" >"$WORK/last" 2>&1; }
+quietly() { "$@" >"$WORK/last" 2>&1 || return; }
 sql() { on n1 hactl psql -- -XAtq -v ON_ERROR_STOP=1 -c "$1"; }
 app_psql() { on n1 env PGPASSWORD=choose-one psql "$@"; }
 # Waits for a primary with this many synchronous standbys.
