@@ -152,14 +152,6 @@ pub(crate) async fn detach(mut context: CommandContext, args: &DetachArgs) -> Re
             format!("run `hactl cluster follow --take-over {}`, or remove the member", member.name),
         ));
     }
-    // A detached owner of the repositories could be promoted without a token.
-    if site.config().uses_repository
-        && site.status.phase() == v1::ClusterPhase::Following
-        && site.status.standby.as_ref().is_none_or(|standby| standby.source.is_empty())
-    {
-        let message = "the other cluster has not taken over the backup repositories";
-        return Err(Failure::refused(message, "finish the switchover first"));
-    }
     let request = site.request(v1::SourceAction::Detach);
     site.send(v1::ChangeSourceRequest { dry_run: true, ..request.clone() }).await?;
     args.consent.ask("Detach the source? `hactl cluster demote` can no longer return to it.")?;

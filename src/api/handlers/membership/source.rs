@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate_domain::member::data_identity::DurableLsn;
+use quorate_domain::member::standby_cluster::StandbyCluster;
 use quorate_domain::state::command::Change;
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::live_status::LiveStatus;
@@ -47,7 +48,7 @@ impl Operations {
             now: view.now,
         };
         let step = parse_step(&request, &live)?;
-        let readiness = check_readiness(&step, &live);
+        let readiness = check_readiness(&step, request.unconfirmed, &live);
         let expect_round = request.expect_round;
         let change = Change::Source(Box::new(SourceChange { expect_round, step, by }));
         let command = Command { cluster: cluster.clone(), at: self.source.wall(), change };
@@ -148,11 +149,25 @@ fn parse_step(
     })
 }
 
-/// Refuses a step that would pause writes while replay is behind.
-fn check_readiness(step: &SourceStep, live: &LiveStatus<'_>) -> Result<(), SourceRefusal> {
+/// Refuses a step that the members' reports do not support.
+fn check_readiness(
+    step: &SourceStep,
+    unconfirmed: bool,
+    live: &LiveStatus<'_>,
+) -> Result<(), SourceRefusal> {
     match step {
         SourceStep::Hold { after, .. } => live.check_hold(*after),
-        SourceStep::Demote { unconfirmed, .. } => live.check_demotion(*unconfirmed),
+        SourceStep::Demote { .. } => live.check_demotion(unconfirmed),
+        // A detached owner of the repositories could be promoted without a token.
+        SourceStep::Detach
+            if !unconfirmed
+                && live.state.may_return_to_repository()
+                && StandbyCluster::from_status(live)
+                    .is_none_or(|standby| standby.source.is_empty()) =>
+        {
+            let stage = "may still own the backup repositories; finish the switchover first";
+            Err(SourceRefusal::WrongStage { stage: stage.to_owned() })
+        }
         _ => Ok(()),
     }
 }

@@ -68,6 +68,8 @@ pub(crate) async fn detach(client: &mut Client, cluster: &str) -> Result<(), Err
         cluster: cluster.to_owned(),
         expect_round: source.round,
         action: v1::SourceAction::Detach.into(),
+        // The callers check the ownership of the repositories themselves.
+        unconfirmed: true,
         ..Default::default()
     };
     client.change_source(request).await?;
