@@ -15,7 +15,7 @@ pub(crate) mod patroni_api;
 pub(crate) mod promote;
 mod quorate;
 mod servers;
-mod site;
+mod side;
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ use crate::CommandContext;
 use crate::confirm::Consent;
 use crate::failure::Failure;
 use crate::render::output::{self, Format};
-use site::Site;
+use side::CutoverSide;
 
 /// Default time for each wait of a cutover during which clients are served.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
@@ -89,14 +89,14 @@ async fn find_source(
     node_file: &std::path::Path,
     options: &CutoverOptions,
     has_command: bool,
-) -> Result<Option<(Site, SourceKind)>, Failure> {
+) -> Result<Option<(CutoverSide, SourceKind)>, Failure> {
     let members =
         quorate_config::Config::load(node_file).map(|node| node.members).unwrap_or_default();
     let local = members.first().filter(|first| members.iter().all(|m| m.cluster == first.cluster));
     let local = local.map(|member| member.cluster.to_string());
     let name = name.map(str::to_owned).or(context.cluster.clone()).or(local);
     let is_explicit = has_command || options.source_config.is_some();
-    let site = match Site::open(context, name.as_deref()).await {
+    let side = match CutoverSide::open(context, name.as_deref()).await {
         // A cutover through a repository removes the cluster for a while.
         Err(
             Failure::Client(quorate_client::Error::Refused(_))
@@ -105,17 +105,17 @@ async fn find_source(
         ) if !is_explicit => {
             return Ok(None);
         }
-        site => site?,
+        side => side?,
     };
-    let kind = SourceKind::of(&site.config());
+    let kind = SourceKind::of(&side.config());
     let misplaced =
         |what: &str| Err(Failure::Usage(format!("{what} does not apply to this cluster's source")));
     match (kind, &options.source_config) {
         _ if has_command && kind != Some(SourceKind::Command) => misplaced("a shell command"),
-        (None | Some(SourceKind::Quorate), Some(_)) => Ok(Some((site, SourceKind::Quorate))),
+        (None | Some(SourceKind::Quorate), Some(_)) => Ok(Some((side, SourceKind::Quorate))),
         (_, Some(_)) => misplaced("--source-config"),
-        (_, None) if site.config().uses_repository => Ok(None),
-        (kind, None) => Ok(kind.map(|kind| (site, kind))),
+        (_, None) if side.config().uses_repository => Ok(None),
+        (kind, None) => Ok(kind.map(|kind| (side, kind))),
     }
 }
 
@@ -128,9 +128,9 @@ struct CutoverOutput<'a> {
     source: v1::Source,
 }
 
-fn print_result(format: Format, site: &Site, text: &str) -> Result<(), Failure> {
-    let (cluster, member) = (site.name(), site.status.primary.as_str());
-    let result = CutoverOutput { cluster, member, source: site.source() };
+fn print_result(format: Format, side: &CutoverSide, text: &str) -> Result<(), Failure> {
+    let (cluster, member) = (side.name(), side.status.primary.as_str());
+    let result = CutoverOutput { cluster, member, source: side.source() };
     output::value(format, &result, || format!("cluster {cluster} {text}"))
 }
 
@@ -145,17 +145,17 @@ pub(crate) struct DetachArgs {
 
 pub(crate) async fn detach(mut context: CommandContext, args: &DetachArgs) -> Result<(), Failure> {
     args.consent.require_promptable()?;
-    let mut site = Site::open(&mut context, args.name.as_deref()).await?;
-    if let Some(member) = site.status.members.iter().find(|member| site.is_sources(member)) {
+    let mut side = CutoverSide::open(&mut context, args.name.as_deref()).await?;
+    if let Some(member) = side.status.members.iter().find(|member| side.is_sources(member)) {
         return Err(Failure::refused(
             format!("the data directory of {} still belongs to the source", member.name),
             format!("run `hactl cluster follow --take-over {}`, or remove the member", member.name),
         ));
     }
-    let request = site.request(v1::SourceAction::Detach);
-    site.send(v1::ChangeSourceRequest { dry_run: true, ..request.clone() }).await?;
+    let request = side.request(v1::SourceAction::Detach);
+    side.send(v1::ChangeSourceRequest { dry_run: true, ..request.clone() }).await?;
     args.consent.ask("Detach the source? `hactl cluster demote` can no longer return to it.")?;
-    site.send(request).await?;
-    site.refresh().await?;
-    print_result(context.format, &site, "no longer monitors its source or retains WAL for it")
+    side.send(request).await?;
+    side.refresh().await?;
+    print_result(context.format, &side, "no longer monitors its source or retains WAL for it")
 }

@@ -6,7 +6,7 @@ use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::source::inventory::Inventory;
 
 use super::servers::{LocalMember, Server, Servers};
-use super::site::Site;
+use super::side::CutoverSide;
 use crate::failure::Failure;
 
 /// Maximum number of objects that a message names.
@@ -97,11 +97,11 @@ pub(super) async fn local_host(
 /// Compares the collations and extensions of each streaming member with the source's.
 pub(super) async fn members(
     local: &LocalMember,
-    site: &Site,
+    side: &CutoverSide,
     source: &Inventory,
 ) -> Result<Vec<String>, Failure> {
     let mut problems = Vec::new();
-    for member in site.own_members().filter(|member| member.streaming) {
+    for member in side.own_members().filter(|member| member.streaming) {
         let own = local.connect(&member.address).await?.session.inventory().await?;
         problems.extend(source.problems_of(&own).iter().map(|p| format!("{}: {p}", member.name)));
     }

@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use super::import::{self, CHECKSUM_KEY, Preview};
 use super::patroni::{self, Patroni};
 use super::servers::{LocalMember, Server, Servers};
-use super::site::{Site, parse_address};
+use super::side::{CutoverSide, parse_address};
 use super::{KIND_KEY, SourceKind, checks, print_result, quorate};
 use crate::CommandContext;
 use crate::confirm::Consent;
@@ -63,7 +63,7 @@ pub(crate) struct FollowArgs {
 struct Setup {
     config: v1::SourceConfig,
     patroni: Option<Patroni>,
-    quorate: Option<Site>,
+    quorate: Option<CutoverSide>,
     preview: Preview,
 }
 
@@ -75,27 +75,27 @@ pub(crate) async fn run(mut context: CommandContext, args: &FollowArgs) -> Resul
     let copy_timeout = context.timeout;
     context.timeout = copy_timeout.min(crate::OPERATION_TIMEOUT);
     crate::operate::clusters::await_cluster(&mut context).await;
-    let mut site = Site::open(&mut context, args.name.as_deref()).await?;
-    let local = LocalMember::load(&args.config, site.name())?;
+    let mut side = CutoverSide::open(&mut context, args.name.as_deref()).await?;
+    let local = LocalMember::load(&args.config, side.name())?;
     if !args.take_over.is_empty() {
-        site.timeout = copy_timeout;
-        return take_over(site, &local, args).await;
+        side.timeout = copy_timeout;
+        return take_over(side, &local, args).await;
     }
-    site.wait_for("all members to register", |site| {
-        let has = |name: &String| site.status.members.iter().any(|member| member.name == *name);
-        !site.status.system_id.is_empty() || local.bootstrap_members.iter().all(has)
+    side.wait_for("all members to register", |side| {
+        let has = |name: &String| side.status.members.iter().any(|member| member.name == *name);
+        !side.status.system_id.is_empty() || local.bootstrap_members.iter().all(has)
     })
     .await?;
-    let mut setup = Setup::discover(&context, &site, &local, args).await?;
-    let servers = Servers::connect(&local, &site, &setup.config.addresses).await?;
-    if site.status.source.is_none() {
+    let mut setup = Setup::discover(&context, &side, &local, args).await?;
+    let servers = Servers::connect(&local, &side, &setup.config.addresses).await?;
+    if side.status.source.is_none() {
         servers.require_all()?;
     }
     setup.preview.warnings.extend(servers.errors.iter().cloned());
-    let (mut spec, revision) = site.spec().await?;
+    let (mut spec, revision) = side.spec().await?;
     let mut inventory = None;
     if let Some(primary) = servers.primary() {
-        setup.import(&site, &local, &servers, primary, &mut spec).await?;
+        setup.import(&side, &local, &servers, primary, &mut spec).await?;
         let found = inventory.insert(primary.session.inventory().await?);
         let Preview { problems, warnings, .. } = &mut setup.preview;
         problems.extend(checks::wildcard_standbys(&servers).await?);
@@ -103,7 +103,7 @@ pub(crate) async fn run(mut context: CommandContext, args: &FollowArgs) -> Resul
             checks::local_host(&local, primary.state.major, found, &spec.parameters).await?,
         );
         warnings.extend(checks::losses(found, false));
-    } else if site.status.source.is_none() {
+    } else if side.status.source.is_none() {
         return Err(Failure::refused("the source has no primary", "list all of its servers"));
     }
     if args.dry_run {
@@ -116,37 +116,37 @@ pub(crate) async fn run(mut context: CommandContext, args: &FollowArgs) -> Resul
     args.consent.ask(&format!("Follow {addresses}, and add roles and pg_hba.conf rules there?"))?;
 
     let found = servers.reached.first().map(|server| server.state.system_id.to_string());
-    let mut request = site.request(SourceAction::Configure);
+    let mut request = side.request(SourceAction::Configure);
     request.config = Some(setup.config.clone());
     if setup.config.uses_repository {
-        request.take_over = site.status.members.iter().map(|member| member.name.clone()).collect();
+        request.take_over = side.status.members.iter().map(|member| member.name.clone()).collect();
     }
-    request.system_id = found.unwrap_or(site.status.system_id.clone());
-    site.await_ready(&request).await?;
-    setup.admit(&site, &local, &servers).await?;
-    site.update_spec(&spec, revision).await?;
-    site.send(request).await?;
-    site.refresh().await?;
+    request.system_id = found.unwrap_or(side.status.system_id.clone());
+    side.await_ready(&request).await?;
+    setup.admit(&side, &local, &servers).await?;
+    side.update_spec(&spec, revision).await?;
+    side.send(request).await?;
+    side.refresh().await?;
     if let Some(inventory) = inventory.filter(|_| !args.no_wait) {
-        site.timeout = copy_timeout;
-        site.wait_for("the members to stream; see `hactl status`", |site| {
-            !site.source().primary.is_empty() && site.own_members().all(|member| member.streaming)
+        side.timeout = copy_timeout;
+        side.wait_for("the members to stream; see `hactl status`", |side| {
+            !side.source().primary.is_empty() && side.own_members().all(|member| member.streaming)
         })
         .await?;
-        checks::refuse_any(&checks::members(&local, &site, &inventory).await?)?;
+        checks::refuse_any(&checks::members(&local, &side, &inventory).await?)?;
     }
-    print_result(context.format, &site, &format!("has the source {addresses}"))
+    print_result(context.format, &side, &format!("has the source {addresses}"))
 }
 
 impl Setup {
     /// Finds the source's servers. Without an option, it is the source that the cluster has.
     async fn discover(
         context: &CommandContext,
-        site: &Site,
+        side: &CutoverSide,
         local: &LocalMember,
         args: &FollowArgs,
     ) -> Result<Self, Failure> {
-        let mut config = site.config();
+        let mut config = side.config();
         let kind = match (&args.from_patroni, &args.source_config, &args.from[..]) {
             (Some(_), ..) => SourceKind::Patroni,
             (_, Some(_), _) => SourceKind::Quorate,
@@ -157,7 +157,7 @@ impl Setup {
         };
         config.manager.insert(KIND_KEY.to_owned(), kind.name().to_owned());
         REPLICATION_USER.clone_into(&mut config.user);
-        config.uses_repository |= kind == SourceKind::Quorate && site.status.standby.is_some();
+        config.uses_repository |= kind == SourceKind::Quorate && side.status.standby.is_some();
         let node = quorate_config::Config::load(&local.file).ok();
         let files = node.map(|node| ReplayFiles::in_dir(&node.member_state_dir(&local.config)));
         if !config.uses_repository && files.is_some_and(|f| matches!(f.read_plan(), Ok(Some(_)))) {
@@ -172,15 +172,15 @@ impl Setup {
             SourceKind::Patroni => {
                 let (url, file) = (args.from_patroni.as_deref(), args.patroni_config.as_deref());
                 let found = patroni.insert(Patroni::open(url, &config, local, file).await?);
-                found.describe(site, &mut config);
-                preview.problems = found.problems(site, &config).await;
+                found.describe(side, &mut config);
+                preview.problems = found.problems(side, &config).await;
             }
             SourceKind::Quorate => {
                 let found = quorate
-                    .insert(quorate::open(context, site, args.source_config.as_deref()).await?);
+                    .insert(quorate::open(context, side, args.source_config.as_deref()).await?);
                 config.addresses =
                     found.own_members().map(|member| member.address.clone()).collect();
-                config.user = quorate::role_of(site);
+                config.user = quorate::role_of(side);
             }
             SourceKind::Command if args.from.is_empty() => {}
             SourceKind::Command => {
@@ -196,15 +196,15 @@ impl Setup {
     /// Merges the source's configuration into `spec`.
     async fn import(
         &mut self,
-        site: &Site,
+        side: &CutoverSide,
         local: &LocalMember,
         servers: &Servers,
         primary: &Server,
         spec: &mut ClusterSpec,
     ) -> Result<(), Failure> {
         let (before, address) = (spec.clone(), &primary.session.address);
-        if site.status.phase() == v1::ClusterPhase::Running {
-            let message = format!("both {address} and cluster {} accept writes", site.name());
+        if side.status.phase() == v1::ClusterPhase::Running {
+            let message = format!("both {address} and cluster {} accept writes", side.name());
             return Err(Failure::refused(message, "stop one of them"));
         }
         if let Some(other) = &mut self.quorate {
@@ -222,7 +222,7 @@ impl Setup {
             // Our passwords for the internal roles would lock its own members out.
             return Err(Failure::refused(format!("Quorate runs {address}"), "use --source-config"));
         } else {
-            self.import_foreign(site, local, servers, primary, spec).await?;
+            self.import_foreign(side, local, servers, primary, spec).await?;
         }
         if spec
             .parameters
@@ -240,7 +240,7 @@ impl Setup {
 
     async fn import_foreign(
         &mut self,
-        site: &Site,
+        side: &CutoverSide,
         local: &LocalMember,
         servers: &Servers,
         primary: &Server,
@@ -268,7 +268,7 @@ impl Setup {
             preview.problems.push(text.to_owned());
         }
         let shares_hosts =
-            site.status.members.iter().any(|m| self.config.addresses.contains(&m.address));
+            side.status.members.iter().any(|m| self.config.addresses.contains(&m.address));
         if shares_hosts && data.source.write_quorum > 0 {
             let effect =
                 if data.source.write_quorum_min > 0 { "BLOCK" } else { "are asynchronous" };
@@ -287,22 +287,22 @@ impl Setup {
     /// Creates the roles and access rules on the source.
     async fn admit(
         &mut self,
-        site: &Site,
+        side: &CutoverSide,
         local: &LocalMember,
         servers: &Servers,
     ) -> Result<(), Failure> {
         if let Some(Server { session, .. }) = servers.primary() {
             match &mut self.quorate {
-                Some(other) => quorate::prepare(other, session, site).await?,
+                Some(other) => quorate::prepare(other, session, side).await?,
                 None => session.create_internal_roles(&local.credentials).await?,
             }
             let verifier = local.credentials.replication.password().verifier();
             session.create_follower_role(&self.config.user, &verifier).await?;
         }
         if self.quorate.is_none() {
-            let rules = servers.admit(site, &self.config).await?;
+            let rules = servers.admit(side, &self.config).await?;
             if let Some(patroni) = &mut self.patroni {
-                patroni.admit(site, SLOT_PREFIX, &rules).await?;
+                patroni.admit(side, SLOT_PREFIX, &rules).await?;
             }
         }
         Ok(())
@@ -310,9 +310,13 @@ impl Setup {
 }
 
 /// Hands the data directories of stopped standbys to the members on their hosts.
-async fn take_over(mut site: Site, local: &LocalMember, args: &FollowArgs) -> Result<(), Failure> {
-    let (source, config) = (site.source(), site.config());
-    let has_primary = match site.stage() {
+async fn take_over(
+    mut side: CutoverSide,
+    local: &LocalMember,
+    args: &FollowArgs,
+) -> Result<(), Failure> {
+    let (source, config) = (side.source(), side.config());
+    let has_primary = match side.stage() {
         SourceStage::Following => source.servers.iter().any(|server| server.is_primary),
         SourceStage::Promoted => true,
         _ => false,
@@ -324,9 +328,9 @@ async fn take_over(mut site: Site, local: &LocalMember, args: &FollowArgs) -> Re
     let new: Vec<_> =
         args.take_over.iter().filter(|name| !source.taken_over.contains(name)).collect();
     for name in &new {
-        let member = site.status.members.iter().find(|member| member.name == **name);
+        let member = side.status.members.iter().find(|member| member.name == **name);
         let member = member.ok_or_else(|| Failure::Usage(format!("there is no member {name}")))?;
-        if site.stage() == SourceStage::Following && member.address == source.primary {
+        if side.stage() == SourceStage::Following && member.address == source.primary {
             let hint = "take it over after `hactl cluster promote`";
             return Err(Failure::refused(format!("{name} has the source's primary"), hint));
         }
@@ -339,22 +343,22 @@ async fn take_over(mut site: Site, local: &LocalMember, args: &FollowArgs) -> Re
     }
     let names = args.take_over.join(", ");
     if args.dry_run {
-        return print_result(site.format, &site, &format!("would take over the data of {names}"));
+        return print_result(side.format, &side, &format!("would take over the data of {names}"));
     }
     if !new.is_empty() {
         args.consent
             .ask(&format!("Take over the data of {names}? Nothing else may start it again."))?;
-        let mut request = site.request(SourceAction::Configure);
+        let mut request = side.request(SourceAction::Configure);
         (request.config, request.take_over) = (Some(config), args.take_over.clone());
-        request.system_id.clone_from(&site.status.system_id);
-        site.send(request).await?;
+        request.system_id.clone_from(&side.status.system_id);
+        side.send(request).await?;
     }
-    site.wait_for(&format!("{names} to stream"), |site| {
-        let mut taken = site.status.members.iter().filter(|m| args.take_over.contains(&m.name));
-        args.no_wait || taken.all(|member| member.streaming || member.name == site.status.primary)
+    side.wait_for(&format!("{names} to stream"), |side| {
+        let mut taken = side.status.members.iter().filter(|m| args.take_over.contains(&m.name));
+        args.no_wait || taken.all(|member| member.streaming || member.name == side.status.primary)
     })
     .await?;
-    let members = &site.status.members;
+    let members = &side.status.members;
     for taken in members.iter().filter(|m| m.streaming && args.take_over.contains(&m.name)) {
         // Patroni keeps a slot for each member on its standbys too. Nothing advances them now.
         let session = local.connect(&taken.address).await?.session;
@@ -363,7 +367,7 @@ async fn take_over(mut site: Site, local: &LocalMember, args: &FollowArgs) -> Re
             session.drop_unused_slot(&format!("{SLOT_PREFIX}{slot}")).await?;
         }
     }
-    print_result(site.format, &site, &format!("has taken over the data of {names}"))
+    print_result(side.format, &side, &format!("has taken over the data of {names}"))
 }
 
 /// Only a refused connection proves that nothing listens.

@@ -2,7 +2,7 @@
 
 use super::patroni::Patroni;
 use super::servers::{LocalMember, Servers};
-use super::site::Site;
+use super::side::CutoverSide;
 use super::{CutoverOptions, SourceKind, checks};
 use crate::failure::Failure;
 
@@ -15,7 +15,7 @@ pub(super) enum Manager {
 impl Manager {
     /// Fails unless the source is ready for a cutover.
     pub async fn open(
-        site: &Site,
+        side: &CutoverSide,
         local: &LocalMember,
         kind: SourceKind,
         options: &CutoverOptions,
@@ -26,18 +26,18 @@ impl Manager {
             let missing = || Failure::Usage(format!("this source needs {option}"));
             return Ok(Self::Command(option, line.ok_or_else(missing)?));
         }
-        let (config, file) = (site.config(), options.patroni_config.as_deref());
+        let (config, file) = (side.config(), options.patroni_config.as_deref());
         let patroni = Patroni::open(None, &config, local, file).await?;
-        checks::refuse_any(&patroni.problems(site, &config).await)?;
+        checks::refuse_any(&patroni.problems(side, &config).await)?;
         Ok(Self::Patroni(patroni))
     }
 
     /// Restores the members' access, which a restart or a new member may have left incomplete.
-    pub async fn admit(&mut self, site: &Site, servers: &Servers) -> Result<(), Failure> {
-        let config = site.config();
-        let rules = servers.admit(site, &config).await?;
+    pub async fn admit(&mut self, side: &CutoverSide, servers: &Servers) -> Result<(), Failure> {
+        let config = side.config();
+        let rules = servers.admit(side, &config).await?;
         match self {
-            Self::Patroni(patroni) => patroni.admit(site, &config.slot_prefix, &rules).await,
+            Self::Patroni(patroni) => patroni.admit(side, &config.slot_prefix, &rules).await,
             Self::Command(..) => Ok(()),
         }
     }

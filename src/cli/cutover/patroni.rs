@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::patroni_api::{ApiCredentials, PatroniApi, parse_url, read_yaml, text};
 use super::servers::LocalMember;
-use super::site::{Site, parse_address};
+use super::side::{CutoverSide, parse_address};
 use crate::failure::Failure;
 
 /// Prefix of the keys in `SourceConfig.manager` that have the API URL of each server address.
@@ -144,30 +144,30 @@ impl Patroni {
     }
 
     /// Returns the members, except those that were taken over. Patroni lists them until their TTL ends.
-    fn remaining<'a>(&'a self, site: &'a Site) -> impl Iterator<Item = &'a PatroniMember> {
-        let taken = site.source().taken_over;
+    fn remaining<'a>(&'a self, side: &'a CutoverSide) -> impl Iterator<Item = &'a PatroniMember> {
+        let taken = side.source().taken_over;
         self.members.iter().filter(move |listed| {
             let is_taken =
                 |own: &v1::Member| own.address == listed.address && taken.contains(&own.name);
-            !site.status.members.iter().any(is_taken)
+            !side.status.members.iter().any(is_taken)
         })
     }
 
     /// Records the members in `config`. A server that shares a member's address stays listed until it
     /// is taken over.
-    pub fn describe(&self, site: &Site, config: &mut v1::SourceConfig) {
-        config.addresses.retain(|at| site.status.members.iter().any(|own| own.address == *at));
-        for PatroniMember { address, url, .. } in self.remaining(site) {
+    pub fn describe(&self, side: &CutoverSide, config: &mut v1::SourceConfig) {
+        config.addresses.retain(|at| side.status.members.iter().any(|own| own.address == *at));
+        for PatroniMember { address, url, .. } in self.remaining(side) {
             config.manager.insert(format!("{URL_PREFIX}{address}"), url.to_string());
             config.addresses.push(address.clone());
         }
     }
 
     /// Lists the reasons why a cutover would fail, or would not be safe.
-    pub async fn problems(&self, site: &Site, config: &v1::SourceConfig) -> Vec<String> {
+    pub async fn problems(&self, side: &CutoverSide, config: &v1::SourceConfig) -> Vec<String> {
         let mut found =
             Vec::from_iter(self.require_active().err().map(|failure| failure.summary()));
-        for member in self.remaining(site) {
+        for member in self.remaining(side) {
             let address = &member.address;
             if !config.addresses.contains(address) {
                 found.push(format!(
@@ -188,7 +188,7 @@ impl Patroni {
             );
         }
         let upstream = &self.config["standby_cluster"];
-        let own = site.own_addresses().unwrap_or_default();
+        let own = side.own_addresses().unwrap_or_default();
         let hosts = upstream["host"].as_str().unwrap_or_default();
         let is_ours = upstream["primary_slot_name"] == source_name().slot_name()
             && hosts.split(',').any(|host| own.iter().any(|address| address.host() == host));
@@ -214,7 +214,7 @@ impl Patroni {
     /// proves, before any pause, that we may change its configuration.
     pub async fn admit(
         &mut self,
-        site: &Site,
+        side: &CutoverSide,
         prefix: &str,
         rules: &[String],
     ) -> Result<(), Failure> {
@@ -224,7 +224,7 @@ impl Patroni {
             ..Default::default()
         };
         let slots =
-            site.status.members.iter().filter_map(|m| naming.slot_name(&m.name.parse().ok()?));
+            side.status.members.iter().filter_map(|m| naming.slot_name(&m.name.parse().ok()?));
         let slots = slots.map(|name| json!({"name": name, "type": "physical"}));
         let mut patch = json!({"ignore_slots": prepended(slots, &self.config["ignore_slots"])});
         if self.has_dynamic_rules() {

@@ -8,7 +8,7 @@ use super::import::{self, CHECKSUM_KEY};
 use super::manager::Manager;
 use super::patroni::Patroni;
 use super::servers::{LocalMember, Server, Servers};
-use super::site::Site;
+use super::side::CutoverSide;
 use super::{CutoverOptions, SourceKind, checks, command, find_source, print_result, quorate};
 use crate::CommandContext;
 use crate::failure::Failure;
@@ -43,7 +43,7 @@ pub(crate) async fn run(mut context: CommandContext, args: &PromoteArgs) -> Resu
     let PromoteArgs { common, stop_command, options } = args;
     let (name, file) = (common.name.as_deref(), &common.file.config);
     let found = find_source(&mut context, name, file, options, stop_command.is_some()).await?;
-    let Some((mut site, kind)) = found else {
+    let Some((mut side, kind)) = found else {
         return standby_cluster::promote(context, common).await;
     };
     if common.token.is_some() || common.member.is_some() || !common.set.is_empty() {
@@ -53,41 +53,41 @@ pub(crate) async fn run(mut context: CommandContext, args: &PromoteArgs) -> Resu
     }
     let consent = (!common.dry_run).then_some(common.consent);
     consent.as_ref().map_or(Ok(()), |consent| consent.require_promptable())?;
-    let local = LocalMember::load(file, site.name())?;
-    if site.stage() == SourceStage::Fenced && !common.dry_run {
+    let local = LocalMember::load(file, side.name())?;
+    if side.stage() == SourceStage::Fenced && !common.dry_run {
         // The control plane finishes or aborts an interrupted run that got this far.
-        site.wait_for("the promotion in progress", |site| site.stage() != SourceStage::Fenced)
+        side.wait_for("the promotion in progress", |side| side.stage() != SourceStage::Fenced)
             .await?;
     }
-    if site.stage() == SourceStage::Promoted {
-        await_primary(&mut site).await?;
+    if side.stage() == SourceStage::Promoted {
+        await_primary(&mut side).await?;
     } else if common.accept_data_loss {
-        force(&mut site, &local, kind, args).await?;
+        force(&mut side, &local, kind, args).await?;
     } else if kind == SourceKind::Quorate {
-        let mut other = quorate::open(&context, &site, options.source_config.as_deref()).await?;
-        quorate::switch_over([&mut other, &mut site], &local, options, consent).await?;
+        let mut other = quorate::open(&context, &side, options.source_config.as_deref()).await?;
+        quorate::switch_over([&mut other, &mut side], &local, options, consent).await?;
     } else {
-        replace_foreign(&mut site, &local, kind, args).await?;
+        replace_foreign(&mut side, &local, kind, args).await?;
     }
-    let text = match site.primary() {
+    let text = match side.primary() {
         Some(primary) => format!("was promoted: {} is its primary", primary.name),
         None => "would be promoted".to_owned(),
     };
-    print_result(context.format, &site, &text)
+    print_result(context.format, &side, &text)
 }
 
 async fn replace_foreign(
-    site: &mut Site,
+    side: &mut CutoverSide,
     local: &LocalMember,
     kind: SourceKind,
     PromoteArgs { common, stop_command, options }: &PromoteArgs,
 ) -> Result<(), Failure> {
-    let (config, upstream) = (site.config(), site.own_addresses()?);
+    let (config, upstream) = (side.config(), side.own_addresses()?);
     let mut manager =
-        Manager::open(site, local, kind, options, ("--stop-command", stop_command)).await?;
-    let servers = Servers::connect(local, site, &config.addresses).await?;
+        Manager::open(side, local, kind, options, ("--stop-command", stop_command)).await?;
+    let servers = Servers::connect(local, side, &config.addresses).await?;
     // Without a primary, this continues a cutover that has passed the checks.
-    if servers.primary().is_none() && site.source().servers.iter().any(|server| server.is_primary) {
+    if servers.primary().is_none() && side.source().servers.iter().any(|server| server.is_primary) {
         servers.require_all()?;
     }
     if let Manager::Patroni(patroni) = &manager
@@ -100,19 +100,19 @@ async fn replace_foreign(
         ));
     }
     if !common.dry_run {
-        manager.admit(site, &servers).await?;
+        manager.admit(side, &servers).await?;
     }
-    await_members(site, options, common.dry_run).await?;
+    await_members(side, options, common.dry_run).await?;
     if let Some(primary) = servers.primary() {
-        check_primary(site, local, primary, options).await?;
+        check_primary(side, local, primary, options).await?;
     }
     if common.dry_run {
         return Ok(());
     }
-    common.consent.ask(&format!("Demote the source, and promote cluster {}?", site.name()))?;
+    common.consent.ask(&format!("Demote the source, and promote cluster {}?", side.name()))?;
     let primary = servers.primary().map(|server| &*server.session);
     if let Some(primary) = primary {
-        let limits = missing_limits(site, local, primary).await?;
+        let limits = missing_limits(side, local, primary).await?;
         match &mut manager {
             Manager::Patroni(patroni) => patroni.set_parameters(&limits).await?,
             Manager::Command(..) => {
@@ -127,15 +127,15 @@ async fn replace_foreign(
             }
         }
         // The second one writes what was changed during the first.
-        primary.checkpoint(site.timeout).await?;
-        primary.checkpoint(site.timeout).await?;
+        primary.checkpoint(side.timeout).await?;
+        primary.checkpoint(side.timeout).await?;
     }
     // A command may merely stop or restart the primary, so that must prove to be a standby.
     let trusted = primary.filter(|_| kind == SourceKind::Patroni);
-    cut_over(site, options, trusted, async |site: &Site| {
+    cut_over(side, options, trusted, async |side: &CutoverSide| {
         // A source that has crashed or failed over during the drain is left to recover.
         if let Some(primary) = primary
-            && primary.state().await?.timeline != site.status.epoch
+            && primary.state().await?.timeline != side.status.epoch
         {
             return Err(Failure::refused("the source has changed its timeline", ""));
         }
@@ -149,16 +149,16 @@ async fn replace_foreign(
 }
 
 async fn check_primary(
-    site: &Site,
+    side: &CutoverSide,
     local: &LocalMember,
     primary: &Server,
     options: &CutoverOptions,
 ) -> Result<(), Failure> {
     let inventory = primary.session.inventory().await?;
     let mut problems = checks::losses(&inventory, options.discard_unlogged);
-    problems.extend(checks::members(local, site, &inventory).await?);
+    problems.extend(checks::members(local, side, &inventory).await?);
     let checksum = import::checksum(&import::read(local, primary).await?);
-    if site.config().manager.get(CHECKSUM_KEY) != Some(&checksum) {
+    if side.config().manager.get(CHECKSUM_KEY) != Some(&checksum) {
         let text = "the source's parameters or access rules have changed since their import; run \
                     `hactl cluster follow` again";
         problems.push(text.to_owned());
@@ -168,12 +168,12 @@ async fn check_primary(
 
 /// Returns the parameters that the source must raise to follow the cluster.
 async fn missing_limits(
-    site: &Site,
+    side: &CutoverSide,
     local: &LocalMember,
     primary: &SourceSession,
 ) -> Result<Vec<(&'static str, u64)>, Failure> {
     let mut missing = Vec::new();
-    let Some(member) = site.own_members().find(|member| member.streaming) else {
+    let Some(member) = side.own_members().find(|member| member.streaming) else {
         return Ok(missing);
     };
     let member = local.connect(&member.address).await?.session;
@@ -185,17 +185,17 @@ async fn missing_limits(
     Ok(missing)
 }
 
-fn hold_request(site: &Site, options: &CutoverOptions) -> v1::ChangeSourceRequest {
-    v1::ChangeSourceRequest { timeout_ms: options.timeout_ms(), ..site.request(SourceAction::Hold) }
+fn hold_request(side: &CutoverSide, options: &CutoverOptions) -> v1::ChangeSourceRequest {
+    v1::ChangeSourceRequest { timeout_ms: options.timeout_ms(), ..side.request(SourceAction::Hold) }
 }
 
 /// Waits until enough members have caught up. A dry run fails instead.
 pub(super) async fn await_members(
-    site: &mut Site,
+    side: &mut CutoverSide,
     options: &CutoverOptions,
     dry_run: bool,
 ) -> Result<(), Failure> {
-    site.await_ready(&v1::ChangeSourceRequest { dry_run, ..hold_request(site, options) }).await
+    side.await_ready(&v1::ChangeSourceRequest { dry_run, ..hold_request(side, options) }).await
 }
 
 /// Holds the proxies' clients, demotes the source, and waits for the cluster's primary. `demote`
@@ -204,29 +204,29 @@ pub(super) async fn await_members(
 /// With a session on the source's `primary`, its next shutdown checkpoint suffices. Otherwise the
 /// control plane also waits until it answers as a standby, which takes Patroni several seconds.
 pub(super) async fn cut_over(
-    site: &mut Site,
+    side: &mut CutoverSide,
     options: &CutoverOptions,
     primary: Option<&SourceSession>,
-    demote: impl AsyncFnOnce(&Site) -> Result<(String, u64), Failure>,
+    demote: impl AsyncFnOnce(&CutoverSide) -> Result<(String, u64), Failure>,
 ) -> Result<(), Failure> {
-    await_members(site, options, false).await?;
-    let mut hold = hold_request(site, options);
+    await_members(side, options, false).await?;
+    let mut hold = hold_request(side, options);
     if let Some(primary) = primary {
         let state = primary.state().await?;
         (hold.lsn, hold.timeline) = (state.lsn.to_string(), state.timeline);
     }
-    let mut expect_round = site.send(hold).await.map_err(|failure| {
+    let mut expect_round = side.send(hold).await.map_err(|failure| {
         let hint = "the source was not changed, and proxies release their clients after --max-pause; \
                     run the command again";
         Failure::refused(failure.summary(), hint)
     })?;
-    let step = |action| v1::ChangeSourceRequest { expect_round, ..site.request(action) };
+    let step = |action| v1::ChangeSourceRequest { expect_round, ..side.request(action) };
     let (abort, mut confirm) = (step(SourceAction::Abort), step(SourceAction::ConfirmFenced));
-    match demote(site).await {
+    match demote(side).await {
         Ok(end) => (confirm.lsn, confirm.timeline) = end,
         Err(failure) => {
             // If this fails too, the control plane aborts at the time limit.
-            _ = site.send(abort).await;
+            _ = side.send(abort).await;
             return Err(Failure::refused(failure.summary(), RESUME_HINT));
         }
     }
@@ -235,67 +235,67 @@ pub(super) async fn cut_over(
         && primary.setting("port").await.is_err()
     {
         output::note("the source's primary has already stopped; waiting until it is a standby")?;
-        let hold = v1::ChangeSourceRequest { expect_round, ..hold_request(site, options) };
-        let held = site.send(hold).await;
+        let hold = v1::ChangeSourceRequest { expect_round, ..hold_request(side, options) };
+        let held = side.send(hold).await;
         expect_round = held.map_err(|failure| Failure::refused(failure.summary(), RESUME_HINT))?;
         confirm.expect_round = expect_round;
     }
     // A step names its round, so it is safe to repeat. The status shows its outcome.
     for _ in 0..3 {
-        if site.send(confirm.clone()).await.is_ok() {
+        if side.send(confirm.clone()).await.is_ok() {
             break;
         }
         // A read waits for the next Raft leader.
-        _ = site.refresh().await;
+        _ = side.refresh().await;
     }
     let mut obstacle = String::new();
-    site.wait_for("the source's last WAL record", |site| {
-        let is_waiting = matches!(site.stage(), SourceStage::Holding | SourceStage::Fenced);
+    side.wait_for("the source's last WAL record", |side| {
+        let is_waiting = matches!(side.stage(), SourceStage::Holding | SourceStage::Fenced);
         if is_waiting || obstacle.is_empty() {
-            obstacle = site.source().waiting_for;
+            obstacle = side.source().waiting_for;
         }
-        !is_waiting && site.source().round > expect_round
+        !is_waiting && side.source().round > expect_round
     })
     .await?;
-    match site.stage() {
-        SourceStage::Promoted => await_primary(site).await,
+    match side.stage() {
+        SourceStage::Promoted => await_primary(side).await,
         _ => Err(Failure::refused(format!("the promotion was aborted: {obstacle}"), RESUME_HINT)),
     }
 }
 
-pub(super) async fn await_primary(site: &mut Site) -> Result<(), Failure> {
-    site.wait_for("the new primary", |site| site.primary().is_some()).await
+pub(super) async fn await_primary(side: &mut CutoverSide) -> Result<(), Failure> {
+    side.wait_for("the new primary", |side| side.primary().is_some()).await
 }
 
 /// Promotes without the source's last record.
 async fn force(
-    site: &mut Site,
+    side: &mut CutoverSide,
     local: &LocalMember,
     kind: SourceKind,
     PromoteArgs { common, options, .. }: &PromoteArgs,
 ) -> Result<(), Failure> {
     // The members may merely be cut off from it.
-    if let Some(primary) = Servers::connect(local, site, &site.config().addresses).await?.primary()
+    if let Some(primary) = Servers::connect(local, side, &side.config().addresses).await?.primary()
     {
         let message = format!("{} of the source accepts writes", primary.session.address);
         return Err(Failure::refused(message, "promote without --accept-data-loss"));
     }
-    let request = site.request(SourceAction::ForcePromote);
-    site.await_ready(&v1::ChangeSourceRequest { dry_run: common.dry_run, ..request.clone() })
+    let request = side.request(SourceAction::ForcePromote);
+    side.await_ready(&v1::ChangeSourceRequest { dry_run: common.dry_run, ..request.clone() })
         .await?;
     if common.dry_run {
         return Ok(());
     }
     let question = "Promote without the source? Commits that no member has received are lost. \
                     Its servers must be down and STAY DOWN, or there will be two primaries.";
-    common.consent.ask_for_name(question, site.name())?;
+    common.consent.ask_for_name(question, side.name())?;
     if kind == SourceKind::Patroni {
         // A Patroni that still runs would elect another primary.
-        match Patroni::open(None, &site.config(), local, options.patroni_config.as_deref()).await {
-            Ok(mut patroni) => patroni.demote(&site.own_addresses()?).await?,
+        match Patroni::open(None, &side.config(), local, options.patroni_config.as_deref()).await {
+            Ok(mut patroni) => patroni.demote(&side.own_addresses()?).await?,
             Err(e) => output::note(&format!("warning: Patroni was not demoted: {}", e.summary()))?,
         }
     }
-    site.send(request).await?;
-    await_primary(site).await
+    side.send(request).await?;
+    await_primary(side).await
 }

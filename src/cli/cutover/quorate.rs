@@ -9,7 +9,7 @@ use quorate_pb::v1::{self, SourceAction, SourceStage};
 use quorate_postgres::source::{SourceSession, access};
 
 use super::servers::LocalMember;
-use super::site::Site;
+use super::side::CutoverSide;
 use super::{CutoverOptions, checks, demote, promote};
 use crate::CommandContext;
 use crate::backup::BackupConfigArgs;
@@ -24,9 +24,9 @@ const SUCCESSOR_KEY: &str = "successor";
 /// Connects to the other control plane.
 pub(super) async fn open(
     context: &CommandContext,
-    own: &Site,
+    own: &CutoverSide,
     file: Option<&Path>,
-) -> Result<Site, Failure> {
+) -> Result<CutoverSide, Failure> {
     let usage =
         || Failure::Usage("--source-config: give a hactl.toml with the source's endpoints".into());
     let file = HactlSettings::read_first(&[file.ok_or_else(usage)?.to_owned()])?;
@@ -35,7 +35,8 @@ pub(super) async fn open(
     }
     let client = settings::client(&file.endpoints, &file, crate::READ_TIMEOUT)?;
     let other =
-        Site::connect(client, file.cluster.unwrap_or(own.name().to_owned()), context).await?;
+        CutoverSide::connect(client, file.cluster.unwrap_or(own.name().to_owned()), context)
+            .await?;
     if role_of(&other) == role_of(own) {
         let message = format!("both control planes are named {}", own.control_plane);
         return Err(Failure::refused(
@@ -53,13 +54,13 @@ pub(super) async fn open(
 
 /// Returns the role with which a site follows another. The internal roles have the passwords of the
 /// site that has the primary.
-pub(super) fn role_of(site: &Site) -> String {
-    let name = site.control_plane.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+pub(super) fn role_of(side: &CutoverSide) -> String {
+    let name = side.control_plane.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
     format!("quorate_site_{name:.50}").to_ascii_lowercase()
 }
 
 /// Adds the rules for the members of `follower`.
-pub(super) async fn admit(spec: &mut ClusterSpec, follower: &Site) -> Result<(), Failure> {
+pub(super) async fn admit(spec: &mut ClusterSpec, follower: &CutoverSide) -> Result<(), Failure> {
     // Without rules, every role may log in with its password, but not for replication.
     if spec.hba.is_empty() {
         spec.hba = quorate_postgres::data_dir::adopt::DEFAULT_RULES.map(str::to_owned).into();
@@ -73,9 +74,9 @@ pub(super) async fn admit(spec: &mut ClusterSpec, follower: &Site) -> Result<(),
 
 /// Lets `follower` connect to `source`, and creates the role for the other direction.
 pub(super) async fn prepare(
-    source: &mut Site,
+    source: &mut CutoverSide,
     primary: &SourceSession,
-    follower: &Site,
+    follower: &CutoverSide,
 ) -> Result<(), Failure> {
     let verifier = primary.password_verifier(REPLICATION_USER).await?.unwrap_or_default();
     primary.create_follower_role(&role_of(source), &verifier).await?;
@@ -90,7 +91,7 @@ pub(super) async fn prepare(
 
 /// Moves the primary role between two sites. `consent` is `None` for a dry run.
 pub(super) async fn switch_over(
-    [old, new]: [&mut Site; 2],
+    [old, new]: [&mut CutoverSide; 2],
     local: &LocalMember,
     options: &CutoverOptions,
     consent: Option<Consent>,
@@ -140,7 +141,7 @@ pub(super) async fn switch_over(
         }
         old.await_ready(&demote::request(old, options)).await?;
     }
-    promote::cut_over(new, options, None, async |new: &Site| {
+    promote::cut_over(new, options, None, async |new: &CutoverSide| {
         demote::release(old, options).await?;
         require_successor(old, new)?;
         Ok((old.source().end_lsn, old.status.epoch))
@@ -149,7 +150,7 @@ pub(super) async fn switch_over(
 }
 
 /// Two standby clusters must not both continue from one demotion.
-fn require_successor(old: &Site, new: &Site) -> Result<(), Failure> {
+fn require_successor(old: &CutoverSide, new: &CutoverSide) -> Result<(), Failure> {
     let is_demoted = matches!(old.stage(), SourceStage::Demoting | SourceStage::Released);
     if is_demoted && old.config().manager.get(SUCCESSOR_KEY) == Some(&new.control_plane) {
         return Ok(());
@@ -162,7 +163,7 @@ fn require_successor(old: &Site, new: &Site) -> Result<(), Failure> {
 }
 
 /// Makes `new` the source of `old`, in the way in which it follows `old` now.
-async fn name_successor(old: &mut Site, new: &Site) -> Result<(), Failure> {
+async fn name_successor(old: &mut CutoverSide, new: &CutoverSide) -> Result<(), Failure> {
     let mut config = new.config();
     config.addresses = new.own_members().map(|member| member.address.clone()).collect();
     config.manager.insert(SUCCESSOR_KEY.to_owned(), new.control_plane.clone());

@@ -9,7 +9,7 @@ use quorate_postgres::auth::credentials::Credentials;
 use quorate_postgres::source::{ServerState, SourceSession, access};
 use quorate_postgres::sql::connection;
 
-use super::site::{Site, parse_address};
+use super::side::{CutoverSide, parse_address};
 use crate::failure::Failure;
 
 const LOGIN_HINT: &str = "the server must admit the superuser postgres from this host, with the \
@@ -77,11 +77,11 @@ impl Servers {
     /// Fails unless the servers that answer have the cluster's data, and at most one is a primary.
     pub async fn connect(
         local: &LocalMember,
-        site: &Site,
+        side: &CutoverSide,
         addresses: &[String],
     ) -> Result<Self, Failure> {
         let mut all = Self { reached: Vec::new(), errors: Vec::new() };
-        let mut expected = Some(site.status.system_id.clone()).filter(|id| !id.is_empty());
+        let mut expected = Some(side.status.system_id.clone()).filter(|id| !id.is_empty());
         for address in addresses {
             let server = match local.connect(address).await {
                 Ok(server) => server,
@@ -121,10 +121,10 @@ impl Servers {
     /// Adds the members' rules wherever they are missing, and returns them.
     pub async fn admit(
         &self,
-        site: &Site,
+        side: &CutoverSide,
         config: &v1::SourceConfig,
     ) -> Result<Vec<String>, Failure> {
-        let ips = site.member_ips().await?;
+        let ips = side.member_ips().await?;
         let rules = access::member_rules(&config.user, &ips, config.encryption_required);
         for Server { session, .. } in &self.reached {
             session.prepend_rules(&rules).await.map_err(|error| {

@@ -21,17 +21,17 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A cluster and the client of its control plane.
-pub(super) struct Site {
+pub(super) struct CutoverSide {
     pub client: Client,
     pub control_plane: String,
-    /// The status as of the last [`Site::refresh`].
+    /// The status as of the last [`CutoverSide::refresh`].
     pub status: v1::Cluster,
     pub format: Format,
     /// Limit of each wait.
     pub timeout: Duration,
 }
 
-impl Site {
+impl CutoverSide {
     pub async fn open(context: &mut CommandContext, name: Option<&str>) -> Result<Self, Failure> {
         let name = match name {
             Some(name) => name.to_owned(),
@@ -47,9 +47,9 @@ impl Site {
     ) -> Result<Self, Failure> {
         let status = v1::Cluster { name, ..Default::default() };
         let (format, timeout) = (context.format, context.timeout);
-        let mut site = Self { client, control_plane: String::new(), status, format, timeout };
-        site.refresh().await?;
-        Ok(site)
+        let mut side = Self { client, control_plane: String::new(), status, format, timeout };
+        side.refresh().await?;
+        Ok(side)
     }
 
     pub async fn refresh(&mut self) -> Result<(), Failure> {
