@@ -15,7 +15,8 @@ PROGRAMS = {
     "ssh": 'host=$1; shift; exec nsenter -t "$(cat /run/test/$host/pid)" -n -m -i bash -ec "cd /var/lib; $*"',
     # A stall of the test machine must not cause a failover or a timeout.
     "scp": r"""to=${!#}; to=/run/test/${to/:/}; cp "${@:1:$#-1}" "$to"
-sed -i '/^node_id/a election_min_ms = 1000\nelection_max_ms = 2000\n[timing]\nttl_ms = 10000\nsuspect_ms = 8000' "$to/hanode.toml"
+sed -i '/^node_id/a election_min_ms = 1000\nelection_max_ms = 2000\n[timing]\nttl_ms = 10000\nsuspect_ms = 8000' \
+  "$to/hanode.toml"
 sed -i '/^servers_max/a wait_ms = 60000' "$to/hanode.toml"
 """,
     "hactl": '[ "$1" != cluster ] || set -- "$@" --yes; exec "$TEST_HACTL" "$@"',

@@ -60,7 +60,12 @@ def patronictl(arguments):
 def start_patroni(rules_in_dcs, tls):
     urls = "--listen-client-urls http://10.0.0.100:2379 --advertise-client-urls http://10.0.0.100:2379"
     hosts.shell(f"etcd --data-dir {ROOT}/etcd {urls} >{ROOT}/etcd.log 2>&1 &")
-    parameters = {"work_mem": "17MB", "shared_buffers": "16MB", "shop.region": "eu", "password_encryption": "scram-sha-256"}
+    parameters = {
+        "work_mem": "17MB",
+        "shared_buffers": "16MB",
+        "shop.region": "eu",
+        "password_encryption": "scram-sha-256",
+    }
     if tls:
         hosts.shell(f"""cd {ROOT}; openssl req -x509 -nodes -subj /CN=shop -keyout key -out crt 2>/dev/null
             chown postgres key crt""")
@@ -181,7 +186,10 @@ def start_quorate(nodes, options):
 
 def start_single_server(nodes, spare_hosts=()):
     hosts.create("pg1", *nodes, *spare_hosts)
-    run("pg1", f"echo secret >password; {AS_POSTGRES} initdb -kN --wal-segsize 1 -A scram-sha-256 --pwfile password {DATA}")
+    run(
+        "pg1",
+        f"echo secret >password; {AS_POSTGRES} initdb -kN --wal-segsize 1 -A scram-sha-256 --pwfile password {DATA}",
+    )
     settings = [f"hba_file = '{CONFIG}/rules'", "listen_addresses = '*'", "shared_buffers = 16MB", "work_mem = 16MB"]
     settings += ["shop.region = eu", "wal_level = logical", "password_encryption = 'scram-sha-256'"]
     rules = [rule.replace("leaver", "@blocked") for rule in RULES]
@@ -232,8 +240,8 @@ def single_server():
 
     print("-- once the source may be promoted, the cluster may not")
     # Clients stay held for longer than in a switchover.
-    count = "psql -At postgresql://app:secret@10.0.0.1/postgres -c \"SELECT count(*) FROM ledger WHERE id < 0\""
-    load.measure(lambda: run("n1", promote_with(f'n=$({count}); sleep 4; [ $n = $({count}) ]; {STOP}')))
+    count = 'psql -At postgresql://app:secret@10.0.0.1/postgres -c "SELECT count(*) FROM ledger WHERE id < 0"'
+    load.measure(lambda: run("n1", promote_with(f"n=$({count}); sleep 4; [ $n = $({count}) ]; {STOP}")))
     assert_imported("n1")
     refused("n1", demote_with("false"), "--promote-command failed")
     refused("n1", promote_with(STOP), "source.stage")
@@ -258,14 +266,19 @@ def source_failover():
     for setting in ("wal_keep_size = '64MB'", "archive_mode = on", "archive_command = '/bin/true'"):
         alter_system(f"SET {setting}")
     run("pg1", f"{PG_CTL} restart")
-    run("pg2", f"chown -R postgres {CONFIG}; {AS_POSTGRES} pg_basebackup -RN -c fast -h 10.0.0.1 -D {DATA}; {PG_CTL} start")
+    run(
+        "pg2",
+        f"chown -R postgres {CONFIG}; {AS_POSTGRES} pg_basebackup -RN -c fast -h 10.0.0.1 -D {DATA}; {PG_CTL} start",
+    )
     run("n1", "hactl cluster follow --from 10.0.0.1,10.0.0.2")
 
     def await_status(text):
         until(text, lambda: text in attempt("n1", "hactl status -o json")[1])
 
     def await_rows(servers, rows):
-        until(f"{servers} have {rows}", lambda: all(try_sql(host, "TABLE ledger ORDER BY 1") == rows for host in servers))
+        until(
+            f"{servers} have {rows}", lambda: all(try_sql(host, "TABLE ledger ORDER BY 1") == rows for host in servers)
+        )
 
     print("-- members keep WAL that only one of two primaries has, and are rewound once that one is gone")
     run("pg2", f"{PG_CTL} promote")
@@ -304,7 +317,9 @@ def quorate_source():
     until("the source accepts writes", lambda: try_sql("pg1", SCHEMA) == [])
     refused("n1", "hactl cluster follow --from 10.0.0.1", "use --source-config")
     (ROOT / "east.toml").write_text('endpoints = ["10.0.0.1:7400"]')
-    follow, promote, demote = (f"hactl cluster {verb} --source-config {ROOT}/east.toml" for verb in ("follow", "promote", "demote"))
+    follow, promote, demote = (
+        f"hactl cluster {verb} --source-config {ROOT}/east.toml" for verb in ("follow", "promote", "demote")
+    )
     print(run("n1", follow))
     load = Load(["pg1", "n1"], ["pg1", "n1"])
     round_trips(load, "n1", promote, demote, 10)
@@ -393,8 +408,21 @@ def main():
         environment = {"PATH": path, "TEST_HANODE": hanode, "TEST_HACTL": hactl}
         environment |= {name: value for name, value in os.environ.items() if name == "ROUNDS"}
         # The namespaces end every process and discard every file. The shell reaps orphans.
-        isolate = ["timeout", "-s", "KILL", "1500", "unshare", "--net", "--ipc", "--pid", "--kill-child", "--mount-proc"]
-        os.execvpe("timeout", [*isolate, "bash", "-c", '"$@"; exit', "-", sys.executable, "-Bu", *sys.argv], environment)
+        isolate = [
+            "timeout",
+            "-s",
+            "KILL",
+            "1500",
+            "unshare",
+            "--net",
+            "--ipc",
+            "--pid",
+            "--kill-child",
+            "--mount-proc",
+        ]
+        os.execvpe(
+            "timeout", [*isolate, "bash", "-c", '"$@"; exit', "-", sys.executable, "-Bu", *sys.argv], environment
+        )
     try:
         globals()[scenario]()
     except Exception:

@@ -20,7 +20,9 @@ from scenarios import SCHEMA, kill_at, primaries, refused
 EAST, WEST = ["pg1", "pg2"], ["n1", "n2"]
 REPOSITORY = ROOT / "repository"
 ROUND_TRIP_SECONDS = 0.05
-FOLLOW, PROMOTE, DEMOTE = (f"hactl cluster {verb} --source-config {ROOT}/east.toml" for verb in ("follow", "promote", "demote"))
+FOLLOW, PROMOTE, DEMOTE = (
+    f"hactl cluster {verb} --source-config {ROOT}/east.toml" for verb in ("follow", "promote", "demote")
+)
 
 
 def separate(far_hosts):
@@ -123,7 +125,12 @@ def switchover():
     load.await_writes()
     load.verify(EAST + WEST)
     assert sql(primaries(WEST)[0], "SHOW work_mem") == ["17MB"]
-    alarms = [line for host in EAST + WEST for line in log(host).splitlines() if re.search('alarm="(pending-restart|backup)"', line)]
+    alarms = [
+        line
+        for host in EAST + WEST
+        for line in log(host).splitlines()
+        if re.search('alarm="(pending-restart|backup)"', line)
+    ]
     assert not alarms, alarms
     assert [restores(host) for host in EAST + WEST] == [0, 0, 1, 1]
     until("the demoted site retains no WAL", lambda: not any(sql(host, "TABLE pg_replication_slots") for host in EAST))
@@ -150,14 +157,19 @@ def signal_hanode(host, subcommand, action):
     found = 0
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
-            if os.readlink(process / "ns/net") == network and (process / "cmdline").read_text().split("\0")[1:2] == [subcommand]:
+            if os.readlink(process / "ns/net") == network and (process / "cmdline").read_text().split("\0")[1:2] == [
+                subcommand
+            ]:
                 os.kill(int(process.name), action)
                 found += 1
     assert found, f"hanode {subcommand} does not run on {host}"
 
 
 def replicate(row):
-    until("a primary accepts the row", lambda: any(try_sql(host, f"INSERT INTO ledger VALUES ({row})") == [] for host in EAST))
+    until(
+        "a primary accepts the row",
+        lambda: any(try_sql(host, f"INSERT INTO ledger VALUES ({row})") == [] for host in EAST),
+    )
     until(f"row {row} arrives", lambda: all(try_sql(host, f"SELECT id FROM ledger WHERE id = {row}") for host in WEST))
 
 
