@@ -89,7 +89,7 @@ impl PlanPass<'_> {
         if self.fresh_report(primary).is_some_and(|observed| observed.report.backups.is_some()) {
             warnings.push(format!(
                 "a standby cluster, if you have one, needs PostgreSQL {} and this version of \
-                 Quorate, and restores the whole first base backup after the upgrade; until then, \
+                 Quorate; until it has converted its own data after the upgrade, \
                  its promotion is refused or discards all commits since the upgrade",
                 request.to
             ));
