@@ -335,7 +335,7 @@ pub struct PollReply {
     /// The requested clusters that were removed. Empty if nothing changed.
     #[serde(default)]
     pub removed: BTreeSet<ClusterName>,
-    /// What the control plane leader last heard from each cluster's members, such as their LSNs and
+    /// The Raft leader's latest information on each cluster's members, such as their LSNs and
     /// the age of their reports.
     pub presence: BTreeMap<ClusterName, BTreeMap<MemberName, MemberPresence>>,
     /// Generation of the control plane that sent this state; it increases with each recovery from

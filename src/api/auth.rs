@@ -324,7 +324,7 @@ fn check_token_privacy(
     }
 }
 
-/// What the permission for an open stream depends on. A token's role never changes.
+/// The state that the permission for an open stream depends on. A token's role never changes.
 struct StreamPermission {
     /// The connection's node certificate, whose secret can be retired.
     connection: Option<OpenCall>,

@@ -18,7 +18,7 @@ pub enum Error {
     WrongRepository {
         /// The repository's configured address.
         repository: String,
-        /// What the location holds instead of the expected backup repository, with a hint.
+        /// The content found instead of the expected backup repository, with a hint.
         reason: String,
     },
     /// The operation cannot succeed until an operator intervenes. The message says how.

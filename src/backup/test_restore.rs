@@ -205,7 +205,7 @@ pub fn failed(records: &[TestRestoreRecord]) -> BTreeSet<String> {
     failed
 }
 
-/// What the test restore results imply: the last verified backup, any damage found, and when the
+/// Conclusions from the test restores: the last verified backup, any damage found, and when the
 /// next backup and test restore are due.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TestRestoreVerdict {

@@ -34,7 +34,7 @@ pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Key of [`SourceKind`] in `SourceConfig.manager`.
 const KIND_KEY: &str = "kind";
 
-/// What demotes and promotes a source.
+/// The manager that demotes and promotes a source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SourceKind {
     Patroni,

@@ -130,7 +130,7 @@ enum CallKind {
     Once,
 }
 
-/// What the API client does next after an error from one endpoint.
+/// The API client's next step after an error from one endpoint.
 enum NextStep {
     /// Retry the call on the Raft leader at this address.
     Follow(String),

@@ -155,7 +155,7 @@ pub struct PendingSetting {
     pub running: String,
     /// The setting's value after PostgreSQL restarts.
     pub wanted: String,
-    /// What the operator must do before restarting PostgreSQL for this setting; empty if a restart
+    /// The step required before restarting PostgreSQL for this setting; empty if a restart
     /// is enough.
     #[serde(default)]
     pub first: String,

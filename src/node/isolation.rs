@@ -59,7 +59,7 @@ pub(super) enum IsolationStatus {
     CutOff,
 }
 
-/// What the agent knows about a local primary that holds a lease, as input for detecting that it is
+/// The agent's view of a local primary that holds a lease, as input for detecting that it is
 /// cut off from the network.
 #[derive(Debug, Clone)]
 struct LeasedPrimary {

@@ -10,7 +10,7 @@ use quorate_types::{Epoch, Lsn, SystemId};
 
 use super::{Error, Result, StartedTree};
 
-/// What the backup process and `hactl` ask of a standby cluster's member.
+/// Requests of the backup process and `hactl` to a standby cluster's member.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReplayTask {
     /// The system identifier and the newest epoch in the backup repositories, once they are known.

@@ -1,4 +1,4 @@
-//! What a member keeps on disk: the agent's durable record of it, the saved role of its running
+//! A member's state on disk: the agent's durable record of it, the saved role of its running
 //! PostgreSQL, its data directory and its file systems.
 
 use std::future::Future;

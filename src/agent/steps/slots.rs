@@ -71,7 +71,7 @@ pub trait SlotOps: Send {
     fn release_xmin(&mut self, name: &str) -> impl Future<Output = Result<(), Self::Error>> + Send;
 }
 
-/// What earlier maintenance rounds observed about the replication slots since PostgreSQL started.
+/// Earlier observations of the replication slots since PostgreSQL started.
 #[derive(Debug, Default)]
 pub struct SlotState {
     /// Time since which each slot has been unused, as an [`MonotonicTime`] value.

@@ -21,7 +21,7 @@ pub(super) struct WalsenderConfig {
     pub names: String,
 }
 
-/// What the agent knows about the `synchronous_standby_names` value that one server's walsenders
+/// The agent's record of the `synchronous_standby_names` value that one server's walsenders
 /// use. Safety does not depend on it: if it is lost, the walsenders are checked again.
 #[derive(Debug, Default)]
 pub struct WalsenderState {

@@ -13,7 +13,7 @@ use quorate_domain::state::observation::{DataDirState, MemberCondition};
 use quorate_domain::state::{ClusterPhase, ClusterState};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
-use quorate_types::{Epoch, SystemId};
+use quorate_types::{Epoch, Lsn, SystemId};
 use tracing::{error, info};
 
 use super::preconditions::pending_incarnation;
@@ -119,13 +119,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             self.shared.update_if(|inner| inner.busy.take());
             return Some(StepDelay::For(INSPECT_INTERVAL));
         }
-        let result = self
-            .with_timeout(
-                "inspecting the data directory",
-                SHORT_OP_TIMEOUT,
-                database.inspect_for_adoption(),
-            )
-            .await;
+        let result = self.inspect_foreign_data().await;
         let found = match result {
             Ok(found) => found,
             Err(error) => return Some(self.handle_outcome(Err(error))),
@@ -224,18 +218,22 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Checks whether the local standby's WAL is a prefix of the WAL of the data directory that the
     /// cluster took over (adopted).
     async fn is_prefix_of(&mut self, adopted: &AdoptedData) -> Result<bool, Error> {
-        let database = self.shared.database.clone();
-        let own = self
-            .with_timeout(
-                "inspecting the data directory",
-                SHORT_OP_TIMEOUT,
-                database.inspect_for_adoption(),
-            )
-            .await?;
+        let own = self.inspect_foreign_data().await?;
         let Some(until) = adopted.shared_until(own.epoch).filter(|_| adopted.contains(&own)) else {
             return Ok(false);
         };
-        let work = database.holds_wal_from(own.epoch, until);
+        self.wal_ends_before(own.epoch, until).await
+    }
+
+    /// Inspects a data directory that Quorate did not create.
+    pub(super) async fn inspect_foreign_data(&mut self) -> Result<AdoptableData, Error> {
+        let work = self.shared.database.inspect_for_adoption();
+        self.with_timeout("inspecting the data directory", SHORT_OP_TIMEOUT, work).await
+    }
+
+    /// Checks that the stopped server has no WAL of `epoch` from `fork` on.
+    pub(super) async fn wal_ends_before(&mut self, epoch: Epoch, fork: Lsn) -> Result<bool, Error> {
+        let work = self.shared.database.holds_wal_from(epoch, fork);
         Ok(!self.with_timeout("inspecting the WAL", LONG_OP_TIMEOUT, work).await?)
     }
 
@@ -269,13 +267,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         // Check first, so that nothing is changed for data that would be refused.
         let database = self.shared.database.clone();
-        let found = self
-            .with_timeout(
-                "inspecting the data directory",
-                SHORT_OP_TIMEOUT,
-                database.inspect_for_adoption(),
-            )
-            .await?;
+        let found = self.inspect_foreign_data().await?;
         if let Some(reason) = found.refusal(system_id, epoch) {
             return Err(Error::Failed(reason));
         }

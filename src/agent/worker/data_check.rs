@@ -39,7 +39,7 @@ pub(super) struct DataCheck {
     allowed_override: OperatorOverride,
 }
 
-/// What an operator can do to end a member's wait for its unavailable data directory.
+/// The ways to end a member's wait for its unavailable data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OperatorOverride {
     /// No operator override applies to the member's data directory.
@@ -64,7 +64,7 @@ impl DataCheck {
     }
 }
 
-/// What the agent's durable record said about the data directory before a `pg_rewind`, kept in case
+/// The member record's description of the data directory before a `pg_rewind`, kept in case
 /// the rewind changes nothing.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PreRewindState {

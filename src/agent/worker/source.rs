@@ -14,7 +14,7 @@ use quorate_host::runtime::Runtime;
 use quorate_types::Epoch;
 use tracing::info;
 
-use super::{LONG_OP_TIMEOUT, SHORT_OP_TIMEOUT, StepDelay, TICK_INTERVAL, Worker};
+use super::{SHORT_OP_TIMEOUT, StepDelay, TICK_INTERVAL, Worker};
 use crate::driver::{Database, Error, PeerStatus};
 
 const PROBLEM_KEY: &str = "source";
@@ -119,19 +119,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             return Ok(DataMark::Replacing);
         }
         let database = self.shared.database.clone();
-        let found = self
-            .with_timeout(
-                "inspecting the data directory",
-                SHORT_OP_TIMEOUT,
-                database.inspect_for_adoption(),
-            )
-            .await?;
+        let found = self.inspect_foreign_data().await?;
         let is_prefix = match takeover(&found, duty) {
             Takeover::Keep { fork: None } => true,
-            Takeover::Keep { fork: Some(fork) } => {
-                let work = database.holds_wal_from(found.epoch, fork);
-                !self.with_timeout("inspecting the WAL", LONG_OP_TIMEOUT, work).await?
-            }
+            Takeover::Keep { fork: Some(fork) } => self.wal_ends_before(found.epoch, fork).await?,
             Takeover::Replace => false,
             Takeover::Refuse => {
                 return Err(Error::Failed(format!(

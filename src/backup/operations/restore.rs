@@ -45,7 +45,7 @@ const NO_WAL: &str = "the repositories have no WAL for the requested timeline";
 /// free.
 const TIMELINES_SKIPPED: u32 = 8;
 
-/// What to restore, and how to replay its WAL.
+/// The backup to restore, and how to replay its WAL.
 #[derive(Debug)]
 pub struct RestoreOptions {
     pub target: RecoveryTarget,

@@ -96,7 +96,7 @@ pub struct RepositoryWatch {
     state: Mutex<WatchState>,
 }
 
-/// What opening the backup repositories may create or replace.
+/// The files that opening the backup repositories may create or replace.
 #[derive(Clone, Copy)]
 enum OpenMode {
     /// Open the repositories with their existing encryption keys.

@@ -44,7 +44,7 @@ const UPDATE_MICROS_MAX: u64 = 30_000_000;
 /// A block of a shared catalog, and a row's number in it.
 type SharedRow = (BlockReference, u16);
 
-/// What a WAL record means for the search.
+/// The meaning of a WAL record for the search.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Effect<'a> {
     /// `pg_database` is the only shared catalog that is updated in place.

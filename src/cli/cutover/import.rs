@@ -57,7 +57,7 @@ pub(super) fn checksum(data: &AdoptableData) -> String {
     format!("{:06x}", hasher.finish() >> 40)
 }
 
-/// What `hactl cluster follow` shows before it changes anything.
+/// The summary that `hactl cluster follow` shows before it changes anything.
 #[derive(Debug, Default, serde::Serialize)]
 pub(super) struct Preview {
     pub changes: Vec<String>,

@@ -1,4 +1,4 @@
-//! What demotes and promotes a source that Quorate does not run.
+//! Demotes and promotes a source that Quorate does not run.
 
 use super::patroni::Patroni;
 use super::servers::{LocalMember, Servers};

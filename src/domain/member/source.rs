@@ -40,7 +40,7 @@ pub(super) fn desired(state: &ClusterState, member: &MemberName) -> DesiredState
     })
 }
 
-/// What a member does with the data directory of a stopped server of the source.
+/// A member's use of the data directory of a stopped server of the source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Takeover {
     /// Stream on it, unless it has WAL of its timeline from `fork` on.

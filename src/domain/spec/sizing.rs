@@ -23,7 +23,7 @@ pub struct PoolSizes {
     pub servers_max: u64,
 }
 
-/// What a running server is configured to use, and what its host has within its cgroup's limits.
+/// A running server's configured resources, and those of its host within its cgroup's limits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResourceReport {
     pub memory_mb: u64,

@@ -18,7 +18,7 @@ pub struct ConfigProblem {
     /// The offending configuration value, as given. Empty if there is none, or if it could be a
     /// secret: an unknown key, a connection string, or the options of an hba line.
     pub value: String,
-    /// What is wrong with the configuration value, as a clause without a period.
+    /// The defect of the configuration value, as a clause without a period.
     pub problem: String,
     /// How to fix the configuration problem, as a clause without a period.
     pub hint: String,
@@ -222,20 +222,16 @@ fn validate_values(spec: &ClusterSpec, members: usize) -> Vec<(Enforcement, Conf
         };
         refuse(enforcement, key.name, &n, &problem, "use a value in this range");
     }
-    all.extend(validate_synchronous(spec, members));
+    validate_synchronous(spec, members, refuse);
     all
 }
 
 /// Checks the synchronous mode against the quorum options and the number of members.
-fn validate_synchronous(spec: &ClusterSpec, members: usize) -> Vec<(Enforcement, ConfigProblem)> {
-    let mut all = Vec::new();
-    let mut refuse = |enforcement: Enforcement,
-                      key: &str,
-                      value: &dyn fmt::Display,
-                      problem: &str,
-                      hint: &str| {
-        all.push((enforcement, ConfigProblem::new(key, value, problem, hint)));
-    };
+fn validate_synchronous(
+    spec: &ClusterSpec,
+    members: usize,
+    mut refuse: impl FnMut(Enforcement, &str, &dyn fmt::Display, &str, &str),
+) {
     let synchronous = spec.synchronous != SynchronousMode::Async;
     let (quorum, floor) = (spec.write_quorum, spec.write_quorum_min);
     let standbys = members.saturating_sub(1);
@@ -285,7 +281,6 @@ fn validate_synchronous(spec: &ClusterSpec, members: usize) -> Vec<(Enforcement,
         let hint = "remove write_quorum, or set synchronous = \"quorum\"";
         refuse(Enforcement::OnInput, "write_quorum", &quorum, problem, hint);
     }
-    all
 }
 
 /// Checks that a cluster configuration is within the limits for storing ten revisions in the Raft

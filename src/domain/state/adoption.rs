@@ -47,7 +47,7 @@ pub struct AdoptableData {
     pub lineage: Lineage,
     /// Human-readable obstacles to the adoption, with hints.
     pub problems: Vec<String>,
-    /// What Quorate disables on the machine when it takes over this data directory, so that nothing
+    /// The services that Quorate disables when it takes over this data directory, so that nothing
     /// else starts a server on it.
     #[serde(default)]
     pub steps: Vec<String>,

@@ -40,7 +40,7 @@ pub struct SourceConfig {
     pub encryption_required: bool,
     /// Whether members also read WAL from the backup repositories.
     pub uses_repository: bool,
-    /// What clients need to demote and promote the source. No decision reads it.
+    /// Data that clients need to demote and promote the source. No decision reads it.
     pub manager: BTreeMap<String, String>,
 }
 
@@ -181,7 +181,7 @@ pub enum SourceStep {
     /// Leaves the next epoch to the source, instead of granting it.
     Release {
         evidence: Vec<SealedState>,
-        /// What a server of the source has replayed.
+        /// The replay LSN of a server of the source.
         replayed: Option<DurableLsn>,
     },
     /// Forgets the source of a promoted cluster, or leaves a following one to its repositories.
@@ -203,7 +203,7 @@ pub enum SourceEvent {
     Detached,
 }
 
-/// What one member knows about the source.
+/// One member's view of the source.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SourceReport {

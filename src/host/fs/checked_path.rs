@@ -24,7 +24,7 @@ const LINKS_MAX: usize = 40;
 const DESCRIPTORS_DIR: &str = "/proc/self/fd";
 const PIN: OFlag = OFlag::O_PATH.union(OFlag::O_CLOEXEC).union(OFlag::O_NOFOLLOW);
 
-/// What an operation does with the last component of its path.
+/// An operation's use of the last component of its path.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
     /// Creates, renames, removes or inspects the directory entry, and never follows it.

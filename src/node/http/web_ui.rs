@@ -63,7 +63,7 @@ struct UiState {
     hosts: Vec<String>,
 }
 
-/// What the web UI shows of the selected cluster in addition to its status.
+/// Details that the web UI shows of the selected cluster in addition to its status.
 #[derive(Serialize)]
 struct UiDetails {
     #[serde(flatten)]

@@ -23,7 +23,7 @@ use quorate_types::WallMillis;
 use super::generation_after;
 use super::receipt::Receipt;
 
-/// What the operator asserts about the other nodes when recovering a control plane that has lost
+/// The operator's assertions about the other nodes when recovering a control plane that has lost
 /// its majority.
 #[derive(Debug, Clone, Default)]
 pub struct OperatorStatement {

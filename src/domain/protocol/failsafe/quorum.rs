@@ -123,7 +123,7 @@ impl Observations {
         self.oldest_sync = match (oldest, self.oldest_sync) {
             (Some(config), Some((seq, since))) if config.seq == seq => Some((seq, since)),
             (Some(config), Some(_)) => Some((config.seq, Some(now))),
-            // What an earlier leader dropped is covered by the window after the election.
+            // Anything that an earlier leader dropped is covered by the window after the election.
             (Some(config), None) => Some((config.seq, None)),
             (None, _) => None,
         };

@@ -64,7 +64,7 @@ fn set_parameter(spec: &mut ClusterSpec, name: &str, value: Option<&String>) {
     spec.parameters.extend(value.map(|value| (name.to_owned(), value.clone())));
 }
 
-/// What the rehearsal found that the upgrade has to do.
+/// The upgrade's tasks, as found by the rehearsal.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ConversionPlan {

@@ -21,7 +21,7 @@ pub enum Causality {
     Independent,
 }
 
-/// What a finding says about an outage. Those of a member are ordered from cause to effect.
+/// A finding's part in an outage. Those of a member are ordered from cause to effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Symptom {
     Unreachable,

@@ -17,7 +17,7 @@ const ABSENCE_MIN: Duration = Duration::from_secs(10);
 const WITHHELD: &str =
     "remove no data or member yet: first start all nodes and check `hactl status`";
 
-/// What a command destroys.
+/// The loss that a command causes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Loss {
     /// A member, a controller, or an object on a member.
@@ -42,7 +42,7 @@ const COMMANDS: &[(&str, Loss)] = &[
     ("cross_zone_commit=off", Loss::Commits),
 ];
 
-/// What is known about the subject of a finding. The default supports no destructive advice.
+/// Facts about the subject of a finding. The default supports no destructive advice.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Evidence {
     /// The subject is reporting to a Raft leader that has a quorum.

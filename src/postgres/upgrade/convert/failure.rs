@@ -16,7 +16,7 @@ const DEPTH_MAX: usize = 2;
 /// Beginnings of output lines that only refer to a file.
 const FILLER: [&str; 5] =
     ["Consult the last", "the probable cause", "Failure, exiting", "*failure*", "/"];
-/// What `pg_dump` and `pg_restore` log only when they fail on planner statistics.
+/// Text that `pg_dump` and `pg_restore` log only when they fail on planner statistics.
 const STATISTICS_FAILURES: [&str; 2] = [" 0 0 STATISTICS DATA ", "EXECUTE getAttributeStats("];
 
 pub(super) fn explain(output: &Output, log_dirs: &[PathBuf]) -> Error {
