@@ -162,6 +162,8 @@ rules! {
         Refused "wait for the operation to finish, or cancel it with `hactl operation cancel`";
     "operation.standby-only" => Refused "run `hactl switchover` first; to restart a primary without a switchover, run `hactl \
          restart MEMBER --in-place`";
+    "operation.standby-cluster" =>
+        Refused "run it in the primary cluster; here, use `hactl restart MEMBER` or `hactl cluster promote`";
     "operation.version" => Refused "upgrade all nodes to the latest version first";
     "operation.revocable" =>
         Refused "wait for it to finish or time out; `hactl operation show` shows its deadline";
@@ -169,6 +171,8 @@ rules! {
     "operation.scheduled" | "operation.under-way" => Refused "";
     "restart.pending" => Refused "to restart all members anyway, run `hactl restart --rolling` without --pending";
     "restart.running" => Refused "hanode starts it automatically; `hactl explain` shows what prevents that";
+    "reinitialise.standby-cluster" => Refused "to restore the newest backup, run `hanode stop` on its node, move its data \
+         directory away, and start hanode";
     "reinitialise.write-quorum" => Refused "wait until another standby is streaming; `hactl status` shows their state";
     "failover.primary-gone" => Refused "use `hactl switchover`; if that cannot stop the primary, run `hanode stop` on its node, \
          and a standby is promoted without data loss";

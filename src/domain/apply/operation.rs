@@ -15,8 +15,8 @@ use crate::state::operation::{
 };
 use crate::state::upgrade::UpgradeRefusal;
 use crate::state::{
-    CloseReason, ClusterPause, ClusterState, FinishedOperation, OPERATIONS_MAX, Operation,
-    OperationKind, OperationOutcome, TenureStage,
+    CloseReason, ClusterPause, ClusterPhase, ClusterState, FinishedOperation, OPERATIONS_MAX,
+    Operation, OperationKind, OperationOutcome, TenureStage,
 };
 
 /// Requester and deadline of an operation.
@@ -341,7 +341,13 @@ fn start_restart(
     expect_deadline(request.deadline_ms)?;
     let kind = match restart {
         Restart::Member { member, guard } => {
-            expect_standby(state, epoch, member)?;
+            if state.phase == ClusterPhase::AwaitingMembers {
+                // Only the members of a standby cluster run a server in this phase.
+                expect_no_job(state, member)?;
+                expect_epoch(state, epoch)?;
+            } else {
+                expect_standby(state, epoch, member)?;
+            }
             OperationKind::Restart { member: member.clone(), guard: guard.clone() }
         }
         Restart::Primary { member } => {

@@ -6,10 +6,10 @@
 use quorate_types::{Lsn, MemberName, Timeline};
 use serde::{Deserialize, Serialize};
 
-use crate::state::ClusterPhase;
 use crate::state::backup::BackupCoverage;
 use crate::state::live_status::LiveStatus;
-use crate::state::observation::MemberReport;
+use crate::state::observation::{MemberReport, Observations};
+use crate::state::{ClusterPhase, ClusterState};
 
 /// Maximum age of the backup process's status. It reports every second, so an older one means that
 /// it hangs or has exited.
@@ -45,6 +45,13 @@ impl StandbyClusterMember {
     }
 }
 
+/// Whether the cluster's members get their data from the backup repositories of another cluster.
+pub fn is_standby_cluster(state: &ClusterState, observed: &Observations) -> bool {
+    let mut backups = observed.members.values().filter_map(|o| o.report.backups.as_ref());
+    state.followed_source().is_some_and(|source| source.config.uses_repository)
+        || (state.phase == ClusterPhase::AwaitingMembers && backups.any(|b| b.follows.is_some()))
+}
+
 /// A standby cluster, as the leader of its control plane sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StandbyCluster<'a> {
@@ -59,8 +66,7 @@ pub struct StandbyCluster<'a> {
 impl<'a> StandbyCluster<'a> {
     /// Builds the view of a standby cluster; `None` for any other cluster.
     pub fn from_status(status: &LiveStatus<'a>) -> Option<Self> {
-        let has_source = status.state.followed_source().is_some_and(|s| s.config.uses_repository);
-        if status.state.phase != ClusterPhase::AwaitingMembers && !has_source {
+        if !is_standby_cluster(status.state, status.observations) {
             return None;
         }
         let source = BackupCoverage::from_observations(status.observations)?.follows?;

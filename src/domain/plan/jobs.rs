@@ -5,6 +5,7 @@ use quorate_types::{BootTime, GuardId, MemberName};
 use super::operation::check_switchover;
 use super::restart::check_restart;
 use super::{Finding, OperationProblem, PlanPass, fresh_report};
+use crate::member::standby_cluster::StandbyClusterMember;
 use crate::state::command::Change;
 use crate::state::observation::{DataDirState, MemberCondition, Observations};
 use crate::state::operation::{OperationStep, SCHEDULE_GRACE_MS, ScheduledAction};
@@ -131,13 +132,15 @@ impl PlanPass<'_> {
     }
 
     /// Checks whether the member's PostgreSQL has restarted, so that it runs under a fencing
-    /// process other than `guard`, and is streaming, waiting out its replay delay, or primary.
+    /// process other than `guard`, and is replicating, waiting out its replay delay, or primary.
     pub(super) fn has_restarted(&self, member: &MemberName, guard: &GuardId) -> bool {
         let report = self.fresh_report(member).map(|o| &o.report);
         report.is_some_and(|r| {
             let restarted = r.guard.as_ref().is_some_and(|g| g != guard);
             let serves = match &r.condition {
-                MemberCondition::Standby(view) => view.streaming.is_some(),
+                MemberCondition::Standby(view) => {
+                    view.streaming.is_some() || StandbyClusterMember::from_report(r).is_some()
+                }
                 MemberCondition::Primary(_) => true,
                 _ => false,
             };

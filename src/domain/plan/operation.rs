@@ -16,10 +16,12 @@ use super::{
     fresh_report,
 };
 use crate::member::replay::ReplayStatus;
+use crate::member::standby_cluster::is_standby_cluster;
 use crate::protocol::candidate::CandidateRefusal;
 use crate::protocol::failsafe::{FailsafeRule, is_lapsed};
 use crate::rule::Rule;
 use crate::state::command::Change;
+use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::{
     DataDirState, MemberCondition, Observations, PrimaryView, REPORT_TTL,
 };
@@ -132,6 +134,10 @@ pub enum OperationProblem {
     NoPrimary,
     #[error("the cluster follows an external primary until `hactl cluster promote` is run")]
     Following,
+    #[error("a standby cluster has no primary, which this operation needs")]
+    StandbyCluster,
+    #[error("{0} belongs to a standby cluster, so it cannot be cloned from another member")]
+    RestoredFromBackups(MemberName),
     #[error("member {0} does not exist")]
     UnknownMember(MemberName),
     #[error("{0} is already the primary")]
@@ -229,6 +235,8 @@ impl OperationProblem {
         match self {
             OperationProblem::NoPrimary => rule!("switchover.primary"),
             OperationProblem::Following => rule!("source.stage"),
+            OperationProblem::StandbyCluster => rule!("operation.standby-cluster"),
+            OperationProblem::RestoredFromBackups(_) => rule!("reinitialise.standby-cluster"),
             OperationProblem::UnknownMember(_) => rule!("member.exists"),
             OperationProblem::AlreadyPrimary(_) => rule!("switchover.target-is-standby"),
             OperationProblem::OperationInProgress(_) => rule!("operation.one-at-a-time"),
@@ -307,6 +315,14 @@ pub(super) fn ensure_idle(state: &ClusterState) -> Result<(), Vec<OperationProbl
     Ok(())
 }
 
+/// Explains why an operation that needs a primary finds none.
+pub(super) fn missing_primary(state: &ClusterState, observed: &Observations) -> OperationProblem {
+    match is_standby_cluster(state, observed) {
+        true => OperationProblem::StandbyCluster,
+        false => OperationProblem::NoPrimary,
+    }
+}
+
 /// Validates the requested switchover target, or chooses the best one.
 pub(super) fn best_target(
     state: &ClusterState,
@@ -316,7 +332,7 @@ pub(super) fn best_target(
     now: BootTime,
 ) -> Result<MemberName, Vec<OperationProblem>> {
     let Some(primary) = state.active_primary() else {
-        return Err(vec![OperationProblem::NoPrimary]);
+        return Err(vec![missing_primary(state, observed)]);
     };
     let missing = |target: &MemberName| match slots {
         SlotPolicy::Required => missing_slots(state, observed, target, now),
@@ -493,7 +509,7 @@ pub fn check_failover(
         problems.push(OperationProblem::Outdated(target.clone()));
     }
     if state.tenure.is_none() && state.followed_source().is_none() {
-        problems.push(OperationProblem::NoPrimary);
+        problems.push(missing_primary(state, observed));
     }
     // A primary is healthy if it renews its lease and reports itself as primary.
     let renews = lease_age.is_some_and(|s| s < state.timing_bound().suspect_timeout());
@@ -538,7 +554,10 @@ pub fn check_reinitialize(
     member: &MemberName,
     now: BootTime,
 ) -> Result<(), Vec<OperationProblem>> {
-    let mut problems = standby_problems(state, member);
+    if is_standby_cluster(state, observed) && state.members.contains_key(member) {
+        return Err(vec![OperationProblem::RestoredFromBackups(member.clone())]);
+    }
+    let mut problems = standby_problems(state, observed, member);
     if problems.is_empty() {
         if fresh_report(observed, member, now).is_none() {
             problems.push(OperationProblem::NotReporting(member.clone()));
@@ -569,7 +588,11 @@ pub fn check_reinitialize(
 
 /// Returns the problems that prevent any job (restart, reload or reinitialization) on the standby
 /// `member`.
-pub(super) fn standby_problems(state: &ClusterState, member: &MemberName) -> Vec<OperationProblem> {
+pub(super) fn standby_problems(
+    state: &ClusterState,
+    observed: &Observations,
+    member: &MemberName,
+) -> Vec<OperationProblem> {
     if !state.members.contains_key(member) {
         return vec![OperationProblem::UnknownMember(member.clone())];
     }
@@ -581,6 +604,10 @@ pub(super) fn standby_problems(state: &ClusterState, member: &MemberName) -> Vec
     }
     match state.active_primary() {
         None if state.follows_steadily() => Vec::new(),
+        // An older controller would reject the command that this one applies.
+        None if state.source.is_none() && is_standby_cluster(state, observed) => Vec::from_iter(
+            (observed.level < FeatureLevel::FOURTH).then_some(OperationProblem::OlderNodes),
+        ),
         None => vec![OperationProblem::NoPrimary],
         Some(primary) if primary == member => vec![OperationProblem::IsPrimary(member.clone())],
         Some(_) => Vec::new(),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use quorate_types::{BootTime, GuardId, MemberName};
 
 use super::jobs::running_guard;
-use super::operation::{SlotPolicy, best_target, ensure_idle, standby_problems};
+use super::operation::{SlotPolicy, best_target, ensure_idle, missing_primary, standby_problems};
 use super::replay::{handover_problems, is_only_replay_lag, standby_restart_problem};
 use super::{Finding, OperationProblem, PlanPass, SLOT_SYNC_TIMEOUT, fresh_report};
 use crate::member::readiness::has_replaced_binaries;
@@ -174,7 +174,7 @@ pub fn check_restart(
             _ => Ok(Restart::Primary { member: member.clone() }),
         };
     }
-    let mut problems = standby_problems(state, member);
+    let mut problems = standby_problems(state, observed, member);
     problems.extend(standby_restart_problem(state, observed, member, now));
     let guard = running_guard(observed, member, now);
     match guard {
@@ -195,7 +195,7 @@ fn check_rolling_restart(
 ) -> Result<Restart, Vec<OperationProblem>> {
     ensure_idle(state)?;
     if state.active_primary().is_none() {
-        return Err(vec![OperationProblem::NoPrimary]);
+        return Err(vec![missing_primary(state, observed)]);
     }
     let mut guards = BTreeMap::new();
     let mut problems = Vec::new();
