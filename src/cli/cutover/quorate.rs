@@ -16,7 +16,6 @@ use crate::backup::BackupConfigArgs;
 use crate::config::settings::{self, HactlSettings};
 use crate::confirm::Consent;
 use crate::failure::Failure;
-use crate::render::output;
 
 /// Key in `SourceConfig.manager` of the only control plane that may continue after a demotion.
 const SUCCESSOR_KEY: &str = "successor";
@@ -103,18 +102,14 @@ pub(super) async fn switch_over(
     if !is_running {
         require_successor(old, new)?;
     }
+    if is_running && old.primary().is_none() {
+        let message = format!("control plane {} has no primary", old.control_plane);
+        return Err(Failure::refused(message, "wait for its failover, and run the command again"));
+    }
     let mut primary = None;
     if let Some(member) = old.primary().filter(|_| is_running) {
-        match local.connect(&member.address).await {
-            Ok(server) => primary = Some(server.session),
-            // A standby cluster of a backup repository need not know the superuser's password.
-            Err(failure) if new.config().uses_repository => output::note(&format!(
-                "warning: the switchover empties unlogged tables and loses logical slots, and could \
-                 not look for them: {}",
-                failure.summary()
-            ))?,
-            Err(failure) => return Err(failure),
-        }
+        // Only a session on the primary shows which unlogged tables and slots would be lost.
+        primary = Some(local.connect(&member.address).await?.session);
     }
     if let Some(primary) = &primary {
         let inventory = primary.inventory().await?;
