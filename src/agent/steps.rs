@@ -291,6 +291,11 @@ pub trait Postmaster: Sync {
         false
     }
 
+    /// Checks whether the server stops for a demotion, after which nothing archives its WAL.
+    fn must_finish_archiving(&self) -> bool {
+        false
+    }
+
     /// Checks whether the server stops for an upgrade that has no consent to empty those tables.
     fn must_keep_unlogged(&self) -> bool {
         false

@@ -300,6 +300,10 @@ pub enum Mutant {
     SourceRoundIgnored,
     /// Injected fault: a promotion may begin while the source is being promoted.
     HoldWhileReleased,
+    /// Injected fault: a promotion may begin while a command still has a permit to promote the source.
+    PermitsIgnored,
+    /// Injected fault: the source's primary gets no `standby.signal` before its demotion.
+    SourceRestartsWritable,
     /// Injected fault: a cutover ignores timelines of the source that the cluster never followed.
     SourceTimelineReused,
     /// Injected fault: a demoted cluster follows a source that lacks the end of its WAL.

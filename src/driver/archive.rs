@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use quorate_agent::driver::Error;
 use quorate_config::{BACKUP_STATUS_FILE, COMMAND_STATUS_FILE};
-use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_domain::state::archive::{ArchiveGap, ArchiveProgress};
 use quorate_domain::state::backup::{BackupCommandStatus, BackupStatus};
 use quorate_domain::state::feature_level::FeatureLevel;
@@ -223,9 +223,6 @@ impl PgDatabase {
         let mode = self.archive_mode(&mut session).await?;
         let source = self.known_source().filter(|source| source.primary.is_some());
         self.state.lock_unpoisoned().archive.follows_source = source.is_some();
-        if let Some(end) = source.as_ref().and_then(|source| source.end) {
-            self.report_unarchived_wal(end.at.lsn).await?;
-        }
         if mode == ArchiveMode::Off || source.is_some() {
             self.worker_session.put(session);
             let system_id = self.archive_record().await?.system_id;
@@ -259,22 +256,6 @@ impl PgDatabase {
         }
         self.worker_session.put(session);
         self.save_archive_record(record).await
-    }
-
-    /// Reports the WAL that a demoted primary has left unarchived. The source does not archive it.
-    async fn report_unarchived_wal(&self, end: Lsn) -> Result<()> {
-        let last = self.archive_record().await?.known.filter(|progress| progress.ended);
-        let Some(from) = last.map(|last| last.hole.0.map_or(last.until, |hole| hole.from)) else {
-            return Ok(());
-        };
-        if end.0.saturating_sub(from.0) >= self.segment_bytes().await? {
-            let text = format!(
-                "WAL from LSN {from} to {end} was not archived before the demotion, and is no longer \
-                 retained; take a new base backup"
-            );
-            self.queue_notice(NoticeCode::SlotDropped, text);
-        }
-        Ok(())
     }
 
     /// Reads the status of the backup process. If it is unreadable, the previous status is kept, so

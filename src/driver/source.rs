@@ -141,10 +141,16 @@ impl SourceAccess for PgDatabase {
     fn set_source(&self, state: &ClusterState) {
         let source = state.source.as_deref();
         let mut known = self.source_state.known.lock_unpoisoned();
+        // A failed demotion changes the stage, and a new primary the end, without beginning a round.
+        let stage = state.source_stage().unwrap_or_default();
+        let version = source.zip(state.system_id).map(|(new, id)| (new.round, stage, new.end, id));
+        if known.as_ref().map(|(old, id)| (old.round, old.stage, old.end, *id)) == version {
+            return;
+        }
         if known.as_ref().map(|(old, _)| &old.config) != source.map(|new| &new.config) {
             self.source_state.probes.lock_unpoisoned().clear();
         }
-        *known = source.cloned().map(Arc::new).zip(state.system_id);
+        *known = source.map(|new| Arc::new(Source { stage, ..new.clone() })).zip(state.system_id);
     }
 
     async fn query_source(

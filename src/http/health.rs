@@ -111,6 +111,7 @@ impl HealthCheck {
                 && running
                 && serves_reads != Some(false)
                 && !local.tags.noloadbalance
+                && !cluster.is_some_and(|c| c.state.withholds_reads(&local.name))
                 && snapshot.former_system_id(local).is_none()
                 && !snapshot.is_drained()
                 && local.report.service.shutdown_ms.is_none()

@@ -36,6 +36,8 @@ pub(crate) const UNLOGGED_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3600)
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Time that the server may wait for its standbys after the shutdown checkpoint.
 const STANDBY_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time that the server may wait for its archiver after the shutdown checkpoint of a demotion.
+const ARCHIVER_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// See [`crate::driver::PrimaryRole::await_replay`].
@@ -227,6 +229,9 @@ async fn await_exit(
         }
         let now = clock.now();
         let stuck = match shut_down_at {
+            Some(at) if postmaster.must_finish_archiving() => {
+                now.since(at) >= ARCHIVER_DRAIN_TIMEOUT
+            }
             Some(at) => now.since(at) >= STANDBY_DRAIN_TIMEOUT,
             None => now.since(progressed_at) >= stall_limit || now.since(started) >= limit,
         };

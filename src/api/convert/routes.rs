@@ -10,7 +10,13 @@ pub(crate) fn routes(cluster: v1::Cluster, lsn_age: Duration) -> v1::Cluster {
     // Rounded, so that a new cluster does not change the routes of all others.
     let lsn_age_ms = u64::try_from(lsn_age.as_millis().next_multiple_of(500)).ok();
     let has_operation = cluster.operation.is_some();
+    let withheld = cluster.source.as_ref().map(|s| s.withheld_members.clone()).unwrap_or_default();
     let member = |member: v1::Member| v1::Member {
+        tags: member.tags.map(|tags| v1::Tags {
+            noloadbalance: tags.noloadbalance || withheld.contains(&member.name),
+            delay_ms: tags.delay_ms,
+            ..Default::default()
+        }),
         name: member.name,
         address: member.address,
         zone: member.zone,
@@ -29,11 +35,6 @@ pub(crate) fn routes(cluster: v1::Cluster, lsn_age: Duration) -> v1::Cluster {
         preparing_shutdown: member.preparing_shutdown.filter(|_| has_operation),
         // Older proxies read this instead.
         problems: if has_operation { member.problems } else { Vec::new() },
-        tags: member.tags.map(|tags| v1::Tags {
-            noloadbalance: tags.noloadbalance,
-            delay_ms: tags.delay_ms,
-            ..Default::default()
-        }),
         ..Default::default()
     };
     v1::Cluster {

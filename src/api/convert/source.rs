@@ -55,6 +55,10 @@ pub(super) fn source(state: &ClusterState, live: Option<LiveStatus<'_>>) -> Opti
         }
     };
     let end = source.end.filter(|_| stage == v1::SourceStage::Released && source.primary.is_none());
+    let withheld = state
+        .members
+        .keys()
+        .filter(|name| state.withholds_reads(name) && !state.awaits_takeover(name));
     Some(v1::Source {
         config: Some(source_config(source.config.clone())),
         stage: stage.into(),
@@ -64,6 +68,8 @@ pub(super) fn source(state: &ClusterState, live: Option<LiveStatus<'_>>) -> Opti
         servers: source.config.addresses.iter().cloned().map(server).collect(),
         taken_over: source.taken_over.iter().map(ToString::to_string).collect(),
         waiting_for: live.and_then(|live| live.source_wait()).unwrap_or_default(),
+        permits: source.permits.iter().cloned().collect(),
+        withheld_members: withheld.map(ToString::to_string).collect(),
         promoted_from_timeline: source.promoted_from.unwrap_or_default().0,
     })
 }

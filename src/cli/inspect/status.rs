@@ -255,7 +255,18 @@ fn source_lines(cluster: &v1::Cluster) -> String {
         }
     });
     let is_new = !cluster.summary.contains(&source.waiting_for);
-    servers.chain(is_new.then(|| format!("  {}\n", source.waiting_for))).collect()
+    let permits = source
+        .permits
+        .iter()
+        .map(|holder| format!("  unfinished `hactl cluster demote`: {holder}\n"));
+    let withheld = source.withheld_members.iter().map(|name| {
+        format!("  {name} gets no reads until it passes the checks of `hactl cluster follow`\n")
+    });
+    servers
+        .chain(permits)
+        .chain(withheld)
+        .chain(is_new.then(|| format!("  {}\n", source.waiting_for)))
+        .collect()
 }
 
 /// Says whether commits leave the primary's zone. Returns `None` for a cluster without zones.

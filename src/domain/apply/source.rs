@@ -17,7 +17,7 @@ use crate::state::event::EventKind;
 use crate::state::operation::Restart;
 use crate::state::source::{
     CUTOVER_TIMEOUT_MS_MAX, CutoverPoint, Hold, Source, SourceChange, SourceConfig, SourceEvent,
-    SourceRefusal, SourceStage, SourceStep, source_name,
+    SourceNote, SourceRefusal, SourceStage, SourceStep, source_name,
 };
 use crate::state::{ClusterPhase, ClusterState, OperationOutcome};
 
@@ -26,6 +26,8 @@ const MANAGER_BYTES_MAX: usize = 16 * 1024;
 /// Maximum length of a PostgreSQL identifier, and of an address, in bytes.
 const NAME_BYTES_MAX: usize = 63;
 const ADDRESS_BYTES_MAX: usize = 261;
+/// Maximum number of commands that may promote the source.
+const PERMITS_MAX: usize = 16;
 
 fn invalid<T>(why: impl Into<String>) -> Result<T, Rejection> {
     Err(SourceRefusal::Invalid { why: why.into() }.into())
@@ -38,7 +40,15 @@ pub(super) fn change(
 ) -> Result<CommandReply, Rejection> {
     verify::expect_verified(state)?;
     let mut source = state.source.clone().unwrap_or_default();
+    if let SourceStep::Note(note) = &change.step {
+        record_note(state, &mut source, change.expect_round, note)?;
+        state.source = Some(source);
+        return Ok(APPLIED);
+    }
     source.expect_round(change.expect_round)?;
+    if state.source.is_none() {
+        source.round = at.0;
+    }
     source.stage = state.source_stage().unwrap_or_default();
     let event = match &change.step {
         SourceStep::Configure { config, system_id, take_over, life } => {
@@ -66,7 +76,7 @@ pub(super) fn change(
         }
         _ => APPLIED,
     };
-    source.round += 1;
+    source.round = source.round.wrapping_add(1);
     state.source = Some(source);
     record_event(state, at, EventKind::Source { event, by: bounded(&change.by) });
     Ok(reply)
@@ -79,6 +89,36 @@ fn return_to_repository(state: &mut ClusterState) {
     (state.adopted, state.restored_after, state.restore_operation) = (None, None, None);
     (state.upgrade, state.upgrade_check, state.upgrade_losses) = (None, None, None);
     state.former_system_ids.clear();
+}
+
+fn record_note(
+    state: &ClusterState,
+    source: &mut Source,
+    round: u64,
+    note: &SourceNote,
+) -> Result<(), Rejection> {
+    state.attached_source().ok_or_else(|| wrong_stage(state))?;
+    match note {
+        SourceNote::TakePermit { holder } => {
+            source.expect_round(round)?;
+            if source.stage != SourceStage::Released {
+                return Err(wrong_stage(state).into());
+            }
+            if holder.is_empty() || bounded(holder) != *holder {
+                return invalid("permit_holder is empty or too long");
+            }
+            source.permits.insert(holder.clone());
+            if source.permits.len() > PERMITS_MAX {
+                return invalid(format!("it has {PERMITS_MAX} permits; add --revoke-permits"));
+            }
+        }
+        SourceNote::ReturnPermit { holder } => _ = source.permits.remove(holder),
+        SourceNote::Compared { compatible } => {
+            source.compatible.extend(compatible.clone());
+            source.compatible.retain(|at, _| state.members.values().any(|m| m.address == *at));
+        }
+    }
+    Ok(())
 }
 
 /// Applies a step to an attached source. `source` is a copy, which is discarded on a rejection.
@@ -105,9 +145,12 @@ fn advance(
             (source.stage, source.primary) = (Following, Some(address.clone()));
             SourceEvent::Tracked { address: address.clone() }
         }
-        (SourceStep::Hold { after, timeout_ms }, stage)
-            if follows && (stage != Released || without(Mutant::HoldWhileReleased)) =>
-        {
+        (SourceStep::Hold { after, timeout_ms }, stage) if follows => {
+            match stage {
+                Released if without(Mutant::HoldWhileReleased) => {}
+                Released => return Err(wrong_stage(state).into()),
+                _ => source.expect_no_permit()?,
+            }
             expect_not_paused(state)?;
             source.stage = Holding(Hold { since: at, timeout_ms: *timeout_ms, after: *after });
             SourceEvent::Holding
@@ -137,6 +180,9 @@ fn advance(
             operation::finish(state, at, OperationOutcome::Completed);
             (state.phase, state.tenure, state.catch_up) = (ClusterPhase::Following, None, None);
             state.syncs.clear();
+            for member in state.members.values() {
+                source.compatible.entry(member.address.clone()).or_insert(true);
+            }
             (source.stage, source.promoted_from) = (Released, None);
             source.end = Some(CutoverPoint { at: end, is_shutdown: false });
             SourceEvent::Released
@@ -181,6 +227,9 @@ fn promote(
 ) -> Result<SourceEvent, Rejection> {
     expect_not_paused(state)?;
     let cutover = check_promotion(state, evidence, forced)?;
+    if forced {
+        source.expect_no_permit()?;
+    }
     // No synchronous configuration is in force: any member with the WAL up to `end` has every commit.
     (state.phase, state.epoch) = (ClusterPhase::Running, cutover.base);
     state.tenure = Some(initial_tenure(cutover.base, &cutover.member, at));

@@ -4,21 +4,29 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use quorate_types::Lsn;
+use quorate_types::{Lsn, MemberName};
 
 use super::{Finding, PlanPass, SWITCHOVER_LAG_BYTES_MAX};
 use crate::member::data_identity::DurableLsn;
+use crate::member::standby_cluster::StandbyCluster;
 use crate::mutant::{Mutant, without};
 use crate::protocol::lineage::Lineage;
 use crate::protocol::source::{
     SourceEvidence, check_promotion, check_release, check_timeline, expect_no_primary,
 };
+use crate::spec::settings_catalog::parse_bool;
+use crate::state::alarm::AlarmCode;
+use crate::state::archive::ArchiveProgress;
 use crate::state::command::Change;
 use crate::state::live_status::LiveStatus;
 use crate::state::source::{
     Source, SourceChange, SourceRefusal, SourceServerState, SourceStage, SourceStep,
 };
 use crate::state::{OperationOutcome, SynchronousMode, Tenure};
+
+/// The smallest WAL segment. An archiving primary starts a new one for its shutdown checkpoint, so
+/// it leaves less than this unarchived exactly if it has archived every complete segment.
+const SEGMENT_BYTES_MIN: u64 = 1 << 20;
 
 fn propose(source: &Source, step: SourceStep) -> Change {
     Change::Source(Box::new(SourceChange { expect_round: source.round, step, by: String::new() }))
@@ -76,8 +84,72 @@ impl<'a> LiveStatus<'a> {
         Ok(Some((address, lineage)))
     }
 
+    /// Refuses a requested step that the members' reports do not support.
+    pub fn check_source_step(
+        &self,
+        step: &SourceStep,
+        unconfirmed: bool,
+    ) -> Result<(), SourceRefusal> {
+        match step {
+            SourceStep::Hold { after, .. } => self.check_hold(*after),
+            SourceStep::Demote { .. } => {
+                self.check_demotion(unconfirmed)?;
+                self.check_archiver()
+            }
+            // A detached owner of the repositories could be promoted without a token.
+            SourceStep::Detach
+                if !unconfirmed
+                    && self.state.may_return_to_repository()
+                    && StandbyCluster::from_status(self)
+                        .is_none_or(|standby| standby.source.is_empty()) =>
+            {
+                let stage = "may still own the backup repositories; finish the switchover first";
+                Err(SourceRefusal::WrongStage { stage: stage.to_owned() })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the progress of the epoch's primary, or `None` if it has no `archive_command` to run.
+    fn archive_progress(
+        &self,
+        primary: &MemberName,
+    ) -> Result<Option<ArchiveProgress>, SourceRefusal> {
+        let mode = self.state.spec.parameters.get("archive_mode");
+        match self.observations.members.get(primary).and_then(|o| o.report.archived) {
+            Some(progress) if progress.epoch == self.state.epoch => Ok(Some(progress)),
+            None if mode.is_none_or(|mode| parse_bool(mode) == Some(false)) => Ok(None),
+            _ => Err(SourceRefusal::Lagging {
+                why: format!("{primary} has not begun to archive WAL"),
+            }),
+        }
+    }
+
+    /// Refuses to stop a primary whose archiver is known not to finish.
+    fn check_archiver(&self) -> Result<(), SourceRefusal> {
+        let Some(primary) = self.state.active_primary() else { return Ok(()) };
+        let mut alarms = self.fresh_report(primary).into_iter().flat_map(|o| &o.report.alarms);
+        match alarms.find(|alarm| alarm.code == AlarmCode::ArchiveFailing) {
+            Some(alarm) => Err(SourceRefusal::Unarchived { why: alarm.text.clone() }),
+            None => self.archive_progress(primary).map(drop),
+        }
+    }
+
+    /// Checks that the stopped primary has archived its WAL up to the segment of `end`. The source
+    /// archives only from there on. [`SourceRefusal::Unarchived`] is final.
+    fn check_archived(&self, primary: &MemberName, end: Lsn) -> Result<(), SourceRefusal> {
+        let Some(progress) = self.archive_progress(primary)? else { return Ok(()) };
+        let from = progress.hole.0.map_or(progress.until, |hole| hole.from);
+        let why = format!("{primary} has not archived the WAL from {from} to {end}");
+        match end.0.saturating_sub(from.0) {
+            ..SEGMENT_BYTES_MIN => Ok(()),
+            _ if progress.ended => Err(SourceRefusal::Unarchived { why }),
+            _ => Err(SourceRefusal::Lagging { why }),
+        }
+    }
+
     /// Checks that enough members have caught up with `target` for a short pause.
-    pub fn check_hold(&self, target: Option<DurableLsn>) -> Result<(), SourceRefusal> {
+    fn check_hold(&self, target: Option<DurableLsn>) -> Result<(), SourceRefusal> {
         let (state, evidence) = (self.state, self.source_evidence());
         let ready = evidence.iter().filter(|(name, report)| {
             let is_close = |at: DurableLsn| {
@@ -101,7 +173,7 @@ impl<'a> LiveStatus<'a> {
     }
 
     /// Checks that the source has no primary and, unless `unconfirmed`, that it has caught up.
-    pub fn check_demotion(&self, unconfirmed: bool) -> Result<(), SourceRefusal> {
+    fn check_demotion(&self, unconfirmed: bool) -> Result<(), SourceRefusal> {
         expect_no_primary(&self.source_evidence())?;
         let own =
             self.primary_view().map(|view| DurableLsn { epoch: view.epoch, lsn: view.flushed });
@@ -183,7 +255,9 @@ impl PlanPass<'_> {
             return ControlFlow::Continue(());
         };
         let (evidence, replayed) = (self.quorum_evidence(), self.live_status().source_replayed());
-        let Err(refusal) = check_release(self.state, &evidence, replayed) else {
+        let checked = check_release(self.state, &evidence, replayed)
+            .and_then(|end| self.live_status().check_archived(&tenure.member, end.lsn));
+        let Err(refusal) = checked else {
             findings
                 .push(Finding::AwaitingSource { text: "the source can be promoted".to_owned() });
             return ControlFlow::Break(Some(propose(
@@ -196,8 +270,9 @@ impl PlanPass<'_> {
         });
         let waited = self.observed.closed_seen.map(|(_, at)| self.now.since(at));
         let outcome =
-            OperationOutcome::Failed { why: format!("the demotion timed out: {refusal}") };
-        let is_overdue = waited >= Some(Duration::from_millis(timeout_ms));
-        ControlFlow::Break(is_overdue.then_some(Change::FinishOperation { operation, outcome }))
+            OperationOutcome::Failed { why: format!("the demotion was aborted: {refusal}") };
+        let has_failed = waited >= Some(Duration::from_millis(timeout_ms))
+            || matches!(refusal, SourceRefusal::Unarchived { .. });
+        ControlFlow::Break(has_failed.then_some(Change::FinishOperation { operation, outcome }))
     }
 }

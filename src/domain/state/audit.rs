@@ -5,7 +5,7 @@ use crate::state::command::Change;
 use crate::state::membership::MembershipChange;
 use crate::state::nodes::{NodesAction, NodesCommand};
 use crate::state::operation::{Restart, ScheduledAction};
-use crate::state::source::SourceStep;
+use crate::state::source::{SourceNote, SourceStep};
 use crate::state::upgrade::UpgradeChange;
 
 impl Change {
@@ -67,6 +67,13 @@ impl Change {
                 }
                 SourceStep::Promote { .. } => "promoted the cluster",
                 SourceStep::Demote { .. } | SourceStep::Release { .. } => "demoted the cluster",
+                SourceStep::Note(SourceNote::TakePermit { .. }) => {
+                    "took a permit to promote the source"
+                }
+                SourceStep::Note(SourceNote::ReturnPermit { .. }) => {
+                    "returned a permit to promote the source"
+                }
+                SourceStep::Note(SourceNote::Compared { .. }) => "compared members with the source",
                 SourceStep::Detach => "detached the source",
             }
             .to_owned(),

@@ -63,7 +63,8 @@ impl SourceConfig {
 pub struct Source {
     pub config: SourceConfig,
     pub stage: SourceStage,
-    /// Increases with every [`SourceChange`]. Commands and reports of another round are void.
+    /// Increases with every step but a [`SourceNote`]. Commands and reports of another round are void.
+    /// It starts at the wall-clock time, so that those for an earlier source are void too.
     pub round: u64,
     /// `host:port` of the primary of the cluster's epoch.
     pub primary: Option<String>,
@@ -76,9 +77,23 @@ pub struct Source {
     pub taken_over: BTreeSet<MemberName>,
     /// The source's last timeline, from a promotion until the next demotion.
     pub promoted_from: Option<Epoch>,
+    /// The commands that may still promote the source. They cannot be fenced, so they never expire.
+    #[serde(default)]
+    pub permits: BTreeSet<String>,
+    /// Whether the member at each address was found to have the source's collations and extensions.
+    #[serde(default)]
+    pub compatible: BTreeMap<String, bool>,
 }
 
 impl Source {
+    /// Refuses to promote the cluster while a command may still promote the source.
+    pub fn expect_no_permit(&self) -> Result<(), SourceRefusal> {
+        match self.permits.first().filter(|_| !without(Mutant::PermitsIgnored)) {
+            Some(holder) => Err(SourceRefusal::Permitted { holder: holder.clone() }),
+            None => Ok(()),
+        }
+    }
+
     /// Refuses a command or report from another round.
     pub fn expect_round(&self, expected: u64) -> Result<(), SourceRefusal> {
         match expected == self.round || without(Mutant::SourceRoundIgnored) {
@@ -186,6 +201,20 @@ pub enum SourceStep {
     },
     /// Forgets the source of a promoted cluster, or leaves a following one to its repositories.
     Detach,
+    /// Records a fact without beginning a round.
+    Note(SourceNote),
+}
+
+/// A step that leaves the members' reports valid, and is safe to repeat.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SourceNote {
+    /// Allows one run of a command to promote the released source.
+    TakePermit { holder: String },
+    /// States that this run will not act again. Valid in any round.
+    ReturnPermit { holder: String },
+    /// Updates [`Source::compatible`]. Valid in any round.
+    Compared { compatible: BTreeMap<String, bool> },
 }
 
 /// A [`SourceStep`] in the cluster's history.
@@ -265,6 +294,13 @@ pub enum SourceRefusal {
     MissingWal { why: String },
     #[error("writes would pause for too long: {why}")]
     Lagging { why: String },
+    #[error(
+        "`hactl cluster demote` ({holder}) has not finished, and could still promote the source; \
+         make sure that it and its command have exited, and add --revoke-permits"
+    )]
+    Permitted { holder: String },
+    #[error("the WAL archive would have a gap: {why}")]
+    Unarchived { why: String },
 }
 
 impl SourceRefusal {
@@ -276,6 +312,8 @@ impl SourceRefusal {
             Self::Writable { .. } => rule!("source.demoted"),
             Self::MissingWal { .. } => rule!("source.last-record"),
             Self::Lagging { .. } => rule!("source.lag"),
+            Self::Permitted { .. } => rule!("source.permit"),
+            Self::Unarchived { .. } => rule!("source.archive"),
         }
     }
 }
@@ -306,6 +344,14 @@ impl ClusterState {
     pub fn awaits_takeover(&self, member: &MemberName) -> bool {
         let both = self.source.as_ref().zip(self.members.get(member));
         both.is_some_and(|(source, member)| source.config.addresses.contains(&member.address))
+    }
+
+    /// Whether a following member gets no reads, because its indexes may sort unlike the source's.
+    pub fn withholds_reads(&self, member: &MemberName) -> bool {
+        self.followed_source().zip(self.members.get(member)).is_some_and(|(source, member)| {
+            // A standby cluster has served reads before it got a source.
+            !source.compatible.get(&member.address).unwrap_or(&source.config.uses_repository)
+        })
     }
 
     /// Returns the lowest timeline that a following cluster accepts, and the highest that its members

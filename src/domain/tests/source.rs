@@ -5,15 +5,18 @@ use quorate_types::{Epoch, Lsn};
 use crate::fixture::*;
 use crate::member::data_identity::DurableLsn;
 use crate::protocol::lineage::Lineage;
-use crate::state::SynchronousMode;
+use crate::state::archive::ArchiveProgress;
+use crate::state::backup::BackupCoverage;
 use crate::state::command::Change;
 use crate::state::feature_level::FeatureLevel;
+use crate::state::live_status::LiveStatus;
 use crate::state::observation::MemberReport;
 use crate::state::source::{
-    FollowerWal, SourceChange, SourceConfig, SourceReport, SourceServerState, SourceStage,
-    SourceStep,
+    FollowerWal, SourceChange, SourceConfig, SourceNote, SourceReport, SourceServerState,
+    SourceStage, SourceStep,
 };
 use crate::state::upgrade::{UpgradeChange, UpgradeRequest};
+use crate::state::{CloseReason, SynchronousMode};
 
 const ADDRESSES: [&str; 2] = ["first:5432", "second:5432"];
 /// The end of the source's shutdown checkpoint.
@@ -50,8 +53,8 @@ fn fenced() -> Bench {
     bench
 }
 
-/// Plans for members at [`END`]. `primaries` says of each server that answers whether it is one.
-fn proposal(bench: &Bench, primaries: &[bool]) -> Option<Change> {
+/// Reports a member at [`END`]. `primaries` says of each server that answers whether it is one.
+fn source_report(bench: &Bench, primaries: &[bool]) -> SourceReport {
     let servers = ADDRESSES.into_iter().zip(primaries).map(|(address, is_primary)| {
         let lineage = is_primary.then(|| Lineage::root(END.epoch));
         (address.to_owned(), SourceServerState { end: END, highest: END.epoch, lineage })
@@ -62,12 +65,11 @@ fn proposal(bench: &Bench, primaries: &[bool]) -> Option<Change> {
         is_shutdown: true,
         highest: END.epoch,
     });
-    let source = SourceReport {
-        round: round(bench),
-        servers: servers.collect(),
-        own,
-        ..SourceReport::default()
-    };
+    SourceReport { round: round(bench), servers: servers.collect(), own, ..SourceReport::default() }
+}
+
+fn proposal(bench: &Bench, primaries: &[bool]) -> Option<Change> {
+    let source = source_report(bench, primaries);
     let mut leader = TestLeader::new();
     for name in ["a", "b"] {
         let report = sealed_report(&sealed(name, 2, END.epoch.0, END.lsn.0));
@@ -158,4 +160,107 @@ fn neither_of_two_primaries_is_followed() {
     let bench = following();
     assert_eq!(proposal(&bench, &[true, true]), None);
     assert!(proposal(&bench, &[false, true]).is_some());
+}
+
+#[test]
+fn each_permit_blocks_promotions_until_it_is_returned() {
+    let mut bench = following();
+    let take = |run: &str| SourceStep::Note(SourceNote::TakePermit { holder: run.to_owned() });
+    let hold = SourceStep::Hold { after: None, timeout_ms: TIMEOUT_MS };
+    bench.rejected(change(&bench, take("early")));
+    bench.ok(change(&bench, demote(&bench)));
+    bench.ok(change(&bench, take("first")));
+    bench.ok(change(&bench, take("second")));
+    let returns = ["second", "first"].map(|run| {
+        change(&bench, SourceStep::Note(SourceNote::ReturnPermit { holder: run.to_owned() }))
+    });
+    bench.ok(proposal(&bench, &[true]).unwrap());
+    let evidence = [(m("a"), source_report(&bench, &[]))].into();
+    let force = change(&bench, SourceStep::Promote { evidence, forced: true });
+    for give_back in returns {
+        bench.rejected(change(&bench, hold.clone()));
+        bench.rejected(force.clone());
+        bench.ok(give_back);
+    }
+    bench.clone().ok(force);
+    bench.ok(change(&bench, hold));
+}
+
+fn demote(bench: &Bench) -> SourceStep {
+    SourceStep::Demote {
+        expect_epoch: bench.state().epoch,
+        timeout_ms: TIMEOUT_MS,
+        unconfirmed: true,
+    }
+}
+
+fn share_repository(bench: &mut Bench) {
+    let mut step = configure();
+    if let SourceStep::Configure { config, .. } = &mut step {
+        config.uses_repository = true;
+    }
+    bench.ok(change(bench, step));
+}
+
+#[test]
+fn command_for_a_detached_source_is_void_for_the_next_one() {
+    let mut bench = following();
+    let stale = change(&bench, demote(&bench));
+    share_repository(&mut bench);
+    bench.ok(change(&bench, SourceStep::Detach));
+    bench.wall.0 += TIMEOUT_MS;
+    for _ in 0..4 {
+        share_repository(&mut bench);
+        bench.rejected(stale.clone());
+    }
+}
+
+#[test]
+fn possible_owner_of_the_repositories_is_not_detached() {
+    let mut bench = following();
+    share_repository(&mut bench);
+    for (owner, is_allowed) in [(None, false), (Some(""), false), (Some("east"), true)] {
+        let mut leader = TestLeader::new();
+        let backups =
+            Some(BackupCoverage { follows: owner.map(str::to_owned), ..Default::default() });
+        leader.receive("a", MemberReport { backups, ..standby("a", 1, END.lsn.0) });
+        let live = LiveStatus {
+            state: bench.state(),
+            observations: &leader.observed,
+            lease_age: None,
+            now: leader.now,
+        };
+        assert_eq!(live.check_source_step(&SourceStep::Detach, false).is_ok(), is_allowed);
+        assert_eq!(live.check_source_step(&SourceStep::Detach, true), Ok(()));
+    }
+}
+
+#[test]
+fn release_needs_every_complete_segment_in_the_archive() {
+    const SEGMENT: u64 = 1 << 20;
+    let mut bench = Bench::active("a b", 1);
+    bench.control.level = FeatureLevel::FOURTH;
+    bench.ok(change(&bench, configure()));
+    bench.ok(change(&bench, demote(&bench)));
+    bench.close(CloseReason::Switchover, true);
+    let epoch = bench.state().epoch;
+    let plan = |segments, ended| {
+        let archived = Some(ArchiveProgress {
+            epoch,
+            ended,
+            until: Lsn(segments * SEGMENT),
+            histories: epoch.timeline(),
+            start: Lsn(0),
+            hole: Default::default(),
+        });
+        let mut leader = TestLeader::new();
+        for name in ["a", "b"] {
+            let seal = sealed(name, epoch.next().0, epoch.0, 3 * SEGMENT + 160);
+            leader.receive(name, MemberReport { archived, ..sealed_report(&seal) });
+        }
+        leader.plan(&bench).proposal
+    };
+    assert_eq!(plan(2, false), None);
+    assert!(matches!(plan(2, true), Some(Change::FinishOperation { .. })));
+    assert!(matches!(plan(3, true), Some(Change::Source(_))));
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use quorate_agent::driver::{PendingShutdown, StillRequested};
 use quorate_agent::steps::{CheckpointSample, Postmaster, PreCheckpoint, pre_checkpoint, stop};
 use quorate_domain::plan::ReplayQuorum;
+use quorate_domain::state::source::SourceStage;
 use quorate_host::clock::BootClock;
 use quorate_host::runtime::BootRuntime;
 use quorate_postgres::sql::notifications;
@@ -126,6 +127,12 @@ impl Postmaster for PgDatabase {
 
     fn keeps_unlogged(&self) -> bool {
         self.keeps_unlogged_tables()
+    }
+
+    fn must_finish_archiving(&self) -> bool {
+        self.known_source()
+            .is_some_and(|source| matches!(source.stage, SourceStage::Demoting { .. }))
+            && self.state.lock_unpoisoned().archive.progress().is_some()
     }
 
     fn must_keep_unlogged(&self) -> bool {

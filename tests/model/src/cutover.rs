@@ -5,8 +5,8 @@
 //! concurrently, and may stall forever before any step. Time is not modeled, and seals and barriers
 //! are single steps, because they belong to the data model.
 //!
-//! Assumed of the source: it loses no commit in its own failovers, and once demoted it starts no
-//! primary. Assumed of operators: a promotion of the source does not outlive another one.
+//! Assumed of the source: it loses no commit in its own failovers, and once demoted it promotes no
+//! server. A restart that was under way ignores the demotion.
 
 mod explore;
 mod leader;
@@ -44,6 +44,8 @@ enum Disaster {
 #[derive(Debug, Clone, Copy)]
 struct Bounds {
     servers: usize,
+    /// Runs of `hactl cluster demote` that can have a permit at the same time.
+    permits: usize,
     budget: Budget,
     disaster: Option<Disaster>,
 }
@@ -52,11 +54,12 @@ const ONCE: Budget =
     Budget { writes: 1, source_faults: 0, member_faults: 0, promotions: 1, demotions: 0 };
 
 const fn planned(servers: usize, budget: Budget) -> Bounds {
-    Bounds { servers, budget, disaster: None }
+    Bounds { servers, permits: 1, budget, disaster: None }
 }
 
 const FAILOVER: Bounds = planned(2, Budget { source_faults: 1, ..ONCE });
 const OPERATORS: Bounds = planned(1, Budget { promotions: 2, ..ONCE });
+const REPEATED_DEMOTE: Bounds = Bounds { permits: 2, ..OPERATORS };
 const ROUND_TRIP: Bounds = planned(1, Budget { member_faults: 1, demotions: 1, ..ONCE });
 const FORCED: Bounds = Bounds {
     disaster: Some(Disaster::SourceLost),
@@ -70,7 +73,7 @@ const WRONG_SERVER: Bounds = Bounds {
 pub fn run(scale: Scale) -> Vec<ExplorationResult> {
     let mut cases = vec![
         ("cutover-source-failover", None, FAILOVER),
-        ("cutover-two-operators", None, OPERATORS),
+        ("cutover-two-operators", None, REPEATED_DEMOTE),
         ("cutover-round-trip", None, ROUND_TRIP),
         ("cutover-forced", None, FORCED),
         ("cutover-wrong-server", None, WRONG_SERVER),
@@ -82,6 +85,8 @@ pub fn run(scale: Scale) -> Vec<ExplorationResult> {
             planned(1, Budget { source_faults: 1, ..OPERATORS.budget }),
         ),
         ("cutover-without-final-release", Some(Mutant::HoldWhileReleased), OPERATORS),
+        ("cutover-without-permits", Some(Mutant::PermitsIgnored), REPEATED_DEMOTE),
+        ("cutover-without-standby-signal", Some(Mutant::SourceRestartsWritable), FAILOVER),
         ("cutover-without-new-timeline", Some(Mutant::SourceTimelineReused), FORCED),
         ("cutover-without-own-end", Some(Mutant::TracksSourceBehindEnd), WRONG_SERVER),
         ("cutover-without-stop", Some(Mutant::ReleaseWithoutStop), ROUND_TRIP),

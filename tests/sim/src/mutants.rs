@@ -897,6 +897,8 @@ pub const DETECTED_ELSEWHERE: &[(Mutant, &str)] = &[
     (Mutant::OldShutdownCounts, MODEL),
     (Mutant::SourceRoundIgnored, MODEL),
     (Mutant::HoldWhileReleased, MODEL),
+    (Mutant::PermitsIgnored, MODEL),
+    (Mutant::SourceRestartsWritable, MODEL),
     (Mutant::SourceTimelineReused, MODEL),
     (Mutant::TracksSourceBehindEnd, MODEL),
     (Mutant::ReleaseWithoutStop, MODEL),

@@ -343,12 +343,7 @@ async fn change_source(
 ) -> OperatorOutcome {
     check_and_propose(controller, clock, cluster, |state, view, now| {
         let live = LiveStatus { state, observations: &view.observations, lease_age: None, now };
-        let readiness = match step {
-            SourceStep::Hold { after, .. } => live.check_hold(after),
-            SourceStep::Demote { unconfirmed, .. } => live.check_demotion(unconfirmed),
-            _ => Ok(()),
-        };
-        readiness.map_err(|refusal| refusal.to_string())?;
+        live.check_source_step(&step, false).map_err(|refusal| refusal.to_string())?;
         Ok(Change::Source(Box::new(SourceChange { expect_round, step, by: actor() })))
     })
     .await

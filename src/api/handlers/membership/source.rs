@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use quorate_domain::member::data_identity::DurableLsn;
-use quorate_domain::member::standby_cluster::StandbyCluster;
 use quorate_domain::state::command::Change;
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::live_status::LiveStatus;
 use quorate_domain::state::observation::REPORT_TTL;
-use quorate_domain::state::source::{CUTOVER_TIMEOUT_MS, SourceChange, SourceRefusal, SourceStep};
+use quorate_domain::state::source::{CUTOVER_TIMEOUT_MS, SourceChange, SourceNote, SourceStep};
 use quorate_domain::{Command, Rejection};
 use quorate_pb::v1::{self, SourceAction};
 use quorate_types::{ClusterName, Epoch, SystemId};
@@ -35,8 +34,14 @@ impl Operations {
         if state.level < FeatureLevel::FOURTH {
             return Err(AccessError::OutdatedNodes.into());
         }
-        // Clients are waiting for these two, which need no reports.
-        if !matches!(request.action(), SourceAction::ConfirmFenced | SourceAction::Abort) {
+        let is_note = matches!(
+            request.action(),
+            SourceAction::TakePermit | SourceAction::ReturnPermit | SourceAction::RecordComparison
+        );
+        // These steps need no reports, and clients may be waiting.
+        if !is_note
+            && !matches!(request.action(), SourceAction::ConfirmFenced | SourceAction::Abort)
+        {
             self.await_source_reports(&cluster).await;
         }
         let view = self.source.view();
@@ -48,7 +53,7 @@ impl Operations {
             now: view.now,
         };
         let step = parse_step(&request, &live)?;
-        let readiness = check_readiness(&step, request.unconfirmed, &live);
+        let readiness = live.check_source_step(&step, request.unconfirmed);
         let expect_round = request.expect_round;
         let change = Change::Source(Box::new(SourceChange { expect_round, step, by }));
         let command = Command { cluster: cluster.clone(), at: self.source.wall(), change };
@@ -63,7 +68,14 @@ impl Operations {
             let limit = Duration::from_millis(timeout_ms(&request) / 2);
             self.await_drain(&cluster, committed.epoch, limit).await;
         }
-        Ok(v1::ChangeSourceResponse { round: expect_round + 1, operation })
+        let round = match committed.source {
+            Some(_) => expect_round.wrapping_add(u64::from(!is_note)),
+            None => {
+                let state = self.confirmed_state().await?;
+                find_cluster(&state, &cluster)?.source.as_ref().map_or(0, |source| source.round)
+            }
+        };
+        Ok(v1::ChangeSourceResponse { round, operation })
     }
 
     /// Waits briefly until the reachable members have queried the source in the current round.
@@ -113,7 +125,7 @@ fn parse_step(
     request: &v1::ChangeSourceRequest,
     live: &LiveStatus<'_>,
 ) -> Result<SourceStep, Error> {
-    let timeout_ms = timeout_ms(request);
+    let (timeout_ms, holder) = (timeout_ms(request), request.permit_holder.clone());
     Ok(match request.action() {
         SourceAction::Unspecified => {
             return Err(field_error("action", &request.action, "must be a SourceAction"));
@@ -146,28 +158,12 @@ fn parse_step(
             unconfirmed: request.unconfirmed,
         },
         SourceAction::Detach => SourceStep::Detach,
-    })
-}
-
-/// Refuses a step that the members' reports do not support.
-fn check_readiness(
-    step: &SourceStep,
-    unconfirmed: bool,
-    live: &LiveStatus<'_>,
-) -> Result<(), SourceRefusal> {
-    match step {
-        SourceStep::Hold { after, .. } => live.check_hold(*after),
-        SourceStep::Demote { .. } => live.check_demotion(unconfirmed),
-        // A detached owner of the repositories could be promoted without a token.
-        SourceStep::Detach
-            if !unconfirmed
-                && live.state.may_return_to_repository()
-                && StandbyCluster::from_status(live)
-                    .is_none_or(|standby| standby.source.is_empty()) =>
-        {
-            let stage = "may still own the backup repositories; finish the switchover first";
-            Err(SourceRefusal::WrongStage { stage: stage.to_owned() })
+        SourceAction::TakePermit => SourceStep::Note(SourceNote::TakePermit { holder }),
+        SourceAction::ReturnPermit => SourceStep::Note(SourceNote::ReturnPermit { holder }),
+        SourceAction::RecordComparison => {
+            let addresses = live.state.members.values().map(|member| &member.address);
+            let found = addresses.filter_map(|at| Some((at.clone(), *request.compatible.get(at)?)));
+            SourceStep::Note(SourceNote::Compared { compatible: found.collect() })
         }
-        _ => Ok(()),
-    }
+    })
 }

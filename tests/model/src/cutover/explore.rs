@@ -2,6 +2,7 @@
 
 use quorate_domain::fixture::m;
 use quorate_domain::member::desired::{DesiredState, desired};
+use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::state::TenureStage;
 use quorate_domain::state::source::SourceStage;
 use quorate_types::Epoch;
@@ -36,8 +37,8 @@ struct State {
     primary: Option<u8>,
     source: Source,
     operators: [Option<Operator>; 2],
-    /// Whether a `hactl cluster demote` has passed its last check.
-    will_promote_source: bool,
+    /// Whether each `hactl cluster demote` has passed its last check.
+    will_promote_source: [bool; 2],
     /// The WAL up to the last acknowledged commit.
     acknowledged: Wal,
     budget: Budget,
@@ -129,7 +130,7 @@ impl Explorer {
             self.add(
                 "the source is stopped",
                 POSSIBLE,
-                State { source: state.source.stopped(true), ..next },
+                State { source: state.source.restarting(), ..next },
             );
             self.add(
                 "the source crashes",
@@ -185,14 +186,17 @@ impl Explorer {
         for index in 0..state.operators.len() {
             let mut next = state;
             match next.operators[index].take() {
-                Some(Operator::Holding { round, .. }) => {
+                Some(Operator::Holding { round, has_session }) => {
+                    next.source.has_signal |=
+                        has_session && !without(Mutant::SourceRestartsWritable);
                     (next.operators[index], next.source.is_demoted) =
                         (Some(Operator::HasDemoted { round }), true);
                     self.add("hactl demotes the source", POSSIBLE, next);
                 }
                 Some(Operator::HasDemoted { round }) => {
                     // Another Quorate cluster states where its WAL ends.
-                    for stated_end in [None, end.filter(|_| !state.source.is_writable())] {
+                    let is_final = !state.source.is_writable() && !state.source.restarts_writable;
+                    for stated_end in [None, end.filter(|_| is_final)] {
                         self.request(
                             "hactl confirms",
                             POSSIBLE,
@@ -208,10 +212,10 @@ impl Explorer {
 
     /// If neither side has a primary, somebody eventually runs `hactl cluster demote` to its end.
     fn demote_steps(&mut self, state: State) {
-        if state.will_promote_source {
-            let mut next = State { will_promote_source: false, ..state };
-            next.source.is_demoted = false;
-            self.add("hactl promotes the source", CERTAIN, next);
+        for run in (0..self.bounds.permits).filter(|run| state.will_promote_source[*run]) {
+            let mut next = state;
+            (next.will_promote_source[run], next.source.is_demoted) = (false, false);
+            self.request("hactl promotes the source", CERTAIN, next, Request::ReturnPermit(run));
         }
         if !state.source.is_standby_cluster() {
             return;
@@ -220,12 +224,11 @@ impl Explorer {
             SourceStage::Released => {
                 let ends = || state.source.servers().map(|server| server.wal.end());
                 let own = self.leader.state(state.control).cutover_point().map(|end| end.at);
-                if ends().min() == ends().chain(own).max() {
-                    self.add(
-                        "hactl sees the source ready",
-                        CERTAIN,
-                        State { will_promote_source: true, ..state },
-                    );
+                let idle = (0..self.bounds.permits).find(|run| !state.will_promote_source[*run]);
+                if let Some(run) = idle.filter(|_| ends().min() == ends().chain(own).max()) {
+                    let mut next = state;
+                    next.will_promote_source[run] = true;
+                    self.request("hactl takes a permit", CERTAIN, next, Request::TakePermit(run));
                 }
             }
             SourceStage::Promoted => {
@@ -399,7 +402,7 @@ pub fn explore(name: &str, bounds: Bounds, expected: Expected) -> ExplorationRes
         primary: None,
         source: Source::new(bounds.servers, wal),
         operators: [None; 2],
-        will_promote_source: false,
+        will_promote_source: [false; 2],
         acknowledged: wal,
         budget: bounds.budget,
         disaster: None,

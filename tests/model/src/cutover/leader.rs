@@ -10,8 +10,8 @@ use quorate_domain::state::command::Change;
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::observation::{MemberReport, SealedState};
 use quorate_domain::state::source::{
-    CUTOVER_TIMEOUT_MS, FollowerWal, SourceChange, SourceConfig, SourceReport, SourceServerState,
-    SourceStep,
+    CUTOVER_TIMEOUT_MS, FollowerWal, SourceChange, SourceConfig, SourceNote, SourceReport,
+    SourceServerState, SourceStep,
 };
 use quorate_domain::state::{CloseReason, OperationOutcome, SynchronousMode};
 use quorate_types::WallMillis;
@@ -41,6 +41,8 @@ pub enum Request {
     Abort,
     Demote,
     AbortDemotion,
+    TakePermit(usize),
+    ReturnPermit(usize),
     Release(Members, Option<DurableLsn>),
     Close {
         stopped: bool,
@@ -78,7 +80,7 @@ impl Leader {
             SourceStep::Configure { config, system_id, take_over: [].into(), life: 0 },
         ));
         bench.ok(source_change(
-            1,
+            round(bench.state()),
             SourceStep::Track { address: ADDRESSES[0].to_owned(), lineage: wal.lineage() },
         ));
         let mut states = Table::new();
@@ -175,6 +177,12 @@ fn change(bench: &Bench, request: Request) -> Option<Change> {
         Request::Abort => step(SourceStep::Abort { why: String::new() }),
         Request::Demote => {
             step(SourceStep::Demote { expect_epoch, timeout_ms, unconfirmed: false })
+        }
+        Request::TakePermit(run) => {
+            step(SourceStep::Note(SourceNote::TakePermit { holder: run.to_string() }))
+        }
+        Request::ReturnPermit(run) => {
+            step(SourceStep::Note(SourceNote::ReturnPermit { holder: run.to_string() }))
         }
         Request::AbortDemotion => {
             let outcome = OperationOutcome::Failed { why: String::new() };

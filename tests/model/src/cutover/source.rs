@@ -24,6 +24,10 @@ pub struct Source {
     /// Whether the leader has the second address.
     is_swapped: bool,
     pub is_demoted: bool,
+    /// Whether the running primary has a `standby.signal`.
+    pub has_signal: bool,
+    /// Whether the stopped leader starts as a primary even if the source is demoted.
+    pub restarts_writable: bool,
 }
 
 impl Server {
@@ -46,6 +50,8 @@ impl Source {
             other,
             is_swapped: false,
             is_demoted: false,
+            has_signal: false,
+            restarts_writable: false,
         }
     }
 
@@ -68,7 +74,12 @@ impl Source {
 
     pub fn stopped(self, is_clean: bool) -> Self {
         let wal = if is_clean { self.leader.wal.with_shutdown() } else { self.leader.wal };
-        Self { leader: Server { role: Role::Down, wal }, ..self }
+        Self { leader: Server { role: Role::Down, wal }, has_signal: false, ..self }
+    }
+
+    /// Begins a restart that somebody else has requested.
+    pub fn restarting(self) -> Self {
+        Self { restarts_writable: !self.has_signal, ..self.stopped(true) }
     }
 
     /// Promotes the other server, if it runs.
@@ -79,14 +90,16 @@ impl Source {
             other: Some(self.leader),
             is_swapped: !self.is_swapped,
             is_demoted: false,
+            has_signal: false,
+            restarts_writable: false,
         })
     }
 
     /// Returns what the manager may do next. `upstream` is the WAL of the cluster's primary.
     pub fn steps(self, upstream: Option<Wal>, acknowledged: Wal) -> Vec<(&'static str, Self)> {
         let Self { leader, is_demoted, .. } = self;
-        let with = |leader| Self { leader, ..self };
-        let first = match (leader.role, is_demoted) {
+        let with = |leader| Self { leader, restarts_writable: false, ..self };
+        let first = match (leader.role, is_demoted && !self.restarts_writable) {
             (Role::Primary, true) => ("the source shuts down", self.stopped(true)),
             (_, true) => ("the source follows the cluster", with(leader.following(upstream))),
             (Role::Standby, false) => ("the source is promoted", with(leader.promoted())),

@@ -34,8 +34,6 @@ struct ManagerState {
     /// Whether the leader is kept down for a restart or failover.
     is_stopping: bool,
     is_promoting: bool,
-    /// Number of times that a demotion has ended.
-    promotions: u64,
     /// The member that was last seen to accept writes.
     member: NodeIndex,
     off_timeline_since: BTreeMap<NodeIndex, Nanos>,
@@ -99,15 +97,9 @@ impl SourceManager {
         self.state().is_demoted = true;
     }
 
-    /// Returns a promotion that may run at any later time, unless another one overtakes it.
-    pub fn prepare_promotion(&self) -> impl FnOnce() + Send {
-        let promotions = self.state().promotions;
-        move || {
-            let mut state = self.state();
-            if state.promotions == promotions {
-                (state.is_demoted, state.promotions) = (false, promotions + 1);
-            }
-        }
+    /// Returns before the leader is promoted.
+    pub fn promote(&self) {
+        self.state().is_demoted = false;
     }
 
     /// Creates the data, and keeps every server in its role.

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use quorate_domain::member::data_identity::DurableLsn;
-use quorate_domain::state::source::{Source, SourceConfig, SourceStage, SourceStep};
+use quorate_domain::state::source::{Source, SourceConfig, SourceNote, SourceStage, SourceStep};
 use quorate_types::Epoch;
 use quorate_world::exec;
 use quorate_world::pg::ShutdownMode;
@@ -190,18 +190,30 @@ impl Command<'_> {
         }
         begun?;
         self.before_step(1).await?;
-        let promote = wait_for("the release, and the source's replay", || {
+        let round = wait_for("the release, and the source's replay", || {
             let (source, _) =
                 self.status().ok().filter(|(s, _)| s.stage == SourceStage::Released)?;
             let standbys = self.manager.standbys()?;
             let ends =
                 standbys.iter().map(|s| DurableLsn { epoch: s.timeline.epoch(), lsn: s.replay });
             let newest = ends.clone().chain(source.end.map(|end| end.at)).max();
-            (ends.min() == newest).then(|| self.manager.prepare_promotion())
+            (ends.min() == newest).then_some(source.round)
         })
         .await?;
-        self.before_step(2).await?;
-        promote();
-        Ok(())
+        let holder = format!("{:?} at {}", self.run, exec::now());
+        let take = SourceStep::Note(SourceNote::TakePermit { holder: holder.clone() });
+        let result = match self.send(round, take).await {
+            Ok(_) => self.before_step(2).await.map(|()| self.manager.promote()),
+            Err(refusal) => Err(refusal),
+        };
+        // If the command has died, this is the operator's `--revoke-permits`.
+        let give_back = SourceStep::Note(SourceNote::ReturnPermit { holder });
+        for _ in 0..ATTEMPTS_MAX {
+            if self.send(round, give_back.clone()).await.is_ok() {
+                break;
+            }
+            exec::sleep(RETRY_INTERVAL).await;
+        }
+        result
     }
 }
