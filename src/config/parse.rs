@@ -315,24 +315,7 @@ fn narrow_u32(n: u64) -> u32 {
     u32::try_from(n).unwrap_or(u32::MAX)
 }
 
-fn read_member(
-    mut s: Section,
-    base: &Path,
-    node: Option<&NodeConfig>,
-    hooks: &Hooks,
-    problems: &mut Vec<ConfigProblem>,
-) -> Option<MemberConfig> {
-    if let (Some(cluster), Some(name)) = (s.peek("cluster"), s.peek("name")) {
-        let path = format!("member[{cluster}/{name}]");
-        s.rename(path);
-    }
-    let cluster = s.required("cluster", "\"main\"");
-    let name = s.required::<MemberName>("name", "\"a\"");
-    let address = s.required::<Address>("address", "\"10.0.0.1:5432\"");
-    if let Some(address) = address.as_ref().filter(|a| a.is_unspecified()) {
-        let hint = "set the address at which clients and other members reach this member";
-        s.refuse("address", address, "must not be a wildcard address", hint);
-    }
+fn read_listen_addresses(s: &mut Section) -> Option<String> {
     let listen_addresses = s.text("listen_addresses", "\"*\"");
     if let Some(list) = &listen_addresses {
         let ok = |c: char| c.is_ascii_alphanumeric() || " ,.:*-_".contains(c);
@@ -341,11 +324,10 @@ fn read_member(
             s.refuse("listen_addresses", format!("{list:?}"), "is not a list of addresses", hint);
         }
     }
-    let virtual_address = read_virtual_address(&mut s);
-    let http_listen = s.parsed::<SocketAddr>("http_listen", "\"10.0.0.1:8009\"");
-    if let Some(listen) = http_listen.filter(|l| l.port() == 0) {
-        s.refuse("http_listen", listen, "port 0 is not allowed", "set a fixed port");
-    }
+    listen_addresses
+}
+
+fn read_certificate_names(s: &mut Section) -> Vec<String> {
     let names = s.texts("certificate_names", "[\"db.example.org\"]");
     if let Some(name) = names.iter().find(|name| !is_host(name)) {
         let hint = "list host names and IP addresses, without ports";
@@ -369,6 +351,55 @@ fn read_member(
             "remove this name from the list",
         );
     }
+    names
+}
+
+fn read_tags(
+    s: &mut Section,
+    name: Option<&MemberName>,
+    problems: &mut Vec<ConfigProblem>,
+) -> Tags {
+    let tags = Tags {
+        nofailover: s.flag("nofailover", false),
+        nosync: s.flag("nosync", false),
+        noloadbalance: s.flag("noloadbalance", false),
+        clonefrom: s.flag("clonefrom", false),
+        replicatefrom: s.parsed("replicatefrom", "\"b\""),
+        delay_ms: s.number_or("delay_ms", 0..=i32::MAX as u64, 0),
+        custom: crate::member::custom_tags::read(s.table("tags"), problems),
+    };
+    if tags.replicatefrom.is_some() && tags.replicatefrom.as_ref() == name {
+        let hint = "name another member, or remove the option to stream from the primary";
+        s.refuse("replicatefrom", "", "a member cannot replicate from itself", hint);
+    }
+    tags
+}
+
+fn read_member(
+    mut s: Section,
+    base: &Path,
+    node: Option<&NodeConfig>,
+    hooks: &Hooks,
+    problems: &mut Vec<ConfigProblem>,
+) -> Option<MemberConfig> {
+    if let (Some(cluster), Some(name)) = (s.peek("cluster"), s.peek("name")) {
+        let path = format!("member[{cluster}/{name}]");
+        s.rename(path);
+    }
+    let cluster = s.required("cluster", "\"main\"");
+    let name = s.required::<MemberName>("name", "\"a\"");
+    let address = s.required::<Address>("address", "\"10.0.0.1:5432\"");
+    if let Some(address) = address.as_ref().filter(|a| a.is_unspecified()) {
+        let hint = "set the address at which clients and other members reach this member";
+        s.refuse("address", address, "must not be a wildcard address", hint);
+    }
+    let listen_addresses = read_listen_addresses(&mut s);
+    let virtual_address = read_virtual_address(&mut s);
+    let http_listen = s.parsed::<SocketAddr>("http_listen", "\"10.0.0.1:8009\"");
+    if let Some(listen) = http_listen.filter(|l| l.port() == 0) {
+        s.refuse("http_listen", listen, "port 0 is not allowed", "set a fixed port");
+    }
+    let names = read_certificate_names(&mut s);
     let data_dir = s.required_path("data_dir", "\"/var/lib/quorate/main\"", base);
     let log_dir = s.path("log_dir", "\"/var/log/quorate/main\"", base);
     let adopt_config_dir = s.path("adopt_config_dir", "\"/etc/postgresql/15/main\"", base);
@@ -390,19 +421,7 @@ fn read_member(
         &[("required", FencingPolicy::Required), ("best-effort", FencingPolicy::BestEffort)],
         FencingPolicy::Required,
     );
-    let tags = Tags {
-        nofailover: s.flag("nofailover", false),
-        nosync: s.flag("nosync", false),
-        noloadbalance: s.flag("noloadbalance", false),
-        clonefrom: s.flag("clonefrom", false),
-        replicatefrom: s.parsed("replicatefrom", "\"b\""),
-        delay_ms: s.number_or("delay_ms", 0..=i32::MAX as u64, 0),
-        custom: crate::member::custom_tags::read(s.table("tags"), problems),
-    };
-    if tags.replicatefrom.is_some() && tags.replicatefrom == name {
-        let hint = "name another member, or remove the option to stream from the primary";
-        s.refuse("replicatefrom", "", "a member cannot replicate from itself", hint);
-    }
+    let tags = read_tags(&mut s, name.as_ref(), problems);
     let adopt = s.flag("adopt", false);
     let follow = s.flag("standby_cluster", false);
     let stream = s.has("stream").then(|| s.table("stream"));

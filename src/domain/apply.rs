@@ -580,13 +580,12 @@ fn record_stop(
     Ok(APPLIED)
 }
 
-fn apply_grant(
-    state: &mut ClusterState,
-    level: FeatureLevel,
+/// Checks the preconditions of a grant that do not depend on the sealed LSNs. Returns its epoch.
+fn check_grant(
+    state: &ClusterState,
     position: RaftPosition,
-    at: WallMillis,
     grant: &Grant,
-) -> Result<CommandReply, Rejection> {
+) -> Result<Epoch, Rejection> {
     let epoch = grant.expect_epoch;
     expect_not_paused(state)?;
     let tenure = expect_closed(state, epoch)?;
@@ -619,6 +618,17 @@ fn apply_grant(
             ),
         });
     }
+    Ok(next)
+}
+
+fn apply_grant(
+    state: &mut ClusterState,
+    level: FeatureLevel,
+    position: RaftPosition,
+    at: WallMillis,
+    grant: &Grant,
+) -> Result<CommandReply, Rejection> {
+    let next = check_grant(state, position, grant)?;
     let (proof, by) = match (&state.operation, grant.accept_data_loss, grant.within_lag_of) {
         // Accepting data loss does not prove that the old primary can no longer acknowledge
         // commits.

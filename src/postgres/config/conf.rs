@@ -438,7 +438,6 @@ pub fn render_operator(operator: &BTreeMap<String, String>) -> Result<String, Er
 pub fn render(settings: &ManagedSettings) -> Result<String, Error> {
     settings.synchronous.check()?;
     let path = |p: &PathBuf| p.to_string_lossy().into_owned();
-    let on = |b: bool| if b { "on" } else { "off" }.to_owned();
     let mut cluster_name = format!("{}/{}", settings.cluster, settings.member);
     cluster_name.truncate(63);
     let logical = settings.operator.get("wal_level").is_some_and(|v| v == "logical");
@@ -511,6 +510,19 @@ pub fn render(settings: &ManagedSettings) -> Result<String, Error> {
         all.insert("log_line_prefix", prefix);
         all.insert("log_min_messages", "warning".into());
     }
+    add_role_settings(settings, &mut all);
+    let mut text = lines(all)?;
+    if settings.role.receives_wal() {
+        text.push_str(&format!("include_if_exists = '{REPLICATION_FILE}'\n"));
+    }
+    Ok(text)
+}
+
+fn on(is_on: bool) -> String {
+    if is_on { "on" } else { "off" }.to_owned()
+}
+
+fn add_role_settings(settings: &ManagedSettings, all: &mut BTreeMap<&str, String>) {
     let mut retry_ms = STREAMING_RETRY_MS;
     let mut read_only = true;
     match &settings.role {
@@ -560,11 +572,6 @@ pub fn render(settings: &ManagedSettings) -> Result<String, Error> {
     all.insert("default_transaction_read_only", on(read_only));
     // Sessions can override the setting above. This one shows the value in the files.
     all.insert("quorate.read_only", on(read_only));
-    let mut text = lines(all)?;
-    if settings.role.receives_wal() {
-        text.push_str(&format!("include_if_exists = '{REPLICATION_FILE}'\n"));
-    }
-    Ok(text)
 }
 
 /// Returns the settings that keep a standby cluster from falling behind, and from affecting the

@@ -194,6 +194,36 @@ impl<RT: AsyncRuntime> RaftService<RT> {
         wire::encode(&self.0.identity.header(to), body, &[])
     }
 
+    async fn answer_hello(&self, message: &Message<'_>) -> Reply {
+        let (header, own) = (&message.header, &self.0.identity);
+        let hello: Hello = message.body()?;
+        let writes = hello.asks_disk && self.0.log.probe_disk(DISK_PROBE_TIMEOUT).await;
+        let nodes = self.nodes();
+        let peer = |(id, n): (&u64, &RaftMember)| {
+            (*id, Peer { name: n.name.clone(), address: n.address.clone() })
+        };
+        let committed =
+            self.0.core.get().and_then(|core| core.metrics().borrow_watched().local_committed);
+        let reply = HelloReply {
+            committed: committed.max(self.0.floor.get()),
+            established: self.0.log.is_established(),
+            known: self.0.peers.get(header.from),
+            members: self.0.members_digest,
+            generation: own.standing.own(),
+            group: nodes.members.iter().map(peer).collect(),
+            gone: nodes.removed.keys().copied().filter(|id| nodes.is_fully_removed(*id)).collect(),
+            version: quorate_types::version::get().to_owned(),
+            level: own.level,
+            zone: own.zone.clone(),
+            writes,
+            address: Some(self.0.addresses.own_address()),
+            accepted_address: self.0.addresses.accepted(header.from),
+            address_refusal: self.note_announcement(message),
+            moved: nodes.moved.clone(),
+        };
+        self.encode(header.from, &Ok(reply))
+    }
+
     async fn dispatch(&self, method: Method, message: &Message<'_>) -> Reply {
         let header = &message.header;
         let own = &self.0.identity;
@@ -209,37 +239,7 @@ impl<RT: AsyncRuntime> RaftService<RT> {
             own.standing.check(header.generation.or_first())?;
         }
         if method == Method::Hello {
-            let hello: Hello = message.body()?;
-            let writes = hello.asks_disk && self.0.log.probe_disk(DISK_PROBE_TIMEOUT).await;
-            let nodes = self.nodes();
-            let peer = |(id, n): (&u64, &RaftMember)| {
-                (*id, Peer { name: n.name.clone(), address: n.address.clone() })
-            };
-            let committed =
-                self.0.core.get().and_then(|core| core.metrics().borrow_watched().local_committed);
-            let reply = HelloReply {
-                committed: committed.max(self.0.floor.get()),
-                established: self.0.log.is_established(),
-                known: self.0.peers.get(header.from),
-                members: self.0.members_digest,
-                generation: own.standing.own(),
-                group: nodes.members.iter().map(peer).collect(),
-                gone: nodes
-                    .removed
-                    .keys()
-                    .copied()
-                    .filter(|id| nodes.is_fully_removed(*id))
-                    .collect(),
-                version: quorate_types::version::get().to_owned(),
-                level: own.level,
-                zone: own.zone.clone(),
-                writes,
-                address: Some(self.0.addresses.own_address()),
-                accepted_address: self.0.addresses.accepted(header.from),
-                address_refusal: self.note_announcement(message),
-                moved: nodes.moved.clone(),
-            };
-            return self.encode(header.from, &Ok(reply));
+            return self.answer_hello(message).await;
         }
         let core = self.0.core.get().ok_or_else(|| {
             PeerRefusal::NotReady("it has not joined the Raft group yet".to_owned())
