@@ -686,7 +686,8 @@ fn apply_grant(
     let at_stake = loss.then_some(DataLossRisk { by, uncovered, primary_end });
     let peers = failsafe::peers(state, &grant.member);
     if let Some((restore, _)) = state.pending_restore().filter(|_| level >= FeatureLevel::FOURTH) {
-        (state.restored_after, state.restore_operation) = (Some(epoch), Some(restore.id));
+        (state.restored_after, state.restore_operation) =
+            (Some(grant.expect_epoch), Some(restore.id));
     }
     if state.restore_reverts_upgrade(chosen) {
         upgrade::revert_by_restore(state, at, lsn);
