@@ -69,6 +69,12 @@ fn the_source_is_killed_at_each_step() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
+fn a_follower_stays_out_of_the_tablespaces_of_a_server_on_its_host() {
+    run("shared_host");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
 fn two_data_centers_switch_over_without_a_client_error() {
     run("sites_switchover");
 }

@@ -394,6 +394,10 @@ def sites_switchover():
     importlib.import_module("sites").switchover()
 
 
+def shared_host():
+    importlib.import_module("shared_host").tablespaces()
+
+
 def sites_faults():
     importlib.import_module("sites").faults()
 

@@ -106,11 +106,27 @@ def restores(host):
     return log(host).count("restoring a base backup for the standby")
 
 
+def refusals():
+    print("-- a switchover that would empty a table is refused, also if it cannot look for one")
+    primary = Connection(primaries(EAST)[0])
+    primary.query("CREATE UNLOGGED TABLE scratch ()")
+    refused("n1", f"{PROMOTE} --dry-run", "postgres.public.scratch")
+    rules = json.loads(run("pg1", "hactl config show -o json"))["spec"]["hba"]
+    run("pg1", f"hactl config set --yes 'hba={json.dumps(['host all postgres 10.0.0.11/32 reject', *rules])}'")
+    until("the rule applies", lambda: "scratch" not in attempt("n1", f"{PROMOTE} --dry-run")[1])
+    refused("n1", PROMOTE, "must admit the superuser")
+    run("pg1", f"hactl config set --yes 'hba={json.dumps(rules)}'")
+    primary.query("DROP TABLE scratch")
+    refused("n1", "hactl reinit n2 --yes", "reinitialise.standby-cluster")
+    run("n1", "hactl reload; hactl restart n2 --yes")
+
+
 def switchover():
     start_sites()
     started = [sql(host, "SELECT pg_postmaster_start_time()") for host in WEST]
     print(run("n1", FOLLOW))
     assert started == [sql(host, "SELECT pg_postmaster_start_time()") for host in WEST]
+    refusals()
     run("pg1", "hactl config set --yes work_mem=17MB")
     load = Load(["pg1", "n1"], EAST + WEST)
     for command in [PROMOTE, DEMOTE] * int(os.environ.get("ROUNDS", "5")):
