@@ -39,6 +39,10 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
         };
         if round_start.0 != source.round {
             round_start = (source.round, shared.clock.now());
+            if let SourceStage::Fenced { stated_end: Some(_), .. } = source.stage {
+                // Its control plane has proven its stop. Clients need not wait for a new login.
+                unreachable.extend(source.primary.clone());
+            }
         }
         let age = shared.clock.now().since(round_start.1);
         let is_urgent = match state.source_stage() {

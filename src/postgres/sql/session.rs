@@ -17,6 +17,11 @@ use crate::sql::xid_bound::DECLARE_OWN_XID;
 const NOT_OURS: &str = "a.pid <> pg_backend_pid() AND NOT (a.application_name = 'quorate' AND \
      a.usesysid IN (10, (SELECT usesysid FROM pg_stat_get_activity(pg_backend_pid()))))";
 
+/// Condition that excludes the probes of another data center. Its clients wait until they have seen
+/// the promotion, and a new login takes seven round trips.
+const NOT_SITE_PROBE: &str = "CASE WHEN a.application_name = 'quorate' \
+     THEN NOT starts_with(pg_get_userbyid(a.usesysid), 'quorate_site_') ELSE true END";
+
 /// How long the WAL writer gets to flush a record: three times the default `wal_writer_delay`.
 const WAL_WRITER_TIMEOUT: Duration = Duration::from_millis(600);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -226,18 +231,18 @@ impl SqlSession {
             Some(us) => format!("AND a.backend_start < to_timestamp({us} / 1e6)"),
             None => String::new(),
         };
-        self.terminate(&before).await
+        self.terminate(&format!("{NOT_SITE_PROBE} {before}")).await
     }
 
     /// Terminates client sessions that are in a transaction, because they can delay replay.
     pub async fn terminate_transactions(&mut self) -> Result<u64, Error> {
-        self.terminate("AND (a.xact_start IS NOT NULL OR a.backend_xmin IS NOT NULL)").await
+        self.terminate("a.xact_start IS NOT NULL OR a.backend_xmin IS NOT NULL").await
     }
 
     async fn terminate(&mut self, condition: &str) -> Result<u64, Error> {
         let sql = format!(
             "SELECT count(pg_terminate_backend(a.pid)) AS n FROM pg_stat_get_activity(NULL) a \
-             WHERE a.backend_type = 'client backend' AND {NOT_OURS} {condition}"
+             WHERE a.backend_type = 'client backend' AND CASE WHEN {NOT_OURS} THEN {condition} END"
         );
         self.row(&sql).await?.parse("n")
     }
