@@ -7,11 +7,13 @@
 mod checks;
 mod command;
 pub(crate) mod demote;
+mod fence;
 pub(crate) mod follow;
 mod import;
 mod manager;
 mod patroni;
 pub(crate) mod patroni_api;
+mod permit;
 pub(crate) mod promote;
 mod quorate;
 mod servers;
@@ -74,6 +76,10 @@ struct CutoverOptions {
     /// Continue although the cutover empties unlogged tables
     #[arg(long)]
     discard_unlogged: bool,
+    /// State that every unfinished `hactl cluster demote` has exited, with its --promote-command.
+    /// One that continues would create a second primary
+    #[arg(long, conflicts_with = "dry_run")]
+    revoke_permits: bool,
 }
 
 impl CutoverOptions {
@@ -96,7 +102,7 @@ async fn find_source(
     let local = local.map(|member| member.cluster.to_string());
     let name = name.map(str::to_owned).or(context.cluster.clone()).or(local);
     let is_explicit = has_command || options.source_config.is_some();
-    let side = match CutoverSide::open(context, name.as_deref()).await {
+    let mut side = match CutoverSide::open(context, name.as_deref()).await {
         // A cutover through a repository removes the cluster for a while.
         Err(
             Failure::Client(quorate_client::Error::Refused(_))
@@ -107,6 +113,9 @@ async fn find_source(
         }
         side => side?,
     };
+    if options.revoke_permits {
+        permit::revoke_all(&mut side).await?;
+    }
     let kind = SourceKind::of(&side.config());
     let misplaced =
         |what: &str| Err(Failure::Usage(format!("{what} does not apply to this cluster's source")));

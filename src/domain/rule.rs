@@ -114,6 +114,8 @@ rules! {
     "adopt.all-members" | "adopt.data" => Refused "run `hactl explain` to see what each member's data directory contains";
     "source.round" => Stale "check `hactl status`, then run the command again";
     "source.stage" | "source.primary" | "source.last-record" => Refused "`hactl status` shows the source's servers, and the command that continues";
+    "source.permit" => Refused "`hactl status` lists the unfinished commands";
+    "source.archive" => Refused "fix archive_command; `hactl doctor` has the details";
     "source.valid" => Invalid "";
     "source.demoted" => Refused "stop that server, and keep it from starting as a primary";
     "source.lag" => Refused "wait until replay has caught up; `hactl status` shows the lag";

@@ -3,7 +3,9 @@
 //! Everything goes through SQL, because the server may be on a host without Quorate.
 
 pub mod access;
+pub(crate) mod fence;
 pub mod inventory;
+mod login;
 
 use std::time::Duration;
 
@@ -14,7 +16,6 @@ use tokio_postgres::Config;
 
 use crate::auth::credentials::Login;
 use crate::auth::login_fallback::DEFAULT_DATABASE;
-use crate::config::tls;
 use crate::sql::connection::{APPLICATION_NAME, Connection, Error, Row};
 use crate::sql::session::single_row;
 
@@ -54,22 +55,30 @@ pub struct ServerState {
 pub struct SourceSession {
     pub address: Address,
     login: Login,
+    requires_tls: bool,
     connection: Connection,
 }
 
 impl SourceSession {
     /// Connects to the database `postgres`, with TLS if the server offers it.
-    pub async fn open(address: &Address, login: &Login) -> Result<Self, Error> {
-        Self::open_database(address, login, DEFAULT_DATABASE).await
+    pub async fn open(address: &Address, login: &Login, requires_tls: bool) -> Result<Self, Error> {
+        Self::open_database(address, login, requires_tls, DEFAULT_DATABASE).await
     }
 
-    async fn open_database(address: &Address, login: &Login, name: &str) -> Result<Self, Error> {
+    async fn open_database(
+        address: &Address,
+        login: &Login,
+        requires_tls: bool,
+        name: &str,
+    ) -> Result<Self, Error> {
         let mut config = Config::new();
-        config.host(address.host()).port(address.port()).dbname(name).options(OPTIONS);
+        config.dbname(name).options(OPTIONS);
         config.user(login.user()).password(login.password().reveal());
         config.application_name(APPLICATION_NAME);
-        let connection = Connection::dial(&config, tls::client(), CONNECT_TIMEOUT).await?;
-        Ok(Self { address: address.clone(), login: login.clone(), connection })
+        let opening = Box::pin(login::connect(address, config, requires_tls));
+        let opened = tokio::time::timeout(CONNECT_TIMEOUT, opening).await;
+        let connection = opened.unwrap_or(Err(Error::Timeout(CONNECT_TIMEOUT)))?;
+        Ok(Self { address: address.clone(), login: login.clone(), requires_tls, connection })
     }
 
     pub(crate) async fn query(&self, sql: &str) -> Result<Vec<Row>, Error> {
@@ -113,6 +122,14 @@ impl SourceSession {
     /// Writes all dirty buffers, so that a shutdown has few left.
     pub async fn checkpoint(&self, timeout: Duration) -> Result<(), Error> {
         self.connection.query("CHECKPOINT", timeout).await.map(drop)
+    }
+
+    /// Returns the WAL segments that wait for `archive_command`, oldest first.
+    pub async fn unarchived_segments(&self) -> Result<Vec<String>, Error> {
+        let sql = "SELECT left(name, 24) COLLATE \"C\" AS value FROM pg_ls_dir('pg_wal/archive_status') name \
+                   WHERE name ~ '^[0-9A-F]{24}[.]ready$' AND current_setting('archive_mode') <> 'off' \
+                   ORDER BY 1";
+        self.values(sql).await
     }
 
     /// Drops a physical replication slot, if it exists and is not in use.

@@ -1,13 +1,19 @@
 //! Checks that a source's data can run on the members, and that a cutover loses none of it.
 
+use std::collections::BTreeMap;
+
+use quorate_pb::v1;
 use quorate_postgres::config::libraries;
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::source::SourceSession;
 use quorate_postgres::source::inventory::Inventory;
+use tokio::time::{Instant, sleep};
 
 use super::servers::{LocalMember, Server, Servers};
-use super::side::CutoverSide;
+use super::side::{CutoverSide, POLL_INTERVAL};
 use crate::failure::Failure;
+use crate::render::progress::Progress;
 
 /// Maximum number of objects that a message names.
 const NAMES_MAX: usize = 10;
@@ -69,7 +75,7 @@ pub(super) async fn local_host(
     local: &LocalMember,
     major: u32,
     inventory: &Inventory,
-    parameters: &std::collections::BTreeMap<String, String>,
+    parameters: &BTreeMap<String, String>,
 ) -> Result<Vec<String>, Failure> {
     let (member, pgdata) = (&local.config, &local.config.data_dir);
     let user = OsUser::resolve(member.run_as.as_deref());
@@ -100,10 +106,55 @@ pub(super) async fn members(
     side: &CutoverSide,
     source: &Inventory,
 ) -> Result<Vec<String>, Failure> {
-    let mut problems = Vec::new();
+    Ok(compare_members(local, side, source).await?.into_values().flatten().collect())
+}
+
+/// As [`members`], and lets exactly those that pass serve reads.
+pub(super) async fn admit_readers(
+    local: &LocalMember,
+    side: &mut CutoverSide,
+    source: &Inventory,
+) -> Result<(), Failure> {
+    let problems = compare_members(local, side, source).await?;
+    let compatible = problems.iter().map(|(at, found)| (at.clone(), found.is_empty())).collect();
+    let request = side.request(v1::SourceAction::RecordComparison);
+    side.send_with_retries(v1::ChangeSourceRequest { compatible, ..request }).await?;
+    side.refresh().await?;
+    refuse_any(&problems.into_values().flatten().collect::<Vec<_>>())
+}
+
+/// Returns the problems by the member's address.
+async fn compare_members(
+    local: &LocalMember,
+    side: &CutoverSide,
+    source: &Inventory,
+) -> Result<BTreeMap<String, Vec<String>>, Failure> {
+    let mut problems = BTreeMap::new();
     for member in side.own_members().filter(|member| member.streaming) {
         let own = local.connect(&member.address).await?.session.inventory().await?;
-        problems.extend(source.problems_of(&own).iter().map(|p| format!("{}: {p}", member.name)));
+        let found = source.problems_of(&own).into_iter().map(|p| format!("{}: {p}", member.name));
+        problems.insert(member.address.clone(), found.collect());
     }
     Ok(problems)
+}
+
+/// Waits until `archive_command` has cleared its current backlog. The other side does not archive
+/// that WAL, and a shutdown would pause writes for it.
+pub(super) async fn await_archiver(
+    side: &CutoverSide,
+    primary: &SourceSession,
+) -> Result<(), Failure> {
+    let (started, mut progress) = (Instant::now(), Progress::new(side.format));
+    let mut waiting = primary.unarchived_segments().await?;
+    let Some(newest) = waiting.last().cloned() else { return Ok(()) };
+    while let Some(oldest) = waiting.first().filter(|oldest| **oldest <= newest) {
+        let text = format!("{} has not archived WAL segment {oldest}", primary.address);
+        if started.elapsed() > side.timeout {
+            return Err(Failure::refused(text, "fix its archive_command, or raise --timeout"));
+        }
+        progress.show(&format!("waiting: {text}"));
+        sleep(POLL_INTERVAL).await;
+        waiting = primary.unarchived_segments().await?;
+    }
+    Ok(())
 }

@@ -1,6 +1,7 @@
 //! `hactl cluster demote`: stops the cluster's primary, and then promotes the source.
 
 use clap::Args;
+use quorate_domain::plan::SWITCHOVER_LAG_BYTES_MAX;
 use quorate_pb::v1::{self, SourceAction, SourceStage};
 use quorate_types::Lsn;
 use tokio::time::{Instant, sleep};
@@ -8,16 +9,17 @@ use tokio::time::{Instant, sleep};
 use super::manager::Manager;
 use super::servers::{LocalMember, Servers};
 use super::side::{CutoverSide, POLL_INTERVAL};
-use super::{CutoverOptions, SourceKind, checks, command, find_source, print_result, quorate};
+use super::{
+    CutoverOptions, SourceKind, checks, command, fence, find_source, permit, print_result, quorate,
+};
 use crate::CommandContext;
 use crate::failure::Failure;
 use crate::recovery::standby_cluster;
+use crate::render::output;
 use crate::render::progress::Progress;
 
 const RESUME_HINT: &str = "the cluster is demoted, so neither side may accept writes: run the command \
     again; if the source is lost, keep it down and run `hactl cluster promote --accept-data-loss`";
-/// Replay lag up to which a server of the source is ready for the cutover.
-const LAG_BYTES_MAX: u64 = 16 << 20;
 
 /// Arguments of `hactl cluster demote`.
 #[derive(Debug, Args)]
@@ -40,7 +42,7 @@ pub(crate) async fn run(mut context: CommandContext, args: &DemoteArgs) -> Resul
     };
     let consent = (!common.dry_run).then_some(common.consent);
     consent.as_ref().map_or(Ok(()), |consent| consent.require_promptable())?;
-    let local = LocalMember::load(file, side.name())?;
+    let local = LocalMember::load(file, &side)?;
     if kind == SourceKind::Quorate {
         let mut other = quorate::open(&context, &side, options.source_config.as_deref()).await?;
         quorate::switch_over([&mut side, &mut other], &local, options, consent).await?;
@@ -55,6 +57,9 @@ pub(crate) async fn run(mut context: CommandContext, args: &DemoteArgs) -> Resul
     let follows =
         |side: &CutoverSide| side.stage() == SourceStage::Following && has_writable_source(side);
     side.wait_for("the source's primary", follows).await.map_err(with_resume_hint)?;
+    if kind != SourceKind::Quorate {
+        fence::unfence_source(&side, &local).await?;
+    }
     print_result(
         context.format,
         &side,
@@ -76,10 +81,7 @@ async fn return_to_foreign(
     mut manager: Manager,
     DemoteArgs { common, options, .. }: &DemoteArgs,
 ) -> Result<(), Failure> {
-    if let Some(member) = side.primary().filter(|_| side.stage() == SourceStage::Promoted) {
-        let inventory = local.connect(&member.address).await?.session.inventory().await?;
-        checks::refuse_any(&checks::losses(&inventory, options.discard_unlogged))?;
-    }
+    check_primary(side, local, options).await?;
     if common.dry_run {
         return side
             .await_ready(&v1::ChangeSourceRequest { dry_run: true, ..request(side, options) })
@@ -89,10 +91,12 @@ async fn return_to_foreign(
     if matches!(side.stage(), SourceStage::Holding | SourceStage::Fenced) {
         side.send(side.request(SourceAction::Abort)).await?;
     }
-    let Some(candidates) = await_candidates(side, local, &mut manager).await? else {
+    let Some((candidates, servers)) = await_candidates(side, local, &mut manager).await? else {
         return Ok(());
     };
     if side.stage() == SourceStage::Promoted {
+        // The prompt and the wait can take long.
+        check_primary(side, local, options).await?;
         side.await_ready(&request(side, options)).await?;
     }
     release(side, options).await?;
@@ -106,20 +110,46 @@ async fn return_to_foreign(
     if side.source().round != round {
         return Err(Failure::refused("another cutover has intervened", "see `hactl status`"));
     }
+    let holder = permit::take(side).await.map_err(with_resume_hint)?;
+    if let Err(failure) = fence::set(&servers, false).await {
+        _ = permit::give_back(side, &holder).await;
+        return Err(with_resume_hint(failure));
+    }
     let promoted = match &mut manager {
         Manager::Patroni(patroni) => patroni.promote().await,
         Manager::Command(option, line) => command::run(option, line, side.timeout).await,
     };
-    promoted.map_err(with_resume_hint)
+    // A request that failed here may still arrive there, so its permit is kept.
+    promoted.map_err(with_resume_hint)?;
+    permit::give_back(side, &holder).await.or_else(|failure| {
+        output::note(&format!(
+            "warning: the next promotion needs --revoke-permits: {}",
+            failure.summary()
+        ))
+    })
+}
+
+/// Checks that the demotion of the cluster's primary, if any, would lose nothing.
+async fn check_primary(
+    side: &CutoverSide,
+    local: &LocalMember,
+    options: &CutoverOptions,
+) -> Result<(), Failure> {
+    let Some(member) = side.primary().filter(|_| side.stage() == SourceStage::Promoted) else {
+        return Ok(());
+    };
+    let primary = local.connect(&member.address).await?.session;
+    checks::await_archiver(side, &primary).await?;
+    checks::refuse_any(&checks::losses(&primary.inventory().await?, options.discard_unlogged))
 }
 
 /// Waits until every server that the source may promote has nearly caught up, and returns their
-/// addresses. Returns `None` if the source needs no promotion.
+/// addresses with sessions on all servers. Returns `None` if the source needs no promotion.
 async fn await_candidates(
     side: &mut CutoverSide,
     local: &LocalMember,
     manager: &mut Manager,
-) -> Result<Option<Vec<String>>, Failure> {
+) -> Result<Option<(Vec<String>, Servers)>, Failure> {
     let (started, mut progress) = (Instant::now(), Progress::new(side.format));
     // A small lag proves nothing: replay pauses until a restart if a limit such as max_wal_senders is
     // too low.
@@ -155,10 +185,16 @@ async fn await_candidates(
             }
             (false, _) => {}
         }
+        // A server without a session would keep its write fence.
+        let has_session =
+            |at: &String| servers.reached.iter().any(|s| s.session.address.to_string() == *at);
+        if !candidates.iter().all(has_session) {
+            obstacle = Some(servers.errors.join("; "));
+        }
         let Some(obstacle) =
-            obstacle.or_else(|| behind(side, &candidates, written.min(LAG_BYTES_MAX)))
+            obstacle.or_else(|| behind(side, &candidates, written.min(SWITCHOVER_LAG_BYTES_MAX)))
         else {
-            return Ok(Some(candidates));
+            return Ok(Some((candidates, servers)));
         };
         if started.elapsed() > side.timeout {
             let hint = "repair the source, and run the command again; `hactl cluster follow` \

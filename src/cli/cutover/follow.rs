@@ -76,7 +76,7 @@ pub(crate) async fn run(mut context: CommandContext, args: &FollowArgs) -> Resul
     context.timeout = copy_timeout.min(crate::OPERATION_TIMEOUT);
     crate::operate::clusters::await_cluster(&mut context).await;
     let mut side = CutoverSide::open(&mut context, args.name.as_deref()).await?;
-    let local = LocalMember::load(&args.config, side.name())?;
+    let local = LocalMember::load(&args.config, &side)?;
     if !args.take_over.is_empty() {
         side.timeout = copy_timeout;
         return take_over(side, &local, args).await;
@@ -133,7 +133,7 @@ pub(crate) async fn run(mut context: CommandContext, args: &FollowArgs) -> Resul
             !side.source().primary.is_empty() && side.own_members().all(|member| member.streaming)
         })
         .await?;
-        checks::refuse_any(&checks::members(&local, &side, &inventory).await?)?;
+        checks::admit_readers(&local, &mut side, &inventory).await?;
     }
     print_result(context.format, &side, &format!("has the source {addresses}"))
 }
@@ -366,6 +366,10 @@ async fn take_over(
             session.drop_unused_slot(&slot).await?;
             session.drop_unused_slot(&format!("{SLOT_PREFIX}{slot}")).await?;
         }
+    }
+    if side.stage() == SourceStage::Following {
+        let inventory = local.connect(&side.source().primary).await?.session.inventory().await?;
+        checks::admit_readers(local, &mut side, &inventory).await?;
     }
     print_result(side.format, &side, &format!("has taken over the data of {names}"))
 }

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::patroni_api::{ApiCredentials, PatroniApi, parse_url, read_yaml, text};
 use super::servers::LocalMember;
-use super::side::{CutoverSide, parse_address};
+use super::side::{CutoverSide, POLL_INTERVAL, parse_address};
 use crate::failure::Failure;
 
 /// Prefix of the keys in `SourceConfig.manager` that have the API URL of each server address.
@@ -256,6 +256,27 @@ impl Patroni {
             true => self.require_active(),
             false => Err(Failure::refused("Patroni did not store standby_cluster", "")),
         }
+    }
+
+    /// Waits until the leader has acted on the demotion. Until then it may be promoting its server.
+    pub async fn await_standby_leader(
+        &mut self,
+        limit: std::time::Duration,
+    ) -> Result<(), Failure> {
+        let poll = async {
+            loop {
+                if self.refresh().await.is_ok()
+                    && let Some(leader) = self.members.iter().find(|member| member.is_leader)
+                    && let Ok(status) = self.api.get(&leader.url, "patroni").await
+                    && status["role"] == "standby_leader"
+                {
+                    return;
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let result = tokio::time::timeout(limit, poll).await;
+        result.map_err(|_| Failure::refused("Patroni has no standby leader", ""))
     }
 
     /// Returns before PostgreSQL is promoted.

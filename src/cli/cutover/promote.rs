@@ -9,7 +9,9 @@ use super::manager::Manager;
 use super::patroni::Patroni;
 use super::servers::{LocalMember, Server, Servers};
 use super::side::CutoverSide;
-use super::{CutoverOptions, SourceKind, checks, command, find_source, print_result, quorate};
+use super::{
+    CutoverOptions, SourceKind, checks, command, fence, find_source, print_result, quorate,
+};
 use crate::CommandContext;
 use crate::failure::Failure;
 use crate::recovery::standby_cluster;
@@ -53,7 +55,7 @@ pub(crate) async fn run(mut context: CommandContext, args: &PromoteArgs) -> Resu
     }
     let consent = (!common.dry_run).then_some(common.consent);
     consent.as_ref().map_or(Ok(()), |consent| consent.require_promptable())?;
-    let local = LocalMember::load(file, side.name())?;
+    let local = LocalMember::load(file, &side)?;
     if side.stage() == SourceStage::Fenced && !common.dry_run {
         // The control plane finishes or aborts an interrupted run that got this far.
         side.wait_for("the promotion in progress", |side| side.stage() != SourceStage::Fenced)
@@ -61,6 +63,9 @@ pub(crate) async fn run(mut context: CommandContext, args: &PromoteArgs) -> Resu
     }
     if side.stage() == SourceStage::Promoted {
         await_primary(&mut side).await?;
+        if kind != SourceKind::Quorate && !common.dry_run {
+            fence::fence_source(&mut side, &local, 0).await?;
+        }
     } else if common.accept_data_loss {
         force(&mut side, &local, kind, args).await?;
     } else if kind == SourceKind::Quorate {
@@ -126,26 +131,72 @@ async fn replace_foreign(
                     .await?;
             }
         }
-        // The second one writes what was changed during the first.
         primary.checkpoint(side.timeout).await?;
+        checks::await_archiver(side, primary).await?;
+        // The prompt and these waits can take long.
+        checks::refuse_any(&checks::losses(&primary.inventory().await?, options.discard_unlogged))?;
+        // This one writes only what was changed since the first.
         primary.checkpoint(side.timeout).await?;
     }
     // A command may merely stop or restart the primary, so that must prove to be a standby.
-    let trusted = primary.filter(|_| kind == SourceKind::Patroni);
-    cut_over(side, options, trusted, async |side: &CutoverSide| {
-        // A source that has crashed or failed over during the drain is left to recover.
-        if let Some(primary) = primary
-            && primary.state().await?.timeline != side.status.epoch
-        {
-            return Err(Failure::refused("the source has changed its timeline", ""));
+    let mut round = hold(side, options, primary.filter(|_| kind == SourceKind::Patroni)).await?;
+    let demoted = demote_foreign(side, options, &mut manager, primary, &mut round).await;
+    finish(side, round, demoted.map(|()| (String::new(), 0))).await?;
+    fence::fence_source(side, local, servers.reached.len()).await?;
+    match primary {
+        Some(primary) => report_archive_gap(local, &primary.address.to_string()).await,
+        None => Ok(()),
+    }
+}
+
+/// Demotes the source during the hold of `round`, which it may replace with another hold.
+async fn demote_foreign(
+    side: &mut CutoverSide,
+    options: &CutoverOptions,
+    manager: &mut Manager,
+    primary: Option<&SourceSession>,
+    round: &mut u64,
+) -> Result<(), Failure> {
+    // A source that has crashed or failed over during the drain is left to recover.
+    if let Some(primary) = primary
+        && primary.state().await?.timeline != side.status.epoch
+    {
+        return Err(Failure::refused("the source has changed its timeline", ""));
+    }
+    side.require_round(*round).await?;
+    let patroni = match manager {
+        Manager::Command(option, line) => {
+            return command::run(option, line, options.max_pause).await;
         }
-        match &mut manager {
-            Manager::Patroni(patroni) => patroni.demote(&upstream).await?,
-            Manager::Command(option, line) => command::run(option, line, options.max_pause).await?,
+        Manager::Patroni(patroni) => patroni,
+    };
+    // A restart that Patroni has begun ignores the demotion, and its shutdown looks the same.
+    if let Some(primary) = primary {
+        primary.create_standby_signal().await?;
+    }
+    patroni.demote(&side.own_addresses()?).await?;
+    if let Some(primary) = primary {
+        if primary.setting("port").await.is_ok() {
+            return Ok(());
         }
-        Ok((String::new(), 0))
-    })
-    .await
+        // If it stopped before the demotion was stored, a server may have been promoted since.
+        output::note("the source's primary has already stopped; waiting until it is a standby")?;
+        *round = side.send(hold_request(side, options)).await?;
+    }
+    patroni.await_standby_leader(options.max_pause).await
+}
+
+/// Warns if the former primary's archiver failed during its shutdown.
+async fn report_archive_gap(local: &LocalMember, address: &str) -> Result<(), Failure> {
+    if let Ok(server) = local.connect(address).await
+        && let Ok([oldest, ..]) = server.session.unarchived_segments().await.as_deref()
+    {
+        output::note(&format!(
+            "warning: {address} has not archived its WAL from segment {oldest} on; archive those \
+             files by hand now, or take a new base backup"
+        ))?;
+    }
+    Ok(())
 }
 
 async fn check_primary(
@@ -200,29 +251,47 @@ pub(super) async fn await_members(
 
 /// Holds the proxies' clients, demotes the source, and waits for the cluster's primary. `demote`
 /// returns the LSN and timeline at which the source's WAL ends, or empty values if it does not know.
-///
-/// With a session on the source's `primary`, its next shutdown checkpoint suffices. Otherwise the
-/// control plane also waits until it answers as a standby, which takes Patroni several seconds.
 pub(super) async fn cut_over(
     side: &mut CutoverSide,
     options: &CutoverOptions,
-    primary: Option<&SourceSession>,
     demote: impl AsyncFnOnce(&CutoverSide) -> Result<(String, u64), Failure>,
 ) -> Result<(), Failure> {
+    let round = hold(side, options, None).await?;
+    let end = demote(side).await;
+    finish(side, round, end).await
+}
+
+/// Holds the proxies' clients, and returns the round.
+///
+/// With a session on the source's `primary`, its next shutdown checkpoint suffices. Otherwise the
+/// control plane also waits until it answers as a standby, which takes Patroni several seconds.
+async fn hold(
+    side: &mut CutoverSide,
+    options: &CutoverOptions,
+    primary: Option<&SourceSession>,
+) -> Result<u64, Failure> {
     await_members(side, options, false).await?;
     let mut hold = hold_request(side, options);
     if let Some(primary) = primary {
         let state = primary.state().await?;
         (hold.lsn, hold.timeline) = (state.lsn.to_string(), state.timeline);
     }
-    let mut expect_round = side.send(hold).await.map_err(|failure| {
+    side.send(hold).await.map_err(|failure| {
         let hint = "the source was not changed, and proxies release their clients after --max-pause; \
                     run the command again";
         Failure::refused(failure.summary(), hint)
-    })?;
+    })
+}
+
+/// Confirms the source's demotion and waits for the cluster's primary, or aborts if `end` is an error.
+async fn finish(
+    side: &mut CutoverSide,
+    expect_round: u64,
+    end: Result<(String, u64), Failure>,
+) -> Result<(), Failure> {
     let step = |action| v1::ChangeSourceRequest { expect_round, ..side.request(action) };
     let (abort, mut confirm) = (step(SourceAction::Abort), step(SourceAction::ConfirmFenced));
-    match demote(side).await {
+    match end {
         Ok(end) => (confirm.lsn, confirm.timeline) = end,
         Err(failure) => {
             // If this fails too, the control plane aborts at the time limit.
@@ -230,24 +299,8 @@ pub(super) async fn cut_over(
             return Err(Failure::refused(failure.summary(), RESUME_HINT));
         }
     }
-    // If the server stopped before the demotion was stored, it may have accepted writes again.
-    if let Some(primary) = primary
-        && primary.setting("port").await.is_err()
-    {
-        output::note("the source's primary has already stopped; waiting until it is a standby")?;
-        let hold = v1::ChangeSourceRequest { expect_round, ..hold_request(side, options) };
-        let held = side.send(hold).await;
-        expect_round = held.map_err(|failure| Failure::refused(failure.summary(), RESUME_HINT))?;
-        confirm.expect_round = expect_round;
-    }
-    // A step names its round, so it is safe to repeat. The status shows its outcome.
-    for _ in 0..3 {
-        if side.send(confirm.clone()).await.is_ok() {
-            break;
-        }
-        // A read waits for the next Raft leader.
-        _ = side.refresh().await;
-    }
+    // The status shows the outcome.
+    _ = side.send_with_retries(confirm).await;
     let mut obstacle = String::new();
     side.wait_for("the source's last WAL record", |side| {
         let is_waiting = matches!(side.stage(), SourceStage::Holding | SourceStage::Fenced);
@@ -283,12 +336,18 @@ async fn force(
     let request = side.request(SourceAction::ForcePromote);
     side.await_ready(&v1::ChangeSourceRequest { dry_run: common.dry_run, ..request.clone() })
         .await?;
+    for name in side.source().withheld_members {
+        output::note(&format!(
+            "warning: {name} is not known to have the source's collations and extensions"
+        ))?;
+    }
     if common.dry_run {
         return Ok(());
     }
     let question = "Promote without the source? Commits that no member has received are lost. \
                     Its servers must be down and STAY DOWN, or there will be two primaries.";
     common.consent.ask_for_name(question, side.name())?;
+    side.require_round(request.expect_round).await?;
     if kind == SourceKind::Patroni {
         // A Patroni that still runs would elect another primary.
         match Patroni::open(None, &side.config(), local, options.patroni_config.as_deref()).await {
@@ -297,5 +356,9 @@ async fn force(
         }
     }
     side.send(request).await?;
-    await_primary(side).await
+    await_primary(side).await?;
+    match kind {
+        SourceKind::Quorate => Ok(()),
+        _ => fence::fence_source(side, local, 0).await,
+    }
 }

@@ -136,7 +136,7 @@ pub(super) async fn switch_over(
         }
         old.await_ready(&demote::request(old, options)).await?;
     }
-    promote::cut_over(new, options, None, async |new: &CutoverSide| {
+    promote::cut_over(new, options, async |new: &CutoverSide| {
         demote::release(old, options).await?;
         require_successor(old, new)?;
         Ok((old.source().end_lsn, old.status.epoch))

@@ -12,8 +12,9 @@ use quorate_postgres::sql::connection;
 use super::side::{CutoverSide, parse_address};
 use crate::failure::Failure;
 
-const LOGIN_HINT: &str = "the server must admit the superuser postgres from this host, with the \
-    password in superuser_password_file of the [[member]] section";
+const LOGIN_HINT: &str = "the server must admit the superuser postgres from this host by \
+    scram-sha-256, with the password in superuser_password_file of the [[member]] section; if that is \
+    stored as MD5, set it again with password_encryption = 'scram-sha-256'";
 
 impl From<connection::Error> for Failure {
     fn from(error: connection::Error) -> Self {
@@ -29,32 +30,41 @@ pub(super) struct LocalMember {
     pub bootstrap_members: Vec<String>,
     /// Path of the node's file.
     pub file: PathBuf,
+    requires_tls: bool,
 }
 
 impl LocalMember {
-    pub fn load(file: &Path, cluster: &str) -> Result<Self, Failure> {
+    pub fn load(file: &Path, side: &CutoverSide) -> Result<Self, Failure> {
         let unusable = |why: &dyn std::fmt::Display| {
             Failure::refused(why.to_string(), "run this as root on a node of the cluster")
         };
         let node = Config::load(file).map_err(|e| unusable(&e))?;
-        let member = node.members.iter().find(|member| member.cluster.as_str() == cluster);
+        let member = node.members.iter().find(|member| member.cluster.as_str() == side.name());
         let member = member.ok_or_else(|| unusable(&"this node has no member of the cluster"))?;
         let secret = NodeSecrets::load(&node).map_err(|e| unusable(&e))?.active;
-        let listed =
-            node.clusters.get(&member.cluster).into_iter().flat_map(|c| &c.bootstrap_members);
+        let spec = node.clusters.get(&member.cluster);
+        let listed = spec.into_iter().flat_map(|spec| &spec.bootstrap_members);
         Ok(Self {
             credentials: quorate_driver::credentials(&node, member, &secret)
                 .map_err(|e| unusable(&e))?,
             config: member.clone(),
             bootstrap_members: listed.map(ToString::to_string).collect(),
             file: file.to_owned(),
+            requires_tls: match side.source().config {
+                Some(config) => config.encryption_required,
+                None => spec.is_some_and(|spec| spec.encryption_required),
+            },
         })
     }
 
     pub async fn connect(&self, address: &str) -> Result<Server, Failure> {
         let failed = |error| Failure::refused(format!("{address}: {error}"), LOGIN_HINT);
-        let session =
-            SourceSession::open(&parse_address(address)?, &self.credentials.superuser).await;
+        let session = SourceSession::open(
+            &parse_address(address)?,
+            &self.credentials.superuser,
+            self.requires_tls,
+        )
+        .await;
         let session = Arc::new(session.map_err(failed)?);
         Ok(Server { state: session.state().await.map_err(failed)?, session })
     }

@@ -128,6 +128,33 @@ impl CutoverSide {
         Ok(self.client.clone().with_limit(limit).change_source(request).await?.round)
     }
 
+    /// Requests a step across a change of the Raft leader. It names its round, so it is safe to repeat.
+    pub async fn send_with_retries(
+        &mut self,
+        request: v1::ChangeSourceRequest,
+    ) -> Result<(), Failure> {
+        for _ in 0..2 {
+            if self.send(request.clone()).await.is_ok() {
+                return Ok(());
+            }
+            // A read waits for the next Raft leader.
+            _ = self.refresh().await;
+        }
+        self.send(request).await.map(drop)
+    }
+
+    /// Fails if the round has ended, as it does while a command is suspended.
+    pub async fn require_round(&mut self, round: u64) -> Result<(), Failure> {
+        self.refresh().await?;
+        match self.source().round == round {
+            true => Ok(()),
+            false => Err(Failure::refused(
+                "the cutover has timed out, or another one has intervened",
+                "see `hactl status`",
+            )),
+        }
+    }
+
     /// Waits until the control plane would accept a step, such as for replay to catch up. The status
     /// is then the one for which it did.
     pub async fn await_ready(&mut self, request: &v1::ChangeSourceRequest) -> Result<(), Failure> {

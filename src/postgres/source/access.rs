@@ -11,8 +11,9 @@ use crate::sql::connection::Error;
 
 /// Replaces a file with standard input. The rename keeps a crash or a full disk from leaving the
 /// server without rules. A symbolic link, and the file's mode, are kept.
-const REPLACE_FILE: &str = "set -e; f=$(readlink -f -- \"$f\"); cp -p -- \"$f\" \"$f.quorate\"; \
-    base64 -d >\"$f.quorate\"; sync \"$f.quorate\"; mv -f -- \"$f.quorate\" \"$f\"";
+const REPLACE_FILE: &str = "set -e; f=$(readlink -f -- \"$f\"); t=$f.quorate$$; \
+    [ ! -e \"$f\" ] || cp -p -- \"$f\" \"$t\"; base64 -d >\"$t\"; sync \"$t\"; mv -f -- \"$t\" \"$f\"; \
+    exec sync \"${f%/*}\"";
 
 /// Returns the rules for members at `addresses` that log in as `user`. An import omits those of the
 /// internal replication role.
@@ -71,14 +72,23 @@ impl SourceSession {
         if added.is_empty() {
             return Ok(());
         }
-        let content = quorate_types::hex::encode([added.as_bytes(), &old].concat());
-        let program = format!("f={}; {REPLACE_FILE}", quorate_types::shell::quote(&path));
+        self.replace_config_file(&path, &[added.as_bytes(), &old].concat()).await
+    }
+
+    /// Replaces a configuration file atomically, and reloads it.
+    pub(super) async fn replace_config_file(
+        &self,
+        path: &str,
+        content: &[u8],
+    ) -> Result<(), Error> {
+        let content = quorate_types::hex::encode(content);
+        let program = format!("f={}; {REPLACE_FILE}", quorate_types::shell::quote(path));
         let sql = format!(
             "COPY (SELECT replace(encode(decode('{content}', 'hex'), 'base64'), chr(10), '')) \
              TO PROGRAM {}; SELECT pg_reload_conf()",
             quote::literal(&program)
         );
-        // Rules can contain passwords.
+        // The file can contain passwords.
         self.hide_statements().await?;
         self.query(&sql).await.map(drop)
     }

@@ -64,7 +64,9 @@ impl SourceSession {
         let default = if has_default { DEFAULT_COLLATION } else { DEFAULT_COLLATION_BEFORE_15 };
         for row in self.query(DATABASES).await? {
             let database = row.text("datname")?;
-            let session = Self::open_database(&self.address, &self.login, database).await?;
+            let session =
+                Self::open_database(&self.address, &self.login, self.requires_tls, database)
+                    .await?;
             all.unlogged.extend(session.values(UNLOGGED).await?);
             all.extensions.extend(session.values(EXTENSIONS).await?);
             for row in session.query(LIBRARIES).await? {

@@ -316,7 +316,9 @@ impl Connection {
     }
 
     /// Starts the task that drives a new connection.
-    fn spawn<S, T>((client, mut connection): (Client, tokio_postgres::Connection<S, T>)) -> Self
+    pub(crate) fn spawn<S, T>(
+        (client, mut connection): (Client, tokio_postgres::Connection<S, T>),
+    ) -> Self
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
         T: AsyncRead + AsyncWrite + Unpin + Send + 'static,

@@ -10,6 +10,7 @@ use crate::files;
 use crate::process::autostart::undo_script::{self, UndoStep};
 use crate::process::autostart::{HostServices, UNDO_SCRIPT, UNDONE_FILE};
 use crate::process::os_user::OsUser;
+use crate::source::fence::with_fence;
 
 /// Maximum number of saved versions of one original configuration file of an adopted server.
 pub(super) const SAVED_VERSIONS_MAX: usize = 9;
@@ -108,7 +109,12 @@ fn files_to_save(pgdata: &Path) -> Result<Vec<OriginalFile>, Error> {
         (&own("postgresql.auto.conf"), "postgresql.auto.conf"),
         (&own("postgresql.base.conf"), "postgresql.base.conf"),
     ] {
-        let saved = |content| OriginalFile { name: name.to_owned(), from: from.clone(), content };
+        // A rollback must not restore the write fence of a demoted source.
+        let saved = |content: Vec<u8>| OriginalFile {
+            name: name.to_owned(),
+            from: from.clone(),
+            content: with_fence(&content, false),
+        };
         found.extend(files::read_if_exists(from)?.map(saved));
     }
     // After a rollback, it tells `pg_ctl restart` and the next adoption which files to use.

@@ -1,0 +1,56 @@
+//! Keeps a demoted server of a source from accepting writes, whatever its manager does next.
+
+use super::SourceSession;
+use crate::config::manual_edits::AUTO_CONF_FILE;
+use crate::sql::connection::Error;
+
+/// Lines for the end of `postgresql.auto.conf`, which overrides a manager's files. The second stops
+/// the commits of sessions that override the first. `ALTER SYSTEM` drops comments but keeps these
+/// lines, so the unusual values are what marks them as ours.
+const FENCE: [&str; 2] =
+    ["default_transaction_read_only = 'YES'\n", "synchronous_standby_names = 'quorate_fence'\n"];
+
+/// Returns the content of a `postgresql.auto.conf` with or without the write fence.
+pub(crate) fn with_fence(content: &[u8], is_fenced: bool) -> Vec<u8> {
+    let lines = content.split_inclusive(|byte| *byte == b'\n');
+    let kept = lines.filter(|line| FENCE.iter().all(|ours| ours.as_bytes() != *line));
+    let mut content: Vec<u8> = kept.flatten().copied().collect();
+    if is_fenced {
+        if content.last().is_some_and(|byte| *byte != b'\n') {
+            content.push(b'\n');
+        }
+        content.extend(FENCE.concat().bytes());
+    }
+    content
+}
+
+impl SourceSession {
+    /// Sets or removes the write fence, which has no effect until the server is a primary.
+    pub async fn set_write_fence(&self, is_fenced: bool) -> Result<(), Error> {
+        let old = self.read_file(AUTO_CONF_FILE).await?.unwrap_or_default();
+        match with_fence(&old, is_fenced) {
+            new if new == old => Ok(()),
+            new => self.replace_config_file(AUTO_CONF_FILE, &new).await,
+        }
+    }
+
+    /// Makes a running primary come back from its next shutdown as a standby.
+    pub async fn create_standby_signal(&self) -> Result<(), Error> {
+        let sql = "COPY (SELECT WHERE false) TO PROGRAM ': >standby.signal && exec sync .'";
+        self.query(sql).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removing_the_fence_restores_the_operators_settings() {
+        let own = "default_transaction_read_only = 'on'\nsynchronous_standby_names = 'b'";
+        let fenced = with_fence(own.as_bytes(), true);
+        assert!(fenced.ends_with(FENCE.concat().as_bytes()));
+        assert_eq!(with_fence(&fenced, true), fenced);
+        assert_eq!(with_fence(&fenced, false), format!("{own}\n").as_bytes());
+    }
+}
