@@ -13,7 +13,6 @@ mod configuration;
 mod polling;
 pub mod signals;
 pub mod standby_cluster;
-mod streaming;
 pub mod test_restore;
 
 use std::sync::Arc;

@@ -29,7 +29,7 @@ pub use self::catalog::{
     Catalog, RangeEnd, RestorableRange, RestorePlan, TimelineInfo, UnreachableTarget,
 };
 pub use self::recovery::{RecoverySettings, RecoveryTarget, TargetAction, WallMicros};
-pub use self::target_dir::{is_unfinished, running_data_dirs, server_in};
+pub use self::target_dir::{is_unfinished, server_in};
 use crate::base::manifest::{BackupSummary, Manifest};
 use crate::base::throttle::Progress;
 use crate::{Cipher, Repositories};

@@ -9,3 +9,4 @@ pub(crate) mod record;
 pub(crate) mod replica;
 pub(crate) mod restored;
 pub(crate) mod rewind;
+pub(crate) mod tablespace_block;

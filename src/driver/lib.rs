@@ -180,8 +180,9 @@ struct DriverState {
     raised: std::collections::BTreeMap<String, u64>,
     /// State of the operator's WAL archive.
     archive: archive::ArchiveState,
-    /// Why the server of a standby cluster did not start with the cluster's parameters.
-    replay_failure: Option<String>,
+    /// How the server of a standby cluster starts if the cluster's parameters do not work.
+    replay_fallback: standby_cluster::SettingsFallback,
+    tablespace_block: data_dir::tablespace_block::TablespaceBlock,
     /// State of the copies of logical replication slots.
     logical_slots: slots::logical::LogicalSlotState,
     /// The logical slots of a primary that is about to be upgraded.
@@ -226,8 +227,7 @@ struct ProcessCache {
     xid_bound: lifecycle::xid_bound::XidBoundState,
     /// The `ANALYZE` after the promotion, once it is scheduled.
     analyze: Option<lifecycle::analyze::AnalyzeJob>,
-    /// Keeps other processes from the data directory of a standby cluster's member.
-    replay_lock: Option<quorate_host::fs::File>,
+    replay: standby_cluster::ReplayProcess,
     /// Whether this agent started the server, rather than reattaching to it.
     started: bool,
     /// The running standby's upstream, and the progress of streaming from it.
@@ -644,7 +644,11 @@ impl StandbyRole for PgDatabase {
         Box::pin(self.start_replay(source)).await
     }
 
-    async fn configure_replay(&self, source: Option<&StandbyDuty>, is_cutover: bool) -> Result<()> {
+    async fn configure_replay(
+        &self,
+        source: Option<&StandbyDuty>,
+        is_cutover: bool,
+    ) -> Result<Option<String>> {
         Box::pin(self.configure_replay(source, is_cutover)).await
     }
 

@@ -74,6 +74,8 @@ pub struct Settings {
     pub hooks: quorate_config::Hooks,
     /// Path of the node's configuration file, if it configures backups that a clone can use.
     pub backups: Option<PathBuf>,
+    /// The member's section of the configuration file, if it has `[member.stream]`.
+    pub streaming_member: Option<Box<quorate_config::MemberConfig>>,
     /// The program that becomes the guard when it is run as `<program> guard ...`.
     pub guard_program: PathBuf,
 }
@@ -143,6 +145,7 @@ impl Settings {
             virtual_address: member.virtual_address.clone(),
             hooks: member.hooks.clone(),
             backups: config.backup.is_some().then(|| config.file.clone()),
+            streaming_member: member.stream.is_some().then(|| Box::new(member.clone())),
             guard_program: std::env::current_exe().map_err(Error::Program)?,
         })
     }

@@ -174,13 +174,13 @@ pub trait StandbyRole: Send + Sync + 'static {
     }
 
     /// Keeps the settings of such a standby current. During a cutover it only streams, so that its
-    /// seal waits for no repository.
+    /// seal waits for no repository. Returns why the server must restart, if so.
     fn configure_replay(
         &self,
         _source: Option<&StandbyDuty>,
         _is_cutover: bool,
-    ) -> impl Future<Output = Result<()>> + Send {
-        async { Ok(()) }
+    ) -> impl Future<Output = Result<Option<String>>> + Send {
+        async { Ok(None) }
     }
 
     /// Whether only a restart can turn the running server's `restore_command` on or off as `wanted`.

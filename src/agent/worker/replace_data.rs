@@ -250,7 +250,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     }
 
     /// Fails a `hactl reinit`, so that the member streams again with its old data.
-    async fn abandon_copy(&mut self, operation: u64, error: &str) -> Result<(), Error> {
+    pub(super) async fn abandon_copy(&mut self, operation: u64, error: &str) -> Result<(), Error> {
         warn!(
             member = %self.shared.member.name, %error,
             "re-clone aborted; keeping the old data directory"

@@ -85,8 +85,13 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             DesiredState::Follow(duty) => Some(duty.without_upstream()),
             _ => None,
         };
+        let name = &self.shared.member.name;
         let restarts =
-            duty.as_ref().is_some_and(|d| d.restart.is_some() && d.restart == self.guard());
+            state.guard_to_restart(name).is_some_and(|old| Some(old) == self.guard().as_ref());
+        let copied_for = self.shared.lock().record.copied_for;
+        if let Some(id) = state.reinit_operation_id(name).filter(|id| copied_for < *id) {
+            self.abandon_copy(id, "the cluster has become a standby cluster").await?;
+        }
         // A source that is behind the repositories was deposed, and may still be writing.
         let source = duty.filter(|duty| task.target.is_some_and(|(_, epoch)| epoch <= duty.epoch));
         self.enter_source(state, source.as_ref()).await?;
@@ -105,7 +110,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 {
                     return Ok(Some(delay));
                 }
-                self.continue_replay(state, epoch, source.as_ref(), task.has_parameters).await?;
+                let work = self.continue_replay(state, epoch, source.as_ref(), task.has_parameters);
+                if let Some(reason) = work.await? {
+                    return Ok(Some(self.restart_standby(reason).await));
+                }
+                self.reload(state).await;
             }
             (false, None) => {}
         }
@@ -153,18 +162,19 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.record_started(tree, process, role).await
     }
 
+    /// Returns why the server must restart, if so.
     async fn continue_replay(
         &mut self,
         state: &ClusterState,
         epoch: Epoch,
         source: Option<&StandbyDuty>,
         has_parameters: bool,
-    ) -> Result<(), Error> {
+    ) -> Result<Option<String>, Error> {
         let stage = state.source_stage();
         let is_sealed = matches!(self.shared.lock().process, ProcessState::Sealed { .. });
         // A demoted cluster has nothing to replay until another one is promoted.
         if is_sealed && stage == Some(SourceStage::Released) && epoch <= state.epoch {
-            return Ok(());
+            return Ok(None);
         }
         let counts = has_parameters && self.shared.lock().postmaster.was_ready;
         let mark =
@@ -179,8 +189,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             self.shared.set_problem("maintenance", None);
             self.persist_run_state(role).await?;
         }
-        let is_cutover =
-            matches!(stage, Some(SourceStage::Holding(_) | SourceStage::Fenced { .. }));
+        let is_cutover = stage.and_then(SourceStage::hold).is_some();
         let work = self.shared.database.configure_replay(source, is_cutover);
         self.with_timeout("configuring WAL replay", SHORT_OP_TIMEOUT, work).await
     }

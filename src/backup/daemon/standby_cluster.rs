@@ -3,20 +3,18 @@
 //! The agent runs the server, as this module's `ReplayPlan` says. Before each start, the data is
 //! compared with the repositories, and restored or upgraded if necessary.
 
-mod fallback;
 mod monitor;
 mod role;
 mod upgrade;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_domain::state::backup::{BackupCoverage, BackupStatus, BaseBackupInfo};
 use quorate_host::atomic_file;
-use quorate_postgres::data_dir::replay_plan::{ReplayFiles, ReplayLock};
+use quorate_postgres::data_dir::replay_plan::{FALLBACK_STEPS, ReplayFiles, ReplayLock};
 use quorate_postgres::data_dir::standalone;
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::OsUser;
@@ -29,7 +27,6 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use self::fallback::SettingsFallback;
 use self::monitor::{ArchiveEnd, ReplayEnd, StandbyMonitor};
 pub(super) use self::role::on_remote_promotion;
 use self::upgrade::{LINK_OPERATION, SourceVersion};
@@ -40,7 +37,6 @@ use crate::operations::configuration::CurrentSpec;
 use crate::operations::local_data::{belongs_to_lineage, restore_over};
 use crate::operations::promotion::FollowerPause;
 use crate::operations::recover::{self, RecoveryJob, RecoveryProgress};
-use crate::operations::rehearsal_settings::raise_limits;
 use crate::operations::{conversion, fetch, spool, work_dir};
 use crate::repositories::OpenRepository;
 use crate::restore::{RecoveryTarget, select_backup, select_backup_in_ranges, server_in};
@@ -91,10 +87,8 @@ pub(super) struct FollowerState {
     /// The cluster configuration as stored in the local control plane, as opposed to the copy in
     /// the backup repository.
     configuration: Mutex<Option<CurrentSpec>>,
-    fallback: Mutex<SettingsFallback>,
-    /// The highest values of server limits, such as `max_connections`, that the replayed WAL has
-    /// required.
-    required_limits: Mutex<BTreeMap<&'static str, u64>>,
+    /// Number of consecutive starts after which PostgreSQL never responded.
+    failed_starts: AtomicUsize,
 }
 
 /// The primary cluster to follow, and the WAL and backups that its repository has.
@@ -246,21 +240,18 @@ impl StandbyClusterTask {
             let needs_inspection = end == ReplayEnd::Inspect;
             self.state.needs_inspection.store(needs_inspection, Ordering::Relaxed);
             self.state.failures.store(0, Ordering::Relaxed);
+            self.state.failed_starts.store(0, Ordering::Relaxed);
             return Ok(());
         };
-        // PostgreSQL 13 exits where the WAL requires higher limits.
-        if self.inspect_data(&user).await?.is_some_and(|(_, control)| self.raise_limits(&control)) {
-            return Ok(());
+        if has_responded {
+            self.state.failed_starts.store(0, Ordering::Relaxed);
         }
-        // Suspect the settings before suspecting the data.
-        if has_responded || !self.state.fallback.lock_unpoisoned().reduce(Instant::now()) {
+        if has_responded
+            || self.state.failed_starts.fetch_add(1, Ordering::Relaxed) >= FALLBACK_STEPS
+        {
             self.state.failures.fetch_add(1, Ordering::Relaxed);
         }
         Err(format!("PostgreSQL exited; see the server log in {}", self.settings.log_dir.display()))
-    }
-
-    fn raise_limits(&self, control: &ControlData) -> bool {
-        raise_limits(&mut self.state.required_limits.lock_unpoisoned(), &control.floor)
     }
 
     /// Finds the primary cluster, and why the member cannot follow its upgrade. If the server
@@ -348,7 +339,6 @@ impl StandbyClusterTask {
     ) -> Result<ReplayEnd, String> {
         let (binaries, control) =
             self.inspect_data(user).await?.ok_or("the data directory is missing or empty")?;
-        self.raise_limits(&control);
         let (data, timeline) = (&self.settings.data_dir, primary.wal_range.timeline());
         let (program, segment_bytes) = (std::env::current_exe(), control.segment_bytes);
         let job = RecoveryJob {
@@ -399,6 +389,14 @@ impl StandbyClusterTask {
         self.files.revoke_start().map_err(error_text)?;
         // The next attempt empties what a canceled download may still write.
         _ = work_dir::remove(user, &spool);
+        // Neither a shutdown nor WAL that requires higher limits says anything about the data.
+        if let Ok(ReplayEnd::Exited { has_responded }) = end
+            && let Some((_, after)) = self.inspect_data(user).await?
+            && ((has_responded && after.state.is_clean())
+                || after.floor.iter().any(|(name, limit)| Some(limit) > control.floor.get(name)))
+        {
+            return Ok(ReplayEnd::Inspect);
+        }
         end
     }
 
@@ -508,7 +506,7 @@ impl StandbyClusterTask {
             .map_err(error_text)?;
         self.state.failures.store(0, Ordering::Relaxed);
         self.state.link_attempts.store(0, Ordering::Relaxed);
-        *self.state.fallback.lock_unpoisoned() = SettingsFallback::default();
+        self.state.failed_starts.store(0, Ordering::Relaxed);
         Ok(())
     }
 }

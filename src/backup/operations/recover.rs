@@ -20,6 +20,7 @@ use quorate_postgres::data_dir::{external_dirs, standalone};
 use quorate_postgres::files;
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::{Command, OsUser};
+use quorate_postgres::process::proc_stats::running_data_dirs;
 use quorate_postgres::sql::connection::{Error as SqlError, LocalTarget as Server};
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::controldata;
@@ -36,9 +37,7 @@ use super::paused::PausedRestore;
 use super::{fetch, spool, work_dir};
 use crate::member::node_config::SUPERUSER;
 use crate::repositories::OpenRepository;
-use crate::restore::{
-    RecoverySettings, RecoveryTarget, TargetAction, running_data_dirs, server_in,
-};
+use crate::restore::{RecoverySettings, RecoveryTarget, TargetAction, server_in};
 use crate::wal::drops::EarlyStop;
 use crate::wal::{self, DamageStop, WalFetcher};
 

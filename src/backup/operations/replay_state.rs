@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 const QUERY: &str = "SELECT r AS recovery, coalesce(pg_last_wal_replay_lsn(), '0/0') AS replayed, \
     CASE WHEN r THEN pg_is_wal_replay_paused() ELSE false END AS paused, \
+    current_setting('listen_addresses') <> '' AS listens, \
     (SELECT coalesce(latest_end_lsn, '0/0') FROM pg_stat_wal_receiver WHERE status = 'streaming') AS source_end, \
     (SELECT received_tli FROM pg_stat_wal_receiver WHERE status = 'streaming') AS source_timeline, \
     (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::bigint AS committed, \
@@ -24,6 +25,8 @@ pub(crate) struct ReplaySample {
     /// Whether WAL replay is paused. PostgreSQL pauses when the WAL requires higher limits than it
     /// was started with.
     pub(crate) paused: bool,
+    /// Whether clients can connect over the network.
+    pub(crate) listens: bool,
     pub(crate) replayed: Lsn,
     /// End of the primary's WAL, while the server streams.
     pub(crate) source_end: Option<Lsn>,
@@ -41,6 +44,7 @@ impl ReplaySample {
         Ok(Self {
             in_recovery: row.flag("recovery")?,
             paused: row.flag("paused")?,
+            listens: row.flag("listens")?,
             replayed: row.lsn("replayed")?,
             source_end: row.parse_optional("source_end")?,
             source_timeline: row.parse_optional("source_timeline")?.map(Timeline),

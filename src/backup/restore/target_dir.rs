@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use quorate_host::disk::space;
 use quorate_host::fs::{self, File, OpenOptions, TryLockError};
 use quorate_postgres::data_dir::external_dirs;
-use quorate_postgres::process::proc_stats::{postgres_processes, read_as_owner};
+use quorate_postgres::process::proc_stats::{postgres_processes, read_as_owner, running_data_dirs};
 
 use super::{Error, RestoreJob};
 use crate::base::Progress;
@@ -204,11 +204,6 @@ fn check_free_space(
         }
     }
     Ok(())
-}
-
-/// The data directories of the servers that run on this machine.
-pub fn running_data_dirs() -> BTreeSet<PathBuf> {
-    postgres_processes().filter_map(|(_, cwd)| read_as_owner(&cwd, Path::read_link)).collect()
 }
 
 /// Returns the PID of a PostgreSQL process that uses this data directory.

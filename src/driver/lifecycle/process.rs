@@ -199,7 +199,8 @@ impl PgDatabase {
             &self.user,
             &settings.layout,
             expected,
-            &settings.listen_addresses,
+            // A standby cluster replays even without its port.
+            if plan.is_some() { "" } else { &settings.listen_addresses },
             settings.port,
         )
         .await
@@ -217,9 +218,13 @@ impl PgDatabase {
         }
         self.prepare_tls().await;
         let mut files = self.config_files_at_start(role, self.standby_sync(), spec).await?;
+        let mut replay_arguments = None;
         if let Some(plan) = plan {
-            files = files.for_replay(plan, true);
-            plan.raise_limits(&mut control.floor);
+            files = files.for_replay(plan, true, String::new());
+            replay_arguments =
+                Some(self.replay_arguments(plan, &mut control.floor, last_start_failed).await?);
+        } else {
+            self.state.lock_unpoisoned().replay_fallback = Default::default();
         }
         files.settings.startup_diagnostics = last_start_failed;
         if last_start_failed {
@@ -276,11 +281,12 @@ impl PgDatabase {
             }
             self.state.lock_unpoisoned().raised = raised;
         }
-        let mut arguments = match plan {
-            Some(plan) => self.replay_arguments(plan),
+        let mut arguments = match replay_arguments {
+            Some(arguments) => arguments,
             None => self.save_unlogged_tables(&control).await?,
         };
         arguments.extend(Box::pin(self.stale_subscription_arguments()).await?);
+        self.update_tablespace_block(plan.is_some() || self.follows_source()).await?;
 
         self.reset_process_cache();
         self.record_log_offsets().await?;
@@ -473,7 +479,10 @@ impl PgDatabase {
         match quorate_guard::prove_empty(dir, true, EXIT_PROOF_TIMEOUT).await {
             Ok(TreeExitProof::Empty) => self.remove_stale_locks().await.map(|()| ExitProof::Proven),
             // Keep PostgreSQL's own lock file: nothing else would stop a second server.
-            Ok(TreeExitProof::NeverRan) => Ok(ExitProof::Assumed),
+            Ok(TreeExitProof::NeverRan) => {
+                self.unblock_tablespaces().await;
+                Ok(ExitProof::Assumed)
+            }
             Ok(TreeExitProof::Assumed) => {
                 // Either fencing was best-effort, which the operator has accepted, or guard and
                 // init ran in a PID namespace that is gone. In that case the kernel kills the
@@ -495,6 +504,7 @@ impl PgDatabase {
     /// Removes PostgreSQL's stale lock files and shared memory. Call this only after all its
     /// processes are proven to have exited.
     async fn remove_stale_locks(&self) -> Result<()> {
+        self.unblock_tablespaces().await;
         let (layout, port) = (self.settings.layout.clone(), self.settings.port);
         let user = self.user.clone();
         let remove = move || {

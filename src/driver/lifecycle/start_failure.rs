@@ -33,7 +33,8 @@ impl PgDatabase {
             memory.log_marks.clone()
         };
         let mark = exit_reason::log_marker(&self.settings.cluster, &self.settings.member);
-        blocking(move || disk_usage::find_fatal_error(&dir, &marks, &mark)).await
+        let fatal = blocking(move || disk_usage::find_fatal_error(&dir, &marks, &mark)).await?;
+        Ok(fatal.map(|fatal| self.explain_tablespace_block(fatal)))
     }
 
     /// Records a failed PostgreSQL start as possibly caused by its settings, if PostgreSQL itself

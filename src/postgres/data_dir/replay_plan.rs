@@ -5,7 +5,6 @@
 //! lock is released when its process exits, but PostgreSQL outlives a killed agent, so they also
 //! check that no server runs.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -18,6 +17,10 @@ use serde::{Deserialize, Serialize};
 const PLAN_FILE: &str = "replay.json";
 const PERMIT_FILE: &str = "replay.start";
 
+/// Number of failed starts after each of which the agent overrides more parameters. Only further
+/// failures point to the data.
+pub const FALLBACK_STEPS: usize = 2;
+
 /// How the member's server replays WAL, according to the backup repositories.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ReplayPlan {
@@ -29,21 +32,12 @@ pub struct ReplayPlan {
     pub restore_command: String,
     /// Interval between requests for WAL that the repositories lacked.
     pub retry_ms: u64,
-    /// The connection of `[member.stream]`; empty for none.
-    pub primary_conninfo: String,
-    /// The highest server limits, such as `max_connections`, that the WAL has required.
-    pub limits: BTreeMap<String, u64>,
-    /// Command-line settings for a server that did not start with the cluster's parameters.
-    pub overrides: BTreeMap<String, String>,
-}
-
-impl ReplayPlan {
-    /// Raises the limits that a control file requires to those of the plan.
-    pub fn raise_limits(&self, floor: &mut BTreeMap<&'static str, u64>) {
-        for (name, minimum) in floor {
-            *minimum = self.limits.get(*name).map_or(*minimum, |limit| (*limit).max(*minimum));
-        }
-    }
+    /// Whether `spec` has the primary cluster's current access rules, without which no client is admitted.
+    pub has_rules: bool,
+    /// Whether the primary on `timeline` is still valid. A data center that was declared lost may be writing.
+    pub may_stream: bool,
+    /// Whether the server has joined the timeline of a primary cluster, which needs none of its WAL.
+    pub has_joined: bool,
 }
 
 /// A lock file in the member's state directory.

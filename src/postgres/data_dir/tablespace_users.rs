@@ -35,7 +35,7 @@ type Users = BTreeMap<PathBuf, u64>;
 /// Device and inode number.
 type FileId = (u64, u64);
 
-fn file_id(path: &Path) -> io::Result<FileId> {
+pub(super) fn file_id(path: &Path) -> io::Result<FileId> {
     fs::metadata(path).map(|found| (found.dev(), found.ino()))
 }
 

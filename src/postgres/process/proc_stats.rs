@@ -95,6 +95,11 @@ pub fn postgres_processes() -> impl Iterator<Item = (u32, PathBuf)> {
     })
 }
 
+/// Returns the data directories of the servers that run on this host.
+pub fn running_data_dirs() -> std::collections::BTreeSet<PathBuf> {
+    postgres_processes().filter_map(|(_, cwd)| read_as_owner(&cwd, Path::read_link)).collect()
+}
+
 /// Reads a link of a process in `/proc`. Without `CAP_SYS_PTRACE`, as in a container, even root may
 /// do that only under the IDs of the process.
 pub fn read_as_owner<T: Send>(link: &Path, read: fn(&Path) -> io::Result<T>) -> Option<T> {

@@ -1,6 +1,8 @@
 //! Standby clusters: the cluster moves to another data center and back without losing a commit.
 //! Neither data center can see the other's files, and their members have different names and paths.
 
+mod members;
+
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -21,6 +23,8 @@ fn options(control_plane: &'static str, member: String) -> Options {
         nodes: 2,
         member: vec![member],
         isolated: true,
+        // Each poll of the repository copies a whole segment.
+        cluster: vec!["initdb.wal_segment_bytes = '1MB'".to_owned()],
         ..Options::default()
     };
     match control_plane {
@@ -58,7 +62,7 @@ async fn connect_reader(
 }
 
 /// Waits until `sql` returns `expected` at this port of the node.
-async fn wait_for_result(node: &Node, port: u16, sql: &str, expected: &str) {
+pub(super) async fn wait_for_result(node: &Node, port: u16, sql: &str, expected: &str) {
     until(&format!("{sql} returns {expected} at port {port}"), HEAL_TIMEOUT, || async {
         let rows = connect_reader(node, port, "postgres").await.ok()?.rows(sql).await.ok()?;
         (rows.first()?.first()? == expected).then_some(())
@@ -79,7 +83,7 @@ async fn http(node: &Node, path: &str) -> String {
     response
 }
 
-async fn checksums(cluster: &Cluster) -> String {
+pub(super) async fn checksums(cluster: &Cluster) -> String {
     restored::checksums(&cluster.superuser(cluster.primary().await.index).await).await
 }
 
@@ -104,7 +108,7 @@ async fn wait_for_replay(cluster: &Cluster) {
 }
 
 /// Demotes the cluster from its primary's node and returns the demotion token.
-async fn demote(cluster: &Cluster) -> String {
+pub(super) async fn demote(cluster: &Cluster) -> String {
     let config = cluster.primary().await.config();
     let config = config.to_str().expect("UTF-8");
     let ended = cluster
@@ -114,7 +118,7 @@ async fn demote(cluster: &Cluster) -> String {
     ended.json().expect("JSON")["token"].as_str().expect("a token").to_owned()
 }
 
-async fn promote(cluster: &Cluster, more: &[&str]) -> HactlOutput {
+pub(super) async fn promote(cluster: &Cluster, more: &[&str]) -> HactlOutput {
     let config = cluster.nodes[0].config();
     let config = config.to_str().expect("UTF-8");
     cluster
@@ -133,6 +137,26 @@ async fn rows(cluster: &Cluster) -> BTreeSet<i64> {
     let conn = cluster.superuser(cluster.primary().await.index).await;
     let rows = conn.must("SELECT string_agg(id::text, ' ') FROM q_rows").await;
     rows.split(' ').map(|id| id.parse().expect("a number")).collect()
+}
+
+/// Starts a primary cluster of one node, and prepares a standby cluster that has only its repository.
+/// Both run `program`, if given.
+pub(super) async fn prepare_pair(
+    dir: &Path,
+    base: Options,
+    program: Option<PathBuf>,
+) -> (Cluster, Cluster) {
+    let (key, backup) = (dir.join("key"), restored::backup_section(dir, 24));
+    let follows =
+        backup.replace("[backup]", &format!("follow = true\n[backup]\nkey_file = {key:?}"));
+    let one = Options { control_plane: "one", nodes: 1, member: vec![backup], ..base.clone() };
+    let two = Options { control_plane: "two", member_names: "xyz", member: vec![follows], ..base };
+    let first = Cluster::prepare("a_primary_cluster", &one);
+    let second = Cluster::prepare("a_standby_cluster", &two);
+    first.nodes.iter().chain(&second.nodes).for_each(|node| node.install(program.clone()));
+    first.bring_up(&one).await;
+    export_key(&first, &key).await;
+    (first, second)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -360,6 +384,7 @@ async fn assert_serves_reads(cluster: &Cluster) {
             .lines()
             .any(|line| line.starts_with("patroni_postgres_running") && line.ends_with(" 1"));
         (shown.code == 0
+            && metrics.lines().any(|line| line.starts_with("quorate_replication_lag_seconds"))
             && text.contains("standby cluster of one")
             && text.contains("members replicating")
             && !is_bad
@@ -459,18 +484,19 @@ async fn wait_for_streaming(cluster: &Cluster) {
     .await;
 }
 
-async fn on_primary(cluster: &Cluster, sql: &str) -> String {
+pub(super) async fn on_primary(cluster: &Cluster, sql: &str) -> String {
     cluster.superuser(cluster.primary().await.index).await.must(sql).await
 }
 
 const PASSWORD: &str = "it's: right";
 
 /// Starts a primary cluster, and a standby cluster that streams from it with the given password.
-async fn start_streaming_pair(dir: &Path, given: &str) -> (Cluster, Cluster) {
+/// The primary cluster has `nodes` nodes.
+async fn start_streaming_pair(dir: &Path, nodes: usize, given: &str) -> (Cluster, Cluster) {
     let [key, password] = ["key", "password"].map(|name| dir.join(name));
     let backup = restored::backup_section(dir, 24);
     // A standby's name decides how long it waits for its turn at a backup. `d` does not wait.
-    let one = Options { member_names: "ad", ..options("one", backup.clone()) };
+    let one = Options { nodes, member_names: "ad", ..options("one", backup.clone()) };
     let first = Cluster::prepare("a_data_centre_that_is_streamed", &one);
     for node in &first.nodes {
         let text = std::fs::read_to_string(node.config()).expect("read the configuration file");
@@ -496,7 +522,7 @@ async fn start_streaming_pair(dir: &Path, given: &str) -> (Cluster, Cluster) {
 #[tokio::test(flavor = "multi_thread")]
 async fn promotion_discards_wal_abandoned_by_the_other_data_center() {
     let dir = restored::repository_dir();
-    let (first, second) = start_streaming_pair(dir.path(), PASSWORD).await;
+    let (first, second) = start_streaming_pair(dir.path(), 1, PASSWORD).await;
     wait_for_streaming(&first).await;
     on_primary(&first, "CREATE TABLE kept ()").await;
     on_primary(&first, "SELECT pg_create_restore_point('before')").await;
@@ -543,7 +569,7 @@ async fn promote_with_frozen_follower(cluster: &Cluster, scheduler: Proc) -> Hac
 #[tokio::test(flavor = "multi_thread")]
 async fn promotion_across_a_wal_gap_uses_a_backup_even_if_interrupted() {
     let dir = restored::repository_dir();
-    let (first, second) = start_streaming_pair(dir.path(), "wrong").await;
+    let (first, second) = start_streaming_pair(dir.path(), 1, "wrong").await;
     let data = second.nodes[0].data_dir();
     wait_for_replay(&second).await;
     let scheduler = second.nodes[0].backup_scheduler().expect("find the backup process");
@@ -594,7 +620,7 @@ async fn promotion_across_a_wal_gap_uses_a_backup_even_if_interrupted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn promotion_killed_during_or_after_replay_can_be_repeated() {
     let dir = restored::repository_dir();
-    let (first, second) = start_streaming_pair(dir.path(), PASSWORD).await;
+    let (first, second) = start_streaming_pair(dir.path(), 1, PASSWORD).await;
     on_primary(&first, "CREATE TABLE kept AS SELECT generate_series(1, 1000)").await;
     wait_for_streaming(&first).await;
     let sums = checksums(&first).await;
@@ -659,7 +685,7 @@ fn files(dir: &Path) -> BTreeSet<PathBuf> {
 async fn streaming_standby_cluster_has_unarchived_wal() {
     let dir = restored::repository_dir();
     let backup = restored::backup_section(dir.path(), 24);
-    let (first, second) = start_streaming_pair(dir.path(), "wrong").await;
+    let (first, second) = start_streaming_pair(dir.path(), 2, "wrong").await;
 
     eprintln!("-- the status reports a wrong streaming password until it is fixed");
     until("the status reports the failed authentication", HEAL_TIMEOUT, || async {
@@ -667,6 +693,7 @@ async fn streaming_standby_cluster_has_unarchived_wal() {
         status.stdout.contains("password authentication failed").then_some(())
     })
     .await;
+    members::assert_operations_work(&second).await;
     write_file(&dir.path().join("password"), &format!("{PASSWORD}\r\n"), 0o600);
     wait_for_summary(&second, "standby cluster of one, streaming; ").await;
 

@@ -4,13 +4,22 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use quorate_domain::state::feature_level::FeatureLevel;
-use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Node, Options, poll_until, restored, until};
+use quorate_harness::{
+    Cluster, HEAL_TIMEOUT, Mode, Node, Options, poll_until, restored, until, write_file,
+};
 
+use super::standby_cluster::{
+    checksums, demote, on_primary, prepare_pair, promote, wait_for_result,
+};
 use crate::released::Release;
 
 /// Environment variable that names the directory with the released binaries.
 /// `scripts/upgrade-test.sh` builds them.
 const RELEASED_BIN_ENV: &str = "QUORATE_RELEASED_BIN";
+
+fn released_dir() -> PathBuf {
+    std::env::var_os(RELEASED_BIN_ENV).unwrap_or_else(|| panic!("set {RELEASED_BIN_ENV}")).into()
+}
 
 /// Waits until the daemon log of one of the nodes contains `sentence`.
 async fn wait_for_log(nodes: &[&Node], sentence: &str) {
@@ -29,9 +38,7 @@ async fn doctor_warns(cluster: &Cluster, expected: bool) -> Option<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the programs of the released version: make test-upgrade"]
 async fn a_cluster_is_upgraded_node_by_node() {
-    let dir =
-        std::env::var_os(RELEASED_BIN_ENV).unwrap_or_else(|| panic!("set {RELEASED_BIN_ENV}"));
-    let dir = PathBuf::from(dir);
+    let dir = released_dir();
     let (released, level) = (dir.join("hanode"), Release::of(&dir).level);
     let is_first = level == FeatureLevel::FIRST;
     // Long enough that a daemon is back before its member's lease expires, even on a slow machine.
@@ -136,5 +143,68 @@ async fn a_cluster_is_upgraded_node_by_node() {
     if !is_first {
         restored::wait_for_archive(&cluster).await;
         restored::assert_restores_all_rows(&cluster, repository.path(), &backup).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the programs of the released version: make test-upgrade"]
+async fn a_standby_cluster_is_upgraded_node_by_node_and_promoted() {
+    let (programs, dir) = (released_dir(), restored::repository_dir());
+    let level = Release::of(&programs).level;
+    if level < FeatureLevel::THIRD {
+        return eprintln!("this release has no standby cluster that serves reads");
+    }
+    let options = Options { isolated: true, ..Options::released() };
+    let (first, second) = prepare_pair(dir.path(), options, Some(programs.join("hanode"))).await;
+    let replicate = async |table: &str| {
+        on_primary(&first, &format!("CREATE TABLE {table} AS SELECT now()")).await;
+        for node in &second.nodes {
+            wait_for_result(
+                node,
+                node.sql().port,
+                &format!("SELECT to_regclass('{table}')"),
+                table,
+            )
+            .await;
+        }
+        until("the status shows that all members serve reads", HEAL_TIMEOUT, || async {
+            (second.status().await?.cluster()["standby"]["members_serving_reads"] == 3)
+                .then_some(())
+        })
+        .await;
+    };
+    second.nodes.iter().for_each(Node::start);
+    replicate("released").await;
+
+    let raised = format!("which all nodes now support to={}", FeatureLevel::KNOWN);
+    for node in &second.nodes {
+        eprintln!("-- {} is upgraded", node.name);
+        let is_raised = second.nodes.iter().any(|node| node.daemon_log().contains(&raised));
+        assert_eq!(is_raised, level == FeatureLevel::KNOWN);
+        node.terminate_daemon().await;
+        node.install(None);
+        node.start();
+        replicate(&node.member).await;
+        assert!(node.find_tree().is_some(), "the agent runs the server");
+    }
+    wait_for_log(&second.nodes.iter().collect::<Vec<_>>(), &raised).await;
+
+    eprintln!("-- the primary cluster is upgraded, and the standby cluster is promoted");
+    let config = first.nodes[0].config();
+    let text = std::fs::read_to_string(&config).expect("read the configuration file");
+    write_file(&config, &text.replace("[backup]", "follow = true\n[backup]"), 0o644);
+    first.nodes[0].terminate_daemon().await;
+    first.nodes[0].install(None);
+    first.nodes[0].start();
+    first.wait_healthy().await;
+    replicate("upgraded").await;
+    let sums = checksums(&first).await;
+    let promoted = promote(&second, &["--token", &demote(&first).await]).await;
+    assert_eq!(promoted.code, 0, "{promoted:?}");
+    second.wait_healthy().await;
+    assert_eq!(checksums(&second).await, sums);
+    for node in &second.nodes {
+        let restores = node.daemon_log().matches("restoring a base backup for the").count();
+        assert_eq!(restores, 1, "{} copied the data again", node.member);
     }
 }

@@ -1,10 +1,8 @@
 //! Compares a standby cluster member's replay with the repositories: reports its lag, keeps the
 //! agent's plan current, and returns when the data or the repositories must be inspected again.
 //!
-//! The server, the primary and the repositories are each polled in their own loop, so a slow one
-//! does not delay the others.
+//! The server and the repositories are each polled in their own loop, so neither delays the other.
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
@@ -25,11 +23,8 @@ use quorate_types::{Lsn, WallMillis, backoff};
 use tokio::time::{Instant, sleep};
 
 use super::upgrade::SourceVersion;
-use super::{
-    CONTROL_POLL_INTERVAL, PrimaryCluster, REQUEST_TIMEOUT, StandbyClusterTask, error_text,
-};
+use super::{PrimaryCluster, REQUEST_TIMEOUT, StandbyClusterTask, error_text};
 use crate::daemon::polling::{PollSchedule, WAL_INTERVAL_MAX};
-use crate::daemon::streaming::RemoteStreaming;
 use crate::member::node_config::SUPERUSER;
 use crate::operations::configuration::read_newest;
 use crate::operations::promotion::FollowerPause;
@@ -50,13 +45,6 @@ const GAP_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 const ERROR_GRACE: Duration = Duration::from_secs(45);
 /// Time that a running server gets to take up the repositories' timeline, once it has no other WAL.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Drops the slots of a demoted cluster's members, which would retain WAL forever.
-const DROP_SLOTS: &str = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots \
-    WHERE slot_type = 'physical' AND NOT active AND starts_with(slot_name, 'quorate_') \
-    AND pg_is_in_recovery()";
-
-const PENDING_RESTART: &str = "SELECT name FROM pg_settings WHERE pending_restart";
 
 /// Why the supply of WAL has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,9 +69,7 @@ struct MonitorState {
     sample: Option<(ReplaySample, Instant)>,
     /// Whether the server is known to be able to replay the repositories' timeline.
     is_on_timeline: bool,
-    conninfo: String,
     fetch_error: Option<(String, Instant)>,
-    stream_problem: Option<String>,
     /// Why the member cannot follow a major version upgrade of the primary cluster.
     upgrade_problem: Option<String>,
 }
@@ -120,14 +106,11 @@ impl StandbyMonitor<'_> {
             progress: ReplayProgress::new(Instant::now()),
             sample: None,
             is_on_timeline: self.is_inspected,
-            conninfo: String::new(),
             fetch_error: None,
-            stream_problem: None,
             upgrade_problem,
         });
         let end = tokio::select! {
             end = self.watch_server(&shared, plan) => end?,
-            never = self.watch_primary(&shared, spool) => match never {},
             end = self.watch_repository(&shared) => end,
         };
         if end != ReplayEnd::Reread || !self.follower.is_wanted() {
@@ -148,15 +131,9 @@ impl StandbyMonitor<'_> {
         spool: &Path,
         stored: Option<&StoredSpec>,
     ) -> Result<ReplayPlan, String> {
-        let (job, state, spec) = (self.job, &self.follower.state, self.merged_spec(stored));
+        let (job, spec) = (self.job, self.merged_spec(stored));
         let program = recover::ensure_runnable(job, spool).await.map_err(error_text)?;
-        let overrides = match self.is_inspected {
-            true => state.fallback.lock_unpoisoned().overrides(spec.is_some()),
-            false => {
-                let running = self.follower.files.read_plan().ok().flatten();
-                running.map(|plan| plan.overrides).unwrap_or_default()
-            }
-        };
+        let has_rules = spec.is_some();
         // The agent rewrites the base backup's files, from which a promotion would then take these.
         let from_files = || {
             let config = adopt::locate_config(job.data, &HostServices::default());
@@ -171,7 +148,6 @@ impl StandbyMonitor<'_> {
             })
         };
         let spec = spec.map_or_else(|| files::as_user(job.user, job.data, from_files), Ok);
-        let limits = state.required_limits.lock_unpoisoned().clone();
         Ok(ReplayPlan {
             system_id: self.control.system_id,
             timeline: job.timeline,
@@ -179,9 +155,9 @@ impl StandbyMonitor<'_> {
             // The server outlives this process, so a failed request must not abort its recovery.
             restore_command: format!("{} || exit 1", recover::restore_command(&program, spool)),
             retry_ms: millis(self.follower.archive_interval),
-            primary_conninfo: String::new(),
-            limits: limits.into_iter().map(|(name, limit)| (name.to_owned(), limit)).collect(),
-            overrides,
+            has_rules,
+            may_stream: false,
+            has_joined: false,
         })
     }
 
@@ -192,7 +168,7 @@ impl StandbyMonitor<'_> {
     ) -> Result<ReplayEnd, String> {
         let (follower, mut target) = (self.follower, self.follower.member.server.clone());
         target.fallback = target.fallback.with_major(self.job.binaries.major());
-        let (mut session, mut has_slots) = (SqlSession::new(target, REQUEST_TIMEOUT), true);
+        let mut session = SqlSession::new(target, REQUEST_TIMEOUT);
         // The next attempt reads the key file again, and reports a key that is too old.
         while follower.is_wanted() && self.primary.repository.keys.require_newest().is_ok() {
             let sample = ReplaySample::take(&mut session).await.ok();
@@ -200,7 +176,7 @@ impl StandbyMonitor<'_> {
                 && !follower.files.may_start()
                 && !follower.files.is_locked(ReplayLock::Data)
                 && !follower.has_server();
-            let (wanted, status, is_succeeded) = {
+            let (wanted, status) = {
                 let (state, at) = (&mut *shared.lock_unpoisoned(), Instant::now());
                 if has_exited {
                     // The crash of a client's backend says nothing about the data.
@@ -212,30 +188,26 @@ impl StandbyMonitor<'_> {
                 }
                 self.record(state, sample, at);
                 let spec = self.merged_spec(state.stored.as_ref());
-                if self.must_stop(state, &plan, spec.as_ref(), at) {
+                if self.needs_inspection(state, at) {
                     return Ok(ReplayEnd::Inspect);
                 }
+                let has_primary = !state.owner.is_empty();
                 let wanted = ReplayPlan {
+                    has_rules: plan.has_rules || spec.is_some(),
                     spec: spec.unwrap_or_else(|| plan.spec.clone()),
                     retry_ms: millis(state.polling.wal_interval(at)),
-                    primary_conninfo: state.conninfo.clone(),
+                    may_stream: has_primary
+                        && state.owner != follower.member.control_plane
+                        && state.upgrade_problem.is_none(),
+                    has_joined: has_primary && state.is_on_timeline,
                     ..plan.clone()
                 };
                 let status = self.status(state, &wanted, at);
-                (wanted, status, state.is_on_timeline && !state.owner.is_empty())
+                (wanted, status)
             };
             if wanted != plan {
                 follower.files.write_plan(&wanted).map_err(error_text)?;
                 plan = wanted;
-            }
-            if has_slots && is_succeeded && sample.is_some() {
-                has_slots = session.query(DROP_SLOTS).await.is_err();
-                // Restarting `hanode` is how the operator applies such parameters.
-                if !self.is_inspected
-                    && session.query(PENDING_RESTART).await.is_ok_and(|rows| !rows.is_empty())
-                {
-                    return Ok(ReplayEnd::Inspect);
-                }
             }
             follower.write_status(status).await;
             sleep(SAMPLE_INTERVAL).await;
@@ -259,13 +231,7 @@ impl StandbyMonitor<'_> {
         state.fetch_error.take_if(|(_, since)| since.elapsed() > limit);
     }
 
-    fn must_stop(
-        &self,
-        state: &MonitorState,
-        plan: &ReplayPlan,
-        spec: Option<&ClusterSpec>,
-        at: Instant,
-    ) -> bool {
+    fn needs_inspection(&self, state: &MonitorState, at: Instant) -> bool {
         let (follower, progress) = (self.follower, &state.progress);
         let is_promoted_here = state.owner == follower.member.control_plane;
         // PostgreSQL refuses a timeline that forked before its replay LSN. A demoted cluster waits
@@ -277,21 +243,14 @@ impl StandbyMonitor<'_> {
             && !state.owner.is_empty()
             && state.fetch_error.is_none()
             && is_stuck;
-        let mut fallback = follower.state.fallback.lock_unpoisoned();
-        if plan.overrides.is_empty() && state.sample.is_some() {
-            *fallback = Default::default();
-        }
-        state.sample.is_some_and(|(sample, _)| sample.paused || !sample.in_recovery)
+        state.sample.is_some_and(|(sample, _)| !sample.in_recovery)
             || (is_promoted_here && progress.advanced_at.elapsed() > END_OF_WAL_TIMEOUT)
             || may_have_diverged
-            || (!plan.overrides.is_empty()
-                && spec.is_some_and(|s| fallback.retry(*s != plan.spec, at)))
     }
 
     fn status(&self, state: &MonitorState, plan: &ReplayPlan, at: Instant) -> BackupStatus {
         let mut problems: Vec<_> = state.fetch_error.iter().map(|(text, _)| text.clone()).collect();
-        // The stream cannot work until the member has the other version.
-        problems.extend(state.upgrade_problem.clone().or(state.stream_problem.clone()));
+        problems.extend(state.upgrade_problem.clone());
         let mut coverage = self.primary.coverage(&state.owner);
         // One failed sample does not take the member out of a load balancer.
         if let Some((sample, _)) = state.sample.filter(|(_, at)| at.elapsed() < 2 * REQUEST_TIMEOUT)
@@ -312,7 +271,7 @@ impl StandbyMonitor<'_> {
                 lag_bytes,
                 lag_ms,
                 streaming: coverage.streams,
-                serves_reads: plan.overrides.is_empty(),
+                serves_reads: sample.listens,
                 hba: plan.spec.hba.clone(),
             });
         }
@@ -320,35 +279,6 @@ impl StandbyMonitor<'_> {
         let has_source = self.follower.state.has_source.load(Ordering::Relaxed);
         let log_wanted = has_source.then_some(self.primary.wal_range.to);
         BackupStatus { log_wanted, coverage, problems, ..BackupStatus::default() }
-    }
-
-    /// Searches `[member.stream]` for the primary whenever the server is not streaming.
-    async fn watch_primary(&self, shared: &Mutex<MonitorState>, spool: &Path) -> Infallible {
-        let (member, job) = (&self.follower.settings, self.job);
-        let Some(settings) = &member.stream else { return std::future::pending().await };
-        let (system, spool) = (self.control.system_id, spool.to_owned());
-        let mut stream =
-            RemoteStreaming { settings, member, job, system, spool, state: Default::default() };
-        loop {
-            let (is_wanted, is_streaming) = {
-                let state = shared.lock_unpoisoned();
-                // A data center that was declared lost may still be writing.
-                let is_wanted =
-                    !state.owner.is_empty() && state.owner != self.follower.member.control_plane;
-                (is_wanted, state.sample.is_some_and(|(sample, _)| sample.source_end.is_some()))
-            };
-            let conninfo = if is_wanted && !is_streaming {
-                Some(stream.search().await)
-            } else {
-                stream.state = Default::default();
-                (!is_wanted).then(String::new)
-            };
-            if let Some(conninfo) = conninfo {
-                shared.lock_unpoisoned().conninfo = conninfo;
-            }
-            shared.lock_unpoisoned().stream_problem = stream.problem();
-            sleep(CONTROL_POLL_INTERVAL).await;
-        }
     }
 
     async fn watch_repository(&self, shared: &Mutex<MonitorState>) -> ReplayEnd {

@@ -1,0 +1,78 @@
+//! Single members of a standby cluster: operations on them, and hosts that they share.
+
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, poll_until, restored};
+use quorate_postgres::files::ensure_dir;
+use quorate_postgres::process::os_user::OsUser;
+
+use super::{
+    connect_reader, files, on_primary, options, prepare_pair, wait_for_first_member,
+    wait_for_replay, wait_for_result,
+};
+
+/// Checks that each operation on a member takes effect, or is refused with its own rule.
+pub(super) async fn assert_operations_work(cluster: &Cluster) {
+    let (node, port) = (&cluster.nodes[0], cluster.nodes[0].sql().port);
+    wait_for_replay(cluster).await;
+    cluster.wait_for_feature_level().await;
+    let auto = node.data_dir().join("postgresql.auto.conf");
+    std::fs::write(&auto, "work_mem = 7MB\nmax_files_per_process = 99").expect("write the file");
+    cluster.must(&["reload", "x"]).await;
+    wait_for_result(node, port, "SHOW work_mem", "7MB").await;
+    cluster.must(&["restart", "x", "--yes"]).await;
+    let reader = connect_reader(node, port, "postgres").await.expect("a connection");
+    assert_eq!(reader.must("SHOW max_files_per_process").await, "99");
+    for (command, rule) in [
+        (&["reinit", "x"][..], "reinitialise.standby-cluster"),
+        (&["restart", "--rolling"], "operation.standby-cluster"),
+        (&["switchover", "--to", "x"], "operation.standby-cluster"),
+        (&["failover", "--to", "x"], "operation.standby-cluster"),
+    ] {
+        let refused = cluster.hactl(&[command, &["--yes"]].concat()).await;
+        assert!(refused.code == 1 && refused.stderr.contains(rule), "{command:?}: {refused:?}");
+    }
+}
+
+fn on_one_host() -> Options {
+    Options { nodes: 1, isolated: false, ..options("one", String::new()) }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_busy_port_stops_reads_but_not_replay() {
+    let dir = restored::repository_dir();
+    let (first, second) = prepare_pair(dir.path(), on_one_host(), None).await;
+    let (node, port) = (&second.nodes[0], second.nodes[0].sql().port);
+    let other = std::net::TcpListener::bind((node.host.as_str(), port)).expect("bind the port");
+    node.start();
+    wait_for_first_member(&second, "the member replays, and reports the port", |member| {
+        member["following"]["serves_reads"] == false
+            && member["problems"].to_string().contains("could not bind")
+    })
+    .await;
+    on_primary(&first, "CREATE TABLE later ()").await;
+    let file =
+        node.data_dir().join(on_primary(&first, "SELECT pg_relation_filepath('later')").await);
+    poll_until("the table is replayed", HEAL_TIMEOUT, || file.exists().then_some(())).await;
+    drop(other);
+    wait_for_result(node, port, "SELECT to_regclass('later')", "later").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_tablespace_is_not_replayed_into_the_primarys_files() {
+    let dir = restored::repository_dir();
+    let (first, second) = prepare_pair(dir.path(), on_one_host(), None).await;
+    let (node, space) = (&second.nodes[0], dir.path().join("space"));
+    node.start();
+    wait_for_replay(&second).await;
+    ensure_dir(&space, 0o700, &OsUser::resolve(None).expect("an OS user")).expect("mkdir");
+    on_primary(&first, &format!("CREATE TABLESPACE s LOCATION '{}'", space.display())).await;
+    on_primary(&first, "CREATE TABLE t TABLESPACE s AS SELECT generate_series(1, 1000)").await;
+    wait_for_first_member(&second, "the member names the other server", |member| {
+        let shared = files(&node.data_dir().join("pg_tblspc"));
+        assert!(shared.is_empty(), "the member uses the primary's {shared:?}");
+        member
+            .to_string()
+            .contains(&format!("files of the server in {}", first.nodes[0].data_dir().display()))
+    })
+    .await;
+    assert_eq!(on_primary(&first, "SELECT count(*) FROM t").await, "1000");
+}
