@@ -4,6 +4,7 @@ import importlib
 import json
 import os
 import re
+import signal
 import statistics
 import subprocess
 import sys
@@ -11,7 +12,7 @@ import textwrap
 from pathlib import Path
 
 import hosts
-from clients import Connection, Load, sql, try_sql
+from clients import Connection, Load, SqlError, sql, try_sql
 from hosts import ADDRESSES, AS_POSTGRES, ROOT, attempt, run, until
 
 OLD, NEW = ["pg1", "pg2", "pg3"], ["n1", "n2", "n3"]
@@ -22,6 +23,8 @@ SCHEMA = "CREATE ROLE app LOGIN PASSWORD 'secret'; CREATE TABLE ledger (id int P
 PG_CTL = f"{AS_POSTGRES} pg_ctl -s -D {DATA} -l /var/lib/postgresql/log -o --config-file={CONFIG}/postgresql.conf"
 STOP = f'ssh pg1 "{AS_POSTGRES} touch {DATA}/standby.signal && {PG_CTL} restart -m fast"'
 PROMOTE = f"ssh pg1 {PG_CTL} promote"
+# A script that runs when a server stops.
+AT_SHUTDOWN = ROOT / "at-shutdown"
 
 
 def manual(heading):
@@ -39,9 +42,41 @@ def primaries(servers):
     return [host for host in servers if try_sql(host, "SELECT pg_is_in_recovery()") == ["f"]]
 
 
+def assert_fenced(host):
+    """Requires that a primary rejects writes, and does not acknowledge those of a session that insists."""
+    until(f"{host} is a primary", lambda: primaries([host]))
+    try:
+        sql(host, "CREATE TABLE stray ()")
+        raise AssertionError(f"{host} accepts writes")
+    except SqlError as error:
+        assert "read-only transaction" in str(error), error
+    hosts.start(host, f"psql postgresql://postgres:secret@{ADDRESSES[host]} -c 'BEGIN READ WRITE; CREATE TABLE t (); END'")
+    until("the commit waits", lambda: sql(host, "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'"), 30)
+
+
+def assert_needs_scram(host, follow):
+    """Requires that hactl sends pg1 no password by another method, and does not accept a login without one."""
+    file = Path(f"{ROOT}/pg1{sql('pg1', 'SHOW hba_file')[0]}")
+    rules = file.read_text()
+    for method in ("password", "trust"):
+        file.write_text(f"host all postgres {ADDRESSES[host]}/32 {method}\n{rules}")
+        sql("pg1", "SELECT pg_reload_conf()")
+        refused(host, f"{follow.strip()} --dry-run", "server did not use")
+    file.write_text(rules)
+    sql("pg1", "SELECT pg_reload_conf()")
+
+
 def assert_imported(host):
     assert sql(host, "SELECT current_setting('work_mem') || current_setting('shop.region')") == ["17MBeu"]
     assert sql(host, "SELECT user_name FROM pg_hba_file_rules WHERE auth_method = 'reject'") == ["{leaver}"]
+
+
+def print_steps(host):
+    """Prints the events of the last cutover, in milliseconds from its start."""
+    events = sorted(json.loads(run(host, "hactl history -o json"))["events"], key=lambda event: event["id"])
+    start = [event for event in events if re.match("cluster (pro|de)motion started", event["text"])][-1]
+    for event in events[events.index(start) :]:
+        print(f"{event['at_unix_ms'] - start['at_unix_ms']:8} {event['text']}")
 
 
 def round_trips(load, host, promote, demote, count):
@@ -49,6 +84,7 @@ def round_trips(load, host, promote, demote, count):
     for command in [promote, demote] * int(os.environ.get("ROUNDS", count)):
         pauses[command].append(load.measure(lambda line=command: run(host, line)))
         print(f"{command.split()[2]}: writes paused for {pauses[command][-1]:.2f} s, no client error")
+        print_steps(host)
     for command, times in pauses.items():
         print(f"{command.split()[2]}: median {statistics.median(times):.2f} s, longest {max(times):.2f} s")
 
@@ -58,6 +94,7 @@ def patronictl(arguments):
 
 
 def start_patroni(rules_in_dcs, tls):
+    AT_SHUTDOWN.touch()
     urls = "--listen-client-urls http://10.0.0.100:2379 --advertise-client-urls http://10.0.0.100:2379"
     hosts.shell(f"etcd --data-dir {ROOT}/etcd {urls} >{ROOT}/etcd.log 2>&1 &")
     parameters = {
@@ -89,6 +126,7 @@ def start_patroni(rules_in_dcs, tls):
                 "connect_address": server,
                 "data_dir": DATA,
                 "config_dir": CONFIG,
+                "before_stop": f"sh {AT_SHUTDOWN}",
                 "basebackup": {"checkpoint": "fast"},
                 "authentication": {
                     "superuser": {"username": "postgres", "password": "secret"},
@@ -129,7 +167,9 @@ def patroni_same_hosts():
     (demote,) = manual("Go back to Patroni")
     hosts.create(*OLD)
     start_patroni(rules_in_dcs=True, tls=True)
-    print(run("pg1", install + follow))
+    print(run("pg1", install))
+    assert_needs_scram("pg1", follow)
+    print(run("pg1", follow))
     load = Load(["pg1", "pg2"], OLD)
     for host in OLD:
         run(host, f"{AS_POSTGRES} touch {DATA}/kept-{host}")
@@ -137,9 +177,20 @@ def patroni_same_hosts():
     refused("pg1", "hactl cluster follow --take-over pg1", "the source's primary")
     load.measure(lambda: run("pg1", take_over))
     round_trips(load, "pg1", promote, demote, 10)
+
+    print("-- a restart that overtakes the demotion does not bring back a primary")
+    log, started = ROOT / "pg1/var/log/patroni.log", "database system is ready to accept connections"
+    starts, control = log.read_text().count(started), "patronictl -c /etc/patroni/patroni.yml"
+    AT_SHUTDOWN.write_text(f"echo held restart; until {control} show-config | grep standby_cluster; do sleep 1; done")
+    restart = hosts.start("pg1", f"{control} restart shop pg1 --force")
+    until("the restart has begun", lambda: "held restart" in log.read_text())
     load.measure(lambda: run("pg1", promote))
+    restart.wait(timeout=180)
+    AT_SHUTDOWN.write_text("")
+    assert log.read_text().count(started) == starts
     load.verify(OLD)
     load.measure(lambda: run("pg1", finish))
+    assert "quorate_fence" not in run("pg1", "cat /var/lib/quorate/member/*/adopted/postgresql.auto.conf*")
     load.measure(lambda: run("pg1", "hactl switchover --to pg1 --yes"))
     load.verify(OLD)
     for host in OLD:
@@ -168,8 +219,10 @@ def patroni_new_hosts():
         kill_at("n1", command, text)
         run("n1", command)
         assert len(primaries(OLD + NEW)) == len(primaries(side)) == 1
-    load.measure(lambda: run("n1", promote))
+    load.measure(lambda: run("n1", f"{promote.strip()} --revoke-permits"))
     load.verify(OLD + NEW)
+    patronictl("edit-config --force --set standby_cluster=null")
+    assert_fenced(*until("Patroni has a primary", lambda: primaries(OLD)))
     load.measure(lambda: run("n1", finish))
     load.verify(NEW)
     assert_imported("n2")
@@ -212,19 +265,31 @@ def demote_with(command):
     return f"hactl cluster demote --promote-command '{command}'"
 
 
+def reads_from_standby(host):
+    return Connection(host, 6433, "app").query("SELECT pg_is_in_recovery()") == ["t"]
+
+
 def single_server():
     start_single_server(["n1"])
     follow, both = "hactl cluster follow --from 10.0.0.1", ["pg1", "n1"]
+    assert_needs_scram("n1", follow)
     alter_system("SET synchronous_standby_names = '*'")
     refused("n1", follow, "contains *")
     assert sql("pg1", "SELECT rolname FROM pg_roles WHERE rolname ~ 'quorate'") == []
     alter_system("RESET synchronous_standby_names")
-    print(run("n1", follow))
+
+    print("-- a member that cannot run the source's data gets no reads")
+    extensions = sql("pg1", "SELECT setting || '/extension' FROM pg_config WHERE name = 'SHAREDIR'")[0]
+    run("n1", f"mount -t tmpfs tmpfs {extensions}")
+    refused("n1", follow, "extension plpgsql is not installed")
+    run("n1", f"umount {extensions}")
     sql("pg1", "SELECT pg_create_logical_replication_slot('cdc', 'pgoutput'); CREATE UNLOGGED TABLE cache ()")
     alter_system("SET work_mem = '17MB'")
     refused("n1", promote_with(STOP), "slots: cdc", "postgres.public.cache", "changed since their import")
     sql("pg1", "SELECT pg_drop_replication_slot('cdc'); DROP TABLE cache")
+    assert not reads_from_standby("n1")
     run("n1", "hactl cluster follow")
+    until("the member serves reads", lambda: reads_from_standby("n1"))
     load = Load(["n1"], both)
 
     print("-- a command that does nothing, a crash, and a command that fails after a clean stop")
@@ -245,7 +310,14 @@ def single_server():
     assert_imported("n1")
     refused("n1", demote_with("false"), "--promote-command failed")
     refused("n1", promote_with(STOP), "source.stage")
-    run("n1", demote_with(PROMOTE))
+
+    def overtake(suspended):
+        suspended.send_signal(signal.SIGSTOP)
+        run("n1", demote_with(PROMOTE))
+        refused("n1", promote_with(STOP), "source.permit", f"PID {suspended.pid},")
+        suspended.kill()
+
+    kill_at("n1", demote_with("echo released; sleep 600") + " --revoke-permits", "released", overtake)
     load.await_writes()
     assert primaries(both) == ["pg1"]
     load.verify(both)
@@ -253,7 +325,9 @@ def single_server():
     print("-- only a source that is down can be abandoned")
     refused("n1", "hactl cluster promote --accept-data-loss", "accepts writes")
     hosts.crash("pg1")
-    until("the forced promotion", lambda: attempt("n1", "hactl cluster promote --accept-data-loss")[0], 30)
+    force = "hactl cluster promote --accept-data-loss"
+    until("only the permit is in the way", lambda: "source.permit" in attempt("n1", force)[1], 30)
+    run("n1", f"{force} --revoke-permits")
     load.await_writes()
 
 
@@ -263,7 +337,9 @@ def source_failover():
     # Some builds default to /tmp, which the hosts share.
     alter_system("SET unix_socket_directories = '/run/postgresql'")
     run("pg1", f"echo host replication postgres 10.0.0.2/32 trust >>{CONFIG}/rules; cp {CONFIG}/* {ROOT}/pg2{CONFIG}")
-    for setting in ("wal_keep_size = '64MB'", "archive_mode = on", "archive_command = '/bin/true'"):
+    AT_SHUTDOWN.touch()
+    archive = f"! grep -q stopping postmaster.pid || sh {AT_SHUTDOWN}"
+    for setting in ("wal_keep_size = '64MB'", "archive_mode = on", f"archive_command = '{archive}'"):
         alter_system(f"SET {setting}")
     run("pg1", f"{PG_CTL} restart")
     run(
@@ -291,7 +367,7 @@ def source_failover():
     Connection("n1", 6432, "app").query("INSERT INTO ledger VALUES (2)")
     await_rows(members, ["2"])
     until("both members were rewound", lambda: run("n1", "hactl history").count("rewound with pg_rewind") == 2)
-    until("a member serves reads", lambda: Connection("n1", 6433, "app").query("SELECT pg_is_in_recovery()") == ["t"])
+    until("a member serves reads", lambda: reads_from_standby("n1"))
 
     print("-- the source follows the promoted cluster, and its promotion raises an alarm")
     run("n1", "hactl cluster follow --from 10.0.0.2")
@@ -303,11 +379,20 @@ def source_failover():
     until("the members' slots are dropped", lambda: sql("pg2", "TABLE pg_replication_slots") == [])
     archive_slot = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'quorate__archive'"
     until("the primary retains WAL for the archive", lambda: sql(primary, archive_slot) == ["1"])
-    run("n1", demote_with(PROMOTE.replace("pg1", "pg2")))
+    demote = demote_with(PROMOTE.replace("pg1", "pg2"))
+    AT_SHUTDOWN.write_text("false")
+    refused("n1", demote, "the demotion was aborted")
+    assert "the WAL archive would have a gap" in run("n1", "hactl history")
+    # This takes longer than other shutdowns may.
+    AT_SHUTDOWN.write_text("sleep 2")
+    until("the primary is back", lambda: attempt("n1", f"{demote} --dry-run")[0])
+    run("n1", demote)
+    AT_SHUTDOWN.write_text("")
     until("a follower retains no WAL for the archive", lambda: try_sql(primary, archive_slot) == ["0"], seconds=60)
     run("n1", promote_with(STOP.replace("pg1", "pg2")))
     run("pg2", f"{PG_CTL} promote")
     await_status("source-writable")
+    assert_fenced("pg2")
 
 
 def quorate_source():
@@ -333,7 +418,7 @@ def kill_at_each_step(choose_victim):
     """Crashes the host that `choose_victim` picks from the status, or hactl if it picks none."""
     start_single_server(NEW)
     run("n1", "hactl cluster follow --from 10.0.0.1")
-    servers, limits = ["pg1", *NEW], " --max-pause 15s --timeout 40s"
+    servers, limits = ["pg1", *NEW], " --max-pause 15s --timeout 40s --revoke-permits"
     load, proceed = Load(["n1"], servers), ROOT / "proceed"
     pause = f"until [ -e {proceed} ]; do sleep 0.1; done"
     steps = [
