@@ -9,7 +9,7 @@ use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::spec::SettingsReport;
 use quorate_domain::state::alarm::NoticeCode;
 use quorate_domain::state::observation::{
-    AbandonedCopy, ClientAvailability, ClientSlot, Fencing, ReloadResult, RestoredData, SealedState,
+    ClientAvailability, ClientSlot, Fencing, ReloadResult, RestoredData, SealedState,
 };
 use quorate_domain::state::upgrade::{LossRecord, UpgradeProgress};
 use quorate_types::{BootTime, Epoch, GuardId, Lsn};
@@ -130,9 +130,6 @@ pub(super) struct EpochMemory {
     pub primary_end: Option<(Epoch, Lsn)>,
     /// Result of the last reload that the operator requested.
     pub reloaded: Option<ReloadResult>,
-    /// The last reinitialization that was abandoned because the base backup failed from every
-    /// source.
-    pub abandoned_copy: Option<AbandonedCopy>,
     /// Status of the data that was restored from a backup to replace the member's data directory,
     /// for the last in-place restore.
     pub restored: Option<RestoredData>,

@@ -435,7 +435,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
                     .map(|state| inner.postmaster.ack_timer.stalled(&state))
                     .unwrap_or_default(),
             },
-            abandoned_copy: inner.epoch_memory.abandoned_copy.clone(),
+            abandoned_copy: inner.record.abandoned_copy.clone(),
             unlogged_tables: inner.postmaster.unlogged_tables.clone(),
             keeps_unlogged: inner.postmaster.keeps_unlogged,
             source: inner.source.clone(),

@@ -255,11 +255,13 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             member = %self.shared.member.name, %error,
             "re-clone aborted; keeping the old data directory"
         );
-        // Set first: a report with only the new `copied_for` would mean success.
-        self.shared.lock().epoch_memory.abandoned_copy =
-            Some(AbandonedCopy { operation, error: bounded(error) });
+        let abandoned = AbandonedCopy { operation, error: bounded(error) };
         // The leader counts on this data again only once the request is durably void.
-        self.update_record(|r| r.copied_for = r.copied_for.max(operation)).await?;
+        self.update_record(|r| {
+            r.copied_for = r.copied_for.max(operation);
+            r.abandoned_copy = Some(abandoned);
+        })
+        .await?;
         self.shared.wake_reporter.notify_one();
         Ok(())
     }

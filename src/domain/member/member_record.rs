@@ -10,7 +10,7 @@ use crate::member::upgrade::{DataSwap, OldData};
 use crate::mutant::{self, Mutant};
 use crate::state::adoption::AdoptedData;
 use crate::state::generation::Generation;
-use crate::state::observation::DataDirState;
+use crate::state::observation::{AbandonedCopy, DataDirState};
 
 /// The durable record of a member. It is stored outside the data directory so that a rewind or
 /// clone does not replace it.
@@ -41,9 +41,12 @@ pub struct MemberRecord {
     /// last. Only these prove that PostgreSQL stopped: another machine with the same configuration
     /// has none of them.
     pub emptied: Vec<GuardId>,
-    /// ID of the last operation that reinitialized the member's data; 0 for none.
+    /// ID of the last reinitialization that the member completed or abandoned; 0 for none.
     #[serde(default)]
     pub copied_for: u64,
+    /// The last reinitialization that failed and left the old data in place.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub abandoned_copy: Option<AbandonedCopy>,
     /// Highest control plane generation that the member has obeyed; each manual recovery of the
     /// control plane raises it. Instructions from a lower one are ignored.
     #[serde(default)]
@@ -138,6 +141,7 @@ impl MemberRecord {
             running: None,
             emptied: Vec::new(),
             copied_for: 0,
+            abandoned_copy: None,
             generation: Generation::FIRST,
             bootstrap_hook: false,
             users_from: Epoch(0),

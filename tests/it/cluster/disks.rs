@@ -158,6 +158,15 @@ async fn member_waits_for_a_late_mounted_volume() {
     assert_eq!(output.code, 0, "{output:?}");
     cluster.wait_healthy().await;
     assert!(node.data_dir().join("PG_VERSION").exists(), "reinit must create the data directory");
+
+    eprintln!("-- a reinitialization that fails stays failed, even if the agent crashes");
+    for source in cluster.nodes.iter().filter(|source| source.index != node.index) {
+        quorate_harness::write_file(&source.data_dir().join("unreadable"), "", 0);
+    }
+    let output = cluster.hactl(&["reinit", &node.member, "--yes", "--timeout", "2m"]).await;
+    assert!(output.code != 0 && output.stderr.contains("unreadable"), "{output:?}");
+    let record = std::fs::read_to_string(member_record_path(node)).unwrap();
+    assert!(record.contains("unreadable"), "the failure must be on disk: {record}");
     writer.stop().await;
 }
 

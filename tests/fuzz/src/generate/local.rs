@@ -43,6 +43,7 @@ pub fn local(
         running: input.option(|_| guard.clone()),
         emptied: Vec::new(),
         copied_for: if input.rarely() { input.number(1) } else { 0 },
+        abandoned_copy: None,
         bootstrap_hook: input.rarely(),
         generation: Default::default(),
         life: if input.rarely() { input.number(1) } else { 0 },
