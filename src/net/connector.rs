@@ -93,6 +93,9 @@ async fn connect(
     options: &DialOptions,
 ) -> Result<PeerConnection, BoxError> {
     let stream = connect_tcp(address, options).await?;
+    if let ClientKind::Node(NodeIdentity { address: Some(own), .. }) = &client_kind {
+        timeout(options.connect_timeout, own.check(stream.local_addr()?.ip())).await??;
+    }
     let peer = Some(stream.peer_addr()?);
     // The certificates can change between connections.
     let keys = match &client_kind {

@@ -16,6 +16,7 @@ use tonic::{Request, Status};
 
 use crate::custom_certificate::CustomCertificate;
 use crate::node_certificates::{self, CaSeed, NODE_SERVER_NAME, NodeCertificates};
+use crate::own_address::OwnAddress;
 use crate::peer_secrets::PeerSecrets;
 use crate::tls_policy::TlsPolicy;
 use crate::{AUTHORIZATION_HEADER, Error, FORWARD_TO_HEADER, PeerInfo, PeerTransport};
@@ -47,6 +48,7 @@ const RETIRED_SECRET_GRACE: Duration = Duration::from_secs(60);
 pub struct NodeIdentity {
     control_plane: MetadataValue<Ascii>,
     machine: MetadataValue<Ascii>,
+    pub(crate) address: Option<Arc<OwnAddress>>,
     credentials: Arc<RwLock<NodeCredentials>>,
     tls_policy: Arc<TlsPolicy>,
     peer_secrets: Arc<PeerSecrets>,
@@ -115,6 +117,7 @@ impl NodeIdentity {
         Ok(Self {
             control_plane,
             machine: MetadataValue::from_static("null"),
+            address: None,
             credentials,
             tls_policy: Arc::default(),
             peer_secrets: Arc::default(),
@@ -136,6 +139,13 @@ impl NodeIdentity {
     pub fn with_machine(self, machine: &str) -> Result<Self, Error> {
         let machine = machine.parse().map_err(|_| Error::Identity { what: "node's address" })?;
         Ok(Self { machine, ..self })
+    }
+
+    /// Opens no more connections to other nodes if this machine loses the `advertised` address.
+    /// Must be called inside a tokio runtime.
+    #[must_use]
+    pub fn with_address(self, advertised: String) -> Self {
+        Self { address: Some(OwnAddress::track(advertised)), ..self }
     }
 
     /// Returns the value of [`MACHINE_HEADER`].

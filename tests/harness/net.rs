@@ -93,6 +93,14 @@ impl PrivateNetwork {
         self.run_in_namespace(i, "grep", &format!("-qw {address} /proc/net/fib_trie")).is_ok()
     }
 
+    /// Replaces the IP address of node `i`, while its processes keep running.
+    pub fn set_address(&self, i: usize, address: &str) {
+        crate::disturbance::record();
+        for change in ["flush".to_owned(), format!("add {address}/24")] {
+            self.run_in_namespace(i, "ip", &format!("-4 addr {change} dev eth0")).expect("ip addr");
+        }
+    }
+
     /// Drops everything between node `i` and the other nodes; clients still reach all of them.
     pub fn cut_from_peers(&self, i: usize) {
         for peer in (0..self.count()).filter(|p| *p != i) {

@@ -44,22 +44,13 @@ pub(crate) fn identify(
     getrandom::fill(&mut run).map_err(Error::Random)?;
     let claim = MachineClaim {
         node: config.node.name.clone(),
-        interfaces: interface_addresses(),
+        interfaces: quorate_net::interface_addresses().into_iter().take(INTERFACES_MAX).collect(),
         address,
         run: u64::from_le_bytes(run),
     };
     let text = serde_json::to_string(&claim).expect("a claim has only plain fields");
-    Ok((claim, identity.with_machine(&text)?))
-}
-
-fn interface_addresses() -> Vec<IpAddr> {
-    let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
-    let addresses = interfaces.filter_map(|interface| {
-        let address = interface.address?;
-        let v6 = address.as_sockaddr_in6().map(|a| a.ip()).filter(|ip| !ip.is_unicast_link_local());
-        address.as_sockaddr_in().map(|a| IpAddr::V4(a.ip())).or(v6.map(IpAddr::V6))
-    });
-    addresses.filter(|ip| !ip.is_loopback()).take(INTERFACES_MAX).collect()
+    let identity = identity.with_machine(&text)?.with_address(claim.address.clone());
+    Ok((claim, identity))
 }
 
 /// The sender of a call or a reply.
@@ -139,7 +130,7 @@ impl MachineGate {
             return Err(Status::unavailable(self.refuse(&self.own, None, refusal).message()));
         }
         // A renewal must not wait for DNS or a callback. It names the guard that was granted the
-        // epoch, which does not run on a copy.
+        // epoch, which does not run on a copy of the disk.
         if let (Sender::Daemon { claim, source }, true) = (sender, is_renewal)
             && self.check_address(claim, CallerRole::Agent).is_ok()
         {

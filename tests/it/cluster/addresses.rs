@@ -103,6 +103,26 @@ fn a_copy_is_refused_until_the_node_is_moved_to_it() {
     });
 }
 
+/// A copy that resumes with the primary's memory has its guard, and differs only in its IP address.
+#[test]
+fn a_running_primary_gets_no_lease_at_another_address() {
+    PrivateNetwork::run(3, |network| async {
+        let cluster = Cluster::start_on("memory_copy", network, &Options::default()).await;
+        let primary = cluster.primary().await;
+        // Beside its original, the copy would cause no failover either.
+        cluster.must(&["pause", "--yes"]).await;
+        let tree = primary.tree();
+        cluster.network().set_address(primary.index, &PrivateNetwork::host(3));
+        tree.wait_for_exit(HEAL_TIMEOUT).await;
+        wait_for_log(primary, "no longer has the node's address").await;
+
+        cluster.network().set_address(primary.index, &primary.host);
+        cluster.stable_leader().await;
+        cluster.must(&["resume"]).await;
+        cluster.wait_healthy().await;
+    });
+}
+
 async fn wait_for_recorded_move(cluster: &Cluster, node: &Node) {
     until(&format!("the move of {} is recorded", node.name), HEAL_TIMEOUT, || async {
         let history = cluster.hactl(&["node", "history"]).await.stdout;
