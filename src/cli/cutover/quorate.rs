@@ -132,6 +132,7 @@ pub(super) async fn switch_over(
         }
         name_successor(old, new).await?;
         if let Some(primary) = &primary {
+            checks::await_archiver(old, primary).await?;
             primary.checkpoint(old.timeout).await?;
         }
         old.await_ready(&demote::request(old, options)).await?;
