@@ -207,6 +207,7 @@ bench: ## run the optimized benchmarks, and install the tools they are compared 
 compare: ## benchmark Quorate against Patroni, pg_auto_failover and repmgr: ROUNDS=5, ONLY="quorate patroni"
 	scripts/setup.sh build run compare
 	scripts/native.sh
+	$(try-pool-library)
 	cargo bench --locked --bench compare -- $(or $(ONLY),all) --rounds $(or $(ROUNDS),5)
 
 install: release ## install the binaries, systemd units and an example configuration; honors DESTDIR

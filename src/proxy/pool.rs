@@ -63,9 +63,10 @@ mod unpooled;
 
 pub use admin::{PoolInfo, PoolStats, ServerInfo, ServerState};
 pub(crate) use allocator::Pools;
-pub(crate) use catalog::{DatabaseScans, ScanRegistry};
+pub(crate) use catalog::{DatabaseScans, ScanRegistry, UnseenCode};
 pub(crate) use client::serve;
 pub(crate) use exchange::internal_query;
+pub(crate) use library::load_for_stamp;
 pub(crate) use login::{AdmittedClient, adopt_authenticated, log_in_pooled, wait_while_paused};
 pub(crate) use pause::PauseChange;
 pub(crate) use routing::PRIMARY_ONLY_QUERY;

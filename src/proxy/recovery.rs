@@ -34,7 +34,7 @@ use crate::stats::increment;
 use decision::{CommitOutcome, RequestFacts, ResendDecision, decide_resend};
 
 pub(crate) use answer::{Answer, ClientLink, LostTransaction};
-pub(crate) use code_version::CodeVersion;
+pub(crate) use code_version::{CodeVersion, VersionKind};
 pub(crate) use commit_probe::{CommitProbe, CommitProgress, ProbeRefusals, ProbeStep};
 pub(crate) use decision::LossCause;
 pub(crate) use evidence::SharedChecks;
@@ -177,10 +177,14 @@ impl InterruptedSession<'_> {
         let Some(effect) = effect.filter(|effect| !effect.may_commit && !has_written) else {
             return Evidence { outcome, is_harmless: false, calls_code: true };
         };
+        let kind = match effect.commits_read && outcome != CommitOutcome::Aborted {
+            true => VersionKind::History,
+            false => VersionKind::Definitions,
+        };
         let is_plain = match log.sent_at {
             _ if effect.calls_code => false,
             _ if effect.names.is_empty() => true,
-            Some(sent_at) => self.prove_read(&effect.names, sent_at, deadline).await,
+            Some(sent_at) => self.prove_read(&effect.names, kind, sent_at, deadline).await,
             None => false,
         };
         Evidence { outcome, is_harmless: is_plain || !effect.commits_read, calls_code: !is_plain }

@@ -515,11 +515,9 @@ async fn complete_startup(
     }
     let mut timeline = None;
     if keys.is_some() && startup.replication == ReplicationMode::No {
-        if target.epoch.is_some() {
-            let scans = port.scans.of(&port.cluster.name, &startup.database());
-            let refresh = Box::pin(scans.refresh_code_version(&mut server));
-            login::within_login_timeout(port, refresh).await?;
-        }
+        let scans = port.scans.of(&port.cluster.name, &startup.database());
+        let refresh = Box::pin(scans.refresh_code_version(&mut server, target.epoch.is_some()));
+        login::within_login_timeout(port, refresh).await?;
         timeline = migration::read_timeline(port, role, &mut server, &mut startup_messages).await?;
     }
     let secret_bytes = key.as_ref().map_or(4, |key| key.secret.len());

@@ -16,6 +16,10 @@
  * An event is any command or function that is not known to leave the session
  * alone. The count never decreases, so there is nothing for a client to clear.
  *
+ * It also keeps a function from resetting a client's startup value, tells when
+ * a query on a standby needs the primary, and shows whether stored code has
+ * changed (catalog_stamp.c).
+ *
  * An incompatible change of the report needs a new number in the file name.
  */
 #include "postgres.h"
@@ -31,6 +35,7 @@
 #include "access/htup_details.h"
 #include "access/transam.h"
 #include "access/xact.h"
+#include "access/xlog.h"
 #include "catalog/dependency.h"
 #include "catalog/objectaccess.h"
 #include "catalog/pg_language.h"
@@ -48,10 +53,13 @@
 #include "utils/builtins.h"
 #include "utils/guc_tables.h"
 #include "utils/inval.h"
+#include "utils/lsyscache.h"
 #include "utils/memutils.h"
 #include "utils/rel.h"
 #include "utils/syscache.h"
 #include "utils/timestamp.h"
+
+#include "catalog_stamp.h"
 
 PG_MODULE_MAGIC;
 
@@ -70,7 +78,12 @@ enum
 	LOADED_LIBRARY = 64,
 };
 
+#define SET_CONFIG_OID 2078
 #define SETTINGS_BYTES_MAX (64 * 1024)
+/* A setting with the names, each between commas, whose startup values the backend lacks. */
+#define STARTUP_NAMES "quorate.startup"
+/* A ParameterStatus message. */
+#define NEEDS_PRIMARY "quorate_pool.route\0primary"
 
 /* The volatile built-in functions that are no event, by name prefix. */
 static const struct
@@ -108,11 +121,16 @@ static char *stateless_extensions;
 /* A cache of the C functions that belong to these. */
 static Oid	stateless_functions[256];
 static bool is_active = true;
+/* Whether the client's transaction may have called set_config. */
+static bool calls_set_config;
+/* Whether the next message must be preceded by NEEDS_PRIMARY. */
+static bool needs_primary;
 
 static PQcommMethods comm_methods;
 static const PQcommMethods *next_comm_methods;
 static ProcessUtility_hook_type next_utility;
 static ExecutorStart_hook_type next_executor_start;
+static ExecutorFinish_hook_type next_executor_finish;
 static object_access_hook_type next_object_access;
 static needs_fmgr_hook_type next_needs_fmgr;
 static fmgr_hook_type next_fmgr;
@@ -257,12 +275,117 @@ note_function(Oid id)
 	ReleaseSysCache(row);
 }
 
+static bool
+is_proxy_statement(void)
+{
+	return ActivePortal && ActivePortal->prepStmtName &&
+		starts_with(ActivePortal->prepStmtName, "quorate_proxy_");
+}
+
+/* The same rule as in PRIMARY_ONLY_QUERY of pool/routing.rs. */
+static bool
+depends_on_server(Oid function)
+{
+	char	   *name;
+
+	if (function >= FirstNormalObjectId || func_volatile(function) == PROVOLATILE_IMMUTABLE)
+		return false;
+	name = get_func_name(function);
+	if (strstr(",random,gen_random_uuid,clock_timestamp,pg_sleep,pg_is_in_recovery,pg_has_role,",
+			   psprintf(",%s,", name)))
+		return false;
+	return func_volatile(function) == PROVOLATILE_VOLATILE || starts_with(name, "pg_") ||
+		starts_with(name, "txid_") || starts_with(name, "mxid_") || strstr(name, "_to_xml");
+}
+
+static bool
+reads_sequence(List *range_table)
+{
+	ListCell   *cell;
+
+	foreach(cell, range_table)
+	{
+		if (lfirst_node(RangeTblEntry, cell)->relkind == RELKIND_SEQUENCE)
+			return true;
+	}
+	return false;
+}
+
+/* Returns the first element of a list of names between commas, and advances the list. */
+static char *
+next_name(const char **list)
+{
+	const char *start = *list;
+
+	*list = start && *start ? strchr(start + 1, ',') : NULL;
+	return *list ? pnstrdup(start + 1, *list - start - 1) : NULL;
+}
+
+static void
+refuse_reset(const char *name)
+{
+	ereport(ERROR,
+			(errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+			 errmsg("cannot return \"%s\" to its startup value within a function on a pooled connection", name),
+			 errhint("Reconnect, and retry the transaction.")));
+}
+
+/* The proxy follows a top-level RESET with a SET, but cannot do that in a function. */
+static void
+check_nested_set(VariableSetStmt *set)
+{
+	const char *list = GetConfigOption(STARTUP_NAMES, true, false);
+	bool		resets_one = set->kind == VAR_RESET || set->kind == VAR_SET_DEFAULT;
+
+	for (char *name; (name = next_name(&list)); pfree(name))
+	{
+		if (set->kind == VAR_RESET_ALL || (resets_one && pg_strcasecmp(set->name, name) == 0))
+			refuse_reset(name);
+	}
+}
+
+static bool
+is_set_by_session(const char *name)
+{
+#if PG_VERSION_NUM >= 160000
+	struct config_generic *setting = find_option(name, false, true, ERROR);
+
+	return setting && setting->source == PGC_S_SESSION;
+#else
+	struct config_generic **all = get_guc_variables();
+
+	for (int i = GetNumConfigOptions() - 1; i >= 0; i--)
+	{
+		if (all[i]->source == PGC_S_SESSION && pg_strcasecmp(all[i]->name, name) == 0)
+			return true;
+	}
+	return false;
+#endif
+}
+
+/* No hook sees the arguments of set_config, so this runs around each query and before the commit. */
+static void
+check_startup_values(void)
+{
+	const char *list = calls_set_config ? GetConfigOption(STARTUP_NAMES, true, false) : NULL;
+
+	for (char *name; (name = next_name(&list)); pfree(name))
+	{
+		if (!is_set_by_session(name))
+			refuse_reset(name);
+	}
+}
+
 /* Sees the functions of each expression, once in every transaction that uses it. */
 static void
 on_object_access(ObjectAccessType access, Oid catalog, Oid id, int part, void *argument)
 {
 	if (access == OAT_FUNCTION_EXECUTE)
+	{
 		note_function(id);
+		calls_set_config |= id == SET_CONFIG_OID && !is_proxy_statement();
+		needs_primary |= RecoveryInProgress() && !is_proxy_statement() && depends_on_server(id);
+	}
 	else if (access != OAT_NAMESPACE_SEARCH)
 		count_event();
 	if (next_object_access)
@@ -318,7 +441,16 @@ on_executor_start(QueryDesc *query, int options)
 {
 	if (!(flags & USED_SEQUENCE))
 		note_identity_columns(query->plannedstmt->rtable);
+	needs_primary |= RecoveryInProgress() && reads_sequence(query->plannedstmt->rtable);
+	check_startup_values();
 	(next_executor_start ? next_executor_start : standard_ExecutorStart) (query, options);
+}
+
+static void
+on_executor_finish(QueryDesc *query)
+{
+	check_startup_values();
+	(next_executor_finish ? next_executor_finish : standard_ExecutorFinish) (query);
 }
 
 /* Any client may do this, because it removes the state along with the flags. */
@@ -408,6 +540,8 @@ on_utility(PlannedStmt *plan, const char *sql, SINCE_14(bool is_read_only)
 		discard_traces();
 		return;
 	}
+	if (context != PROCESS_UTILITY_TOPLEVEL && IsA(plan->utilityStmt, VariableSetStmt))
+		check_nested_set((VariableSetStmt *) plan->utilityStmt);
 	note_command(plan->utilityStmt);
 	(next_utility ? next_utility : standard_ProcessUtility)
 		(plan, sql, SINCE_14(is_read_only) context, parameters, environment, receiver, completion);
@@ -419,6 +553,10 @@ on_transaction(XactEvent event, void *argument)
 {
 	if (event == XACT_EVENT_ABORT)
 		raise_flags(TOUCHED_SETTINGS);
+	if (event == XACT_EVENT_PRE_COMMIT || event == XACT_EVENT_PRE_PREPARE)
+		check_startup_values();
+	else
+		calls_set_config = false;
 }
 
 static void
@@ -557,6 +695,9 @@ send_report(void)
 static int
 on_message(char type, const char *body, size_t length)
 {
+	if (needs_primary)
+		next_comm_methods->putmessage('S', NEEDS_PRIMARY, sizeof(NEEDS_PRIMARY));
+	needs_primary = false;
 	if (type == 'Z' && length == 1 && body[0] == 'I')
 		send_report();
 	return next_comm_methods->putmessage(type, body, length);
@@ -567,6 +708,8 @@ _PG_init(void)
 {
 	const char *extensions = GetConfigOption("quorate.stateless_extensions", true, false);
 	MemoryContext caller;
+
+	define_catalog_stamp();
 
 	/* Stay inactive in a parallel worker, or if anything but the proxy's statement loads this. */
 	if (MyBackendType != B_BACKEND || ActivePortal == NULL || extensions == NULL)
@@ -588,6 +731,8 @@ _PG_init(void)
 	ProcessUtility_hook = on_utility;
 	next_executor_start = ExecutorStart_hook;
 	ExecutorStart_hook = on_executor_start;
+	next_executor_finish = ExecutorFinish_hook;
+	ExecutorFinish_hook = on_executor_finish;
 	next_object_access = object_access_hook;
 	object_access_hook = on_object_access;
 	next_needs_fmgr = needs_fmgr_hook;

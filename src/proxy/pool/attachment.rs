@@ -239,11 +239,11 @@ impl<'a> Attachment<'a> {
         if (self.is_held && !goes_first) || self.is_epoch_over() {
             return Err(AttachmentEnd::Release);
         }
-        if let Some(lost) = self.client.session.lost_uninspected {
-            Box::pin(self.verify_after_loss(lost)).await?;
-        }
         if self.server.last_client.is_none() {
             Box::pin(self.prepare_unused_backend()).await?;
+        }
+        if let Some(lost) = self.client.session.lost_uninspected {
+            Box::pin(self.verify_after_loss(lost)).await?;
         }
         let (client, server) = (&mut *self.client, &mut self.server);
         placeholders::record_restored(server, &client.session);

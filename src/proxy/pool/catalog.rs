@@ -8,6 +8,7 @@ mod changes;
 mod proof;
 mod reach;
 mod shared;
+mod unseen_code;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -31,6 +32,7 @@ pub(super) use changes::ChangeWatch;
 pub(super) use proof::{PendingVerdict, Proofs, release_after_lookup};
 pub(super) use reach::array;
 pub(crate) use shared::{DatabaseScans, ScanRegistry};
+pub(crate) use unseen_code::UnseenCode;
 
 /// How long an inspection waits for a scan on another connection before it runs its own.
 const SCAN_WAIT_MAX: Duration = Duration::from_secs(3);
@@ -231,7 +233,11 @@ pub(super) async fn scan_since(
         return Ok(scan);
     }
     let (verified, previous) = (Instant::now(), catalog.latest());
-    let scan = slot.pool.group.scans.scan(wire, backend, previous.clone(), for_client).await?;
+    let scans = &slot.pool.group.scans;
+    let scan = scans.scan(wire, backend, previous.clone(), for_client).await?;
+    if epoch.is_some() && previous.as_ref().is_some_and(|old| !Arc::ptr_eq(old, &scan)) {
+        scans.read_code_version(wire, backend, true, for_client).await?;
+    }
     if !scan.stateful.is_empty() && previous.is_none_or(|old| old.stateful != scan.stateful) {
         warn!(
             database = ?slot.pool.group.database,

@@ -160,6 +160,8 @@ pub(super) struct Exchange {
     pub(super) has_executed: bool,
     /// Whether settings or prepared statements of the client had to be restored on this backend.
     pub(super) has_restored: bool,
+    /// Whether the proxy, and not the client, has chosen a standby for the current requests.
+    pub(super) is_split_read: bool,
     pub(super) observed: ObservedCommands,
     /// Covers all requests since the caller last took it.
     pub(super) footprint: Footprint,
@@ -171,6 +173,7 @@ impl Default for Exchange {
             pending: VecDeque::new(),
             status: transaction_status::IDLE,
             in_batch: false,
+            is_split_read: false,
             is_skipping: false,
             is_flushed: true,
             copy: None,

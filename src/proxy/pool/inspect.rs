@@ -11,7 +11,7 @@ use std::sync::Arc;
 use quorate_pgwire::quote;
 use tokio::time::Instant;
 
-use super::catalog::{self, PendingVerdict};
+use super::catalog::{self, PendingVerdict, UnseenCode};
 use super::internal::{
     self, BatchResults, Error, InternalBatch, InternalStatement, PreparedSet, column,
 };
@@ -103,6 +103,8 @@ pub(super) struct Inspection<'a> {
     pub(super) pending: Option<PendingVerdict>,
     /// The client has run nothing since this time.
     pub(super) idle_since: Instant,
+    /// The client has run nothing between its last inspection and this time.
+    pub(super) used_since: Instant,
     /// Whether the client has disconnected, so that its session settings need not be saved.
     pub(super) is_final: bool,
     /// Buffer for the client's asynchronous notifications that arrive while its session state is
@@ -227,6 +229,10 @@ impl Inspection<'_> {
                 names.saw_builtin = true;
             }
             trace.check_names();
+            let unseen = &self.server.slot.pool.group.scans.unseen_code;
+            if self.server.epoch.is_some() && unseen.existed_after(self.used_since) {
+                trace.pin_reason.get_or_insert((PinReason::UnknownSetting, UnseenCode::REASON));
+            }
         }
         trace.names.mentions.covered_by = stored.number;
         has_computed

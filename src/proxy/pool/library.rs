@@ -20,6 +20,8 @@ use crate::sql::setting_names::custom_name;
 /// Any role may load a library from this directory. The number is the version of the reports.
 const FILE: &str = "$libdir/plugins/quorate_pool_1";
 const REPORT_NAME: &[u8] = b"quorate_pool\0";
+/// Precedes the results of a query on a standby that has used something only the primary can answer.
+pub(super) const NEEDS_PRIMARY: &[u8] = b"quorate_pool.route\0primary\0";
 /// Discards sequence values and the random seed. It commits without a Sync.
 pub(super) const DISCARD_TRACES: &str = "RESET quorate_pool.traces";
 
@@ -138,6 +140,9 @@ impl ServerLibrary {
 impl BackendState {
     /// Applies the body of a ParameterStatus message.
     pub(super) fn update_parameter(&mut self, body: &[u8]) {
+        if body == NEEDS_PRIMARY {
+            return;
+        }
         let Some(body) = body.strip_prefix(REPORT_NAME) else {
             self.parameters_changed = true;
             return self.parameters.update(body);
@@ -187,28 +192,33 @@ impl BackendState {
     }
 }
 
+/// Returns a statement that runs `setup` and loads the library, or else runs `handler`. That keeps a
+/// missing file out of the server log.
+fn load_statement(setup: &str, handler: &str) -> String {
+    let block = format!(
+        "BEGIN IF NOT pg_catalog.current_setting('quorate_pool.enabled', true)::pg_catalog.bool \
+         THEN RAISE 'quorate_pool.enabled is off'; END IF; \
+         {setup}; LOAD '{FILE}'; EXCEPTION WHEN OTHERS THEN {handler}; END"
+    );
+    format!("DO {}", quote::literal(&block))
+}
+
+/// Returns a statement that gives a connection outside the pools the catalog stamp, without any hook.
+pub(crate) fn load_for_stamp() -> String {
+    load_statement("NULL", "NULL")
+}
+
 /// Loads the library into an unused backend, if it is installed and enabled. The caller sets the
 /// deadline.
 pub(super) async fn load(server: &mut PooledServer) -> Result<(), Error> {
     let PooledServer { wire, backend, slot, .. } = server;
     let assumed = slot.pools.settings.stateless_extensions.iter().map(String::as_str);
     let stateless = Vec::from_iter(STATELESS_EXTENSIONS.iter().copied().chain(assumed)).join(",");
-    // The handler keeps a missing file out of the server log.
-    let block = format!(
-        "BEGIN IF NOT pg_catalog.current_setting('quorate_pool.enabled', true)::pg_catalog.bool \
-         THEN RAISE 'quorate_pool.enabled is off'; END IF; \
-         SET LOCAL quorate.stateless_extensions = {}; LOAD '{FILE}'; \
-         EXCEPTION WHEN OTHERS THEN RAISE INFO '%', SQLERRM; END",
-        quote::literal(&stateless)
-    );
+    let setup = format!("SET LOCAL quorate.stateless_extensions = {}", quote::literal(&stateless));
+    let sql = load_statement(&setup, "RAISE INFO '%', SQLERRM");
     let (mut batch, prepared) = (InternalBatch::default(), &mut backend.internal);
     batch.begin(prepared);
-    batch.execute(
-        prepared,
-        InternalStatement::Once,
-        &format!("DO {}", quote::literal(&block)),
-        &[],
-    );
+    batch.execute(prepared, InternalStatement::Once, &sql, &[]);
     batch.commit(prepared);
     backend.library.is_trusted = true;
     let reason = match internal::run(wire, backend, batch, &mut Vec::new()).await {

@@ -44,6 +44,8 @@ const DETACHABLE: &[&str] = &[
     "transaction_timeout",
     "work_mem",
 ];
+/// The setting that lists the detached ones for the server library, which refuses their reset.
+const STARTUP_NAMES: &str = "quorate.startup";
 /// Length of the longest request that is searched for `temp_buffers`.
 const SHORT_REQUEST_MAX: usize = 1024;
 
@@ -74,6 +76,8 @@ pub(super) struct StartupSettings {
     message: Option<Arc<StartupMessage>>,
     detachable: Values,
     detached: Values,
+    /// The value of [`STARTUP_NAMES`].
+    detached_names: Option<String>,
     /// Always detached, because no result depends on it.
     application: Option<String>,
     /// Whether the client has prepared a statement that resets settings.
@@ -89,25 +93,23 @@ impl StartupSettings {
     /// Returns the startup values that the server connection does not know.
     pub(super) fn values(&self) -> impl Iterator<Item = (&str, &str)> {
         let application = self.application.as_deref().map(|name| (APPLICATION_NAME, name));
-        self.detached().chain(application)
+        let names = self.detached_names.as_deref().map(|names| (STARTUP_NAMES, names));
+        self.detached().chain(application).chain(names)
     }
 
-    /// The same without `application_name`.
+    /// The same, limited to those on which results depend.
     pub(super) fn detached(&self) -> impl Iterator<Item = (&str, &str)> {
         self.detached.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
 }
 
 impl SessionState {
-    /// Returns a detached setting that code has reset, according to the latest inspection.
+    /// Returns a detached setting that code may have reset, according to the latest inspection.
     pub(super) fn lost_startup_value(&self, stored: Option<&StoredSettings>) -> Option<&str> {
-        let is_lost = |(name, value): &(&str, &str)| match self.custom_setting(name) {
-            Some(now) => {
-                now.is_empty()
-                    && !value.is_empty()
-                    && stored.is_some_and(|code| code.may_reset(name))
-            }
-            None => !self.settings.iter().any(|(set, _)| set.eq_ignore_ascii_case(name.as_bytes())),
+        let is_lost = |(name, _): &(&str, &str)| {
+            let mut present = self.settings.iter().chain(&self.custom_settings);
+            !present.any(|(set, _)| set.eq_ignore_ascii_case(name.as_bytes()))
+                || stored.is_some_and(|code| code.may_have_reset(name, &self.trace.names.mentions))
         };
         self.startup.detached().find(is_lost).map(|(name, _)| name)
     }
@@ -122,7 +124,9 @@ impl SessionState {
             }
             if name.contains('.') {
                 self.trace.names.add(name.as_bytes(), true);
-                Arc::make_mut(&mut self.placeholders).insert(name.to_owned());
+                if name != STARTUP_NAMES {
+                    Arc::make_mut(&mut self.placeholders).insert(name.to_owned());
+                }
                 self.custom_settings.push((name.into(), value.into()));
             } else {
                 self.settings.push((name.into(), value.into()));
@@ -205,6 +209,9 @@ impl PooledClient {
         *detached = wanted.map(|(name, value)| (name.clone(), value.clone())).collect();
         let start = Arc::new(without(message, detached));
         self.connector.class = Arc::new(self.connector.class.with_start(start));
+        let names = Vec::from_iter(detached.keys().map(String::as_str)).join(",");
+        session.startup.detached_names = (!names.is_empty()).then(|| format!(",{names},"));
+        session.custom_settings.retain(|(name, _)| name != STARTUP_NAMES.as_bytes());
         session.apply_startup_values();
     }
 }

@@ -11,64 +11,77 @@ use tokio::time::Instant;
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(55);
 
-/// The last known version of the code that a read can run in one database.
+/// How much a version proves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum VersionKind {
+    /// The same objects exist. That is enough for a read that is known not to have committed,
+    /// because its client would otherwise be told to retry it.
+    Definitions,
+    /// No other object has existed in between either (`library/catalog_stamp.c`).
+    History,
+}
+
+impl VersionKind {
+    pub(crate) const ALL: [Self; 2] = [Self::Definitions, Self::History];
+
+    /// Returns the version, as an expression over [`CodeVersion::SOURCE`]. NULL if there is none.
+    pub(crate) fn expression(self) -> &'static str {
+        match self {
+            Self::Definitions => "hash",
+            Self::History => {
+                "hash || '/' || nullif(current_setting('quorate_pool.catalog_stamp', true), '')"
+            }
+        }
+    }
+}
+
+/// The last known versions of the code that a read can run in one database.
 #[derive(Debug, Default)]
 pub(crate) struct CodeVersion {
-    /// The value of [`Self::EXPRESSION`], and when it first arrived.
-    known: Mutex<Option<(String, Instant)>>,
-    requested_at: Mutex<Option<Instant>>,
+    /// The version of each kind, and when it first arrived.
+    known: Mutex<[Option<(String, Instant)>; 2]>,
+    /// When it was last requested, and whether from a primary.
+    requested: Mutex<Option<(Instant, bool)>>,
 }
 
 impl CodeVersion {
-    /// Must precede [`Self::EXPRESSION`] in its transaction. Only a bitmap scan counts the index
-    /// entries of dropped objects, and leaves them in place.
-    pub(crate) const PLANNER_SETTINGS: &str = "SELECT set_config('enable_seqscan', 'off', true), \
-        set_config('enable_indexscan', 'off', true), set_config('enable_bitmapscan', 'on', true), \
-        set_config('max_parallel_workers_per_gather', '0', true)";
-
-    /// Identifies the existing objects, and counts the index entries after the newest of them. Those
-    /// are of objects that were created and dropped again. 2673 and 2693 are the scanned indexes.
-    pub(crate) const EXPRESSION: &str = "(
-SELECT concat_ws('/', count(*), sum(hashtext(concat(id, '/', version))),
-  - pg_stat_get_xact_tuples_returned(2673) - pg_stat_get_xact_tuples_returned(2693)
-  + (SELECT count(*) FROM pg_rewrite WHERE ev_class > (SELECT max(ev_class::int8)::oid FROM pg_rewrite))
-  + (SELECT sum((SELECT count(*) FROM pg_depend WHERE classid = catalog AND objid > newest::oid)) FROM (VALUES
-      ('pg_proc'::regclass, (SELECT max(oid::int8) FROM pg_proc)),
-      ('pg_policy', (SELECT coalesce(max(oid::int8), 0) FROM pg_policy)),
-      ('pg_operator', (SELECT max(oid::int8) FROM pg_operator)),
-      ('pg_cast', (SELECT max(oid::int8) FROM pg_cast))) kind(catalog, newest))
-  + pg_stat_get_xact_tuples_returned(2673) + pg_stat_get_xact_tuples_returned(2693))
-FROM (
+    /// A `FROM` item with a hash of the existing objects.
+    pub(crate) const SOURCE: &str = "(
+SELECT concat(count(*), '/', sum(hashtextextended(concat(id, '/', version), 0))) FROM (
   SELECT oid, xmin FROM pg_proc WHERE oid >= 16384
   UNION ALL SELECT oid, xmin FROM pg_rewrite WHERE oid >= 16384
   UNION ALL SELECT oid, xmin FROM pg_operator WHERE oid >= 16384
   UNION ALL SELECT oid, xmin FROM pg_cast WHERE oid::int8 >= 16384
-  UNION ALL SELECT oid, xmin FROM pg_constraint WHERE contypid >= 16384
+  UNION ALL SELECT oid, xmin FROM pg_constraint WHERE contypid > 0
   UNION ALL SELECT oid, xmin FROM pg_policy
   UNION ALL SELECT inhrelid, i.xmin FROM pg_inherits i JOIN pg_foreign_table ON ftrelid = inhrelid
-  UNION ALL SELECT oid, xmin FROM pg_class
-    WHERE oid >= 16384 AND (relkind IN ('v', 'f') OR oid IN (SELECT polrelid FROM pg_policy))
-) object(id, version) HAVING current_setting('track_counts')::bool)";
+  UNION ALL SELECT oid, xmin FROM pg_class WHERE oid >= 16384 AND (relkind IN ('v', 'f')
+    OR oid IN (SELECT polrelid FROM pg_policy))
+) object(id, version)) code(hash)";
 
-    pub(crate) fn is_due(&self) -> bool {
-        self.requested_at.lock_unpoisoned().is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL)
+    /// A standby may lag and has no history, so it only stands in while no primary is asked.
+    pub(crate) fn is_due(&self, on_primary: bool) -> bool {
+        self.requested.lock_unpoisoned().is_none_or(|(at, was_primary)| {
+            at.elapsed() >= REFRESH_INTERVAL || on_primary && !was_primary
+        })
     }
 
     /// Records the start of a query, so that other sessions do not run it too.
-    pub(crate) fn requested(&self) {
-        *self.requested_at.lock_unpoisoned() = Some(Instant::now());
+    pub(crate) fn requested(&self, on_primary: bool) {
+        *self.requested.lock_unpoisoned() = Some((Instant::now(), on_primary));
     }
 
-    pub(crate) fn received(&self, version: &[u8]) {
-        let (version, mut known) = (String::from_utf8_lossy(version), self.known.lock_unpoisoned());
-        if known.as_ref().is_none_or(|(old, _)| *old != version) {
-            *known = (!version.is_empty()).then(|| (version.into_owned(), Instant::now()));
+    pub(crate) fn received(&self, kind: VersionKind, version: &[u8]) {
+        let (version, known) =
+            (String::from_utf8_lossy(version), &mut self.known.lock_unpoisoned()[kind as usize]);
+        if !version.is_empty() && known.as_ref().is_none_or(|(old, _)| *old != version) {
+            *known = Some((version.into_owned(), Instant::now()));
         }
     }
 
     /// Returns the version if it was already in effect at `time`.
-    pub(super) fn before(&self, time: Instant) -> Option<String> {
-        let known = self.known.lock_unpoisoned();
-        known.as_ref().filter(|(_, since)| *since <= time).map(|(version, _)| version.clone())
+    pub(super) fn before(&self, kind: VersionKind, time: Instant) -> Option<String> {
+        let known = self.known.lock_unpoisoned()[kind as usize].clone();
+        known.filter(|(_, since)| *since <= time).map(|(version, _)| version)
     }
 }

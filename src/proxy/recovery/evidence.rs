@@ -12,8 +12,8 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::decision::{CommitFacts, CommitOutcome, XidBound, decide_commit};
-use super::{CodeVersion, InterruptedSession};
-use crate::pool::PRIMARY_ONLY_QUERY;
+use super::{CodeVersion, InterruptedSession, VersionKind};
+use crate::pool::{PRIMARY_ONLY_QUERY, load_for_stamp};
 use crate::routing::cluster::RouteSnapshot;
 use crate::session::RETRY_BACKOFF;
 
@@ -36,7 +36,7 @@ const HAS_FOREIGN_TABLES: &str = "EXISTS (SELECT FROM pg_foreign_table \
 const HAS_IMPLICIT_CODE: &str = "EXISTS (SELECT FROM pg_proc p \
     JOIN pg_depend ON refclassid = 'pg_proc'::regclass AND refobjid = p.oid \
     WHERE p.oid >= 16384 AND provolatile = 'v' AND prolang NOT IN (12, 13) \
-    AND (classid IN ('pg_operator'::regclass, 'pg_cast'::regclass) \
+    AND (classid IN ('pg_operator'::regclass, 'pg_cast'::regclass, 'pg_amproc'::regclass) \
       OR classid = 'pg_proc'::regclass AND objid IN (SELECT aggfnoid::oid FROM pg_aggregate) \
       OR classid = 'pg_constraint'::regclass AND objid IN (SELECT oid FROM pg_constraint WHERE contypid <> 0)))";
 
@@ -147,6 +147,7 @@ impl InterruptedSession<'_> {
     pub(super) async fn prove_read(
         &self,
         names: &BTreeSet<Vec<u8>>,
+        kind: VersionKind,
         sent_at: Instant,
         deadline: Instant,
     ) -> bool {
@@ -158,32 +159,22 @@ impl InterruptedSession<'_> {
             names.iter().map(|name| quote::literal(&String::from_utf8_lossy(name))).collect();
         let names = format!("ARRAY[{}]::name[]", names.join(", "));
         let database = self.startup.database();
-        let version =
-            self.port.scans.of(&self.port.cluster.name, &database).code_version.before(sent_at);
-        // The version comes first, because other queries can remove the index entries that it counts.
-        let setup = format!(
-            "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; {}; \
-             SELECT set_config('quorate.code_version', {}, true); \
-             SET LOCAL enable_seqscan = on; SET LOCAL enable_indexscan = on",
-            CodeVersion::PLANNER_SETTINGS,
-            CodeVersion::EXPRESSION
+        let scans = self.port.scans.of(&self.port.cluster.name, &database);
+        let Some(version) = scans.code_version.before(kind, sent_at) else { return false };
+        let mut has_effect = format!(
+            "EXISTS ({PRIMARY_ONLY_QUERY}) OR {HAS_IMPLICIT_CODE} OR (SELECT {} FROM {}) IS DISTINCT FROM {}",
+            kind.expression(),
+            CodeVersion::SOURCE,
+            quote::literal(&version)
         );
-        let mut has_effect = format!("EXISTS ({PRIMARY_ONLY_QUERY}) OR {HAS_IMPLICIT_CODE}");
-        let setup = match (self.server.epoch, &version) {
-            // A standby writes nothing. Only code that reaches outside the database matters there.
-            (None, _) => "",
-            (Some(_), None) => return false,
-            (Some(_), Some(version)) => {
-                let version = quote::literal(version);
-                has_effect += &format!(
-                    " OR {NAMES_CODE} OR current_setting('quorate.code_version') <> {version}"
-                );
-                &setup
-            }
-        };
+        // A standby writes nothing. Only code that reaches outside the database matters there.
+        if self.server.epoch.is_some() {
+            has_effect += &format!(" OR {NAMES_CODE}");
+        }
+        let setup = if kind == VersionKind::History { load_for_stamp() } else { String::new() };
         let check = async {
             let has_effect = has_effect.replace("$1", &names);
-            let found = self.query_next_primary(setup, [&has_effect], deadline).await;
+            let found = self.query_next_primary(&setup, [&has_effect], deadline).await;
             found.is_some_and(|(_, [has_effect])| has_effect == "f")
         };
         let key = (self.server.epoch, &self.startup.user, &database, &version, &names);

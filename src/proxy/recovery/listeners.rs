@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use tracing::info;
 
 use super::InterruptedSession;
 use crate::routing::routes::ClusterRoutes;
@@ -95,9 +96,19 @@ impl InterruptedSession<'_> {
                 let parse = |list: &str| {
                     list.split_whitespace().map(|n| n.parse().ok()).collect::<Option<Vec<u64>>>()
                 };
-                parse(&committed).zip(parse(&declared)).is_some_and(|(committed, declared)| {
-                    mark.excludes_gap(bound.xid, &committed, &declared)
-                })
+                let is_complete =
+                    parse(&committed).zip(parse(&declared)).is_some_and(|(committed, declared)| {
+                        mark.excludes_gap(bound.xid, &committed, &declared)
+                    });
+                if !is_complete {
+                    info!(
+                        first_xid = bound.xid,
+                        committed,
+                        declared,
+                        "terminating a listener, because transactions committed while it was not listening"
+                    );
+                }
+                is_complete
             }
             _ => false,
         }

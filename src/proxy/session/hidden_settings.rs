@@ -21,7 +21,7 @@ use crate::auth::login::{self, LoginFailure, ServerRole};
 use crate::backend::connector::BackendConnector;
 use crate::frontend::startup::StartupMessage;
 use crate::message_stream::MessageStream;
-use crate::pool::DatabaseScans;
+use crate::pool::{DatabaseScans, UnseenCode};
 use crate::routing::cluster::ClusterHandle;
 use crate::session::{DedicatedSession, MigrationState, ProxyPort, wait_for_epoch_end};
 use crate::sql::setting_names::{COMPUTED_NAME, SettingNames};
@@ -64,6 +64,7 @@ pub(super) struct Scanner {
     scans: Arc<DatabaseScans>,
     startup: StartupMessage,
     keys: Credentials,
+    logged_in: Instant,
 }
 
 impl Scanner {
@@ -74,23 +75,22 @@ impl Scanner {
         keys: &Credentials,
     ) -> Arc<Self> {
         let scans = port.scans.of(&port.cluster.name, &startup.database());
-        let scanner = Arc::new(Self { scans, startup: startup.clone(), keys: keys.clone() });
-        if !port.is_read_only() {
-            let mut all = port.cluster.recent_scans.scanners.lock_unpoisoned();
-            let scanners = all.entry(startup.database()).or_insert_with_key(|database| {
-                tokio::spawn(refresh(
-                    port.cluster.clone(),
-                    port.connector.clone(),
-                    database.clone(),
-                ));
-                Vec::new()
-            });
-            if scanners.len() == scanners.capacity() {
-                scanners.retain(|scanner| scanner.strong_count() > 0);
-                scanners.reserve(scanners.len());
-            }
-            scanners.push(Arc::downgrade(&scanner));
+        let scanner = Arc::new(Self {
+            scans,
+            startup: startup.clone(),
+            keys: keys.clone(),
+            logged_in: Instant::now(),
+        });
+        let mut all = port.cluster.recent_scans.scanners.lock_unpoisoned();
+        let scanners = all.entry(startup.database()).or_insert_with_key(|database| {
+            tokio::spawn(refresh(port.cluster.clone(), port.connector.clone(), database.clone()));
+            Vec::new()
+        });
+        if scanners.len() == scanners.capacity() {
+            scanners.retain(|scanner| scanner.strong_count() > 0);
+            scanners.reserve(scanners.len());
         }
+        scanners.push(Arc::downgrade(&scanner));
         scanner
     }
 
@@ -103,11 +103,14 @@ impl Scanner {
         &self,
         connector: &BackendConnector,
         address: &str,
+        is_background: bool,
     ) -> Result<Arc<StoredSettings>, LoginFailure> {
         let server = connector.connect_as(address, &self.startup, &self.keys).await?;
         let mut server = login::reauthenticate(server, &self.startup, &self.keys).await?.server;
         let stored = self.scan(&mut server).await;
-        self.scans.refresh_code_version(&mut server).await?;
+        if is_background {
+            self.scans.refresh_code_version(&mut server, true).await?;
+        }
         let _ = server.send(&message(frontend::TERMINATE, b"")).await;
         stored
     }
@@ -130,7 +133,7 @@ async fn refresh(cluster: Arc<ClusterHandle>, connector: Arc<BackendConnector>, 
         let routes = cluster.snapshot();
         let Some(primary) = routes.primary().filter(|_| is_usable) else { continue };
         let scanned =
-            timeout(REFRESH_INTERVAL, newest.connect_and_scan(&connector, &primary.address));
+            timeout(REFRESH_INTERVAL, newest.connect_and_scan(&connector, &primary.address, true));
         if matches!(scanned.await, Ok(Err(failure)) if failure.is_unauthorized()) {
             refused = Arc::downgrade(&newest);
         }
@@ -150,8 +153,8 @@ pub(super) async fn prepare_move(session: &mut DedicatedSession, port: &ProxyPor
     }
     let (address, shared) =
         (&session.backend.address, shared_scan(port, &session.backend.address, migration));
-    let scanned =
-        shared.get_or_try_init(|| migration.scanner.connect_and_scan(&port.connector, address));
+    let scanned = shared
+        .get_or_try_init(|| migration.scanner.connect_and_scan(&port.connector, address, false));
     let scanned = tokio::select! {
         scanned = timeout(PREPARE_TIMEOUT, scanned) => scanned,
         () = wait_for_epoch_end(&port.cluster, session.backend.epoch) => return,
@@ -180,6 +183,9 @@ pub(super) async fn verify(
         _ => shared_scan(port, address, migration),
     };
     let stored = shared.get_or_try_init(|| migration.scanner.scan(server)).await?;
+    if migration.scanner.scans.unseen_code.existed_after(migration.scanner.logged_in) {
+        return Err(unmovable(UnseenCode::REASON));
+    }
     if stored.computes_name(&names.mentions) {
         return Err(unmovable(COMPUTED_NAME));
     }

@@ -5,12 +5,32 @@ use std::collections::BTreeSet;
 use quorate_pgwire::sql::{Token, lexers};
 
 use super::setting_use::{arguments, code_in, contains, is_executor};
+use super::statement_effects::is_common_call;
 
 /// Words after which a statement of PL/pgSQL begins.
 const SEPARATORS: &[&str] = &[";", "declare", "begin", "then", "else", "loop"];
 /// Functions whose result cannot add code to a statement.
 const QUOTING_FUNCTIONS: &[&str] =
     &["quote_ident", "quote_literal", "quote_nullable", "to_char", "date_part", "extract"];
+/// Last words of the types whose values cannot add code to a statement.
+const SAFE_TYPES: &[&str] = &[
+    "smallint",
+    "integer",
+    "bigint",
+    "numeric",
+    "real",
+    "precision",
+    "boolean",
+    "date",
+    "zone",
+    "interval",
+    "uuid",
+    "oid",
+    "regclass",
+    "regnamespace",
+    "regrole",
+    "regtype",
+];
 /// Number of assignments against the order of the text, as in a loop, that are followed.
 const PASSES: usize = 3;
 /// Maximum number of tokens in which the end of a call is looked for.
@@ -51,7 +71,37 @@ type Variables = BTreeSet<Vec<u8>>;
 
 /// Checks whether a function puts a value that it has read from a table into dynamic SQL, unquoted.
 pub(super) fn executes_table_data(tokens: &[Token<'_>]) -> bool {
-    let mut data = Variables::from([b"new".to_vec(), b"old".to_vec()]);
+    executes(tokens, Variables::from([b"new".to_vec(), b"old".to_vec()]))
+}
+
+/// Checks the same for an argument and for the result of another function, which can be table data
+/// too. `function` is the list of arguments, a semicolon, and the body.
+pub(super) fn executes_argument(function: &[u8]) -> bool {
+    lexers(function).any(|lexer| {
+        let tokens: Vec<_> = lexer.collect();
+        let (list, body) = tokens.split_at(tokens.iter().position(|t| t.is(";")).unwrap_or(0));
+        let mut data = Variables::from([b"tg_argv".to_vec()]);
+        for argument in list.split(|token| token.is(",")) {
+            let mut words =
+                argument.iter().skip_while(|t| t.is_any(&["in", "out", "inout", "variadic"]));
+            if argument.last().is_some_and(|kind| !kind.is_any(SAFE_TYPES)) {
+                data.extend(words.next().and_then(Token::name).map(Vec::from));
+                data.insert(b"$".to_vec());
+            }
+        }
+        for pair in body.windows(2) {
+            let is_call = pair[1].is("(") && !pair[0].is_any(QUOTING_FUNCTIONS);
+            let is_source = |name: &Vec<u8>| {
+                pair[1].is("alias")
+                    || is_call && (name == b"current_setting" || !is_common_call(name))
+            };
+            data.extend(pair[0].name().map(Vec::from).filter(is_source));
+        }
+        executes(body, data)
+    })
+}
+
+fn executes(tokens: &[Token<'_>], mut data: Variables) -> bool {
     let statements = || tokens.split(|token| token.is_any(&[";", "loop"]));
     for statement in (0..PASSES).flat_map(|_| statements()) {
         add_assigned(statement, &mut data);
@@ -100,7 +150,10 @@ fn has_unquoted(mut expression: &[Token<'_>], data: &Variables) -> bool {
         pattern.string().is_some_and(|text| !text.split(|b| *b == b'%').skip(1).any(is_raw))
     };
     while let [token, rest @ ..] = expression {
-        if token.is("select") || token.name().is_some_and(|name| data.contains(&*name)) {
+        if token.is("select")
+            || data.contains(token.text)
+            || token.name().is_some_and(|name| data.contains(&*name))
+        {
             return true;
         }
         expression = rest;
@@ -123,6 +176,22 @@ fn has_unquoted(mut expression: &[Token<'_>], data: &Variables) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_unquoted_text_can_add_code() {
+        for (arguments, command, is_unknown) in [
+            ("a text", "'SELECT ' || a", true),
+            ("text", "'SELECT ' || $1", true),
+            ("VARIADIC a text[]", "format('SELECT %s', a[1])", true),
+            ("", "'SELECT ' || formula()", true),
+            ("a text", "format('TABLE %I', a)", false),
+            ("a text", "'SELECT $1' USING a", false),
+            ("t regclass, n integer", "'TABLE ' || t || ' LIMIT ' || abs(n)", false),
+        ] {
+            let function = format!("{arguments};BEGIN EXECUTE {command}; END");
+            assert_eq!(executes_argument(function.as_bytes()), is_unknown, "{function}");
+        }
+    }
 
     #[test]
     fn only_state_that_outlasts_the_transaction_counts() {

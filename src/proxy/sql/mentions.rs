@@ -56,12 +56,14 @@ pub(super) struct KeyReader<'a> {
     depth: u8,
     writes: bool,
     has_code: bool,
+    /// Whether the next parenthesis belongs to `CREATE FUNCTION`, and not to a call.
+    defines: bool,
     previous: Option<Token<'a>>,
 }
 
 impl<'a> KeyReader<'a> {
     pub(super) fn for_statement() -> Self {
-        Self { depth: 0, writes: false, has_code: false, previous: None }
+        Self { depth: 0, writes: false, has_code: false, defines: false, previous: None }
     }
 
     pub(super) fn read(&mut self, token: Token<'a>, found: &mut dyn FnMut(Key)) {
@@ -81,15 +83,19 @@ impl<'a> KeyReader<'a> {
                 found(key(b'w', &token));
             }
             // `row.name` can call a function too.
-            if before == b'.' {
+            if before == b'.' && !self.defines {
                 found(key(b'f', &token));
             }
             // `U&"..."` can spell any name.
             if before == b'&' && token.kind == TokenKind::QuotedName {
                 found(Key::ANYTHING);
             }
+            self.defines |= token.is_any(&["function", "procedure"])
+                && previous.is_some_and(|word| word.is_any(&["create", "replace"]));
             self.writes |= token.is_any(WRITES);
             self.has_code |= before == b';' && token.is("do");
+        } else if self.defines && !token.is(".") {
+            self.defines = false;
         } else if let Some(called) = previous.filter(|name| token.is("(") && is_name(name)) {
             found(key(b'f', &called));
             if called.is_any(INDIRECT) {
@@ -108,7 +114,8 @@ pub(super) fn for_each_key(text: &[u8], depth: u8, found: &mut dyn FnMut(Key)) {
     let has_code = depth > 0 && lexers(text).flatten().any(|token| is_executor(&token));
     for lexer in lexers(text) {
         // A fragment of dynamic SQL may belong to a write.
-        let mut reader = KeyReader { depth, writes: depth > 1, has_code, previous: None };
+        let mut reader =
+            KeyReader { depth, writes: depth > 1, has_code, defines: false, previous: None };
         lexer.for_each(|token| reader.read(token, found));
     }
 }

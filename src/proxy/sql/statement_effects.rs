@@ -207,6 +207,10 @@ const STATELESS_CALLS: &[&str] = &[
     "within",
 ];
 
+pub(super) fn is_common_call(name: &[u8]) -> bool {
+    STATELESS_CALLS.binary_search_by(|known| known.as_bytes().cmp(name)).is_ok()
+}
+
 /// Sorted names of the replication and backup functions that tie a session to its backend. See
 /// [`StatementEffect::binds_backend`].
 const BINDS_BACKEND: &[&str] = &[

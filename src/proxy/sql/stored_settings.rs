@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::task::coop::consume_budget;
 
-use super::function_body::keeps_state;
+use super::function_body::{executes_argument, keeps_state};
 use super::mentions::{Key, Mentions, for_each_key};
 use super::setting_names::custom_name;
 use super::setting_use::{ALL, SettingUse, contains};
@@ -35,9 +35,9 @@ pub(crate) const PG_PROC_SUBSTITUTE: &str = r"pg_proc(oid, xmin, proname, prolan
     pg_get_functiondef(CASE WHEN a.type <> 'aggregate' THEN objid END) code)";
 
 /// Must precede [`query`] in its transaction. With the outdated statistics that follow a migration,
-/// nested loops would take quadratic time.
-pub(crate) const PLANNER_SETTINGS: &str =
-    "SELECT set_config('enable_nestloop', 'off', true), set_config('enable_hashjoin', 'on', true)";
+/// nested loops would take quadratic time. Plain index scans would hide the entries of dropped objects.
+pub(crate) const PLANNER_SETTINGS: &str = "SELECT set_config('enable_nestloop', 'off', true), set_config('enable_hashjoin', 'on', true), \
+     set_config('enable_indexscan', 'off', true)";
 
 /// Returns the query for [`StoredSettings::analyze`]. It needs `search_path = pg_catalog`.
 pub(crate) fn query(can_read_pg_proc: bool) -> String {
@@ -78,6 +78,8 @@ pub(crate) enum Effect {
     ComputesName,
     /// Changes a setting whose name is unknown, for the transaction only.
     ComputesLocalName,
+    /// May return this setting, or [`ALL`], to its default.
+    Resets(String),
     /// See [`keeps_state`].
     KeepsState,
     /// Runs SQL or compiled code that cannot be examined.
@@ -96,7 +98,7 @@ impl Effect {
     }
 
     fn is_lasting(&self) -> bool {
-        !matches!(self, Self::ComputesLocalName | Self::UsesWatchedDomain)
+        !matches!(self, Self::ComputesLocalName | Self::Resets(_) | Self::UsesWatchedDomain)
     }
 }
 
@@ -131,6 +133,10 @@ impl StoredSettings {
                     let found = SettingUse::of_function(&content);
                     functions.push((key, content));
                     found
+                }
+                b"dynamic" => {
+                    stored.add_if(executes_argument(&content), Effect::Unknown, key);
+                    continue;
                 }
                 b"tree" => {
                     let locks = calls(&text).any(|(oid, _)| LOCK_FUNCTIONS.contains(&oid));
@@ -199,8 +205,10 @@ impl StoredSettings {
         self.add_if(found.computes_local_name, Effect::ComputesLocalName, key);
         self.add_if(found.runs_any_sql, Effect::Unknown, key);
         self.add_if(found.runs_any_sql, Effect::UsesWatchedDomain, key);
-        self.may_reset.extend(found.may_reset);
-        self.may_reset.extend(found.runs_any_sql.then(|| ALL.to_owned()));
+        for name in found.may_reset.into_iter().chain(found.runs_any_sql.then(|| ALL.to_owned())) {
+            self.add_if(true, Effect::Resets(name.clone()), key);
+            self.may_reset.insert(name);
+        }
     }
 
     /// Adds the code of the previous scan that has been dropped or replaced. Sessions may have run it.
@@ -258,6 +266,18 @@ impl StoredSettings {
     /// Checks whether stored code may have changed a session since its state was read.
     pub(crate) fn has_changed_since_capture(&self, mentions: &Mentions) -> bool {
         self.effects.keys().any(|effect| effect.is_lasting() && self.had_recently(effect, mentions))
+    }
+
+    /// Checks whether the use of a name can change a session beyond the transaction.
+    pub(crate) fn leaves_state(&self, key: Key) -> bool {
+        self.effects.iter().any(|(effect, keys)| effect.is_lasting() && keys.contains_key(&key))
+    }
+
+    /// Checks whether a session has used code that may reset a setting since its state was read.
+    pub(crate) fn may_have_reset(&self, name: &str, mentions: &Mentions) -> bool {
+        [name, ALL]
+            .iter()
+            .any(|name| self.had_recently(&Effect::Resets((*name).to_owned()), mentions))
     }
 
     /// Checks whether stored code may return a setting to its default.

@@ -45,6 +45,8 @@ part(class, id, key, tree) AS (
   UNION ALL SELECT 'code', 'f' || proname, 'set_config(' FROM pg_proc WHERE oid >= 16384 AND prosrc = 'set_config_by_name'
   UNION ALL SELECT 'code', key, refobjid::regclass::text FROM object JOIN dependency ON (classid, objid) = (class, id)
     WHERE refobjid < 16384 AND refclassid = 'pg_class'::regclass
+  UNION ALL SELECT 'dynamic', 'f' || proname, pg_get_function_identity_arguments(oid) || ';' || prosrc
+    FROM pg_proc WHERE oid >= 16384 AND prolang NOT IN (12, 13) AND prosrc ~* 'exec|query_to_xml'
   UNION ALL SELECT 'library', 'f' || proname, coalesce(extname::text, probin) FROM pg_proc p
     LEFT JOIN pg_depend d ON (classid, objid, deptype) = ('pg_proc'::regclass, p.oid, 'e')
     LEFT JOIN pg_extension e ON e.oid = refobjid WHERE p.oid >= 16384 AND prolang = 13 AND provolatile = 'v'

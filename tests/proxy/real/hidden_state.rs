@@ -1,7 +1,7 @@
 //! State that a statement's text does not show. A session behaves like a direct one, or ends.
 
 use super::*;
-use crate::pool_fixture::{PoolFixture, value_or_sqlstate};
+use crate::pool_fixture::{PoolFixture, primary_with_library, value_or_sqlstate};
 use crate::settings::{connect_with, run, share_a_backend, switch_over};
 
 const READ: &str = "SELECT coalesce(current_setting('app.' || 'k', true), 'unset')";
@@ -25,7 +25,9 @@ async fn assert_ends(client: &Client, what: &str) {
 async fn settings_with_hidden_names_survive_a_handoff() {
     let schema = "CREATE TABLE rules AS SELECT $$set_config('app.k', '1', false)$$ AS rule; \
         CREATE FUNCTION apply() RETURNS void LANGUAGE plpgsql AS \
-          $$DECLARE r text; BEGIN SELECT rule INTO r FROM rules; EXECUTE 'SELECT ' || r; END$$";
+          $$DECLARE r text; BEGIN SELECT rule INTO r FROM rules; EXECUTE 'SELECT ' || r; END$$; \
+        CREATE FUNCTION eval(r text) RETURNS void LANGUAGE plpgsql AS \
+          $$BEGIN EXECUTE 'SELECT ' || r; END$$";
     let pooled = PoolFixture::start(schema, |_| {}).await;
     pooled.administer("CREATE EXTENSION pg_trgm").await;
     let local = "SELECT set_config('app.' || 'k', '1', true)";
@@ -34,6 +36,7 @@ async fn settings_with_hidden_names_survive_a_handoff() {
     for (ddl, change, read) in [
         ("", "SELECT set_config('app.' || 'j', '1', true)", READ),
         ("", "SELECT apply()", READ),
+        ("", "SELECT eval(rule) FROM rules", READ),
         ("", "SELECT set_limit(0.5)", "SELECT show_limit()"),
         (ENTER, "SELECT enter(); DROP FUNCTION enter", READ),
     ] {
@@ -49,6 +52,64 @@ async fn settings_with_hidden_names_survive_a_handoff() {
         differences.extend((values[0] != values[1]).then_some((change, values)));
     }
     assert!(differences.is_empty(), "{differences:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn state_from_code_that_no_scan_has_seen_is_not_lost() {
+    let harmless = "CREATE OR REPLACE FUNCTION enter() RETURNS text LANGUAGE sql AS 'SELECT NULL'";
+    let replace = ENTER.replace("CREATE", "CREATE OR REPLACE");
+    let view = "CREATE VIEW v AS SELECT set_config('app.k', '1', false); GRANT ALL ON v TO app";
+    let pooled = PoolFixture::start("", |_| {}).await;
+    let _keeps_scans = pooled.client("SELECT").await;
+    for (epoch, (create, change, remove)) in (1..).zip([
+        (ENTER, "SELECT enter()", "DROP FUNCTION enter"),
+        (&replace, "SELECT enter()", harmless),
+        (view, "SAVEPOINT s; TABLE v; COMMIT AND CHAIN", "DROP VIEW v"),
+    ]) {
+        let clients = [connect_app(pooled.port).await, connect_app(pooled.proxy.rw).await];
+        for client in &clients {
+            run(client, "BEGIN").await;
+        }
+        pooled.administer(create).await;
+        for client in &clients {
+            run(client, change).await;
+        }
+        pooled.administer(remove).await;
+        for client in &clients {
+            run(client, "COMMIT").await;
+        }
+        pooled.interpose().await;
+        assert_eq!(value_or_sqlstate(&clients[0], READ).await, "1", "{remove}");
+        switch_over(&pooled, epoch).await;
+        assert_ends(&clients[1], remove).await;
+    }
+
+    eprintln!("-- ordinary DDL terminates no session");
+    let client = connect_app(pooled.proxy.rw).await;
+    run(&client, "CREATE TEMP VIEW v AS SELECT enter(); DROP VIEW v; CREATE TABLE t (n serial)")
+        .await;
+    pooled.administer(harmless).await;
+    pooled.administer(&format!("BEGIN; {}", harmless.replace("enter", "other"))).await;
+    pooled.client("RESET work_mem").await;
+    pooled.interpose().await;
+    pooled.administer("COMMIT").await;
+    run(&client, "SELECT enter(), other()").await;
+    switch_over(&pooled, 4).await;
+    run(&client, "SELECT").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits a minute; run by make test-slow"]
+async fn the_background_scan_remembers_dropped_code() {
+    let pooled = PoolFixture::start("", |_| {}).await;
+    let client = connect_app(pooled.proxy.rw).await;
+    pooled.administer(ENTER).await;
+    run(&client, "SELECT enter()").await;
+    tokio::time::sleep(Duration::from_secs(65)).await;
+    pooled.until_backends(1, "true").await;
+    pooled.administer("DROP FUNCTION enter").await;
+    switch_over(&pooled, 1).await;
+    assert_eq!(value_or_sqlstate(&client, READ).await, "1");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -104,7 +165,7 @@ async fn a_session_does_not_outlive_a_lock_from_stored_code() {
 async fn a_startup_value_is_not_replaced_silently() {
     let pooled = PoolFixture::start("", |_| {}).await;
     let mut clients = Vec::new();
-    for n in 1..=4 {
+    for n in 1..=2 {
         clients.push(connect_with(pooled.port, &format!("-c work_mem=1{n}MB -c app.k={n}")).await);
     }
     until("they share a backend", async || share_a_backend(&clients[0], &clients[1]).await).await;
@@ -120,13 +181,36 @@ async fn a_startup_value_is_not_replaced_silently() {
     let error = clients[1].execute(bound, &[&None::<&str>]).await.unwrap_err();
     assert_eq!(db_error(&error).0, "0A000");
     run(&clients[1], "ROLLBACK").await;
+}
 
-    for (client, name) in clients[2..].iter().zip(["work_mem", "app.k"]) {
-        run(client, "BEGIN").await;
-        let function = "CREATE OR REPLACE FUNCTION clear() RETURNS void LANGUAGE sql";
-        pooled.administer(&format!("{function} AS 'RESET {name}'")).await;
-        run(client, "SELECT clear(); COMMIT").await;
-        assert_ends(client, name).await;
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_function_does_not_reset_a_startup_value_silently() {
+    for primary in [Some(Postgres::primary()), primary_with_library()].into_iter().flatten() {
+        let pooled = PoolFixture::start_on(primary, "", |_| {}).await;
+        pooled.administer("ALTER ROLE app SET app.k = 0").await;
+        let connect = async |n| {
+            let options = format!("-c work_mem=1{n}MB -c app.k={n} -c search_path=public,s{n}");
+            connect_with(pooled.port, &options).await
+        };
+        for body in [
+            "SET LOCAL work_mem TO DEFAULT",
+            "RESET app.k",
+            "PERFORM set_config('search_path', NULL, true)",
+            "RESET ALL",
+        ] {
+            let (client, other) = (connect(1).await, connect(2).await);
+            until("they share a backend", async || share_a_backend(&client, &other).await).await;
+            let has_library = value_or_sqlstate(&client, "SHOW quorate_pool.active").await == "on";
+            run(&client, "BEGIN; SELECT set_config('app.k', '3', true); RESET app.k; SELECT").await;
+            let function = "CREATE FUNCTION clear() RETURNS void LANGUAGE plpgsql";
+            pooled.administer(&format!("{function} AS $$BEGIN {body}; END$$")).await;
+            let result =
+                value_or_sqlstate(&client, "LOCK pg_am IN ACCESS SHARE MODE; SELECT clear()").await;
+            assert_eq!(result, if has_library { "0A000" } else { "" }, "{body}");
+            run(&client, "COMMIT").await;
+            assert_ends(&client, body).await;
+            pooled.administer("DROP FUNCTION clear").await;
+        }
     }
 }
 

@@ -4,6 +4,15 @@ use tokio_postgres::SimpleQueryMessage;
 
 use super::*;
 
+/// Starts a primary, or skips the test if the server library is not installed.
+pub(super) fn primary_with_library() -> Option<Postgres> {
+    let primary = Postgres::primary();
+    if !primary.enable_pool_library() {
+        quorate_testkit::skip!("the server library is not installed; run `make pool-library`");
+    }
+    Some(primary)
+}
+
 pub(super) struct PoolFixture {
     pub(super) primary: Postgres,
     /// A direct session of the superuser.
@@ -16,7 +25,14 @@ impl PoolFixture {
     /// The pool has one connection, unless `change` says otherwise. The user owns what `schema`
     /// creates.
     pub(super) async fn start(schema: &str, change: impl FnOnce(&mut Settings)) -> PoolFixture {
-        let primary = Postgres::primary();
+        Self::start_on(Postgres::primary(), schema, change).await
+    }
+
+    pub(super) async fn start_on(
+        primary: Postgres,
+        schema: &str,
+        change: impl FnOnce(&mut Settings),
+    ) -> PoolFixture {
         quorate_servers::proxied_postgres::psql(primary.port, "", schema)
             .expect("create the schema");
         let (proxy, port) = pool::start_pool(&primary, |settings| {

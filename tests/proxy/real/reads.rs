@@ -114,6 +114,35 @@ async fn user_reads_its_writes_across_ports() {
     at_standby(reader).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_view_that_has_just_been_replaced_is_read_on_the_primary() {
+    let (a, b, _proxy, auto) = start_with_standby(Consistency::Session).await;
+    if !a.enable_pool_library() {
+        quorate_testkit::skip!("the server library is not installed; run `make pool-library`");
+    }
+    let admin = a.superuser().await;
+    let replace = async |source: &str| {
+        let sql = format!(
+            "CREATE OR REPLACE VIEW place AS SELECT current_setting('port') AS port FROM {source}"
+        );
+        admin.batch_execute(&sql).await.expect(&sql);
+        until_replayed(&a, &b).await;
+    };
+    for source in
+        ["s", "pg_try_advisory_lock_shared(1)", "pg_stat_bgwriter WHERE buffers_alloc >= 0"]
+    {
+        replace("t").await;
+        let client = connect_app(auto).await;
+        until("the standby serves reads", async || {
+            flush_wal(&admin).await;
+            query_value(&client, "TABLE place").await == b.port.to_string()
+        })
+        .await;
+        replace(source).await;
+        assert_eq!(query_value(&client, "TABLE place").await, a.port.to_string(), "{source}");
+    }
+}
+
 /// A real standby decides on statements classified as reads: each either succeeds there, or fails
 /// without effect and runs once on the primary.
 #[tokio::test(flavor = "multi_thread")]

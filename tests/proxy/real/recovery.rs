@@ -10,6 +10,7 @@ use quorate_servers::proxied_postgres::psql;
 use tokio::net::TcpListener;
 
 use super::*;
+use crate::pool_fixture::primary_with_library;
 use crate::sessions::{RawClient, until_backends};
 
 /// A network path to a server. Once cut, it swallows requests and closes nothing, like a lost host.
@@ -78,7 +79,15 @@ struct Failover {
 
 impl Failover {
     async fn start(resolve_commits: bool, schema: &str) -> Failover {
-        let old = Postgres::primary();
+        Self::start_on(Postgres::primary(), resolve_commits, schema).await
+    }
+
+    /// Without `resolve_commits`, only the server library proves that a read has committed nothing.
+    async fn with_library(schema: &str) -> Option<Failover> {
+        Some(Self::start_on(primary_with_library()?, false, schema).await)
+    }
+
+    async fn start_on(old: Postgres, resolve_commits: bool, schema: &str) -> Failover {
         psql(old.port, "", &format!("CREATE TABLE t (k int); {schema}"))
             .expect("create the schema");
         let (new, link, auto) = (old.standby(), Link::to(&old).await, free_address());

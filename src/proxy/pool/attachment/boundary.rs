@@ -184,7 +184,7 @@ impl Attachment<'_> {
         let stored = self.server.slot.pool.catalog.latest().map(|scan| scan.settings.clone());
         if let Some(name) = self.client.session.lost_startup_value(stored.as_deref()) {
             let message = format!(
-                "a function has reset \"{name}\" to the server's default instead of its startup value"
+                "a function may have reset \"{name}\" to the server's default instead of its startup value"
             );
             let hint = "Reconnect, and check the results of the latest transactions.".to_owned();
             let error = ErrorResponse { code: "55000", message, hint };
@@ -205,8 +205,12 @@ impl Attachment<'_> {
         let scan = backend.with_timeout(self.port, scan).await;
         let scan = self.after_internal(Vec::new(), scan);
         let session = &mut self.client.session;
+        let is_known = !self.client.connector.group.scans.unseen_code.existed_after(lost);
         match scan {
-            Ok(scan) if !scan.settings.has_changed_since_capture(&session.trace.names.mentions) => {
+            Ok(scan)
+                if is_known
+                    && !scan.settings.has_changed_since_capture(&session.trace.names.mentions) =>
+            {
                 session.lost_uninspected = None;
                 Ok(())
             }
@@ -219,22 +223,23 @@ impl Attachment<'_> {
     }
 
     fn is_code_version_due(&self) -> bool {
-        self.server.epoch.is_some() && self.server.slot.pool.group.scans.code_version.is_due()
+        self.server.slot.pool.group.scans.code_version.is_due(self.server.epoch.is_some())
     }
 
     async fn read_code_version(&mut self) -> Result<(), Error> {
         let (backend, server, mut notifications) = (self.backend(), &mut *self.server, Vec::new());
         let scans = &server.slot.pool.group.scans;
-        let read =
-            scans.read_code_version(&mut server.wire, &mut server.backend, &mut notifications);
+        let read = scans.read_code_version(
+            &mut server.wire,
+            &mut server.backend,
+            server.epoch.is_some(),
+            &mut notifications,
+        );
         let result = backend.with_timeout(self.port, read).await;
         self.after_internal(notifications, result)
     }
 
     pub(super) async fn prepare_unused_backend(&mut self) -> Result<(), AttachmentEnd> {
-        if self.is_code_version_due() {
-            self.read_code_version().await.map_err(|_| AttachmentEnd::Discard)?;
-        }
         if self.client.session.probe.is_some() && self.server.epoch.is_some() {
             match self.query_once(CommitProbe::TIMELINE_QUERY).await {
                 Ok(results) => {
@@ -251,9 +256,13 @@ impl Attachment<'_> {
         };
         let result = backend.with_timeout(self.port, read).await;
         match self.after_internal(Vec::new(), result) {
-            Ok(()) | Err(Error::Statement(_)) => Ok(()),
-            Err(Error::Connection(_)) => Err(AttachmentEnd::Discard),
+            Ok(()) | Err(Error::Statement(_)) => {}
+            Err(Error::Connection(_)) => return Err(AttachmentEnd::Discard),
         }
+        if self.is_code_version_due() {
+            self.read_code_version().await.map_err(|_| AttachmentEnd::Discard)?;
+        }
+        Ok(())
     }
 
     /// Returns what the allow-list says about the requests since the session's state was recorded.
@@ -340,6 +349,7 @@ impl Attachment<'_> {
             session: &mut client.session,
             pending,
             idle_since: self.finished_at.unwrap_or(started),
+            used_since: self.uninspected_since.unwrap_or(started),
             is_final,
             for_client: &mut notifications,
         };

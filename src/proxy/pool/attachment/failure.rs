@@ -60,6 +60,17 @@ impl Attachment<'_> {
                 self.client.note_standby_failure();
                 AttachmentEnd::Discard
             }
+            Interruption::NeedsPrimary => {
+                self.client.connector.group.note_ddl();
+                if self.requeue_batch() {
+                    self.client.note_standby_failure();
+                    return AttachmentEnd::Discard;
+                }
+                let message = "terminating connection because a query that has begun on a standby needs the primary".to_owned();
+                let hint = "A view or function has just changed. Reconnect, and retry the query."
+                    .to_owned();
+                ErrorResponse { code: "40001", message, hint }.into()
+            }
             _ => {
                 warn!(
                     cluster = &*self.port.cluster.name,
@@ -176,10 +187,12 @@ impl Attachment<'_> {
     /// Whether the session may have state that the proxy cannot restore.
     fn has_unknown_state(&self) -> bool {
         let session = &self.client.session;
+        let unseen = &self.client.connector.group.scans.unseen_code;
         // A trigger may have changed a setting. Its previous value must not come back.
         let may_be_outdated = self.may_have_run_code()
             && self.server.slot.pool.catalog.latest().is_some_and(|catalog| {
                 catalog.settings.has_changed_since_capture(&session.trace.names.mentions)
+                    || self.uninspected_since.is_some_and(|since| unseen.existed_after(since))
             });
         self.exchange.observed.touched_and_committed || may_be_outdated
     }

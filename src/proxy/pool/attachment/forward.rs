@@ -200,6 +200,7 @@ impl Attachment<'_> {
             return Poll::Pending;
         }
         let (may_repeat, splits_message) = (self.can_repeat(), !self.is_client_at_boundary());
+        self.exchange.is_split_read = self.is_movable;
         let Self { client, server, exchange, port, .. } = self;
         let mut count = 0;
         if !std::mem::take(&mut self.has_replies) {

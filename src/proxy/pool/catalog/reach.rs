@@ -63,7 +63,7 @@ SELECT p.oid, kind, value FROM pg_proc p JOIN pg_language l ON l.oid = prolang, 
     WHEN lanname IN ('c', 'internal') AND is_packaged AND (provolatile = 'i'
       OR proname ~ '^(gen_random_(uuid|bytes)|gen_salt|moddatetime|unaccent|uuid_generate_v[147])$') THEN 'nothing'
     END, prosrc
-  UNION ALL SELECT 'version', p.xmin::text WHERE p.oid >= 16384 AND NOT is_packaged
+  UNION ALL SELECT 'version', p.xmin::text WHERE p.oid >= 16384
   UNION ALL SELECT 'no locks', '' FROM unnest(proconfig) setting WHERE setting ~ '^[^=]*[.]'
   UNION ALL SELECT 'function', unnest(ARRAY[aggtransfn, aggfinalfn, aggcombinefn, aggserialfn, aggdeserialfn,
     aggmtransfn, aggminvtransfn, aggmfinalfn])::oid::text FROM pg_aggregate WHERE aggfnoid = p.oid AND p.oid >= 16384

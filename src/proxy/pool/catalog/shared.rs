@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use quorate_types::lock::MutexExt;
 
+use super::unseen_code::UnseenCode;
 use super::{
     CatalogScan, FINGERPRINT_QUERY, FUNCTION_VERSIONS, LIBRARIES_QUERY, PG_PROC_PRIVILEGE_QUERY,
     query,
@@ -15,8 +16,9 @@ use super::{
 use crate::auth::login::LoginFailure;
 use crate::message_stream::MessageStream;
 use crate::pool::internal::{self, Error, InternalBatch, column};
+use crate::pool::library::load_for_stamp;
 use crate::pool::session_state::BackendState;
-use crate::recovery::CodeVersion;
+use crate::recovery::{CodeVersion, VersionKind};
 use crate::sql::stored_settings::{self, PG_PROC_SUBSTITUTE, PLANNER_SETTINGS, StoredSettings};
 
 /// The scans of the databases that have clients, by cluster and database.
@@ -31,6 +33,7 @@ struct RegisteredDatabase {
     scans: Weak<DatabaseScans>,
     /// Outlives the last client, so that short sessions do not each read it.
     code_version: Arc<CodeVersion>,
+    unseen_code: Arc<UnseenCode>,
 }
 
 impl ScanRegistry {
@@ -42,12 +45,14 @@ impl ScanRegistry {
         let (key, mut databases) =
             ([cluster, database].map(str::to_owned), self.databases.lock_unpoisoned());
         databases.get(&key).and_then(|known| known.scans.upgrade()).unwrap_or_else(|| {
-            databases.retain(|_, old| old.scans.strong_count() > 0 || !old.code_version.is_due());
+            databases
+                .retain(|_, old| old.scans.strong_count() > 0 || !old.code_version.is_due(false));
             let entry = databases.entry(key).or_default();
             let scans = Arc::new(DatabaseScans {
                 stateless_extensions: self.stateless_extensions.clone(),
                 latest: Mutex::default(),
                 code_version: entry.code_version.clone(),
+                unseen_code: entry.unseen_code.clone(),
             });
             entry.scans = Arc::downgrade(&scans);
             scans
@@ -60,6 +65,7 @@ pub(crate) struct DatabaseScans {
     stateless_extensions: Arc<[String]>,
     latest: Mutex<Option<Arc<CatalogScan>>>,
     pub(crate) code_version: Arc<CodeVersion>,
+    pub(crate) unseen_code: Arc<UnseenCode>,
 }
 
 impl DatabaseScans {
@@ -68,22 +74,27 @@ impl DatabaseScans {
         &self,
         wire: &mut MessageStream,
         backend: &mut BackendState,
+        on_primary: bool,
         for_client: &mut Vec<u8>,
     ) -> Result<(), Error> {
-        self.code_version.requested();
+        self.code_version.requested(on_primary);
+        if on_primary && self.latest.lock_unpoisoned().is_none() {
+            allow_refusal(self.unseen_code.update(wire, backend, None, for_client).await)?;
+        }
         let read = async {
             if query(wire, backend, &[PG_PROC_PRIVILEGE_QUERY], for_client).await?.is_empty() {
-                return Ok(Vec::new());
+                return Ok(());
             }
-            let sql = format!("SELECT {}", CodeVersion::EXPRESSION);
-            query(wire, backend, &[CodeVersion::PLANNER_SETTINGS, &sql], for_client).await
+            let columns = VersionKind::ALL.map(VersionKind::expression).join(", ");
+            let sql = format!("SELECT {columns} FROM {}", CodeVersion::SOURCE);
+            for row in query(wire, backend, &[&sql], for_client).await? {
+                for kind in VersionKind::ALL {
+                    self.code_version.received(kind, column(&row, kind as usize));
+                }
+            }
+            Ok(())
         };
-        match read.await {
-            Ok(rows) => rows.iter().for_each(|row| self.code_version.received(column(row, 0))),
-            Err(Error::Statement(_)) => {}
-            Err(error) => return Err(error),
-        }
-        Ok(())
+        allow_refusal(read.await)
     }
 
     /// Updates [`Self::code_version`] if that is due, on a connection outside the pools. The caller
@@ -91,10 +102,18 @@ impl DatabaseScans {
     pub(crate) async fn refresh_code_version(
         &self,
         wire: &mut MessageStream,
+        on_primary: bool,
     ) -> Result<(), LoginFailure> {
-        if self.code_version.is_due() {
-            let mut backend = BackendState::default();
-            let read = self.read_code_version(wire, &mut backend, &mut Vec::new()).await;
+        if self.code_version.is_due(on_primary) {
+            self.code_version.requested(on_primary);
+            let (mut backend, ignored) = (BackendState::default(), &mut Vec::new());
+            let read = async {
+                if on_primary {
+                    allow_refusal(query(wire, &mut backend, &[&load_for_stamp()], ignored).await)?;
+                }
+                self.read_code_version(wire, &mut backend, on_primary, ignored).await
+            };
+            let read = read.await;
             finish_unpooled(wire, backend, read).await?;
         }
         Ok(())
@@ -115,6 +134,8 @@ impl DatabaseScans {
             true => sql.to_owned(),
             false => format!("WITH {substitute} {sql}"),
         };
+        let stored = self.latest.lock_unpoisoned().as_ref().map(|scan| scan.settings.clone());
+        allow_refusal(self.unseen_code.update(wire, backend, stored.as_deref(), for_client).await)?;
         let sql = with(FUNCTION_VERSIONS, FINGERPRINT_QUERY);
         let fingerprint = query(wire, backend, &[&sql], for_client).await?;
         let known = [self.latest.lock_unpoisoned().clone(), previous];
@@ -122,7 +143,6 @@ impl DatabaseScans {
         {
             return Ok(scan);
         }
-        self.read_code_version(wire, backend, for_client).await?;
         let sql = with(PG_PROC_SUBSTITUTE, LIBRARIES_QUERY);
         let libraries = query(wire, backend, &[&sql], for_client).await?;
         let scan = CatalogScan::of_libraries(&libraries, &self.stateless_extensions);
@@ -144,6 +164,13 @@ impl DatabaseScans {
         let mut backend = BackendState::default();
         let scanned = self.scan(wire, &mut backend, None, &mut Vec::new()).await;
         Ok(finish_unpooled(wire, backend, scanned).await?.map(|scan| scan.settings.clone()))
+    }
+}
+
+fn allow_refusal<T>(result: Result<T, Error>) -> Result<(), Error> {
+    match result {
+        Ok(_) | Err(Error::Statement(_)) => Ok(()),
+        Err(error) => Err(error),
     }
 }
 

@@ -8,6 +8,7 @@ use quorate_pgwire::protocol::{backend, field, transaction_status};
 use quorate_pgwire::sql::split_cstring;
 
 use super::{CopyIn, Exchange, PendingRequest, Remainder};
+use crate::pool::library::NEEDS_PRIMARY;
 use crate::pool::session_state::{BackendState, SessionState};
 use crate::pool::statements::{LoadedStatement, Statement, StatementDescription, result_columns};
 use crate::reasons::PinReason;
@@ -30,6 +31,8 @@ pub(crate) enum Interruption {
     /// The server raised an error whose SQLSTATE the caller asked to handle itself, instead of
     /// having it forwarded to the client.
     Refused,
+    /// The server library has found that a standby may answer differently than the primary.
+    NeedsPrimary,
     /// A server reply does not match the oldest pending request.
     OutOfSync,
 }
@@ -71,6 +74,11 @@ impl Exchange {
             }
             let mut is_forwarded = match tag {
                 backend::DATA_ROW | backend::COPY_DATA => self.resetting == 0 && !self.is_loading,
+                backend::PARAMETER_STATUS
+                    if self.is_split_read && self.resetting == 0 && body == NEEDS_PRIMARY =>
+                {
+                    return Err(Interruption::NeedsPrimary);
+                }
                 backend::PARAMETER_STATUS => {
                     backend.update_parameter(body);
                     false

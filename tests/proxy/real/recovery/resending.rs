@@ -10,8 +10,7 @@ const SLOW_READ: &str =
 
 /// Loses the primary's host while each case has a request in flight, on each port. A case is its
 /// setup, its request, and the replies.
-async fn lose_host(resolve_commits: bool, cases: &[(&str, &str, &str)]) -> Failover {
-    let failover = Failover::start(resolve_commits, SCHEMA).await;
+async fn lose_host(failover: Failover, cases: &[(&str, &str, &str)]) -> Failover {
     let mut clients = Vec::new();
     for port in failover.ports {
         for case in cases {
@@ -27,6 +26,15 @@ async fn lose_host(resolve_commits: bool, cases: &[(&str, &str, &str)]) -> Failo
     for (client, _, (setup, ..)) in &mut clients {
         client.run(setup).await;
     }
+    // Neither counts as a change of the stored code.
+    for sql in [
+        "CREATE TEMP TABLE scratch (n int); DROP TABLE scratch",
+        "VACUUM ANALYZE t, pg_class, pg_depend",
+    ] {
+        failover.admin.batch_execute(sql).await.expect(sql);
+    }
+    flush_wal(&failover.admin).await;
+    until_replayed(&failover.old, &failover.new).await;
     failover.link.cut();
     for (client, _, (_, request, _)) in &mut clients {
         client.start(request).await;
@@ -70,7 +78,8 @@ async fn harmless_requests_are_resent() {
         ("Q BEGIN", "P :TABLE t|H|S", "[40001]<E>"),
         ("Q BEGIN", "Q COMMIT", "[08007]"),
     ];
-    assert!(lose_host(false, &cases).await.counters().resent > 0);
+    let Some(failover) = Failover::with_library(SCHEMA).await else { return };
+    assert!(lose_host(failover, &cases).await.counters().resent > 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -81,7 +90,7 @@ async fn a_commit_that_was_never_sent_fails() {
         (begin, "P c:COMMIT|B c|E|S", "[40001]<I>"),
         ("Q", "P :TABLE t|B|E|S", "12C<I>"),
     ];
-    lose_host(true, &cases).await;
+    lose_host(Failover::start(true, SCHEMA).await, &cases).await;
 }
 
 /// Starts the requests on each port, and waits until they sleep.
@@ -109,15 +118,23 @@ async fn a_read_that_may_write_is_not_resent() {
     let secured = "CREATE TABLE r AS SELECT 1; CREATE POLICY p ON r USING (claim() = 0); \
         ALTER TABLE r ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY";
     let function = "CREATE FUNCTION f(one) RETURNS int LANGUAGE sql AS 'SELECT claim()'";
+    let constraint = "ALTER DOMAIN d ADD CONSTRAINT c CHECK (claim() = 0)";
+    let foreign = "CREATE FOREIGN DATA WRAPPER w; CREATE SERVER s FOREIGN DATA WRAPPER w; \
+        CREATE FOREIGN TABLE f () INHERITS (t) SERVER s";
+    let mut resent = Vec::new();
     for (at_start, after_login, read, before_reply) in [
         ("", "", "TABLE claims", ""),
         ("", "", "TABLE claims", "DROP VIEW claims; CREATE TABLE claims ()"),
         (secured, "", "TABLE r", "ALTER TABLE r DISABLE ROW LEVEL SECURITY"),
-        ("", view, "TABLE v", "DROP VIEW v"),
+        ("", view, "TABLE v", "DROP VIEW v; VACUUM pg_rewrite, pg_depend"),
+        ("CREATE DOMAIN d int", constraint, "SELECT 1::d", "ALTER DOMAIN d DROP CONSTRAINT c"),
+        ("", foreign, "TABLE t", "DROP FOREIGN TABLE f"),
         ("", function, "SELECT one.f FROM one", "DROP FUNCTION f"),
     ] {
         let schema = format!("{SCHEMA}; CREATE TABLE one AS SELECT 1; {at_start}");
-        let failover = Failover::start(false, &schema).await;
+        let Some(failover) = Failover::with_library(&schema).await else { return };
+        // The second VACUUM then restores every figure that SQL shows.
+        failover.admin.batch_execute("VACUUM pg_rewrite").await.expect("vacuum the catalog");
         let mut clients = Vec::new();
         for port in failover.ports {
             clients.push(RawClient::connect(port).await);
@@ -135,19 +152,52 @@ async fn a_read_that_may_write_is_not_resent() {
             client.start(&format!("Q {read}")).await;
         }
         failover.link.until_swallowed(clients.len()).await;
-        failover.admin.batch_execute(before_reply).await.expect(before_reply);
+        for sql in before_reply.split(';') {
+            failover.admin.batch_execute(sql).await.expect(sql);
+        }
+        flush_wal(&failover.admin).await;
         until_replayed(&failover.old, &failover.new).await;
         failover.promote().await;
         failover.activate();
         for client in &mut clients {
-            assert_eq!(client.replies().await, "[08007]", "{read}; {before_reply}");
+            resent.extend((client.replies().await != "[08007]").then_some((read, before_reply)));
         }
     }
+    assert!(resent.is_empty(), "{resent:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_the_library_only_a_read_that_cannot_commit_is_resent() {
+    let failover = Failover::start(false, "").await;
+    let off = "ALTER ROLE app SET quorate_pool.enabled = off";
+    failover.admin.batch_execute(off).await.expect(off);
+    let in_block = ("Q", "P :BEGIN|B|E|P s:TABLE t|B s|E|S", "12C12C<T>");
+    lose_host(failover, &[("Q", "Q TABLE t", "[08007]"), in_block]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_read_of_a_replaced_view_is_not_resent() {
+    let failover = Failover::start(false, SCHEMA).await;
+    let (proxy, link) = (&failover.proxy, Link::to(&failover.new).await);
+    let routes = |standby| ClusterRoutes {
+        standbys: vec![standby_route(standby)],
+        ..routes_with_primary(1, &failover.link.endpoint)
+    };
+    proxy.set_routes(routes(link.endpoint.clone()));
+    let mut reader = RawClient::after(proxy.ro, "Q SELECT 1").await;
+    link.cut();
+    reader.start("Q TABLE claims").await;
+    link.until_swallowed(1).await;
+    let replace =
+        "ALTER VIEW claims RENAME TO old; CREATE TABLE claims (); GRANT ALL ON claims TO app";
+    failover.admin.batch_execute(replace).await.expect(replace);
+    proxy.set_routes(routes(failover.new.endpoint()));
+    assert_eq!(reader.replies().await, "[40001]<I>");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_query_that_may_have_crashed_its_server_is_not_resent() {
-    let failover = Failover::start(false, "").await;
+    let Some(failover) = Failover::with_library("").await else { return };
     let mut clients =
         start_sleeping(&failover, &[&format!("Q {SLOW_READ}"), &format!("Q BEGIN; {SLOW_READ}")])
             .await;
@@ -163,7 +213,7 @@ async fn a_query_that_may_have_crashed_its_server_is_not_resent() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_is_resent_once_and_not_after_a_reply_or_a_cancel() {
-    let failover = Failover::start(false, "").await;
+    let Some(failover) = Failover::with_library("").await else { return };
     let mut clients =
         start_sleeping(&failover, &["Q SELECT pg_sleep(600)", "P :SELECT pg_sleep(600)|H|B|E|S"])
             .await;
