@@ -22,8 +22,13 @@ use crate::error::{self, Result};
 use crate::server::{CheckpointSession, PgServer};
 use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking};
 
-/// Time for which listeners can see that all notifications are sent. They check every 20 ms.
-const LISTENER_PAUSE: Duration = Duration::from_millis(150);
+/// Number of times that listeners are told that all notifications are sent. A commit of the write
+/// probe or of autovacuum outdates a declaration, and rounds lengthen the pause on a busy host.
+const LISTENER_ROUNDS: u32 = 7;
+/// The interval at which listeners check.
+const LISTENER_INTERVAL: Duration = Duration::from_millis(20);
+/// Time after which no further round begins.
+const LISTENER_PAUSE_MAX: Duration = Duration::from_millis(750);
 /// Time for which the write probe then waits for the shutdown.
 const WRITE_PROBE_DELAY: Duration = Duration::from_millis(750);
 
@@ -48,19 +53,25 @@ impl PgDatabase {
 
     /// See [`quorate_agent::steps::Server::await_listeners`].
     pub(crate) async fn await_listeners(&self, session: &mut SqlSession) {
-        {
-            let process = &mut self.state.lock_unpoisoned().process;
-            if !std::mem::take(&mut process.has_listeners) || !session.is_open() {
+        let has_listeners = std::mem::take(&mut self.state.lock_unpoisoned().process.has_listeners);
+        if !has_listeners || !session.is_open() {
+            return;
+        }
+        let started = Instant::now();
+        for _ in 0..LISTENER_ROUNDS {
+            self.state.lock_unpoisoned().process.write_probe_after =
+                Some(Instant::now() + WRITE_PROBE_DELAY);
+            if let Err(error) = notifications::declare_signaled(session).await {
+                warn!(
+                    %error,
+                    "could not verify that all notifications were sent; listeners may be disconnected"
+                );
                 return;
             }
-            process.write_probe_after = Some(Instant::now() + WRITE_PROBE_DELAY);
-        }
-        match notifications::declare_signaled(session).await {
-            Ok(()) => sleep(LISTENER_PAUSE).await,
-            Err(error) => warn!(
-                %error,
-                "could not verify that all notifications were sent; listeners will be disconnected"
-            ),
+            sleep(LISTENER_INTERVAL).await;
+            if started.elapsed() >= LISTENER_PAUSE_MAX {
+                return;
+            }
         }
     }
 

@@ -117,8 +117,8 @@ impl PgDatabase {
                 Err(e) => return to_probe_result(e.into()),
             }
         }
-        let not_before = self.state.lock_unpoisoned().process.write_probe_after;
-        if let Some(time) = not_before {
+        let not_before = || self.state.lock_unpoisoned().process.write_probe_after;
+        while let Some(time) = not_before().filter(|time| *time > tokio::time::Instant::now()) {
             tokio::time::sleep_until(time).await;
         }
         self.state.lock_unpoisoned().process.commits.activity.begin_probe();
