@@ -106,10 +106,20 @@ pub(super) async fn members(
     side: &CutoverSide,
     source: &Inventory,
 ) -> Result<Vec<String>, Failure> {
-    Ok(compare_members(local, side, source).await?.into_values().flatten().collect())
+    let (compared, withheld) =
+        (compare_members(local, side, source).await?, side.source().withheld_members);
+    // After the promotion, such a member would serve reads, and could become the primary.
+    let unknown =
+        side.own_members().filter(|m| !m.streaming && withheld.contains(&m.name)).map(|m| {
+            format!(
+                "{} does not stream, so its collations cannot be checked; start or remove it",
+                m.name
+            )
+        });
+    Ok(compared.into_values().flatten().chain(unknown).collect())
 }
 
-/// As [`members`], and lets exactly those that pass serve reads.
+/// Compares the streaming members likewise, and lets those that pass serve reads.
 pub(super) async fn admit_readers(
     local: &LocalMember,
     side: &mut CutoverSide,

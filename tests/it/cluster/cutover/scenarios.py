@@ -93,7 +93,7 @@ def patronictl(arguments):
     return run("pg1", f"patronictl -c /etc/patroni/patroni.yml {arguments}")
 
 
-def start_patroni(rules_in_dcs, tls):
+def start_patroni(rules_in_dcs, tls, archive=None):
     AT_SHUTDOWN.touch()
     urls = "--listen-client-urls http://10.0.0.100:2379 --advertise-client-urls http://10.0.0.100:2379"
     hosts.shell(f"etcd --data-dir {ROOT}/etcd {urls} >{ROOT}/etcd.log 2>&1 &")
@@ -107,6 +107,9 @@ def start_patroni(rules_in_dcs, tls):
         hosts.shell(f"""cd {ROOT}; openssl req -x509 -nodes -subj /CN=shop -keyout key -out crt 2>/dev/null
             chown postgres key crt""")
         parameters |= {"ssl": "on", "ssl_cert_file": f"{ROOT}/crt", "ssl_key_file": f"{ROOT}/key"}
+    if archive:
+        hosts.shell(f"install -d -o postgres {archive}")
+        parameters |= {"archive_mode": "on", "archive_command": f"cp %p {archive}/%f"}
     rules = [*RULES, "host replication replicator 10.0.0.0/24 scram-sha-256"]
     dynamic = {"use_pg_rewind": True, "parameters": parameters} | ({"pg_hba": rules} if rules_in_dcs else {})
     for host in OLD:
@@ -203,7 +206,8 @@ def patroni_new_hosts():
     _, follow, _, promote, _ = manual("From Patroni")
     (demote,), (install, finish) = manual("Go back to Patroni"), manual("On new hosts")
     hosts.create(*OLD, *NEW)
-    start_patroni(rules_in_dcs=False, tls=False)
+    start_patroni(rules_in_dcs=False, tls=False, archive=ROOT / "archive")
+    sql("pg1", "".join(f"CREATE TABLE t{number} (name varchar(9));" for number in range(1000)))
     print(run("pg1", install), run("n1", follow))
     load = Load(["n1", "n2"], OLD + NEW)
     patronictl("switchover --candidate pg2 --force")
@@ -215,12 +219,23 @@ def patroni_new_hosts():
     refused("n1", promote, "Patroni is paused")
     patronictl("resume --wait")
     round_trips(load, "n1", promote, demote, 10)
+    for command, old, new, reason in [(promote, OLD, NEW, "source.lag"), (demote, NEW, OLD, "has not caught up")]:
+        print(f"-- replay lag on {new} delays the cutover, and not the clients")
+        for host in new:
+            sql(host, "SELECT pg_wal_replay_pause()")
+        sql(*primaries(old), "SELECT pg_logical_emit_message(true, '', repeat('x', 20000000))")
+        load.measure(lambda line=command, text=reason: refused("n1", f"{line.strip()} --timeout 15s", text))
+        for host in new:
+            sql(host, "SELECT pg_wal_replay_resume()")
+        load.measure(lambda line=command: run("n1", line))
     for command, text, side in [(promote, "last WAL record", NEW), (demote, "primary to stop", OLD)]:
         kill_at("n1", command, text)
         run("n1", command)
         assert len(primaries(OLD + NEW)) == len(primaries(side)) == 1
     load.measure(lambda: run("n1", f"{promote.strip()} --revoke-permits"))
     load.verify(OLD + NEW)
+    archived = {int(file.name[16:], 16) for file in (ROOT / "archive").glob("?" * 24)}
+    assert archived == set(range(1, max(archived) + 1)), archived
     patronictl("edit-config --force --set standby_cluster=null")
     assert_fenced(*until("Patroni has a primary", lambda: primaries(OLD)))
     load.measure(lambda: run("n1", finish))
