@@ -693,7 +693,6 @@ async fn streaming_standby_cluster_has_unarchived_wal() {
         status.stdout.contains("password authentication failed").then_some(())
     })
     .await;
-    members::assert_operations_work(&second).await;
     write_file(&dir.path().join("password"), &format!("{PASSWORD}\r\n"), 0o600);
     wait_for_summary(&second, "standby cluster of one, streaming; ").await;
 

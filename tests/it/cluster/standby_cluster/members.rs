@@ -10,10 +10,9 @@ use super::{
 };
 
 /// Checks that each operation on a member takes effect, or is refused with its own rule.
-pub(super) async fn assert_operations_work(cluster: &Cluster) {
+async fn assert_operations_work(cluster: &Cluster) {
     let (node, port) = (&cluster.nodes[0], cluster.nodes[0].sql().port);
     wait_for_replay(cluster).await;
-    cluster.wait_for_feature_level().await;
     let auto = node.data_dir().join("postgresql.auto.conf");
     std::fs::write(&auto, "work_mem = 7MB\nmax_files_per_process = 99").expect("write the file");
     cluster.must(&["reload", "x"]).await;
@@ -32,14 +31,13 @@ pub(super) async fn assert_operations_work(cluster: &Cluster) {
     }
 }
 
-fn on_one_host() -> Options {
-    Options { nodes: 1, isolated: false, ..options("one", String::new()) }
-}
-
 #[tokio::test(flavor = "multi_thread")]
-async fn a_busy_port_stops_reads_but_not_replay() {
+async fn a_member_shares_its_host_and_obeys_operations() {
     let dir = restored::repository_dir();
-    let (first, second) = prepare_pair(dir.path(), on_one_host(), None).await;
+    let one_host = Options { nodes: 1, isolated: false, ..options("one", String::new()) };
+    let (first, second) = prepare_pair(dir.path(), one_host, None).await;
+
+    eprintln!("-- a busy port stops reads, but not replay");
     let (node, port) = (&second.nodes[0], second.nodes[0].sql().port);
     let other = std::net::TcpListener::bind((node.host.as_str(), port)).expect("bind the port");
     node.start();
@@ -54,15 +52,10 @@ async fn a_busy_port_stops_reads_but_not_replay() {
     poll_until("the table is replayed", HEAL_TIMEOUT, || file.exists().then_some(())).await;
     drop(other);
     wait_for_result(node, port, "SELECT to_regclass('later')", "later").await;
-}
+    assert_operations_work(&second).await;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_new_tablespace_is_not_replayed_into_the_primarys_files() {
-    let dir = restored::repository_dir();
-    let (first, second) = prepare_pair(dir.path(), on_one_host(), None).await;
-    let (node, space) = (&second.nodes[0], dir.path().join("space"));
-    node.start();
-    wait_for_replay(&second).await;
+    eprintln!("-- a new tablespace is not replayed into the primary's files");
+    let space = dir.path().join("space");
     ensure_dir(&space, 0o700, &OsUser::resolve(None).expect("an OS user")).expect("mkdir");
     on_primary(&first, &format!("CREATE TABLESPACE s LOCATION '{}'", space.display())).await;
     on_primary(&first, "CREATE TABLE t TABLESPACE s AS SELECT generate_series(1, 1000)").await;
