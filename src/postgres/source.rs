@@ -18,6 +18,7 @@ use crate::auth::credentials::Login;
 use crate::auth::login_fallback::DEFAULT_DATABASE;
 use crate::sql::connection::{APPLICATION_NAME, Connection, Error, Row};
 use crate::sql::session::single_row;
+pub use login::LoginPolicy;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -55,30 +56,34 @@ pub struct ServerState {
 pub struct SourceSession {
     pub address: Address,
     login: Login,
-    requires_tls: bool,
+    policy: LoginPolicy,
     connection: Connection,
 }
 
 impl SourceSession {
     /// Connects to the database `postgres`, with TLS if the server offers it.
-    pub async fn open(address: &Address, login: &Login, requires_tls: bool) -> Result<Self, Error> {
-        Self::open_database(address, login, requires_tls, DEFAULT_DATABASE).await
+    pub async fn open(
+        address: &Address,
+        login: &Login,
+        policy: LoginPolicy,
+    ) -> Result<Self, Error> {
+        Self::open_database(address, login, policy, DEFAULT_DATABASE).await
     }
 
     async fn open_database(
         address: &Address,
         login: &Login,
-        requires_tls: bool,
+        policy: LoginPolicy,
         name: &str,
     ) -> Result<Self, Error> {
         let mut config = Config::new();
         config.dbname(name).options(OPTIONS);
         config.user(login.user()).password(login.password().reveal());
         config.application_name(APPLICATION_NAME);
-        let opening = Box::pin(login::connect(address, config, requires_tls));
+        let opening = Box::pin(login::connect(address, config, policy));
         let opened = tokio::time::timeout(CONNECT_TIMEOUT, opening).await;
         let connection = opened.unwrap_or(Err(Error::Timeout(CONNECT_TIMEOUT)))?;
-        Ok(Self { address: address.clone(), login: login.clone(), requires_tls, connection })
+        Ok(Self { address: address.clone(), login: login.clone(), policy, connection })
     }
 
     pub(crate) async fn query(&self, sql: &str) -> Result<Vec<Row>, Error> {

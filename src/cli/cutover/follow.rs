@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 
 use super::import::{self, CHECKSUM_KEY, Preview};
 use super::patroni::{self, Patroni};
-use super::servers::{LocalMember, Server, Servers};
+use super::servers::{LocalMember, Server, Servers, UNVERIFIED_KEY};
 use super::side::{CutoverSide, parse_address};
 use super::{KIND_KEY, SourceKind, checks, print_result, quorate};
 use crate::CommandContext;
@@ -55,6 +55,9 @@ pub(crate) struct FollowArgs {
     /// Do not wait until the members stream
     #[arg(long)]
     no_wait: bool,
+    /// Accept md5 and trust for the superuser, also in later commands. They do not verify the server
+    #[arg(long)]
+    allow_unverified_login: bool,
     #[command(flatten)]
     consent: Consent,
 }
@@ -76,7 +79,8 @@ pub(crate) async fn run(mut context: CommandContext, args: &FollowArgs) -> Resul
     context.timeout = copy_timeout.min(crate::OPERATION_TIMEOUT);
     crate::operate::clusters::await_cluster(&mut context).await;
     let mut side = CutoverSide::open(&mut context, args.name.as_deref()).await?;
-    let local = LocalMember::load(&args.config, &side)?;
+    let mut local = LocalMember::load(&args.config, &side)?;
+    local.allows_unverified |= args.allow_unverified_login;
     if !args.take_over.is_empty() {
         side.timeout = copy_timeout;
         return take_over(side, &local, args).await;
@@ -156,6 +160,9 @@ impl Setup {
             })?,
         };
         config.manager.insert(KIND_KEY.to_owned(), kind.name().to_owned());
+        if args.allow_unverified_login {
+            config.manager.insert(UNVERIFIED_KEY.to_owned(), String::new());
+        }
         REPLICATION_USER.clone_into(&mut config.user);
         config.uses_repository |= kind == SourceKind::Quorate && side.status.standby.is_some();
         let node = quorate_config::Config::load(&local.file).ok();

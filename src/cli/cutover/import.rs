@@ -19,6 +19,12 @@ pub(super) const CHECKSUM_KEY: &str = "imported";
 
 /// Reads the configuration that a server runs with.
 pub(super) async fn read(local: &LocalMember, server: &Server) -> Result<AdoptableData, Failure> {
+    if server.session.has_write_fence().await? {
+        return Err(Failure::refused(
+            format!("{} still has the write fence of a cutover", server.session.address),
+            "run `hactl cluster demote`, or see docs/reference/following.md#write-fence",
+        ));
+    }
     let mut found = remote::read(&server.session).await?;
     let left_out = found.skipped.clone();
     found.skip_generated_rules(SUPERUSER, REPLICATION_USER, REWIND_USER);

@@ -8,7 +8,7 @@ use super::import::{self, CHECKSUM_KEY};
 use super::manager::Manager;
 use super::patroni::Patroni;
 use super::servers::{LocalMember, Server, Servers};
-use super::side::CutoverSide;
+use super::side::{CutoverSide, parse_address};
 use super::{
     CutoverOptions, SourceKind, checks, command, fence, find_source, print_result, quorate,
 };
@@ -110,6 +110,15 @@ async fn replace_foreign(
     await_members(side, options, common.dry_run).await?;
     if let Some(primary) = servers.primary() {
         check_primary(side, local, primary, options).await?;
+    }
+    let shares_host = |at: &&String| {
+        parse_address(at).is_ok_and(|at| upstream.iter().any(|own| own.host() == at.host()))
+    };
+    if let Some(address) = config.addresses.iter().find(shares_host) {
+        output::note(&format!(
+            "warning: {address} shares its host with a member; do not run CREATE TABLESPACE while \
+             it follows the cluster, because both would write to the same directory"
+        ))?;
     }
     if common.dry_run {
         return Ok(());

@@ -6,15 +6,17 @@ use std::sync::Arc;
 use quorate_config::{Config, MemberConfig, NodeSecrets};
 use quorate_pb::v1;
 use quorate_postgres::auth::credentials::Credentials;
-use quorate_postgres::source::{ServerState, SourceSession, access};
+use quorate_postgres::source::{LoginPolicy, ServerState, SourceSession, access};
 use quorate_postgres::sql::connection;
 
 use super::side::{CutoverSide, parse_address};
 use crate::failure::Failure;
 
 const LOGIN_HINT: &str = "the server must admit the superuser postgres from this host by \
-    scram-sha-256, with the password in superuser_password_file of the [[member]] section; if that is \
-    stored as MD5, set it again with password_encryption = 'scram-sha-256'";
+    scram-sha-256, with the password in superuser_password_file of the [[member]] section; for md5 or \
+    trust, give `hactl cluster follow` --allow-unverified-login";
+/// Key in `SourceConfig.manager` that records `--allow-unverified-login`.
+pub(super) const UNVERIFIED_KEY: &str = "unverified login";
 
 impl From<connection::Error> for Failure {
     fn from(error: connection::Error) -> Self {
@@ -31,6 +33,7 @@ pub(super) struct LocalMember {
     /// Path of the node's file.
     pub file: PathBuf,
     requires_tls: bool,
+    pub allows_unverified: bool,
 }
 
 impl LocalMember {
@@ -50,6 +53,7 @@ impl LocalMember {
             config: member.clone(),
             bootstrap_members: listed.map(ToString::to_string).collect(),
             file: file.to_owned(),
+            allows_unverified: side.config().manager.contains_key(UNVERIFIED_KEY),
             requires_tls: match side.source().config {
                 Some(config) => config.encryption_required,
                 None => spec.is_some_and(|spec| spec.encryption_required),
@@ -58,13 +62,15 @@ impl LocalMember {
     }
 
     pub async fn connect(&self, address: &str) -> Result<Server, Failure> {
+        let policy = match (self.requires_tls, self.allows_unverified) {
+            (true, _) => LoginPolicy::Encrypted,
+            (false, false) => LoginPolicy::Scram,
+            (false, true) => LoginPolicy::Unverified,
+        };
         let failed = |error| Failure::refused(format!("{address}: {error}"), LOGIN_HINT);
-        let session = SourceSession::open(
-            &parse_address(address)?,
-            &self.credentials.superuser,
-            self.requires_tls,
-        )
-        .await;
+        let session =
+            SourceSession::open(&parse_address(address)?, &self.credentials.superuser, policy)
+                .await;
         let session = Arc::new(session.map_err(failed)?);
         Ok(Server { state: session.state().await.map_err(failed)?, session })
     }

@@ -34,6 +34,11 @@ impl SourceSession {
         }
     }
 
+    pub async fn has_write_fence(&self) -> Result<bool, Error> {
+        let content = self.read_file(AUTO_CONF_FILE).await?.unwrap_or_default();
+        Ok(with_fence(&content, false) != content)
+    }
+
     /// Makes a running primary come back from its next shutdown as a standby.
     pub async fn create_standby_signal(&self) -> Result<(), Error> {
         let sql = "COPY (SELECT WHERE false) TO PROGRAM ': >standby.signal && exec sync .'";

@@ -65,8 +65,7 @@ impl SourceSession {
         for row in self.query(DATABASES).await? {
             let database = row.text("datname")?;
             let session =
-                Self::open_database(&self.address, &self.login, self.requires_tls, database)
-                    .await?;
+                Self::open_database(&self.address, &self.login, self.policy, database).await?;
             all.unlogged.extend(session.values(UNLOGGED).await?);
             all.extensions.extend(session.values(EXTENSIONS).await?);
             for row in session.query(LIBRARIES).await? {

@@ -55,13 +55,15 @@ def assert_fenced(host):
 
 
 def assert_needs_scram(host, follow):
-    """Requires that hactl sends pg1 no password by another method, and does not accept a login without one."""
+    """Requires that hactl sends pg1 no password by another method, and needs consent to log in without one."""
     file = Path(f"{ROOT}/pg1{sql('pg1', 'SHOW hba_file')[0]}")
     rules = file.read_text()
     for method in ("password", "trust"):
         file.write_text(f"host all postgres {ADDRESSES[host]}/32 {method}\n{rules}")
         sql("pg1", "SELECT pg_reload_conf()")
         refused(host, f"{follow.strip()} --dry-run", "server did not use")
+        succeeded, output = attempt(host, f"{follow.strip()} --dry-run --allow-unverified-login")
+        assert succeeded == (method == "trust"), output
     file.write_text(rules)
     sql("pg1", "SELECT pg_reload_conf()")
 
