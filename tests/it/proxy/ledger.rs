@@ -43,8 +43,11 @@ fn outcomes_are_known_under_random_faults() {
 
 /// Starts three members, and a fourth node with the only proxy, which no fault hits.
 async fn start_cluster(network: PrivateNetwork, options: Options) -> Cluster {
-    let cluster = vec!["crash_window_ms = 1000".to_owned()];
-    let options = Options { witnesses: 1, max_connections: 100, cluster, ..options };
+    // Every timeline leaves a WAL segment, and `pg_rewind` copies all that are retained.
+    let cluster =
+        vec!["crash_window_ms = 1000\n[cluster.initdb]\nwal_segment_bytes = '1MB'".to_owned()];
+    let parameters = ["wal_keep_size = '32MB'", "wal_recycle = 'off'"].map(String::from).into();
+    let options = Options { witnesses: 1, max_connections: 100, cluster, parameters, ..options };
     let cluster = Cluster::prepare_on("ledger", network, &options);
     let hosts: Vec<String> = cluster.nodes.iter().map(|node| node.host.clone()).collect();
     let text = config::text(3, &hosts, &Options { proxies: true, ..options.clone() }).replace(
