@@ -5,17 +5,17 @@ use quorate_pgwire::protocol::{frontend, target};
 use super::*;
 use crate::pool_fixture::{PoolFixture, value_or_sqlstate};
 
-/// An INSERT into `run` executes its value, so the statement's text does not show what it does. A
-/// trigger that executed the value itself would pin the session.
-const HIDDEN: &str = "CREATE TABLE run (command bytea); CREATE SEQUENCE s; \
-    CREATE FUNCTION append(text) RETURNS void LANGUAGE plpgsql AS $$BEGIN EXECUTE 'SELECT; ' || $1; END$$; \
-    CREATE FUNCTION run() RETURNS trigger LANGUAGE plpgsql AS \
-    $$BEGIN PERFORM append(convert_from(new.command, 'UTF8')); RETURN NULL; END$$; \
+const HIDDEN: &str = "CREATE TABLE run (); CREATE SEQUENCE s; \
+    CREATE FUNCTION run() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'; \
     CREATE TRIGGER run BEFORE INSERT ON run FOR EACH ROW EXECUTE FUNCTION run()";
 
-fn hidden(command: &str) -> String {
-    let hex: String = command.bytes().map(|byte| format!("{byte:02x}")).collect();
-    format!("INSERT INTO run VALUES ('\\x{hex}')")
+/// Returns a statement that runs `command` without showing it. A trigger that took the command
+/// from the row would pin the session, whatever the command does.
+async fn hidden(pooled: &PoolFixture, command: &str) -> &'static str {
+    let function = "CREATE OR REPLACE FUNCTION run() RETURNS trigger LANGUAGE plpgsql";
+    let body = format!("BEGIN EXECUTE $c${command}$c$; RETURN NULL; END");
+    pooled.administer(&format!("{function} AS $f${body}$f$")).await;
+    "INSERT INTO run DEFAULT VALUES"
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -67,7 +67,7 @@ async fn state_set_by_a_trigger_stays_with_its_client() {
     ] {
         // Once the first client stays, and once it leaves.
         for stays in [true, false] {
-            let first = Some(pooled.client(&hidden(command)).await).filter(|_| stays);
+            let first = Some(pooled.client(hidden(&pooled, command).await).await).filter(|_| stays);
             let second = connect_app(pooled.port).await;
             // dblink takes an unknown name for a connection string.
             let unify = |answer: String| match answer.as_str() {
@@ -96,7 +96,7 @@ async fn state_set_by_a_trigger_stays_with_its_client() {
     }
     let mut numbers = Vec::new();
     for _ in 0..2 {
-        drop(pooled.client(&hidden("SELECT setseed(0.5)")).await);
+        drop(pooled.client(hidden(&pooled, "SELECT setseed(0.5)").await).await);
         numbers.push(value_or_sqlstate(&connect_app(pooled.port).await, "SELECT random()").await);
     }
     assert_ne!(numbers[0], numbers[1]);
@@ -117,10 +117,14 @@ async fn a_client_never_gets_its_outdated_state_back() {
     for (change, tenant) in [
         ("SELECT enter('a')", "a"),
         ("SELECT enter('b')", "b"),
-        (&hidden("SET app.tenant = 'c'"), "c"),
+        ("hidden SET app.tenant = 'c'", "c"),
         (&long, "d"),
-        (&hidden("RESET app.tenant"), ""),
+        ("hidden RESET app.tenant", ""),
     ] {
+        let change = match change.strip_prefix("hidden ") {
+            Some(command) => hidden(&pooled, command).await,
+            None => change,
+        };
         client.batch_execute(change).await.expect("set the tenant");
         for kept in [0, 1] {
             // Both connections are taken from it, and it gets each of them in turn.
