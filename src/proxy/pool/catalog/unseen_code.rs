@@ -121,13 +121,15 @@ impl Census {
 
     /// Without a scan in `stored`, the code that `old` has listed is unseen too.
     fn has_unseen_since(&self, old: &Self, stored: Option<&StoredSettings>) -> bool {
-        let had_code = self.code != old.code
+        // Replacing a function twice hides as many entries of `code` as it adds.
+        let has_retired_code = !old.code.rows.is_subset(&self.code.rows);
+        let had_code = (has_retired_code || self.code.has_unseen_since(Some(&old.code)))
             && self.schemas.iter().any(|(id, now)| now.has_unseen_since(old.schemas.get(id)));
         let had_user = self.users.iter().any(|(id, (function, now))| {
             now.has_unseen_since(old.users.get(id).map(|(_, group)| group))
                 && stored.is_none_or(|stored| stored.leaves_state(*function))
         });
-        let has_lost_code = stored.is_none() && !old.code.rows.is_subset(&self.code.rows);
+        let has_lost_code = stored.is_none() && has_retired_code;
         self.database == old.database && (had_code || had_user || has_lost_code)
     }
 }

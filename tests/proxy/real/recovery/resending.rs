@@ -26,6 +26,11 @@ async fn lose_host(failover: Failover, cases: &[(&str, &str, &str)]) -> Failover
     for (client, _, (setup, ..)) in &mut clients {
         client.run(setup).await;
     }
+    failover.link.cut();
+    for (client, _, (_, request, _)) in &mut clients {
+        client.start(request).await;
+    }
+    failover.link.until_swallowed(clients.len()).await;
     // Neither counts as a change of the stored code.
     for sql in [
         "CREATE TEMP TABLE scratch (n int); DROP TABLE scratch",
@@ -35,11 +40,6 @@ async fn lose_host(failover: Failover, cases: &[(&str, &str, &str)]) -> Failover
     }
     flush_wal(&failover.admin).await;
     until_replayed(&failover.old, &failover.new).await;
-    failover.link.cut();
-    for (client, _, (_, request, _)) in &mut clients {
-        client.start(request).await;
-    }
-    failover.link.until_swallowed(clients.len()).await;
     failover.end_epoch();
     failover.promote().await;
     failover.activate();
