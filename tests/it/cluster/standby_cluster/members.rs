@@ -5,8 +5,8 @@ use quorate_postgres::files::ensure_dir;
 use quorate_postgres::process::os_user::OsUser;
 
 use super::{
-    connect_reader, files, on_primary, options, prepare_pair, wait_for_first_member,
-    wait_for_replay, wait_for_result,
+    files, on_primary, options, prepare_pair, wait_for_first_member, wait_for_replay,
+    wait_for_result,
 };
 
 /// Checks that each operation on a member takes effect, or is refused with its own rule.
@@ -14,12 +14,12 @@ async fn assert_operations_work(cluster: &Cluster) {
     let (node, port) = (&cluster.nodes[0], cluster.nodes[0].sql().port);
     wait_for_replay(cluster).await;
     let auto = node.data_dir().join("postgresql.auto.conf");
-    std::fs::write(&auto, "work_mem = 7MB\nmax_files_per_process = 99").expect("write the file");
+    std::fs::write(&auto, "work_mem = 7MB").expect("write the file");
     cluster.must(&["reload", "x"]).await;
     wait_for_result(node, port, "SHOW work_mem", "7MB").await;
+    std::fs::write(&auto, "max_files_per_process = 99").expect("write the file");
     cluster.must(&["restart", "x", "--yes"]).await;
-    let reader = connect_reader(node, port, "postgres").await.expect("a connection");
-    assert_eq!(reader.must("SHOW max_files_per_process").await, "99");
+    wait_for_result(node, port, "SHOW max_files_per_process", "99").await;
     for (command, rule) in [
         (&["reinit", "x"][..], "reinitialise.standby-cluster"),
         (&["restart", "--rolling"], "operation.standby-cluster"),
