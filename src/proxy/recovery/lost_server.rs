@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_pgwire::error_response::error_field;
 use quorate_pgwire::frames::HEADER_BYTES;
 use quorate_pgwire::protocol::{backend, field};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::frontend::startup::StartupMessage;
 use crate::routing::cluster::RouteSnapshot;
@@ -52,15 +52,22 @@ impl LostServer {
         start: &StartupMessage,
     ) -> bool {
         let deadline = Instant::now() + ROUTE_CHANGE_TIMEOUT;
-        // A standby accepts logins during its promotion too.
+        let change =
+            port.cluster.wait_for(deadline, |routes| self.is_changing_role(routes).then_some(()));
         let verdict = async {
-            Some(self.accepts_logins(port, start).await)
-                .filter(|accepts| !accepts || self.epoch.is_some())
+            let accepts = self.accepts_logins(port, start).await;
+            // A standby accepts logins during its promotion too.
+            if accepts && self.epoch.is_none() {
+                sleep_until(deadline).await;
+            }
+            accepts
         };
         tokio::select! {
             biased;
-            change = port.cluster.wait_for(deadline, |routes| self.is_changing_role(routes).then_some(())) => change.is_none(),
-            Some(accepts) = verdict => accepts,
+            Some(()) = change => false,
+            accepts = verdict => accepts,
+            // The routes show the loss of a primary, but not of a standby that was just promoted.
+            () = sleep_until(deadline), if self.epoch.is_some() => true,
         }
     }
 

@@ -18,6 +18,8 @@ struct Link {
     endpoint: ServerEndpoint,
     /// Once cut, the number of established connections on which a request has arrived.
     swallowed: watch::Sender<Option<usize>>,
+    /// Whether new connections get a response.
+    accepts: watch::Sender<bool>,
 }
 
 impl Link {
@@ -28,9 +30,12 @@ impl Link {
         let link = Link {
             endpoint: ServerEndpoint { address, ..server.endpoint() },
             swallowed: swallowed.clone(),
+            accepts: watch::Sender::new(true),
         };
+        let mut accepts = link.accepts.subscribe();
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
+                let _ = accepts.wait_for(|accepts| *accepts).await;
                 tokio::spawn(Link::forward(client, port, swallowed.clone()));
             }
         });

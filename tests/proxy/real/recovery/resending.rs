@@ -275,6 +275,25 @@ async fn deallocated_statements_do_not_return() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_reader_survives_a_standby_that_terminates_it_and_is_then_lost() {
+    let failover = Failover::start(false, "").await;
+    let (proxy, link) = (&failover.proxy, Link::to(&failover.new).await);
+    let routes = |standby| ClusterRoutes {
+        standbys: vec![standby_route(standby)],
+        ..routes_with_primary(1, &failover.link.endpoint)
+    };
+    proxy.set_routes(routes(link.endpoint.clone()));
+    let mut reader = RawClient::after(proxy.ro, "Q SELECT 1").await;
+    link.accepts.send_replace(false);
+    let admin = failover.new.superuser().await;
+    let terminate = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'";
+    admin.batch_execute(terminate).await.expect(terminate);
+    until_backends(&admin, 0, "usename = 'app'").await;
+    proxy.set_routes(routes(failover.new.endpoint()));
+    assert_eq!(reader.run("Q SELECT 1").await, "TDC<I>");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn readers_survive_the_loss_and_the_promotion_of_their_standby() {
     let failover = Failover::start(false, "").await;
     let (proxy, link) = (&failover.proxy, Link::to(&failover.new).await);
