@@ -221,8 +221,11 @@ fn possible_owner_of_the_repositories_is_not_detached() {
     share_repository(&mut bench);
     for (owner, is_allowed) in [(None, false), (Some(""), false), (Some("east"), true)] {
         let mut leader = TestLeader::new();
-        let backups =
-            Some(BackupCoverage { follows: owner.map(str::to_owned), ..Default::default() });
+        let backups = Some(BackupCoverage {
+            follows: owner.map(str::to_owned),
+            looked: bench.wall,
+            ..Default::default()
+        });
         leader.receive("a", MemberReport { backups, ..standby("a", 1, END.lsn.0) });
         let live = LiveStatus {
             state: bench.state(),
