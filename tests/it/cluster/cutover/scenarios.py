@@ -18,16 +18,10 @@ from hosts import ADDRESSES, AS_POSTGRES, ROOT, attempt, run, until
 OLD, NEW = ["pg1", "pg2", "pg3"], ["n1", "n2", "n3"]
 # Debian's layout: the configuration is outside the data directory.
 DATA, CONFIG = "/var/lib/postgresql/data", "/etc/postgresql/main"
-RULES = [
-    "local all all peer",
-    "host all leaver all reject",
-    "host all all 10.0.0.0/24 scram-sha-256",
-]
+RULES = ["local all all peer", "host all leaver all reject", "host all all 10.0.0.0/24 scram-sha-256"]
 SCHEMA = "CREATE ROLE app LOGIN PASSWORD 'secret'; CREATE TABLE ledger (id int PRIMARY KEY); GRANT ALL ON ledger TO app"
 PG_CTL = f"{AS_POSTGRES} pg_ctl -s -D {DATA} -l /var/lib/postgresql/log -o --config-file={CONFIG}/postgresql.conf"
-STOP = (
-    f'ssh pg1 "{AS_POSTGRES} touch {DATA}/standby.signal && {PG_CTL} restart -m fast"'
-)
+STOP = f'ssh pg1 "{AS_POSTGRES} touch {DATA}/standby.signal && {PG_CTL} restart -m fast"'
 PROMOTE = f"ssh pg1 {PG_CTL} promote"
 # A script that runs when a server stops.
 AT_SHUTDOWN = ROOT / "at-shutdown"
@@ -35,26 +29,17 @@ AT_SHUTDOWN = ROOT / "at-shutdown"
 
 def manual(heading):
     """Returns the shell blocks under a heading of the migration page."""
-    section = (
-        Path("docs/migrate.md").read_text().split(f"# {heading}\n")[1].split("\n#")[0]
-    )
-    return [
-        textwrap.dedent(block)
-        for block in re.findall(r"```sh\n(.*?) *```", section, re.DOTALL)
-    ]
+    section = Path("docs/migrate.md").read_text().split(f"# {heading}\n")[1].split("\n#")[0]
+    return [textwrap.dedent(block) for block in re.findall(r"```sh\n(.*?) *```", section, re.DOTALL)]
 
 
 def refused(host, script, *expected):
     succeeded, output = attempt(host, script)
-    assert not succeeded and all(text in output for text in expected), (
-        f"{script}\n{output}"
-    )
+    assert not succeeded and all(text in output for text in expected), f"{script}\n{output}"
 
 
 def primaries(servers):
-    return [
-        host for host in servers if try_sql(host, "SELECT pg_is_in_recovery()") == ["f"]
-    ]
+    return [host for host in servers if try_sql(host, "SELECT pg_is_in_recovery()") == ["f"]]
 
 
 def assert_fenced(host):
@@ -66,16 +51,9 @@ def assert_fenced(host):
     except SqlError as error:
         assert "read-only transaction" in str(error), error
     hosts.start(
-        host,
-        f"psql postgresql://postgres:secret@{ADDRESSES[host]} -c 'BEGIN READ WRITE; CREATE TABLE t (); END'",
+        host, f"psql postgresql://postgres:secret@{ADDRESSES[host]} -c 'BEGIN READ WRITE; CREATE TABLE t (); END'"
     )
-    until(
-        "the commit waits",
-        lambda: sql(
-            host, "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
-        ),
-        30,
-    )
+    until("the commit waits", lambda: sql(host, "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'"), 30)
 
 
 def assert_needs_scram(host, follow):
@@ -86,34 +64,21 @@ def assert_needs_scram(host, follow):
         file.write_text(f"host all postgres {ADDRESSES[host]}/32 {method}\n{rules}")
         sql("pg1", "SELECT pg_reload_conf()")
         refused(host, f"{follow.strip()} --dry-run", "server did not use")
-        succeeded, output = attempt(
-            host, f"{follow.strip()} --dry-run --allow-unverified-login"
-        )
+        succeeded, output = attempt(host, f"{follow.strip()} --dry-run --allow-unverified-login")
         assert succeeded == (method == "trust"), output
     file.write_text(rules)
     sql("pg1", "SELECT pg_reload_conf()")
 
 
 def assert_imported(host):
-    assert sql(
-        host, "SELECT current_setting('work_mem') || current_setting('shop.region')"
-    ) == ["17MBeu"]
-    assert sql(
-        host, "SELECT user_name FROM pg_hba_file_rules WHERE auth_method = 'reject'"
-    ) == ["{leaver}"]
+    assert sql(host, "SELECT current_setting('work_mem') || current_setting('shop.region')") == ["17MBeu"]
+    assert sql(host, "SELECT user_name FROM pg_hba_file_rules WHERE auth_method = 'reject'") == ["{leaver}"]
 
 
 def print_steps(host):
     """Prints the events of the last cutover, in milliseconds from its start."""
-    events = sorted(
-        json.loads(run(host, "hactl history -o json"))["events"],
-        key=lambda event: event["id"],
-    )
-    start = [
-        event
-        for event in events
-        if re.match("cluster (pro|de)motion started", event["text"])
-    ][-1]
+    events = sorted(json.loads(run(host, "hactl history -o json"))["events"], key=lambda event: event["id"])
+    start = [event for event in events if re.match("cluster (pro|de)motion started", event["text"])][-1]
     for event in events[events.index(start) :]:
         print(f"{event['at_unix_ms'] - start['at_unix_ms']:8} {event['text']}")
 
@@ -122,14 +87,10 @@ def round_trips(load, host, promote, demote, count):
     pauses = {promote: [], demote: []}
     for command in [promote, demote] * int(os.environ.get("ROUNDS", count)):
         pauses[command].append(load.measure(lambda line=command: run(host, line)))
-        print(
-            f"{command.split()[2]}: writes paused for {pauses[command][-1]:.2f} s, no client error"
-        )
+        print(f"{command.split()[2]}: writes paused for {pauses[command][-1]:.2f} s, no client error")
         print_steps(host)
     for command, times in pauses.items():
-        print(
-            f"{command.split()[2]}: median {statistics.median(times):.2f} s, longest {max(times):.2f} s"
-        )
+        print(f"{command.split()[2]}: median {statistics.median(times):.2f} s, longest {max(times):.2f} s")
 
 
 def patronictl(arguments):
@@ -149,42 +110,23 @@ def start_patroni(rules_in_dcs, tls, archive=None):
     if tls:
         hosts.shell(f"""cd {ROOT}; openssl req -x509 -nodes -subj /CN=shop -keyout key -out crt 2>/dev/null
             chown postgres key crt""")
-        parameters |= {
-            "ssl": "on",
-            "ssl_cert_file": f"{ROOT}/crt",
-            "ssl_key_file": f"{ROOT}/key",
-        }
+        parameters |= {"ssl": "on", "ssl_cert_file": f"{ROOT}/crt", "ssl_key_file": f"{ROOT}/key"}
     if archive:
         hosts.shell(f"install -d -o postgres {archive}")
         parameters |= {"archive_mode": "on", "archive_command": f"cp %p {archive}/%f"}
     rules = [*RULES, "host replication replicator 10.0.0.0/24 scram-sha-256"]
-    dynamic = {"use_pg_rewind": True, "parameters": parameters} | (
-        {"pg_hba": rules} if rules_in_dcs else {}
-    )
+    dynamic = {"use_pg_rewind": True, "parameters": parameters} | ({"pg_hba": rules} if rules_in_dcs else {})
     for host in OLD:
         api, server = f"{ADDRESSES[host]}:8008", f"{ADDRESSES[host]}:5432"
         config = {
             "scope": "shop",
             "name": host,
-            "restapi": {
-                "listen": api,
-                "connect_address": api,
-                "authentication": {"username": "a", "password": "b"},
-            },
+            "restapi": {"listen": api, "connect_address": api, "authentication": {"username": "a", "password": "b"}},
             "etcd3": {"host": "10.0.0.100:2379"},
             "watchdog": {"mode": "off"},
             "bootstrap": {
-                "initdb": [
-                    "data-checksums",
-                    "no-sync",
-                    {"encoding": "UTF8"},
-                    {"wal-segsize": "1"},
-                ],
-                "dcs": {
-                    "loop_wait": 3,
-                    "synchronous_mode": "quorum",
-                    "postgresql": dynamic,
-                },
+                "initdb": ["data-checksums", "no-sync", {"encoding": "UTF8"}, {"wal-segsize": "1"}],
+                "dcs": {"loop_wait": 3, "synchronous_mode": "quorum", "postgresql": dynamic},
             },
             "postgresql": {
                 "listen": server,
@@ -224,9 +166,7 @@ def kill_at(host, command, text, action=subprocess.Popen.kill):
     is_reached = any(text in line for line in process.stdout)
     action(process)
     print(process.communicate(timeout=400)[0], end="")
-    print(
-        f"{text}: {'reached' if is_reached else 'not reached'}, exit code {process.returncode}"
-    )
+    print(f"{text}: {'reached' if is_reached else 'not reached'}, exit code {process.returncode}")
 
 
 def patroni_same_hosts():
@@ -246,17 +186,9 @@ def patroni_same_hosts():
     round_trips(load, "pg1", promote, demote, 10)
 
     print("-- a restart that overtakes the demotion does not bring back a primary")
-    log, started = (
-        ROOT / "pg1/var/log/patroni.log",
-        "database system is ready to accept connections",
-    )
-    starts, control = (
-        log.read_text().count(started),
-        "patronictl -c /etc/patroni/patroni.yml",
-    )
-    AT_SHUTDOWN.write_text(
-        f"echo held restart; until {control} show-config | grep standby_cluster; do sleep 1; done"
-    )
+    log, started = ROOT / "pg1/var/log/patroni.log", "database system is ready to accept connections"
+    starts, control = log.read_text().count(started), "patronictl -c /etc/patroni/patroni.yml"
+    AT_SHUTDOWN.write_text(f"echo held restart; until {control} show-config | grep standby_cluster; do sleep 1; done")
     restart = hosts.start("pg1", f"{control} restart shop pg1 --force")
     until("the restart has begun", lambda: "held restart" in log.read_text())
     load.measure(lambda: run("pg1", promote))
@@ -265,21 +197,13 @@ def patroni_same_hosts():
     assert log.read_text().count(started) == starts
     load.verify(OLD)
     load.measure(lambda: run("pg1", finish))
-    assert "quorate_fence" not in run(
-        "pg1", "cat /var/lib/quorate/member/*/adopted/postgresql.auto.conf*"
-    )
+    assert "quorate_fence" not in run("pg1", "cat /var/lib/quorate/member/*/adopted/postgresql.auto.conf*")
     load.measure(lambda: run("pg1", "hactl switchover --to pg1 --yes"))
     load.verify(OLD)
     for host in OLD:
         run(host, f"test -e {DATA}/kept-{host}")
         assert_imported(host)
-        assert (
-            sql(
-                host,
-                "SELECT slot_name FROM pg_replication_slots WHERE slot_name !~ '^quorate'",
-            )
-            == []
-        )
+        assert sql(host, "SELECT slot_name FROM pg_replication_slots WHERE slot_name !~ '^quorate'") == []
 
 
 def set_replay(servers, is_paused):
@@ -288,9 +212,7 @@ def set_replay(servers, is_paused):
             sql(host, f"SELECT pg_wal_replay_{'pause' if is_paused else 'resume'}()")
         else:
             # Patroni would resume a paused replay.
-            (pid,) = sql(
-                host, "SELECT pid FROM pg_stat_activity WHERE backend_type = 'startup'"
-            )
+            (pid,) = sql(host, "SELECT pid FROM pg_stat_activity WHERE backend_type = 'startup'")
             os.kill(int(pid), signal.SIGSTOP if is_paused else signal.SIGCONT)
 
 
@@ -299,10 +221,7 @@ def patroni_new_hosts():
     (demote,), (install, finish) = manual("Go back to Patroni"), manual("On new hosts")
     hosts.create(*OLD, *NEW)
     start_patroni(rules_in_dcs=False, tls=False, archive=ROOT / "archive")
-    sql(
-        "pg1",
-        "".join(f"CREATE TABLE t{number} (name varchar(9));" for number in range(1000)),
-    )
+    sql("pg1", "".join(f"CREATE TABLE t{number} (name varchar(9));" for number in range(1000)))
     print(run("pg1", install), run("n1", follow))
     load = Load(["n1", "n2"], OLD + NEW)
     patronictl("switchover --candidate pg2 --force")
@@ -314,27 +233,14 @@ def patroni_new_hosts():
     refused("n1", promote, "Patroni is paused")
     patronictl("resume --wait")
     round_trips(load, "n1", promote, demote, 10)
-    for command, old, new, reason in [
-        (promote, OLD, NEW, "source.lag"),
-        (demote, NEW, OLD, "has not caught up"),
-    ]:
+    for command, old, new, reason in [(promote, OLD, NEW, "source.lag"), (demote, NEW, OLD, "has not caught up")]:
         print(f"-- replay lag on {new} delays the cutover, and not the clients")
         set_replay(new, is_paused=True)
-        sql(
-            *primaries(old),
-            "SELECT pg_logical_emit_message(true, '', repeat('x', 20000000))",
-        )
-        load.measure(
-            lambda line=command, text=reason: refused(
-                "n1", f"{line.strip()} --timeout 15s", text
-            )
-        )
+        sql(*primaries(old), "SELECT pg_logical_emit_message(true, '', repeat('x', 20000000))")
+        load.measure(lambda line=command, text=reason: refused("n1", f"{line.strip()} --timeout 15s", text))
         set_replay(new, is_paused=False)
         load.measure(lambda line=command: run("n1", line))
-    for command, text, side in [
-        (promote, "last WAL record", NEW),
-        (demote, "primary to stop", OLD),
-    ]:
+    for command, text, side in [(promote, "last WAL record", NEW), (demote, "primary to stop", OLD)]:
         kill_at("n1", command, text)
         run("n1", command)
         assert len(primaries(OLD + NEW)) == len(primaries(side)) == 1
@@ -352,19 +258,10 @@ def patroni_new_hosts():
 def start_quorate(nodes, options):
     listed = " ".join(f"--node {host}={ADDRESSES[host]}" for host in nodes)
     run(nodes[0], "(umask 077; echo secret >password)")
-    run(
-        nodes[0],
-        f"hactl init --superuser-password-file password --proxy {listed} {options}",
-    )
-    run(
-        nodes[0],
-        f"sed -i '/^listen_addresses/a failover_priority = 9' quorate-nodes/{nodes[-1]}/hanode.toml",
-    )
+    run(nodes[0], f"hactl init --superuser-password-file password --proxy {listed} {options}")
+    run(nodes[0], f"sed -i '/^listen_addresses/a failover_priority = 9' quorate-nodes/{nodes[-1]}/hanode.toml")
     for host in nodes:
-        run(
-            nodes[0],
-            f"scp quorate-nodes/{host}/* {host}:/etc/quorate/; ssh {host} systemctl enable --now quorate",
-        )
+        run(nodes[0], f"scp quorate-nodes/{host}/* {host}:/etc/quorate/; ssh {host} systemctl enable --now quorate")
 
 
 def start_single_server(nodes, spare_hosts=()):
@@ -373,21 +270,10 @@ def start_single_server(nodes, spare_hosts=()):
         "pg1",
         f"echo secret >password; {AS_POSTGRES} initdb -kN --wal-segsize 1 -A scram-sha-256 --pwfile password {DATA}",
     )
-    settings = [
-        f"hba_file = '{CONFIG}/rules'",
-        "listen_addresses = '*'",
-        "shared_buffers = 16MB",
-        "work_mem = 16MB",
-    ]
-    settings += [
-        "shop.region = eu",
-        "wal_level = logical",
-        "password_encryption = 'scram-sha-256'",
-    ]
+    settings = [f"hba_file = '{CONFIG}/rules'", "listen_addresses = '*'", "shared_buffers = 16MB", "work_mem = 16MB"]
+    settings += ["shop.region = eu", "wal_level = logical", "password_encryption = 'scram-sha-256'"]
     rules = [rule.replace("leaver", "@blocked") for rule in RULES]
-    write_config(
-        "pg1", {"postgresql.conf": settings, "rules": rules, "blocked": ["leaver"]}
-    )
+    write_config("pg1", {"postgresql.conf": settings, "rules": rules, "blocked": ["leaver"]})
     run("pg1", f"{PG_CTL} start")
     sql("pg1", SCHEMA)
     start_quorate(nodes, "--follow --closed")
@@ -420,58 +306,34 @@ def single_server():
     alter_system("RESET synchronous_standby_names")
 
     print("-- a member that cannot run the source's data gets no reads")
-    extensions = sql(
-        "pg1", "SELECT setting || '/extension' FROM pg_config WHERE name = 'SHAREDIR'"
-    )[0]
+    extensions = sql("pg1", "SELECT setting || '/extension' FROM pg_config WHERE name = 'SHAREDIR'")[0]
     run("n1", f"mount -t tmpfs tmpfs {extensions}")
     refused("n1", follow, "extension plpgsql is not installed")
     run("n1", f"umount {extensions}")
-    sql(
-        "pg1",
-        "SELECT pg_create_logical_replication_slot('cdc', 'pgoutput'); CREATE UNLOGGED TABLE cache ()",
-    )
+    sql("pg1", "SELECT pg_create_logical_replication_slot('cdc', 'pgoutput'); CREATE UNLOGGED TABLE cache ()")
     alter_system("SET work_mem = '17MB'")
-    refused(
-        "n1",
-        promote_with(STOP),
-        "slots: cdc",
-        "postgres.public.cache",
-        "changed since their import",
-    )
+    refused("n1", promote_with(STOP), "slots: cdc", "postgres.public.cache", "changed since their import")
     sql("pg1", "SELECT pg_drop_replication_slot('cdc'); DROP TABLE cache")
     assert not reads_from_standby("n1")
     run("n1", "hactl cluster follow")
     until("the member serves reads", lambda: reads_from_standby("n1"))
     load = Load(["n1"], both)
 
-    print(
-        "-- a command that does nothing, a crash, and a command that fails after a clean stop"
-    )
+    print("-- a command that does nothing, a crash, and a command that fails after a clean stop")
     refused("n1", promote_with("true") + " --max-pause 2s")
     assert primaries(both) == ["pg1"]
-    refused(
-        "n1", promote_with(f"ssh pg1 {PG_CTL} stop -m immediate") + " --max-pause 3s"
-    )
+    refused("n1", promote_with(f"ssh pg1 {PG_CTL} stop -m immediate") + " --max-pause 3s")
     assert primaries(["n1"]) == []
     run("pg1", f"{PG_CTL} restart")
     load.await_writes()
-    refused(
-        "n1",
-        promote_with(f"{STOP}; false"),
-        "--stop-command failed",
-        "hactl cluster demote",
-    )
+    refused("n1", promote_with(f"{STOP}; false"), "--stop-command failed", "hactl cluster demote")
     assert primaries(both) == []
     run("n1", demote_with(PROMOTE))
 
     print("-- once the source may be promoted, the cluster may not")
     # Clients stay held for longer than in a switchover.
     count = 'psql -At postgresql://app:secret@10.0.0.1/postgres -c "SELECT count(*) FROM ledger WHERE id < 0"'
-    load.measure(
-        lambda: run(
-            "n1", promote_with(f"n=$({count}); sleep 4; [ $n = $({count}) ]; {STOP}")
-        )
-    )
+    load.measure(lambda: run("n1", promote_with(f"n=$({count}); sleep 4; [ $n = $({count}) ]; {STOP}")))
     assert_imported("n1")
     refused("n1", demote_with("false"), "--promote-command failed")
     refused("n1", promote_with(STOP), "source.stage")
@@ -482,12 +344,7 @@ def single_server():
         refused("n1", promote_with(STOP), "source.permit", f"PID {suspended.pid},")
         suspended.kill()
 
-    kill_at(
-        "n1",
-        demote_with("echo released; sleep 600") + " --revoke-permits",
-        "released",
-        overtake,
-    )
+    kill_at("n1", demote_with("echo released; sleep 600") + " --revoke-permits", "released", overtake)
     load.await_writes()
     assert primaries(both) == ["pg1"]
     load.verify(both)
@@ -496,11 +353,7 @@ def single_server():
     refused("n1", "hactl cluster promote --accept-data-loss", "accepts writes")
     hosts.crash("pg1")
     force = "hactl cluster promote --accept-data-loss"
-    until(
-        "only the permit is in the way",
-        lambda: "source.permit" in attempt("n1", force)[1],
-        30,
-    )
+    until("only the permit is in the way", lambda: "source.permit" in attempt("n1", force)[1], 30)
     run("n1", f"{force} --revoke-permits")
     load.await_writes()
 
@@ -510,17 +363,10 @@ def source_failover():
     start_single_server(members, spare_hosts=["pg2"])
     # Some builds default to /tmp, which the hosts share.
     alter_system("SET unix_socket_directories = '/run/postgresql'")
-    run(
-        "pg1",
-        f"echo host replication postgres 10.0.0.2/32 trust >>{CONFIG}/rules; cp {CONFIG}/* {ROOT}/pg2{CONFIG}",
-    )
+    run("pg1", f"echo host replication postgres 10.0.0.2/32 trust >>{CONFIG}/rules; cp {CONFIG}/* {ROOT}/pg2{CONFIG}")
     AT_SHUTDOWN.touch()
     archive = f"! grep -q stopping postmaster.pid || sh {AT_SHUTDOWN}"
-    for setting in (
-        "wal_keep_size = '64MB'",
-        "archive_mode = on",
-        f"archive_command = '{archive}'",
-    ):
+    for setting in ("wal_keep_size = '64MB'", "archive_mode = on", f"archive_command = '{archive}'"):
         alter_system(f"SET {setting}")
     run("pg1", f"{PG_CTL} restart")
     run(
@@ -534,15 +380,10 @@ def source_failover():
 
     def await_rows(servers, rows):
         until(
-            f"{servers} have {rows}",
-            lambda: all(
-                try_sql(host, "TABLE ledger ORDER BY 1") == rows for host in servers
-            ),
+            f"{servers} have {rows}", lambda: all(try_sql(host, "TABLE ledger ORDER BY 1") == rows for host in servers)
         )
 
-    print(
-        "-- members keep WAL that only one of two primaries has, and are rewound once that one is gone"
-    )
+    print("-- members keep WAL that only one of two primaries has, and are rewound once that one is gone")
     run("pg2", f"{PG_CTL} promote")
     sql("pg2", "CHECKPOINT")
     await_status("primaries at the same time")
@@ -552,35 +393,19 @@ def source_failover():
     await_rows(members, [])
     Connection("n1", 6432, "app").query("INSERT INTO ledger VALUES (2)")
     await_rows(members, ["2"])
-    until(
-        "both members were rewound",
-        lambda: run("n1", "hactl history").count("rewound with pg_rewind") == 2,
-    )
+    until("both members were rewound", lambda: run("n1", "hactl history").count("rewound with pg_rewind") == 2)
     until("a member serves reads", lambda: reads_from_standby("n1"))
 
-    print(
-        "-- the source follows the promoted cluster, and its promotion raises an alarm"
-    )
+    print("-- the source follows the promoted cluster, and its promotion raises an alarm")
     run("n1", "hactl cluster follow --from 10.0.0.2")
     run("n1", promote_with(STOP.replace("pg1", "pg2")))
     (primary,) = primaries(members)
     sql(primary, "INSERT INTO ledger VALUES (3)")
     await_rows(["pg2", *members], ["2", "3"])
-    assert sql(
-        primary,
-        "SELECT active FROM pg_replication_slots WHERE slot_name = 'quorate_source'",
-    ) == ["t"]
-    until(
-        "the members' slots are dropped",
-        lambda: sql("pg2", "TABLE pg_replication_slots") == [],
-    )
-    archive_slot = (
-        "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'quorate__archive'"
-    )
-    until(
-        "the primary retains WAL for the archive",
-        lambda: sql(primary, archive_slot) == ["1"],
-    )
+    assert sql(primary, "SELECT active FROM pg_replication_slots WHERE slot_name = 'quorate_source'") == ["t"]
+    until("the members' slots are dropped", lambda: sql("pg2", "TABLE pg_replication_slots") == [])
+    archive_slot = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'quorate__archive'"
+    until("the primary retains WAL for the archive", lambda: sql(primary, archive_slot) == ["1"])
     demote = demote_with(PROMOTE.replace("pg1", "pg2"))
     AT_SHUTDOWN.write_text("false")
     refused("n1", demote, "the demotion was aborted")
@@ -590,11 +415,7 @@ def source_failover():
     until("the primary is back", lambda: attempt("n1", f"{demote} --dry-run")[0])
     run("n1", demote)
     AT_SHUTDOWN.write_text("")
-    until(
-        "a follower retains no WAL for the archive",
-        lambda: try_sql(primary, archive_slot) == ["0"],
-        seconds=60,
-    )
+    until("a follower retains no WAL for the archive", lambda: try_sql(primary, archive_slot) == ["0"], seconds=60)
     run("n1", promote_with(STOP.replace("pg1", "pg2")))
     run("pg2", f"{PG_CTL} promote")
     await_status("source-writable")
@@ -609,8 +430,7 @@ def quorate_source():
     refused("n1", "hactl cluster follow --from 10.0.0.1", "use --source-config")
     (ROOT / "east.toml").write_text('endpoints = ["10.0.0.1:7400"]')
     follow, promote, demote = (
-        f"hactl cluster {verb} --source-config {ROOT}/east.toml"
-        for verb in ("follow", "promote", "demote")
+        f"hactl cluster {verb} --source-config {ROOT}/east.toml" for verb in ("follow", "promote", "demote")
     )
     print(run("n1", follow))
     load = Load(["pg1", "n1"], ["pg1", "n1"])
@@ -653,7 +473,8 @@ def kill_at_each_step(choose_victim):
         kill_at("n1", command + limits, text, kill)
         assert len(primaries(servers)) <= 1
         if victim == "pg1":
-            run("pg1", f"{PG_CTL} status >/dev/null || {PG_CTL} start")
+            # Killed processes may not have released the shared memory yet.
+            until("the source runs", lambda: attempt("pg1", f"{PG_CTL} status || {PG_CTL} start")[0])
         elif victim:
             run(victim, "systemctl enable --now quorate")
         if (victim, text) == ("pg1", "clients held"):
@@ -663,11 +484,7 @@ def kill_at_each_step(choose_victim):
         run("n1", promote_with(STOP) if is_promotion else demote_with(PROMOTE))
         load.await_writes()
         load.verify(servers)
-        assert (
-            len(primaries(servers))
-            == len(primaries(NEW if is_promotion else ["pg1"]))
-            == 1
-        )
+        assert len(primaries(servers)) == len(primaries(NEW if is_promotion else ["pg1"])) == 1
 
 
 def kill_hactl():
@@ -703,14 +520,10 @@ def main():
     if "TEST_HANODE" not in os.environ:
         path = f"{ROOT}/bin:{bin_dir}:{os.environ['PATH']}"
         if scenario.startswith("patroni"):
-            peers = subprocess.check_output(
-                ["scripts/get-ha-systems.sh"], text=True
-            ).strip()
+            peers = subprocess.check_output(["scripts/get-ha-systems.sh"], text=True).strip()
             path += f":{peers}/usr/bin:{peers}/patroni/bin"
         environment = {"PATH": path, "TEST_HANODE": hanode, "TEST_HACTL": hactl}
-        environment |= {
-            name: value for name, value in os.environ.items() if name == "ROUNDS"
-        }
+        environment |= {name: value for name, value in os.environ.items() if name == "ROUNDS"}
         # The namespaces end every process and discard every file. The shell reaps orphans.
         isolate = [
             "timeout",
@@ -725,28 +538,12 @@ def main():
             "--mount-proc",
         ]
         os.execvpe(
-            "timeout",
-            [
-                *isolate,
-                "bash",
-                "-c",
-                '"$@"; exit',
-                "-",
-                sys.executable,
-                "-Bu",
-                *sys.argv,
-            ],
-            environment,
+            "timeout", [*isolate, "bash", "-c", '"$@"; exit', "-", sys.executable, "-Bu", *sys.argv], environment
         )
     try:
         globals()[scenario]()
     except Exception:
-        print(
-            attempt(
-                "n1" if (ROOT / "n1").exists() else "pg1",
-                "hactl status || :; hactl history",
-            )[1]
-        )
+        print(attempt("n1" if (ROOT / "n1").exists() else "pg1", "hactl status || :; hactl history")[1])
         hosts.print_logs()
         raise
 
