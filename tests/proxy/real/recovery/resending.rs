@@ -145,6 +145,8 @@ async fn a_read_that_may_write_is_not_resent() {
                 client.run(script).await;
             }
         }
+        // Otherwise a delayed inspection could be lost in place of the read.
+        failover.capture().await;
         failover.admin.batch_execute(after_login).await.expect(after_login);
         // The proxy cannot tell a lost request from a lost reply.
         failover.link.cut();
