@@ -189,7 +189,10 @@ def patroni_same_hosts():
     log, started = ROOT / "pg1/var/log/patroni.log", "database system is ready to accept connections"
     starts, control = log.read_text().count(started), "patronictl -c /etc/patroni/patroni.yml"
     AT_SHUTDOWN.write_text(f"echo held restart; until {control} show-config | grep standby_cluster; do sleep 1; done")
-    restart = hosts.start("pg1", f"{control} restart shop pg1 --force")
+    # Patroni refuses a restart until it has finished the last promotion.
+    restart = hosts.start(
+        "pg1", f"until grep -q 'held restart' {log}; do {control} restart shop pg1 --force || :; done"
+    )
     until("the restart has begun", lambda: "held restart" in log.read_text())
     load.measure(lambda: run("pg1", promote))
     restart.wait(timeout=180)
