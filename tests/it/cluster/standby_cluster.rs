@@ -133,6 +133,12 @@ async fn export_key(cluster: &Cluster, file: &Path) {
     write_file(file, &printed, 0o600);
 }
 
+/// Takes the first base backup, which a primary would leave to a standby for a minute.
+async fn back_up(cluster: &Cluster) {
+    let config = cluster.nodes[0].config();
+    cluster.must(&["backup", "now", "--fast", "--config", config.to_str().expect("UTF-8")]).await;
+}
+
 async fn rows(cluster: &Cluster) -> BTreeSet<i64> {
     let conn = cluster.superuser(cluster.primary().await.index).await;
     let rows = conn.must("SELECT string_agg(id::text, ' ') FROM q_rows").await;
@@ -156,6 +162,7 @@ pub(super) async fn prepare_pair(
     first.nodes.iter().chain(&second.nodes).for_each(|node| node.install(program.clone()));
     first.bring_up(&one).await;
     export_key(&first, &key).await;
+    back_up(&first).await;
     (first, second)
 }
 
@@ -507,6 +514,9 @@ async fn start_streaming_pair(dir: &Path, nodes: usize, given: &str) -> (Cluster
     on_primary(&first, &format!("CREATE ROLE centre LOGIN REPLICATION PASSWORD $${PASSWORD}$$"))
         .await;
     export_key(&first, &key).await;
+    if nodes == 1 {
+        back_up(&first).await;
+    }
     write_file(&password, given, 0o600);
     let from: Vec<_> =
         first.nodes.iter().map(|node| format!("{}:{}", node.host, node.sql().port)).collect();
