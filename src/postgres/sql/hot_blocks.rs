@@ -17,8 +17,12 @@ SET LOCAL statement_timeout = 100; SELECT sum(pg_database_size(oid)) AS bytes FR
 /// A temporary function calls the library of `pg_buffercache`, so the extension need not be created.
 /// The replica role keeps event triggers from firing. Once committed, the cursor holds neither a lock
 /// nor a snapshot.
+///
+/// The temporary schema is committed first. If it were rolled back along with the function, proxies
+/// would suspect dropped code and terminate their sessions.
 const DECLARE_SQL: &str = "\
 SET session_replication_role = replica;
+BEGIN; SET LOCAL search_path = pg_temp; SELECT WHERE current_schema() IS NULL; COMMIT;
 BEGIN;
 CREATE FUNCTION pg_temp.buffers() RETURNS SETOF record
  LANGUAGE c AS '$libdir/pg_buffercache', 'pg_buffercache_pages';

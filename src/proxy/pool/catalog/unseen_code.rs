@@ -35,12 +35,14 @@ const ENTRIES: &str = "pg_stat_get_xact_tuples_returned(2673) \
     + pg_stat_get_xact_tuples_returned(2674) + pg_stat_get_xact_tuples_returned(2685)";
 /// The dependencies of functions, rules and policies.
 const OF_CODE: &str = "pg_depend WHERE classid IN (1255, 2618, 3256) AND objid >= 16384";
+/// Includes temporary schemas, which the first temporary object of a backend creates.
+const CREATED_SCHEMAS: &str = "pg_namespace WHERE oid >= 16384";
 const SCHEMAS: &str = "pg_namespace WHERE nspname !~ '^pg_'";
 
 /// Query for figures that change with the census, and cost less. A standby returns no row.
 fn totals_query() -> String {
     format!(
-        "SELECT {ENTRIES}, (SELECT count(*) FROM {OF_CODE}) \
+        "SELECT {ENTRIES}, (SELECT count(*) FROM {OF_CODE}) + (SELECT count(*) FROM {CREATED_SCHEMAS}) \
            + (SELECT count(*) FROM pg_depend WHERE refclassid = 1255 AND refobjid >= 16384) \
            + (SELECT count(*) FROM pg_depend WHERE refclassid = 2615 AND refobjid = ANY (ids)), {ENTRIES} \
          FROM (SELECT array_agg(oid) FROM {SCHEMAS}) schemas(ids) WHERE NOT pg_is_in_recovery()"
@@ -61,7 +63,7 @@ fn census_query() -> String {
          UNION ALL SELECT 'database', oid, left(current_setting('server_version_num'), 2), 0, '', 0 \
            FROM pg_database WHERE datname = current_database()",
         group(OF_CODE),
-        group("pg_namespace WHERE oid >= 16384"),
+        group(CREATED_SCHEMAS),
         group("pg_depend WHERE refclassid = 2615 AND refobjid = pg_namespace.oid"),
         group("pg_depend WHERE refclassid = 1255 AND refobjid = id"),
     )
