@@ -97,7 +97,7 @@ impl StartupSettings {
         self.detached().chain(application).chain(names)
     }
 
-    /// The same, limited to those on which results depend.
+    /// Returns the detached settings on which results depend.
     pub(super) fn detached(&self) -> impl Iterator<Item = (&str, &str)> {
         self.detached.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
