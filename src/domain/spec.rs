@@ -32,7 +32,7 @@ pub use settings::{
     FORMERLY_CONFIGURABLE, MANAGED_SETTINGS, ManagedSetting, former_reason, former_value,
     is_setting_name, managed_setting,
 };
-pub use stored::{MergeDestination, MergedSpec, STORED_SPEC_FILE, StoredSpec};
+pub use stored::{CollationVersions, MergeDestination, MergedSpec, STORED_SPEC_FILE, StoredSpec};
 pub use validation::{
     ConfigProblem, KILL_MARGIN_MS_MIN, change_problem, fatal_problem, validate_entries,
     validate_spec,

@@ -8,6 +8,8 @@ use std::time::Duration;
 use quorate_client::Client;
 use quorate_domain::state::ClusterSpec;
 use quorate_pb::v1;
+use quorate_postgres::sql::collations::library_versions;
+use quorate_postgres::sql::session::SqlSession;
 use quorate_types::{Epoch, backoff};
 use tokio::time::sleep;
 use tracing::{info, warn};
@@ -89,7 +91,11 @@ async fn store(
     let repository =
         OpenRepository::open_existing(member, &cluster.system_id, repositories).await?;
     let current = CurrentSpec::fetch(client, &member.cluster).await?;
-    let stored = current.to_stored(&member.control_plane, initial);
+    let mut stored = current.to_stored(&member.control_plane, initial);
+    // A server that does not answer must not delay a removed access rule.
+    let versions = library_versions(&mut SqlSession::new(member.server.clone(), REQUEST_TIMEOUT))
+        .await
+        .map(|versions| stored.collation_versions = versions);
     if configuration::store(
         &repository.repositories,
         &repository.cipher,
@@ -104,5 +110,5 @@ async fn store(
             "cluster configuration backed up"
         );
     }
-    Ok(())
+    versions.map_err(Error::Collations)
 }

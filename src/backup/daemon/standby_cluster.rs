@@ -3,6 +3,7 @@
 //! The agent runs the server, as this module's `ReplayPlan` says. Before each start, the data is
 //! compared with the repositories, and restored or upgraded if necessary.
 
+mod collations;
 mod monitor;
 mod role;
 mod upgrade;

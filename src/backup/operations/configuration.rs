@@ -34,6 +34,8 @@ pub enum Error {
     /// A parameter cannot be written to a file.
     #[error("the stored cluster configuration is invalid: {0}")]
     Parameter(#[from] conf::Error),
+    #[error("could not read the primary's collation versions: {0}")]
+    Collations(quorate_postgres::sql::connection::Error),
     /// A file could not be written.
     #[error(transparent)]
     File(#[from] files::Error),
@@ -88,6 +90,7 @@ impl CurrentSpec {
             revision: self.revision,
             spec: self.spec.clone(),
             initial: initial.cloned(),
+            collation_versions: Default::default(),
         }
     }
 }

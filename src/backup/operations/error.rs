@@ -104,6 +104,8 @@ pub enum Refusal {
     TooFewStandbys { needed: usize, standbys: usize },
     #[error("member {member} cannot become the primary: {reason}")]
     RehearsalFailed { member: String, reason: String },
+    #[error("{0}")]
+    CollationMismatch(String),
     #[error("cluster {cluster} was promoted in control plane {owner} in the meantime")]
     PromotedElsewhere { cluster: String, owner: String },
     #[error("cluster {cluster} is being promoted in another data center at the same time")]
@@ -186,6 +188,10 @@ impl Refusal {
             }
             Self::TooFewStandbys { .. } => {
                 "start the other members, or lower it with `hactl config set write_quorum_min=0`"
+            }
+            Self::CollationMismatch(_) => {
+                "promote the other data center again with the token; or replace --token with \
+                 --accept-data-loss, and run REINDEX DATABASE before clients connect"
             }
             Self::RehearsalFailed { .. } => {
                 "fix the cause, or override a parameter with --set NAME=VALUE, and promote again"

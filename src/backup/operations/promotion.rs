@@ -11,11 +11,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use quorate_domain::spec::CollationVersions;
 use quorate_domain::state::ClusterSpec;
 use quorate_host::fs::File;
 use quorate_postgres::data_dir::replay_plan::{ReplayFiles, ReplayLock};
-use quorate_postgres::sql::connection;
 use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::sql::{collations, connection};
 use quorate_postgres::tools::controldata;
 use quorate_types::Lsn;
 use tokio::time::{Instant, sleep};
@@ -114,10 +115,22 @@ pub struct PromotionRehearsal<'a> {
     /// The LSN that replay must reach before the promotion: the end of the demoted cluster's WAL,
     /// if its demotion token was given.
     pub required: Lsn,
+    /// The collation libraries of the last primary.
+    pub collation_versions: CollationVersions,
+}
+
+/// The result of one test start.
+enum TestStart {
+    /// Replay has paused at this LSN.
+    Paused(Lsn),
+    Complete {
+        collation_problem: Option<String>,
+    },
 }
 
 impl PromotionRehearsal<'_> {
-    /// Replays all WAL, and stops the server again.
+    /// Replays all WAL, and stops the server again. Returns why the data's indexes may not match this
+    /// host's collations, if so.
     ///
     /// # Errors
     /// PostgreSQL does not start with these settings, or does not reach the end.
@@ -126,7 +139,7 @@ impl PromotionRehearsal<'_> {
         job: &RecoveryJob<'_>,
         repository: &OpenRepository,
         recovery: &RecoveryProgress,
-    ) -> Result<(), Error> {
+    ) -> Result<Option<String>, Error> {
         let (member, state_dir) = (self.member, self.state_dir);
         let server = RehearsalSettings { member, state_dir, user: job.user };
         let required =
@@ -137,35 +150,52 @@ impl PromotionRehearsal<'_> {
                 server.adjust_options(spool, self.spec, &floor, options);
                 server.write_files(spool, self.spec)
             };
-            let watch = |spool: PathBuf| -> BoxFuture<'_, Result<Option<Lsn>, Error>> {
-                Box::pin(self.wait_for_end_of_wal(
-                    SqlSession::new(server.target(spool), QUERY_TIMEOUT),
-                    recovery,
-                ))
+            let watch = |spool: PathBuf| -> BoxFuture<'_, Result<TestStart, Error>> {
+                Box::pin(
+                    self.examine(SqlSession::new(server.target(spool), QUERY_TIMEOUT), recovery),
+                )
             };
             let outcome =
                 recover::run_standby(job, repository, recovery, &floor, &adjust, watch).await;
             // If the WAL needs higher limits, the server pauses (version 13 exits) and the control
             // file has them.
-            if matches!(outcome, Ok(Ok(None))) || !raise_limits(&mut floor, &required().await?) {
+            if matches!(outcome, Ok(Ok(TestStart::Complete { .. })))
+                || !raise_limits(&mut floor, &required().await?)
+            {
                 return match outcome?? {
-                    None => Ok(()),
-                    Some(paused) => Err(self.incomplete(paused, "replay is paused".to_owned())),
+                    TestStart::Complete { collation_problem } => Ok(collation_problem),
+                    TestStart::Paused(paused) => {
+                        Err(self.incomplete(paused, "replay is paused".to_owned()))
+                    }
                 };
             }
         }
     }
 
+    async fn examine(
+        &self,
+        mut session: SqlSession,
+        recovery: &RecoveryProgress,
+    ) -> Result<TestStart, Error> {
+        if let Some(paused) = self.wait_for_end_of_wal(&mut session, recovery).await? {
+            return Ok(TestStart::Paused(paused));
+        }
+        let found = collations::standby_mismatch(&mut session, &self.collation_versions).await;
+        let collation_problem =
+            found.unwrap_or_else(|error| Some(format!("could not check the collations: {error}")));
+        Ok(TestStart::Complete { collation_problem })
+    }
+
     /// Waits until the standby has replayed all WAL. Returns the replay LSN if it pauses earlier.
     async fn wait_for_end_of_wal(
         &self,
-        mut session: SqlSession,
+        session: &mut SqlSession,
         recovery: &RecoveryProgress,
     ) -> Result<Option<Lsn>, Error> {
         let mut progress = ReplayProgress::new(Instant::now());
         let mut fetched = (0, Instant::now());
         loop {
-            match ReplaySample::take(&mut session).await {
+            match ReplaySample::take(session).await {
                 Ok(sample) if sample.paused => return Ok(Some(sample.replayed)),
                 Ok(sample) => _ = progress.record(&sample, Instant::now()),
                 // SQLSTATE classes 57 (operator intervention) and 40 (transaction rollback) include
@@ -187,7 +217,7 @@ impl PromotionRehearsal<'_> {
                 fetched = (files, Instant::now());
             }
             let is_waiting = progress.is_exhausted_for(END_OF_WAL_TIMEOUT, Instant::now())
-                && ReplaySample::take(&mut session)
+                && ReplaySample::take(session)
                     .await
                     .is_ok_and(|now| now.waits_for_wal && now.replayed == replayed);
             if is_waiting && fetched.1.elapsed() >= END_OF_WAL_TIMEOUT {

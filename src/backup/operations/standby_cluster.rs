@@ -378,7 +378,15 @@ async fn run_preflight(
     }
     configuration.submit(client, &local.cluster, true).await?;
     let required = options.token.map_or(Lsn(0), |token| token.end);
-    preflight::rehearse(local, configuration, &archived, required, reporter).await?;
+    if let Some(problem) =
+        preflight::rehearse(local, configuration, &archived, required, reporter).await?
+    {
+        if !options.accept_data_loss {
+            return Err(Refusal::CollationMismatch(problem).into());
+        }
+        context
+            .note(&format!("warning: {problem}; run REINDEX DATABASE before clients connect"))?;
+    }
     let (repositories, own) =
         (&local.repository.repositories, local.owner(&local.node.control_plane));
     if repositories.owner().await.map_err(failed)?.as_ref() == Some(&own)

@@ -64,7 +64,7 @@ pub async fn newest(repositories: &Repositories, cipher: &Cipher) -> Result<Newe
 }
 
 /// Stores a new version of the cluster configuration unless the current one has the same content.
-/// Returns whether it wrote one.
+/// Returns whether it wrote one. Unknown collation versions keep their stored values.
 ///
 /// # Errors
 /// The repositories do not respond or reject the write.
@@ -77,10 +77,17 @@ pub async fn store(
     // If only an unreachable repository has the current version, writing it once more does no harm.
     let NewestVersion { stored, damaged } =
         newest(&repositories.skip_unreachable(), cipher).await?;
-    if damaged.is_empty()
-        && stored.is_some_and(|old| old.spec == new.spec && old.initial == new.initial)
-    {
-        return Ok(false);
+    let new = &mut new.clone();
+    if let Some(old) = stored {
+        if new.collation_versions.is_empty() {
+            new.collation_versions.clone_from(&old.collation_versions);
+        }
+        let is_same = old.spec == new.spec
+            && old.initial == new.initial
+            && old.collation_versions == new.collation_versions;
+        if is_same && damaged.is_empty() {
+            return Ok(false);
+        }
     }
     let name = format!("{FOLDER}/{:08X}-{:016X}-{:016X}", epoch.0, new.revision, new.saved_at.0);
     let content = serde_json::to_vec(new).map_err(|error| Error::Refused(error.to_string()))?;
@@ -98,7 +105,14 @@ mod tests {
         let mut spec = ClusterSpec::new(Vec::new());
         spec.parameters.insert("work_mem".to_owned(), work_mem.to_owned());
         let (saved_at, control_plane) = (WallMillis(at), "north".to_owned());
-        StoredSpec { saved_at, control_plane, revision, spec, initial: None }
+        StoredSpec {
+            saved_at,
+            control_plane,
+            revision,
+            spec,
+            initial: None,
+            collation_versions: Default::default(),
+        }
     }
 
     #[tokio::test]

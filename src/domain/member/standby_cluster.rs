@@ -29,7 +29,7 @@ pub struct StandbyClusterMember {
     pub lag_ms: u64,
     /// Whether the standby cluster member streams WAL from the primary.
     pub streaming: bool,
-    /// Whether clients can connect at the member's address.
+    /// Whether clients can connect at the member's address, and its collations match the primary's.
     pub serves_reads: bool,
     /// The `pg_hba.conf` rules that the member applies to clients, reported for use by proxies.
     pub hba: Vec<String>,

@@ -6,6 +6,8 @@
 //! the original one gives way to the stored value, and a value that differs was chosen for the new
 //! nodes and stays.
 
+use std::collections::BTreeMap;
+
 use quorate_types::WallMillis;
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +17,9 @@ use crate::state::feature_level::FeatureLevel;
 /// The file in a restored data directory that passes a [`StoredSpec`] (the backed-up cluster
 /// configuration) to the cluster that takes the data over.
 pub const STORED_SPEC_FILE: &str = "quorate.cluster.json";
+
+/// The versions of a host's collation libraries, by `pg_collation.collprovider`.
+pub type CollationVersions = BTreeMap<String, String>;
 
 /// One version of a cluster's configuration, as stored in a backup repository.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -29,6 +34,9 @@ pub struct StoredSpec {
     /// configuration, if it had one.
     #[serde(default)]
     pub initial: Option<ClusterSpec>,
+    /// The collation libraries of the primary's host; empty if unknown.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub collation_versions: CollationVersions,
 }
 
 /// The control plane that takes over a cluster's data, and into whose cluster configuration the one
@@ -261,7 +269,14 @@ mod tests {
         let (name, password_file) = ("app".to_owned(), Some("/etc/app".to_owned()));
         spec.roles.push(RoleSpec { name, login: true, in_roles: Vec::new(), password_file });
         let (saved_at, control_plane) = (WallMillis(1), "old".to_owned());
-        StoredSpec { saved_at, control_plane, revision: 5, spec, initial: Some(initial) }
+        StoredSpec {
+            saved_at,
+            control_plane,
+            revision: 5,
+            spec,
+            initial: Some(initial),
+            collation_versions: BTreeMap::new(),
+        }
     }
 
     fn merge(spec: &ClusterSpec, ran_before: bool) -> MergedSpec {

@@ -19,9 +19,9 @@ use quorate_postgres::process::os_user;
 use quorate_postgres::process::replaced_binaries::{
     self, FileFingerprint, WAL_RECEIVER_LIBRARY, is_server_executable,
 };
-use quorate_postgres::sql::connection;
 use quorate_postgres::sql::readiness::{self, Library, WRITE_CHECK_FILE, persistent_error};
 use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::sql::{collations, connection};
 use quorate_types::lock::MutexExt;
 
 use crate::error::{self, Result};
@@ -187,7 +187,7 @@ impl PgDatabase {
     async fn database_defect(&self, name: &str) -> Defect {
         let mut session = SqlSession::new(self.target().with_database(name), STATEMENT_TIMEOUT);
         let major = self.binaries.major();
-        if let Some(defect) = readiness::collation_mismatch(&mut session, major).await? {
+        if let Some(defect) = collations::recorded_mismatch(&mut session, major).await? {
             return Ok(Some(defect));
         }
         for library in readiness::libraries(&mut session).await? {

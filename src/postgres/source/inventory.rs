@@ -8,6 +8,7 @@ use super::SourceSession;
 use crate::config::libraries;
 use crate::process::binaries::Binaries;
 use crate::process::os_user::{Command, OsUser};
+use crate::sql::collations::Collation;
 use crate::sql::connection::Error;
 use crate::sql::readiness::{DATABASES, LIBRARIES};
 
@@ -22,21 +23,6 @@ SELECT current_database() || '.' || oid::regclass AS value FROM pg_class c
 WHERE relpersistence = 'u' AND (relkind = 'r' OR relkind = 'S' AND NOT EXISTS (SELECT
  FROM pg_depend d JOIN pg_class t ON t.oid = refobjid WHERE objid = c.oid AND t.relpersistence = 'u'))
 ORDER BY 1";
-
-const COLLATIONS: &str = "\
-SELECT collname AS name, collprovider = 'c' AS is_libc, pg_collation_actual_version(oid) AS version
-FROM pg_collation WHERE collprovider <> 'd' AND oid IN
- (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_collation'::regclass)";
-
-const DEFAULT_COLLATION: &str = "\
-SELECT 'default', datlocprovider = 'c', pg_database_collation_actual_version(oid)
-FROM pg_database WHERE datname = current_database()";
-
-/// Before PostgreSQL 15, only named collations have a version. It is the same for all of libc.
-const DEFAULT_COLLATION_BEFORE_15: &str = "\
-SELECT 'default', true, (SELECT max(pg_collation_actual_version(oid)) FROM pg_collation
- WHERE collprovider = 'c')
-FROM pg_database WHERE datname = current_database() AND datcollate !~ '^(C|POSIX|C[.].*)$'";
 
 const EXTENSIONS: &str =
     "SELECT extname AS value FROM pg_extension JOIN pg_available_extensions() ON name = extname";
@@ -60,8 +46,7 @@ impl SourceSession {
     pub async fn inventory(&self) -> Result<Inventory, Error> {
         let logical_slots = self.values(LOGICAL_SLOTS).await?;
         let mut all = Inventory { logical_slots, ..Inventory::default() };
-        let has_default = self.state().await?.major >= 15;
-        let default = if has_default { DEFAULT_COLLATION } else { DEFAULT_COLLATION_BEFORE_15 };
+        let collations = Collation::query(self.state().await?.major);
         for row in self.query(DATABASES).await? {
             let database = row.text("datname")?;
             let session =
@@ -71,10 +56,10 @@ impl SourceSession {
             for row in session.query(LIBRARIES).await? {
                 all.libraries.insert((row.parse("probin")?, row.parse("path")?));
             }
-            for row in session.query(&format!("{COLLATIONS} UNION ALL {default}")).await? {
-                let name = format!("collation \"{}\" of database {database}", row.text("name")?);
-                let version = row.optional("version")?.unwrap_or_default().to_owned();
-                all.collations.insert(name, (version, row.flag("is_libc")?));
+            for row in session.query(&collations).await? {
+                let Collation { name, provider, actual, .. } = Collation::from_row(&row)?;
+                let version = (actual.unwrap_or_default(), provider == "c");
+                all.collations.insert(format!("{name} of database {database}"), version);
             }
         }
         Ok(all)

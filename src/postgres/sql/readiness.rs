@@ -39,18 +39,6 @@ SELECT datname FROM pg_database
 WHERE datallowconn AND datconnlimit <> -2 AND pg_encoding_to_char(encoding) <> 'MULE_INTERNAL'
  AND (getdatabaseencoding() IN ('UTF8', 'SQL_ASCII') OR datname ~ '^[ -~]*$')";
 
-const DEFAULT_COLLATION: &str = "\
-SELECT datcollversion AS recorded, pg_database_collation_actual_version(oid) AS actual
-FROM pg_database WHERE datname = current_database() AND datcollversion IS NOT NULL";
-
-/// Query for the recorded and actual versions of the collations that an object depends on. The
-/// hundreds of others that `initdb` imports do not matter.
-const USED_COLLATIONS: &str = "\
-SELECT collname, collversion AS recorded, pg_collation_actual_version(oid) AS actual
-FROM pg_collation WHERE collprovider <> 'd' AND oid IN
- (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_collation'::regclass)
-ORDER BY oid";
-
 const EXTENSIONS: &str = "\
 SELECT e.extname, e.extversion, a.name IS NOT NULL AS available, a.default_version
 FROM pg_extension e LEFT JOIN pg_available_extensions() a ON a.name = e.extname
@@ -94,31 +82,6 @@ pub async fn databases(session: &mut SqlSession) -> Result<Vec<String>, Error> {
 pub async fn write_file(session: &mut SqlSession, path: &Path) -> Result<(), Error> {
     let path = quote::literal(&path.to_string_lossy());
     session.query(&format!("COPY (SELECT repeat('x', 8191)) TO {path}")).await.map(drop)
-}
-
-/// Describes the first collation of the session's database whose version is not the recorded one.
-pub async fn collation_mismatch(
-    session: &mut SqlSession,
-    major: u32,
-) -> Result<Option<String>, Error> {
-    let mut collations = Vec::new();
-    if major >= 15 {
-        let rows = session.query(DEFAULT_COLLATION).await?;
-        collations.extend(rows.into_iter().map(|row| ("the default collation".to_owned(), row)));
-    }
-    for row in session.query(USED_COLLATIONS).await? {
-        collations.push((format!("collation \"{}\"", row.text("collname")?), row));
-    }
-    for (name, row) in collations {
-        let actual = row.optional("actual")?.unwrap_or("none");
-        if let Some(recorded) = row.optional("recorded")?.filter(|recorded| *recorded != actual) {
-            return Ok(Some(format!(
-                "collation version mismatch: {name} was created using version {recorded}, but the \
-                 operating system provides version {actual}"
-            )));
-        }
-    }
-    Ok(None)
 }
 
 /// Describes the first extension of the session's database whose files are missing or too old.

@@ -22,6 +22,7 @@ use quorate_types::lock::MutexExt as _;
 use quorate_types::{Lsn, WallMillis, backoff};
 use tokio::time::{Instant, sleep};
 
+use super::collations::CollationCheck;
 use super::upgrade::SourceVersion;
 use super::{PrimaryCluster, REQUEST_TIMEOUT, StandbyClusterTask, error_text};
 use crate::daemon::polling::{PollSchedule, WAL_INTERVAL_MAX};
@@ -169,9 +170,15 @@ impl StandbyMonitor<'_> {
         let (follower, mut target) = (self.follower, self.follower.member.server.clone());
         target.fallback = target.fallback.with_major(self.job.binaries.major());
         let mut session = SqlSession::new(target, REQUEST_TIMEOUT);
+        let mut collations = CollationCheck::default();
         // The next attempt reads the key file again, and reports a key that is too old.
         while follower.is_wanted() && self.primary.repository.keys.require_newest().is_ok() {
             let sample = ReplaySample::take(&mut session).await.ok();
+            if sample.is_some_and(|sample| sample.listens && sample.in_recovery) {
+                let primary =
+                    shared.lock_unpoisoned().stored.as_ref().map(|s| s.collation_versions.clone());
+                collations.refresh(session.target(), primary.unwrap_or_default()).await;
+            }
             let has_exited = sample.is_none()
                 && !follower.files.may_start()
                 && !follower.files.is_locked(ReplayLock::Data)
@@ -202,7 +209,7 @@ impl StandbyMonitor<'_> {
                     has_joined: has_primary && state.is_on_timeline,
                     ..plan.clone()
                 };
-                let status = self.status(state, &wanted, at);
+                let status = self.status(state, &wanted, &collations, at);
                 (wanted, status)
             };
             if wanted != plan {
@@ -248,9 +255,16 @@ impl StandbyMonitor<'_> {
             || may_have_diverged
     }
 
-    fn status(&self, state: &MonitorState, plan: &ReplayPlan, at: Instant) -> BackupStatus {
+    fn status(
+        &self,
+        state: &MonitorState,
+        plan: &ReplayPlan,
+        collations: &CollationCheck,
+        at: Instant,
+    ) -> BackupStatus {
         let mut problems: Vec<_> = state.fetch_error.iter().map(|(text, _)| text.clone()).collect();
         problems.extend(state.upgrade_problem.clone());
+        problems.extend(collations.problem());
         let mut coverage = self.primary.coverage(&state.owner);
         // One failed sample does not take the member out of a load balancer.
         if let Some((sample, _)) = state.sample.filter(|(_, at)| at.elapsed() < 2 * REQUEST_TIMEOUT)
@@ -271,7 +285,7 @@ impl StandbyMonitor<'_> {
                 lag_bytes,
                 lag_ms,
                 streaming: coverage.streams,
-                serves_reads: sample.listens,
+                serves_reads: sample.listens && collations.permits_reads(),
                 hba: plan.spec.hba.clone(),
             });
         }

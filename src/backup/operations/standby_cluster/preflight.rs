@@ -164,14 +164,15 @@ fn member_problem(cluster: &v1::Cluster, member: &str, spec: &ClusterSpec) -> Op
 }
 
 /// Starts PostgreSQL with the cluster's settings and replays all WAL. `required` is the LSN to
-/// reach: the end of the demoted cluster's WAL, from its demotion token.
+/// reach: the end of the demoted cluster's WAL, from its demotion token. Returns a problem with the
+/// collations, if any.
 pub(super) async fn rehearse(
     local: &LocalClusterMember<'_>,
     configuration: &PromotionConfig,
     wal_range: &WalRange,
     required: Lsn,
     reporter: &impl ProgressReporter,
-) -> Result<(), Error> {
+) -> Result<Option<String>, Error> {
     let (program, spec) = (std::env::current_exe()?, configuration.merged().spec);
     let state_dir = local.node.member_state_dir(local.member);
     // Data on a later timeline came from a lost repository, and already has all WAL that exists.
@@ -181,12 +182,14 @@ pub(super) async fn rehearse(
         cut: wal_range.gap_lsn(),
         ..local.recovery_job(timeline.max(wal_range.timeline()), &program)
     };
+    let versions = configuration.stored.as_ref().map(|stored| stored.collation_versions.clone());
     let rehearsal = PromotionRehearsal {
         member: local.member,
         state_dir: &state_dir,
         spec: &spec,
         end,
         required,
+        collation_versions: versions.unwrap_or_default(),
     };
     let replay = RecoveryProgress::default();
     let rehearsed = rehearsal.run(&job, &local.repository, &replay);

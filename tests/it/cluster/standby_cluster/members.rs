@@ -5,8 +5,8 @@ use quorate_postgres::files::ensure_dir;
 use quorate_postgres::process::os_user::OsUser;
 
 use super::{
-    files, on_primary, options, prepare_pair, wait_for_first_member, wait_for_replay,
-    wait_for_result,
+    demote, files, on_primary, options, prepare_pair, promote, wait_for_first_member,
+    wait_for_replay, wait_for_result,
 };
 
 /// Checks that each operation on a member takes effect, or is refused with its own rule.
@@ -68,4 +68,40 @@ async fn a_member_shares_its_host_and_obeys_operations() {
     })
     .await;
     assert_eq!(on_primary(&first, "SELECT count(*) FROM t").await, "1000");
+}
+
+/// Makes every standby report another version of its collation libraries.
+const OTHER_LIBRARIES: &str = "
+ALTER FUNCTION pg_collation_actual_version RENAME TO real_version;
+CREATE FUNCTION pg_catalog.pg_collation_actual_version(oid) RETURNS text LANGUAGE sql
+ AS 'SELECT real_version($1) || repeat(''.1'', pg_is_in_recovery()::int)'";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn other_collations_stop_reads_and_a_planned_promotion() {
+    let dir = restored::repository_dir();
+    let base = Options { nodes: 1, ..options("one", String::new()) };
+    let (first, second) = prepare_pair(dir.path(), base, None).await;
+    let (node, port) = (&second.nodes[0], second.nodes[0].sql().port);
+    node.start();
+    wait_for_first_member(&second, "the member serves reads", |member| {
+        member["following"]["serves_reads"] == true
+    })
+    .await;
+
+    on_primary(&first, OTHER_LIBRARIES).await;
+    on_primary(&first, "CREATE TABLE names (name text COLLATE \"sv-x-icu\" PRIMARY KEY)").await;
+    wait_for_first_member(&second, "the member gets no reads", |member| {
+        member["following"]["serves_reads"] == false
+            && member["problems"].to_string().contains("collation version mismatch: the library")
+    })
+    .await;
+
+    let config = first.nodes[0].config();
+    let text = std::fs::read_to_string(&config).expect("read the configuration file");
+    std::fs::write(config, text.replace("[backup]", "follow = true\n[backup]")).expect("write it");
+    let refused = promote(&second, &["--token", &demote(&first).await]).await;
+    assert!(refused.code == 1 && refused.stderr.contains("on the primary"), "{refused:?}");
+    let forced = promote(&second, &["--accept-data-loss"]).await;
+    assert!(forced.code == 0 && forced.stderr.contains("REINDEX"), "{forced:?}");
+    wait_for_result(node, port, "SELECT to_regclass('names')", "names").await;
 }
