@@ -159,6 +159,11 @@ pub(crate) async fn demote(mut context: CommandContext, args: &DemoteArgs) -> Re
     .await?;
     let cluster = demotion.cluster().to_owned();
     let owner = demotion.deposed_by().map(str::to_owned);
+    if owner.is_none() {
+        output::note(
+            "note: a demotion empties unlogged tables, and the other data center gets no replication slots",
+        )?;
+    }
     if args.dry_run {
         let demoted = DemoteOutput { cluster: cluster.clone(), token: None };
         return output::value(context.format, &demoted, || {
