@@ -83,7 +83,7 @@ impl PgDatabase {
             true => Some(session.standby_status().await.map_err(error::sql)?),
             false => None,
         };
-        Box::pin(self.maintain_tablespace_block(&mut session, self.follows_source())).await?;
+        Box::pin(self.maintain_tablespace_block(&mut session, self.shares_wal())).await?;
         let mut result = MaintenanceResult::default();
         let replay = standby.as_ref().and_then(|s| s.replay);
         self.maintain_slots(&mut session, &status, replay, duty, &mut result).await;

@@ -116,8 +116,8 @@ async fn replace_foreign(
     };
     if let Some(address) = config.addresses.iter().find(shares_host) {
         output::note(&format!(
-            "warning: {address} shares its host with a member; do not run CREATE TABLESPACE while \
-             it follows the cluster, because both would write to the same directory"
+            "warning: {address} shares its host with a member; new tablespaces are blocked there \
+             until `hactl cluster detach`, because both would write to the same directory"
         ))?;
     }
     if common.dry_run {

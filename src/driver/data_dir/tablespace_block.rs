@@ -1,4 +1,5 @@
-//! Blocks new tablespaces while a member replays another cluster's WAL beside a server with the same data.
+//! Blocks new tablespaces while a member shares its WAL with another cluster, and its host with a
+//! server that has the same data.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -28,13 +29,17 @@ const INSUFFICIENT_PRIVILEGE: &str = "42501";
 pub(crate) struct TablespaceBlock {
     /// A data directory for whose sake tablespaces are blocked.
     neighbor: Option<PathBuf>,
-    /// Whether the member followed another cluster then, and the time.
+    /// Whether the member shared its WAL with another cluster then, and the time.
     searched: Option<(bool, Instant)>,
 }
 
 fn find_neighbor(pgdata: &Path, file: &Path) -> io::Result<Option<PathBuf>> {
-    let text = atomic_file::read(file)?.unwrap_or_default();
-    let known: BTreeSet<PathBuf> = serde_json::from_str(&text).unwrap_or_default();
+    let known = match atomic_file::read(file)?.as_deref().map(serde_json::from_str) {
+        None => BTreeSet::new(),
+        Some(Ok(known)) => known,
+        // The file exists only if there has been a neighbor.
+        Some(Err(_)) => return Ok(Some(file.to_owned())),
+    };
     let mut found = tablespace_block::find_neighbors(pgdata, &known);
     if found != known {
         atomic_file::write(file, &serde_json::to_string(&found)?, 0o600)?;
@@ -43,18 +48,21 @@ fn find_neighbor(pgdata: &Path, file: &Path) -> io::Result<Option<PathBuf>> {
 }
 
 impl PgDatabase {
-    pub(crate) fn follows_source(&self) -> bool {
+    /// Whether the member follows a source, or has one that would replay a new tablespace unchecked.
+    /// A standby cluster has its own block.
+    pub(crate) fn shares_wal(&self) -> bool {
         self.known_source().is_some_and(|source| {
-            !matches!(source.stage, SourceStage::Promoted | SourceStage::Demoting { .. })
+            !source.config.uses_repository
+                || !matches!(source.stage, SourceStage::Promoted | SourceStage::Demoting { .. })
         })
     }
 
-    /// Blocks new tablespaces if the member `follows` another cluster and has a neighbor, and
+    /// Blocks new tablespaces if the member `shares_wal` with another cluster and has a neighbor, and
     /// otherwise permits them.
-    pub(crate) async fn update_tablespace_block(&self, follows: bool) -> Result<()> {
+    pub(crate) async fn update_tablespace_block(&self, shares_wal: bool) -> Result<()> {
         let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
         let file = self.settings.state_dir.join(NEIGHBORS_FILE);
-        let neighbor = if follows {
+        let neighbor = if shares_wal {
             let update = move || {
                 let neighbor = find_neighbor(&pgdata, &file)?;
                 user.with_file_rights(|| {
@@ -70,7 +78,7 @@ impl PgDatabase {
             None
         };
         self.state.lock_unpoisoned().tablespace_block =
-            TablespaceBlock { neighbor, searched: Some((follows, Instant::now())) };
+            TablespaceBlock { neighbor, searched: Some((shares_wal, Instant::now())) };
         Ok(())
     }
 
@@ -88,16 +96,16 @@ impl PgDatabase {
     pub(crate) async fn maintain_tablespace_block(
         &self,
         session: &mut SqlSession,
-        follows: bool,
+        shares_wal: bool,
     ) -> Result<()> {
         let (was_blocked, searched) = {
             let block = &self.state.lock_unpoisoned().tablespace_block;
             (block.neighbor.is_some(), block.searched)
         };
-        if searched.is_none_or(|(followed, at)| {
-            followed != follows || (follows && at.elapsed() > SEARCH_INTERVAL)
+        if searched.is_none_or(|(shared, at)| {
+            shared != shares_wal || (shares_wal && at.elapsed() > SEARCH_INTERVAL)
         }) {
-            self.update_tablespace_block(follows).await?;
+            self.update_tablespace_block(shares_wal).await?;
         }
         if !was_blocked {
             return Ok(());
@@ -130,5 +138,27 @@ impl PgDatabase {
             );
         }
         fatal
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_neighbor_is_forgotten_only_when_it_is_known_to_be_gone() {
+        let dir = tempfile::tempdir().unwrap();
+        let [own, other, file] = ["own", "other", NEIGHBORS_FILE].map(|name| dir.path().join(name));
+        fs::create_dir_all(own.join("global")).unwrap();
+        fs::write(own.join("global/pg_control"), "12345678").unwrap();
+        fs::write(&file, "[").unwrap();
+        assert!(find_neighbor(&own, &file).unwrap().is_some());
+
+        // A directory cannot be read as a file.
+        fs::create_dir_all(other.join("global/pg_control")).unwrap();
+        fs::write(&file, serde_json::to_string(&[&other]).unwrap()).unwrap();
+        assert_eq!(find_neighbor(&own, &file).unwrap().as_ref(), Some(&other));
+        fs::remove_dir_all(&other).unwrap();
+        assert_eq!(find_neighbor(&own, &file).unwrap(), None);
     }
 }

@@ -286,7 +286,7 @@ impl PgDatabase {
             None => self.save_unlogged_tables(&control).await?,
         };
         arguments.extend(Box::pin(self.stale_subscription_arguments()).await?);
-        self.update_tablespace_block(plan.is_some() || self.follows_source()).await?;
+        self.update_tablespace_block(plan.is_some() || self.shares_wal()).await?;
 
         self.reset_process_cache();
         self.record_log_offsets().await?;
@@ -439,7 +439,7 @@ impl PgDatabase {
                         }
                     }
                 }
-                self.remove_stale_locks().await?;
+                self.clean_up_after_exit().await?;
             }
             Err(quorate_guard::Error::NotEmpty { after }) => {
                 return Err(timed_out("waiting for PostgreSQL processes to exit", after));
@@ -477,7 +477,9 @@ impl PgDatabase {
     async fn prove_without_guard(&self) -> Result<ExitProof> {
         let dir = &self.settings.guard_dir;
         match quorate_guard::prove_empty(dir, true, EXIT_PROOF_TIMEOUT).await {
-            Ok(TreeExitProof::Empty) => self.remove_stale_locks().await.map(|()| ExitProof::Proven),
+            Ok(TreeExitProof::Empty) => {
+                self.clean_up_after_exit().await.map(|()| ExitProof::Proven)
+            }
             // Keep PostgreSQL's own lock file: nothing else would stop a second server.
             Ok(TreeExitProof::NeverRan) => {
                 self.unblock_tablespaces().await;
@@ -501,9 +503,9 @@ impl PgDatabase {
         }
     }
 
-    /// Removes PostgreSQL's stale lock files and shared memory. Call this only after all its
-    /// processes are proven to have exited.
-    async fn remove_stale_locks(&self) -> Result<()> {
+    /// Removes PostgreSQL's stale lock files, its shared memory and the tablespace block. Call this
+    /// only after all its processes are proven to have exited.
+    async fn clean_up_after_exit(&self) -> Result<()> {
         self.unblock_tablespaces().await;
         let (layout, port) = (self.settings.layout.clone(), self.settings.port);
         let user = self.user.clone();

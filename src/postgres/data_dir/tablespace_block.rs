@@ -21,10 +21,14 @@ pub const LINKS_DIR: &str = "pg_tblspc";
 /// Returns the other data directories with the system identifier of `pgdata`, among those of running
 /// servers and those `known` from earlier calls.
 pub fn find_neighbors(pgdata: &Path, known: &BTreeSet<PathBuf>) -> BTreeSet<PathBuf> {
-    let system = |dir: &Path| stored_system_id(dir).ok().flatten();
-    let (own_id, own_system) = (file_id(pgdata).ok(), system(pgdata));
+    let (own_id, own_system) = (file_id(pgdata).ok(), stored_system_id(pgdata).ok());
+    let is_neighbor = |dir: &PathBuf| match stored_system_id(dir).ok().zip(own_system) {
+        Some((system, own_system)) => system == own_system,
+        // A new server that we cannot read belongs to another user, and cannot share a tablespace.
+        None => known.contains(dir),
+    };
     let mut all = &running_data_dirs() | known;
-    all.retain(|dir| file_id(dir).ok() != own_id && system(dir) == own_system);
+    all.retain(|dir| file_id(dir).ok() != own_id && is_neighbor(dir));
     all
 }
 

@@ -1,6 +1,6 @@
 """A member that follows a source, on a host that also runs one of the source's standbys."""
 
-from clients import sql, try_sql
+from clients import SqlError, sql, try_sql
 from hosts import AS_POSTGRES, ROOT, attempt, run, until
 from scenarios import CONFIG, DATA, PG_CTL, STOP, alter_system, promote_with, start_single_server
 
@@ -37,7 +37,14 @@ def tablespaces():
     until("the member has the table", lambda: try_sql("n1", "TABLE kept") == ["1"])
     assert links() not in ([], ["late"])
 
-    print("-- the promoted member creates tablespaces")
-    run("n1", f"{PG_CTL} stop; {promote_with(STOP)}")
+    print("-- the promoted member creates tablespaces only when the source no longer follows it")
+    run("n1", promote_with(STOP))
+    run("n1", "hactl restart n1 --yes")
+    try:
+        create_tablespace("n1", "shared")
+        raise AssertionError("the source's standby replays into the primary's files")
+    except SqlError as error:
+        assert "Permission denied" in str(error), error
+    run("n1", f"{PG_CTL} stop; hactl cluster detach --yes")
     until("they are permitted", lambda: attempt("n1", f"{AS_POSTGRES} test -w quorate/main/pg_tblspc")[0])
     create_tablespace("n1", "own")
