@@ -4,6 +4,7 @@
 //! The control plane decides when a side may accept writes. These commands do to the source what it
 //! cannot. They keep no state, so running one again continues it.
 
+mod archive;
 mod checks;
 mod command;
 pub(crate) mod demote;

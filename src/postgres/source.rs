@@ -137,6 +137,37 @@ impl SourceSession {
         self.values(sql).await
     }
 
+    /// Has a primary archive a segment that it received as a standby. Returns `false` if it lacks the
+    /// segment, or does not archive.
+    pub async fn queue_for_archiving(&self, segment: &str) -> Result<bool, Error> {
+        let sql = format!(
+            "SELECT FROM pg_ls_waldir() WHERE name = {} AND current_setting('archive_mode') <> 'off'",
+            quote::literal(segment)
+        );
+        if self.query(&sql).await?.is_empty() {
+            return Ok(false);
+        }
+        self.set_archive_status(segment, "done", "ready").await?;
+        // A checkpoint may have removed it meanwhile.
+        Ok(!self.query(&sql).await?.is_empty())
+    }
+
+    /// Records that another server archives a segment.
+    pub async fn mark_archived(&self, segment: &str) -> Result<(), Error> {
+        self.set_archive_status(segment, "ready", "done").await
+    }
+
+    async fn set_archive_status(&self, segment: &str, old: &str, new: &str) -> Result<(), Error> {
+        // The name comes from another server, and goes into a shell command.
+        if !segment.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return Err(Error::InvalidColumn("the name of a WAL segment".to_owned()));
+        }
+        let command = format!(
+            "cd pg_wal/archive_status && : >>{segment}.{old} && mv {segment}.{old} {segment}.{new} && exec sync ."
+        );
+        self.query(&format!("COPY (SELECT WHERE false) TO PROGRAM '{command}'")).await.map(drop)
+    }
+
     /// Drops a physical replication slot, if it exists and is not in use.
     pub async fn drop_unused_slot(&self, name: &str) -> Result<(), Error> {
         let sql = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots \

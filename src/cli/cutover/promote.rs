@@ -10,7 +10,7 @@ use super::patroni::Patroni;
 use super::servers::{LocalMember, Server, Servers};
 use super::side::{CutoverSide, parse_address};
 use super::{
-    CutoverOptions, SourceKind, checks, command, fence, find_source, print_result, quorate,
+    CutoverOptions, SourceKind, archive, checks, command, fence, find_source, print_result, quorate,
 };
 use crate::CommandContext;
 use crate::failure::Failure;
@@ -65,6 +65,7 @@ pub(crate) async fn run(mut context: CommandContext, args: &PromoteArgs) -> Resu
         await_primary(&mut side).await?;
         if kind != SourceKind::Quorate && !common.dry_run {
             fence::fence_source(&mut side, &local, 0).await?;
+            archive::take_over_backlog(&side, &local).await?;
         }
     } else if common.accept_data_loss {
         force(&mut side, &local, kind, args).await?;
@@ -94,6 +95,15 @@ async fn replace_foreign(
     // Without a primary, this continues a cutover that has passed the checks.
     if servers.primary().is_none() && side.source().servers.iter().any(|server| server.is_primary) {
         servers.require_all()?;
+    }
+    if servers.primary().is_some() && !servers.errors.is_empty() {
+        return Err(Failure::refused(
+            format!(
+                "a server of the source would get no write fence: {}",
+                servers.errors.join("; ")
+            ),
+            "start it; or retire it, and update the list of servers with `hactl cluster follow`",
+        ));
     }
     if let Manager::Patroni(patroni) = &manager
         && servers.primary().is_none()
@@ -152,10 +162,7 @@ async fn replace_foreign(
     let demoted = demote_foreign(side, options, &mut manager, primary, &mut round).await;
     finish(side, round, demoted.map(|()| (String::new(), 0))).await?;
     fence::fence_source(side, local, servers.reached.len()).await?;
-    match primary {
-        Some(primary) => report_archive_gap(local, &primary.address.to_string()).await,
-        None => Ok(()),
-    }
+    archive::take_over_backlog(side, local).await
 }
 
 /// Demotes the source during the hold of `round`, which it may replace with another hold.
@@ -193,19 +200,6 @@ async fn demote_foreign(
         *round = side.send(hold_request(side, options)).await?;
     }
     patroni.await_standby_leader(options.max_pause).await
-}
-
-/// Warns if the former primary's archiver failed during its shutdown.
-async fn report_archive_gap(local: &LocalMember, address: &str) -> Result<(), Failure> {
-    if let Ok(server) = local.connect(address).await
-        && let Ok([oldest, ..]) = server.session.unarchived_segments().await.as_deref()
-    {
-        output::note(&format!(
-            "warning: {address} has not archived its WAL from segment {oldest} on; archive those \
-             files by hand now, or take a new base backup"
-        ))?;
-    }
-    Ok(())
 }
 
 async fn check_primary(

@@ -368,7 +368,9 @@ def source_failover():
     alter_system("SET unix_socket_directories = '/run/postgresql'")
     run("pg1", f"echo host replication postgres 10.0.0.2/32 trust >>{CONFIG}/rules; cp {CONFIG}/* {ROOT}/pg2{CONFIG}")
     AT_SHUTDOWN.touch()
-    archive = f"! grep -q stopping postmaster.pid || sh {AT_SHUTDOWN}"
+    archived = ROOT / "archive"
+    hosts.shell(f"install -d -o postgres {archived}")
+    archive = f"! grep -q stopping postmaster.pid || sh {AT_SHUTDOWN} && touch {archived}/%f"
     for setting in ("wal_keep_size = '64MB'", "archive_mode = on", f"archive_command = '{archive}'"):
         alter_system(f"SET {setting}")
     run("pg1", f"{PG_CTL} restart")
@@ -400,9 +402,15 @@ def source_failover():
     until("a member serves reads", lambda: reads_from_standby("n1"))
 
     print("-- the source follows the promoted cluster, and its promotion raises an alarm")
+    refused("n1", promote_with(STOP.replace("pg1", "pg2")), "would get no write fence: 10.0.0.1")
     run("n1", "hactl cluster follow --from 10.0.0.2")
+    AT_SHUTDOWN.write_text("false")
+    (last,) = sql("pg2", "SELECT pg_walfile_name(pg_logical_emit_message(true, '', ''))")
     run("n1", promote_with(STOP.replace("pg1", "pg2")))
     (primary,) = primaries(members)
+    # This wakes the archiver.
+    sql(primary, "SELECT pg_logical_emit_message(true, '', ''), pg_switch_wal()")
+    until("the source's last segment is archived", (archived / last).exists)
     sql(primary, "INSERT INTO ledger VALUES (3)")
     await_rows(["pg2", *members], ["2", "3"])
     assert sql(primary, "SELECT active FROM pg_replication_slots WHERE slot_name = 'quorate_source'") == ["t"]
@@ -410,7 +418,6 @@ def source_failover():
     archive_slot = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'quorate__archive'"
     until("the primary retains WAL for the archive", lambda: sql(primary, archive_slot) == ["1"])
     demote = demote_with(PROMOTE.replace("pg1", "pg2"))
-    AT_SHUTDOWN.write_text("false")
     refused("n1", demote, "the demotion was aborted")
     assert "the WAL archive would have a gap" in run("n1", "hactl history")
     # This takes longer than other shutdowns may.

@@ -1,0 +1,49 @@
+//! Closes the gap that a source leaves in its WAL archive if its archiver fails during its shutdown.
+
+use super::servers::{LocalMember, Server, Servers};
+use super::side::CutoverSide;
+use crate::failure::Failure;
+use crate::render::output;
+
+/// Has the cluster's primary archive what the source has not. The cluster is promoted by now, so a
+/// failure is only a warning.
+pub(super) async fn take_over_backlog(
+    side: &CutoverSide,
+    local: &LocalMember,
+) -> Result<(), Failure> {
+    let servers = Servers::connect(local, side, &side.config().addresses).await?;
+    for server in servers.reached.iter().filter(|server| !server.state.is_primary) {
+        if let Err(failure) = take_over(side, local, server).await {
+            output::note(&format!(
+                "warning: the WAL archive may lack the last segments of {}: {}; run the command \
+                 again, or take a new base backup",
+                server.session.address,
+                failure.summary()
+            ))?;
+        }
+    }
+    Ok(())
+}
+
+async fn take_over(
+    side: &CutoverSide,
+    local: &LocalMember,
+    source: &Server,
+) -> Result<(), Failure> {
+    let segments = source.session.unarchived_segments().await?;
+    if segments.is_empty() {
+        return Ok(());
+    }
+    let primary =
+        side.primary().ok_or_else(|| Failure::refused("the cluster has no primary", ""))?;
+    let primary = local.connect(&primary.address).await?.session;
+    // The primary is most likely to have the newest.
+    for segment in segments.iter().rev() {
+        if !primary.queue_for_archiving(segment).await? {
+            return Err(Failure::refused(format!("the primary cannot archive {segment}"), ""));
+        }
+        // Many archive commands fail for a file that is already archived.
+        source.session.mark_archived(segment).await?;
+    }
+    Ok(())
+}
