@@ -173,6 +173,8 @@ fn walk(data: &Path, tablespace_dir: &str) -> Result<DataDirListing, ReadError> 
             }
             let (mode, name) =
                 (metadata.permissions().mode() & mode_mask, FilePath::from_path(&path));
+            // A restore must not inherit the member's block of new tablespaces.
+            let mode = if path.as_os_str() == "pg_tblspc" { mode | 0o200 } else { mode };
             let kind = if metadata.is_dir() {
                 if !EMPTY_DIRS.iter().any(|dir| path.as_os_str() == *dir)
                     && path.components().count() < DEPTH_MAX
