@@ -8,6 +8,7 @@ use std::time::Duration;
 use quorate_client::Client;
 use quorate_domain::state::ClusterSpec;
 use quorate_pb::v1;
+use quorate_postgres::process::binaries::data_major_version;
 use quorate_postgres::sql::collations::library_versions;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_types::{Epoch, backoff};
@@ -92,8 +93,12 @@ async fn store(
         OpenRepository::open_existing(member, &cluster.system_id, repositories).await?;
     let current = CurrentSpec::fetch(client, &member.cluster).await?;
     let mut stored = current.to_stored(&member.control_plane, initial);
+    let mut server = member.server.clone();
+    if let Ok(Some(major)) = member.blocking(|member| data_major_version(&member.data)).await {
+        server.fallback = server.fallback.with_major(major);
+    }
     // A server that does not answer must not delay a removed access rule.
-    let versions = library_versions(&mut SqlSession::new(member.server.clone(), REQUEST_TIMEOUT))
+    let versions = library_versions(&mut SqlSession::new(server, REQUEST_TIMEOUT))
         .await
         .map(|versions| stored.collation_versions = versions);
     if configuration::store(
