@@ -35,7 +35,7 @@ pub use dial::{Channel, DialOptions, SOCKET, connect, dial, root_cause, validate
 pub use identity::{CallerCredentials, Holder, MACHINE_HEADER, NodeIdentity};
 pub use node_certificates::{CaSeed, NodeCertificates};
 pub use open_call::OpenCall;
-pub use own_address::interface_addresses;
+pub use own_address::{interface_addresses, local_addresses};
 pub use peer::{AUTHORIZATION_HEADER, FORWARD_TO_HEADER, PeerInfo, PeerTransport};
 pub use peer_secrets::PeerSecrets;
 pub use serve::{Listener, bind, bind_socket, http_connections, serve, serve_socket};

@@ -6,10 +6,16 @@
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use quorate_host::resolver;
+use quorate_types::backoff;
 use quorate_types::lock::MutexExt as _;
 use tracing::warn;
+
+/// Bounds of the interval between lookups of an address that the machine does not have yet.
+const BACKOFF_MIN: Duration = Duration::from_millis(500);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
 #[error("this machine no longer has the node's address {0}")]
@@ -25,9 +31,25 @@ pub(crate) struct OwnAddress {
 impl OwnAddress {
     /// Looks the address up in the background, because DNS must not delay the first lease renewal.
     pub(crate) fn track(advertised: String) -> Arc<Self> {
+        Self::track_among(advertised, interface_addresses)
+    }
+
+    /// Keeps trying, because the DNS record or the interface may appear after the node has started.
+    fn track_among(
+        advertised: String,
+        mut interfaces: impl FnMut() -> Vec<IpAddr> + Send + 'static,
+    ) -> Arc<Self> {
         let own = Arc::new(Self { advertised, held: Mutex::default(), has_warned: false.into() });
-        let tracked = own.clone();
-        tokio::spawn(async move { tracked.find_among(&interface_addresses()).await });
+        let tracked = Arc::downgrade(&own);
+        tokio::spawn(async move {
+            for failures in 0..u32::MAX {
+                let Some(own) = tracked.upgrade() else { return };
+                if own.find_among(&interfaces()).await {
+                    return;
+                }
+                tokio::time::sleep(backoff::exponential(BACKOFF_MIN, BACKOFF_MAX, failures)).await;
+            }
+        });
         own
     }
 
@@ -67,13 +89,38 @@ impl OwnAddress {
     }
 }
 
+/// Returns the IP addresses of all interfaces.
+pub fn local_addresses() -> impl Iterator<Item = IpAddr> {
+    nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|interface| {
+        let address = interface.address?;
+        let v6 = address.as_sockaddr_in6().map(|a| IpAddr::V6(a.ip()));
+        address.as_sockaddr_in().map(|a| IpAddr::V4(a.ip())).or(v6)
+    })
+}
+
 /// Returns the IP addresses at which other machines can reach this one.
 pub fn interface_addresses() -> Vec<IpAddr> {
-    let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
-    let addresses = interfaces.filter_map(|interface| {
-        let address = interface.address?;
-        let v6 = address.as_sockaddr_in6().map(|a| a.ip()).filter(|ip| !ip.is_unicast_link_local());
-        address.as_sockaddr_in().map(|a| IpAddr::V4(a.ip())).or(v6.map(IpAddr::V6))
-    });
-    addresses.filter(|ip| !ip.is_loopback()).collect()
+    let is_link_local = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    local_addresses().filter(|ip| !ip.is_loopback() && !is_link_local(ip)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_address_that_appears_after_the_start_is_missed_by_a_copy() {
+        let [original, copy] = [201, 202].map(|host| IpAddr::from([203, 0, 113, host]));
+        let mut interfaces = [vec![], vec![original]].into_iter();
+        let own = OwnAddress::track_among(format!("{original}:7400"), move || {
+            interfaces.next().unwrap_or_default()
+        });
+        let refused = async {
+            while own.check(copy).await.is_ok() {
+                tokio::time::sleep(BACKOFF_MIN / 10).await;
+            }
+        };
+        tokio::time::timeout(BACKOFF_MAX, refused).await.expect("the copy is refused");
+        own.check(original).await.unwrap();
+    }
 }

@@ -384,13 +384,7 @@ impl WebUiBackend for NodeWebUi {
     }
 
     fn is_local_address(&self, address: IpAddr) -> bool {
-        let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return false };
-        let ip_of = |interface: nix::ifaddrs::InterfaceAddress| {
-            let local = interface.address?;
-            let v4 = local.as_sockaddr_in().map(|a| IpAddr::from(a.ip()));
-            v4.or_else(|| local.as_sockaddr_in6().map(|a| IpAddr::from(a.ip())))
-        };
-        interfaces.filter_map(ip_of).any(|local| local == address)
+        quorate_net::local_addresses().any(|local| local == address)
     }
 
     fn node_info(&self) -> (String, &'static str) {
