@@ -97,27 +97,7 @@ impl PgDatabase {
             self.discard_saved_unlogged_tables();
             self.unmark_stale_subscriptions(duty).await?;
         }
-        let steady_files = {
-            let memory = self.state.lock_unpoisoned();
-            let past_eager_phase =
-                memory.process.following.as_ref().is_none_or(|f| !f.is_eager(awake()));
-            // Rapid retries against a primary that is down would flood the server log.
-            let steady_files = if streams || past_eager_phase {
-                memory.process.conf_once_streaming.clone()
-            } else {
-                None
-            };
-            // The operator's settings may have changed since.
-            let server_settings =
-                memory.process.installed.as_ref().map(ConfigFiles::server_settings);
-            match (steady_files, server_settings) {
-                (Some(files), Some(server_settings)) => {
-                    Some(files.with_server_settings(server_settings, self.binaries.major()))
-                }
-                (steady_files, _) => steady_files,
-            }
-        };
-        if let Some(files) = steady_files {
+        if let Some(files) = self.steady_files(streams) {
             self.reconfigure(&mut session, &files).await?;
             self.state.lock_unpoisoned().process.conf_once_streaming = None;
         }
@@ -178,6 +158,27 @@ impl PgDatabase {
         self.worker_session.put(session);
         result.notices = self.state.lock_unpoisoned().notices.drain(..).collect();
         Ok(result)
+    }
+
+    /// Returns the files that end a standby's rapid connection attempts, once that is due.
+    fn steady_files(&self, streams: bool) -> Option<ConfigFiles> {
+        let memory = self.state.lock_unpoisoned();
+        let past_eager_phase =
+            memory.process.following.as_ref().is_none_or(|f| !f.is_eager(awake()));
+        // Rapid retries against a primary that is down would flood the server log.
+        let steady_files = if streams || past_eager_phase {
+            memory.process.conf_once_streaming.clone()
+        } else {
+            None
+        };
+        // The operator's settings may have changed since.
+        let server_settings = memory.process.installed.as_ref().map(ConfigFiles::server_settings);
+        match (steady_files, server_settings) {
+            (Some(files), Some(server_settings)) => {
+                Some(files.with_server_settings(server_settings, self.binaries.major()))
+            }
+            (steady_files, _) => steady_files,
+        }
     }
 
     /// Reloads the configuration. Returns any errors in the files, in which case PostgreSQL keeps

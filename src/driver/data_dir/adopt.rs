@@ -99,21 +99,7 @@ impl PgDatabase {
         }
         let listed = listed.map_err(|e| Error::Failed(e.to_string()))?;
         let highest_epoch = listed.last().copied().unwrap_or(timeline).max(timeline).epoch();
-        let (file, user) = (layout.pgdata.join(STORED_SPEC_FILE), self.user.clone());
-        let stored =
-            blocking(move || files::as_user(&user, &file, || files::read_if_exists(&file))).await?;
-        let stored =
-            stored.map_err(error::file)?.map(|json| String::from_utf8_lossy(&json).into_owned());
-        let is_valid = |json: &String| {
-            json.len() <= 4 * SPEC_BYTES_MAX && serde_json::from_str::<StoredSpec>(json).is_ok()
-        };
-        if stored.as_ref().is_some_and(|json| !is_valid(json)) {
-            problems.push(format!(
-                "{STORED_SPEC_FILE} is not a valid cluster configuration; repeat the restore, or \
-                 remove the file"
-            ));
-        }
-        let stored = stored.filter(is_valid);
+        let stored = self.read_stored_spec(&mut problems).await?;
         let last_role = match control.state {
             DbState::ShutDown => LastRole::Primary,
             DbState::ShutDownInRecovery => LastRole::Standby,
@@ -145,6 +131,25 @@ impl PgDatabase {
             stored,
             source: Box::new(found.source),
         })
+    }
+
+    /// Returns the cluster configuration that a restore has left in the data directory, as JSON.
+    async fn read_stored_spec(&self, problems: &mut Vec<String>) -> Result<Option<String>> {
+        let (file, user) = (self.settings.layout.pgdata.join(STORED_SPEC_FILE), self.user.clone());
+        let stored =
+            blocking(move || files::as_user(&user, &file, || files::read_if_exists(&file))).await?;
+        let stored =
+            stored.map_err(error::file)?.map(|json| String::from_utf8_lossy(&json).into_owned());
+        let is_valid = |json: &String| {
+            json.len() <= 4 * SPEC_BYTES_MAX && serde_json::from_str::<StoredSpec>(json).is_ok()
+        };
+        if stored.as_ref().is_some_and(|json| !is_valid(json)) {
+            problems.push(format!(
+                "{STORED_SPEC_FILE} is not a valid cluster configuration; repeat the restore, or \
+                 remove the file"
+            ));
+        }
+        Ok(stored.filter(is_valid))
     }
 
     /// See [`quorate_agent::driver::DataImport::adopt`].

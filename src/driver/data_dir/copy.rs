@@ -144,6 +144,37 @@ impl PgDatabase {
         Some(CustomCommand { program: self.settings.guard_program.clone(), arguments })
     }
 
+    /// Returns the replication slot for a clone from `address`, and whether it must be created.
+    async fn choose_copy_slot(
+        &self,
+        duty: &StandbyDuty,
+        address: &str,
+        remote: &RemoteServer,
+    ) -> Result<(Option<String>, bool)> {
+        let from_standby = !duty.clone_sources.is_empty();
+        let name = self.slot_on(address).unwrap_or_default();
+        // A slot that has lost its WAL is unusable, and its server recreates it. An active slot on
+        // a standby is unusable too. A temporary slot is enough there, because the WAL after the
+        // clone comes from the primary.
+        let found = remote.slot(&name, QUERY_TIMEOUT).await.map_err(error::sql)?;
+        let create_slot = found.is_none() && !name.is_empty();
+        if create_slot && duty.external {
+            return Err(Error::Failed(format!(
+                "replication slot {name} does not exist on {address} yet"
+            )));
+        }
+        // `pg_basebackup` advances its slot. An optional copy must leave the member's slot where it
+        // is, so that the old data can stream again if the copy fails.
+        let is_optional = duty.reinitialize.is_some();
+        let is_usable =
+            |slot: &RemoteSlot| !(is_optional || slot.lost || from_standby && slot.active);
+        let slot = found
+            .is_none_or(|slot| is_usable(&slot))
+            .then_some(name)
+            .filter(|name| !name.is_empty());
+        Ok((slot, create_slot))
+    }
+
     async fn copy_member(
         &self,
         duty: &StandbyDuty,
@@ -166,26 +197,7 @@ impl PgDatabase {
         let pgdata = settings.layout.pgdata.clone();
         let old_major = blocking(move || data_major_version(&pgdata)).await?;
         let changes_version = old_major.unwrap_or(self.binaries.major()) != major;
-        let name = self.slot_on(address).unwrap_or_default();
-        // A slot that has lost its WAL is unusable, and its server recreates it. An active slot on
-        // a standby is unusable too. A temporary slot is enough there, because the WAL after the
-        // clone comes from the primary.
-        let found = remote.slot(&name, QUERY_TIMEOUT).await.map_err(error::sql)?;
-        let create_slot = found.is_none() && !name.is_empty();
-        if create_slot && duty.external {
-            return Err(Error::Failed(format!(
-                "replication slot {name} does not exist on {address} yet"
-            )));
-        }
-        // `pg_basebackup` advances its slot. An optional copy must leave the member's slot where it
-        // is, so that the old data can stream again if the copy fails.
-        let is_optional = duty.reinitialize.is_some();
-        let is_usable =
-            |slot: &RemoteSlot| !(is_optional || slot.lost || standby.is_some() && slot.active);
-        let slot = found
-            .is_none_or(|slot| is_usable(&slot))
-            .then_some(name)
-            .filter(|name| !name.is_empty());
+        let (slot, create_slot) = self.choose_copy_slot(duty, address, &remote).await?;
         let (layout, dirs) = self.create_copy_dirs(&remote, primary.system_id).await?;
         if dirs.is_resumed {
             info!(bytes = dirs.own.bytes, from_backups, "resuming an interrupted clone");

@@ -31,6 +31,7 @@ use tracing::{info, warn};
 
 use crate::error::{self, Result, timed_out};
 use crate::parameters::spec_settings::may_be_too_low;
+use crate::parameters::validation::ServerSettings;
 use crate::{PgDatabase, awake, blocking};
 
 /// Timeout for starting a new guard.
@@ -243,6 +244,36 @@ impl PgDatabase {
             start::install(&layout, &user, &files.settings, &files.rules, ServerRunState::Stopped)
         };
         self.settings_writes.write(install).await?.map_err(error::start)?;
+        self.raise_limits(&mut control, &wanted, last_start_failed).await?;
+        let mut arguments = match replay_arguments {
+            Some(arguments) => arguments,
+            None => self.save_unlogged_tables(&control).await?,
+        };
+        arguments.extend(Box::pin(self.stale_subscription_arguments()).await?);
+        self.update_tablespace_block(plan.is_some() || self.shares_wal()).await?;
+
+        self.reset_process_cache();
+        self.record_log_offsets().await?;
+        self.record_start(wanted);
+        {
+            let mut memory = self.state.lock_unpoisoned();
+            memory.segment_bytes = control.segment_bytes;
+            memory.process.only_sealed = following.is_none() && plan.is_none();
+            memory.process.following = following;
+            memory.process.installed = Some(installed);
+            memory.process.started = true;
+        }
+        self.start_guarded(arguments).await
+    }
+
+    /// Raises the server limits that are lower than the data directory requires.
+    async fn raise_limits(
+        &self,
+        control: &mut controldata::ControlData,
+        wanted: &ServerSettings,
+        last_start_failed: bool,
+    ) -> Result<()> {
+        let settings = &self.settings;
         let floor = settings.layout.pgdata.join(conf::FLOOR_FILE);
         let raised = blocking(move || files::read_if_exists(&floor)).await?.map_err(error::file)?;
         // Reevaluate raised settings: the operator may have configured higher values since.
@@ -265,12 +296,11 @@ impl PgDatabase {
         if last_start_failed
             || raised
             || set_by_alter_system
-            || may_be_too_low(&control.floor, &wanted, major)
+            || may_be_too_low(&control.floor, wanted, major)
         {
             // A standby's settings must not be lower than its WAL requires, or it would fail to
             // start or stop replaying.
-            let work =
-                start::raise_to_floor(&self.binaries, &self.user, &settings.layout, &control);
+            let work = start::raise_to_floor(&self.binaries, &self.user, &settings.layout, control);
             let raised = work.await.map_err(error::start)?;
             if !raised.is_empty() {
                 warn!(
@@ -281,24 +311,12 @@ impl PgDatabase {
             }
             self.state.lock_unpoisoned().raised = raised;
         }
-        let mut arguments = match replay_arguments {
-            Some(arguments) => arguments,
-            None => self.save_unlogged_tables(&control).await?,
-        };
-        arguments.extend(Box::pin(self.stale_subscription_arguments()).await?);
-        self.update_tablespace_block(plan.is_some() || self.shares_wal()).await?;
+        Ok(())
+    }
 
-        self.reset_process_cache();
-        self.record_log_offsets().await?;
-        self.record_start(wanted);
-        {
-            let mut memory = self.state.lock_unpoisoned();
-            memory.segment_bytes = control.segment_bytes;
-            memory.process.only_sealed = following.is_none() && plan.is_none();
-            memory.process.following = following;
-            memory.process.installed = Some(installed);
-            memory.process.started = true;
-        }
+    /// Starts a guard, and PostgreSQL under it.
+    async fn start_guarded(&self, arguments: Vec<String>) -> Result<StartedTree> {
+        let settings = &self.settings;
         let client =
             GuardClient::spawn(&settings.guard_program, &settings.guard_dir, SPAWN_TIMEOUT)
                 .await
