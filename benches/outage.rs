@@ -49,6 +49,9 @@ struct Arguments {
     /// Measure the cases of a production-like cluster instead, at this percentage of its full size.
     #[arg(long, value_name = "PERCENT", conflicts_with_all = ["list", "no_load"])]
     production: Option<u32>,
+    /// Also measure Patroni with the production-like data and clients.
+    #[arg(long, requires = "production")]
+    patroni: bool,
     /// Only list the cases.
     #[arg(long)]
     list: bool,
@@ -175,7 +178,14 @@ fn main() {
         let options =
             Options { early_failover: !arguments.await_lease, ..Options::shipped_timing() };
         machine::describe(&[]);
-        return quorate_bench::busy_outage::run(&arguments.cases, &options, scale, arguments.runs);
+        let peers = arguments.patroni.then(quorate_bench::peer_programs);
+        return quorate_bench::busy_outage::run(
+            &arguments.cases,
+            &options,
+            scale,
+            arguments.runs,
+            peers.as_deref(),
+        );
     }
     let chosen = |c: &&Case| {
         let is_named = arguments.cases.iter().any(|a| c.name.starts_with(a.as_str()));

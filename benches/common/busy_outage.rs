@@ -1,11 +1,15 @@
 //! Write outages of a production-like cluster whose standbys lag in replay.
 
+mod patroni;
+
+use std::path::Path;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use quorate_harness::nemesis::SlowReplay;
+use quorate_harness::production::workload::bulk_load;
 use quorate_harness::production::{DATA_TIMEOUT, ProductionCluster, Scale};
-use quorate_harness::{Conn, Node, Options, PrivateNetwork, poll_until, until};
+use quorate_harness::{Conn, Options, PrivateNetwork, poll_until, until};
 
 use crate::probe::{WriteProbe, count_lost_rows};
 use crate::stats::{Series, Table, seconds};
@@ -70,20 +74,28 @@ struct Measurement {
 }
 
 /// Measures the cases that begin with one of `names`, or all, each run on a new cluster, and prints
-/// a table.
+/// a table. With the directory of its programs in `peers`, Patroni runs the cases that apply to it.
 ///
 /// # Panics
 /// A run failed, or an acknowledged row is missing on the primary or the subscriber.
-pub fn run(names: &[String], options: &Options, scale: Scale, runs: usize) {
+pub fn run(names: &[String], options: &Options, scale: Scale, runs: usize, peers: Option<&Path>) {
     let is_selected =
         |case: &Case| names.is_empty() || names.iter().any(|name| case.name.starts_with(name));
     assert!(CASES.iter().any(is_selected), "the cases are {:?}", CASES.map(|case| case.name));
     let title = format!("Outages with {} tables and {} clients", scale.tables(), scale.clients());
-    let mut table = Table::new(&title, &["case", "median", "maximum", "median forecast"]);
+    let mut table =
+        Table::new(&title, &["case", "median", "maximum", "median forecast", "Patroni"]);
     let mut failures = Vec::new();
     for case in CASES.into_iter().filter(is_selected) {
         let (mut outages, mut forecasts) = (Series(Vec::new()), Series(Vec::new()));
+        let mut reference = Series(Vec::new());
         for _ in 0..runs {
+            if let Some(peers) = peers.filter(|_| patroni::supports(case)) {
+                match patroni::run_once(case, peers, scale) {
+                    Ok(outage_ms) => reference.0.push(outage_ms),
+                    Err(reason) => failures.push(format!("{} with Patroni: {reason}", case.name)),
+                }
+            }
             match run_once(case, options, scale) {
                 Ok(measured) => {
                     outages.0.push(measured.outage_ms);
@@ -94,7 +106,13 @@ pub fn run(names: &[String], options: &Options, scale: Scale, runs: usize) {
         }
         let [median, maximum, forecast] =
             [outages.median(), outages.max(), forecasts.median()].map(seconds);
-        table.row(vec![case.name.to_owned(), median, maximum, forecast]);
+        table.row(vec![
+            case.name.to_owned(),
+            median,
+            maximum,
+            forecast,
+            seconds(reference.median()),
+        ]);
     }
     table.print();
     assert!(failures.is_empty(), "{failures:#?}");
@@ -120,7 +138,11 @@ async fn measure(case: Case, mut fixture: ProductionCluster, scale: Scale) -> Me
     cluster.superuser(primary.index).await.must(FAST_LOGIN_SQL).await;
     let probe = WriteProbe::start(cluster.endpoints(), 1);
     await_writes(&probe).await;
-    let lag = create_lag(case.lag, &fixture, primary, &standbys, scale).await;
+    let sessions =
+        [cluster.superuser(primary.index).await, cluster.superuser(standbys[0].index).await];
+    let slow_down =
+        |i: usize| SlowReplay::start(standbys[i], REPLAY_PAUSE).expect("the standby runs");
+    let lag = create_lag(case.lag, sessions, slow_down, scale).await;
     let status = until("the leader responds", DATA_TIMEOUT, || cluster.status()).await;
     let forecast = &status.cluster()["failover_forecast"];
 
@@ -139,9 +161,7 @@ async fn measure(case: Case, mut fixture: ProductionCluster, scale: Scale) -> Me
             cluster.network().drop_large_packets(primary.index).expect("iptables")
         }
     }
-    pause_for(OBSERVATION_TIME).await;
-    await_writes(&probe).await;
-    let outage_ms = ms(probe.longest_gap(started).expect("rows were acknowledged").length());
+    let outage_ms = observe_outage(&probe, started).await;
     log_progress(&format!("{}: {} ({})", case.name, seconds(outage_ms), forecast["summary"]));
 
     drop(lag);
@@ -162,30 +182,33 @@ async fn await_writes(probe: &WriteProbe) {
     .await;
 }
 
-/// Makes standbys lag until the result is dropped.
+/// Returns the longest write pause, in milliseconds, after a fault at the time `started`.
+async fn observe_outage(probe: &WriteProbe, started: Instant) -> f64 {
+    pause_for(OBSERVATION_TIME).await;
+    await_writes(probe).await;
+    ms(probe.longest_gap(started).expect("rows were acknowledged").length())
+}
+
+/// Makes standbys lag until the result is dropped. `slow_down` takes the number of a standby.
 async fn create_lag(
     lag: Lag,
-    fixture: &ProductionCluster,
-    primary: &Node,
-    standbys: &[&Node],
+    [primary, first_standby]: [Conn; 2],
+    slow_down: impl Fn(usize) -> SlowReplay,
     scale: Scale,
-) -> (Option<Conn>, Vec<SlowReplay>) {
-    let (mut reader, mut slow) = (None, Vec::new());
+) -> (Conn, Vec<SlowReplay>) {
+    let mut slow = Vec::new();
     match lag {
         Lag::None => {}
-        Lag::BulkLoad => fixture.bulk_load(primary, scale.bulk_rows()).await,
+        Lag::BulkLoad => bulk_load(&primary, scale.bulk_rows()).await,
         Lag::Query => {
-            let conn = reader.insert(fixture.cluster.superuser(standbys[0].index).await);
-            conn.must("BEGIN; SELECT FROM staging LIMIT 1").await;
-            fixture.bulk_load(primary, 1).await;
+            first_standby.must("BEGIN; SELECT FROM staging LIMIT 1").await;
+            bulk_load(&primary, 1).await;
         }
         Lag::Slow(count) => {
-            let slow_down =
-                |node: &&Node| SlowReplay::start(node, REPLAY_PAUSE).expect("the standby runs");
-            slow.extend(standbys[..count].iter().map(slow_down));
-            fixture.bulk_load(primary, BACKLOG_ROWS).await;
+            slow.extend((0..count).map(slow_down));
+            bulk_load(&primary, BACKLOG_ROWS).await;
             pause_for(MEASURING_TIME).await;
         }
     }
-    (reader, slow)
+    (first_standby, slow)
 }

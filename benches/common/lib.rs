@@ -114,3 +114,14 @@ pub fn log_progress(text: &str) {
 pub fn since_ms(started: Instant) -> f64 {
     ms(started.elapsed())
 }
+
+/// Returns the directory with the other systems' programs, downloading them if necessary.
+pub fn peer_programs() -> PathBuf {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/get-ha-systems.sh");
+    let output = std::process::Command::new(script)
+        .stderr(std::process::Stdio::inherit())
+        .output()
+        .expect(script);
+    assert!(output.status.success(), "{script}: {}", output.status);
+    String::from_utf8_lossy(&output.stdout).trim().into()
+}

@@ -22,6 +22,7 @@ pub fn pgbouncer_config(listen: &str, auth_file: &str) -> String {
     format!(
         "[databases]\n* = host=127.0.0.1 port={HAPROXY_PORT}\n[pgbouncer]\nlisten_addr = {listen}\n\
          listen_port = {PGBOUNCER_PORT}\nunix_socket_dir =\nauth_type = scram-sha-256\n\
-         auth_file = {auth_file}\npool_mode = transaction\nserver_login_retry = 1\n"
+         auth_file = {auth_file}\npool_mode = transaction\nserver_login_retry = 1\n\
+         max_client_conn = 600\n"
     )
 }

@@ -10,6 +10,7 @@ use tokio::time::timeout;
 
 use crate::etcd::{self, EtcdClient, EtcdMember};
 use crate::hosts::{PORT, VirtualHosts, run};
+use crate::other_proxies::{haproxy_config, pgbouncer_config};
 use crate::system::{HaSystem, SERVERS};
 use crate::{machine, pause_for};
 
@@ -46,6 +47,20 @@ impl Patroni {
             patroni.start_patroni(i);
         }
         patroni
+    }
+
+    /// Starts HAProxy on host `i`, and a PgBouncer for one user.
+    pub fn start_proxies(&self, i: usize, user: &str, password: &str) {
+        let hosts = self.hosts();
+        let servers = (0..SERVERS).map(|i| self.server(i).address);
+        let mut haproxy = hosts.command(i, "haproxy");
+        haproxy.args(["-db", "-f", &hosts.write(i, "haproxy.cfg", &haproxy_config(servers))]);
+        hosts.start_service(i, "haproxy", haproxy);
+        let users = hosts.write(i, "users", &format!("\"{user}\" \"{password}\"\n"));
+        let config = pgbouncer_config(&VirtualHosts::address(i), &users);
+        let mut pgbouncer = hosts.command(i, "pgbouncer");
+        pgbouncer.arg(hosts.write(i, "pgbouncer.ini", &config));
+        hosts.start_service(i, "pgbouncer", pgbouncer);
     }
 
     fn start_etcd(&self, i: usize) {

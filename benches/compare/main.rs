@@ -21,7 +21,6 @@ mod sessions;
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::{Arc, Mutex};
 
 use clap::builder::PossibleValuesParser;
@@ -164,7 +163,7 @@ fn main() {
     if !arguments.add {
         let _ = fs::remove_file(&file);
     }
-    let programs = programs();
+    let programs = quorate_bench::peer_programs();
     for n in 1..=arguments.rounds {
         for subject in &subjects {
             log_progress(&format!("{}, round {n} of {}", subject.title, arguments.rounds));
@@ -187,15 +186,6 @@ fn compare_with_etcd(etcd: PathBuf) {
         let measured = tokio::task::spawn_blocking(move || control_plane::measure(&etcd));
         write_json("control", &measured.await.expect("the task did not panic"));
     });
-}
-
-/// Returns the directory with the other systems' programs, downloading them if necessary.
-fn programs() -> PathBuf {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/get-ha-systems.sh");
-    let output =
-        Command::new(script).stderr(std::process::Stdio::inherit()).output().expect(script);
-    assert!(output.status.success(), "{script}: {}", output.status);
-    String::from_utf8_lossy(&output.stdout).trim().into()
 }
 
 /// Injects `faults` into a new installation. If it does not survive one, the remaining faults go to

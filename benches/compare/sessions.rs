@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_bench::hosts::VirtualHosts;
-use quorate_bench::other_proxies::{PGBOUNCER_PORT, haproxy_config, pgbouncer_config};
+use quorate_bench::other_proxies::PGBOUNCER_PORT;
 use quorate_bench::patroni::Patroni;
 use quorate_bench::system::{HaSystem, RECOVERY_TIMEOUT, SERVERS, primary, wait_until_stable};
 use quorate_bench::{PASSWORD, PREPARE_SQL, USER, pause_for};
@@ -48,22 +48,11 @@ pub fn compare(programs: &Path, rounds: u64) {
     let dir = programs.to_owned();
     PrivateNetwork::run(SERVERS, move |network| async move {
         let system = Patroni::set_up(VirtualHosts::start(network, dir), true).await;
-        let counts = measure(&system, rounds, PGBOUNCER_PORT, |i| start_proxies(&system, i)).await;
+        let counts =
+            measure(&system, rounds, PGBOUNCER_PORT, |i| system.start_proxies(i, USER, PASSWORD))
+                .await;
         println!("Patroni, HAProxy and PgBouncer: {counts:#?}");
     });
-}
-
-fn start_proxies(system: &Patroni, i: usize) {
-    let hosts = system.hosts();
-    let servers = (0..SERVERS).map(|i| system.server(i).address);
-    let mut haproxy = hosts.command(i, "haproxy");
-    haproxy.args(["-db", "-f", &hosts.write(i, "haproxy.cfg", &haproxy_config(servers))]);
-    hosts.start_service(i, "haproxy", haproxy);
-    let users = hosts.write(i, "users", &format!("\"{USER}\" \"{PASSWORD}\"\n"));
-    let config = pgbouncer_config(&VirtualHosts::address(i), &users);
-    let mut pgbouncer = hosts.command(i, "pgbouncer");
-    pgbouncer.arg(hosts.write(i, "pgbouncer.ini", &config));
-    hosts.start_service(i, "pgbouncer", pgbouncer);
 }
 
 async fn measure(

@@ -3,16 +3,16 @@
 //! It has many tables, views and functions, pooled clients that write steadily, a periodic bulk
 //! load, a long report on one standby, a logical subscriber and backups.
 
-mod workload;
+pub mod workload;
 
 use std::time::Duration;
 
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
-use crate::config::RW_PORT;
+use crate::config::{POOL_PORT, RW_PORT};
 use crate::{
-    APP_PASSWORD, APP_USER, Cluster, Conn, Node, Options, PrivateNetwork, restored, until,
+    APP_PASSWORD, APP_USER, Cluster, Conn, Endpoint, Node, Options, PrivateNetwork, restored, until,
 };
 
 /// Timeout of a step whose duration grows with the data.
@@ -65,19 +65,14 @@ impl ProductionCluster {
         let primary = cluster.superuser(cluster.primary().await.index).await;
         create_schema(&primary, scale).await;
         let subscriber = subscribe(&cluster, &primary).await;
-        let workload = workload::start(&cluster, cluster.standbys().await[0], scale);
+        let pool = |node: &Node| Endpoint { host: node.host.clone(), port: POOL_PORT };
+        let pools = cluster.nodes.iter().map(pool).collect();
+        let workload = workload::start(pools, cluster.standbys().await[0].sql(), scale);
         await_slot_copies(&cluster).await;
         let fixture = Self { workload, subscriber, cluster, _repository: repository };
         let has_orders = "SELECT count(*) > 0 FROM orders";
         fixture.subscriber.wait_for_result(&fixture.subscriber.nodes[0], has_orders, "t").await;
         fixture
-    }
-
-    /// Runs a bulk load on `primary` now.
-    pub async fn bulk_load(&self, primary: &Node, rows: u32) {
-        let (conn, sql) = (self.cluster.superuser(primary.index).await, workload::bulk_sql(rows));
-        let loaded = tokio::time::timeout(DATA_TIMEOUT, conn.rows(&sql)).await;
-        loaded.expect("the bulk load ends in time").expect("the bulk load succeeds");
     }
 
     /// Stops the workload, and waits until the subscriber has exactly the rows of `primary`.
@@ -94,7 +89,8 @@ impl ProductionCluster {
 
 const ORDERS: &str = "CREATE TABLE orders (id bigserial PRIMARY KEY, account int NOT NULL)";
 
-async fn create_schema(conn: &Conn, scale: Scale) {
+/// Creates and fills the tables, views and functions.
+pub async fn create_schema(conn: &Conn, scale: Scale) {
     conn.must(&format!("SET ROLE {APP_USER}; {ORDERS}; CREATE TABLE staging (n int)")).await;
     for i in 0..scale.tables() {
         let sql = format!(

@@ -7,6 +7,7 @@ use super::inject::{processes_titled, run_as_superuser};
 use crate::client::Conn;
 use crate::cluster::Cluster;
 use crate::node::Node;
+use crate::process::Proc;
 
 /// A slow startup process alternates between these two phases.
 const STOPPED: Duration = Duration::from_millis(200);
@@ -23,6 +24,11 @@ impl SlowReplay {
     /// Stops the startup process for `pause` after each moment that it has run.
     pub fn start(standby: &Node, pause: Duration) -> Option<Self> {
         let startup = *processes_titled(&standby.find_tree()?, &[": startup "]).first()?;
+        Some(Self::of_process(startup, pause))
+    }
+
+    /// Like [`Self::start`], for the startup process of any server.
+    pub fn of_process(startup: Proc, pause: Duration) -> Self {
         let (stop, stopped) = mpsc::channel();
         std::thread::spawn(move || {
             while stopped.recv_timeout(RUNNING) == Err(RecvTimeoutError::Timeout) {
@@ -31,7 +37,7 @@ impl SlowReplay {
                 startup.thaw();
             }
         });
-        Some(Self { _stop: stop })
+        Self { _stop: stop }
     }
 }
 

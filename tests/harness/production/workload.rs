@@ -7,22 +7,26 @@ use tokio::time::{sleep, timeout};
 use tokio_postgres::Config;
 
 use super::{DATA_TIMEOUT, ROWS_PER_TABLE, Scale};
-use crate::config::POOL_PORT;
-use crate::{Cluster, Conn, Endpoint, Node, STEP_TIMEOUT, application};
+use crate::{Conn, Endpoint, STEP_TIMEOUT, application};
 
 const ORDER_INTERVAL: Duration = Duration::from_secs(1);
 const BULK_INTERVAL: Duration = Duration::from_secs(60);
 const REPORT_SQL: &str =
     "BEGIN ISOLATION LEVEL REPEATABLE READ; TABLE total_0; SELECT pg_sleep(120); COMMIT";
 
-pub(super) fn bulk_sql(rows: u32) -> String {
+/// Runs a bulk load now.
+pub async fn bulk_load(primary: &Conn, rows: u32) {
+    let loaded = timeout(DATA_TIMEOUT, primary.rows(&bulk_sql(rows))).await;
+    loaded.expect("the bulk load ends in time").expect("the bulk load succeeds");
+}
+
+fn bulk_sql(rows: u32) -> String {
     format!("TRUNCATE staging; INSERT INTO staging SELECT generate_series(1, {rows})")
 }
 
-pub(super) fn start(cluster: &Cluster, reporting: &Node, scale: Scale) -> JoinSet<()> {
+/// Starts the clients of these poolers, and the report on one standby.
+pub fn start(mut pools: Vec<Endpoint>, reporting: Endpoint, scale: Scale) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
-    let pool = |node: &Node| Endpoint { host: node.host.clone(), port: POOL_PORT };
-    let mut pools: Vec<Endpoint> = cluster.nodes.iter().map(pool).collect();
     for client in 0..scale.clients() {
         pools.rotate_left(1);
         let order = move |round: u32| {
@@ -37,7 +41,7 @@ pub(super) fn start(cluster: &Cluster, reporting: &Node, scale: Scale) -> JoinSe
     }
     let bulk = move |_| bulk_sql(scale.bulk_rows());
     tasks.spawn(repeat(application(&pools, false), BULK_INTERVAL, DATA_TIMEOUT, bulk));
-    let mut reader = application(&[reporting.sql()], false);
+    let mut reader = application(&[reporting], false);
     reader.application_name("report");
     tasks.spawn(repeat(reader, ORDER_INTERVAL, DATA_TIMEOUT, |_| REPORT_SQL.to_owned()));
     tasks

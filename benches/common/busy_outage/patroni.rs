@@ -1,0 +1,84 @@
+//! The same data, clients and faults on Patroni with HAProxy and PgBouncer.
+//!
+//! It has its fastest timing and always three members, and is spared the backups and the subscriber.
+
+use std::path::Path;
+use std::sync::mpsc;
+use std::time::Instant;
+
+use quorate_harness::nemesis::SlowReplay;
+use quorate_harness::production::{DATA_TIMEOUT, Scale, create_schema, workload};
+use quorate_harness::{APP_PASSWORD, APP_USER, Endpoint, PrivateNetwork, process, until};
+
+use super::{Case, Fault, REPLAY_PAUSE, await_writes, create_lag, observe_outage};
+use crate::hosts::VirtualHosts;
+use crate::other_proxies::PGBOUNCER_PORT;
+use crate::patroni::Patroni;
+use crate::probe::{WriteProbe, count_lost_rows};
+use crate::stats::seconds;
+use crate::system::{self, HaSystem, SERVERS, query_value, superuser, wait_until_stable};
+use crate::{FAST_LOGIN_SQL, PREPARE_SQL, isolated, log_progress};
+
+pub(super) fn supports(case: Case) -> bool {
+    case.members >= SERVERS
+        && matches!(case.fault, Fault::KillStandby | Fault::Switchover | Fault::KillPrimary)
+}
+
+/// Returns the longest write pause in milliseconds.
+pub(super) fn run_once(case: Case, programs: &Path, scale: Scale) -> Result<f64, String> {
+    let ((sender, result), programs) = (mpsc::channel(), programs.to_owned());
+    isolated(move || {
+        PrivateNetwork::run(SERVERS, move |network| async move {
+            let patroni = Patroni::set_up(VirtualHosts::start(network, programs), true).await;
+            let _ = sender.send(Box::pin(measure(case, &patroni, scale)).await);
+        })
+    })?;
+    result.try_recv().map_err(|error| error.to_string())
+}
+
+async fn measure(case: Case, patroni: &Patroni, scale: Scale) -> f64 {
+    let (_, conn) = wait_until_stable(patroni).await;
+    let roles = format!(
+        "{PREPARE_SQL}; {FAST_LOGIN_SQL}; CREATE ROLE {APP_USER} LOGIN PASSWORD '{APP_PASSWORD}';
+         GRANT CREATE ON SCHEMA public TO {APP_USER}"
+    );
+    conn.must(&roles).await;
+    create_schema(&conn, scale).await;
+    let (primary, conn) = wait_until_stable(patroni).await;
+    // The synchronous standby comes last: it is the one that is lost, and the last to be slow.
+    let synchronous = conn.must("SHOW synchronous_standby_names").await;
+    let mut standbys: Vec<usize> = (0..SERVERS).filter(|i| *i != primary).collect();
+    standbys.sort_by_key(|i| synchronous.contains(&VirtualHosts::name(*i)));
+
+    (0..SERVERS).for_each(|i| patroni.start_proxies(i, APP_USER, APP_PASSWORD));
+    let pool = |i| Endpoint { host: VirtualHosts::address(i), port: PGBOUNCER_PORT };
+    let reporting = patroni.server(standbys[0]);
+    let _workload = workload::start((0..SERVERS).map(pool).collect(), reporting.address, scale);
+    let reader =
+        until("the standby responds", DATA_TIMEOUT, || superuser(&reporting.socket, "postgres"))
+            .await;
+    until("the clients write", DATA_TIMEOUT, || query_value(&reader, "TABLE orders LIMIT 1")).await;
+    let probe = WriteProbe::start((0..SERVERS).map(|i| patroni.server(i).address).collect(), 1);
+    await_writes(&probe).await;
+    let slow_down = |i: usize| {
+        let all = process::in_directory(&patroni.server(standbys[i]).data_dir);
+        let startup = all.into_iter().find(|process| process.title().contains(": startup "));
+        SlowReplay::of_process(startup.expect("the standby runs"), REPLAY_PAUSE)
+    };
+    let lag = create_lag(case.lag, [conn, reader], slow_down, scale).await;
+
+    let started = Instant::now();
+    match case.fault {
+        Fault::Switchover => patroni.switch_over(primary).await,
+        Fault::KillStandby => patroni.hosts().kill(standbys[1]),
+        _ => patroni.hosts().kill(primary),
+    }
+    let outage_ms = observe_outage(&probe, started).await;
+    log_progress(&format!("{} with Patroni: {}", case.name, seconds(outage_ms)));
+
+    drop(lag);
+    let rows = probe.stop().await;
+    let (_, conn) = until("a primary", DATA_TIMEOUT, || system::primary(patroni)).await;
+    assert_eq!(count_lost_rows(&rows, &conn).await, 0, "acknowledged rows were lost");
+    outage_ms
+}
