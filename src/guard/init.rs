@@ -7,6 +7,7 @@
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::time::Duration;
 
 use crate::exec_args::ExecArgs;
 use crate::refusal::StartStage;
@@ -25,6 +26,9 @@ const CONTROL_FD: i32 = 3;
 /// File descriptor number of the run directory's lock file in the init process, the postmaster's
 /// parent.
 const LOCK_FD: i32 = 4;
+/// How often, and at which interval, the init checks whether the logging collector has exited.
+const LOGGER_POLLS_MAX: u32 = 500;
+const LOGGER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A message from the init process (the postmaster's parent) to the guard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,6 +107,9 @@ fn reap_until_exit(postmaster: i32, control: BorrowedFd<'_>) -> ! {
     loop {
         match sys::wait_child(-1, true) {
             Some((pid, status)) if pid == postmaster => {
+                if libc::WIFEXITED(status) && libc::WEXITSTATUS(status) != 0 {
+                    await_logger();
+                }
                 // This fits in the socket buffer, because it is at most the third message.
                 let _ = socket::send(control, &InitMessage::Exited(status).encode(), None);
                 exit(0);
@@ -110,6 +117,20 @@ fn reap_until_exit(postmaster: i32, control: BorrowedFd<'_>) -> ! {
             Some(_) => {}
             // Unreachable: the postmaster is our child until it is reaped above.
             None => exit(15),
+        }
+    }
+}
+
+/// Gives the logging collector a moment to write the error of a postmaster that has exited. That is
+/// the only child for which the postmaster does not wait. A fence kills the init at any time.
+fn await_logger() {
+    for _ in 0..LOGGER_POLLS_MAX {
+        // SAFETY: the status may be null.
+        match unsafe { libc::waitpid(-1, std::ptr::null_mut(), libc::WNOHANG) } {
+            -1 => return,
+            #[allow(clippy::disallowed_methods, reason = "the init has no runtime")]
+            0 => std::thread::sleep(LOGGER_POLL_INTERVAL),
+            _ => {}
         }
     }
 }

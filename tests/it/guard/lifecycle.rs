@@ -19,6 +19,17 @@ fn refusal<T: std::fmt::Debug>(answer: Result<T, Error>) -> GuardRefusal {
 }
 
 #[tokio::test]
+async fn the_logger_writes_the_last_message_of_a_failed_postmaster() {
+    let env = GuardEnv::new();
+    let client = env.spawn().await;
+    let spec = env.sh("(while kill -0 $$; do :; done; sleep 0.01; echo last message) & exit 1");
+    client.start(&spec).await.expect("start");
+    client.wait_empty(WAIT_TIMEOUT).await.expect("all processes exit");
+    let log = std::fs::read_to_string(&spec.log_file).expect("read the log");
+    assert!(log.contains("last message"), "{log}");
+}
+
+#[tokio::test]
 async fn postmaster_exit_is_reported_and_kills_orphans() {
     let orphan = "( setsid sh -c 'trap \"\" TERM; sleep 1000; sleep 1000' & ); read x; ";
     for (end, exit) in
