@@ -124,6 +124,10 @@ impl SourceSession {
         self.values(&sql).await?.pop().map(decode).transpose()
     }
 
+    pub async fn has_tablespaces(&self) -> Result<bool, Error> {
+        Ok(!self.query("SELECT FROM pg_tablespace WHERE oid >= 16384").await?.is_empty())
+    }
+
     /// Writes all dirty buffers, so that a shutdown has few left.
     pub async fn checkpoint(&self, timeout: Duration) -> Result<(), Error> {
         self.connection.query("CHECKPOINT", timeout).await.map(drop)

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_config::Address;
 use quorate_pb::v1;
 use quorate_postgres::config::libraries;
 use quorate_postgres::process::binaries::Binaries;
@@ -13,6 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::servers::{LocalMember, Server, Servers};
 use super::side::{CutoverSide, POLL_INTERVAL};
 use crate::failure::Failure;
+use crate::render::output;
 use crate::render::progress::Progress;
 
 /// Maximum number of objects that a message names.
@@ -68,6 +70,26 @@ pub(super) async fn wildcard_standbys(servers: &Servers) -> Result<Vec<String>, 
         }
     }
     Ok(found)
+}
+
+/// Checks for a server that would keep its tablespaces in the same directories as one of `members`.
+pub(super) async fn shared_host(servers: &Servers, members: &[Address]) -> Result<(), Failure> {
+    let is_shared = |s: &&Server| members.iter().any(|own| own.host() == s.session.address.host());
+    let Some(Server { session, .. }) = servers.reached.iter().find(is_shared) else {
+        return Ok(());
+    };
+    let text = format!("{} shares its host with a member", session.address);
+    // `pg_basebackup` cannot copy them from a primary that blocks new ones.
+    if servers.primary().is_some() && session.has_tablespaces().await? {
+        return Err(Failure::refused(
+            format!("{text}, and has tablespaces"),
+            "retire that server and run `hactl cluster follow`, or move the member to another host",
+        ));
+    }
+    output::note(&format!(
+        "warning: {text}; new tablespaces are blocked there until `hactl cluster detach`, because \
+         both would write to the same directory"
+    ))
 }
 
 /// Checks this host before any data is copied. The other hosts are checked once they have it.

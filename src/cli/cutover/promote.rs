@@ -8,7 +8,7 @@ use super::import::{self, CHECKSUM_KEY};
 use super::manager::Manager;
 use super::patroni::Patroni;
 use super::servers::{LocalMember, Server, Servers};
-use super::side::{CutoverSide, parse_address};
+use super::side::CutoverSide;
 use super::{
     CutoverOptions, SourceKind, archive, checks, command, fence, find_source, print_result, quorate,
 };
@@ -102,7 +102,7 @@ async fn replace_foreign(
                 "a server of the source would get no write fence: {}",
                 servers.errors.join("; ")
             ),
-            "start it; or retire it, and update the list of servers with `hactl cluster follow`",
+            "start it; or retire it, remove any member with its address, and run `hactl cluster follow`",
         ));
     }
     if let Manager::Patroni(patroni) = &manager
@@ -121,15 +121,7 @@ async fn replace_foreign(
     if let Some(primary) = servers.primary() {
         check_primary(side, local, primary, options).await?;
     }
-    let shares_host = |at: &&String| {
-        parse_address(at).is_ok_and(|at| upstream.iter().any(|own| own.host() == at.host()))
-    };
-    if let Some(address) = config.addresses.iter().find(shares_host) {
-        output::note(&format!(
-            "warning: {address} shares its host with a member; new tablespaces are blocked there \
-             until `hactl cluster detach`, because both would write to the same directory"
-        ))?;
-    }
+    checks::shared_host(&servers, &upstream).await?;
     if common.dry_run {
         return Ok(());
     }

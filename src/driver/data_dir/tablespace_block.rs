@@ -52,7 +52,7 @@ impl PgDatabase {
     /// A standby cluster has its own block.
     pub(crate) fn shares_wal(&self) -> bool {
         self.known_source().is_some_and(|source| {
-            !source.config.uses_repository
+            !(source.config.is_empty() || source.config.uses_repository)
                 || !matches!(source.stage, SourceStage::Promoted | SourceStage::Demoting { .. })
         })
     }

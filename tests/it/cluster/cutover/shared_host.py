@@ -2,7 +2,7 @@
 
 from clients import SqlError, sql, try_sql
 from hosts import AS_POSTGRES, ROOT, attempt, run, until
-from scenarios import CONFIG, DATA, PG_CTL, STOP, alter_system, promote_with, start_single_server
+from scenarios import CONFIG, DATA, PG_CTL, STOP, alter_system, promote_with, refused, start_single_server
 
 
 def create_tablespace(primary, name):
@@ -38,6 +38,11 @@ def tablespaces():
     assert links() not in ([], ["late"])
 
     print("-- the promoted member creates tablespaces only when the source no longer follows it")
+    run("n1", "hactl cluster follow --from 10.0.0.1,10.0.0.11:5433")
+    refused("n1", promote_with(STOP), "has tablespaces")
+    sql("pg1", "DROP TABLE kept")
+    sql("pg1", "DROP TABLESPACE late")
+    until("the tablespace is gone", lambda: attempt("n1", f"{promote_with(STOP)} --dry-run")[0])
     run("n1", promote_with(STOP))
     run("n1", "hactl restart n1 --yes")
     try:
