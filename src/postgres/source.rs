@@ -22,6 +22,9 @@ pub use login::LoginPolicy;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The archiver of PostgreSQL 13 ignores a reload, and looks for work once a minute.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(90);
+const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Overrides the settings of the role and the database that would change our statements.
 const OPTIONS: &str = "-c search_path=pg_catalog -c role=none -c standard_conforming_strings=on \
@@ -141,22 +144,36 @@ impl SourceSession {
         self.values(sql).await
     }
 
-    /// Has a primary archive a segment that it received as a standby. Returns `false` if it lacks the
-    /// segment, or does not archive.
-    pub async fn queue_for_archiving(&self, segment: &str) -> Result<bool, Error> {
-        let sql = format!(
+    /// Has a primary archive a segment that it received as a standby. Returns whether it did in time.
+    pub async fn archive_segment(&self, segment: &str) -> Result<bool, Error> {
+        let exists = format!(
             "SELECT FROM pg_ls_waldir() WHERE name = {} AND current_setting('archive_mode') <> 'off'",
             quote::literal(segment)
         );
-        if self.query(&sql).await?.is_empty() {
+        if self.query(&exists).await?.is_empty() {
             return Ok(false);
         }
         self.set_archive_status(segment, "done", "ready").await?;
-        // A checkpoint may have removed it meanwhile.
-        Ok(!self.query(&sql).await?.is_empty())
+        let archived = async {
+            // A checkpoint may have removed it meanwhile.
+            if self.query(&exists).await?.is_empty() {
+                return Ok(false);
+            }
+            // This wakes the archiver.
+            self.query("SELECT pg_reload_conf()").await?;
+            while self.unarchived_segments().await?.iter().any(|name| name == segment) {
+                tokio::time::sleep(ARCHIVE_POLL_INTERVAL).await;
+            }
+            Ok(true)
+        };
+        match tokio::time::timeout(ARCHIVE_TIMEOUT, archived).await {
+            Ok(result) => result,
+            // A segment that the archive rejects would hold up all later ones.
+            Err(_) => self.mark_archived(segment).await.map(|()| false),
+        }
     }
 
-    /// Records that another server archives a segment.
+    /// Removes a segment from the archiver's queue.
     pub async fn mark_archived(&self, segment: &str) -> Result<(), Error> {
         self.set_archive_status(segment, "ready", "done").await
     }

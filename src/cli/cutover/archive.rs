@@ -39,8 +39,8 @@ async fn take_over(
     let primary = local.connect(&primary.address).await?.session;
     // The primary is most likely to have the newest.
     for segment in segments.iter().rev() {
-        if !primary.queue_for_archiving(segment).await? {
-            return Err(Failure::refused(format!("the primary cannot archive {segment}"), ""));
+        if !primary.archive_segment(segment).await? {
+            return Err(Failure::refused(format!("the primary could not archive {segment}"), ""));
         }
         // Many archive commands fail for a file that is already archived.
         source.session.mark_archived(segment).await?;

@@ -134,6 +134,11 @@ pub(super) async fn switch_over(
         if let Some(primary) = &primary {
             checks::await_archiver(old, primary).await?;
             primary.checkpoint(old.timeout).await?;
+            // The prompt and these waits can take long.
+            checks::refuse_any(&checks::losses(
+                &primary.inventory().await?,
+                options.discard_unlogged,
+            ))?;
         }
         old.await_ready(&demote::request(old, options)).await?;
     }

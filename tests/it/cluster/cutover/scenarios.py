@@ -408,9 +408,7 @@ def source_failover():
     (last,) = sql("pg2", "SELECT pg_walfile_name(pg_logical_emit_message(true, '', ''))")
     run("n1", promote_with(STOP.replace("pg1", "pg2")))
     (primary,) = primaries(members)
-    # This wakes the archiver.
-    sql(primary, "SELECT pg_logical_emit_message(true, '', ''), pg_switch_wal()")
-    until("the source's last segment is archived", (archived / last).exists)
+    assert (archived / last).exists(), "the source's last segment is not archived"
     sql(primary, "INSERT INTO ledger VALUES (3)")
     await_rows(["pg2", *members], ["2", "3"])
     assert sql(primary, "SELECT active FROM pg_replication_slots WHERE slot_name = 'quorate_source'") == ["t"]
