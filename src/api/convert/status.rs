@@ -140,7 +140,7 @@ fn standby_rules(standby: &StandbyCluster<'_>) -> Option<v1::HostRules> {
 /// Adjusts the status of a standby cluster member. Only its backup process knows the lag, and the
 /// agent of an earlier release reports it as down.
 fn standby_cluster_member(member: v1::Member, state: &StandbyClusterMember) -> v1::Member {
-    let StandbyClusterMember { streaming, serves_reads, lag_ms, .. } = *state;
+    let StandbyClusterMember { streaming, serves_reads, lag_ms, collation_mismatch, .. } = *state;
     v1::Member {
         role: MemberRole::Standby.into(),
         last_role: MemberRole::Standby.into(),
@@ -148,7 +148,7 @@ fn standby_cluster_member(member: v1::Member, state: &StandbyClusterMember) -> v
         flush_lsn: lsn(state.replayed),
         replay_lsn: lsn(state.replayed),
         replay_lag_bytes: Some(state.lag_bytes),
-        following: Some(v1::Following { streaming, serves_reads, lag_ms }),
+        following: Some(v1::Following { streaming, serves_reads, lag_ms, collation_mismatch }),
         ..member
     }
 }

@@ -90,6 +90,7 @@ pub(super) struct FollowerState {
     configuration: Mutex<Option<CurrentSpec>>,
     /// Number of consecutive starts after which PostgreSQL never responded.
     failed_starts: AtomicUsize,
+    collations: Mutex<Option<collations::CollationVerdict>>,
 }
 
 /// The primary cluster to follow, and the WAL and backups that its repository has.

@@ -104,8 +104,10 @@ pub enum Refusal {
     TooFewStandbys { needed: usize, standbys: usize },
     #[error("member {member} cannot become the primary: {reason}")]
     RehearsalFailed { member: String, reason: String },
-    #[error("{0}")]
-    CollationMismatch(String),
+    #[error("member {member}: {problem}")]
+    CollationMismatch { member: String, problem: String },
+    #[error("could not check the collations of member {member}: {reason}")]
+    CollationsUnknown { member: String, reason: String },
     #[error("cluster {cluster} was promoted in control plane {owner} in the meantime")]
     PromotedElsewhere { cluster: String, owner: String },
     #[error("cluster {cluster} is being promoted in another data center at the same time")]
@@ -189,7 +191,8 @@ impl Refusal {
             Self::TooFewStandbys { .. } => {
                 "start the other members, or lower it with `hactl config set write_quorum_min=0`"
             }
-            Self::CollationMismatch(_) => {
+            Self::CollationsUnknown { .. } => "run the command again",
+            Self::CollationMismatch { .. } => {
                 "promote the other data center again with the token; or replace --token with \
                  --accept-data-loss, and run REINDEX DATABASE before clients connect"
             }

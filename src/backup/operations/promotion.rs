@@ -119,18 +119,18 @@ pub struct PromotionRehearsal<'a> {
     pub collation_versions: CollationVersions,
 }
 
+/// The description of a collation that differs from the primary's, if any.
+pub type CollationResult = Result<Option<String>, connection::Error>;
+
 /// The result of one test start.
 enum TestStart {
     /// Replay has paused at this LSN.
     Paused(Lsn),
-    Complete {
-        collation_problem: Option<String>,
-    },
+    Complete(CollationResult),
 }
 
 impl PromotionRehearsal<'_> {
-    /// Replays all WAL, and stops the server again. Returns why the data's indexes may not match this
-    /// host's collations, if so.
+    /// Replays all WAL, compares the collations, and stops the server again.
     ///
     /// # Errors
     /// PostgreSQL does not start with these settings, or does not reach the end.
@@ -139,7 +139,7 @@ impl PromotionRehearsal<'_> {
         job: &RecoveryJob<'_>,
         repository: &OpenRepository,
         recovery: &RecoveryProgress,
-    ) -> Result<Option<String>, Error> {
+    ) -> Result<CollationResult, Error> {
         let (member, state_dir) = (self.member, self.state_dir);
         let server = RehearsalSettings { member, state_dir, user: job.user };
         let required =
@@ -159,11 +159,11 @@ impl PromotionRehearsal<'_> {
                 recover::run_standby(job, repository, recovery, &floor, &adjust, watch).await;
             // If the WAL needs higher limits, the server pauses (version 13 exits) and the control
             // file has them.
-            if matches!(outcome, Ok(Ok(TestStart::Complete { .. })))
+            if matches!(outcome, Ok(Ok(TestStart::Complete(_))))
                 || !raise_limits(&mut floor, &required().await?)
             {
                 return match outcome?? {
-                    TestStart::Complete { collation_problem } => Ok(collation_problem),
+                    TestStart::Complete(collations) => Ok(collations),
                     TestStart::Paused(paused) => {
                         Err(self.incomplete(paused, "replay is paused".to_owned()))
                     }
@@ -181,9 +181,7 @@ impl PromotionRehearsal<'_> {
             return Ok(TestStart::Paused(paused));
         }
         let found = collations::standby_mismatch(&mut session, &self.collation_versions).await;
-        let collation_problem =
-            found.unwrap_or_else(|error| Some(format!("could not check the collations: {error}")));
-        Ok(TestStart::Complete { collation_problem })
+        Ok(TestStart::Complete(found))
     }
 
     /// Waits until the standby has replayed all WAL. Returns the replay LSN if it pauses earlier.

@@ -252,6 +252,12 @@ impl<'a> Promotion<'a> {
         }
         if local.owning_control_plane() != control_plane {
             check_may_promote(&local, options, &archived)?;
+            // Any member would serve reads afterward, and could become the primary.
+            for member in status.clusters.iter().flat_map(|cluster| &cluster.members) {
+                let found = member.following.filter(|following| following.collation_mismatch);
+                let found = found.map(|_| "collation version mismatch".to_owned());
+                preflight::check_collations(context, options, &member.name, Ok(found))?;
+            }
         }
         if needs_restore(&local, &local.control, &archived) {
             // Check that a usable backup exists before the other data center is deposed.
@@ -378,15 +384,8 @@ async fn run_preflight(
     }
     configuration.submit(client, &local.cluster, true).await?;
     let required = options.token.map_or(Lsn(0), |token| token.end);
-    if let Some(problem) =
-        preflight::rehearse(local, configuration, &archived, required, reporter).await?
-    {
-        if !options.accept_data_loss {
-            return Err(Refusal::CollationMismatch(problem).into());
-        }
-        context
-            .note(&format!("warning: {problem}; run REINDEX DATABASE before clients connect"))?;
-    }
+    let found = preflight::rehearse(local, configuration, &archived, required, reporter).await?;
+    preflight::check_collations(context, options, local.member.name.as_str(), found)?;
     let (repositories, own) =
         (&local.repository.repositories, local.owner(&local.node.control_plane));
     if repositories.owner().await.map_err(failed)?.as_ref() == Some(&own)

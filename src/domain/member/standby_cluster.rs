@@ -31,6 +31,8 @@ pub struct StandbyClusterMember {
     pub streaming: bool,
     /// Whether clients can connect at the member's address, and its collations match the primary's.
     pub serves_reads: bool,
+    /// Whether its host may sort text differently than the primary's.
+    pub collation_mismatch: bool,
     /// The `pg_hba.conf` rules that the member applies to clients, reported for use by proxies.
     pub hba: Vec<String>,
 }

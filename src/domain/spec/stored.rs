@@ -18,7 +18,8 @@ use crate::state::feature_level::FeatureLevel;
 /// configuration) to the cluster that takes the data over.
 pub const STORED_SPEC_FILE: &str = "quorate.cluster.json";
 
-/// The versions of a host's collation libraries, by `pg_collation.collprovider`.
+/// The versions of a host's collation libraries, by `pg_collation.collprovider`. The key `u` is
+/// for `C.UTF-8`.
 pub type CollationVersions = BTreeMap<String, String>;
 
 /// One version of a cluster's configuration, as stored in a backup repository.

@@ -29,11 +29,26 @@ SELECT 'the default collation' AS name, 'c'::\"char\" AS provider, NULL AS recor
  (SELECT max(pg_collation_actual_version(oid)) FROM pg_collation WHERE collprovider = 'c') AS actual
 FROM pg_database WHERE datname = current_database() AND datcollate !~ '^(C|POSIX|C[.].*)$'";
 
+/// Stands in for the version of libc's `C.UTF-8`, which PostgreSQL omits. Since glibc 2.35 it sorts by
+/// code point. Where it is the default, this sums up a sample of the deviations from that order.
+const C_UTF8_VERSION: &str = "\
+(SELECT CASE WHEN datcollate ~* '^c[.]' AND getdatabaseencoding() = 'UTF8'
+ THEN (SELECT 'order ' || coalesce(sum(i), 0) FROM generate_series(1, 1113000, 251) i
+  WHERE CASE WHEN i NOT BETWEEN 55000 AND 57344 THEN chr(i) > chr(i + 251) END)
+ ELSE (SELECT least(max(pg_collation_actual_version(oid)), '2.35') FROM pg_collation WHERE collprovider = 'c')
+ END FROM pg_database WHERE datname = current_database())";
+
+const USES_C_UTF8: &str = "\
+EXISTS (SELECT FROM pg_database d WHERE datname = current_database() AND datcollate ~* '^c[.]'
+  AND coalesce(to_jsonb(d) ->> 'datlocprovider', 'c') = 'c'
+ UNION ALL SELECT FROM pg_collation WHERE collprovider = 'c' AND collcollate ~* '^c[.]'
+  AND oid IN (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_collation'::regclass))";
+
 /// A collation that a database uses.
 pub(crate) struct Collation {
     /// A description for messages.
     pub name: String,
-    /// As in `pg_collation.collprovider`.
+    /// A key of [`CollationVersions`].
     pub provider: String,
     recorded: Option<String>,
     /// The version that the host provides. Collations that compare bytes have none.
@@ -43,6 +58,13 @@ pub(crate) struct Collation {
 impl Collation {
     /// Returns the query for those of the session's database.
     pub(crate) fn query(major: u32) -> String {
+        format!(
+            "{} UNION ALL SELECT 'locale C.UTF-8', 'u', NULL, {C_UTF8_VERSION} WHERE {USES_C_UTF8}",
+            Self::versioned_query(major)
+        )
+    }
+
+    fn versioned_query(major: u32) -> String {
         let default = if major >= DEFAULT_VERSION_MAJOR { DEFAULT } else { UNRECORDED_DEFAULT };
         format!("{default} UNION ALL ({NAMED})")
     }
@@ -79,8 +101,8 @@ impl Collation {
     }
 }
 
-async fn in_use(session: &mut SqlSession, major: u32) -> Result<Vec<Collation>, Error> {
-    session.query(&Collation::query(major)).await?.iter().map(Collation::from_row).collect()
+async fn list(session: &mut SqlSession, query: &str) -> Result<Vec<Collation>, Error> {
+    session.query(query).await?.iter().map(Collation::from_row).collect()
 }
 
 async fn major_version(session: &mut SqlSession) -> Result<u32, Error> {
@@ -93,7 +115,8 @@ pub async fn recorded_mismatch(
     session: &mut SqlSession,
     major: u32,
 ) -> Result<Option<String>, Error> {
-    Ok(in_use(session, major).await?.iter().find_map(Collation::recorded_mismatch))
+    let used = list(session, &Collation::versioned_query(major)).await?;
+    Ok(used.iter().find_map(Collation::recorded_mismatch))
 }
 
 /// Returns the versions of libc and ICU, as far as the catalogs have collations that reveal them.
@@ -108,7 +131,9 @@ pub async fn library_versions(session: &mut SqlSession) -> Result<CollationVersi
                 FROM pg_database WHERE datlocprovider = 'c'";
     }
     let mut versions = CollationVersions::new();
-    for row in session.query(&format!("{sql} ORDER BY version")).await? {
+    for row in
+        session.query(&format!("{sql} UNION SELECT 'u', {C_UTF8_VERSION} ORDER BY version")).await?
+    {
         if let Some(version) = row.optional("version")? {
             versions.insert(row.parse("provider")?, version.to_owned());
         }
@@ -123,7 +148,7 @@ pub async fn standby_mismatch(
     primary: &CollationVersions,
 ) -> Result<Option<String>, Error> {
     let own = library_versions(session).await?;
-    if own == *primary && !own.is_empty() {
+    if own == *primary {
         return Ok(None);
     }
     let major = major_version(session).await?;
@@ -135,7 +160,7 @@ pub async fn standby_mismatch(
             Err(error) if persistent_error(&error).is_some() => continue,
             opened => opened?,
         };
-        let used = in_use(&mut session, major).await?;
+        let used = list(&mut session, &Collation::query(major)).await?;
         if let Some(found) = used.iter().find_map(|collation| collation.mismatch(&own, primary)) {
             return Ok(Some(format!("database \"{name}\": {found}")));
         }

@@ -170,7 +170,9 @@ impl StandbyMonitor<'_> {
         let (follower, mut target) = (self.follower, self.follower.member.server.clone());
         target.fallback = target.fallback.with_major(self.job.binaries.major());
         let mut session = SqlSession::new(target, REQUEST_TIMEOUT);
-        let mut collations = CollationCheck::default();
+        // A new server may load other libraries.
+        follower.state.collations.lock_unpoisoned().take_if(|_| self.is_inspected);
+        let mut collations = CollationCheck::new(&follower.state.collations);
         // The next attempt reads the key file again, and reports a key that is too old.
         while follower.is_wanted() && self.primary.repository.keys.require_newest().is_ok() {
             let sample = ReplaySample::take(&mut session).await.ok();
@@ -259,7 +261,7 @@ impl StandbyMonitor<'_> {
         &self,
         state: &MonitorState,
         plan: &ReplayPlan,
-        collations: &CollationCheck,
+        collations: &CollationCheck<'_>,
         at: Instant,
     ) -> BackupStatus {
         let mut problems: Vec<_> = state.fetch_error.iter().map(|(text, _)| text.clone()).collect();
@@ -286,6 +288,7 @@ impl StandbyMonitor<'_> {
                 lag_ms,
                 streaming: coverage.streams,
                 serves_reads: sample.listens && collations.permits_reads(),
+                collation_mismatch: collations.is_mismatch(),
                 hba: plan.spec.hba.clone(),
             });
         }

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 use super::{LocalClusterMember, POLL_INTERVAL, PromoteOptions, require_no_problems};
 use crate::operations::configuration::{self, CurrentSpec};
 use crate::operations::error::{Error, Refusal, failed};
-use crate::operations::promotion::PromotionRehearsal;
+use crate::operations::promotion::{CollationResult, PromotionRehearsal};
 use crate::operations::recover::{RecoveryJob, RecoveryProgress};
 use crate::operations::{BackupContext, ProgressReporter, Step};
 use crate::wal::WalRange;
@@ -147,6 +147,27 @@ pub(super) fn check_members(
         .map_or(Ok(()), |refusal| Err(refusal.into()))
 }
 
+/// Refuses a planned promotion unless a member has the primary's collations, and warns in a forced one.
+pub(super) fn check_collations(
+    context: &BackupContext,
+    options: &PromoteOptions,
+    member: &str,
+    found: CollationResult,
+) -> Result<(), Error> {
+    let member = member.to_owned();
+    let refusal = match found {
+        Ok(None) => return Ok(()),
+        Ok(Some(problem)) => Refusal::CollationMismatch { member, problem },
+        Err(error) => Refusal::CollationsUnknown { member, reason: error.to_string() },
+    };
+    if !options.accept_data_loss {
+        return Err(refusal.into());
+    }
+    context
+        .note(&format!("warning: {refusal}; indexes may need REINDEX before clients connect"))?;
+    Ok(())
+}
+
 fn member_problem(cluster: &v1::Cluster, member: &str, spec: &ClusterSpec) -> Option<Refusal> {
     let tags = |m: &v1::Member| m.tags.clone().unwrap_or_default();
     let is_promotable = |m: &v1::Member| !m.nofailover && tags(m).delay_ms == 0;
@@ -164,15 +185,14 @@ fn member_problem(cluster: &v1::Cluster, member: &str, spec: &ClusterSpec) -> Op
 }
 
 /// Starts PostgreSQL with the cluster's settings and replays all WAL. `required` is the LSN to
-/// reach: the end of the demoted cluster's WAL, from its demotion token. Returns a problem with the
-/// collations, if any.
+/// reach: the end of the demoted cluster's WAL, from its demotion token.
 pub(super) async fn rehearse(
     local: &LocalClusterMember<'_>,
     configuration: &PromotionConfig,
     wal_range: &WalRange,
     required: Lsn,
     reporter: &impl ProgressReporter,
-) -> Result<Option<String>, Error> {
+) -> Result<CollationResult, Error> {
     let (program, spec) = (std::env::current_exe()?, configuration.merged().spec);
     let state_dir = local.node.member_state_dir(local.member);
     // Data on a later timeline came from a lost repository, and already has all WAL that exists.

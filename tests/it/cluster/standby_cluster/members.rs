@@ -100,8 +100,8 @@ async fn other_collations_stop_reads_and_a_planned_promotion() {
     let text = std::fs::read_to_string(&config).expect("read the configuration file");
     std::fs::write(config, text.replace("[backup]", "follow = true\n[backup]")).expect("write it");
     let refused = promote(&second, &["--token", &demote(&first).await]).await;
-    assert!(refused.code == 1 && refused.stderr.contains("on the primary"), "{refused:?}");
+    assert!(refused.code == 1 && refused.stderr.contains("version mismatch"), "{refused:?}");
     let forced = promote(&second, &["--accept-data-loss"]).await;
-    assert!(forced.code == 0 && forced.stderr.contains("REINDEX"), "{forced:?}");
+    assert!(forced.code == 0 && forced.stderr.contains("on the primary; indexes"), "{forced:?}");
     wait_for_result(node, port, "SELECT to_regclass('names')", "names").await;
 }
