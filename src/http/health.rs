@@ -98,8 +98,11 @@ impl HealthCheck {
         let serves_reads = patroni::standby_cluster_replay(local).map(|state| state.serves_reads);
         // The lag of a standby cluster's member is unknown while its backup process is down.
         let cluster = snapshot.clusters.get(&local.cluster);
-        let has_no_source = cluster.is_some_and(|c| c.state.phase == ClusterPhase::AwaitingMembers);
-        let serves_reads = serves_reads.or(has_no_source.then_some(false));
+        let is_standby_cluster = cluster.is_some_and(|c| {
+            c.state.phase == ClusterPhase::AwaitingMembers
+                || c.state.followed_source().is_some_and(|source| source.config.uses_repository)
+        });
+        let serves_reads = serves_reads.or(is_standby_cluster.then_some(false));
         let has_sync_state = |how| snapshot.sync_state(local) == Some(how);
         let behind = |bytes_max: Option<u64>| {
             let lag = snapshot.lag(local).map_or(0, |(_, replayed)| replayed);
