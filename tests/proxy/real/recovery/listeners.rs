@@ -98,3 +98,19 @@ async fn a_listener_that_may_have_missed_a_notification_is_disconnected() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pooled_listener_that_loses_its_transaction_is_disconnected() {
+    let failover = Failover::start(false, "").await;
+    let mut listener = RawClient::after(failover.ports[1], "Q LISTEN news").await;
+    failover.proxy.drain(routes_with_primary(1, &failover.link.endpoint)).await;
+    commit_and_replay(&failover, "'the agent'").await;
+    allow_marks(&failover, 1).await;
+    // The switchover is canceled.
+    failover.proxy.set_routes(routes_with_primary(1, &failover.link.endpoint));
+    assert_eq!(listener.run("Q BEGIN").await, "C<T>");
+    failover.link.cut();
+    let _agent = failover.promote().await;
+    failover.activate();
+    assert_eq!(listener.replies().await, "[57P01]");
+}

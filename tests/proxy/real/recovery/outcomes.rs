@@ -157,6 +157,40 @@ async fn only_proven_outcomes_are_reported() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_commit_whose_id_the_new_primary_has_not_reached_fails() {
+    let failover = Failover::start(true, SCHEMA).await;
+    failover.promote().await;
+    let skip_ids = "BEGIN; SELECT pg_current_xact_id(); ROLLBACK;".repeat(100);
+    failover.admin.batch_execute(&skip_ids).await.expect("use up IDs");
+    let mut clients = failover.start_commits("-1", &[(BEGIN, "Q COMMIT", "[40001]<I>")]).await;
+    failover.activate();
+    assert_outcomes(&mut clients).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_commit_stays_unknown_if_stored_code_may_have_notified() {
+    let trigger = "CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NOTIFY news; RETURN NULL; END'; \
+        CREATE TRIGGER f AFTER DELETE ON t EXECUTE FUNCTION f()";
+    for (schema, setup) in [
+        (trigger, "Q BEGIN; DELETE FROM t"),
+        ("CREATE VIEW v AS SELECT pg_notify('news', '')::text AS a", "Q BEGIN; TABLE v"),
+    ] {
+        let failover = Failover::start(true, schema).await;
+        failover.stall_commits().await;
+        // The next commit that notifies waits for this one.
+        let mut first = RawClient::connect(failover.proxy.rw).await;
+        first.start("Q NOTIFY news; INSERT INTO t VALUES (1)").await;
+        failover.until_standby_has(1).await;
+        let mut notifier = RawClient::after(failover.proxy.rw, setup).await;
+        notifier.start("Q COMMIT").await;
+        until_backends(&failover.admin, 1, "wait_event_type = 'Lock'").await;
+        failover.promote().await;
+        failover.activate();
+        assert_eq!(notifier.replies().await, "[08007]", "{schema}");
+    }
+}
+
 const UNKNOWN: [Commit; 1] = [(BEGIN, "Q COMMIT", "[08007]")];
 
 #[tokio::test(flavor = "multi_thread")]

@@ -83,6 +83,37 @@ async fn harmless_requests_are_resent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_statement_in_one_string_with_begin_is_checked() {
+    let cases = [
+        ("Q", "Q BEGIN; TABLE t", "CTC<T>"),
+        ("Q", "Q BEGIN; DELETE FROM t", "[40001]<E>"),
+        ("Q", "Q BEGIN; TABLE claims", "[40001]<E>"),
+        ("Q", "Q BEGIN; TABLE t; DELETE FROM t", "[40001]<E>"),
+    ];
+    lose_host(Failover::start(false, SCHEMA).await, &cases).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replaced_statement_is_not_taken_for_the_old_read() {
+    let Some(failover) = Failover::with_library(SCHEMA).await else { return };
+    let mut clients = Vec::new();
+    for port in failover.ports {
+        let mut client = RawClient::after(port, "P s:TABLE t|S").await;
+        client.run("Q DEALLOCATE s").await;
+        client.run("Q PREPARE s AS INSERT INTO t SELECT 1 FROM pg_sleep(600)").await;
+        client.start("B s|E|S").await;
+        clients.push(client);
+    }
+    until_backends(&failover.admin, clients.len(), "wait_event = 'PgSleep'").await;
+    flush_wal(&failover.admin).await;
+    until_replayed(&failover.old, &failover.new).await;
+    failover.old.crash();
+    failover.promote().await;
+    failover.activate();
+    assert_replies(&mut clients, &["[08007]"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_commit_that_was_never_sent_fails() {
     let begin = "Q BEGIN; INSERT INTO t VALUES (1)";
     let cases = [
