@@ -31,6 +31,18 @@ const HAS_FOREIGN_TABLES: &str = "EXISTS (SELECT FROM pg_foreign_table \
     JOIN pg_foreign_server s ON s.oid = ftserver JOIN pg_foreign_data_wrapper w ON w.oid = srvfdw \
     WHERE fdwname <> 'file_fdw')";
 
+/// Whether stored code can notify in a transaction that has written no row, which excludes
+/// `AFTER ... FOR EACH ROW` triggers. 3036 is `pg_notify`.
+const HAS_NOTIFYING_CODE: &str = "EXISTS (SELECT FROM ( \
+    SELECT p::text FROM pg_proc p WHERE oid >= 16384 AND (prorettype <> 'trigger'::regtype \
+      OR oid IN (SELECT tgfoid FROM pg_trigger WHERE tgtype & 67 <> 1)) \
+    UNION ALL SELECT r::text FROM pg_rewrite r WHERE oid >= 16384 \
+    UNION ALL SELECT p::text FROM pg_policy p \
+    UNION ALL SELECT adbin::text FROM pg_attrdef \
+    UNION ALL SELECT conbin::text FROM pg_constraint \
+    UNION ALL SELECT tgqual::text FROM pg_trigger) code(body) \
+    WHERE body ~* '[[:<:]]((pg_)?notify(stmt)?|funcid 3036)[[:>:]]')";
+
 /// Whether a query can reach a volatile function without naming it: through an operator, a cast,
 /// an aggregate or a domain. Many extensions leave such C functions volatile by default.
 const HAS_IMPLICIT_CODE: &str = "EXISTS (SELECT FROM pg_proc p \
@@ -131,10 +143,11 @@ impl InterruptedSession<'_> {
                  THEN pg_xact_status('{xid}') ELSE 'aborted' END"
             )
         });
-        match self.query_next_primary("", [&status, HAS_FOREIGN_TABLES], deadline).await {
-            Some((bound, [status, foreign])) => decide_commit(CommitFacts {
+        let notifies = if xid.is_none() { HAS_NOTIFYING_CODE } else { "false" };
+        match self.query_next_primary("", [&status, HAS_FOREIGN_TABLES, notifies], deadline).await {
+            Some((bound, [status, foreign, notifies])) => decide_commit(CommitFacts {
                 xid,
-                may_write_at_commit,
+                may_write_at_commit: may_write_at_commit || notifies != "f",
                 bound: bound.map(|bound| bound.xid),
                 status: &status,
                 has_foreign_tables: foreign != "f",

@@ -199,23 +199,35 @@ impl RequestEffect {
         self.has_rolled_back |= effect.rolls_back;
         match kind {
             StatementKind::Copy => return None,
-            StatementKind::Begin { .. } => (self.in_block, self.ends_in_transaction) = (true, true),
+            StatementKind::Begin { is_alone } => {
+                (self.in_block, self.ends_in_transaction) = (true, true);
+                // Any other character could start a comment.
+                let is_word =
+                    |b: &u8| b.is_ascii_alphabetic() || b.is_ascii_whitespace() || *b == b',';
+                match &text[text.iter().take_while(|b| is_word(b)).count()..] {
+                    _ if is_alone => {}
+                    [b';', rest @ ..] => self.run_data(rest),
+                    _ => self.calls_code = true,
+                }
+            }
             StatementKind::Commit => self.ends_in_transaction = false,
             StatementKind::Empty | StatementKind::SessionOnly | StatementKind::Rollback => {}
-            StatementKind::Data | StatementKind::Other => {
-                let mut names = Vec::new();
-                let is_read = matches!(
-                    read_classifier::classify(text, &mut names),
-                    ReadClass::Query | ReadClass::TimeDependent | ReadClass::Introspection
-                );
-                // A write can fire a trigger.
-                self.calls_code |= !is_read;
-                self.may_commit |= !is_read && !self.in_block;
-                self.commits_read |= !self.in_block;
-                self.names.extend(names.into_iter().map(Into::into));
-            }
+            StatementKind::Data | StatementKind::Other => self.run_data(text),
         }
         Some(())
+    }
+
+    fn run_data(&mut self, text: &[u8]) {
+        let mut names = Vec::new();
+        let is_read = matches!(
+            read_classifier::classify(text, &mut names),
+            ReadClass::Query | ReadClass::TimeDependent | ReadClass::Introspection
+        );
+        // A write can fire a trigger.
+        self.calls_code |= !is_read;
+        self.may_commit |= !is_read && !self.in_block;
+        self.commits_read |= !self.in_block;
+        self.names.extend(names.into_iter().map(Into::into));
     }
 }
 

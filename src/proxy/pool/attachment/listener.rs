@@ -22,6 +22,8 @@ impl Attachment<'_> {
     /// Ends a session that listens on a new connection, unless it has every notification.
     pub(super) async fn exclude_notification_gap(&mut self) -> Result<(), AttachmentEnd> {
         let is_complete = match self.client.session.delivery_mark.take().as_deref() {
+            // Resuming a lost transaction discards the notifications that arrive meanwhile.
+            _ if self.client.resume.is_some() => false,
             Some((server, mark)) if server.epoch < self.server.epoch => {
                 let (startup, guard) = (&*self.server.class.start, &self.client.guard);
                 InterruptedSession { port: self.port, server, startup, guard }

@@ -29,6 +29,8 @@ impl Relay {
             return Ok(false);
         }
         let (has_replied, was_dirty) = (self.request.has_replied, self.request.was_dirty);
+        // SQL may have given the name of a prepared read to a write.
+        self.statements.is_uncertain |= was_dirty;
         let request = InterruptedRequest {
             effect: self.request.effect(&self.statements),
             is_dirty: self.has_unknown_state(),
