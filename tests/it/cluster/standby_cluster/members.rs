@@ -70,11 +70,14 @@ async fn a_member_shares_its_host_and_obeys_operations() {
     assert_eq!(on_primary(&first, "SELECT count(*) FROM t").await, "1000");
 }
 
-/// Makes every standby report another version of its collation libraries.
+/// Makes every standby seem to have other collation libraries, and to sort `C.UTF-8` differently.
 const OTHER_LIBRARIES: &str = "
 ALTER FUNCTION pg_collation_actual_version RENAME TO real_version;
 CREATE FUNCTION pg_catalog.pg_collation_actual_version(oid) RETURNS text LANGUAGE sql
- AS 'SELECT real_version($1) || repeat(''.1'', pg_is_in_recovery()::int)'";
+ AS 'SELECT real_version($1) || repeat(''.1'', pg_is_in_recovery()::int)';
+ALTER FUNCTION chr RENAME TO real_chr;
+CREATE FUNCTION pg_catalog.chr(int) RETURNS text LANGUAGE sql
+ AS 'SELECT real_chr(CASE WHEN pg_is_in_recovery() AND $1 > 65535 THEN 1 ELSE $1 END)'";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn other_collations_stop_reads_and_a_planned_promotion() {
@@ -89,7 +92,7 @@ async fn other_collations_stop_reads_and_a_planned_promotion() {
     .await;
 
     on_primary(&first, OTHER_LIBRARIES).await;
-    on_primary(&first, "CREATE TABLE names (name text COLLATE \"sv-x-icu\" PRIMARY KEY)").await;
+    on_primary(&first, "CREATE TABLE names (name text PRIMARY KEY)").await;
     wait_for_first_member(&second, "the member gets no reads", |member| {
         member["following"]["serves_reads"] == false
             && member["problems"].to_string().contains("collation version mismatch: the library")
