@@ -44,7 +44,7 @@ def tablespaces():
     sql("pg1", "DROP TABLESPACE late")
     until("the tablespace is gone", lambda: attempt("n1", f"{promote_with(STOP)} --dry-run")[0])
     run("n1", promote_with(STOP))
-    run("n1", "hactl restart n1 --yes")
+    run("n1", "hactl restart n1 --in-place --yes")
     try:
         create_tablespace("n1", "shared")
         raise AssertionError("the source's standby replays into the primary's files")
