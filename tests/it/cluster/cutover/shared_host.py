@@ -50,6 +50,6 @@ def tablespaces():
         raise AssertionError("the source's standby replays into the primary's files")
     except SqlError as error:
         assert "Permission denied" in str(error), error
-    run("n1", f"{PG_CTL} stop; hactl cluster detach --yes")
+    run("n1", f"{PG_CTL} stop; hactl cluster detach")
     until("they are permitted", lambda: attempt("n1", f"{AS_POSTGRES} test -w quorate/main/pg_tblspc")[0])
     create_tablespace("n1", "own")
