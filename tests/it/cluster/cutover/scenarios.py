@@ -320,6 +320,13 @@ def single_server():
     assert not reads_from_standby("n1")
     run("n1", "hactl cluster follow")
     until("the member serves reads", lambda: reads_from_standby("n1"))
+
+    print("-- what the source has gained since the import is not dropped")
+    for name, value in [("synchronous_standby_names", "other"), ("default_transaction_read_only", "on")]:
+        alter_system(f"SET {name} = '{value}'")
+        for command in ("hactl cluster follow", promote_with(STOP)):
+            refused("n1", f"{command} --dry-run", name)
+        alter_system(f"RESET {name}")
     load = Load(["n1"], both)
 
     print("-- a command that does nothing, a crash, and a command that fails after a clean stop")
@@ -378,7 +385,12 @@ def source_failover():
         "pg2",
         f"chown -R postgres {CONFIG}; {AS_POSTGRES} pg_basebackup -RN -c fast -h 10.0.0.1 -D {DATA}; {PG_CTL} start",
     )
-    run("n1", "hactl cluster follow --from 10.0.0.1,10.0.0.2")
+    follow = "hactl cluster follow --from 10.0.0.1,10.0.0.2"
+    run("pg2", f"sed -i '1i host all guest all reject' {CONFIG}/rules; {PG_CTL} reload")
+    until("other rules are refused", lambda: "make the files equal" in attempt("n1", f"{follow} --dry-run")[1], 30)
+    run("pg2", f"sed -i 1d {CONFIG}/rules; {PG_CTL} reload")
+    until("the rules are equal", lambda: attempt("n1", f"{follow} --dry-run")[0])
+    run("n1", follow)
 
     def await_status(text):
         until(text, lambda: text in attempt("n1", "hactl status -o json")[1])

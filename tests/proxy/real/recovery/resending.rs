@@ -88,6 +88,7 @@ async fn a_statement_in_one_string_with_begin_is_checked() {
         ("Q", "Q BEGIN; TABLE t", "CTC<T>"),
         ("Q", "Q BEGIN; DELETE FROM t", "[40001]<E>"),
         ("Q", "Q BEGIN; TABLE claims", "[40001]<E>"),
+        ("Q", "Q BEGIN; SELECT (0::oid).lo_create", "[40001]<E>"),
         ("Q", "Q BEGIN; TABLE t; DELETE FROM t", "[40001]<E>"),
     ];
     lose_host(Failover::start(false, SCHEMA).await, &cases).await;
@@ -97,10 +98,12 @@ async fn a_statement_in_one_string_with_begin_is_checked() {
 async fn a_replaced_statement_is_not_taken_for_the_old_read() {
     let Some(failover) = Failover::with_library(SCHEMA).await else { return };
     let mut clients = Vec::new();
-    for port in failover.ports {
+    // The proxy cannot tell which of two statements in one string is in effect.
+    let prefixes = ["", "PREPARE s AS SELECT; DEALLOCATE s;"];
+    for (port, prefix) in failover.ports.into_iter().flat_map(|port| prefixes.map(|p| (port, p))) {
         let mut client = RawClient::after(port, "P s:TABLE t|S").await;
-        client.run("Q DEALLOCATE s").await;
-        client.run("Q PREPARE s AS INSERT INTO t SELECT 1 FROM pg_sleep(600)").await;
+        let write = "INSERT INTO t SELECT 1 FROM pg_sleep(600)";
+        client.run(&format!("Q DEALLOCATE s; {prefix} PREPARE s AS {write}")).await;
         client.start("B s|E|S").await;
         clients.push(client);
     }
