@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use quorate_domain::state::ClusterSpec;
-use quorate_domain::state::adoption::import::access_difference;
+use quorate_domain::state::adoption::import::{access_difference, weakened_settings};
 use quorate_driver::REPLICATION_USER;
 use quorate_pb::v1::{self, SourceAction, SourceStage};
 use quorate_postgres::data_dir::replay_plan::ReplayFiles;
@@ -253,17 +253,26 @@ impl Setup {
         primary: &Server,
         spec: &mut ClusterSpec,
     ) -> Result<(), Failure> {
-        let (preview, mut data) = (&mut self.preview, import::read(local, primary).await?);
+        let mut data = import::read_primary(local, primary, self.patroni.as_ref()).await?;
+        let preview = &mut self.preview;
         preview.problems.append(&mut data.problems);
         for server in servers.reached.iter().filter(|server| !server.state.is_primary) {
             let (standby, address) = (import::read(local, server).await?, &server.session.address);
             let difference = access_difference(&data, &standby);
-            preview.warnings.extend(difference.map(|text| format!("{address}: {text}")));
+            preview
+                .problems
+                .extend(difference.map(|text| format!("{address}: {text}; make the files equal")));
+            let successor = side.status.members.iter().find(|m| m.address == address.to_string());
+            let delay_ms = successor.map(|m| m.tags.as_ref().map_or(0, |tags| tags.delay_ms));
+            if standby.source.delays_replay && delay_ms == Some(0) {
+                preview.problems.push(format!(
+                    "{address} would lose its recovery_min_apply_delay; set delay_ms in its \
+                     [[member]] section and restart hanode, or remove the parameter"
+                ));
+            }
             preview.problems.extend(standby.problems);
         }
         if let Some(patroni) = &self.patroni {
-            let minimum = patroni.write_quorum_min().unwrap_or(data.source.write_quorum);
-            data.source.write_quorum_min = minimum.min(data.source.write_quorum);
             if !patroni.has_dynamic_rules() && primary.session.is_patronis_file("hba_file").await? {
                 let text = "pg_hba is in patroni.yml, so Patroni removes the members' rules when it \
                             restarts PostgreSQL; run this command again after that";
@@ -285,8 +294,14 @@ impl Setup {
         }
         let checksum = import::checksum(&data);
         let last = self.config.manager.insert(CHECKSUM_KEY.to_owned(), checksum.clone());
-        if last != Some(checksum) {
-            preview.merge(spec, &data, last.is_none());
+        if last.is_none() {
+            let text = "on the members, Quorate's rules for its own roles and for local logins of \
+                        postgres precede the imported ones";
+            preview.warnings.push(text.to_owned());
+        }
+        match last == Some(checksum) {
+            true => preview.problems.extend(weakened_settings(spec, &data)),
+            false => preview.merge(spec, &data, last.is_none()),
         }
         Ok(())
     }

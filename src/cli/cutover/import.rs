@@ -11,7 +11,9 @@ use quorate_driver::{REPLICATION_USER, REWIND_USER, SUPERUSER};
 use quorate_postgres::data_dir::adopt::remote;
 use quorate_types::Epoch;
 
+use super::patroni::Patroni;
 use super::servers::{LocalMember, Server};
+use super::side::CutoverSide;
 use crate::failure::Failure;
 
 /// Key in `SourceConfig.manager` of the [`checksum`] of the last import.
@@ -52,6 +54,41 @@ pub(super) async fn read(local: &LocalMember, server: &Server) -> Result<Adoptab
         stored: None,
         source: Box::new(found.source),
     })
+}
+
+/// Reads the primary's configuration, with the quorum that its manager guarantees.
+pub(super) async fn read_primary(
+    local: &LocalMember,
+    primary: &Server,
+    patroni: Option<&Patroni>,
+) -> Result<AdoptableData, Failure> {
+    let mut data = read(local, primary).await?;
+    if let Some(patroni) = patroni {
+        // Patroni briefly waits for more standbys while it changes them.
+        let found = data.source.write_quorum;
+        let (wanted, minimum) = patroni.write_quorum().unwrap_or((found, found));
+        (data.source.write_quorum, data.source.write_quorum_min) =
+            (wanted.min(found), minimum.min(found));
+    }
+    Ok(data)
+}
+
+/// Lists the reasons why the cluster's configuration cannot replace the primary's current one.
+pub(super) async fn verify(
+    side: &mut CutoverSide,
+    local: &LocalMember,
+    primary: &Server,
+    patroni: Option<&Patroni>,
+) -> Result<Vec<String>, Failure> {
+    let data = read_primary(local, primary, patroni).await?;
+    let mut problems = import::weakened_settings(&side.spec().await?.0, &data);
+    if side.config().manager.get(CHECKSUM_KEY) != Some(&checksum(&data)) {
+        let text = "the source's parameters or access rules have changed since their import; run \
+                    `hactl cluster follow` again";
+        problems.push(text.to_owned());
+    }
+    problems.extend(data.problems);
+    Ok(problems)
 }
 
 /// Returns a checksum that reveals a change on the source. It is short because viewers can read it,

@@ -32,6 +32,13 @@ impl Manager {
         Ok(Self::Patroni(patroni))
     }
 
+    pub fn patroni(&self) -> Option<&Patroni> {
+        match self {
+            Self::Patroni(patroni) => Some(patroni),
+            Self::Command(..) => None,
+        }
+    }
+
     /// Restores the members' access, which a restart or a new member may have left incomplete.
     pub async fn admit(&mut self, side: &CutoverSide, servers: &Servers) -> Result<(), Failure> {
         let config = side.config();

@@ -133,10 +133,12 @@ impl Patroni {
             .any(|key| !self.config["standby_cluster"][key].is_null())
     }
 
-    /// Returns the number of standbys that Patroni insists on, if it chooses the synchronous ones.
-    pub fn write_quorum_min(&self) -> Option<u32> {
+    /// Returns the numbers of synchronous standbys that Patroni wants and insists on, if it chooses them.
+    pub fn write_quorum(&self) -> Option<(u32, u32)> {
+        let wanted = text(&self.config["synchronous_node_count"]).and_then(|n| n.parse().ok());
         let is_strict = is_on(&self.config["synchronous_mode_strict"]);
-        is_on(&self.config["synchronous_mode"]).then_some(is_strict.into())
+        is_on(&self.config["synchronous_mode"])
+            .then_some((wanted.unwrap_or(1).max(1), is_strict.into()))
     }
 
     pub fn has_dynamic_rules(&self) -> bool {

@@ -4,13 +4,13 @@ use clap::Args;
 use quorate_pb::v1::{self, SourceAction, SourceStage};
 use quorate_postgres::source::SourceSession;
 
-use super::import::{self, CHECKSUM_KEY};
 use super::manager::Manager;
 use super::patroni::Patroni;
 use super::servers::{LocalMember, Server, Servers};
 use super::side::CutoverSide;
 use super::{
-    CutoverOptions, SourceKind, archive, checks, command, fence, find_source, print_result, quorate,
+    CutoverOptions, SourceKind, archive, checks, command, fence, find_source, import, print_result,
+    quorate,
 };
 use crate::CommandContext;
 use crate::failure::Failure;
@@ -119,13 +119,21 @@ async fn replace_foreign(
     }
     await_members(side, options, common.dry_run).await?;
     if let Some(primary) = servers.primary() {
-        check_primary(side, local, primary, options).await?;
+        let inventory = primary.session.inventory().await?;
+        let mut problems = checks::losses(&inventory, options.discard_unlogged);
+        problems.extend(checks::members(local, side, &inventory).await?);
+        problems.extend(import::verify(side, local, primary, manager.patroni()).await?);
+        checks::refuse_any(&problems)?;
     }
     checks::shared_host(&servers, &upstream).await?;
     if common.dry_run {
         return Ok(());
     }
     common.consent.ask(&format!("Demote the source, and promote cluster {}?", side.name()))?;
+    if let Some(primary) = servers.primary() {
+        // The prompt can take long.
+        checks::refuse_any(&import::verify(side, local, primary, manager.patroni()).await?)?;
+    }
     let primary = servers.primary().map(|server| &*server.session);
     if let Some(primary) = primary {
         let limits = missing_limits(side, local, primary).await?;
@@ -192,24 +200,6 @@ async fn demote_foreign(
         *round = side.send(hold_request(side, options)).await?;
     }
     patroni.await_standby_leader(options.max_pause).await
-}
-
-async fn check_primary(
-    side: &CutoverSide,
-    local: &LocalMember,
-    primary: &Server,
-    options: &CutoverOptions,
-) -> Result<(), Failure> {
-    let inventory = primary.session.inventory().await?;
-    let mut problems = checks::losses(&inventory, options.discard_unlogged);
-    problems.extend(checks::members(local, side, &inventory).await?);
-    let checksum = import::checksum(&import::read(local, primary).await?);
-    if side.config().manager.get(CHECKSUM_KEY) != Some(&checksum) {
-        let text = "the source's parameters or access rules have changed since their import; run \
-                    `hactl cluster follow` again";
-        problems.push(text.to_owned());
-    }
-    checks::refuse_any(&problems)
 }
 
 /// Returns the parameters that the source must raise to follow the cluster.

@@ -74,12 +74,7 @@ pub fn plan_import(
             let conflict = format!("{setting}: the cluster configuration has {shown}");
             if (key, own) == (name, value) {
                 import.parameters.insert(name.clone(), value.clone());
-            } else if is_foreign && strength(name, own) < strength(name, value) {
-                import.problems.push(format!(
-                    "{conflict}, which is weaker; run `hactl config set --unset {key} --no-wait`, \
-                     or change it on the server"
-                ));
-            } else {
+            } else if !is_foreign || strength(name, own) >= strength(name, value) {
                 import.left_out.push(conflict);
             }
             continue;
@@ -101,7 +96,7 @@ pub fn plan_import(
         }
     }
     if is_foreign {
-        import.problems.extend(quorum_problem(spec, data));
+        import.problems.extend(weakened_settings(spec, data));
         import.problems.extend(overridden_rule_problem(&spec.hba, &data.hba));
     }
     // A standby cluster may yet prove with a demotion token that it lacks nothing.
@@ -111,6 +106,30 @@ pub fn plan_import(
             .extend(check_for_older_data(&merged.parameters).err().map(|p| p.to_string()));
     }
     import
+}
+
+/// Lists the settings in which a cluster with `spec` would protect the data less than its server does.
+pub fn weakened_settings(spec: &ClusterSpec, data: &AdoptableData) -> Vec<String> {
+    let weakened = |(key, own): (&String, &String)| {
+        let name = key.to_ascii_lowercase();
+        let found = data.parameters.get(&name).or(data.source.conditional_parameters.get(&name));
+        // The other defaults of PostgreSQL rank lowest.
+        let value = match (found, name.as_str()) {
+            (Some(value), _) => value.as_str(),
+            (None, "synchronous_commit") => "on",
+            (None, "ssl_min_protocol_version") => "TLSv1.2",
+            (None, _) => return None,
+        };
+        (strength(&name, own) < strength(&name, value)).then(|| {
+            format!(
+                "{name} = {}: the cluster configuration has {}, which is weaker; run `hactl config \
+                 set --unset {key} --no-wait`, or change it on the server",
+                redacted_value(&name, value),
+                redacted_value(&name, own)
+            )
+        })
+    };
+    spec.parameters.iter().filter_map(weakened).chain(quorum_problem(spec, data)).collect()
 }
 
 /// Ranks the values of a parameter that protects data. All values of other parameters rank equal.
@@ -301,6 +320,15 @@ mod tests {
         assert!(plan(&three, &data).problems[0].contains("remote_apply"));
         data.source.is_foreign = false;
         assert!(plan(&three, &data).problems.is_empty());
+    }
+
+    #[test]
+    fn a_default_of_the_server_is_not_weakened() {
+        let (mut data, mut spec) = (server(), spec(&["a"]));
+        spec.parameters.insert("Synchronous_Commit".into(), "off".into());
+        assert!(plan(&spec, &data).problems[0].contains("--unset Synchronous_Commit"));
+        data.source.conditional_parameters.insert("synchronous_commit".into(), "off".into());
+        assert!(plan(&spec, &data).problems.is_empty());
     }
 
     #[test]
