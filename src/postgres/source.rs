@@ -22,9 +22,6 @@ pub use login::LoginPolicy;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The archiver of PostgreSQL 13 ignores a reload, and looks for work once a minute.
-const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(90);
-const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Overrides the settings of the role and the database that would change our statements.
 const OPTIONS: &str = "-c search_path=pg_catalog -c role=none -c standard_conforming_strings=on \
@@ -144,8 +141,9 @@ impl SourceSession {
         self.values(sql).await
     }
 
-    /// Has a primary archive a segment that it received as a standby. Returns whether it did in time.
-    pub async fn archive_segment(&self, segment: &str) -> Result<bool, Error> {
+    /// Has a primary archive a segment that it received as a standby. Returns `false` if it lacks the
+    /// segment, or does not archive.
+    pub async fn queue_for_archiving(&self, segment: &str) -> Result<bool, Error> {
         let exists = format!(
             "SELECT FROM pg_ls_waldir() WHERE name = {} AND current_setting('archive_mode') <> 'off'",
             quote::literal(segment)
@@ -154,23 +152,11 @@ impl SourceSession {
             return Ok(false);
         }
         self.set_archive_status(segment, "done", "ready").await?;
-        let archived = async {
-            // A checkpoint may have removed it meanwhile.
-            if self.query(&exists).await?.is_empty() {
-                return Ok(false);
-            }
-            // This wakes the archiver.
-            self.query("SELECT pg_reload_conf()").await?;
-            while self.unarchived_segments().await?.iter().any(|name| name == segment) {
-                tokio::time::sleep(ARCHIVE_POLL_INTERVAL).await;
-            }
-            Ok(true)
-        };
-        match tokio::time::timeout(ARCHIVE_TIMEOUT, archived).await {
-            Ok(result) => result,
-            // A segment that the archive rejects would hold up all later ones.
-            Err(_) => self.mark_archived(segment).await.map(|()| false),
-        }
+        // A checkpoint may have removed it meanwhile.
+        let is_queued = !self.query(&exists).await?.is_empty();
+        // This wakes the archiver.
+        self.query("SELECT pg_reload_conf()").await?;
+        Ok(is_queued)
     }
 
     /// Removes a segment from the archiver's queue.

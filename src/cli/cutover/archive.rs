@@ -1,5 +1,6 @@
 //! Closes the gap that a source leaves in its WAL archive if its archiver fails during its shutdown.
 
+use super::checks;
 use super::servers::{LocalMember, Server, Servers};
 use super::side::CutoverSide;
 use crate::failure::Failure;
@@ -15,8 +16,8 @@ pub(super) async fn take_over_backlog(
     for server in servers.reached.iter().filter(|server| !server.state.is_primary) {
         if let Err(failure) = take_over(side, local, server).await {
             output::note(&format!(
-                "warning: the WAL archive may lack the last segments of {}: {}; run the command \
-                 again, or take a new base backup",
+                "warning: the WAL archive may lack the last segments of {}: {}; check the \
+                 archive, or take a new base backup",
                 server.session.address,
                 failure.summary()
             ))?;
@@ -37,13 +38,17 @@ async fn take_over(
     let primary =
         side.primary().ok_or_else(|| Failure::refused("the cluster has no primary", ""))?;
     let primary = local.connect(&primary.address).await?.session;
-    // The primary is most likely to have the newest.
-    for segment in segments.iter().rev() {
-        if !primary.archive_segment(segment).await? {
-            return Err(Failure::refused(format!("the primary could not archive {segment}"), ""));
+    let mut missing = None;
+    for segment in &segments {
+        match primary.queue_for_archiving(segment).await? {
+            // Many archive commands fail for a file that is already archived.
+            true => source.session.mark_archived(segment).await?,
+            false => missing = Some(segment),
         }
-        // Many archive commands fail for a file that is already archived.
-        source.session.mark_archived(segment).await?;
     }
-    Ok(())
+    if let Some(segment) = missing {
+        return Err(Failure::refused(format!("the primary cannot archive {segment}"), ""));
+    }
+    // The queue would not survive a failover.
+    checks::await_archiver(side, &primary).await
 }
