@@ -33,7 +33,7 @@ const CACHED_NAMES_MAX: usize = 10_000;
 /// Returns the names among `$1` that only the primary can answer for: sequences, unlogged and
 /// foreign tables, system views, user-defined functions that are not immutable, and views and
 /// policies that use any of these or a built-in function that depends on the server. Runs with
-/// `search_path = pg_catalog`.
+/// `search_path = pg_catalog`. A built-in function of one argument can be called as `(x).name`.
 pub(crate) const PRIMARY_ONLY_QUERY: &str = r#"
 WITH RECURSIVE wanted(name) AS (SELECT unnest($1::name[])),
 used(name, kind, id) AS (
@@ -54,7 +54,8 @@ UNION SELECT name FROM used JOIN pg_proc p ON kind <> 'relid' AND p.oid = id
   WHERE provolatile <> 'i' AND NOT (p.oid < 16384 AND (
     proname IN ('random', 'gen_random_uuid', 'clock_timestamp', 'pg_sleep', 'pg_is_in_recovery', 'pg_has_role')
     OR provolatile = 's' AND proname !~ '^(pg_|txid_|mxid_)|_to_xml'))
-UNION SELECT proname FROM pg_proc JOIN wanted ON proname = name WHERE oid >= 16384 AND provolatile <> 'i'"#;
+UNION SELECT proname FROM pg_proc JOIN wanted ON proname = name WHERE oid >= 16384 AND provolatile <> 'i'
+  OR provolatile = 'v' AND pronargs = 1 AND proargtypes[0] <> 'internal'::regtype AND proname !~ '^pg_'"#;
 
 pub(super) type Names = Vec<Box<[u8]>>;
 

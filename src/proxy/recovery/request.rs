@@ -161,6 +161,12 @@ impl RequestLog {
     }
 }
 
+impl<T: StatementTexts> StatementTexts for Option<&T> {
+    fn text(&self, name: &[u8]) -> Option<&[u8]> {
+        (*self)?.text(name)
+    }
+}
+
 fn encoded_len<'a>(messages: impl Iterator<Item = (u8, &'a [u8])>) -> usize {
     messages.map(|(_, body)| HEADER_BYTES + body.len()).sum()
 }

@@ -249,8 +249,10 @@ impl Attachment<'_> {
         let PooledClient { request, wire, to_client: backlog, session, guard, .. } = client;
         let may_continue =
             cause != LossCause::Closed && !request.is_canceled && !request.was_resent;
+        // An inspection that pins the session may leave the text of a replaced statement.
+        let is_current = !matches!(session.mobility, Mobility::Pinned(..));
         let interrupted = InterruptedRequest {
-            effect: request.effect(&session.statements),
+            effect: request.effect(&is_current.then_some(&session.statements)),
             is_dirty: session.trace.is_dirty,
             client: ClientLink {
                 request,
