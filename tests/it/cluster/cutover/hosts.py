@@ -88,11 +88,18 @@ def crash(host, spared=None):
         parent = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
         return pid in (holder, spared) or (parent > 0 and is_spared(parent))
 
-    for action in (signal.SIGSTOP, signal.SIGKILL):
+    # A process that is being stopped may still fork, and a killed one is missing as an ancestor.
+    stopped, count = set(), None
+    while count != len(stopped):
+        count = len(stopped)
         for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
             with contextlib.suppress(OSError):
                 if os.readlink(f"/proc/{pid}/ns/net") == network and not is_spared(pid):
-                    os.kill(pid, action)
+                    os.kill(pid, signal.SIGSTOP)
+                    stopped.add(pid)
+    for pid in stopped:
+        with contextlib.suppress(OSError):
+            os.kill(pid, signal.SIGKILL)
 
 
 def print_logs():
