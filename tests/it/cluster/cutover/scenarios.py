@@ -64,8 +64,9 @@ def assert_needs_scram(host, follow):
         file.write_text(f"host all postgres {ADDRESSES[host]}/32 {method}\n{rules}")
         sql("pg1", "SELECT pg_reload_conf()")
         refused(host, f"{follow.strip()} --dry-run", "server did not use")
-        succeeded, output = attempt(host, f"{follow.strip()} --dry-run --allow-unverified-login")
-        assert succeeded == (method == "trust"), output
+        _, output = attempt(host, f"{follow.strip()} --dry-run --allow-unverified-login")
+        assert ("server did not use" in output) == (method == "password"), output
+        assert ("parameter work_mem" in output) == (method == "trust"), output
     file.write_text(rules)
     sql("pg1", "SELECT pg_reload_conf()")
 
