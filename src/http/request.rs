@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use hyper::HeaderMap;
-use hyper::header::{ACCEPT, AUTHORIZATION, HOST, HeaderName, ORIGIN};
+use hyper::header::{ACCEPT, AUTHORIZATION, HOST, HeaderName, ORIGIN, USER_AGENT};
 use hyper::http::request::Parts;
 use quorate_domain::state::access::Role;
 
@@ -30,6 +30,8 @@ pub struct HttpRequest<'a> {
     pub origin: Option<&'a str>,
     /// The `Accept` header.
     pub accept: Option<&'a str>,
+    /// The `User-Agent` header.
+    pub user_agent: Option<&'a str>,
     /// The `Authorization` header.
     pub authorization: Option<&'a str>,
     /// The role of the API token in that header, if it is valid.
@@ -46,6 +48,7 @@ impl<'a> HttpRequest<'a> {
             host: header(HOST),
             origin: header(ORIGIN),
             accept: header(ACCEPT),
+            user_agent: header(USER_AGENT),
             authorization: header(AUTHORIZATION),
             role: None,
         }

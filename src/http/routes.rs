@@ -122,7 +122,7 @@ pub fn handle_request(
         || port.public_reads
         || port.patroni_reads.unwrap_or(snapshot.closed_initially);
     let Some(check) = check else {
-        return json_endpoint(path, local, port, snapshot, origin_error, may_read);
+        return json_endpoint(request, path, local, port, snapshot, origin_error, may_read);
     };
     match check.passes(request, snapshot, local) {
         Err(message) => HttpResponse::text(400, message),
@@ -165,6 +165,7 @@ pub(crate) fn no_member(port: &HttpPort) -> HttpResponse {
 }
 
 fn json_endpoint(
+    request: &HttpRequest<'_>,
     path: &str,
     local: &LocalMember,
     port: &HttpPort,
@@ -177,7 +178,13 @@ fn json_endpoint(
     }
     if path == "/patroni" {
         // Served even when the API is closed, because `/metrics` exposes the same data.
-        return HttpResponse::json(200, &patroni_json::member_json(snapshot, local));
+        let mut body = patroni_json::member_json(snapshot, local);
+        // A Patroni that remembers a peer at this address would count this member's vote, or leave
+        // the leader race to it forever.
+        if request.user_agent.is_some_and(|agent| agent.starts_with("Patroni/")) {
+            body["tags"] = serde_json::json!({ "nofailover": true });
+        }
+        return HttpResponse::json(200, &body);
     }
     if !may_read {
         let text = "the API requires a token: send one (role operator for /config), or set \
@@ -251,6 +258,25 @@ mod tests {
         assert_eq!(send("GET", "/replica/", &port("a"), &snapshot).status, 503);
         let unknown = send("GET", "/primery", &port("a"), &snapshot);
         assert!(unknown.status == 404 && unknown.body.contains("/primary"), "{unknown:?}");
+    }
+
+    #[test]
+    fn a_member_takes_no_part_in_the_leader_race_of_patroni() {
+        let snapshot = snapshot_for(MemberCase::Primary);
+        for (user_agent, is_excluded) in
+            [(Some("Patroni/4.1.6 Python/3.11.2 Linux"), true), (None, false)]
+        {
+            let request = HttpRequest {
+                method: "GET",
+                path: "/patroni",
+                user_agent,
+                ..HttpRequest::default()
+            };
+            let response =
+                handle_request(&request, &port("a"), &snapshot, &FailoverCounter::default());
+            let body: Value = serde_json::from_str(&response.body).unwrap();
+            assert_eq!(body["tags"]["nofailover"] == true, is_excluded);
+        }
     }
 
     #[test]

@@ -127,7 +127,8 @@ def start_patroni(rules_in_dcs, tls, archive=None):
             "watchdog": {"mode": "off"},
             "bootstrap": {
                 "initdb": ["data-checksums", "no-sync", {"encoding": "UTF8"}, {"wal-segsize": "1"}],
-                "dcs": {"loop_wait": 3, "synchronous_mode": "quorum", "postgresql": dynamic},
+                # Peers that were taken over stay listed for this long.
+                "dcs": {"ttl": 120, "loop_wait": 3, "synchronous_mode": "quorum", "postgresql": dynamic},
             },
             "postgresql": {
                 "listen": server,
