@@ -92,8 +92,13 @@ async fn cluster_is_restored_in_place_to_a_point_in_time() {
     .await;
 
     eprintln!("-- a replication extension would skip the discarded rows");
-    let preload = "shared_preload_libraries=$libdir/pglogical";
-    cluster.must(&["config", "set", preload, "--no-wait", "--yes"]).await;
+    // A library that does not load would be rolled back.
+    let conn = cluster.superuser(cluster.primary().await.index).await;
+    let libdir = conn.must("SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR'").await;
+    let library = cluster.dir().join("pglogical.so");
+    std::os::unix::fs::symlink(format!("{libdir}/plpgsql.so"), &library).expect("link the library");
+    let preload = format!("shared_preload_libraries={}", library.display());
+    cluster.must(&["config", "set", &preload, "--yes"]).await;
     let restore =
         ["restore", "--in-place", "--config", file, "--cluster", "main", "--time", &now, "--yes"];
     let refused = cluster.hactl(&restore).await;
