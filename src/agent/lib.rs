@@ -13,6 +13,7 @@
 //! - the *fence* kills the process tree when the lease expires, regardless of the worker;
 //! - the *observer* queries PostgreSQL's status, and the *health check* detects hangs;
 //! - the *readiness checks* test what a promotion will need;
+//! - the *collation check* compares a standby's collation libraries with its primary's;
 //! - the *locale check* tests that the node supports the cluster's `initdb` options;
 //! - the *disk usage scan* measures the file systems;
 //! - the *primary probe* connects to the primary's host if early failover is enabled;
@@ -26,6 +27,7 @@
 #![forbid(unsafe_code)]
 
 mod catalog;
+mod collations;
 mod connectivity;
 pub mod custom_tags;
 mod disk_usage;
@@ -267,6 +269,7 @@ where
         tasks.push(Box::pin(disk_usage::run::<RT, D, C>(shared.clone())));
         if shared.options.checks_readiness {
             tasks.push(Box::pin(readiness::run::<RT, D, C>(shared.clone())));
+            tasks.push(Box::pin(collations::run::<RT, D, C>(shared.clone())));
             tasks.push(Box::pin(initdb_support::run::<RT, D, C>(shared.clone())));
         }
         tasks.push(Box::pin(source_probe::run::<RT, D, C>(shared.clone())));

@@ -62,6 +62,9 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
                     }
                     None => {}
                 }
+                if changed && shared.lock().postmaster.collations.is_none() {
+                    shared.wake_collations.notify_one();
+                }
                 if changed || lacks || drifts {
                     shared.wake_reporter.notify_one();
                     shared.wake.notify_one();

@@ -3,6 +3,7 @@
 use quorate_domain::state::cause::{Cause, CauseKind};
 
 pub(crate) const PROMOTION: &str = "promotion";
+pub(crate) const COLLATIONS: &str = "collations";
 pub(crate) const EXIT: &str = "end";
 pub(crate) const CONFIGURATION: &str = "configuration";
 /// The replay and checkpoints that a shutdown waits for while clients are still served.

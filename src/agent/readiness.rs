@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_domain::member::collations::COLLATIONS_SUBJECT;
 use quorate_domain::member::health::HEALTH_ALARMS;
 use quorate_domain::member::readiness::{
     CheckResult, INSTALLATION_SUBJECT, RECHECK_DELAY, ReadinessCheck, ReadinessSchedule,
@@ -20,6 +21,7 @@ use quorate_host::watch;
 use quorate_types::{BootTime, GuardId, MemberName};
 
 use crate::driver::{Database, Installation, ServerStatus};
+use crate::problem_topic;
 use crate::shared::MemberContext;
 
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
@@ -195,9 +197,12 @@ async fn run_checks<RT: Runtime, D: Database, C: Clock>(
         }
         let defect = installation.borrow().as_ref().and_then(|found| found.defect.clone());
         let mut alarms = schedule.alarms();
-        alarms.extend(defect.map(|text| {
-            Alarm::with_subject(AlarmCode::ReadinessCheck, INSTALLATION_SUBJECT, text)
-        }));
+        let collations = shared.lock().problems.get(problem_topic::COLLATIONS).cloned();
+        for (subject, text) in [(INSTALLATION_SUBJECT, defect), (COLLATIONS_SUBJECT, collations)] {
+            alarms.extend(
+                text.map(|text| Alarm::with_subject(AlarmCode::ReadinessCheck, subject, text)),
+            );
+        }
         shared.set_alarms(&[AlarmCode::ReadinessCheck], alarms);
     }
 }

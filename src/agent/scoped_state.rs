@@ -2,6 +2,7 @@
 //! Each group is reset as a whole.
 
 use quorate_domain::member::ack_timer::AckTimer;
+use quorate_domain::member::collations::CollationVerdict;
 use quorate_domain::member::data_identity::DurableLsn;
 use quorate_domain::member::replay::ReplayTracker;
 use quorate_domain::protocol::lease::HolderLease;
@@ -19,8 +20,14 @@ use crate::hooks::HookRole;
 use crate::problem_topic;
 
 /// Keys of the member's reported problems that are cleared when PostgreSQL exits.
-pub(super) const POSTMASTER_PROBLEM_KEYS: &[&str] =
-    &[problem_topic::PRE_SHUTDOWN, problem_topic::PROXY_DRAIN, "lease", "maintenance", "settings"];
+pub(super) const POSTMASTER_PROBLEM_KEYS: &[&str] = &[
+    problem_topic::COLLATIONS,
+    problem_topic::PRE_SHUTDOWN,
+    problem_topic::PROXY_DRAIN,
+    "lease",
+    "maintenance",
+    "settings",
+];
 
 /// State of the running PostgreSQL, kept until all its processes are proven to have exited. A
 /// primary serves one epoch, which ends with it.
@@ -38,6 +45,8 @@ pub(super) struct PostmasterState {
     pub early_seal: Option<SealedState>,
     /// Whether and how the server accepts clients.
     pub service: ClientAvailability,
+    /// `None` before the first comparison.
+    pub collations: Option<CollationVerdict>,
     /// Progress of this PostgreSQL server in applying the cluster's configured settings.
     pub settings: SettingsReport,
     /// Digest of the parameter catalog, as last read.

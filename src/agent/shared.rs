@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use quorate_domain::member::cascade;
+use quorate_domain::member::collations::CollationVerdict;
 use quorate_domain::member::failsafe_episode::FailsafeEpisode;
 use quorate_domain::member::member_record::{DataMark, MemberRecord};
 use quorate_domain::member::reconcile::{LocalState, ProcessState};
@@ -64,6 +65,8 @@ pub(super) struct MemberContext<D, C> {
     pub wake_disk_scanner: Notify,
     /// Wakes the task that polls PostgreSQL's role and replication status.
     pub wake_observer: Notify,
+    /// Wakes the task that compares collations, for which the reads of a new standby wait.
+    pub wake_collations: Notify,
     /// Reads the custom tags for a reload operation, if the node has a configuration file.
     pub read_tags: OnceLock<ReadTagsFn>,
 }
@@ -172,6 +175,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             wake_renewer: Notify::new(),
             wake_disk_scanner: Notify::new(),
             wake_observer: Notify::new(),
+            wake_collations: Notify::new(),
             read_tags: OnceLock::new(),
         }
     }
@@ -370,13 +374,30 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
         }
     }
 
+    fn availability(&self, inner: &MemberRuntime) -> ClientAvailability {
+        let is_standby =
+            matches!(inner.process, ProcessState::Sealed { .. } | ProcessState::Following { .. });
+        let collations = inner.postmaster.collations.unwrap_or(CollationVerdict::Unknown);
+        ClientAvailability {
+            readies: inner.postmaster.service.readies || self.database.is_stopping(),
+            shutdown_ms: inner.handover.as_ref().map(|h| h.age_ms(self.clock.now())),
+            opening: matches!(inner.process, ProcessState::Primary { writes_open: false, .. }),
+            collations: (is_standby && self.options.checks_readiness).then_some(collations),
+            ..inner.postmaster.service
+        }
+    }
+
     fn build_report(
         &self,
         inner: &MemberRuntime,
         participates: bool,
         level: FeatureLevel,
     ) -> MemberReport {
-        let server = self.database.server();
+        let (server, service) = (self.database.server(), self.availability(inner));
+        let mut backups = self.database.backups();
+        if let Some(following) = backups.as_mut().and_then(|backups| backups.following.as_mut()) {
+            following.serves_reads &= !service.withholds_reads();
+        }
         MemberReport {
             sequence: ReportSequence { run: inner.run, number: inner.reports },
             emptied: inner.record.emptied.clone(),
@@ -441,15 +462,10 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             source: inner.source.clone(),
             upgrade_losses: inner.postmaster.upgrade_losses.clone(),
             archived: self.database.archived(),
-            backups: self.database.backups(),
+            backups,
             early_seal: inner.early_seal().filter(|_| participates).cloned(),
             replay: inner.replay_status(),
-            service: ClientAvailability {
-                readies: inner.postmaster.service.readies || self.database.is_stopping(),
-                shutdown_ms: inner.handover.as_ref().map(|h| h.age_ms(self.clock.now())),
-                opening: matches!(inner.process, ProcessState::Primary { writes_open: false, .. }),
-                ..inner.postmaster.service
-            },
+            service,
         }
     }
 }

@@ -2,6 +2,7 @@
 
 pub mod ack_timer;
 pub mod cascade;
+pub mod collations;
 pub mod commits;
 pub mod data_identity;
 pub mod desired;

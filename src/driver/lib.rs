@@ -48,11 +48,11 @@ use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{
-    AttachedTree, ControlInfo, CopySpace, DataImport, DataStorage, DiskUsage, Error, ExitProof,
-    Installation, Maintenance, MaintenanceInput, MaintenanceResult, Monitoring, PendingShutdown,
-    PrewarmJob, PrimaryRole, ProcessControl, ProcessTree, ProgressCallback, ReplayTask,
-    RewindOutcome, RunRole, RunState, SealedWalEnd, ServerStatus, StandbyRole, StartMode,
-    StartedTree, StillRequested,
+    AttachedTree, CollationLibraries, ControlInfo, CopySpace, DataImport, DataStorage, DiskUsage,
+    Error, ExitProof, Installation, Maintenance, MaintenanceInput, MaintenanceResult, Monitoring,
+    PendingShutdown, PrewarmJob, PrimaryRole, ProcessControl, ProcessTree, ProgressCallback,
+    ReplayTask, RewindOutcome, RunRole, RunState, SealedWalEnd, ServerStatus, StandbyRole,
+    StartMode, StartedTree, StillRequested,
 };
 use quorate_agent::hooks::Hooks;
 use quorate_agent::steps::following::FollowProgress;
@@ -69,6 +69,7 @@ use quorate_domain::member::readiness::{CheckResult, ReadinessCheck};
 use quorate_domain::plan::ReplayQuorum;
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
+use quorate_domain::spec::CollationVersions;
 use quorate_domain::spec::initdb::InitdbOptions;
 use quorate_domain::spec::settings_catalog::SettingsCatalog;
 use quorate_domain::state::adoption::AdoptableData;
@@ -784,6 +785,22 @@ impl Monitoring for PgDatabase {
 
     async fn check_installation(&self, standby: bool) -> Result<Installation> {
         Box::pin(self.check_installation(standby)).await
+    }
+
+    async fn collation_versions(&self, of: CollationLibraries<'_>) -> Result<CollationVersions> {
+        Box::pin(self.collation_versions(of)).await
+    }
+
+    async fn save_collation_versions(&self, versions: CollationVersions) -> Result<()> {
+        Box::pin(self.save_collation_versions(versions)).await
+    }
+
+    async fn collation_mismatch(
+        &self,
+        own: &CollationVersions,
+        primary: &CollationVersions,
+    ) -> Result<Option<String>> {
+        Box::pin(self.collation_mismatch(own, primary)).await
     }
 
     async fn check_readiness(&self, check: &ReadinessCheck, state: &ClusterState) -> CheckResult {

@@ -1,6 +1,7 @@
 //! Checks of a running server that feed status, alarms and failover readiness.
 
 pub(crate) mod canceled_commits;
+pub(crate) mod collations;
 pub(crate) mod commits;
 pub(crate) mod health;
 pub(crate) mod observe;

@@ -66,7 +66,7 @@ impl ConfigFiles {
 }
 
 impl PgDatabase {
-    async fn with_replay_files<T: Send + 'static>(
+    pub(crate) async fn with_replay_files<T: Send + 'static>(
         &self,
         work: impl FnOnce(&ReplayFiles) -> std::io::Result<T> + Send + 'static,
     ) -> Result<T> {

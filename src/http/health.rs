@@ -4,7 +4,6 @@
 //! Patroni. Differences are on the safe side: a member counts as primary only while it accepts
 //! writes and its lease is valid.
 
-use quorate_domain::state::ClusterPhase;
 use quorate_domain::status::local_member::LocalMember;
 use serde_json::Value;
 
@@ -98,10 +97,7 @@ impl HealthCheck {
         let serves_reads = patroni::standby_cluster_replay(local).map(|state| state.serves_reads);
         // The lag of a standby cluster's member is unknown while its backup process is down.
         let cluster = snapshot.clusters.get(&local.cluster);
-        let is_standby_cluster = cluster.is_some_and(|c| {
-            c.state.phase == ClusterPhase::AwaitingMembers
-                || c.state.followed_source().is_some_and(|source| source.config.uses_repository)
-        });
+        let is_standby_cluster = cluster.is_some_and(|c| c.state.replays_repositories());
         let serves_reads = serves_reads.or(is_standby_cluster.then_some(false));
         let has_sync_state = |how| snapshot.sync_state(local) == Some(how);
         let behind = |bytes_max: Option<u64>| {
@@ -114,6 +110,7 @@ impl HealthCheck {
                 && running
                 && serves_reads != Some(false)
                 && !local.tags.noloadbalance
+                && !local.report.service.withholds_reads()
                 && !cluster.is_some_and(|c| c.state.withholds_reads(&local.name))
                 && snapshot.former_system_id(local).is_none()
                 && !snapshot.is_drained()
@@ -302,6 +299,18 @@ mod tests {
         state.former_system_ids.extend(old);
         assert_eq!(snapshot.former_system_id(&local), old);
         assert_eq!(HealthCheck::Replica.passes(&request, &snapshot, &local), Ok(false));
+    }
+
+    #[test]
+    fn a_standby_serves_reads_only_once_its_collations_are_equal() {
+        use quorate_domain::member::collations::CollationVerdict::*;
+        let snapshot = snapshot_for(MemberCase::Quorum);
+        for verdict in [Unknown, Mismatch, Equal] {
+            let mut local = snapshot.members[0].clone();
+            local.report.service.collations = Some(verdict);
+            let passes = HealthCheck::Replica.passes(&HttpRequest::default(), &snapshot, &local);
+            assert_eq!(passes, Ok(verdict == Equal), "{verdict:?}");
+        }
     }
 
     #[test]

@@ -96,10 +96,15 @@ impl Node {
 
     /// Returns the node's Prometheus metrics, or `None` if it does not respond.
     pub async fn metrics(&self) -> Option<String> {
+        self.http_get("/metrics").await
+    }
+
+    /// Returns the whole response to an HTTP request, or `None` if the node does not respond.
+    pub async fn http_get(&self, path: &str) -> Option<String> {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
         let mut stream = tokio::net::TcpStream::connect((self.host.as_str(), 8008)).await.ok()?;
-        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.ok()?;
+        stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.ok()?;
         let mut text = String::new();
         tokio::time::timeout(crate::STEP_TIMEOUT, stream.read_to_string(&mut text))
             .await

@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod admin;
+pub(crate) mod collations;
 mod direct_clients;
 mod drain;
 mod ledger;

@@ -9,6 +9,7 @@ use quorate_domain::member::health::{
     HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot,
 };
 use quorate_domain::member::readiness::{CheckResult, ReadinessCheck};
+use quorate_domain::spec::CollationVersions;
 use quorate_domain::spec::settings_catalog::SettingsCatalog;
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::backup::BackupCoverage;
@@ -17,6 +18,19 @@ use quorate_domain::status::local_member::ServerDetails;
 use quorate_types::{BootTime, Lsn, MemberName, Timeline};
 
 use super::{Error, Result};
+
+/// Where to read the versions of collation libraries.
+#[derive(Debug, Clone, Copy)]
+pub enum CollationLibraries<'a> {
+    /// The member's running server.
+    Own,
+    /// The server at this address.
+    Server(&'a str),
+    /// What the primary has stored in the backup repositories that the member replays.
+    Repositories,
+    /// What [`Monitoring::save_collation_versions`] has written.
+    Saved,
+}
 
 /// Role and replication status that PostgreSQL reports.
 #[derive(Debug, Clone, PartialEq)]
@@ -94,6 +108,32 @@ pub trait Monitoring: Send + Sync + 'static {
         _standby: bool,
     ) -> impl Future<Output = Result<Installation>> + Send {
         async { Ok(Installation::default()) }
+    }
+
+    /// Returns the versions of collation libraries; none if the repositories or the disk lack them.
+    fn collation_versions(
+        &self,
+        _of: CollationLibraries<'_>,
+    ) -> impl Future<Output = Result<CollationVersions>> + Send {
+        async { Ok(CollationVersions::new()) }
+    }
+
+    /// Saves the primary's versions, for a later start without a primary.
+    fn save_collation_versions(
+        &self,
+        _versions: CollationVersions,
+    ) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
+    }
+
+    /// Describes a collation in use whose library differs from the primary's. Each query has a
+    /// timeout, and their number grows with the databases.
+    fn collation_mismatch(
+        &self,
+        _own: &CollationVersions,
+        _primary: &CollationVersions,
+    ) -> impl Future<Output = Result<Option<String>>> + Send {
+        async { Ok(None) }
     }
 
     /// Runs one failover readiness check.

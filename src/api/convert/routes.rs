@@ -10,18 +10,9 @@ pub(crate) fn routes(cluster: v1::Cluster, lsn_age: Duration) -> v1::Cluster {
     // Rounded, so that a new cluster does not change the routes of all others.
     let lsn_age_ms = u64::try_from(lsn_age.as_millis().next_multiple_of(500)).ok();
     let has_operation = cluster.operation.is_some();
-    let withheld = cluster.source.as_ref().map(|s| s.withheld_members.clone()).unwrap_or_default();
-    let config = cluster.source.as_ref().and_then(|source| source.config.as_ref());
-    // Only its backup process knows the lag and the collations of a standby cluster's member.
-    let is_standby_cluster = match cluster.phase() {
-        v1::ClusterPhase::Following => config.is_some_and(|config| config.uses_repository),
-        phase => phase == v1::ClusterPhase::AwaitingMembers,
-    };
     let member = |member: v1::Member| v1::Member {
         tags: member.tags.map(|tags| v1::Tags {
-            noloadbalance: tags.noloadbalance
-                || withheld.contains(&member.name)
-                || (is_standby_cluster && member.following.is_none()),
+            noloadbalance: tags.noloadbalance || member.reads_withheld,
             delay_ms: tags.delay_ms,
             ..Default::default()
         }),
@@ -32,7 +23,8 @@ pub(crate) fn routes(cluster: v1::Cluster, lsn_age: Duration) -> v1::Cluster {
         reachability: member.reachability,
         fencing: member.fencing,
         leaving: member.leaving,
-        drained: member.drained,
+        // This also moves the sessions that it already has.
+        drained: member.drained || member.collation_mismatch,
         shutting_down: member.shutting_down,
         former_data: member.former_data,
         flush_lsn: member.flush_lsn,
@@ -105,24 +97,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_standby_cluster_member_of_unknown_state_gets_no_reads() {
-        let gets_reads = |phase: v1::ClusterPhase, uses_repository, following| {
-            let config = Some(v1::SourceConfig { uses_repository, ..Default::default() });
-            let cluster = v1::Cluster {
-                phase: phase.into(),
-                source: Some(v1::Source { config, ..Default::default() }),
-                members: vec![v1::Member {
-                    tags: Some(Default::default()),
-                    following,
-                    ..Default::default()
-                }],
-                ..Default::default()
-            };
-            !routes(cluster, Duration::ZERO).members.remove(0).tags.unwrap().noloadbalance
+    fn every_proxy_version_avoids_a_member_whose_reads_are_withheld() {
+        let route = |reads_withheld, collation_mismatch| {
+            let tags = Some(Default::default());
+            let member =
+                v1::Member { tags, reads_withheld, collation_mismatch, ..Default::default() };
+            let cluster = v1::Cluster { members: vec![member], ..Default::default() };
+            let member = routes(cluster, Duration::ZERO).members.remove(0);
+            (member.tags.unwrap().noloadbalance, member.drained)
         };
-        assert!(!gets_reads(v1::ClusterPhase::AwaitingMembers, false, None));
-        assert!(!gets_reads(v1::ClusterPhase::Following, true, None));
-        assert!(gets_reads(v1::ClusterPhase::Following, true, Some(Default::default())));
-        assert!(gets_reads(v1::ClusterPhase::Following, false, None));
+        assert_eq!(route(false, false), (false, false));
+        assert_eq!(route(true, false), (true, false));
+        assert_eq!(route(true, true), (true, true));
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_domain::member::collations::CollationVerdict;
 use quorate_domain::member::desired::{DesiredState, desired};
 use quorate_domain::member::standby_cluster::{StandbyCluster, StandbyClusterMember};
 use quorate_domain::state::alarm::AlarmCode;
@@ -56,6 +57,8 @@ pub fn cluster(
         let reported = member(name, committed, state, live);
         match standby.as_ref().and_then(|standby| standby.member(name)) {
             Some(state) => standby_cluster_member(reported, state),
+            // Only its backup process knows the lag of a standby cluster's member.
+            None if state.replays_repositories() => v1::Member { reads_withheld: true, ..reported },
             None => reported,
         }
     });
@@ -140,7 +143,7 @@ fn standby_rules(standby: &StandbyCluster<'_>) -> Option<v1::HostRules> {
 /// Adjusts the status of a standby cluster member. Only its backup process knows the lag, and the
 /// agent of an earlier release reports it as down.
 fn standby_cluster_member(member: v1::Member, state: &StandbyClusterMember) -> v1::Member {
-    let StandbyClusterMember { streaming, serves_reads, lag_ms, collation_mismatch, .. } = *state;
+    let StandbyClusterMember { streaming, serves_reads, lag_ms, .. } = *state;
     v1::Member {
         role: MemberRole::Standby.into(),
         last_role: MemberRole::Standby.into(),
@@ -148,7 +151,7 @@ fn standby_cluster_member(member: v1::Member, state: &StandbyClusterMember) -> v
         flush_lsn: lsn(state.replayed),
         replay_lsn: lsn(state.replayed),
         replay_lag_bytes: Some(state.lag_bytes),
-        following: Some(v1::Following { streaming, serves_reads, lag_ms, collation_mismatch }),
+        following: Some(v1::Following { streaming, serves_reads, lag_ms }),
         ..member
     }
 }
@@ -384,6 +387,8 @@ fn member(
         clone: clone_progress(&report.condition),
         problems: report.problems.iter().filter(is_not_alarm).cloned().collect(),
         data: data(&report.data).into(),
+        reads_withheld: report.service.withholds_reads() || state.withholds_reads(name),
+        collation_mismatch: report.service.collations == Some(CollationVerdict::Mismatch),
         former_data: report.former_system_id(state).is_some(),
         alarms: [alarms, commit_alarms.iter().flatten().map(super::alarm).collect()].concat(),
         data_space: report.disks.data.as_ref().map(space),

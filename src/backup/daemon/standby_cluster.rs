@@ -3,7 +3,6 @@
 //! The agent runs the server, as this module's `ReplayPlan` says. Before each start, the data is
 //! compared with the repositories, and restored or upgraded if necessary.
 
-mod collations;
 mod monitor;
 mod role;
 mod upgrade;
@@ -90,7 +89,6 @@ pub(super) struct FollowerState {
     configuration: Mutex<Option<CurrentSpec>>,
     /// Number of consecutive starts after which PostgreSQL never responded.
     failed_starts: AtomicUsize,
-    collations: Mutex<Option<collations::CollationVerdict>>,
 }
 
 /// The primary cluster to follow, and the WAL and backups that its repository has.

@@ -180,8 +180,11 @@ impl PromotionRehearsal<'_> {
         if let Some(paused) = self.wait_for_end_of_wal(&mut session, recovery).await? {
             return Ok(TestStart::Paused(paused));
         }
-        let found = collations::standby_mismatch(&mut session, &self.collation_versions).await;
-        Ok(TestStart::Complete(found))
+        let found = async {
+            let own = collations::library_versions(&mut session).await?;
+            collations::standby_mismatch(&mut session, &own, &self.collation_versions).await
+        };
+        Ok(TestStart::Complete(found.await))
     }
 
     /// Waits until the standby has replayed all WAL. Returns the replay LSN if it pauses earlier.

@@ -252,10 +252,10 @@ impl<'a> Promotion<'a> {
         }
         if local.owning_control_plane() != control_plane {
             check_may_promote(&local, options, &archived)?;
-            // Any member would serve reads afterward, and could become the primary.
+            // Such a member would be useless afterward. One that is down is compared when it starts.
             for member in status.clusters.iter().flat_map(|cluster| &cluster.members) {
-                let found = member.following.filter(|following| following.collation_mismatch);
-                let found = found.map(|_| "collation version mismatch".to_owned());
+                let found =
+                    member.collation_mismatch.then(|| "collation version mismatch".to_owned());
                 preflight::check_collations(context, options, &member.name, Ok(found))?;
             }
         }

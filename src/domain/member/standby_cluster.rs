@@ -31,8 +31,6 @@ pub struct StandbyClusterMember {
     pub streaming: bool,
     /// Whether clients can connect at the member's address, and its collations match the primary's.
     pub serves_reads: bool,
-    /// Whether its host may sort text differently than the primary's.
-    pub collation_mismatch: bool,
     /// The `pg_hba.conf` rules that the member applies to clients, reported for use by proxies.
     pub hba: Vec<String>,
 }
@@ -47,11 +45,19 @@ impl StandbyClusterMember {
     }
 }
 
+impl ClusterState {
+    /// Whether a running standby of this cluster would be replaying another's backup repositories.
+    pub fn replays_repositories(&self) -> bool {
+        self.phase == ClusterPhase::AwaitingMembers
+            || self.followed_source().is_some_and(|source| source.config.uses_repository)
+    }
+}
+
 /// Whether the cluster's members get their data from the backup repositories of another cluster.
 pub fn is_standby_cluster(state: &ClusterState, observed: &Observations) -> bool {
     let mut backups = observed.members.values().filter_map(|o| o.report.backups.as_ref());
-    state.followed_source().is_some_and(|source| source.config.uses_repository)
-        || (state.phase == ClusterPhase::AwaitingMembers && backups.any(|b| b.follows.is_some()))
+    state.replays_repositories()
+        && (state.phase != ClusterPhase::AwaitingMembers || backups.any(|b| b.follows.is_some()))
 }
 
 /// A standby cluster, as the leader of its control plane sees it.

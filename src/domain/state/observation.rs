@@ -12,6 +12,7 @@ use quorate_types::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::member::collations::CollationVerdict;
 use crate::member::commits::CommitEvidence;
 use crate::member::logical_slots::SLOT_RESTART;
 use crate::member::readiness::AUTOMATIC_RESTART;
@@ -238,6 +239,16 @@ pub struct ClientAvailability {
     /// Whether the member is the designated primary and has not enabled writes yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub opening: bool,
+    /// `None` unless the server is a standby, and from older versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub collations: Option<CollationVerdict>,
+}
+
+impl ClientAvailability {
+    /// Whether the server must get no reads, because it may sort text unlike its primary.
+    pub fn withholds_reads(&self) -> bool {
+        self.collations.is_some_and(|verdict| verdict != CollationVerdict::Equal)
+    }
 }
 
 impl Observations {

@@ -8,6 +8,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use quorate_domain::spec::CollationVersions;
 use quorate_domain::state::ClusterSpec;
 use quorate_host::atomic_file;
 use quorate_host::fs::{self, File, TryLockError};
@@ -38,6 +39,9 @@ pub struct ReplayPlan {
     pub may_stream: bool,
     /// Whether the server has joined the timeline of a primary cluster, which needs none of its WAL.
     pub has_joined: bool,
+    /// The primary's collation libraries; empty if the repositories lack them.
+    #[serde(default)]
+    pub collation_versions: CollationVersions,
 }
 
 /// A lock file in the member's state directory.

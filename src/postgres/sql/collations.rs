@@ -1,9 +1,12 @@
 //! Compares the collation versions that a host provides with those that its data was written with.
 
+use std::time::Duration;
+
 use quorate_domain::spec::CollationVersions;
 
 use super::connection::{Error, Row};
 use super::readiness::{databases, persistent_error};
+use super::remote::RemoteServer;
 use super::session::{SqlSession, single_row};
 
 /// The first major version that records the version of a database's default collation.
@@ -12,7 +15,7 @@ const UNDEFINED_DATABASE: &str = "3D000";
 
 /// The hundreds of collations that nothing uses do not matter. `pg_depend` omits built-in ones.
 const NAMED: &str = "\
-SELECT format('collation \"%s\"', collname), collprovider, collversion, pg_collation_actual_version(oid)
+SELECT format('collation \"%s\"', collname), collprovider, collversion, pg_collation_actual_version(oid), false
 FROM pg_collation c WHERE collprovider <> 'd'
  AND (oid IN (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_collation'::regclass)
   OR collname = 'unicode' AND EXISTS (SELECT FROM pg_index WHERE c.oid = ANY (indcollation)))
@@ -20,13 +23,14 @@ ORDER BY oid";
 
 const DEFAULT: &str = "\
 SELECT 'the default collation' AS name, datlocprovider AS provider, datcollversion AS recorded,
- pg_database_collation_actual_version(oid) AS actual
+ pg_database_collation_actual_version(oid) AS actual, false AS is_unrecorded
 FROM pg_database WHERE datname = current_database()";
 
 /// All collations of libc have the same version.
 const UNRECORDED_DEFAULT: &str = "\
 SELECT 'the default collation' AS name, 'c'::\"char\" AS provider, NULL AS recorded,
- (SELECT max(pg_collation_actual_version(oid)) FROM pg_collation WHERE collprovider = 'c') AS actual
+ (SELECT max(pg_collation_actual_version(oid)) FROM pg_collation WHERE collprovider = 'c') AS actual,
+ true AS is_unrecorded
 FROM pg_database WHERE datname = current_database() AND datcollate !~ '^(C|POSIX|C[.].*)$'";
 
 /// Stands in for the version of libc's `C.UTF-8`, which PostgreSQL omits. Since glibc 2.35 it sorts by
@@ -44,6 +48,13 @@ EXISTS (SELECT FROM pg_database d WHERE datname = current_database() AND datcoll
  UNION ALL SELECT FROM pg_collation WHERE collprovider = 'c' AND collcollate ~* '^c[.]'
   AND oid IN (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_collation'::regclass))";
 
+/// A collation that `initdb` has imported, which shows the libraries of the host that created the data.
+const IMPORTED: &str = "\
+SELECT format('collation \"%s\"', collname) AS name, collprovider AS provider, collversion AS recorded,
+ pg_collation_actual_version(oid) AS actual, false AS is_unrecorded
+FROM pg_collation WHERE collversion <> '' AND (collprovider = 'c' OR collname = 'sv-x-icu')
+ORDER BY collprovider, oid LIMIT 1";
+
 /// A collation that a database uses.
 pub(crate) struct Collation {
     /// A description for messages.
@@ -53,13 +64,15 @@ pub(crate) struct Collation {
     recorded: Option<String>,
     /// The version that the host provides. Collations that compare bytes have none.
     pub actual: Option<String>,
+    /// Whether it depends on a library, although PostgreSQL records no version for it.
+    is_unrecorded: bool,
 }
 
 impl Collation {
     /// Returns the query for those of the session's database.
     pub(crate) fn query(major: u32) -> String {
         format!(
-            "{} UNION ALL SELECT 'locale C.UTF-8', 'u', NULL, {C_UTF8_VERSION} WHERE {USES_C_UTF8}",
+            "{} UNION ALL SELECT 'locale C.UTF-8', 'u', NULL, {C_UTF8_VERSION}, true WHERE {USES_C_UTF8}",
             Self::versioned_query(major)
         )
     }
@@ -75,6 +88,7 @@ impl Collation {
             provider: row.parse("provider")?,
             recorded: row.optional("recorded")?.map(str::to_owned),
             actual: row.optional("actual")?.map(str::to_owned),
+            is_unrecorded: row.text("is_unrecorded")? == "t",
         })
     }
 
@@ -87,9 +101,31 @@ impl Collation {
         ))
     }
 
-    /// The recorded version only stands in for the primary's, because it is often outdated there too.
-    fn mismatch(&self, own: &CollationVersions, primary: &CollationVersions) -> Option<String> {
-        let Some(expected) = primary.get(&self.provider) else { return self.recorded_mismatch() };
+    /// Judges a collation whose library version on the primary is unknown.
+    fn catalog_mismatch(&self, imported: Option<&Self>) -> Option<String> {
+        let is_versioned = self.actual.is_some() || self.is_unrecorded;
+        if self.recorded.is_some() || !is_versioned {
+            return self.recorded_mismatch();
+        }
+        imported.is_none_or(|imported| imported.recorded != imported.actual).then(|| {
+            format!(
+                "possible collation version mismatch: the primary's version of {} is unknown, and \
+                 the data may come from another operating system release",
+                self.name
+            )
+        })
+    }
+
+    /// The catalogs only stand in for the primary's version, because they are often outdated.
+    fn mismatch(
+        &self,
+        own: &CollationVersions,
+        primary: &CollationVersions,
+        imported: Option<&Self>,
+    ) -> Option<String> {
+        let Some(expected) = primary.get(&self.provider) else {
+            return self.catalog_mismatch(imported);
+        };
         let found = own.get(&self.provider).map_or("none", String::as_str);
         (found != expected && (self.actual.is_some() || self.recorded.is_some())).then(|| {
             format!(
@@ -119,21 +155,22 @@ pub async fn recorded_mismatch(
     Ok(used.iter().find_map(Collation::recorded_mismatch))
 }
 
-/// Returns the versions of libc and ICU, as far as the catalogs have collations that reveal them.
-pub async fn library_versions(session: &mut SqlSession) -> Result<CollationVersions, Error> {
+fn library_query(major: u32) -> String {
     // The version of a tailored ICU collation includes that of the locale data.
     let mut sql =
         "SELECT DISTINCT collprovider AS provider, pg_collation_actual_version(oid) AS version \
-                   FROM pg_collation WHERE collprovider = 'c' OR collname = 'sv-x-icu'"
+         FROM pg_collation WHERE collprovider = 'c' OR collname = 'sv-x-icu'"
             .to_owned();
-    if major_version(session).await? >= DEFAULT_VERSION_MAJOR {
+    if major >= DEFAULT_VERSION_MAJOR {
         sql += " UNION SELECT datlocprovider, pg_database_collation_actual_version(oid) \
                 FROM pg_database WHERE datlocprovider = 'c'";
     }
+    format!("{sql} UNION SELECT 'u', {C_UTF8_VERSION} ORDER BY version")
+}
+
+fn parse_versions(rows: &[Row]) -> Result<CollationVersions, Error> {
     let mut versions = CollationVersions::new();
-    for row in
-        session.query(&format!("{sql} UNION SELECT 'u', {C_UTF8_VERSION} ORDER BY version")).await?
-    {
+    for row in rows {
         if let Some(version) = row.optional("version")? {
             versions.insert(row.parse("provider")?, version.to_owned());
         }
@@ -141,17 +178,36 @@ pub async fn library_versions(session: &mut SqlSession) -> Result<CollationVersi
     Ok(versions)
 }
 
-/// Describes the first collation, in any database, that a standby may sort differently than its
-/// `primary`. Connects to each database unless both have the same libraries.
+/// Returns the versions of libc and ICU, as far as the catalogs have collations that reveal them.
+pub async fn library_versions(session: &mut SqlSession) -> Result<CollationVersions, Error> {
+    let sql = library_query(major_version(session).await?);
+    parse_versions(&session.query(&sql).await?)
+}
+
+impl RemoteServer {
+    /// Returns its [`library_versions`].
+    pub async fn library_versions(
+        &self,
+        major: u32,
+        timeout: Duration,
+    ) -> Result<CollationVersions, Error> {
+        parse_versions(&self.query(&library_query(major), timeout).await?)
+    }
+}
+
+/// Describes the first collation, in any database, that a standby with the libraries `own` may sort
+/// differently than its `primary`, which is empty if unknown. Connects to each database unless both
+/// have the same libraries.
 pub async fn standby_mismatch(
     session: &mut SqlSession,
+    own: &CollationVersions,
     primary: &CollationVersions,
 ) -> Result<Option<String>, Error> {
-    let own = library_versions(session).await?;
-    if own == *primary {
+    if own == primary {
         return Ok(None);
     }
     let major = major_version(session).await?;
+    let imported = list(session, IMPORTED).await?;
     for name in databases(session).await? {
         let mut session = SqlSession::new(session.target().with_database(&name), session.timeout());
         // A database that cannot be opened returns no results at all.
@@ -161,7 +217,9 @@ pub async fn standby_mismatch(
             opened => opened?,
         };
         let used = list(&mut session, &Collation::query(major)).await?;
-        if let Some(found) = used.iter().find_map(|collation| collation.mismatch(&own, primary)) {
+        if let Some(found) =
+            used.iter().find_map(|collation| collation.mismatch(own, primary, imported.first()))
+        {
             return Ok(Some(format!("database \"{name}\": {found}")));
         }
     }
@@ -178,22 +236,29 @@ mod tests {
             version.map(|version| ("c".to_owned(), version.to_owned())).into_iter().collect()
         };
         let (old, new) = (Some("2.27"), Some("2.36"));
-        for (recorded, actual, primary, is_mismatch) in [
-            (old, new, new, false),
-            (old, new, None, true),
-            (new, new, None, false),
-            (new, new, old, true),
-            (None, new, old, true),
-            (None, None, old, false),
+        let collation = |recorded: Option<&str>, actual: Option<&str>| Collation {
+            name: String::new(),
+            provider: "c".to_owned(),
+            recorded: recorded.map(str::to_owned),
+            actual: actual.map(str::to_owned),
+            is_unrecorded: false,
+        };
+        for case @ (recorded, actual, primary, at_initdb, is_mismatch) in [
+            (old, new, new, old, false),
+            (old, new, None, new, true),
+            (new, new, None, old, false),
+            (new, new, old, new, true),
+            (None, new, old, new, true),
+            (None, None, old, old, false),
+            (None, None, None, None, false),
+            (None, new, None, new, false),
+            (None, new, None, old, true),
+            (None, new, None, None, true),
         ] {
-            let collation = Collation {
-                name: String::new(),
-                provider: "c".to_owned(),
-                recorded: recorded.map(str::to_owned),
-                actual: actual.map(str::to_owned),
-            };
-            let found = collation.mismatch(&libc(new), &libc(primary));
-            assert_eq!(found.is_some(), is_mismatch, "{recorded:?} {actual:?} {primary:?}");
+            let imported = at_initdb.map(|_| collation(at_initdb, new));
+            let found =
+                collation(recorded, actual).mismatch(&libc(new), &libc(primary), imported.as_ref());
+            assert_eq!(found.is_some(), is_mismatch, "{case:?}");
         }
     }
 }

@@ -22,7 +22,6 @@ use quorate_types::lock::MutexExt as _;
 use quorate_types::{Lsn, WallMillis, backoff};
 use tokio::time::{Instant, sleep};
 
-use super::collations::CollationCheck;
 use super::upgrade::SourceVersion;
 use super::{PrimaryCluster, REQUEST_TIMEOUT, StandbyClusterTask, error_text};
 use crate::daemon::polling::{PollSchedule, WAL_INTERVAL_MAX};
@@ -159,6 +158,7 @@ impl StandbyMonitor<'_> {
             has_rules,
             may_stream: false,
             has_joined: false,
+            collation_versions: stored.map(|s| s.collation_versions.clone()).unwrap_or_default(),
         })
     }
 
@@ -170,17 +170,9 @@ impl StandbyMonitor<'_> {
         let (follower, mut target) = (self.follower, self.follower.member.server.clone());
         target.fallback = target.fallback.with_major(self.job.binaries.major());
         let mut session = SqlSession::new(target, REQUEST_TIMEOUT);
-        // A new server may load other libraries.
-        follower.state.collations.lock_unpoisoned().take_if(|_| self.is_inspected);
-        let mut collations = CollationCheck::new(&follower.state.collations);
         // The next attempt reads the key file again, and reports a key that is too old.
         while follower.is_wanted() && self.primary.repository.keys.require_newest().is_ok() {
             let sample = ReplaySample::take(&mut session).await.ok();
-            if sample.is_some_and(|sample| sample.listens && sample.in_recovery) {
-                let primary =
-                    shared.lock_unpoisoned().stored.as_ref().map(|s| s.collation_versions.clone());
-                collations.refresh(session.target(), primary.unwrap_or_default()).await;
-            }
             let has_exited = sample.is_none()
                 && !follower.files.may_start()
                 && !follower.files.is_locked(ReplayLock::Data)
@@ -209,9 +201,12 @@ impl StandbyMonitor<'_> {
                         && state.owner != follower.member.control_plane
                         && state.upgrade_problem.is_none(),
                     has_joined: has_primary && state.is_on_timeline,
+                    collation_versions: (state.stored.as_ref())
+                        .map_or(&plan.collation_versions, |stored| &stored.collation_versions)
+                        .clone(),
                     ..plan.clone()
                 };
-                let status = self.status(state, &wanted, &collations, at);
+                let status = self.status(state, &wanted, at);
                 (wanted, status)
             };
             if wanted != plan {
@@ -257,16 +252,9 @@ impl StandbyMonitor<'_> {
             || may_have_diverged
     }
 
-    fn status(
-        &self,
-        state: &MonitorState,
-        plan: &ReplayPlan,
-        collations: &CollationCheck<'_>,
-        at: Instant,
-    ) -> BackupStatus {
+    fn status(&self, state: &MonitorState, plan: &ReplayPlan, at: Instant) -> BackupStatus {
         let mut problems: Vec<_> = state.fetch_error.iter().map(|(text, _)| text.clone()).collect();
         problems.extend(state.upgrade_problem.clone());
-        problems.extend(collations.problem());
         let mut coverage = self.primary.coverage(&state.owner);
         // One failed sample does not take the member out of a load balancer.
         if let Some((sample, _)) = state.sample.filter(|(_, at)| at.elapsed() < 2 * REQUEST_TIMEOUT)
@@ -287,8 +275,7 @@ impl StandbyMonitor<'_> {
                 lag_bytes,
                 lag_ms,
                 streaming: coverage.streams,
-                serves_reads: sample.listens && collations.permits_reads(),
-                collation_mismatch: collations.is_mismatch(),
+                serves_reads: sample.listens,
                 hba: plan.spec.hba.clone(),
             });
         }

@@ -8,6 +8,7 @@ use super::{
     demote, files, on_primary, options, prepare_pair, promote, wait_for_first_member,
     wait_for_replay, wait_for_result,
 };
+use crate::proxy::collations::OTHER_LIBRARIES;
 
 /// Checks that each operation on a member takes effect, or is refused with its own rule.
 async fn assert_operations_work(cluster: &Cluster) {
@@ -69,15 +70,6 @@ async fn a_member_shares_its_host_and_obeys_operations() {
     .await;
     assert_eq!(on_primary(&first, "SELECT count(*) FROM t").await, "1000");
 }
-
-/// Makes every standby seem to have other collation libraries, and to sort `C.UTF-8` differently.
-const OTHER_LIBRARIES: &str = "
-ALTER FUNCTION pg_collation_actual_version RENAME TO real_version;
-CREATE FUNCTION pg_catalog.pg_collation_actual_version(oid) RETURNS text LANGUAGE sql
- AS 'SELECT real_version($1) || repeat(''.1'', pg_is_in_recovery()::int)';
-ALTER FUNCTION chr RENAME TO real_chr;
-CREATE FUNCTION pg_catalog.chr(int) RETURNS text LANGUAGE sql
- AS 'SELECT real_chr(CASE WHEN pg_is_in_recovery() AND $1 > 65535 THEN 1 ELSE $1 END)'";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn other_collations_stop_reads_and_a_planned_promotion() {
