@@ -9,11 +9,10 @@ use std::time::Duration;
 use quorate_domain::member::collations::CollationVerdict;
 use quorate_domain::member::reconcile::ProcessState;
 use quorate_domain::spec::CollationVersions;
-use quorate_domain::state::ClusterState;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::{self, Runtime};
 use quorate_types::{BootTime, Epoch, GuardId, backoff};
-use tracing::warn;
+use tracing::{debug, warn};
 
 use crate::driver::{CollationLibraries, Database, Error, ServerStatus};
 use crate::problem_topic;
@@ -24,23 +23,26 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
 /// Minimum ratio of the interval to the duration of a comparison, which grows with the databases.
 const IDLE_RATIO: u32 = 20;
+/// So many errors in a row change no verdict: usually a shutdown or a recovery conflict causes them.
+const FAILURES_TOLERATED: u32 = 3;
 
 /// A responding server and its primary. Any change makes a comparison due.
 #[derive(PartialEq, Eq)]
 struct Servers {
     guard: GuardId,
-    epoch: Epoch,
+    epoch: Option<Epoch>,
     is_primary: bool,
     /// The address of the cluster's primary, or of its source's.
     primary: Option<String>,
+    has_source: bool,
     replays_repositories: bool,
 }
 
 impl Servers {
-    fn find<D: Database, C: Clock>(
-        shared: &MemberContext<D, C>,
-        state: &ClusterState,
-    ) -> Option<Self> {
+    /// Without a cluster state, as after a restart of the agent during a loss of quorum, the saved
+    /// versions count.
+    fn find<D: Database, C: Clock>(shared: &MemberContext<D, C>) -> Option<Self> {
+        let state = shared.state();
         let inner = shared.lock();
         let is_primary = match (&inner.process, inner.postmaster.status.as_ref()?) {
             (ProcessState::Primary { writes_open: true, .. }, _) => true,
@@ -50,19 +52,18 @@ impl Servers {
             ) => false,
             _ => return None,
         };
-        let primary = match state.followed_source() {
+        let primary = state.as_ref().and_then(|state| match state.followed_source() {
             Some(source) => source.primary.clone(),
-            None => state
-                .active_primary()
-                .and_then(|name| Some(state.members.get(name)?.address.clone())),
-        };
+            None => Some(state.members.get(state.active_primary()?)?.address.clone()),
+        });
         Some(Self {
             guard: inner.postmaster.guard.clone()?,
-            epoch: state.epoch,
+            epoch: state.as_ref().map(|state| state.epoch),
             is_primary,
             // A former primary may restart before the cluster's state shows that.
             primary: primary.filter(|address| *address != shared.member.address),
-            replays_repositories: state.replays_repositories(),
+            has_source: state.as_ref().is_some_and(|state| state.followed_source().is_some()),
+            replays_repositories: state.is_some_and(|state| state.replays_repositories()),
         })
     }
 }
@@ -79,25 +80,26 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
     loop {
         let tick = RT::sleep(shared.clock.until_tick(TICK_INTERVAL));
         runtime::first_of(vec![Box::pin(tick), Box::pin(shared.wake_collations.notified())]).await;
-        let Some(state) = shared.state() else { continue };
-        let Some(servers) = Servers::find(&shared, &state) else { continue };
+        let Some(servers) = Servers::find(&shared) else { continue };
         let started = shared.clock.now();
         if compared.as_ref().is_none_or(|old| old.guard != servers.guard) {
             (own, failures) = (None, 0);
         } else if compared.as_ref() == Some(&servers) && due.is_none_or(|due| started < due) {
             continue;
         }
-        let result = compare::<RT, D>(&shared.database, &servers, &mut own).await;
+        let result = compare::<RT, D>(&shared.database, &servers, &mut own, failures).await;
         let now = shared.clock.now();
         let interval = match &result {
             // An external primary can restart without a new epoch.
-            Ok(found) if found.is_identical && state.followed_source().is_none() => None,
+            Ok(found) if found.is_identical && !servers.has_source => None,
             Ok(_) => Some(CHECK_INTERVAL.max(IDLE_RATIO * now.since(started))),
             Err(_) => Some(backoff::exponential(TICK_INTERVAL, CHECK_INTERVAL, failures)),
         };
         due = interval.map(|interval| now.plus(interval));
         failures = if result.is_ok() { 0 } else { failures.saturating_add(1) };
-        record(&shared, &servers, result.map(|found| found.mismatch));
+        if result.is_ok() || failures > FAILURES_TOLERATED {
+            record(&shared, &servers, result.map(|found| found.mismatch));
+        }
         compared = Some(servers);
     }
 }
@@ -107,6 +109,7 @@ async fn compare<RT: Runtime, D: Database>(
     database: &D,
     servers: &Servers,
     own: &mut Option<CollationVersions>,
+    failures: u32,
 ) -> Result<Comparison, Error> {
     let own = match read::<RT, D>(database, CollationLibraries::Own).await {
         Ok(found) => own.insert(found),
@@ -114,13 +117,21 @@ async fn compare<RT: Runtime, D: Database>(
     };
     let running = match &servers.primary {
         _ if servers.is_primary => Some(own.clone()),
-        Some(address) => read::<RT, D>(database, CollationLibraries::Server(address)).await.ok(),
+        Some(address) => match read::<RT, D>(database, CollationLibraries::Server(address)).await {
+            Ok(found) => Some(found),
+            Err(error) if failures == 0 => return Err(error),
+            Err(error) => {
+                debug!(%error, address, "could not read the primary's collation versions");
+                None
+            }
+        },
         None => None,
     };
     let is_identical = running.as_ref() == Some(own);
     let current = match running {
         None if servers.replays_repositories => {
             Some(read::<RT, D>(database, CollationLibraries::Repositories).await?)
+                .filter(|stored| !stored.is_empty())
         }
         running => running,
     };
@@ -157,12 +168,10 @@ fn record<D: Database, C: Clock>(
             (Ok(None), _) => (CollationVerdict::Equal, None),
             (Ok(found), _) => (CollationVerdict::Mismatch, found),
             (Err(_), Some(CollationVerdict::Mismatch)) => return None,
-            (Err(error), Some(CollationVerdict::Unknown)) => (
+            (Err(error), _) => (
                 CollationVerdict::Unknown,
                 Some(format!("could not check the collations: {error}")),
             ),
-            // A single error is usually a shutdown, a promotion or a recovery conflict.
-            (Err(_), _) => (CollationVerdict::Unknown, None),
         };
         match problem.map(|problem| format!("{problem}; this member gets no reads")) {
             Some(problem) => inner.problems.insert(problem_topic::COLLATIONS, problem),

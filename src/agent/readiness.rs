@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::member::collations::COLLATIONS_SUBJECT;
 use quorate_domain::member::health::HEALTH_ALARMS;
 use quorate_domain::member::readiness::{
     CheckResult, INSTALLATION_SUBJECT, RECHECK_DELAY, ReadinessCheck, ReadinessSchedule,
@@ -21,7 +20,6 @@ use quorate_host::watch;
 use quorate_types::{BootTime, GuardId, MemberName};
 
 use crate::driver::{Database, Installation, ServerStatus};
-use crate::problem_topic;
 use crate::shared::MemberContext;
 
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
@@ -197,12 +195,9 @@ async fn run_checks<RT: Runtime, D: Database, C: Clock>(
         }
         let defect = installation.borrow().as_ref().and_then(|found| found.defect.clone());
         let mut alarms = schedule.alarms();
-        let collations = shared.lock().problems.get(problem_topic::COLLATIONS).cloned();
-        for (subject, text) in [(INSTALLATION_SUBJECT, defect), (COLLATIONS_SUBJECT, collations)] {
-            alarms.extend(
-                text.map(|text| Alarm::with_subject(AlarmCode::ReadinessCheck, subject, text)),
-            );
-        }
+        alarms.extend(defect.map(|text| {
+            Alarm::with_subject(AlarmCode::ReadinessCheck, INSTALLATION_SUBJECT, text)
+        }));
         shared.set_alarms(&[AlarmCode::ReadinessCheck], alarms);
     }
 }

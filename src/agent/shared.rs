@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use quorate_domain::member::cascade;
-use quorate_domain::member::collations::CollationVerdict;
+use quorate_domain::member::collations::{COLLATIONS_SUBJECT, CollationVerdict};
 use quorate_domain::member::failsafe_episode::FailsafeEpisode;
 use quorate_domain::member::member_record::{DataMark, MemberRecord};
 use quorate_domain::member::reconcile::{LocalState, ProcessState};
@@ -398,6 +398,10 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
         if let Some(following) = backups.as_mut().and_then(|backups| backups.following.as_mut()) {
             following.serves_reads &= !service.withholds_reads();
         }
+        // Unlike other readiness alarms, this one also appears during a failover.
+        let collations = (inner.problems.get(problem_topic::COLLATIONS)).map(|text| {
+            Alarm::with_subject(AlarmCode::ReadinessCheck, COLLATIONS_SUBJECT, text.clone())
+        });
         MemberReport {
             sequence: ReportSequence { run: inner.run, number: inner.reports },
             emptied: inner.record.emptied.clone(),
@@ -417,6 +421,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             alarms: inner
                 .alarms
                 .values()
+                .chain(&collations)
                 .map(|a| a.for_level(level).or_caused_by(CauseKind::Other))
                 .collect(),
             notices: inner.notices.iter().map(|n| n.for_level(level)).collect(),

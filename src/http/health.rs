@@ -157,7 +157,9 @@ fn is_standby_ready(
     let spec = snapshot.clusters.get(&local.cluster).and_then(|c| c.state.spec.max_lag_bytes);
     let receives = patroni::standby_cluster_replay(local)
         .map_or(is_streaming(local), |state| state.serves_reads);
-    Ok(receives && lag <= lag_max.or(spec).unwrap_or(READY_LAG_BYTES))
+    Ok(receives
+        && !local.report.service.withholds_reads()
+        && lag <= lag_max.or(spec).unwrap_or(READY_LAG_BYTES))
 }
 
 /// Checks whether the member matches every `tag_*` query parameter. As in Patroni, a parameter

@@ -137,6 +137,10 @@ impl Status {
                 return Some(format!("{m:?}"));
             }
         }
+        let mut listed = self.cluster()["members"].as_array().into_iter().flatten();
+        if let Some(member) = listed.find(|member| member["reads_withheld"] == true) {
+            return Some(format!("{} gets no reads", member["name"]));
+        }
         let syncs = self.cluster()["syncs"].as_array().map_or(0, Vec::len);
         let asynchronous = self.cluster()["sync_policy"]["mode"] == "async";
         let leaves_zone = self.cluster()["sync_policy"]["commits_leave_zone"] == true;

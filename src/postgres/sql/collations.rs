@@ -109,8 +109,8 @@ impl Collation {
         }
         imported.is_none_or(|imported| imported.recorded != imported.actual).then(|| {
             format!(
-                "possible collation version mismatch: the primary's version of {} is unknown, and \
-                 the data may come from another operating system release",
+                "possible collation version mismatch: the primary's version of {} is unknown; \
+                 start the primary, or upgrade its Quorate",
                 self.name
             )
         })
@@ -127,6 +127,10 @@ impl Collation {
             return self.catalog_mismatch(imported);
         };
         let found = own.get(&self.provider).map_or("none", String::as_str);
+        // The form of this version depends on the locale of the database that it was read in.
+        if self.provider == "u" && found.starts_with("order") != expected.starts_with("order") {
+            return self.catalog_mismatch(imported);
+        }
         (found != expected && (self.actual.is_some() || self.recorded.is_some())).then(|| {
             format!(
                 "collation version mismatch: the library of {} has version {found}, but {expected} \

@@ -87,7 +87,7 @@ async fn other_collations_stop_reads_and_a_planned_promotion() {
     on_primary(&first, "CREATE TABLE names (name text PRIMARY KEY)").await;
     wait_for_first_member(&second, "the member gets no reads", |member| {
         member["following"]["serves_reads"] == false
-            && member["problems"].to_string().contains("collation version mismatch: the library")
+            && member["alarms"].to_string().contains("collation version mismatch: the library")
     })
     .await;
 
