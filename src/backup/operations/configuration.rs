@@ -91,6 +91,7 @@ impl CurrentSpec {
             spec: self.spec.clone(),
             initial: initial.cloned(),
             collation_versions: Default::default(),
+            removed_rules: Vec::new(),
         }
     }
 }

@@ -82,6 +82,7 @@ pub async fn store(
         if new.collation_versions.is_empty() {
             new.collation_versions.clone_from(&old.collation_versions);
         }
+        new.record_removed_rules(&old);
         let is_same = old.spec == new.spec
             && old.initial == new.initial
             && old.collation_versions == new.collation_versions;
@@ -112,6 +113,7 @@ mod tests {
             spec,
             initial: None,
             collation_versions: Default::default(),
+            removed_rules: Vec::new(),
         }
     }
 

@@ -6,7 +6,7 @@
 //! the original one gives way to the stored value, and a value that differs was chosen for the new
 //! nodes and stays.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_types::WallMillis;
 use serde::{Deserialize, Serialize};
@@ -17,6 +17,8 @@ use crate::state::feature_level::FeatureLevel;
 /// The file in a restored data directory that passes a [`StoredSpec`] (the backed-up cluster
 /// configuration) to the cluster that takes the data over.
 pub const STORED_SPEC_FILE: &str = "quorate.cluster.json";
+
+const REMOVED_RULES_MAX: usize = 10_000;
 
 /// The versions of a host's collation libraries, by `pg_collation.collprovider`. The key `u` is
 /// for `C.UTF-8`.
@@ -38,6 +40,10 @@ pub struct StoredSpec {
     /// The collation libraries of the primary's host; empty if unknown.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub collation_versions: CollationVersions,
+    /// The `hba` and `ident` lines that only earlier versions had, the latest first. A demoted cluster
+    /// still has some of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed_rules: Vec<String>,
 }
 
 /// The control plane that takes over a cluster's data, and into whose cluster configuration the one
@@ -74,6 +80,14 @@ impl StoredSpec {
             quorate_types::calendar::format_timestamp(self.saved_at.0),
         );
         format!("revision {} of control plane {plane}, saved {at}", self.revision)
+    }
+
+    /// Records the rules that were removed since `previous`, the version that this one replaces.
+    pub fn record_removed_rules(&mut self, previous: &Self) {
+        let mut seen: BTreeSet<_> = self.spec.hba.iter().chain(&self.spec.ident).collect();
+        let earlier = [&previous.spec.hba, &previous.spec.ident, &previous.removed_rules];
+        let removed = earlier.into_iter().flatten().filter(|line| seen.insert(line));
+        self.removed_rules = removed.take(REMOVED_RULES_MAX).cloned().collect();
     }
 
     /// Merges this configuration into the destination's. Lease timing and member names always stay
@@ -125,8 +139,11 @@ impl StoredSpec {
                 merged.left_out.push(format!("{name} = {value}: this control plane sets {kept}"));
             }
         }
-        merged.spec.hba = merge_lines(&own.hba, hba, initial.map(|spec| &spec.hba));
-        merged.spec.ident = merge_lines(&own.ident, ident, initial.map(|spec| &spec.ident));
+        let removed = || self.removed_rules.iter();
+        merged.spec.hba =
+            merge_lines(&own.hba, hba, removed().chain(initial.iter().flat_map(|s| &s.hba)));
+        merged.spec.ident =
+            merge_lines(&own.ident, ident, removed().chain(initial.iter().flat_map(|s| &s.ident)));
 
         macro_rules! take {
             ($first:ident $(, $more:ident)*) => {
@@ -212,13 +229,18 @@ impl MergedSpec {
 
 /// Merges the destination's `hba` or `ident` lines with the stored ones, keeping the stored order
 /// because the first match decides. A line that only the destination has goes after the line that
-/// it follows there, unless it is an initial line, which was since removed.
-fn merge_lines(own: &[String], stored: &[String], initial: Option<&Vec<String>>) -> Vec<String> {
+/// it follows there, unless it is among the `earlier` ones, and so was removed.
+fn merge_lines<'a>(
+    own: &[String],
+    stored: &[String],
+    earlier: impl Iterator<Item = &'a String>,
+) -> Vec<String> {
+    let earlier: BTreeSet<_> = earlier.collect();
     let (mut lines, mut next) = (stored.to_vec(), 0);
     for line in own {
         if let Some(at) = lines.iter().position(|known| known == line) {
             next = next.max(at + 1);
-        } else if initial.is_none_or(|initial| !initial.contains(line)) {
+        } else if !earlier.contains(line) {
             lines.insert(next, line.clone());
             next += 1;
         }
@@ -277,6 +299,7 @@ mod tests {
             spec,
             initial: Some(initial),
             collation_versions: BTreeMap::new(),
+            removed_rules: Vec::new(),
         }
     }
 
@@ -318,6 +341,21 @@ mod tests {
             merge(&spec("x y z", &[("work_mem", "4MB"), ("jit", "off")], &[1, 2]), true).spec;
         assert_eq!(Vec::from_iter(merged.parameters.values()), ["off", "8GB", "4MB"]);
         assert_eq!((merged.write_quorum, merged.hba), (1, [3, 1, 2].map(rule).to_vec()));
+    }
+
+    #[test]
+    fn a_failback_brings_no_removed_rule_back() {
+        let mut newest = stored();
+        for networks in [&[4, 5, 3, 1][..], &[3, 1], &[5, 1]] {
+            let mut next = StoredSpec { spec: spec("a b c", &[], networks), ..stored() };
+            next.record_removed_rules(&newest);
+            newest = next;
+        }
+        assert_eq!(newest.removed_rules, [3, 4].map(rule));
+        for ran_before in [false, true] {
+            let demoted = spec("x y z", &[], &[4, 5, 3, 1, 9]);
+            assert_eq!(merge_stored(&newest, &demoted, ran_before).spec.hba, [5, 1, 9].map(rule));
+        }
     }
 
     #[test]

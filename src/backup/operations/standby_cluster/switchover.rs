@@ -41,7 +41,9 @@ pub async fn prepare(
         return Err(Refusal::NotArchiving { control_plane: control_plane.to_owned() }.into());
     };
     let current = CurrentSpec::fetch(new, &old.name).await.map_err(failed)?;
-    let merged = StoredSpec { spec: old_spec, ..stored }.merge_into(current.destination());
+    let mut newest = StoredSpec { spec: old_spec, ..stored.clone() };
+    newest.record_removed_rules(&stored);
+    let merged = newest.merge_into(current.destination());
     for line in &merged.left_out {
         context.note(&format!("not copied from the primary cluster's configuration: {line}"))?;
     }

@@ -42,6 +42,14 @@ def primaries(servers):
     return [host for host in servers if try_sql(host, "SELECT pg_is_in_recovery()") == ["f"]]
 
 
+def access_rules(host):
+    return json.loads(run(host, "hactl config show -o json"))["spec"]["hba"]
+
+
+def set_access_rules(host, rules):
+    run(host, f"hactl config set --yes --no-wait 'hba={json.dumps(rules)}'")
+
+
 def assert_fenced(host):
     """Requires that a primary rejects writes, and does not acknowledge those of a session that insists."""
     until(f"{host} is a primary", lambda: primaries([host]))

@@ -15,7 +15,7 @@ from pathlib import Path
 import hosts
 from clients import Connection, Load, sql, try_sql
 from hosts import ROOT, attempt, run, shell, until
-from scenarios import SCHEMA, kill_at, primaries, refused
+from scenarios import SCHEMA, access_rules, kill_at, primaries, refused, set_access_rules
 
 EAST, WEST = ["pg1", "pg2"], ["n1", "n2"]
 REPOSITORY = ROOT / "repository"
@@ -111,11 +111,12 @@ def refusals():
     primary = Connection(primaries(EAST)[0])
     primary.query("CREATE UNLOGGED TABLE scratch ()")
     refused("n1", f"{PROMOTE} --dry-run", "postgres.public.scratch")
-    rules = json.loads(run("pg1", "hactl config show -o json"))["spec"]["hba"]
-    run("pg1", f"hactl config set --yes 'hba={json.dumps(['host all postgres 10.0.0.11/32 reject', *rules])}'")
+    rules = access_rules("pg1")
+    set_access_rules("pg1", ["host all postgres 10.0.0.11/32 reject", *rules])
     until("the rule applies", lambda: "scratch" not in attempt("n1", f"{PROMOTE} --dry-run")[1])
     refused("n1", PROMOTE, "must admit the superuser")
-    run("pg1", f"hactl config set --yes 'hba={json.dumps(rules)}'")
+    set_access_rules("pg1", rules)
+    until("the rule is gone", lambda: "scratch" in attempt("n1", f"{PROMOTE} --dry-run")[1])
     primary.query("DROP TABLE scratch")
     refused("n1", "hactl reinit n2 --yes", "reinitialise.standby-cluster")
     run("n1", "hactl reload; hactl restart n2 --yes")
@@ -128,6 +129,8 @@ def switchover():
     assert started == [sql(host, "SELECT pg_postmaster_start_time()") for host in WEST]
     refusals()
     run("pg1", "hactl config set --yes work_mem=17MB")
+    rules = access_rules("pg1")
+    set_access_rules("pg1", ["host all leaver all trust", *rules])
     load = Load(["pg1", "n1"], EAST + WEST)
     for command in [PROMOTE, DEMOTE] * int(os.environ.get("ROUNDS", "5")):
         until("the primary site archives", lambda line=command: attempt("n1", f"{line} --dry-run")[0])
@@ -136,11 +139,13 @@ def switchover():
 
     print("-- the repository changes its owner without hactl")
     until("the first site archives", lambda: attempt("n1", f"{PROMOTE} --dry-run")[0])
+    set_access_rules("pg1", rules)
     kill_at("n1", PROMOTE, "the new primary")
     await_standby(EAST, "west")
     load.await_writes()
     load.verify(EAST + WEST)
     assert sql(primaries(WEST)[0], "SHOW work_mem") == ["17MB"]
+    assert "leaver" not in str(access_rules("n1")), "a removed rule is back"
     alarms = [
         line
         for host in EAST + WEST
