@@ -5,13 +5,15 @@ use std::path::PathBuf;
 
 use clap::Args;
 use quorate_domain::state::ClusterSpec;
-use quorate_domain::state::adoption::import::{access_difference, weakened_settings};
+use quorate_domain::state::adoption::import::{
+    access_difference, weakened_from_cluster, weakened_settings,
+};
 use quorate_driver::REPLICATION_USER;
 use quorate_pb::v1::{self, SourceAction, SourceStage};
 use quorate_postgres::data_dir::replay_plan::ReplayFiles;
 use tokio::net::TcpStream;
 
-use super::import::{self, CHECKSUM_KEY, Preview};
+use super::import::{self, CHECKSUM_KEY, Preview, RULES_KEY};
 use super::patroni::{self, Patroni};
 use super::servers::{LocalMember, Server, Servers, UNVERIFIED_KEY};
 use super::side::{CutoverSide, parse_address};
@@ -221,10 +223,14 @@ impl Setup {
                 self.config.encryption_required = theirs.encryption_required;
                 return Ok(());
             }
-            spec.parameters.extend(theirs.parameters);
+            spec.parameters.extend(theirs.parameters.clone());
+            self.preview.problems.extend(weakened_from_cluster(spec, &theirs));
             (spec.hba, spec.ident) = (theirs.hba, theirs.ident);
             spec.encryption_required |= theirs.encryption_required;
             quorate::admit(spec, other).await?;
+            self.config
+                .manager
+                .insert(RULES_KEY.to_owned(), import::rules_checksum(&spec.hba, &spec.ident));
         } else if primary.state.is_member {
             // Our passwords for the internal roles would lock its own members out.
             return Err(Failure::refused(format!("Quorate runs {address}"), "use --source-config"));
@@ -292,6 +298,9 @@ impl Setup {
                 .warnings
                 .push(format!("the source's commits {effect} once its last standby is stopped"));
         }
+        self.config
+            .manager
+            .insert(RULES_KEY.to_owned(), import::rules_checksum(&data.hba, &data.ident));
         let checksum = import::checksum(&data);
         let last = self.config.manager.insert(CHECKSUM_KEY.to_owned(), checksum.clone());
         if last.is_none() {
@@ -300,7 +309,10 @@ impl Setup {
             preview.warnings.push(text.to_owned());
         }
         match last == Some(checksum) {
-            true => preview.problems.extend(weakened_settings(spec, &data)),
+            true => {
+                spec.parameters.extend(import::missing_protections(spec, &data));
+                preview.problems.extend(weakened_settings(spec, &data));
+            }
             false => preview.merge(spec, &data, last.is_none()),
         }
         Ok(())

@@ -1,5 +1,6 @@
 //! Imports a running source's parameters and access rules, by the rules of an adoption.
 
+use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use quorate_domain::protocol::lineage::Lineage;
@@ -12,12 +13,15 @@ use quorate_postgres::data_dir::adopt::remote;
 use quorate_types::Epoch;
 
 use super::patroni::Patroni;
+use super::quorate::SITE_ROLE_PREFIX;
 use super::servers::{LocalMember, Server};
 use super::side::CutoverSide;
 use crate::failure::Failure;
 
 /// Key in `SourceConfig.manager` of the [`checksum`] of the last import.
 pub(super) const CHECKSUM_KEY: &str = "imported";
+/// The key of its [`rules_checksum`].
+pub(super) const RULES_KEY: &str = "imported_rules";
 
 /// Reads the configuration that a server runs with.
 pub(super) async fn read(local: &LocalMember, server: &Server) -> Result<AdoptableData, Failure> {
@@ -81,7 +85,7 @@ pub(super) async fn verify(
     patroni: Option<&Patroni>,
 ) -> Result<Vec<String>, Failure> {
     let data = read_primary(local, primary, patroni).await?;
-    let mut problems = import::weakened_settings(&side.spec().await?.0, &data);
+    let mut problems = weaker_settings(&side.spec().await?.0, &data);
     if side.config().manager.get(CHECKSUM_KEY) != Some(&checksum(&data)) {
         let text = "the source's parameters or access rules have changed since their import; run \
                     `hactl cluster follow` again";
@@ -91,12 +95,57 @@ pub(super) async fn verify(
     Ok(problems)
 }
 
-/// Returns a checksum that reveals a change on the source. It is short because viewers can read it,
-/// and the values can contain passwords.
+/// Lists the values and the defaults with which `spec` protects the data less than the source does.
+pub(super) fn weaker_settings(spec: &ClusterSpec, data: &AdoptableData) -> Vec<String> {
+    let mut problems = import::weakened_settings(spec, data);
+    problems.extend(missing_protections(spec, data).iter().map(import::describe_missing));
+    problems
+}
+
+/// Returns the source's parameters that protect the data, and were unset since their import.
+pub(super) fn missing_protections(
+    spec: &ClusterSpec,
+    data: &AdoptableData,
+) -> BTreeMap<String, String> {
+    let planned =
+        import::plan_import(spec, spec.bootstrap_members.len(), FeatureLevel::FOURTH, data);
+    let missing = import::missing_protections(spec, &planned.parameters);
+    missing.map(|(name, value)| (name.clone(), value.clone())).collect()
+}
+
+/// Returns a checksum that reveals a change on the source.
 pub(super) fn checksum(data: &AdoptableData) -> String {
+    short_hash((&data.parameters, &data.source.conditional_parameters, &data.hba, &data.ident))
+}
+
+/// Like [`checksum`], for the access rules alone. A cutover changes parameters, but not these.
+pub(super) fn rules_checksum(hba: &[String], ident: &[String]) -> String {
+    let hba: Vec<_> = hba.iter().filter(|rule| !rule.contains(SITE_ROLE_PREFIX)).collect();
+    short_hash((hba, ident))
+}
+
+/// Returns a problem if the source's rules have changed, unless `spec` has the same change.
+pub(super) fn changed_rules(
+    side: &CutoverSide,
+    spec: &ClusterSpec,
+    hba: &[String],
+    ident: &[String],
+) -> Option<String> {
+    let found = rules_checksum(hba, ident);
+    let is_known = side.config().manager.get(RULES_KEY) == Some(&found);
+    (!is_known && found != rules_checksum(&spec.hba, &spec.ident)).then(|| {
+        format!(
+            "the access rules have changed since control plane {} got them; give it the same hba \
+             and ident with `hactl config edit`",
+            side.control_plane
+        )
+    })
+}
+
+/// It is short because viewers can read it, and the values can contain passwords.
+fn short_hash(value: impl Hash) -> String {
     let mut hasher = DefaultHasher::new();
-    (&data.parameters, &data.source.conditional_parameters, &data.hba, &data.ident)
-        .hash(&mut hasher);
+    value.hash(&mut hasher);
     format!("{:06x}", hasher.finish() >> 40)
 }
 

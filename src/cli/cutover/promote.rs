@@ -71,6 +71,7 @@ pub(crate) async fn run(mut context: CommandContext, args: &PromoteArgs) -> Resu
         force(&mut side, &local, kind, args).await?;
     } else if kind == SourceKind::Quorate {
         let mut other = quorate::open(&context, &side, options.source_config.as_deref()).await?;
+        quorate::require_equal_protection(&mut other, &mut side).await?;
         quorate::switch_over([&mut other, &mut side], &local, options, consent).await?;
     } else {
         replace_foreign(&mut side, &local, kind, args).await?;
@@ -92,7 +93,7 @@ async fn replace_foreign(
     let mut manager =
         Manager::open(side, local, kind, options, ("--stop-command", stop_command)).await?;
     let servers = Servers::connect(local, side, &config.addresses).await?;
-    // Without a primary, this continues a cutover that has passed the checks.
+    // Without a primary, this continues a cutover.
     if servers.primary().is_none() && side.source().servers.iter().any(|server| server.is_primary) {
         servers.require_all()?;
     }
@@ -124,6 +125,8 @@ async fn replace_foreign(
         problems.extend(checks::members(local, side, &inventory).await?);
         problems.extend(import::verify(side, local, primary, manager.patroni()).await?);
         checks::refuse_any(&problems)?;
+    } else if kind == SourceKind::Command {
+        check_demoted_source(side, local, &servers, options).await?;
     }
     checks::shared_host(&servers, &upstream).await?;
     if common.dry_run {
@@ -163,6 +166,23 @@ async fn replace_foreign(
     finish(side, round, demoted.map(|()| (String::new(), 0))).await?;
     fence::fence_source(side, local, servers.reached.len()).await?;
     archive::take_over_backlog(side, local).await
+}
+
+/// The source may have been demoted by hand, and not by a run that has passed the checks.
+async fn check_demoted_source(
+    side: &mut CutoverSide,
+    local: &LocalMember,
+    servers: &Servers,
+    options: &CutoverOptions,
+) -> Result<(), Failure> {
+    let address = side.source().primary;
+    let former = servers.reached.iter().find(|s| s.session.address.to_string() == address);
+    let Some(former) = former else { return Ok(()) };
+    let mut problems = checks::losses(&former.session.inventory().await?, options.discard_unlogged);
+    let (data, (spec, _)) = (import::read(local, former).await?, side.spec().await?);
+    problems.extend(import::changed_rules(side, &spec, &data.hba, &data.ident));
+    problems.extend(import::weaker_settings(&spec, &data));
+    checks::refuse_any(&problems)
 }
 
 /// Demotes the source during the hold of `round`, which it may replace with another hold.

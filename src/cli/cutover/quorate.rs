@@ -4,13 +4,14 @@ use std::path::Path;
 
 use quorate_backup::operations::standby_cluster::switchover;
 use quorate_domain::state::ClusterSpec;
+use quorate_domain::state::adoption::import::weakened_from_cluster;
 use quorate_driver::REPLICATION_USER;
 use quorate_pb::v1::{self, SourceAction, SourceStage};
 use quorate_postgres::source::{SourceSession, access};
 
 use super::servers::LocalMember;
 use super::side::CutoverSide;
-use super::{CutoverOptions, checks, demote, promote};
+use super::{CutoverOptions, checks, demote, import, promote};
 use crate::CommandContext;
 use crate::backup::BackupConfigArgs;
 use crate::config::settings::{self, HactlSettings};
@@ -19,6 +20,7 @@ use crate::failure::Failure;
 
 /// Key in `SourceConfig.manager` of the only control plane that may continue after a demotion.
 const SUCCESSOR_KEY: &str = "successor";
+pub(super) const SITE_ROLE_PREFIX: &str = "quorate_site_";
 
 /// Connects to the other control plane.
 pub(super) async fn open(
@@ -55,7 +57,7 @@ pub(super) async fn open(
 /// site that has the primary.
 pub(super) fn role_of(side: &CutoverSide) -> String {
     let name = side.control_plane.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
-    format!("quorate_site_{name:.50}").to_ascii_lowercase()
+    format!("{SITE_ROLE_PREFIX}{name:.50}").to_ascii_lowercase()
 }
 
 /// Adds the rules for the members of `follower`.
@@ -116,17 +118,12 @@ pub(super) async fn switch_over(
         checks::refuse_any(&checks::losses(&inventory, options.discard_unlogged))?;
         checks::refuse_any(&checks::members(local, new, &inventory).await?)?;
     }
-    let mut merged = None;
-    if is_running && new.config().uses_repository {
-        let backups = BackupConfigArgs::for_node(&local.file).read()?;
-        let (spec, source) = (old.spec().await?.0, (&old.status, old.control_plane.as_str()));
-        merged = Some(switchover::prepare(&backups, &mut new.client, source, spec).await?);
-    }
+    let reviewed = if is_running { Some(successor_spec(old, new, local).await?) } else { None };
     promote::await_members(new, options, consent.is_none()).await?;
     let Some(consent) = consent else { return Ok(()) };
     let (from, to) = (&old.control_plane, &new.control_plane);
     consent.ask(&format!("Move the primary of {} from {from} to {to}?", new.name()))?;
-    if is_running {
+    if let Some(SuccessorSpec { source_revision, merged }) = reviewed {
         if let Some((spec, revision)) = merged {
             new.update_spec(&spec, revision).await?;
         }
@@ -141,6 +138,10 @@ pub(super) async fn switch_over(
             ))?;
         }
         old.await_ready(&demote::request(old, options)).await?;
+        if old.spec().await?.1 != source_revision {
+            let message = format!("the configuration in {} has just changed", old.control_plane);
+            return Err(Failure::refused(message, "run the command again"));
+        }
     }
     promote::cut_over(new, options, async |new: &CutoverSide| {
         demote::release(old, options).await?;
@@ -148,6 +149,51 @@ pub(super) async fn switch_over(
         Ok((old.source().end_lsn, old.status.epoch))
     })
     .await
+}
+
+/// The configuration with which a site takes the primary over.
+struct SuccessorSpec {
+    /// The revision of the other site's configuration that it was compared with.
+    source_revision: u64,
+    /// A new configuration, and the revision that it replaces.
+    merged: Option<(ClusterSpec, u64)>,
+}
+
+/// Refuses if `new` would admit clients that `old` has since locked out.
+async fn successor_spec(
+    old: &mut CutoverSide,
+    new: &mut CutoverSide,
+    local: &LocalMember,
+) -> Result<SuccessorSpec, Failure> {
+    let (spec, source_revision) = old.spec().await?;
+    if new.config().uses_repository {
+        let backups = BackupConfigArgs::for_node(&local.file).read()?;
+        let source = (&old.status, old.control_plane.as_str());
+        let merged = switchover::prepare(&backups, &mut new.client, source, spec).await?;
+        return Ok(SuccessorSpec { source_revision, merged: Some(merged) });
+    }
+    let (own, _) = new.spec().await?;
+    checks::refuse_any(import::changed_rules(new, &own, &spec.hba, &spec.ident).as_slice())?;
+    Ok(SuccessorSpec { source_revision, merged: None })
+}
+
+/// Refuses a promotion that would protect the data less than the running `source` does. The way back
+/// is not checked, and a standby cluster may be smaller on purpose.
+pub(super) async fn require_equal_protection(
+    source: &mut CutoverSide,
+    side: &mut CutoverSide,
+) -> Result<(), Failure> {
+    if source.primary().is_none() || side.config().uses_repository {
+        return Ok(());
+    }
+    let (theirs, own) = (source.spec().await?.0, side.spec().await?.0);
+    let mut problems = weakened_from_cluster(&own, &theirs);
+    if theirs.encryption_required && !own.encryption_required {
+        problems.push(
+            "the source has encryption_required; run `hactl cluster follow` again".to_owned(),
+        );
+    }
+    checks::refuse_any(&problems)
 }
 
 /// Two standby clusters must not both continue from one demotion.
@@ -164,8 +210,11 @@ fn require_successor(old: &CutoverSide, new: &CutoverSide) -> Result<(), Failure
 }
 
 /// Makes `new` the source of `old`, in the way in which it follows `old` now.
-async fn name_successor(old: &mut CutoverSide, new: &CutoverSide) -> Result<(), Failure> {
-    let mut config = new.config();
+async fn name_successor(old: &mut CutoverSide, new: &mut CutoverSide) -> Result<(), Failure> {
+    let (mut config, (spec, _)) = (new.config(), new.spec().await?);
+    config
+        .manager
+        .insert(import::RULES_KEY.to_owned(), import::rules_checksum(&spec.hba, &spec.ident));
     config.addresses = new.own_members().map(|member| member.address.clone()).collect();
     config.manager.insert(SUCCESSOR_KEY.to_owned(), new.control_plane.clone());
     if !config.user.is_empty() {

@@ -110,16 +110,59 @@ pub fn plan_import(
 
 /// Lists the settings in which a cluster with `spec` would protect the data less than its server does.
 pub fn weakened_settings(spec: &ClusterSpec, data: &AdoptableData) -> Vec<String> {
+    let found =
+        |name: &str| data.parameters.get(name).or(data.source.conditional_parameters.get(name));
+    weakened(spec, found, (data.source.write_quorum, data.source.write_quorum_min))
+}
+
+/// Lists the settings in which a cluster with `spec` would protect the data less than its `source`.
+pub fn weakened_from_cluster(spec: &ClusterSpec, source: &ClusterSpec) -> Vec<String> {
+    let mut problems = weakened(spec, |name| parameter(source, name), write_quorum(source));
+    problems.extend(missing_protections(spec, &source.parameters).map(describe_missing));
+    problems
+}
+
+/// Returns those of `imported` that `spec` leaves to a weaker default.
+pub fn missing_protections<'a>(
+    spec: &'a ClusterSpec,
+    imported: &'a BTreeMap<String, String>,
+) -> impl Iterator<Item = (&'a String, &'a String)> {
+    imported.iter().filter(|(key, value)| {
+        let name = key.to_ascii_lowercase();
+        parameter(spec, &name).is_none()
+            && strength(&name, default_value(&name)) < strength(&name, value)
+    })
+}
+
+/// Returns the refusal for one of the [`missing_protections`].
+pub fn describe_missing((name, value): (&String, &String)) -> String {
+    format!(
+        "{name} = {}: the cluster configuration lacks it; run `hactl cluster follow` again",
+        redacted_value(name, value)
+    )
+}
+
+fn parameter<'a>(spec: &'a ClusterSpec, name: &str) -> Option<&'a String> {
+    spec.parameters.iter().find_map(|(key, value)| key.eq_ignore_ascii_case(name).then_some(value))
+}
+
+/// Returns PostgreSQL's default, or an empty string if that ranks lowest.
+fn default_value(name: &str) -> &'static str {
+    match name {
+        "synchronous_commit" => "on",
+        "ssl_min_protocol_version" => "TLSv1.2",
+        _ => "",
+    }
+}
+
+fn weakened<'a>(
+    spec: &ClusterSpec,
+    found: impl Fn(&str) -> Option<&'a String>,
+    quorum: (u32, u32),
+) -> Vec<String> {
     let weakened = |(key, own): (&String, &String)| {
         let name = key.to_ascii_lowercase();
-        let found = data.parameters.get(&name).or(data.source.conditional_parameters.get(&name));
-        // The other defaults of PostgreSQL rank lowest.
-        let value = match (found, name.as_str()) {
-            (Some(value), _) => value.as_str(),
-            (None, "synchronous_commit") => "on",
-            (None, "ssl_min_protocol_version") => "TLSv1.2",
-            (None, _) => return None,
-        };
+        let value = found(&name).map_or(default_value(&name), String::as_str);
         (strength(&name, own) < strength(&name, value)).then(|| {
             format!(
                 "{name} = {}: the cluster configuration has {}, which is weaker; run `hactl config \
@@ -129,7 +172,7 @@ pub fn weakened_settings(spec: &ClusterSpec, data: &AdoptableData) -> Vec<String
             )
         })
     };
-    spec.parameters.iter().filter_map(weakened).chain(quorum_problem(spec, data)).collect()
+    spec.parameters.iter().filter_map(weakened).chain(quorum_problem(spec, quorum)).collect()
 }
 
 /// Ranks the values of a parameter that protects data. All values of other parameters rank equal.
@@ -148,12 +191,18 @@ fn strength(name: &str, value: &str) -> usize {
     order.iter().position(|known| known.eq_ignore_ascii_case(word)).unwrap_or(0)
 }
 
-fn quorum_problem(spec: &ClusterSpec, data: &AdoptableData) -> Option<String> {
-    let (mode, quorum, minimum) = match spec.synchronous {
-        SynchronousMode::Async => ("synchronous=quorum ", 0, 0),
-        _ => ("", spec.write_quorum, spec.write_quorum_min),
-    };
-    let needed = (quorum.max(data.source.write_quorum), minimum.max(data.source.write_quorum_min));
+/// Returns the number of standbys that commits wait for, and its minimum.
+fn write_quorum(spec: &ClusterSpec) -> (u32, u32) {
+    match spec.synchronous {
+        SynchronousMode::Async => (0, 0),
+        _ => (spec.write_quorum, spec.write_quorum_min),
+    }
+}
+
+fn quorum_problem(spec: &ClusterSpec, found: (u32, u32)) -> Option<String> {
+    let mode = if spec.synchronous == SynchronousMode::Async { "synchronous=quorum " } else { "" };
+    let (quorum, minimum) = write_quorum(spec);
+    let needed = (quorum.max(found.0), minimum.max(found.1));
     (needed != (quorum, minimum)).then(|| {
         format!(
             "synchronous_standby_names makes commits wait for more standbys than the cluster would \

@@ -171,12 +171,12 @@ def write_config(host, files):
 
 
 def kill_at(host, command, text, action=subprocess.Popen.kill):
-    """Runs `action` once the command prints `text`, or else when it has finished."""
+    """Runs `action` once the command prints `text`."""
     process = hosts.start(host, f"exec {command}")
     is_reached = any(text in line for line in process.stdout)
     action(process)
     print(process.communicate(timeout=400)[0], end="")
-    print(f"{text}: {'reached' if is_reached else 'not reached'}, exit code {process.returncode}")
+    assert is_reached, f"the command exited with {process.returncode} before it printed {text!r}"
 
 
 def patroni_same_hosts():
@@ -325,6 +325,7 @@ def single_server():
     run("n1", f"umount {extensions}")
     sql("pg1", "SELECT pg_create_logical_replication_slot('cdc', 'pgoutput'); CREATE UNLOGGED TABLE cache ()")
     alter_system("SET work_mem = '17MB'")
+    alter_system("SET ssl_min_protocol_version = 'TLSv1.3'")
     refused("n1", promote_with(STOP), "slots: cdc", "postgres.public.cache", "changed since their import")
     sql("pg1", "SELECT pg_drop_replication_slot('cdc'); DROP TABLE cache")
     assert not reads_from_standby("n1")
@@ -337,6 +338,9 @@ def single_server():
         for command in ("hactl cluster follow", promote_with(STOP)):
             refused("n1", f"{command} --dry-run", name)
         alter_system(f"RESET {name}")
+    run("n1", "hactl config set --yes --no-wait --unset ssl_min_protocol_version")
+    refused("n1", f"{promote_with(STOP)} --dry-run", "ssl_min_protocol_version = TLSv1.3")
+    run("n1", "hactl cluster follow")
     load = Load(["n1"], both)
 
     print("-- a command that does nothing, a crash, and a command that fails after a clean stop")
@@ -348,6 +352,9 @@ def single_server():
     load.await_writes()
     refused("n1", promote_with(f"{STOP}; false"), "--stop-command failed", "hactl cluster demote")
     assert primaries(both) == []
+    run("pg1", f"echo host all guest all reject >>{CONFIG}/rules; {PG_CTL} reload")
+    refused("n1", f"{promote_with('true')} --dry-run", "access rules have changed")
+    run("pg1", f"sed -i /guest/d {CONFIG}/rules; {PG_CTL} reload")
     run("n1", demote_with(PROMOTE))
 
     print("-- once the source may be promoted, the cluster may not")
@@ -463,12 +470,19 @@ def quorate_source():
         f"hactl cluster {verb} --source-config {ROOT}/east.toml" for verb in ("follow", "promote", "demote")
     )
     print(run("n1", follow))
+    set_access_rules("pg1", ["host all leaver all reject", *access_rules("pg1")])
+    refused("n1", f"{promote} --dry-run", "access rules have changed")
+    run("pg1", "hactl config set --yes ssl_min_protocol_version=TLSv1.3")
+    refused("n1", f"{promote} --dry-run", "ssl_min_protocol_version")
+    run("n1", follow)
     load = Load(["pg1", "n1"], ["pg1", "n1"])
     round_trips(load, "n1", promote, demote, 10)
     kill_at("n1", promote, "primary to stop")
     run("n1", promote)
     load.await_writes()
     load.verify(["pg1", "n1"])
+    set_access_rules("n1", ["host all guest all reject", *access_rules("n1")])
+    refused("n1", f"{demote} --dry-run", "access rules have changed")
 
 
 def kill_at_each_step(choose_victim):
