@@ -34,7 +34,7 @@ impl RetainedObjects {
         match name.split('/').next() {
             Some("trial" | "mark") => self.current_records.contains(name),
             // These are only markers of work in progress.
-            Some("busy" | "trying") => false,
+            Some("busy" | "trying" | "successor") => false,
             _ => !self.expired.contains(name),
         }
     }

@@ -43,8 +43,8 @@ use crate::restore::{self, RecoveryTarget, select_backup_in_ranges};
 use crate::wal::{WalRange, WalSource, WalUploader};
 use crate::{Keys, Repositories, RepositoryOwner};
 
-/// Delay after taking ownership of the repositories, so that two concurrent promotions can detect
-/// each other.
+/// Delay after taking ownership of the repositories, so that concurrent promotions detect each other
+/// even if they are forced, or the store has no conditional writes.
 const OWNERSHIP_SETTLE_DELAY: Duration = Duration::from_secs(2);
 /// Timeout for PostgreSQL to stop here, which includes flushing its buffers.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -320,6 +320,12 @@ impl<'a> Promotion<'a> {
             .max(local.control().await?.newest_timeline());
         // The source may have been upgraded since `prepare`.
         upgrade::check_version(context, &local, options).await?;
+        let repositories = &local.repository.repositories;
+        if !options.accept_data_loss
+            && !repositories.reserve_succession(&control_plane).await.map_err(failed)?
+        {
+            return Err(Refusal::ConcurrentPromotion { cluster }.into());
+        }
         let upgraded = upgrade::abandon_upgrade(context, &local, &control_plane).await?;
         let newest = upgraded.map_or(newest, |upgraded| upgraded.max(newest));
         take_ownership(context, &local, &control_plane, newest).await?;
@@ -651,8 +657,9 @@ impl<'a> Demotion<'a> {
             dry_run: true,
         };
         if exists {
-            if !deposed {
-                require_local_primary(client, &local).await?;
+            match deposed {
+                true => require_no_switchover(client, &local).await?,
+                false => require_local_primary(client, &local).await?,
             }
             require_no_problems(client.remove_cluster(&request).await?.problems)?;
         }
@@ -734,6 +741,25 @@ async fn cluster_exists(client: &mut Client, cluster: &str) -> Result<bool, Erro
             Err(Refusal::NotPromoted { cluster: cluster.to_owned() }.into())
         }
         found => Ok(found.is_some()),
+    }
+}
+
+/// Refuses while the repositories still belong to the cluster that a switchover has demoted. The
+/// cluster here then only seems deposed, and has commits that are not archived.
+async fn require_no_switchover(
+    client: &mut Client,
+    local: &LocalClusterMember<'_>,
+) -> Result<(), Error> {
+    let status = client.status(&local.cluster).await?;
+    let Some(cluster) = status.clusters.first() else { return Ok(()) };
+    let control_plane = local.node.control_plane.clone();
+    let promoted_from = switchover::promoted_from(cluster);
+    match switchover::ownership(&local.repository.repositories, &control_plane, promoted_from)
+        .await
+        .map_err(failed)?
+    {
+        switchover::Ownership::Other => Ok(()),
+        _ => Err(Refusal::NotArchiving { control_plane }.into()),
     }
 }
 

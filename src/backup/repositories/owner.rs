@@ -270,6 +270,32 @@ impl Repositories {
         self.change_owner(owner, self.free_timeline(newest).await?.into()).await
     }
 
+    /// Makes `control_plane` the only one that may take the released repositories over. Returns
+    /// `false` if another came first. `id` cannot decide that, because it is overwritten unconditionally.
+    pub(crate) async fn reserve_succession(&self, control_plane: &str) -> Result<bool, Error> {
+        let Some(id) = self.newest_id().await? else { return Ok(true) };
+        if !id.owner.control_plane.is_empty() {
+            return Ok(id.owner.control_plane == control_plane);
+        }
+        let name = self.full_name(&format!("successor/{:016X}", id.turn));
+        let (content, mut errors) = (Bytes::from(format!("{control_plane}\n")), Vec::new());
+        for repository in self.repositories.iter() {
+            let reserve = async {
+                match self.read_id(repository).await? {
+                    Some(_) => repository.create(&name, &content).await,
+                    None => Ok(()),
+                }
+            };
+            match reserve.await {
+                Ok(()) => {}
+                Err(error) if error.kind == FailureKind::Exists => return Ok(false),
+                Err(error) => errors.push(Self::repository_error(repository, &error)),
+            }
+        }
+        let has_quorum = self.repositories.len() - errors.len() >= self.write_quorum;
+        errors.pop().filter(|_| !has_quorum).map_or(Ok(true), Err)
+    }
+
     /// Transfers ownership to the cluster that a switchover has promoted to timeline `first`. The
     /// previous owner is demoted, so no timelines are reserved for it.
     pub(crate) async fn succeed_owner(

@@ -14,7 +14,7 @@ use tracing::{info, warn};
 
 use super::{CONTROL_POLL_INTERVAL, REQUEST_TIMEOUT, StandbyClusterTask, error_text};
 use crate::operations::configuration::CurrentSpec;
-use crate::operations::standby_cluster::switchover::{self, shares_repositories};
+use crate::operations::standby_cluster::switchover::{self, Ownership, shares_repositories};
 use crate::scheduler::OnDeposedFn;
 use crate::{Keys, RepositoryOwner};
 
@@ -23,17 +23,6 @@ const REQUESTER_CHARS_MAX: usize = 90;
 /// Time after a switchover for which backups wait for the takeover of the repositories, instead of
 /// raising an alarm about their owner.
 const TAKEOVER_GRACE: Duration = Duration::from_secs(15);
-
-/// The owner of the repositories, as a primary cluster sees it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Ownership {
-    Unused,
-    Own,
-    /// The cluster that a switchover has demoted in favor of this one.
-    Predecessor,
-    /// Any other. The first timeline of a later owner is above the last one of the predecessor.
-    Other,
-}
 
 /// Returns the callback that runs when another control plane owns the repositories. Unless that is
 /// part of a switchover, it removes the local cluster, which stops PostgreSQL and keeps all data.
@@ -152,26 +141,22 @@ impl StandbyClusterTask {
         switchover::detach(&mut self.client()?, &self.member.cluster).await.map_err(error_text)
     }
 
-    /// Returns the last timeline of the cluster that a switchover has demoted in favor of this one.
     fn promoted_from(&self, cluster: &v1::Cluster) -> Option<u64> {
-        let timeline = cluster.source.as_ref()?.promoted_from_timeline;
-        (timeline > 0 && (self.settings.follow || shares_repositories(cluster))).then_some(timeline)
+        switchover::promoted_from(cluster)
+            .filter(|_| self.settings.follow || shares_repositories(cluster))
     }
 
     /// Reads who owns the repositories. This needs no encryption key.
     async fn ownership(&self, cluster: &v1::Cluster) -> Result<Ownership, String> {
         let prefix = format!("{}/{}", cluster.name, cluster.system_id);
         let repositories = self.repositories.skip_unreachable().with_prefix(&prefix);
-        // In this order, a concurrent takeover by this control plane is not mistaken for another's.
-        let first = repositories.first_timeline().await.map_err(error_text)?;
-        Ok(match repositories.owner().await.map_err(error_text)? {
-            None => Ownership::Unused,
-            Some(owner) if owner.control_plane == self.member.control_plane => Ownership::Own,
-            Some(_) if Some(u64::from(first)) <= self.promoted_from(cluster) => {
-                Ownership::Predecessor
-            }
-            Some(_) => Ownership::Other,
-        })
+        switchover::ownership(
+            &repositories,
+            &self.member.control_plane,
+            self.promoted_from(cluster),
+        )
+        .await
+        .map_err(error_text)
     }
 
     /// On the primary, takes the repositories over from the cluster that a switchover has demoted.

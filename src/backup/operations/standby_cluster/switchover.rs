@@ -9,6 +9,7 @@ use quorate_domain::state::ClusterSpec;
 use quorate_pb::v1::{self, ClusterPhase};
 use quorate_types::Lsn;
 
+use crate::Repositories;
 use crate::operations::BackupContext;
 use crate::operations::configuration::{self, CurrentSpec};
 use crate::operations::error::{Error, Refusal, failed};
@@ -76,4 +77,35 @@ pub(crate) async fn detach(client: &mut Client, cluster: &str) -> Result<(), Err
     };
     client.change_source(request).await?;
     Ok(())
+}
+
+/// The owner of the repositories, as a primary cluster sees it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Ownership {
+    Unused,
+    Own,
+    /// The cluster that a switchover has demoted in favor of this one.
+    Predecessor,
+    /// Any other. The first timeline of a later owner is above the last one of the predecessor.
+    Other,
+}
+
+/// Returns the last timeline of the source that was demoted in favor of the cluster.
+pub(crate) fn promoted_from(cluster: &v1::Cluster) -> Option<u64> {
+    Some(cluster.source.as_ref()?.promoted_from_timeline).filter(|timeline| *timeline > 0)
+}
+
+pub(crate) async fn ownership(
+    repositories: &Repositories,
+    control_plane: &str,
+    promoted_from: Option<u64>,
+) -> Result<Ownership, crate::Error> {
+    // In this order, a concurrent takeover by this control plane is not mistaken for another's.
+    let first = repositories.first_timeline().await?;
+    Ok(match repositories.owner().await? {
+        None => Ownership::Unused,
+        Some(owner) if owner.control_plane == control_plane => Ownership::Own,
+        Some(_) if Some(u64::from(first)) <= promoted_from => Ownership::Predecessor,
+        Some(_) => Ownership::Other,
+    })
 }
