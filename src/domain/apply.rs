@@ -588,6 +588,10 @@ fn check_grant(
 ) -> Result<Epoch, Rejection> {
     let epoch = grant.expect_epoch;
     expect_not_paused(state)?;
+    if mutant::without(Mutant::GrantWhileFollowing) && state.followed_source().is_some() {
+        return Ok(epoch.next());
+    }
+    // A cluster that follows a source has no tenure, so this refuses it too.
     let tenure = expect_closed(state, epoch)?;
     match grant.basis {
         GrantBasis::Stopped if !tenure.stopped => return Err(Rejection::NotStopped { epoch }),

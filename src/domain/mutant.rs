@@ -292,6 +292,8 @@ pub enum Mutant {
     RegressedCounts,
     /// Injected fault: the members' flush LSNs are kept only in the Raft leader's memory.
     FlushNotRecorded,
+    /// Injected fault: a cluster grants an epoch while it follows a source.
+    GrantWhileFollowing,
     /// Injected fault: the first primary after a cutover need not have the source's last record.
     GrantBelowSourceEnd,
     /// Injected fault: any shutdown checkpoint counts as the source's last record.

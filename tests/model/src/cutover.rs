@@ -77,6 +77,7 @@ pub fn run(scale: Scale) -> Vec<ExplorationResult> {
         ("cutover-round-trip", None, ROUND_TRIP),
         ("cutover-forced", None, FORCED),
         ("cutover-wrong-server", None, WRONG_SERVER),
+        ("cutover-without-demotion", Some(Mutant::GrantWhileFollowing), ROUND_TRIP),
         ("cutover-without-last-record", Some(Mutant::GrantBelowSourceEnd), ROUND_TRIP),
         ("cutover-without-new-shutdown", Some(Mutant::OldShutdownCounts), FAILOVER),
         (

@@ -893,6 +893,7 @@ pub const DETECTED_ELSEWHERE: &[(Mutant, &str)] = &[
     (Mutant::HeldDataIsUpgraded, MODEL),
     (Mutant::SupersededDataCounts, MODEL),
     (Mutant::GrantedRestoreRollsBack, MODEL),
+    (Mutant::GrantWhileFollowing, MODEL),
     (Mutant::GrantBelowSourceEnd, MODEL),
     (Mutant::OldShutdownCounts, MODEL),
     (Mutant::SourceRoundIgnored, MODEL),
