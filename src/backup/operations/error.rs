@@ -200,7 +200,9 @@ impl Refusal {
                 "fix the cause, or override a parameter with --set NAME=VALUE, and promote again"
             }
             Self::PromotedElsewhere { .. } => "promote it in one data center only",
-            Self::ConcurrentPromotion { .. } => "promote it in one data center only",
+            Self::ConcurrentPromotion { .. } => {
+                "finish that promotion, or use --accept-data-loss if its data center is lost"
+            }
             Self::PrimaryNotOpen => "run `hactl explain` to see what the primary is waiting for",
             Self::PrimaryElsewhere { .. } => {
                 "run the command on the primary's node, or first switch over to a member of this \

@@ -18,7 +18,8 @@ use crate::state::feature_level::FeatureLevel;
 /// configuration) to the cluster that takes the data over.
 pub const STORED_SPEC_FILE: &str = "quorate.cluster.json";
 
-const REMOVED_RULES_MAX: usize = 10_000;
+/// Leaves room for JSON escapes within the size that an adoption accepts.
+const REMOVED_RULES_BYTES_MAX: usize = super::SPEC_BYTES_MAX / 2;
 
 /// The versions of a host's collation libraries, by `pg_collation.collprovider`. The key `u` is
 /// for `C.UTF-8`.
@@ -87,7 +88,12 @@ impl StoredSpec {
         let mut seen: BTreeSet<_> = self.spec.hba.iter().chain(&self.spec.ident).collect();
         let earlier = [&previous.spec.hba, &previous.spec.ident, &previous.removed_rules];
         let removed = earlier.into_iter().flatten().filter(|line| seen.insert(line));
-        self.removed_rules = removed.take(REMOVED_RULES_MAX).cloned().collect();
+        let mut bytes = 0;
+        let fits = |line: &&String| {
+            bytes += line.len();
+            bytes <= REMOVED_RULES_BYTES_MAX
+        };
+        self.removed_rules = removed.take_while(fits).cloned().collect();
     }
 
     /// Merges this configuration into the destination's. Lease timing and member names always stay

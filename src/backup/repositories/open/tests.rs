@@ -556,3 +556,19 @@ async fn a_copy_becomes_a_new_cluster_and_two_lost_repositories_can_be_accepted(
             .all(|health| health.failure.is_none())
     );
 }
+
+#[tokio::test]
+async fn each_demotion_has_one_successor() {
+    let fixture = Fixture::new(2);
+    let watch = fixture.open(&fixture.node("a")).await;
+    let reader = fixture.reader(Some(&export(&watch).await), None).await.unwrap();
+    let reserve = async |name| reader.repositories.reserve_succession(name).await.unwrap();
+    for (winner, loser) in [("south", "southwest"), ("southwest", "south")] {
+        assert!(!reserve(winner).await, "the repositories have an owner");
+        reader.repositories.release_ownership(owner("")).await.unwrap();
+        assert!(reserve(winner).await);
+        assert!(!reserve(loser).await, "both may overwrite the owner");
+        assert!(reserve(winner).await, "an interrupted promotion continues");
+        reader.repositories.take_ownership(owner(winner), 3).await.unwrap();
+    }
+}

@@ -156,6 +156,18 @@ def switchover():
     assert [restores(host) for host in EAST + WEST] == [0, 0, 1, 1]
     until("the demoted site retains no WAL", lambda: not any(sql(host, "TABLE pg_replication_slots") for host in EAST))
 
+    print("-- a new primary that does not own the repository yet is not taken for a deposed one")
+    until("the second site archives", lambda: attempt("n1", f"{DEMOTE} --dry-run")[0])
+    run("n1", DEMOTE)
+    until("the first site archives", lambda: attempt("n1", f"{PROMOTE} --dry-run")[0])
+    for host in WEST:
+        run(host, f"mount --bind -o ro {REPOSITORY} {REPOSITORY}")
+    run("n1", PROMOTE)
+    refused("n1", "hactl cluster demote", "lack recent WAL")
+    for host in WEST:
+        run(host, f"umount --lazy {REPOSITORY}")
+    await_standby(EAST, "west")
+
     print("-- the primary site is lost, and stops when it returns")
     for host in EAST + WEST:
         hosts.crash(host)
