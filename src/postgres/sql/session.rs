@@ -154,7 +154,8 @@ impl SqlSession {
     /// version 15.
     pub async fn file_problems(&mut self, major: u32) -> Result<Vec<String>, Error> {
         let mut sql = "SELECT concat(name || ', ', sourcefile, ' line ', sourceline, ': ', error) AS problem \
-             FROM pg_show_all_file_settings() WHERE error IS NOT NULL \
+             FROM pg_show_all_file_settings() f WHERE error NOT LIKE '%without restarting the server' \
+              AND (lower(f.name) IN (SELECT lower(name) FROM pg_show_all_settings() WHERE pending_restart)) IS NOT TRUE \
              UNION ALL SELECT format('pg_hba.conf line %s: %s', line_number, error) \
              FROM pg_hba_file_rules() WHERE error IS NOT NULL"
             .to_owned();

@@ -100,6 +100,10 @@ async fn members_are_restarted_reloaded_and_reinitialized() {
     std::fs::write(&auto, format!("{good}work_mem = 'nonsense'\n"))
         .expect("write an invalid parameter");
     expect_refusal(cluster, &["reload", &standby], "work_mem").await;
+    std::fs::write(&auto, format!("{good}max_files_per_process = 999\n"))
+        .expect("write a parameter");
+    let output = cluster.hactl(&["reload", &standby]).await;
+    assert_eq!(output.code, 0, "a pending restart is no error: {output:?}");
     std::fs::write(&auto, good).expect("restore postgresql.auto.conf");
     assert_eq!(cluster.hactl(&["reload", &standby]).await.code, 0);
 
