@@ -140,33 +140,57 @@ const METHODS: &[&str] = &[
     "oauth",
 ];
 
-/// Splits a line at white space as PostgreSQL does: double-quoted text stays together, `#` starts a
-/// comment, and a comma continues the field. Returns `None` for an unclosed quote.
-pub fn split_fields(line: &str) -> Option<Vec<String>> {
-    let mut out: Vec<String> = Vec::new();
-    let mut quoted = false;
-    let mut field = String::new();
-    for c in line.chars() {
-        match c {
-            '"' => {
-                quoted = !quoted;
-                field.push(c);
-            }
-            '#' if !quoted => break,
-            ' ' | '\t' if !quoted => {
-                if !field.is_empty() && !field.ends_with(',') {
-                    out.push(std::mem::take(&mut field));
+/// One name or keyword of `pg_hba.conf` or `pg_ident.conf`.
+#[derive(Debug, Default)]
+pub struct Token {
+    pub text: Vec<u8>,
+    /// Whether it begins with a quote, in which case it is never a keyword.
+    pub is_quoted: bool,
+    /// Its place in the line, with the quotes.
+    span: std::ops::Range<usize>,
+}
+
+/// Splits a line as PostgreSQL does into fields, each a comma-separated list of tokens.
+pub fn tokenize(line: &[u8]) -> Vec<Vec<Token>> {
+    let (mut fields, mut field) = (Vec::new(), Vec::new());
+    let (mut token, mut in_quotes) = (None::<Token>, false);
+    let mut bytes = line.iter().copied().enumerate().peekable();
+    while let Some((at, byte)) = bytes.next() {
+        match byte {
+            b'#' if !in_quotes => break,
+            b',' if !in_quotes => field.extend(token.take()),
+            b' ' | b'\t' | b'\r' if !in_quotes => {
+                if let Some(token) = token.take() {
+                    field.push(token);
+                    fields.push(std::mem::take(&mut field));
                 }
             }
-            // Commas before a field count as blanks.
-            ',' if !quoted && field.is_empty() => {}
-            c => field.push(c),
+            _ => {
+                let token = token.get_or_insert_with(|| Token { span: at..at, ..Token::default() });
+                if byte != b'"' || in_quotes && bytes.next_if(|(_, next)| *next == b'"').is_some() {
+                    token.text.push(byte);
+                } else {
+                    token.is_quoted |= token.text.is_empty();
+                    in_quotes = !in_quotes;
+                }
+                token.span.end = bytes.peek().map_or(line.len(), |(next, _)| *next);
+            }
         }
     }
+    field.extend(token);
     if !field.is_empty() {
-        out.push(field);
+        fields.push(field);
     }
-    (!quoted).then_some(out)
+    fields
+}
+
+/// Returns the fields of a line with their quotes, or `None` if a quote is not closed.
+pub fn split_fields(line: &str) -> Option<Vec<String>> {
+    let join = |field: Vec<Token>| {
+        let text = field.into_iter().map(|token| &line[token.span]).collect::<Vec<_>>().join(",");
+        text.matches('"').count().is_multiple_of(2).then_some(text)
+    };
+    tokenize(line.as_bytes()).into_iter().map(join).collect()
 }
 
 #[cfg(test)]

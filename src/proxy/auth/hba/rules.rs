@@ -4,6 +4,8 @@
 
 use std::net::IpAddr;
 
+use quorate_config::hba::{Token, tokenize};
+
 use super::certificate::{CertificatePolicy, NoPolicy};
 use super::pattern::Pattern;
 
@@ -177,13 +179,6 @@ impl HbaRules {
     }
 }
 
-#[derive(Debug, Default)]
-pub(super) struct Token {
-    pub(super) text: Vec<u8>,
-    /// Whether the `pg_hba.conf` token begins with a quote, in which case it is never a keyword.
-    pub(super) is_quoted: bool,
-}
-
 /// Splits `pg_hba.conf` or `pg_ident.conf` into the fields of each line, joining continued lines.
 pub(super) fn split_lines(text: &[u8]) -> Vec<Vec<Vec<Token>>> {
     let (mut lines, mut line) = (Vec::new(), Vec::new());
@@ -194,42 +189,9 @@ pub(super) fn split_lines(text: &[u8]) -> Vec<Vec<Vec<Token>>> {
             continue;
         }
         line.extend(part);
-        lines.push(split_fields(&std::mem::take(&mut line)));
+        lines.push(tokenize(&std::mem::take(&mut line)));
     }
     lines
-}
-
-/// Splits a `pg_hba.conf` line into fields, each a comma-separated list of tokens.
-fn split_fields(line: &[u8]) -> Vec<Vec<Token>> {
-    let (mut fields, mut field) = (Vec::new(), Vec::new());
-    let (mut token, mut in_quotes) = (None::<Token>, false);
-    let mut bytes = line.iter().copied().peekable();
-    while let Some(byte) = bytes.next() {
-        match byte {
-            b'"' if in_quotes && bytes.next_if_eq(&b'"').is_some() => {
-                token.get_or_insert_default().text.push(b'"');
-            }
-            b'"' => {
-                let token = token.get_or_insert_default();
-                token.is_quoted |= token.text.is_empty();
-                in_quotes = !in_quotes;
-            }
-            b'#' if !in_quotes => break,
-            b',' if !in_quotes => field.extend(token.take()),
-            b' ' | b'\t' | b'\r' if !in_quotes => {
-                if let Some(token) = token.take() {
-                    field.push(token);
-                    fields.push(std::mem::take(&mut field));
-                }
-            }
-            byte => token.get_or_insert_default().text.push(byte),
-        }
-    }
-    field.extend(token);
-    if !field.is_empty() {
-        fields.push(field);
-    }
-    fields
 }
 
 fn parse_rule(fields: &[Vec<Token>], dialect: Dialect) -> Option<HbaRule> {

@@ -2,9 +2,11 @@
 //!
 //! A line can only allow a login, so one that the proxy does not understand is left out.
 
+use quorate_config::hba::Token;
+
 use super::matching::LoginAttempt;
 use super::pattern::Pattern;
-use super::rules::{Dialect, NameEntry, Token, parse_user, split_lines};
+use super::rules::{Dialect, NameEntry, parse_user, split_lines};
 
 #[derive(Debug)]
 pub(super) struct UserMaps(Vec<(Vec<u8>, Mapping)>);
