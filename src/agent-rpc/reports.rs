@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::state::observation::REPORT_TTL;
-use quorate_types::{BootTime, ClusterName, MemberName};
+use quorate_types::{BootTime, ClusterName, MemberName, millis};
 
 use crate::wire::{Heartbeat, ReportRequest, ReportsReply, ReportsRequest};
 
@@ -173,10 +173,6 @@ impl Entry {
             }
         };
     }
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -20,12 +20,11 @@ mod summary;
 mod timing;
 mod upgrade;
 
-use std::time::Duration;
-
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::alarm::Alarm;
 use quorate_pb::v1;
 use quorate_types::Lsn;
+pub use quorate_types::millis;
 
 pub use access::access;
 pub use connection::hosts;
@@ -41,11 +40,6 @@ pub use status::{LeaderView, cluster, committed_status_text, status_text};
 pub use summary::{committed_summary, diagnosis, live_summary, sort_by_urgency};
 pub use timing::{timing_change, timing_update, timing_update_from};
 pub use upgrade::{last_upgrade, upgrade_status};
-
-/// Returns `d` in milliseconds, saturating at `u64::MAX`.
-pub fn millis(d: Duration) -> u64 {
-    u64::try_from(d.as_millis()).unwrap_or(u64::MAX)
-}
 
 /// Formats an LSN. LSN 0 means unknown and becomes the empty string.
 fn lsn(position: Lsn) -> String {

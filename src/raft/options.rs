@@ -8,7 +8,7 @@ use std::time::Duration;
 use openraft::{Config, ConfigError, SnapshotPolicy};
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::state::feature_level::FeatureLevel;
-use quorate_types::ZoneName;
+use quorate_types::{ZoneName, millis};
 
 use crate::commit_floor;
 use crate::types::Peer;
@@ -162,10 +162,6 @@ impl Options {
         }
         digest
     }
-}
-
-fn millis(d: Duration) -> u64 {
-    u64::try_from(d.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_types::WallMillis;
+use quorate_types::{WallMillis, millis};
 
 /// Age at which the repository marker of a running backup or test restore is considered left behind
 /// by a killed process.
@@ -36,10 +36,6 @@ pub struct ScheduleInput {
 pub enum WorkerRole {
     Primary,
     Standby,
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Whether this member is to take a backup now.

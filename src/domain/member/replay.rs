@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;
 
-use quorate_types::{BootTime, Lsn};
+use quorate_types::{BootTime, Lsn, millis};
 use serde::{Deserialize, Serialize};
 
 use crate::duration::format_duration;
@@ -305,10 +305,6 @@ impl BacklogHistory {
 
 fn rate(bytes: u64, ms: u64) -> u64 {
     bytes.saturating_mul(1000).checked_div(ms).unwrap_or(0)
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_pb::v1;
+use quorate_types::millis;
 
 use crate::{
     ClientFilter, ClientInfo, ClientState, ServerState, StatsHandle, Usage, truncate_name,
@@ -18,10 +19,6 @@ pub(super) fn count(n: usize) -> u32 {
 
 pub(super) fn abbreviate(text: &str) -> String {
     text.chars().take(TEXT_CHARS_MAX).collect()
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn micros(duration: Duration) -> u64 {

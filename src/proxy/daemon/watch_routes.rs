@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate_client::{Client, RouteUpdate, RouteWatch};
 use quorate_pb::v1;
-use quorate_types::ZoneName;
+use quorate_types::{ZoneName, millis};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
@@ -142,8 +142,4 @@ impl RouteWatcher {
             is_new
         });
     }
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -19,7 +19,7 @@ use quorate_postgres::process::autostart::HostServices;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::controldata::ControlData;
 use quorate_types::lock::MutexExt as _;
-use quorate_types::{Lsn, WallMillis, backoff};
+use quorate_types::{Lsn, WallMillis, backoff, millis};
 use tokio::time::{Instant, sleep};
 
 use super::upgrade::SourceVersion;
@@ -386,10 +386,6 @@ fn lag(
         None if is_exhausted && is_idle => (0, 0),
         _ => (bytes, millis(age)),
     }
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
