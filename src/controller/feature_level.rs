@@ -16,8 +16,7 @@ use tracing::{info, warn};
 
 use crate::{Consensus, LeaderMemory};
 
-/// Interval between attempts to enable newer features across the control plane (raise its feature
-/// level), while this node supports more than is in use.
+/// Interval between attempts to raise the feature level, while this node supports more than is in use.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// [`CHECK_INTERVAL`] while a cluster is being created. Its first epoch keeps the failsafe rule of
 /// the level at which it is granted, and its standbys reconnect if the level rises later.

@@ -452,8 +452,8 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
         Ok(())
     }
 
-    /// Renews the leases that an agent's request claims. One Raft read barrier (a quorum's
-    /// confirmation of leadership) serves all claims of a call and all calls waiting for one. The
+    /// Renews the leases that an agent's request claims. One Raft read barrier
+    /// serves all claims of a call and all calls waiting for one. The
     /// barrier starts after their arrival was recorded, and every claim is checked against the
     /// state that it returns.
     async fn renew(&self, request: RenewRequest) -> Result<RenewReply, RpcError> {

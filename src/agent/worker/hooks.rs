@@ -23,7 +23,7 @@ pub(super) enum HookVerdict {
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Runs the pre-promotion hook, once per epoch. The hook is killed as soon as the control plane
-    /// closes the epoch (revokes the promotion), the process tree exits, the lease expires, or the
+    /// closes the epoch, the process tree exits, the lease expires, or the
     /// member must stop.
     pub(super) async fn run_promotion_hook(&mut self, epoch: Epoch) -> HookVerdict {
         let hooks = self.shared.database.hooks();

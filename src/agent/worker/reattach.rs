@@ -44,14 +44,12 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.shared.wake_reporter.notify_one();
     }
 
-    pub(super) async fn reattach(&mut self) -> Result<(), Error> {
-        let database = self.shared.database.clone();
-        let member = &self.shared.member;
-        let fresh = || MemberRecord::new(member.cluster.clone(), member.name.clone());
-        let mut record = match database.load_record().await? {
+    async fn load_own_record(&self) -> Result<MemberRecord, Error> {
+        let (database, member) = (&self.shared.database, &self.shared.member);
+        let record = match database.load_record().await? {
             Some(record) => record,
             None => {
-                let mut record = fresh();
+                let mut record = MemberRecord::new(member.cluster.clone(), member.name.clone());
                 // A directory that cannot be inspected does not count as empty.
                 if !matches!(database.inspect().await, Ok(DataDirState::Empty)) {
                     // Data without a record has unknown promises and history, so it counts in no
@@ -68,6 +66,13 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 record.member, record.cluster
             )));
         }
+        Ok(record)
+    }
+
+    pub(super) async fn reattach(&mut self) -> Result<(), Error> {
+        let database = self.shared.database.clone();
+        let member = &self.shared.member;
+        let mut record = self.load_own_record().await?;
         let (mut attached, mut exit_proof) = match database.reattach().await? {
             Ok(attached) => (Some(attached), ExitProof::Assumed),
             Err(exit_proof) => (None, exit_proof),

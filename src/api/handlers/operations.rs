@@ -134,18 +134,7 @@ impl Operations {
         }
         request::check_epoch(request.expect_epoch, committed)?;
         if let Some(at) = at {
-            if request.accept_slot_loss {
-                return Err(Error::Field {
-                    field: "accept_slot_loss",
-                    value: "true".to_owned(),
-                    problem: "cannot be used with a scheduled switchover".to_owned(),
-                });
-            }
-            if let Some(unknown) =
-                requested.as_ref().filter(|m| !committed.members.contains_key(*m))
-            {
-                return Err(Error::Checks(vec![OperationProblem::UnknownMember(unknown.clone())]));
-            }
+            check_scheduled_switchover(&request, requested.as_ref(), committed)?;
             let target = requested.as_ref().map(ToString::to_string).unwrap_or_default();
             let unlogged_tables = self.observations_of(&cluster).unlogged_tables(committed);
             let mut response =
@@ -435,4 +424,22 @@ pub(crate) fn report_or_refuse(
 
 pub(crate) fn check_message(problem: &OperationProblem) -> v1::Check {
     v1::Check { rule: problem.rule().name.to_owned(), message: problem.to_string() }
+}
+
+fn check_scheduled_switchover(
+    request: &v1::SwitchoverRequest,
+    requested: Option<&MemberName>,
+    committed: &ClusterState,
+) -> Result<(), Error> {
+    if request.accept_slot_loss {
+        return Err(Error::Field {
+            field: "accept_slot_loss",
+            value: "true".to_owned(),
+            problem: "cannot be used with a scheduled switchover".to_owned(),
+        });
+    }
+    if let Some(unknown) = requested.filter(|m| !committed.members.contains_key(*m)) {
+        return Err(Error::Checks(vec![OperationProblem::UnknownMember(unknown.clone())]));
+    }
+    Ok(())
 }

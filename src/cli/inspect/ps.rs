@@ -95,8 +95,7 @@ pub(crate) fn run(args: &PsArgs, format: Format) -> Result<(), Failure> {
     output::value(format, &all, || table)
 }
 
-/// Returns the run directory of each member's guard (the process that supervises PostgreSQL) for a
-/// node configuration file.
+/// Returns the run directory of each member's guard for a node configuration file.
 fn configured_guard_dirs(file: &Path) -> Result<Vec<PathBuf>, Failure> {
     let config = Config::load(file).map_err(|error| {
         Failure::Usage(format!(
