@@ -95,7 +95,7 @@ test-release: setup native ## everything that is too slow for the gate: several 
 test-slow: setup native ## run the ignored tests that no other target runs
 	scripts/get-ha-systems.sh >/dev/null
 	scripts/nextest.sh --run-ignored only \
-		-E 'not test(/(^|::)(minio|major_upgrade)::|^package::|^proxy::ledger::|^cluster::(marathon|storm|upgrade)::/)'
+		-E 'not test(/(^|::)(minio|major_upgrade)::|^package::|^proxy::ledger::|^cluster::(marathon|storm|upgrade)::/)$(if $(BACKUP_SITE),, - test(configured_store))'
 
 test-simulated: native ## run the model checker and the simulations of the gate, with twice the seeds
 	QUORATE_SIM_FULL=1 scripts/nextest.sh -E 'test(/^(quick|gate)::/)'

@@ -24,7 +24,7 @@ tree=$work/$name
 install -D -s --strip-program "${binutils}strip" -m 0755 "$(programs_dir "$profile")/hanode" "$tree/bin/hanode"
 ln -s hanode "$tree/bin/hactl"
 [ ! -d "$(programs_dir "$profile")/pool" ] || cp -r "$(programs_dir "$profile")/pool" "$tree/bin"
-cp -r LICENSE README.md cluster-configs docs packaging "$tree"
+cp -r LICENSE README.md CONTRIBUTING.md SECURITY.md cluster-configs docs packaging "$tree"
 rm -r "$tree"/packaging/{control,copyright,debian,rpm}
 sed -i "s/^version: .*/version: $version/; s/^appVersion: .*/appVersion: \"$version\"/" "$tree/packaging/helm/quorate/Chart.yaml"
 scripts/copyright.sh --full >"$tree/THIRD-PARTY-NOTICES"

@@ -1,4 +1,4 @@
-//! The same data, clients and faults on Patroni with HAProxy and PgBouncer.
+//! Runs the production-like fixture's data, clients and faults on Patroni with HAProxy and PgBouncer.
 //!
 //! It has its fastest timing and always three members, and is spared the backups and the subscriber.
 
