@@ -123,6 +123,8 @@ pub enum Refusal {
     PrimaryElsewhere { primary: String },
     #[error("PostgreSQL in {} was not shut down cleanly", dir.display())]
     UncleanShutdown { dir: PathBuf },
+    #[error("member {member} was not the last primary, and may lack commits")]
+    NotLastPrimary { member: String },
 }
 
 impl Refusal {
@@ -201,12 +203,15 @@ impl Refusal {
             }
             Self::PromotedElsewhere { .. } => "promote it in one data center only",
             Self::ConcurrentPromotion { .. } => {
-                "finish that promotion, or use --accept-data-loss if its data center is lost"
+                "finish that promotion, or make sure that it cannot finish and use --accept-data-loss"
             }
             Self::PrimaryNotOpen => "run `hactl explain` to see what the primary is waiting for",
             Self::PrimaryElsewhere { .. } => {
                 "run the command on the primary's node, or first switch over to a member of this \
                  node"
+            }
+            Self::NotLastPrimary { .. } => {
+                "run the command on the last primary's node: see `hactl history`"
             }
             Self::UncleanShutdown { .. } => {
                 "create the cluster again, and adopt this data with `hactl cluster adopt`: see \

@@ -687,14 +687,19 @@ impl<'a> Demotion<'a> {
         let control_plane = local.node.control_plane.as_str();
         let requested_by = request.requested_by.clone();
         if exists && !deposed {
+            // The prompt can take long.
+            require_local_primary(client, &local).await?;
             store_configuration(client, &local).await?;
         }
         if exists {
             client.remove_cluster(&v1::RemoveClusterRequest { dry_run: false, ..request }).await?;
         }
         local.wait_until_stopped(reporter).await?;
-        let token =
-            if deposed { None } else { Some(release_ownership(&local, control_plane).await?) };
+        let token = if deposed {
+            None
+        } else {
+            Some(release_ownership(client, &local, control_plane).await?)
+        };
         let request = v1::CreateClusterRequest {
             cluster: local.cluster.clone(),
             specification: String::new(),
@@ -810,6 +815,7 @@ async fn upload_wal(
 /// Uploads the demoted cluster's remaining WAL, and releases the backup repositories so that
 /// another control plane can become their writer.
 async fn release_ownership(
+    client: &mut Client,
     local: &LocalClusterMember<'_>,
     control_plane: &str,
 ) -> Result<DemotionToken, Error> {
@@ -818,6 +824,14 @@ async fn release_ownership(
         return Err(Refusal::UncleanShutdown { dir: local.member.data_dir.clone() }.into());
     }
     let (timeline, major) = (control.newest_timeline(), local.binaries.major());
+    // An earlier primary may have shut down cleanly too, and lacks the commits since.
+    let call = |mut c: Connection, request| async move { c.list_clusters(request).await };
+    let removed = client.ask(true, &v1::ListClustersRequest {}, call).await?.removed;
+    let system_id = control.system_id.to_string();
+    let last = removed.iter().rfind(|cluster| cluster.name == local.cluster && cluster.epoch > 0);
+    if last.is_none_or(|last| last.system_id != system_id || last.epoch != timeline.epoch().0) {
+        return Err(Refusal::NotLastPrimary { member: local.member.name.to_string() }.into());
+    }
     let end = end_of_checkpoint(control.checkpoint, control.segment_bytes, major);
     if local.owning_control_plane() == control_plane {
         let repositories = upload_wal(local, control_plane, timeline, end).await?;

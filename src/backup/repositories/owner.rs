@@ -10,6 +10,7 @@
 mod admission;
 mod key_sync;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
@@ -279,14 +280,16 @@ impl Repositories {
         }
         let name = self.full_name(&format!("successor/{:016X}", id.turn));
         let (content, mut errors) = (Bytes::from(format!("{control_plane}\n")), Vec::new());
+        // Data centers list their repositories in different orders, and must not win one each.
+        let mut ordered = BTreeMap::new();
         for repository in self.repositories.iter() {
-            let reserve = async {
-                match self.read_id(repository).await? {
-                    Some(_) => repository.create(&name, &content).await,
-                    None => Ok(()),
-                }
-            };
-            match reserve.await {
+            match self.read_id(repository).await {
+                Ok(found) => ordered.extend(found.map(|id| (id.site, repository))),
+                Err(error) => errors.push(Self::repository_error(repository, &error)),
+            }
+        }
+        for repository in ordered.into_values() {
+            match repository.create(&name, &content).await {
                 Ok(()) => {}
                 Err(error) if error.kind == FailureKind::Exists => return Ok(false),
                 Err(error) => errors.push(Self::repository_error(repository, &error)),

@@ -1,11 +1,11 @@
 //! Single members of a standby cluster: operations on them, and hosts that they share.
 
-use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, poll_until, restored};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, poll_until, restored, until};
 use quorate_postgres::files::ensure_dir;
 use quorate_postgres::process::os_user::OsUser;
 
 use super::{
-    demote, files, on_primary, options, prepare_pair, promote, wait_for_first_member,
+    back_up, demote, files, on_primary, options, prepare_pair, promote, wait_for_first_member,
     wait_for_replay, wait_for_result,
 };
 use crate::proxy::collations::OTHER_LIBRARIES;
@@ -99,4 +99,31 @@ async fn other_collations_stop_reads_and_a_planned_promotion() {
     let forced = promote(&second, &["--accept-data-loss"]).await;
     assert!(forced.code == 0 && forced.stderr.contains("on the primary; indexes"), "{forced:?}");
     wait_for_result(node, port, "SELECT to_regclass('names')", "names").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_last_primary_continues_a_demotion() {
+    let dir = restored::repository_dir();
+    let backup = restored::backup_section(dir.path(), 24);
+    let cluster =
+        Cluster::start("last_primary", &Options { nodes: 3, ..options("one", backup) }).await;
+    back_up(&cluster).await;
+    let former = cluster.primary().await;
+    former.stop().await;
+    let last = until("another member is the primary", HEAL_TIMEOUT, || async {
+        Some(cluster.primary().await).filter(|node| node.index != former.index)
+    })
+    .await;
+    // This is how far an interrupted demotion gets.
+    cluster.must(&["cluster", "remove", "main", "--force", "--yes"]).await;
+    for (node, code) in [(former, 1), (last, 0)] {
+        let config = node.config();
+        let text = std::fs::read_to_string(&config).expect("read the configuration file");
+        std::fs::write(&config, text.replace("[backup]", "follow = true\n[backup]"))
+            .expect("write it");
+        let config = config.to_str().expect("UTF-8");
+        let output =
+            cluster.hactl(&["cluster", "demote", "main", "--yes", "--config", config]).await;
+        assert_eq!(output.code, code, "{output:?}");
+    }
 }
