@@ -224,13 +224,10 @@ impl Setup {
                 return Ok(());
             }
             spec.parameters.extend(theirs.parameters.clone());
-            self.preview.problems.extend(weakened_from_cluster(spec, &theirs));
+            self.preview.warnings.extend(weakened_from_cluster(spec, &theirs));
             (spec.hba, spec.ident) = (theirs.hba, theirs.ident);
             spec.encryption_required |= theirs.encryption_required;
             quorate::admit(spec, other).await?;
-            self.config
-                .manager
-                .insert(RULES_KEY.to_owned(), import::rules_checksum(&spec.hba, &spec.ident));
         } else if primary.state.is_member {
             // Our passwords for the internal roles would lock its own members out.
             return Err(Failure::refused(format!("Quorate runs {address}"), "use --source-config"));

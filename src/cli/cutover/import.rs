@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::spec::hba::SITE_ROLE_PREFIX;
 use quorate_domain::spec::{redacted_value, without_auth_options};
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::adoption::{AdoptableData, LastRole, import};
@@ -13,14 +14,13 @@ use quorate_postgres::data_dir::adopt::remote;
 use quorate_types::Epoch;
 
 use super::patroni::Patroni;
-use super::quorate::SITE_ROLE_PREFIX;
 use super::servers::{LocalMember, Server};
 use super::side::CutoverSide;
 use crate::failure::Failure;
 
 /// Key in `SourceConfig.manager` of the [`checksum`] of the last import.
 pub(super) const CHECKSUM_KEY: &str = "imported";
-/// The key of its [`rules_checksum`].
+/// The key of its [`rules_checksum`]. Two Quorate clusters need equal rules, and have none.
 pub(super) const RULES_KEY: &str = "imported_rules";
 
 /// Reads the configuration that a server runs with.
@@ -124,7 +124,7 @@ pub(super) fn rules_checksum(hba: &[String], ident: &[String]) -> String {
     short_hash((hba, ident))
 }
 
-/// Returns a problem if the source's rules have changed, unless `spec` has the same change.
+/// Returns a problem unless the source's rules are those of `spec`, or of the last import.
 pub(super) fn changed_rules(
     side: &CutoverSide,
     spec: &ClusterSpec,

@@ -125,7 +125,7 @@ async fn replace_foreign(
         problems.extend(checks::members(local, side, &inventory).await?);
         problems.extend(import::verify(side, local, primary, manager.patroni()).await?);
         checks::refuse_any(&problems)?;
-    } else if kind == SourceKind::Command {
+    } else {
         check_demoted_source(side, local, &servers, options).await?;
     }
     checks::shared_host(&servers, &upstream).await?;
@@ -179,10 +179,15 @@ async fn check_demoted_source(
     let former = servers.reached.iter().find(|s| s.session.address.to_string() == address);
     let Some(former) = former else { return Ok(()) };
     let mut problems = checks::losses(&former.session.inventory().await?, options.discard_unlogged);
-    let (data, (spec, _)) = (import::read(local, former).await?, side.spec().await?);
+    let (mut data, (spec, _)) = (import::read(local, former).await?, side.spec().await?);
+    // What a standby has in `synchronous_standby_names` may be a leftover.
+    (data.source.write_quorum, data.source.write_quorum_min) = (0, 0);
     problems.extend(import::changed_rules(side, &spec, &data.hba, &data.ident));
     problems.extend(import::weaker_settings(&spec, &data));
-    checks::refuse_any(&problems)
+    match problems.is_empty() {
+        true => Ok(()),
+        false => Err(Failure::refused(problems.join("\nerror: "), RESUME_HINT)),
+    }
 }
 
 /// Demotes the source during the hold of `round`, which it may replace with another hold.

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use quorate_backup::operations::standby_cluster::switchover;
+use quorate_domain::spec::hba::SITE_ROLE_PREFIX;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::adoption::import::weakened_from_cluster;
 use quorate_driver::REPLICATION_USER;
@@ -20,7 +21,6 @@ use crate::failure::Failure;
 
 /// Key in `SourceConfig.manager` of the only control plane that may continue after a demotion.
 const SUCCESSOR_KEY: &str = "successor";
-pub(super) const SITE_ROLE_PREFIX: &str = "quorate_site_";
 
 /// Connects to the other control plane.
 pub(super) async fn open(
@@ -123,10 +123,8 @@ pub(super) async fn switch_over(
     let Some(consent) = consent else { return Ok(()) };
     let (from, to) = (&old.control_plane, &new.control_plane);
     consent.ask(&format!("Move the primary of {} from {from} to {to}?", new.name()))?;
-    if let Some(SuccessorSpec { source_revision, merged }) = reviewed {
-        if let Some((spec, revision)) = merged {
-            new.update_spec(&spec, revision).await?;
-        }
+    if let Some(SuccessorSpec { source_revision, merged: (spec, revision) }) = reviewed {
+        new.update_spec(&spec, revision).await?;
         name_successor(old, new).await?;
         if let Some(primary) = &primary {
             checks::await_archiver(old, primary).await?;
@@ -155,8 +153,8 @@ pub(super) async fn switch_over(
 struct SuccessorSpec {
     /// The revision of the other site's configuration that it was compared with.
     source_revision: u64,
-    /// A new configuration, and the revision that it replaces.
-    merged: Option<(ClusterSpec, u64)>,
+    /// The new configuration, and the revision that it replaces.
+    merged: (ClusterSpec, u64),
 }
 
 /// Refuses if `new` would admit clients that `old` has since locked out.
@@ -170,11 +168,12 @@ async fn successor_spec(
         let backups = BackupConfigArgs::for_node(&local.file).read()?;
         let source = (&old.status, old.control_plane.as_str());
         let merged = switchover::prepare(&backups, &mut new.client, source, spec).await?;
-        return Ok(SuccessorSpec { source_revision, merged: Some(merged) });
+        return Ok(SuccessorSpec { source_revision, merged });
     }
-    let (own, _) = new.spec().await?;
+    let (mut own, revision) = new.spec().await?;
     checks::refuse_any(import::changed_rules(new, &own, &spec.hba, &spec.ident).as_slice())?;
-    Ok(SuccessorSpec { source_revision, merged: None })
+    admit(&mut own, old).await?;
+    Ok(SuccessorSpec { source_revision, merged: (own, revision) })
 }
 
 /// Refuses a promotion that would protect the data less than the running `source` does. The way back
@@ -210,11 +209,8 @@ fn require_successor(old: &CutoverSide, new: &CutoverSide) -> Result<(), Failure
 }
 
 /// Makes `new` the source of `old`, in the way in which it follows `old` now.
-async fn name_successor(old: &mut CutoverSide, new: &mut CutoverSide) -> Result<(), Failure> {
-    let (mut config, (spec, _)) = (new.config(), new.spec().await?);
-    config
-        .manager
-        .insert(import::RULES_KEY.to_owned(), import::rules_checksum(&spec.hba, &spec.ident));
+async fn name_successor(old: &mut CutoverSide, new: &CutoverSide) -> Result<(), Failure> {
+    let mut config = new.config();
     config.addresses = new.own_members().map(|member| member.address.clone()).collect();
     config.manager.insert(SUCCESSOR_KEY.to_owned(), new.control_plane.clone());
     if !config.user.is_empty() {

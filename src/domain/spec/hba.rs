@@ -140,6 +140,9 @@ const METHODS: &[&str] = &[
     "oauth",
 ];
 
+/// Prefix of the roles with which one control plane follows another.
+pub const SITE_ROLE_PREFIX: &str = "quorate_site_";
+
 /// One name or keyword of `pg_hba.conf` or `pg_ident.conf`.
 #[derive(Debug, Default)]
 pub struct Token {

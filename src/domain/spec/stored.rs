@@ -11,7 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_types::WallMillis;
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterSpec, DatabaseSpec, RoleSpec, SpecChange, display_name, validate_spec};
+use super::hba::SITE_ROLE_PREFIX;
+use super::{
+    ClusterSpec, DatabaseSpec, RoleSpec, SpecChange, display_name, validate_spec,
+    without_auth_options,
+};
 use crate::state::feature_level::FeatureLevel;
 
 /// The file in a restored data directory that passes a [`StoredSpec`] (the backed-up cluster
@@ -145,7 +149,14 @@ impl StoredSpec {
                 merged.left_out.push(format!("{name} = {value}: this control plane sets {kept}"));
             }
         }
-        let removed = || self.removed_rules.iter();
+        // Other destinations have chosen their rules. A switchover leaves those for the site roles.
+        let is_failback =
+            to.ran_before || own.hba.iter().any(|rule| rule.contains(SITE_ROLE_PREFIX));
+        let removed = || self.removed_rules.iter().filter(|_| is_failback);
+        for line in removed().filter(|line| own.hba.contains(line) || own.ident.contains(line)) {
+            let line = without_auth_options(line);
+            merged.left_out.push(format!("{line}: it was removed there, and is removed here too"));
+        }
         merged.spec.hba =
             merge_lines(&own.hba, hba, removed().chain(initial.iter().flat_map(|s| &s.hba)));
         merged.spec.ident =
@@ -358,10 +369,15 @@ mod tests {
             newest = next;
         }
         assert_eq!(newest.removed_rules, [3, 4].map(rule));
-        for ran_before in [false, true] {
-            let demoted = spec("x y z", &[], &[4, 5, 3, 1, 9]);
-            assert_eq!(merge_stored(&newest, &demoted, ran_before).spec.hba, [5, 1, 9].map(rule));
-        }
+        let mut own = spec("x y z", &[], &[4, 5, 3, 1, 9]);
+        assert_eq!(merge_stored(&newest, &own, true).spec.hba, [5, 1, 9].map(rule));
+        assert_eq!(
+            merge_stored(&newest, &own, false).spec.hba,
+            own.hba,
+            "it was never the primary"
+        );
+        own.hba.push(format!("host all {SITE_ROLE_PREFIX}east all md5"));
+        assert_eq!(merge_stored(&newest, &own, false).spec.hba[..3], [5, 1, 9].map(rule));
     }
 
     #[test]

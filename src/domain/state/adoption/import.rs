@@ -137,7 +137,7 @@ pub fn missing_protections<'a>(
 /// Returns the refusal for one of the [`missing_protections`].
 pub fn describe_missing((name, value): (&String, &String)) -> String {
     format!(
-        "{name} = {}: the cluster configuration lacks it; run `hactl cluster follow` again",
+        "{name} = {}: the cluster configuration lacks it; set it with `hactl config set --no-wait`",
         redacted_value(name, value)
     )
 }

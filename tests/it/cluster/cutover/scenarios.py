@@ -353,7 +353,8 @@ def single_server():
     refused("n1", promote_with(f"{STOP}; false"), "--stop-command failed", "hactl cluster demote")
     assert primaries(both) == []
     run("pg1", f"echo host all guest all reject >>{CONFIG}/rules; {PG_CTL} reload")
-    refused("n1", f"{promote_with('true')} --dry-run", "access rules have changed")
+    resume = f"{promote_with('true')} --dry-run"
+    until("the new rule is noticed", lambda: "access rules have changed" in attempt("n1", resume)[1], 30)
     run("pg1", f"sed -i /guest/d {CONFIG}/rules; {PG_CTL} reload")
     run("n1", demote_with(PROMOTE))
 
