@@ -96,6 +96,8 @@ pub enum Refusal {
     WalIncomplete { timeline: Timeline, until: Lsn, end: Lsn },
     #[error("the repositories have no WAL of timeline {0}")]
     TimelineMissing(Timeline),
+    #[error("the token is from an earlier demotion: the cluster has since run on timeline {0}")]
+    TokenOutdated(Timeline),
     #[error("member {member} is not registered, or has the tag nofailover or delay_ms")]
     NotPromotable { member: String },
     #[error(
@@ -184,6 +186,7 @@ impl Refusal {
                 "pass the token that `hactl cluster demote` printed with --token; if that data \
                  center is lost, use --accept-data-loss"
             }
+            Self::TokenOutdated(_) => "pass the token of the latest `hactl cluster demote`",
             Self::WalIncomplete { .. } | Self::TimelineMissing(_) => {
                 "wait until the remaining WAL is archived, and try again"
             }

@@ -8,6 +8,7 @@
 
 mod preflight;
 pub mod switchover;
+mod token;
 mod upgrade;
 
 use std::cmp::Ordering::{Equal, Greater, Less};
@@ -29,6 +30,7 @@ use quorate_types::{Epoch, Lsn, Timeline, WallMillis};
 use tokio::time::{Instant, sleep};
 
 use self::preflight::PromotionConfig;
+pub use self::token::{DemotionToken, InvalidToken};
 use super::configuration::CurrentSpec;
 use super::error::{Error, Refusal, failed};
 use super::local_data::{belongs_to_lineage, restore_over};
@@ -51,48 +53,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Timeout for each step that waits for the agents or the control plane.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-
-/// The end of the WAL of a demoted cluster. A standby cluster with less WAL must not be promoted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DemotionToken {
-    timeline: Timeline,
-    end: Lsn,
-}
-
-/// Text that is not a [`DemotionToken`].
-#[derive(Debug, thiserror::Error)]
-#[error("not a demotion token: expected a value such as 7:0/3A0001C8")]
-pub struct InvalidToken;
-
-impl DemotionToken {
-    /// Parses `TIMELINE:LSN`.
-    pub fn parse(text: &str) -> Result<Self, InvalidToken> {
-        let (timeline, end) = text.trim().split_once(':').ok_or(InvalidToken)?;
-        let timeline = timeline.parse().map(Timeline).map_err(|_| InvalidToken)?;
-        Ok(Self { timeline, end: end.parse().map_err(|_| InvalidToken)? })
-    }
-
-    /// Returns a refusal that names the missing WAL if the archived WAL ends before this demotion
-    /// token.
-    fn missing_wal(self, archived: &WalRange) -> Option<Refusal> {
-        let lineage = &archived.lineage;
-        let at = lineage.0.iter().position(|epoch| epoch.epoch.timeline() == self.timeline);
-        let until = at.map(|at| lineage.0.get(at + 1).map_or(archived.to, |next| next.start));
-        match until {
-            Some(until) if until >= self.end => None,
-            Some(until) => {
-                Some(Refusal::WalIncomplete { timeline: self.timeline, until, end: self.end })
-            }
-            None => Some(Refusal::TimelineMissing(self.timeline)),
-        }
-    }
-}
-
-impl std::fmt::Display for DemotionToken {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}:{}", self.timeline, self.end)
-    }
-}
 
 /// A member of this node with its data directory and its cluster's repository.
 struct LocalClusterMember<'a> {
@@ -151,6 +111,16 @@ impl<'a> LocalClusterMember<'a> {
 
     async fn control(&self) -> Result<ControlData, Error> {
         controldata::read(&self.binaries, &self.user, &self.member.data_dir).await.map_err(failed)
+    }
+
+    /// Returns the timeline on which the cluster was last removed from this control plane.
+    async fn removed_timeline(&self, client: &mut Client) -> Result<Option<Timeline>, Error> {
+        let call = |mut c: Connection, request| async move { c.list_clusters(request).await };
+        let removed = client.ask(true, &v1::ListClustersRequest {}, call).await?.removed;
+        let last =
+            removed.iter().rfind(|cluster| cluster.name == self.cluster && cluster.epoch > 0);
+        let last = last.filter(|last| last.system_id == self.control.system_id.to_string());
+        Ok(last.map(|last| Epoch(last.epoch).timeline()))
     }
 
     /// Returns a job that replays all WAL up to the end of `timeline`.
@@ -250,8 +220,8 @@ impl<'a> Promotion<'a> {
             }
             local.owner = Some(local.owner(""));
         }
+        check_may_promote(client, &local, options, &archived).await?;
         if local.owning_control_plane() != control_plane {
-            check_may_promote(&local, options, &archived)?;
             // Such a member would be useless afterward. One that is down is compared when it starts.
             for member in status.clusters.iter().flat_map(|cluster| &cluster.members) {
                 let found =
@@ -332,6 +302,10 @@ impl<'a> Promotion<'a> {
         // The other data center may have written more WAL until it was deposed.
         let (control, archived) =
             (local.control().await?, archived_wal_range(&local.repository).await?);
+        // A repository may have failed since `prepare`.
+        if let Some(token) = options.token.filter(|_| !options.accept_data_loss) {
+            token.check(&archived)?;
+        }
         // An earlier attempt may have completed the recovery already.
         if control.state != DbState::ShutDown || control.timeline <= archived.timeline() {
             let first =
@@ -523,7 +497,8 @@ async fn finish_restore(context: &BackupContext, settings: &MemberConfig) -> Res
 
 /// Refuses the promotion if another data center still holds the cluster's primary role, according
 /// to the backup repositories, or if some of the cluster's WAL is missing.
-fn check_may_promote(
+async fn check_may_promote(
+    client: &mut Client,
     local: &LocalClusterMember<'_>,
     options: &PromoteOptions,
     archived: &WalRange,
@@ -532,16 +507,21 @@ fn check_may_promote(
     if options.accept_data_loss {
         return Ok(());
     }
-    if !owner.is_empty() {
+    let is_owner = owner == local.node.control_plane;
+    if !owner.is_empty() && !is_owner {
         return Err(Refusal::NotDemoted { cluster, owner: owner.to_owned() }.into());
     }
     let Some(token) = options.token else {
         return Err(Refusal::TokenMissing { cluster }.into());
     };
-    match token.missing_wal(archived) {
-        None => Ok(()),
-        Some(refusal) => Err(refusal.into()),
+    // The owner continues an interrupted promotion, unless it has run the cluster since.
+    if is_owner
+        && let Some(last) =
+            local.removed_timeline(client).await?.filter(|last| *last > token.timeline)
+    {
+        return Err(Refusal::TokenOutdated(last).into());
     }
+    Ok(token.check(archived)?)
 }
 
 /// Makes this control plane the owner of the repositories. From then on the other one cannot write
@@ -825,11 +805,7 @@ async fn release_ownership(
     }
     let (timeline, major) = (control.newest_timeline(), local.binaries.major());
     // An earlier primary may have shut down cleanly too, and lacks the commits since.
-    let call = |mut c: Connection, request| async move { c.list_clusters(request).await };
-    let removed = client.ask(true, &v1::ListClustersRequest {}, call).await?.removed;
-    let system_id = control.system_id.to_string();
-    let last = removed.iter().rfind(|cluster| cluster.name == local.cluster && cluster.epoch > 0);
-    if last.is_none_or(|last| last.system_id != system_id || last.epoch != timeline.epoch().0) {
+    if local.removed_timeline(client).await? != Some(timeline) {
         return Err(Refusal::NotLastPrimary { member: local.member.name.to_string() }.into());
     }
     let end = end_of_checkpoint(control.checkpoint, control.segment_bytes, major);
@@ -838,41 +814,4 @@ async fn release_ownership(
         repositories.release_ownership(local.owner(control_plane)).await.map_err(failed)?;
     }
     Ok(DemotionToken { timeline, end })
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_domain::protocol::lineage::Lineage;
-
-    use super::*;
-
-    #[test]
-    fn token_specifies_required_wal() {
-        let token = DemotionToken::parse(" 5:0/3000148\n").unwrap();
-        assert_eq!(token.to_string(), "5:0/3000148");
-        for wrong in ["", "5", "x:0/1", "5:7", "5:0/1/2"] {
-            assert!(DemotionToken::parse(wrong).is_err(), "{wrong}");
-        }
-        let lineage = Lineage::root(Epoch(2)).with(Epoch(5), Lsn(0x200_0000));
-        let range_to = |to| WalRange {
-            lineage: lineage.clone(),
-            from: Lsn(0),
-            to: Lsn(to),
-            until: WallMillis(0),
-            ends_at_gap: false,
-        };
-        assert_eq!(token.missing_wal(&range_to(0x300_0148)), None);
-        let incomplete = Refusal::WalIncomplete {
-            timeline: Timeline(5),
-            until: Lsn(0x300_0147),
-            end: Lsn(0x300_0148),
-        };
-        assert_eq!(token.missing_wal(&range_to(0x300_0147)), Some(incomplete));
-        let older = DemotionToken { timeline: Timeline(2), end: Lsn(0x200_0001) };
-        assert!(older.missing_wal(&range_to(0x400_0000)).is_some());
-        assert_eq!(
-            DemotionToken { timeline: Timeline(3), ..older }.missing_wal(&range_to(0)),
-            Some(Refusal::TimelineMissing(Timeline(3)))
-        );
-    }
 }

@@ -1,6 +1,6 @@
 //! Single members of a standby cluster: operations on them, and hosts that they share.
 
-use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, poll_until, restored, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Node, Options, poll_until, restored, until};
 use quorate_postgres::files::ensure_dir;
 use quorate_postgres::process::os_user::OsUser;
 
@@ -114,16 +114,31 @@ async fn only_the_last_primary_continues_a_demotion() {
         Some(cluster.primary().await).filter(|node| node.index != former.index)
     })
     .await;
-    // This is how far an interrupted demotion gets.
-    cluster.must(&["cluster", "remove", "main", "--force", "--yes"]).await;
-    for (node, code) in [(former, 1), (last, 0)] {
+    let run_on = async |node: &Node, arguments: &[&str]| {
         let config = node.config();
+        let rest = ["main", "--yes", "--config", config.to_str().expect("UTF-8")];
+        cluster.hactl(&[&["cluster"], arguments, &rest].concat()).await
+    };
+    for config in [former.config(), last.config()] {
         let text = std::fs::read_to_string(&config).expect("read the configuration file");
         std::fs::write(&config, text.replace("[backup]", "follow = true\n[backup]"))
             .expect("write it");
-        let config = config.to_str().expect("UTF-8");
-        let output =
-            cluster.hactl(&["cluster", "demote", "main", "--yes", "--config", config]).await;
-        assert_eq!(output.code, code, "{output:?}");
     }
+    // This is how far an interrupted demotion gets.
+    let remove = ["cluster", "remove", "main", "--force", "--yes"];
+    cluster.must(&remove).await;
+    let refused = run_on(former, &["demote"]).await;
+    assert_eq!(refused.code, 1, "{refused:?}");
+
+    eprintln!("-- owning the repository is no reason to promote outdated data");
+    cluster.must(&["cluster", "create", "main"]).await;
+    for (token, reason) in
+        [(&[][..], "no demotion token"), (&["--token", "2:0/1"], "earlier demotion")]
+    {
+        let refused = run_on(former, &[&["promote"], token].concat()).await;
+        assert!(refused.code == 1 && refused.stderr.contains(reason), "{refused:?}");
+    }
+    cluster.must(&remove).await;
+    let demoted = run_on(last, &["demote"]).await;
+    assert_eq!(demoted.code, 0, "{demoted:?}");
 }
