@@ -228,6 +228,7 @@ impl Setup {
             (spec.hba, spec.ident) = (theirs.hba, theirs.ident);
             spec.encryption_required |= theirs.encryption_required;
             quorate::admit(spec, other).await?;
+            self.config.manager.remove(RULES_KEY);
         } else if primary.state.is_member {
             // Our passwords for the internal roles would lock its own members out.
             return Err(Failure::refused(format!("Quorate runs {address}"), "use --source-config"));

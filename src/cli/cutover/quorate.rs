@@ -157,7 +157,8 @@ struct SuccessorSpec {
     merged: (ClusterSpec, u64),
 }
 
-/// Refuses if `new` would admit clients that `old` has since locked out.
+/// Refuses if `new` would admit clients that `old` has since locked out, or protect the data less. A
+/// standby cluster gets the configuration instead, and may be smaller on purpose.
 async fn successor_spec(
     old: &mut CutoverSide,
     new: &mut CutoverSide,
@@ -171,28 +172,15 @@ async fn successor_spec(
         return Ok(SuccessorSpec { source_revision, merged });
     }
     let (mut own, revision) = new.spec().await?;
-    checks::refuse_any(import::changed_rules(new, &own, &spec.hba, &spec.ident).as_slice())?;
+    let mut problems = Vec::from_iter(import::changed_rules(new, &own, &spec.hba, &spec.ident));
+    // The way back stays open.
+    if !new.config().manager.contains_key(SUCCESSOR_KEY) {
+        problems.extend(weakened_from_cluster(&own, &spec));
+    }
+    own.encryption_required |= spec.encryption_required;
+    checks::refuse_any(&problems)?;
     admit(&mut own, old).await?;
     Ok(SuccessorSpec { source_revision, merged: (own, revision) })
-}
-
-/// Refuses a promotion that would protect the data less than the running `source` does. The way back
-/// is not checked, and a standby cluster may be smaller on purpose.
-pub(super) async fn require_equal_protection(
-    source: &mut CutoverSide,
-    side: &mut CutoverSide,
-) -> Result<(), Failure> {
-    if source.primary().is_none() || side.config().uses_repository {
-        return Ok(());
-    }
-    let (theirs, own) = (source.spec().await?.0, side.spec().await?.0);
-    let mut problems = weakened_from_cluster(&own, &theirs);
-    if theirs.encryption_required && !own.encryption_required {
-        problems.push(
-            "the source has encryption_required; run `hactl cluster follow` again".to_owned(),
-        );
-    }
-    checks::refuse_any(&problems)
 }
 
 /// Two standby clusters must not both continue from one demotion.
