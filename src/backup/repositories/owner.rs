@@ -482,7 +482,7 @@ fn foreign_owner_message(id: &IdObject) -> String {
     match control_plane.as_str() {
         "" => format!(
             "cluster {cluster} was demoted and has not been promoted in any data center yet. \
-             Hint: run `hactl cluster promote {cluster} --accept-data-loss` in one of them"
+             Hint: run `hactl cluster promote {cluster}` in one of them"
         ),
         _ => format!(
             "this repository belongs to cluster {cluster} (system identifier {system}) of \

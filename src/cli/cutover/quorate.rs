@@ -177,7 +177,10 @@ async fn successor_spec(
     if !new.config().manager.contains_key(SUCCESSOR_KEY) {
         problems.extend(weakened_from_cluster(&own, &spec));
     }
-    own.encryption_required |= spec.encryption_required;
+    if spec.encryption_required && !own.encryption_required {
+        problems
+            .push(format!("set encryption_required in control plane {} too", new.control_plane));
+    }
     checks::refuse_any(&problems)?;
     admit(&mut own, old).await?;
     Ok(SuccessorSpec { source_revision, merged: (own, revision) })
