@@ -131,7 +131,9 @@ async fn only_the_last_primary_continues_a_demotion() {
     assert_eq!(refused.code, 1, "{refused:?}");
 
     eprintln!("-- owning the repository is no reason to promote outdated data");
-    cluster.must(&["cluster", "create", "main"]).await;
+    cluster
+        .must(&["cluster", "create", "main", "--file", last.config().to_str().expect("UTF-8")])
+        .await;
     for (token, reason) in
         [(&[][..], "no demotion token"), (&["--token", "2:0/1"], "earlier demotion")]
     {
