@@ -134,6 +134,7 @@ async fn only_the_last_primary_continues_a_demotion() {
     cluster
         .must(&["cluster", "create", "main", "--file", last.config().to_str().expect("UTF-8")])
         .await;
+    wait_for_first_member(&cluster, "a member has registered", |member| !member.is_null()).await;
     for (token, reason) in
         [(&[][..], "no demotion token"), (&["--token", "2:0/1"], "earlier demotion")]
     {
