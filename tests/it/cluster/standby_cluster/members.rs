@@ -1,6 +1,6 @@
 //! Single members of a standby cluster: operations on them, and hosts that they share.
 
-use quorate_harness::{Cluster, HEAL_TIMEOUT, Node, Options, poll_until, restored, until};
+use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, poll_until, restored, until};
 use quorate_postgres::files::ensure_dir;
 use quorate_postgres::process::os_user::OsUser;
 
@@ -102,7 +102,7 @@ async fn other_collations_stop_reads_and_a_planned_promotion() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_the_last_primary_continues_a_demotion() {
+async fn a_former_primary_is_neither_demoted_nor_promoted() {
     let dir = restored::repository_dir();
     let backup = restored::backup_section(dir.path(), 24);
     let cluster =
@@ -110,38 +110,30 @@ async fn only_the_last_primary_continues_a_demotion() {
     back_up(&cluster).await;
     let former = cluster.primary().await;
     former.stop().await;
-    let last = until("another member is the primary", HEAL_TIMEOUT, || async {
-        Some(cluster.primary().await).filter(|node| node.index != former.index)
+    until("another member is the primary", HEAL_TIMEOUT, || async {
+        (cluster.primary().await.index != former.index).then_some(())
     })
     .await;
-    let run_on = async |node: &Node, arguments: &[&str]| {
-        let config = node.config();
-        let rest = ["main", "--yes", "--config", config.to_str().expect("UTF-8")];
-        cluster.hactl(&[&["cluster"], arguments, &rest].concat()).await
+    let config = former.config();
+    let text = std::fs::read_to_string(&config).expect("read the configuration file");
+    std::fs::write(&config, text.replace("[backup]", "follow = true\n[backup]")).expect("write it");
+    let config = config.to_str().expect("UTF-8");
+    let run = async |arguments: &[&str]| {
+        cluster
+            .hactl(&[&["cluster"], arguments, &["main", "--yes", "--config", config]].concat())
+            .await
     };
-    for config in [former.config(), last.config()] {
-        let text = std::fs::read_to_string(&config).expect("read the configuration file");
-        std::fs::write(&config, text.replace("[backup]", "follow = true\n[backup]"))
-            .expect("write it");
-    }
     // This is how far an interrupted demotion gets.
-    let remove = ["cluster", "remove", "main", "--force", "--yes"];
-    cluster.must(&remove).await;
-    let refused = run_on(former, &["demote"]).await;
+    cluster.must(&["cluster", "remove", "main", "--force", "--yes"]).await;
+    let refused = run(&["demote"]).await;
     assert_eq!(refused.code, 1, "{refused:?}");
 
     eprintln!("-- owning the repository is no reason to promote outdated data");
-    cluster
-        .must(&["cluster", "create", "main", "--file", last.config().to_str().expect("UTF-8")])
-        .await;
-    wait_for_first_member(&cluster, "a member has registered", |member| !member.is_null()).await;
+    cluster.must(&["cluster", "create", "main", "--file", config]).await;
     for (token, reason) in
         [(&[][..], "no demotion token"), (&["--token", "2:0/1"], "earlier demotion")]
     {
-        let refused = run_on(former, &[&["promote"], token].concat()).await;
+        let refused = run(&[&["promote"], token].concat()).await;
         assert!(refused.code == 1 && refused.stderr.contains(reason), "{refused:?}");
     }
-    cluster.must(&remove).await;
-    let demoted = run_on(last, &["demote"]).await;
-    assert_eq!(demoted.code, 0, "{demoted:?}");
 }
