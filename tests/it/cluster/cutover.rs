@@ -7,7 +7,16 @@ use quorate_testkit::Capability;
 /// Runs a function of `cutover/scenarios.py`.
 fn run(scenario: &str) {
     Capability::Root.require();
-    Capability::PidNamespaces.require();
+    Capability::Mounts.require();
+    let probe = "id postgres && setpriv -V && ip link add lan type bridge && ip link add type veth";
+    let probed = Command::new("unshare")
+        .args(["--net", "--ipc", "--pid", "--fork", "sh", "-c", probe])
+        .output();
+    if !probed.is_ok_and(|output| output.status.success()) {
+        quorate_testkit::skip!(
+            "needs network namespaces with bridges, setpriv and the user postgres"
+        );
+    }
     let mut command = Command::new("python3");
     command.args(["-B", "tests/it/cluster/cutover/scenarios.py", scenario]);
     command.args([quorate_harness::hanode_bin(), quorate_harness::hactl_bin()]);
