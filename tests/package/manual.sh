@@ -158,6 +158,8 @@ part_monitor() {
   printed '^patroni_primary'
   run n1 monitoring#logs-and-events
   run n1 troubleshooting#troubleshoot
+  # The leader lists a stopped proxy for some seconds.
+  eventually quietly on n1 hactl proxy pools
   run n1 troubleshooting#clients-cannot-connect
   run n1 troubleshooting#the-disk-is-full
   run n1 troubleshooting#postgresql-does-not-start
