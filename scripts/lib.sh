@@ -137,8 +137,6 @@ select_target_tools() {
   toolchain=$(toolchain_prefix)
   # shellcheck disable=SC2034 # used by the caller
   binutils=$toolchain/bin/$target_arch-conda-linux-gnu-
-  export QUORATE_EMULATOR=qemu-$target_arch QEMU_LD_PREFIX=$toolchain/$target_arch-conda-linux-gnu/sysroot
-  QEMU_SET_ENV=LD_LIBRARY_PATH=$(dirname "$("${binutils}gcc" -print-file-name=libgcc_s.so.1)")
-  export QEMU_SET_ENV
-  has "$QUORATE_EMULATOR" || die "$QUORATE_EMULATOR not found" "install qemu-user"
+  export QUORATE_EMULATOR=$root/scripts/emulate.sh
+  has "qemu-$target_arch" || die "qemu-$target_arch not found" "install qemu-user"
 }
