@@ -119,6 +119,7 @@ async fn compare<RT: Runtime, D: Database>(
         _ if servers.is_primary => Some(own.clone()),
         Some(address) => match read::<RT, D>(database, CollationLibraries::Server(address)).await {
             Ok(found) => Some(found),
+            // One retry comes before versions that may be outdated.
             Err(error) if failures == 0 => return Err(error),
             Err(error) => {
                 debug!(%error, address, "could not read the primary's collation versions");
