@@ -554,3 +554,40 @@ fn tenure(tenure: &Tenure) -> v1::Tenure {
 fn lineage_entry(entry: &quorate_domain::protocol::lineage::LineageEntry) -> v1::LineageEntry {
     v1::LineageEntry { epoch: entry.epoch.0, start_lsn: entry.start.to_string() }
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_domain::fixture::{self, Bench, TestLeader};
+    use quorate_domain::state::SynchronousMode;
+    use quorate_domain::state::source::Source;
+
+    use super::*;
+
+    #[test]
+    fn a_standby_cluster_member_of_unknown_state_gets_no_reads() {
+        let gets_reads = |phase, uses_repository, following| {
+            let mut state = Bench::registered("a", SynchronousMode::Async, 1).state().clone();
+            let mut source = Source::default();
+            source.config.uses_repository = uses_repository;
+            source.compatible.extend(state.members.values().map(|m| (m.address.clone(), true)));
+            (state.phase, state.source) = (phase, Some(source.into()));
+            let (mut leader, mut report) = (TestLeader::new(), fixture::standby("a", 2, 500));
+            let (looked, follows) = (WallMillis(1), Some("east".to_owned()));
+            report.about.wall = looked;
+            report.backups =
+                Some(BackupCoverage { looked, follows, following, ..Default::default() });
+            leader.receive("a", report);
+            let view = LeaderView {
+                observations: &leader.observed,
+                lease_age: None,
+                now: leader.now,
+                wall: looked,
+            };
+            !cluster(&fixture::cluster(), &state, Some(view)).members[0].reads_withheld
+        };
+        assert!(!gets_reads(ClusterPhase::AwaitingMembers, false, None));
+        assert!(!gets_reads(ClusterPhase::Following, true, None));
+        assert!(gets_reads(ClusterPhase::Following, true, Some(Default::default())));
+        assert!(gets_reads(ClusterPhase::Following, false, None));
+    }
+}
