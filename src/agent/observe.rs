@@ -184,7 +184,7 @@ fn change_key(status: &ServerStatus) -> (u8, usize) {
     }
 }
 
-fn is_standby(process: &ProcessState) -> bool {
+pub(super) fn is_standby(process: &ProcessState) -> bool {
     matches!(process, ProcessState::Sealed { .. } | ProcessState::Following { .. })
 }
 

@@ -375,8 +375,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
     }
 
     fn availability(&self, inner: &MemberRuntime) -> ClientAvailability {
-        let is_standby =
-            matches!(inner.process, ProcessState::Sealed { .. } | ProcessState::Following { .. });
+        let is_standby = crate::observe::is_standby(&inner.process);
         let collations = inner.postmaster.collations.unwrap_or(CollationVerdict::Unknown);
         ClientAvailability {
             readies: inner.postmaster.service.readies || self.database.is_stopping(),

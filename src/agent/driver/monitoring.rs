@@ -26,9 +26,9 @@ pub enum CollationLibraries<'a> {
     Own,
     /// The server at this address.
     Server(&'a str),
-    /// What the primary has stored in the backup repositories that the member replays.
+    /// The primary's versions in the backup repositories that the member replays.
     Repositories,
-    /// What [`Monitoring::save_collation_versions`] has written.
+    /// The file that [`Monitoring::save_collation_versions`] writes.
     Saved,
 }
 

@@ -88,7 +88,7 @@ impl Collation {
             provider: row.parse("provider")?,
             recorded: row.optional("recorded")?.map(str::to_owned),
             actual: row.optional("actual")?.map(str::to_owned),
-            is_unrecorded: row.text("is_unrecorded")? == "t",
+            is_unrecorded: row.flag("is_unrecorded")?,
         })
     }
 

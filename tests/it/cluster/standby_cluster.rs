@@ -13,9 +13,6 @@ use quorate_harness::{
     restored, until, write_file,
 };
 use serde_json::Value;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-
-const HTTP_PORT: u16 = 8008;
 
 fn options(control_plane: &'static str, member: String) -> Options {
     let first = Options {
@@ -71,16 +68,7 @@ pub(super) async fn wait_for_result(node: &Node, port: u16, sql: &str, expected:
 }
 
 async fn http(node: &Node, path: &str) -> String {
-    let mut stream = tokio::net::TcpStream::connect((node.host.as_str(), HTTP_PORT))
-        .await
-        .expect("connect to the HTTP port");
-    stream
-        .write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())
-        .await
-        .expect("send the HTTP request");
-    let mut response = String::new();
-    stream.read_to_string(&mut response).await.expect("read the HTTP response");
-    response
+    node.http_get(path).await.expect("an HTTP response")
 }
 
 pub(super) async fn checksums(cluster: &Cluster) -> String {
