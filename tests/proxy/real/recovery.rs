@@ -51,10 +51,19 @@ impl Link {
             (TcpStream::connect(("127.0.0.1", port)).await?, swallowed.subscribe());
         client.set_nodelay(true).and(server.set_nodelay(true))?;
         let is_established = state.borrow().is_none();
+        let relay = async {
+            let mut copy = std::pin::pin!(tokio::io::copy_bidirectional(&mut client, &mut server));
+            std::future::poll_fn(|context| {
+                // `cut` waits for this borrow, so a preempted poll forwards nothing after it.
+                let count = swallowed.borrow();
+                if count.is_none() { copy.as_mut().poll(context) } else { std::task::Poll::Pending }
+            })
+            .await
+        };
         tokio::select! {
             biased;
             _ = state.wait_for(Option::is_some) => {}
-            _ = tokio::io::copy_bidirectional(&mut client, &mut server) => return Ok(()),
+            _ = relay => return Ok(()),
         }
         if client.read_u8().await? != frontend::TERMINATE && is_established {
             swallowed.send_modify(|count| *count = count.map(|count| count + 1));
