@@ -10,7 +10,7 @@
 
 pub mod configuration;
 mod open;
-mod owner;
+pub(crate) mod owner;
 mod repository;
 mod selection;
 #[cfg(test)]

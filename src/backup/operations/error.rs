@@ -98,6 +98,10 @@ pub enum Refusal {
     TimelineMissing(Timeline),
     #[error("the token is from an earlier demotion: the cluster has since run on timeline {0}")]
     TokenOutdated(Timeline),
+    #[error(
+        "a repository that shows whether the token was already used is unreachable or not configured"
+    )]
+    ArbiterUnreachable,
     #[error("member {member} is not registered, or has the tag nofailover or delay_ms")]
     NotPromotable { member: String },
     #[error(
@@ -185,6 +189,10 @@ impl Refusal {
             Self::TokenMissing { .. } => {
                 "pass the token that `hactl cluster demote` printed with --token; if that data \
                  center is lost, use --accept-data-loss"
+            }
+            Self::ArbiterUnreachable => {
+                "give this node access to all repositories of the demoted cluster; or make sure that \
+                 no other data center is promoted, and replace --token with --accept-data-loss"
             }
             Self::TokenOutdated(_) => "pass the token of the latest `hactl cluster demote`",
             Self::WalIncomplete { .. } | Self::TimelineMissing(_) => {

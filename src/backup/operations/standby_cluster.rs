@@ -220,7 +220,7 @@ impl<'a> Promotion<'a> {
             }
             local.owner = Some(local.owner(""));
         }
-        check_may_promote(client, &local, options, &archived).await?;
+        check_may_promote(client, context, &local, options, &archived).await?;
         if local.owning_control_plane() != control_plane {
             // Such a member would be useless afterward. One that is down is compared when it starts.
             for member in status.clusters.iter().flat_map(|cluster| &cluster.members) {
@@ -290,9 +290,8 @@ impl<'a> Promotion<'a> {
             .max(local.control().await?.newest_timeline());
         // The source may have been upgraded since `prepare`.
         upgrade::check_version(context, &local, options).await?;
-        let repositories = &local.repository.repositories;
-        if !options.accept_data_loss
-            && !repositories.reserve_succession(&control_plane).await.map_err(failed)?
+        if let Some(token) = options.token.filter(|_| !options.accept_data_loss)
+            && !token.redeem(context, &local).await?
         {
             return Err(Refusal::ConcurrentPromotion { cluster }.into());
         }
@@ -499,6 +498,7 @@ async fn finish_restore(context: &BackupContext, settings: &MemberConfig) -> Res
 /// to the backup repositories, or if some of the cluster's WAL is missing.
 async fn check_may_promote(
     client: &mut Client,
+    context: &BackupContext,
     local: &LocalClusterMember<'_>,
     options: &PromoteOptions,
     archived: &WalRange,
@@ -507,21 +507,19 @@ async fn check_may_promote(
     if options.accept_data_loss {
         return Ok(());
     }
-    let is_owner = owner == local.node.control_plane;
-    if !owner.is_empty() && !is_owner {
+    if !owner.is_empty() && owner != local.node.control_plane {
         return Err(Refusal::NotDemoted { cluster, owner: owner.to_owned() }.into());
     }
     let Some(token) = options.token else {
         return Err(Refusal::TokenMissing { cluster }.into());
     };
-    // The owner continues an interrupted promotion, unless it has run the cluster since.
-    if is_owner
-        && let Some(last) =
-            local.removed_timeline(client).await?.filter(|last| *last > token.timeline)
+    // A token's winner may continue an interrupted promotion, unless it has run the cluster since.
+    if let Some(last) = local.removed_timeline(client).await?.filter(|last| *last > token.timeline)
     {
         return Err(Refusal::TokenOutdated(last).into());
     }
-    Ok(token.check(archived)?)
+    token.check(archived)?;
+    token.arbiters(context, local).await.map(drop)
 }
 
 /// Makes this control plane the owner of the repositories. From then on the other one cannot write
@@ -809,9 +807,11 @@ async fn release_ownership(
         return Err(Refusal::NotLastPrimary { member: local.member.name.to_string() }.into());
     }
     let end = end_of_checkpoint(control.checkpoint, control.segment_bytes, major);
+    let token = DemotionToken { timeline, end };
     if local.owning_control_plane() == control_plane {
+        token.name_arbiter(local).await?;
         let repositories = upload_wal(local, control_plane, timeline, end).await?;
         repositories.release_ownership(local.owner(control_plane)).await.map_err(failed)?;
     }
-    Ok(DemotionToken { timeline, end })
+    Ok(token)
 }

@@ -9,8 +9,8 @@
 
 mod admission;
 mod key_sync;
+pub(crate) mod succession;
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
@@ -269,34 +269,6 @@ impl Repositories {
     /// Too few repositories accept the change.
     pub async fn take_ownership(&self, owner: RepositoryOwner, newest: u32) -> Result<Self, Error> {
         self.change_owner(owner, self.free_timeline(newest).await?.into()).await
-    }
-
-    /// Makes `control_plane` the only one that may take the released repositories over. Returns
-    /// `false` if another came first. `id` cannot decide that, because it is overwritten unconditionally.
-    pub(crate) async fn reserve_succession(&self, control_plane: &str) -> Result<bool, Error> {
-        let Some(id) = self.newest_id().await? else { return Ok(true) };
-        if !id.owner.control_plane.is_empty() {
-            return Ok(id.owner.control_plane == control_plane);
-        }
-        let name = self.full_name(&format!("successor/{:016X}", id.turn));
-        let (content, mut errors) = (Bytes::from(format!("{control_plane}\n")), Vec::new());
-        // Data centers list their repositories in different orders, and must not win one each.
-        let mut ordered = BTreeMap::new();
-        for repository in self.repositories.iter() {
-            match self.read_id(repository).await {
-                Ok(found) => ordered.extend(found.map(|id| (id.site, repository))),
-                Err(error) => errors.push(Self::repository_error(repository, &error)),
-            }
-        }
-        for repository in ordered.into_values() {
-            match repository.create(&name, &content).await {
-                Ok(()) => {}
-                Err(error) if error.kind == FailureKind::Exists => return Ok(false),
-                Err(error) => errors.push(Self::repository_error(repository, &error)),
-            }
-        }
-        let has_quorum = self.repositories.len() - errors.len() >= self.write_quorum;
-        errors.pop().filter(|_| !has_quorum).map_or(Ok(true), Err)
     }
 
     /// Transfers ownership to the cluster that a switchover has promoted to timeline `first`. The

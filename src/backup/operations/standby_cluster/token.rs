@@ -2,10 +2,17 @@
 
 use std::cmp::Ordering::{Equal, Greater, Less};
 
+use quorate_host::atomic_file;
 use quorate_types::{Lsn, Timeline};
 
-use crate::operations::error::Refusal;
+use super::LocalClusterMember;
+use crate::operations::BackupContext;
+use crate::operations::error::{Error, Refusal, failed};
+use crate::repositories::owner::succession::Arbiters;
 use crate::wal::WalRange;
+
+/// File in the member's state directory with the last token and the ID of its arbiter.
+const ARBITER_FILE: &str = "demotion";
 
 /// The end of the WAL of a demoted cluster. A standby cluster with less WAL must not be promoted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,6 +45,48 @@ impl DemotionToken {
             }
             Equal => Ok(()),
         }
+    }
+
+    /// Names the repository in which the token is redeemed. The choice is saved first, because a
+    /// repeated demotion may reach other repositories.
+    pub(super) async fn name_arbiter(self, local: &LocalClusterMember<'_>) -> Result<(), Error> {
+        let repositories = &local.repository.repositories;
+        let file = local.node.member_state_dir(local.member).join(ARBITER_FILE);
+        let (saved, prefix) = (atomic_file::read(&file)?.unwrap_or_default(), format!("{self} "));
+        let id = match saved.strip_prefix(&prefix) {
+            Some(id) => id.to_owned(),
+            None => repositories
+                .choose_arbiter()
+                .await
+                .ok_or_else(|| failed("no repository responds"))?,
+        };
+        atomic_file::write(&file, &(prefix + &id), 0o600)?;
+        repositories.name_arbiter(self.timeline, &id).await.map_err(failed)
+    }
+
+    pub(super) async fn arbiters<'a>(
+        self,
+        context: &BackupContext,
+        local: &'a LocalClusterMember<'_>,
+    ) -> Result<Arbiters<'a>, Error> {
+        let configured = context.repositories.names().len();
+        let found = local.repository.repositories.arbiters(self.timeline, configured).await;
+        Ok(found.map_err(failed)?.ok_or(Refusal::ArbiterUnreachable)?)
+    }
+
+    /// Uses the token up for this control plane. Returns `false` if another one has used it.
+    pub(super) async fn redeem(
+        self,
+        context: &BackupContext,
+        local: &LocalClusterMember<'_>,
+    ) -> Result<bool, Error> {
+        // A forced promotion needs no token.
+        let owner = local.repository.repositories.owner().await.map_err(failed)?;
+        let own = local.node.control_plane.as_str();
+        if owner.is_some_and(|owner| !["", own].contains(&owner.control_plane.as_str())) {
+            return Ok(false);
+        }
+        self.arbiters(context, local).await?.reserve(own).await.map_err(failed)
     }
 }
 

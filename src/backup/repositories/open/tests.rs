@@ -562,13 +562,20 @@ async fn each_demotion_has_one_successor() {
     let fixture = Fixture::new(2);
     let watch = fixture.open(&fixture.node("a")).await;
     let reader = fixture.reader(Some(&export(&watch).await), None).await.unwrap();
-    let reserve = async |name| reader.repositories.reserve_succession(name).await.unwrap();
-    for (winner, loser) in [("south", "southwest"), ("southwest", "south")] {
-        assert!(!reserve(winner).await, "the repositories have an owner");
-        reader.repositories.release_ownership(owner("")).await.unwrap();
-        assert!(reserve(winner).await);
-        assert!(!reserve(loser).await, "both may overwrite the owner");
-        assert!(reserve(winner).await, "an interrupted promotion continues");
-        reader.repositories.take_ownership(owner(winner), 3).await.unwrap();
+    let all = &reader.repositories;
+    let only = |index: usize| all.subset(&[all.repositories[index].config().clone()]).unwrap();
+    let reserve = async |reached: &Repositories, timeline, name| {
+        let arbiters = reached.arbiters(Timeline(timeline), 2).await.unwrap()?;
+        Some(arbiters.reserve(name).await.unwrap())
+    };
+    for (timeline, winner, loser) in [(3, "south", "southwest"), (11, "southwest", "south")] {
+        all.name_arbiter(Timeline(timeline), &all.choose_arbiter().await.unwrap()).await.unwrap();
+        assert_eq!(reserve(&only(0), timeline, winner).await, Some(true));
+        assert_eq!(reserve(&only(1), timeline, loser).await, None);
+        assert_eq!(reserve(all, timeline, loser).await, Some(false));
+        assert_eq!(reserve(all, timeline, winner).await, Some(true), "it may repeat the command");
     }
+    assert_eq!(reserve(&only(0), 19, "south").await, None, "no arbiter is named");
+    assert_eq!(reserve(all, 19, "south").await, Some(true));
+    assert_eq!(reserve(all, 19, "north").await, Some(false));
 }

@@ -100,7 +100,7 @@ pub(super) fn location(repository: &Repository) -> String {
     }
 }
 
-fn directory(repository: &Repository) -> Option<PathBuf> {
+pub(super) fn directory(repository: &Repository) -> Option<PathBuf> {
     match repository.config().parse_address().ok()?.kind {
         RepositoryKind::Directory(path) => Some(path),
         _ => None,

@@ -137,3 +137,32 @@ async fn a_former_primary_is_neither_demoted_nor_promoted() {
         assert!(refused.code == 1 && refused.stderr.contains(reason), "{refused:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_promotes_one_of_two_sides_with_separate_repositories() {
+    let (shared, other) = (restored::repository_dir(), restored::repository_dir());
+    let base = Options { nodes: 1, ..options("one", String::new()) };
+    let (first, second) = prepare_pair(shared.path(), base, None).await;
+    second.nodes[0].start();
+    let (node, config) = (&first.nodes[0], first.nodes[0].config());
+    let text = std::fs::read_to_string(&config).expect("read the configuration file");
+    let text = text.replace("[backup]", "follow = true\n[backup]");
+    let [shared, other] = [&shared, &other].map(|dir| dir.path().to_str().expect("UTF-8"));
+    let section = restored::backup_section(other.as_ref(), 24);
+    let section = &section[section.find("[[backup.").expect("a repository")..];
+    node.stop().await;
+    std::fs::write(&config, format!("{text}\n{section}")).expect("write it");
+    node.start();
+    first.wait_healthy().await;
+    back_up(&first).await;
+    wait_for_replay(&second).await;
+    let token = demote(&first).await;
+
+    node.stop().await;
+    std::fs::write(&config, text.replace(shared, other)).expect("write it");
+    node.start();
+    let promoted = promote(&second, &["--token", &token]).await;
+    assert_eq!(promoted.code, 0, "{promoted:?}");
+    let refused = promote(&first, &["--token", &token]).await;
+    assert!(refused.code == 1 && refused.stderr.contains("already used"), "{refused:?}");
+}

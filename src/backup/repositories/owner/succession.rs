@@ -1,0 +1,93 @@
+//! Lets only one control plane continue from a demotion.
+//!
+//! Two data centers may reach different repositories, so the demotion names one as the arbiter. The
+//! first to create an object there wins. `id` cannot decide, because it is overwritten unconditionally.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_types::Timeline;
+
+use super::admission::directory;
+use crate::repositories::repository::Repository;
+use crate::repositories::store_error::{FailureKind, StoreError};
+use crate::{Error, Repositories};
+
+/// The repositories that decide who continues from the demotion on one timeline.
+pub(crate) struct Arbiters<'a> {
+    object: String,
+    /// By ID, so that data centers that list them in different orders do not win one each.
+    repositories: BTreeMap<String, &'a Repository>,
+}
+
+impl Arbiters<'_> {
+    /// Makes `control_plane` the successor. Returns `false` if another came first.
+    pub(crate) async fn reserve(&self, control_plane: &str) -> Result<bool, Error> {
+        let content = Bytes::from(format!("{control_plane}\n"));
+        for repository in self.repositories.values() {
+            match repository.create(&self.object, &content).await {
+                Err(error) if error.kind == FailureKind::Exists => return Ok(false),
+                created => created.map_err(error_of(repository))?,
+            }
+        }
+        Ok(true)
+    }
+}
+
+fn error_of(repository: &Repository) -> impl Fn(StoreError) -> Error {
+    move |error| Repositories::repository_error(repository, &error)
+}
+
+impl Repositories {
+    fn succession_object(&self, timeline: Timeline, name: &str) -> String {
+        self.full_name(&format!("successor/{:08X}.{name}", timeline.0))
+    }
+
+    /// Returns the repositories whose `id` is readable, each with its ID.
+    async fn identified(&self) -> Vec<(String, &Repository)> {
+        let mut found = Vec::new();
+        for repository in self.repositories.iter() {
+            if let Ok(Some(id)) = self.read_id(repository).await {
+                found.push((id.site, repository));
+            }
+        }
+        found
+    }
+
+    /// Returns the ID of the first object store, or else of the first directory, which another data
+    /// center is less likely to reach.
+    pub(crate) async fn choose_arbiter(&self) -> Option<String> {
+        let all = self.identified().await.into_iter();
+        all.min_by_key(|(_, repository)| directory(repository).is_some()).map(|(id, _)| id)
+    }
+
+    /// Records the arbiter of the demotion on `timeline`. Every attempt must name the same.
+    pub(crate) async fn name_arbiter(&self, timeline: Timeline, id: &str) -> Result<(), Error> {
+        let object = self.succession_object(timeline, "arbiter");
+        let content = Bytes::from(format!("{id}\n"));
+        for (_, repository) in self.identified().await {
+            repository.create(&object, &content).await.map_err(error_of(repository))?;
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the arbiter does not respond. If no repository names one, all of the
+    /// `configured` ones must decide together.
+    pub(crate) async fn arbiters(
+        &self,
+        timeline: Timeline,
+        configured: usize,
+    ) -> Result<Option<Arbiters<'_>>, Error> {
+        let mut repositories = BTreeMap::from_iter(self.identified().await);
+        let (record, mut named) = (self.succession_object(timeline, "arbiter"), None);
+        for repository in repositories.values() {
+            named = named.or(repository.get(&record, None).await.map_err(error_of(repository))?);
+        }
+        let needed = if named.is_some() { 1 } else { configured };
+        if let Some(named) = named {
+            repositories.retain(|id, _| id.as_bytes() == named.trim_ascii());
+        }
+        let object = self.succession_object(timeline, "winner");
+        Ok((repositories.len() >= needed).then_some(Arbiters { object, repositories }))
+    }
+}
