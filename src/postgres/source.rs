@@ -155,7 +155,7 @@ impl SourceSession {
         // A checkpoint may have removed it meanwhile.
         let is_queued = !self.query(&exists).await?.is_empty();
         // This wakes the archiver.
-        self.query("SELECT pg_reload_conf()").await?;
+        self.reload().await?;
         Ok(is_queued)
     }
 
@@ -186,6 +186,10 @@ impl SourceSession {
     pub async fn alter_system(&self, name: &'static str, value: &str) -> Result<(), Error> {
         self.hide_statements().await?;
         self.query(&format!("ALTER SYSTEM SET {name} = {}", quote::literal(value))).await?;
+        self.reload().await
+    }
+
+    async fn reload(&self) -> Result<(), Error> {
         self.query("SELECT pg_reload_conf()").await.map(drop)
     }
 }

@@ -11,13 +11,13 @@ use crate::render::output;
 pub(super) async fn take_over_backlog(
     side: &CutoverSide,
     local: &LocalMember,
+    servers: &Servers,
 ) -> Result<(), Failure> {
-    let servers = Servers::connect(local, side, &side.config().addresses).await?;
     for server in servers.reached.iter().filter(|server| !server.state.is_primary) {
         if let Err(failure) = take_over(side, local, server).await {
             output::note(&format!(
-                "warning: the WAL archive may lack the last segments of {}: {}; check the \
-                 archive, or take a new base backup",
+                "warning: the WAL archive may lack the last segments of {}: {}; run the \
+                 command again, or take a new base backup",
                 server.session.address,
                 failure.summary()
             ))?;
@@ -38,17 +38,20 @@ async fn take_over(
     let primary =
         side.primary().ok_or_else(|| Failure::refused("the cluster has no primary", ""))?;
     let primary = local.connect(&primary.address).await?.session;
-    let mut missing = None;
+    let (mut queued, mut missing) = (Vec::new(), None);
     for segment in &segments {
         match primary.queue_for_archiving(segment).await? {
-            // Many archive commands fail for a file that is already archived.
-            true => source.session.mark_archived(segment).await?,
+            true => queued.push(segment),
             false => missing = Some(segment),
         }
     }
-    if let Some(segment) = missing {
-        return Err(Failure::refused(format!("the primary cannot archive {segment}"), ""));
+    // The queue would not survive a failover, so the source keeps its own until now.
+    checks::await_archiver(side, &primary).await?;
+    for segment in queued {
+        // Many archive commands fail for a file that is already archived.
+        source.session.mark_archived(segment).await?;
     }
-    // The queue would not survive a failover.
-    checks::await_archiver(side, &primary).await
+    missing.map_or(Ok(()), |segment| {
+        Err(Failure::refused(format!("the primary cannot archive {segment}"), ""))
+    })
 }

@@ -122,7 +122,7 @@ pub(super) async fn local_host(
     Ok(problems.iter().map(|problem| format!("{}: {problem}", member.name)).collect())
 }
 
-/// Compares the collations and extensions of each streaming member with the source's.
+/// Compares the collations and extensions of each running member with the source's.
 pub(super) async fn members(
     local: &LocalMember,
     side: &CutoverSide,
@@ -131,14 +131,14 @@ pub(super) async fn members(
     let (compared, withheld) =
         (compare_members(local, side, source).await?, side.source().withheld_members);
     // After the promotion, such a member would serve reads, and could become the primary.
-    let unknown =
-        side.own_members().filter(|m| !m.streaming && withheld.contains(&m.name)).map(|m| {
-            format!(
-                "{} does not stream, so its collations cannot be checked; start or remove it",
-                m.name
-            )
-        });
-    Ok(compared.into_values().flatten().chain(unknown).collect())
+    let skipped = side.own_members().filter(|m| !compared.contains_key(&m.address));
+    let unknown = skipped.filter(|m| withheld.contains(&m.name)).map(|m| {
+        format!(
+            "{} does not stream, so its collations cannot be checked; start or remove it",
+            m.name
+        )
+    });
+    Ok(compared.values().flatten().cloned().chain(unknown).collect())
 }
 
 /// Compares the streaming members likewise, and lets those that pass serve reads.
@@ -162,8 +162,13 @@ async fn compare_members(
     source: &Inventory,
 ) -> Result<BTreeMap<String, Vec<String>>, Failure> {
     let mut problems = BTreeMap::new();
-    for member in side.own_members().filter(|member| member.streaming) {
-        let own = local.connect(&member.address).await?.session.inventory().await?;
+    // Members have nothing to stream from a demoted source.
+    let is_demoted = !side.source().servers.iter().any(|server| server.is_primary);
+    for member in side.own_members().filter(|member| member.streaming || is_demoted) {
+        let own = match local.connect(&member.address).await {
+            Err(_) if !member.streaming => continue,
+            server => server?.session.inventory().await?,
+        };
         let found = source.problems_of(&own).into_iter().map(|p| format!("{}: {p}", member.name));
         problems.insert(member.address.clone(), found.collect());
     }

@@ -111,7 +111,7 @@ async fn return_to_foreign(
         return Err(Failure::refused("another cutover has intervened", "see `hactl status`"));
     }
     let holder = permit::take(side).await.map_err(with_resume_hint)?;
-    if let Err(failure) = fence::set(&servers, false).await {
+    if let Err(failure) = fence::set(&servers.reached, false).await {
         _ = permit::give_back(side, &holder).await;
         return Err(with_resume_hint(failure));
     }

@@ -13,7 +13,7 @@ use quorate_pb::v1::{self, SourceAction, SourceStage};
 use quorate_postgres::data_dir::replay_plan::ReplayFiles;
 use tokio::net::TcpStream;
 
-use super::import::{self, CHECKSUM_KEY, Preview, RULES_KEY};
+use super::import::{self, CHECKSUM_KEY, Preview, QUORUM_KEYS, RULES_KEY};
 use super::patroni::{self, Patroni};
 use super::servers::{LocalMember, Server, Servers, UNVERIFIED_KEY};
 use super::side::{CutoverSide, parse_address};
@@ -299,6 +299,9 @@ impl Setup {
         self.config
             .manager
             .insert(RULES_KEY.to_owned(), import::rules_checksum(&data.hba, &data.ident));
+        let quorum =
+            [data.source.write_quorum, data.source.write_quorum_min].map(|n| n.to_string());
+        self.config.manager.extend(QUORUM_KEYS.map(str::to_owned).into_iter().zip(quorum));
         let checksum = import::checksum(&data);
         let last = self.config.manager.insert(CHECKSUM_KEY.to_owned(), checksum.clone());
         if last.is_none() {

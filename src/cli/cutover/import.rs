@@ -22,6 +22,8 @@ use crate::failure::Failure;
 pub(super) const CHECKSUM_KEY: &str = "imported";
 /// The key of its [`rules_checksum`]. Two Quorate clusters need equal rules, and have none.
 pub(super) const RULES_KEY: &str = "imported_rules";
+/// The keys of the source's `write_quorum` and `write_quorum_min` at that time.
+pub(super) const QUORUM_KEYS: [&str; 2] = ["imported_quorum", "imported_quorum_min"];
 
 /// Reads the configuration that a server runs with.
 pub(super) async fn read(local: &LocalMember, server: &Server) -> Result<AdoptableData, Failure> {
@@ -31,6 +33,23 @@ pub(super) async fn read(local: &LocalMember, server: &Server) -> Result<Adoptab
             "run `hactl cluster demote`, or see docs/reference/following.md#write-fence",
         ));
     }
+    read_settings(local, server).await
+}
+
+/// Reads the configuration of a demoted source, with the quorum that it had at the last import. A
+/// standby's `synchronous_standby_names` may be a leftover, or the write fence.
+pub(super) async fn read_demoted(
+    side: &CutoverSide,
+    local: &LocalMember,
+    server: &Server,
+) -> Result<AdoptableData, Failure> {
+    let (mut data, manager) = (read_settings(local, server).await?, side.config().manager);
+    [data.source.write_quorum, data.source.write_quorum_min] =
+        QUORUM_KEYS.map(|key| manager.get(key).and_then(|n| n.parse().ok()).unwrap_or(0));
+    Ok(data)
+}
+
+async fn read_settings(local: &LocalMember, server: &Server) -> Result<AdoptableData, Failure> {
     let mut found = remote::read(&server.session).await?;
     let left_out = found.skipped.clone();
     found.skip_generated_rules(SUPERUSER, REPLICATION_USER, REWIND_USER);

@@ -64,8 +64,9 @@ pub(crate) async fn run(mut context: CommandContext, args: &PromoteArgs) -> Resu
     if side.stage() == SourceStage::Promoted {
         await_primary(&mut side).await?;
         if kind != SourceKind::Quorate && !common.dry_run {
-            fence::fence_source(&mut side, &local, 0).await?;
-            archive::take_over_backlog(&side, &local).await?;
+            let servers = Servers::connect(&local, &side, &side.config().addresses).await?;
+            fence::fence_source(&mut side, &servers).await?;
+            archive::take_over_backlog(&side, &local, &servers).await?;
         }
     } else if common.accept_data_loss {
         force(&mut side, &local, kind, args).await?;
@@ -91,12 +92,12 @@ async fn replace_foreign(
     let (config, upstream) = (side.config(), side.own_addresses()?);
     let mut manager =
         Manager::open(side, local, kind, options, ("--stop-command", stop_command)).await?;
-    let servers = Servers::connect(local, side, &config.addresses).await?;
+    let servers = Servers::connect_all(local, side).await?;
     // Without a primary, this continues a cutover.
     if servers.primary().is_none() && side.source().servers.iter().any(|server| server.is_primary) {
         servers.require_all()?;
     }
-    if servers.primary().is_some() && !servers.errors.is_empty() {
+    if !servers.errors.is_empty() {
         return Err(Failure::refused(
             format!(
                 "a server of the source would get no write fence: {}",
@@ -161,10 +162,11 @@ async fn replace_foreign(
     }
     // A command may merely stop or restart the primary, so that must prove to be a standby.
     let mut round = hold(side, options, primary.filter(|_| kind == SourceKind::Patroni)).await?;
-    let demoted = demote_foreign(side, options, &mut manager, primary, &mut round).await;
+    let demoted = demote_foreign(side, local, options, &mut manager, &servers, &mut round).await;
     finish(side, round, demoted.map(|()| (String::new(), 0))).await?;
-    fence::fence_source(side, local, servers.reached.len()).await?;
-    archive::take_over_backlog(side, local).await
+    let servers = Servers::connect_all(local, side).await?;
+    fence::fence_source(side, &servers).await?;
+    archive::take_over_backlog(side, local, &servers).await
 }
 
 /// The source may have been demoted by hand, and not by a run that has passed the checks.
@@ -176,11 +178,12 @@ async fn check_demoted_source(
 ) -> Result<(), Failure> {
     let address = side.source().primary;
     let former = servers.reached.iter().find(|s| s.session.address.to_string() == address);
-    let Some(former) = former else { return Ok(()) };
-    let mut problems = checks::losses(&former.session.inventory().await?, options.discard_unlogged);
-    let (mut data, (spec, _)) = (import::read(local, former).await?, side.spec().await?);
-    // What a standby has in `synchronous_standby_names` may be a leftover.
-    (data.source.write_quorum, data.source.write_quorum_min) = (0, 0);
+    let former = former.or(servers.reached.first());
+    let former = former.ok_or_else(|| Failure::refused("the source has no server left", ""))?;
+    let inventory = former.session.inventory().await?;
+    let mut problems = checks::losses(&inventory, options.discard_unlogged);
+    problems.extend(checks::members(local, side, &inventory).await?);
+    let (data, (spec, _)) = (import::read_demoted(side, local, former).await?, side.spec().await?);
     problems.extend(import::changed_rules(side, &spec, &data.hba, &data.ident));
     problems.extend(import::weaker_settings(&spec, &data));
     match problems.is_empty() {
@@ -189,14 +192,17 @@ async fn check_demoted_source(
     }
 }
 
-/// Demotes the source during the hold of `round`, which it may replace with another hold.
+/// Demotes the source and fences all of its servers during the hold of `round`, which it may replace
+/// with another hold.
 async fn demote_foreign(
     side: &mut CutoverSide,
+    local: &LocalMember,
     options: &CutoverOptions,
     manager: &mut Manager,
-    primary: Option<&SourceSession>,
+    servers: &Servers,
     round: &mut u64,
 ) -> Result<(), Failure> {
+    let (primary, addresses) = (servers.primary().map(|s| &*s.session), side.config().addresses);
     // A source that has crashed or failed over during the drain is left to recover.
     if let Some(primary) = primary
         && primary.state().await?.timeline != side.status.epoch
@@ -206,24 +212,39 @@ async fn demote_foreign(
     side.require_round(*round).await?;
     let patroni = match manager {
         Manager::Command(option, line) => {
-            return command::run(option, line, options.max_pause).await;
+            command::run(option, line, options.max_pause).await?;
+            return fence::fence_standbys(side, local, &addresses, *round).await;
         }
         Manager::Patroni(patroni) => patroni,
     };
-    // A restart that Patroni has begun ignores the demotion, and its shutdown looks the same.
+    let upstream = side.own_addresses()?;
     if let Some(primary) = primary {
-        primary.create_standby_signal().await?;
-    }
-    patroni.demote(&side.own_addresses()?).await?;
-    if let Some(primary) = primary {
+        let demoted = async {
+            // A restart that Patroni has begun ignores the demotion, and its shutdown looks the same.
+            primary.fence_next_start().await?;
+            patroni.demote(&upstream).await
+        };
+        if let Err(failure) = demoted.await {
+            // If it remains the primary, its next reload must not stop writes.
+            _ = primary.set_write_fence(false).await;
+            return Err(failure);
+        }
         if primary.setting("port").await.is_ok() {
-            return Ok(());
+            let standbys = || servers.reached.iter().filter(|server| !server.state.is_primary);
+            if fence::set(standbys(), true).await.is_ok() {
+                return Ok(());
+            }
+            let restarted: Vec<_> = standbys().map(|s| s.session.address.to_string()).collect();
+            return fence::fence_standbys(side, local, &restarted, *round).await;
         }
         // If it stopped before the demotion was stored, a server may have been promoted since.
         output::note("the source's primary has already stopped; waiting until it is a standby")?;
         *round = side.send(hold_request(side, options)).await?;
+    } else {
+        patroni.demote(&upstream).await?;
     }
-    patroni.await_standby_leader(options.max_pause).await
+    patroni.await_standby_leader(options.max_pause).await?;
+    fence::fence_standbys(side, local, &addresses, *round).await
 }
 
 /// Returns the parameters that the source must raise to follow the cluster.
@@ -366,8 +387,9 @@ async fn force(
     }
     side.send(request).await?;
     await_primary(side).await?;
-    match kind {
-        SourceKind::Quorate => Ok(()),
-        _ => fence::fence_source(side, local, 0).await,
+    if kind == SourceKind::Quorate {
+        return Ok(());
     }
+    let servers = Servers::connect(local, side, &side.config().addresses).await?;
+    fence::fence_source(side, &servers).await
 }

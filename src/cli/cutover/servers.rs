@@ -2,19 +2,23 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_config::{Config, MemberConfig, NodeSecrets};
 use quorate_pb::v1;
 use quorate_postgres::auth::credentials::Credentials;
 use quorate_postgres::source::{LoginPolicy, ServerState, SourceSession, access};
 use quorate_postgres::sql::connection;
+use tokio::time::{Instant, sleep};
 
-use super::side::{CutoverSide, parse_address};
+use super::side::{CutoverSide, POLL_INTERVAL, parse_address};
 use crate::failure::Failure;
 
 const LOGIN_HINT: &str = "the server must admit the superuser postgres from this host by \
     scram-sha-256, with the password in superuser_password_file of the [[member]] section; for md5 or \
     trust, give `hactl cluster follow` --allow-unverified-login";
+/// Time that the servers of a source get to restart after its demotion.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 /// Key in `SourceConfig.manager` that records `--allow-unverified-login`.
 pub(super) const UNVERIFIED_KEY: &str = "unverified login";
 
@@ -121,6 +125,18 @@ impl Servers {
             all.reached.push(server);
         }
         Ok(all)
+    }
+
+    /// Connects to all servers of the source. If it has no primary, they get time to restart.
+    pub async fn connect_all(local: &LocalMember, side: &CutoverSide) -> Result<Self, Failure> {
+        let deadline = Instant::now() + RESTART_TIMEOUT.min(side.timeout);
+        loop {
+            let all = Self::connect(local, side, &side.config().addresses).await?;
+            if all.errors.is_empty() || all.primary().is_some() || Instant::now() > deadline {
+                return Ok(all);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     pub fn primary(&self) -> Option<&Server> {

@@ -72,7 +72,8 @@ impl SourceSession {
         if added.is_empty() {
             return Ok(());
         }
-        self.replace_config_file(&path, &[added.as_bytes(), &old].concat()).await
+        self.replace_config_file(&path, &[added.as_bytes(), &old].concat()).await?;
+        self.reload().await
     }
 
     /// Replaces a configuration file atomically, and reloads it.
@@ -85,7 +86,7 @@ impl SourceSession {
         let program = format!("f={}; {REPLACE_FILE}", quorate_types::shell::quote(path));
         let sql = format!(
             "COPY (SELECT replace(encode(decode('{content}', 'hex'), 'base64'), chr(10), '')) \
-             TO PROGRAM {}; SELECT pg_reload_conf()",
+             TO PROGRAM {}",
             quote::literal(&program)
         );
         // The file can contain passwords.

@@ -27,6 +27,12 @@ pub(crate) fn with_fence(content: &[u8], is_fenced: bool) -> Vec<u8> {
 impl SourceSession {
     /// Sets or removes the write fence, which has no effect until the server is a primary.
     pub async fn set_write_fence(&self, is_fenced: bool) -> Result<(), Error> {
+        self.store_write_fence(is_fenced).await?;
+        // An interrupted call may have changed only the file.
+        self.reload().await
+    }
+
+    async fn store_write_fence(&self, is_fenced: bool) -> Result<(), Error> {
         let old = self.read_file(AUTO_CONF_FILE).await?.unwrap_or_default();
         match with_fence(&old, is_fenced) {
             new if new == old => Ok(()),
@@ -39,8 +45,9 @@ impl SourceSession {
         Ok(with_fence(&content, false) != content)
     }
 
-    /// Makes a running primary come back from its next shutdown as a standby.
-    pub async fn create_standby_signal(&self) -> Result<(), Error> {
+    /// Makes a running primary come back from its next shutdown as a standby with the write fence.
+    pub async fn fence_next_start(&self) -> Result<(), Error> {
+        self.store_write_fence(true).await?;
         let sql = "COPY (SELECT WHERE false) TO PROGRAM ': >standby.signal && exec sync .'";
         self.query(sql).await.map(drop)
     }

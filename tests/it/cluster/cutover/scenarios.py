@@ -255,6 +255,7 @@ def patroni_new_hosts():
         load.measure(lambda line=command: run("n1", line))
     for command, text, side in [(promote, "last WAL record", NEW), (demote, "primary to stop", OLD)]:
         kill_at("n1", command, text)
+        assert all("quorate_fence" in run(host, f"cat {DATA}/postgresql.auto.conf") for host in OLD)
         run("n1", command)
         assert len(primaries(OLD + NEW)) == len(primaries(side)) == 1
     load.measure(lambda: run("n1", f"{promote.strip()} --revoke-permits"))
@@ -355,7 +356,12 @@ def single_server():
     run("pg1", f"echo host all guest all reject >>{CONFIG}/rules; {PG_CTL} reload")
     resume = f"{promote_with('true')} --dry-run"
     until("the new rule is noticed", lambda: "access rules have changed" in attempt("n1", resume)[1], 30)
-    run("pg1", f"sed -i /guest/d {CONFIG}/rules; {PG_CTL} reload")
+    run("pg1", f"sed -i /guest/d {CONFIG}/rules; {PG_CTL} stop")
+    refused("n1", f"{resume} --timeout 2s", "would get no write fence")
+    run("pg1", f"{PG_CTL} start")
+    run("n1", f"mount -t tmpfs tmpfs {extensions}")
+    until("the members are compared", lambda: "plpgsql is not installed" in attempt("n1", resume)[1], 30)
+    run("n1", f"umount {extensions}")
     run("n1", demote_with(PROMOTE))
 
     print("-- once the source may be promoted, the cluster may not")
@@ -436,6 +442,10 @@ def source_failover():
     run("n1", "hactl cluster follow --from 10.0.0.2")
     AT_SHUTDOWN.write_text("false")
     (last,) = sql("pg2", "SELECT pg_walfile_name(pg_logical_emit_message(true, '', ''))")
+    (archived / last).symlink_to("missing/file")
+    assert "may lack" in run("n1", promote_with(STOP.replace("pg1", "pg2")) + " --timeout 10s 2>&1")
+    assert (ROOT / f"pg2{DATA}/pg_wal/archive_status/{last}.ready").exists(), "a failover would leave a gap"
+    (archived / last).unlink()
     run("n1", promote_with(STOP.replace("pg1", "pg2")))
     (primary,) = primaries(members)
     assert (archived / last).exists(), "the source's last segment is not archived"
@@ -454,7 +464,8 @@ def source_failover():
     run("n1", demote)
     AT_SHUTDOWN.write_text("")
     until("a follower retains no WAL for the archive", lambda: try_sql(primary, archive_slot) == ["0"], seconds=60)
-    run("n1", promote_with(STOP.replace("pg1", "pg2")))
+    kill_at("n1", promote_with(STOP.replace("pg1", "pg2")), "last WAL record")
+    until("the cluster is promoted without hactl", lambda: primaries(members))
     run("pg2", f"{PG_CTL} promote")
     await_status("source-writable")
     assert_fenced("pg2")
