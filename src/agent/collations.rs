@@ -70,6 +70,8 @@ impl Servers {
 
 struct Comparison {
     mismatch: Option<String>,
+    /// Whether a library is known to differ, used or not.
+    has_other_library: bool,
     /// Whether the running primary has the same libraries.
     is_identical: bool,
 }
@@ -97,8 +99,14 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
         };
         due = interval.map(|interval| now.plus(interval));
         failures = if result.is_ok() { 0 } else { failures.saturating_add(1) };
+        let must_disconnect =
+            result.as_ref().is_ok_and(|found| found.has_other_library && found.mismatch.is_some());
         if result.is_ok() || failures > FAILURES_TOLERATED {
-            record(&shared, &servers, result.map(|found| found.mismatch));
+            record(&shared, &servers, result);
+        }
+        // Routing does not reach pinned sessions, or those that a load balancer keeps open.
+        if must_disconnect && let Err(error) = shared.database.terminate_readers().await {
+            warn!(%error, "could not disconnect the clients of a standby with other collations");
         }
         compared = Some(servers);
     }
@@ -146,7 +154,12 @@ async fn compare<RT: Runtime, D: Database>(
         }
         None => read::<RT, D>(database, CollationLibraries::Saved).await?,
     };
-    Ok(Comparison { mismatch: database.collation_mismatch(own, &primary).await?, is_identical })
+    let mismatch = database.collation_mismatch(own, &primary).await?;
+    Ok(Comparison {
+        mismatch,
+        has_other_library: !primary.is_empty() && primary != *own,
+        is_identical,
+    })
 }
 
 async fn read<RT: Runtime, D: Database>(
@@ -160,14 +173,27 @@ async fn read<RT: Runtime, D: Database>(
 fn record<D: Database, C: Clock>(
     shared: &MemberContext<D, C>,
     servers: &Servers,
-    mismatch: Result<Option<String>, Error>,
+    result: Result<Comparison, Error>,
 ) {
     shared.update_if(|inner| {
         (inner.postmaster.guard.as_ref() == Some(&servers.guard)).then_some(())?;
-        let (verdict, problem) = match (mismatch, inner.postmaster.collations) {
+        let (verdict, problem) = match (result, inner.postmaster.collations) {
             _ if servers.is_primary => (CollationVerdict::Equal, None),
-            (Ok(None), _) => (CollationVerdict::Equal, None),
-            (Ok(found), _) => (CollationVerdict::Mismatch, found),
+            (Ok(Comparison { mismatch: found @ Some(_), .. }), _) => {
+                (CollationVerdict::Mismatch, found)
+            }
+            // A database could use that library at any moment, and the source can serve the reads.
+            (Ok(found), _)
+                if found.has_other_library
+                    && servers.has_source
+                    && !servers.replays_repositories =>
+            {
+                (
+                    CollationVerdict::Unknown,
+                    Some("an unused collation library differs from the source's".to_owned()),
+                )
+            }
+            (Ok(_), _) => (CollationVerdict::Equal, None),
             (Err(_), Some(CollationVerdict::Mismatch)) => return None,
             (Err(error), _) => (
                 CollationVerdict::Unknown,

@@ -803,6 +803,11 @@ impl Monitoring for PgDatabase {
         Box::pin(self.collation_mismatch(own, primary)).await
     }
 
+    async fn terminate_readers(&self) -> Result<()> {
+        let mut session = SqlSession::new(self.target(), STATEMENT_TIMEOUT);
+        Box::pin(session.terminate_readers()).await.map(drop).map_err(error::sql)
+    }
+
     async fn check_readiness(&self, check: &ReadinessCheck, state: &ClusterState) -> CheckResult {
         Box::pin(self.check_readiness(check, state)).await
     }

@@ -136,6 +136,11 @@ pub trait Monitoring: Send + Sync + 'static {
         async { Ok(None) }
     }
 
+    /// Disconnects the applications from a standby.
+    fn terminate_readers(&self) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
+    }
+
     /// Runs one failover readiness check.
     fn check_readiness(
         &self,

@@ -235,6 +235,13 @@ impl SqlSession {
         self.terminate(&format!("{NOT_SITE_PROBE} {before}")).await
     }
 
+    /// Terminates the applications' sessions on a standby. The superuser's on the Unix socket remain.
+    pub async fn terminate_readers(&mut self) -> Result<u64, Error> {
+        let condition = "pg_is_in_recovery() AND split_part(a.application_name, ' ', 1) <> 'quorate' \
+                         AND (a.client_addr IS NOT NULL OR a.usesysid <> 10)";
+        self.terminate(condition).await
+    }
+
     /// Terminates client sessions that are in a transaction, because they can delay replay.
     pub async fn terminate_transactions(&mut self) -> Result<u64, Error> {
         self.terminate("a.xact_start IS NOT NULL OR a.backend_xmin IS NOT NULL").await

@@ -54,6 +54,11 @@ async fn a_standby_with_other_collations_gets_no_reads() {
     until("the proxy avoids it", HEAL_TIMEOUT, || async { (!gets_sessions().await).then_some(()) })
         .await;
     assert!(is_replica(standbys[1]).await);
+    let direct = connect_client(upgraded.sql()).await;
+    until("its clients are disconnected", HEAL_TIMEOUT, || async {
+        direct.rows("SELECT 1").await.err()
+    })
+    .await;
 
     admin.must("CREATE TABLE public.downgraded ()").await;
     until("it serves reads again", HEAL_TIMEOUT, || async {
