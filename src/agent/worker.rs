@@ -429,9 +429,17 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let mismatch = system_id_mismatch(state, &data);
         self.shared.set_problem("foreign", mismatch.clone());
         if mismatch.is_some() {
-            if self.shared.lock().process == ProcessState::Down {
+            let process = self.shared.lock().process.clone();
+            match process {
                 // The operator may have moved the directory away.
-                self.recheck_data(desired).await;
+                ProcessState::Down => self.recheck_data(desired).await,
+                ProcessState::Exiting => return self.prove_exit().await,
+                // Its standby cluster was promoted on another major version, so its rows are outdated.
+                ProcessState::Following { .. } if self.shared.member.standby_cluster => {
+                    let stopped = self.stop_server().await;
+                    return self.handle_outcome(stopped);
+                }
+                _ => {}
             }
             return StepDelay::For(TICK_INTERVAL);
         }

@@ -33,6 +33,8 @@ pub enum Error {
     )]
     Deposed {
         cluster: String,
+        /// The system identifier whose backups were taken over. It may be of another major version.
+        system: String,
         /// Name of the control plane in the other data center, which promoted its standby cluster
         /// and now runs the primary.
         leader: String,

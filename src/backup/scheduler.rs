@@ -71,9 +71,19 @@ pub type TestRestoreFn = Arc<
     dyn Fn(BackupMember, OpenRepository) -> BoxFuture<'static, Result<(), String>> + Send + Sync,
 >;
 
-/// Callback that stops the local cluster because the named control plane has promoted its standby
+/// What a member has learned of a promotion in another data center.
+#[derive(Debug)]
+pub struct RemotePromotion {
+    pub control_plane: String,
+    /// The system identifier whose backups it has taken over.
+    pub system: String,
+    /// The system identifier of the member's own data.
+    pub member_system: String,
+}
+
+/// Callback that stops the local cluster because another control plane has promoted its standby
 /// cluster in another data center. This prevents split brain.
-pub type OnDeposedFn = Arc<dyn Fn(BackupMember, String) -> BoxFuture<'static, ()> + Send + Sync>;
+pub type OnDeposedFn = Arc<dyn Fn(RemotePromotion) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// An error that restarts the scheduler loop.
 #[derive(Debug, thiserror::Error)]
@@ -204,8 +214,9 @@ impl BackupScheduler {
                         backoff = backoff.min(WRONG_REPOSITORY_BACKOFF_MAX);
                     }
                     self.write_status().await;
-                    if let Error::Deposed { leader, .. } = error {
-                        on_deposed(self.member.clone(), leader).await;
+                    if let Error::Deposed { leader: control_plane, system, .. } = error {
+                        let member_system = self.system.clone().unwrap_or_default();
+                        on_deposed(RemotePromotion { control_plane, system, member_system }).await;
                     }
                 }
                 SchedulerError::SystemChanged => continue,

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::chain::UpgradeChain;
 use crate::repositories::OpenRepository;
-use crate::{Cipher, Error, Repositories, wal};
+use crate::{Cipher, Error, Repositories, RepositoryOwner, wal};
 
 /// The repository folder of upgrade records and packages.
 pub(crate) const FOLDER: &str = "upgrade";
@@ -114,6 +114,26 @@ impl UpgradeRecord {
             reason: error.to_string(),
         };
         text.map(|text| serde_json::from_slice(&text).map_err(damaged)).transpose()
+    }
+
+    /// Fails if this is the reversal of an upgrade whose data another data center has promoted since.
+    /// `repositories` has the prefix of the old version.
+    pub(crate) async fn refuse_deposed_reversal(
+        &self,
+        repositories: &Repositories,
+        owner: &RepositoryOwner,
+    ) -> Result<(), Error> {
+        let (own, Some(keys)) = (repositories.skip_unreachable(), repositories.keys()) else {
+            return Ok(());
+        };
+        let is_return = self.reverted && self.old_system == owner.system;
+        if !is_return || record_names(&own).await?.contains_key(&self.name()) {
+            return Ok(());
+        }
+        let new = own.for_system(&self.new_system).authenticated(keys, Default::default());
+        // This loads the keys that were created there.
+        _ = new.inspect().await;
+        new.refuse_deposed(owner).await
     }
 
     /// Stores the record under both prefixes, unless they have it. `repository` is one of them.

@@ -277,7 +277,7 @@ impl StandbyClusterTask {
             SourceVersion::Same => {}
             _ if !is_stopped => {}
             SourceVersion::Linkable(upgrade) => {
-                self.detach_source().await?;
+                self.detach_source(&system).await?;
                 if let Some((_, control)) = &found
                     && self.link_upgrade(&upgrade, control, user).await?
                 {
@@ -285,7 +285,7 @@ impl StandbyClusterTask {
                 }
             }
             SourceVersion::Changed(current) => {
-                self.detach_source().await?;
+                self.detach_source(&system).await?;
                 (system, found) = (current, None);
             }
         }

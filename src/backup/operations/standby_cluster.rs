@@ -222,6 +222,7 @@ impl<'a> Promotion<'a> {
         }
         check_may_promote(client, context, &local, options, &archived).await?;
         if local.owning_control_plane() != control_plane {
+            upgrade::check_members(context, &local, options, &status.clusters).await?;
             // Such a member would be useless afterward. One that is down is compared when it starts.
             for member in status.clusters.iter().flat_map(|cluster| &cluster.members) {
                 let found =
@@ -627,7 +628,7 @@ impl<'a> Demotion<'a> {
         // may also have removed it.
         let deposed = !local.owning_control_plane().is_empty()
             && local.owning_control_plane() != control_plane;
-        let exists = cluster_exists(client, &cluster).await?;
+        let exists = cluster_exists(client, &local).await?;
         let request = v1::RemoveClusterRequest {
             cluster: cluster.clone(),
             force: true,
@@ -715,13 +716,20 @@ async fn store_configuration(
 }
 
 /// Checks whether the control plane has the cluster. Refuses if it is a standby cluster, which
-/// awaits its members.
-async fn cluster_exists(client: &mut Client, cluster: &str) -> Result<bool, Error> {
-    let status = client.status("").await?;
-    let mut found = status.clusters.iter().filter(|c| c.name == cluster);
-    match found.next().map(v1::Cluster::phase) {
+/// awaits its members, or if the member has other data.
+async fn cluster_exists(
+    client: &mut Client,
+    local: &LocalClusterMember<'_>,
+) -> Result<bool, Error> {
+    let (status, cluster) = (client.status("").await?, &local.cluster);
+    let found = status.clusters.iter().find(|c| c.name == *cluster);
+    match found.map(v1::Cluster::phase) {
         Some(ClusterPhase::AwaitingMembers | ClusterPhase::Following) => {
             Err(Refusal::NotPromoted { cluster: cluster.to_owned() }.into())
+        }
+        _ if found.is_some_and(|c| c.system_id != local.control.system_id.to_string()) => {
+            let why = "it has another system identifier".to_owned();
+            Err(Refusal::FormerVersion { member: local.member.name.to_string(), why }.into())
         }
         found => Ok(found.is_some()),
     }

@@ -197,6 +197,9 @@ impl RepositoryWatch {
         if let OpenMode::Accept(index) = mode {
             repositories.accept(index, &owner, &state.repositories).await?;
         }
+        for upgrade in upgrades.involving(system).cloned().collect::<Vec<_>>() {
+            upgrade.refuse_deposed_reversal(&repositories, &owner).await?;
+        }
         let repositories = repositories.claim(owner).await?;
         if !state.repositories.is_empty()
             && repositories.identities().len() > state.repositories.len()

@@ -174,7 +174,11 @@ impl OwnershipClaim {
 fn deposed_error(owner: &RepositoryOwner, id: &IdObject) -> Option<Error> {
     let leader = &id.owner.control_plane;
     let deposed = id.turn > 0 && !leader.is_empty() && *leader != owner.control_plane;
-    deposed.then(|| Error::Deposed { cluster: id.owner.cluster.clone(), leader: leader.clone() })
+    deposed.then(|| Error::Deposed {
+        cluster: id.owner.cluster.clone(),
+        system: id.owner.system.clone(),
+        leader: leader.clone(),
+    })
 }
 
 impl Repositories {

@@ -260,7 +260,15 @@ async fn old_backups_that_another_cluster_continues_are_a_separate_history() {
     let south = RepositoryOwner { cluster, system, control_plane: "south".to_owned() };
     new.repositories.take_ownership(south, 4).await.unwrap();
     KnownUpgrades::update(&b, "9", Some(upgrade("8", "9", 4, 2))).unwrap();
-    assert!(matches!(fixture.try_open(&b, "9").await.map(drop), Err(Error::Deposed { .. })));
+    assert!(
+        matches!(fixture.try_open(&b, "9").await.map(drop), Err(Error::Deposed { system, .. }) if system == "8")
+    );
+
+    // Nor must a reversal.
+    KnownUpgrades::update(&a, "7", Some(reverted(&upgrade("7", "8", 2, 1)))).unwrap();
+    assert!(
+        matches!(fixture.try_open(&a, "7").await.map(drop), Err(Error::Deposed { system, .. }) if system == "8")
+    );
 }
 
 #[tokio::test]

@@ -76,7 +76,7 @@ impl SourceSession {
         self.reload().await
     }
 
-    /// Replaces a configuration file atomically, and reloads it.
+    /// Replaces a configuration file atomically.
     pub(super) async fn replace_config_file(
         &self,
         path: &str,

@@ -84,7 +84,7 @@ impl Schedulers {
                 repositories.clone(),
                 policy.clone(),
                 Arc::new(|_, _| unreachable!("test restores are off")),
-                Arc::new(|_, _| unreachable!("the test has no standby cluster")),
+                Arc::new(|_| unreachable!("the test has no standby cluster")),
                 signals.clone(),
             ));
         }

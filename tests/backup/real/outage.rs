@@ -65,7 +65,7 @@ fn start_scheduler_with(
         Repositories::open(repositories, 1).unwrap(),
         POLICY,
         test_restore,
-        Arc::new(|_, _| unreachable!("the test has no standby cluster")),
+        Arc::new(|_| unreachable!("the test has no standby cluster")),
         scheduler::SchedulerSignals {
             refresh_token: tokio::sync::watch::channel(None).1,
             stopping: tokio::sync::watch::channel(false).1,

@@ -371,7 +371,8 @@ mod major_upgrade {
         };
         let follows = backup.replace("[backup]", &format!("[backup]\nkey_file = {key:?}"));
         let one = options("one", backup);
-        let two = options("two", format!("standby_cluster = true\n{follows}"));
+        let two =
+            Options { nodes: 3, ..options("two", format!("standby_cluster = true\n{follows}")) };
         let first = Cluster::prepare("upgrade_primary_cluster", &one);
         let second = Cluster::prepare("upgrade_standby_cluster", &two);
         let on_node = async |cluster: &Cluster, arguments: &[&str]| {
@@ -396,7 +397,7 @@ mod major_upgrade {
         write_file(&key, &on_node(&first, &["backup", "key"]).await.stdout, 0o600);
         second.nodes.iter().for_each(|node| node.start());
         wait_for_status("the standby cluster replays WAL", &|cluster| {
-            cluster["standby"]["members_serving_reads"] == 2
+            cluster["standby"]["members_serving_reads"] == 3
         })
         .await;
 
@@ -425,10 +426,11 @@ mod major_upgrade {
         assert!(refused.code != 0 && refused.stderr.contains("ends at the upgrade"), "{refused:?}");
 
         eprintln!("-- with them it follows, and can be promoted");
-        second.install_postgres(to);
+        let (late, others) = second.nodes.split_last().expect("three nodes");
+        others.iter().for_each(|node| node.install_postgres(to));
         wait_for_status("the standby cluster replays the new version", &|cluster| {
-            let is_new = second.nodes.iter().all(|node| node.data_major() == Some(to));
-            is_new && is_replaying(cluster) && !cluster.to_string().contains(&hint)
+            let is_new = others.iter().all(|node| node.data_major() == Some(to));
+            is_new && is_replaying(cluster) && !cluster["members"][0].to_string().contains(&hint)
         })
         .await;
         for node in &second.nodes {
@@ -440,6 +442,19 @@ mod major_upgrade {
         }
         let promoted = on_node(&second, &promote[..5]).await;
         assert!(promoted.code == 0 && !promoted.stderr.contains("LOSES"), "{promoted:?}");
+        assert_eq!(sql(&second, MARKS).await, format!("{to}:before after"));
+
+        eprintln!(
+            "-- a member that has missed the upgrade cannot stop the cluster, and serves no old rows"
+        );
+        let config = late.config();
+        let demote =
+            ["cluster", "demote", "main", "--yes", "--config", config.to_str().expect("UTF-8")];
+        let refused = second.hactl(&demote).await;
+        assert!(refused.stderr.contains("another system identifier"), "{refused:?}");
+        assert!(promoted.stderr.contains("has not followed the upgrade"), "{promoted:?}");
+        wait_for_status("its server stops", &|_| !late.data_dir().join("postmaster.pid").exists())
+            .await;
         assert_eq!(sql(&second, MARKS).await, format!("{to}:before after"));
     }
 }

@@ -15,7 +15,7 @@ use tracing::{info, warn};
 use super::{CONTROL_POLL_INTERVAL, REQUEST_TIMEOUT, StandbyClusterTask, error_text};
 use crate::operations::configuration::CurrentSpec;
 use crate::operations::standby_cluster::switchover::{self, Ownership, shares_repositories};
-use crate::scheduler::OnDeposedFn;
+use crate::scheduler::{OnDeposedFn, RemotePromotion};
 use crate::{Keys, RepositoryOwner};
 
 /// Maximum number of characters of a requester's name that are recorded in the event history.
@@ -27,10 +27,10 @@ const TAKEOVER_GRACE: Duration = Duration::from_secs(15);
 /// Returns the callback that runs when another control plane owns the repositories. Unless that is
 /// part of a switchover, it removes the local cluster, which stops PostgreSQL and keeps all data.
 pub(in crate::daemon) fn on_remote_promotion(task: Arc<StandbyClusterTask>) -> OnDeposedFn {
-    Arc::new(move |_, new_owner| {
+    Arc::new(move |promotion| {
         let task = task.clone();
         Box::pin(async move {
-            if let Err(error) = task.remove_deposed(&new_owner).await {
+            if let Err(error) = task.remove_deposed(promotion).await {
                 warn!(error, "could not remove the cluster from this control plane yet");
             }
         })
@@ -126,9 +126,11 @@ impl StandbyClusterTask {
         self.is_standby.send_replace(standby.is_some());
     }
 
-    /// Has the control plane forget its source, whose system identifier has changed.
-    pub(super) async fn detach_source(&self) -> Result<(), String> {
-        if !self.state.has_source.load(Ordering::Relaxed) {
+    /// Has the control plane forget its source, if it still expects the `former` system identifier there.
+    pub(super) async fn detach_source(&self, former: &str) -> Result<(), String> {
+        if !self.state.has_source.load(Ordering::Relaxed)
+            || self.cluster(&mut self.client()?).await?.is_none_or(|c| c.system_id != former)
+        {
             return Ok(());
         }
         if !self.settings.follow {
@@ -148,7 +150,11 @@ impl StandbyClusterTask {
 
     /// Reads who owns the repositories. This needs no encryption key.
     async fn ownership(&self, cluster: &v1::Cluster) -> Result<Ownership, String> {
-        let prefix = format!("{}/{}", cluster.name, cluster.system_id);
+        self.ownership_of(cluster, &cluster.system_id).await
+    }
+
+    async fn ownership_of(&self, cluster: &v1::Cluster, system: &str) -> Result<Ownership, String> {
+        let prefix = format!("{}/{system}", cluster.name);
         let repositories = self.repositories.skip_unreachable().with_prefix(&prefix);
         switchover::ownership(
             &repositories,
@@ -188,15 +194,18 @@ impl StandbyClusterTask {
         Ok(true)
     }
 
-    async fn remove_deposed(&self, new_owner: &str) -> Result<(), String> {
+    async fn remove_deposed(&self, promotion: RemotePromotion) -> Result<(), String> {
+        let RemotePromotion { control_plane: new_owner, system, member_system } = promotion;
         let mut client = self.client()?;
         let Some(cluster) = self.cluster(&mut client).await? else { return Ok(()) };
         // Without either, nothing here mentions another data center.
         let has_peer = self.settings.follow || shares_repositories(&cluster);
+        // A member that has missed an upgrade sees the owner of the former version's backups.
         if !has_peer
+            || member_system != cluster.system_id
             || matches!(cluster.phase(), ClusterPhase::AwaitingMembers | ClusterPhase::Following)
             || (self.promoted_from(&cluster).is_some()
-                && self.ownership(&cluster).await? != Ownership::Other)
+                && self.ownership_of(&cluster, &system).await? != Ownership::Other)
         {
             return Ok(());
         }

@@ -153,6 +153,15 @@ impl StandbyClusterTask {
             return Ok(SourceVersion::Same);
         };
         if let Some(upgrade) = chain.successor(system)
+            && let Some((_, control)) = self.inspect_data(user).await?
+            && control.newest_timeline() > upgrade.timeline
+        {
+            return Ok(SourceVersion::Blocked(format!(
+                "this member's data continues after the {upgrade}, but no reachable repository shows \
+                 a reversal. Hint: if the upgrade is in effect, move the data directory away"
+            )));
+        }
+        if let Some(upgrade) = chain.successor(system)
             && self.is_linkable(&repository, upgrade, user).await.map_err(error_text)?
         {
             return Ok(SourceVersion::Linkable(Box::new(upgrade.clone())));
@@ -186,6 +195,11 @@ impl StandbyClusterTask {
                  none is running there, run `hactl backup now`"
                     .to_owned(),
             );
+        }
+        // The data is overwritten next, and an unreachable repository may know of a later change.
+        let all = self.open_system(&self.repositories, system).await?;
+        if all.upgrades().await.map_err(error_text)?.current() != current {
+            return Err("the repositories disagree".to_owned());
         }
         Ok(SourceVersion::Changed(current.to_owned()))
     }

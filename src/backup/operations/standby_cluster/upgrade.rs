@@ -1,5 +1,6 @@
 //! Promotion of a member that has not followed a major version upgrade of the primary cluster.
 
+use quorate_pb::v1;
 use quorate_types::Timeline;
 
 use super::{LocalClusterMember, PromoteOptions};
@@ -29,6 +30,29 @@ pub(super) async fn check_version(
          has followed the upgrade. They can also be restored with `hactl restore --system-id {}`",
         chain.current()
     ))
+}
+
+/// Refuses a planned promotion while another member has yet to follow an upgrade, and warns in a
+/// forced one. Afterward that member needs a new copy of the data.
+pub(super) async fn check_members(
+    context: &BackupContext,
+    local: &LocalClusterMember<'_>,
+    options: &PromoteOptions,
+    clusters: &[v1::Cluster],
+) -> Result<(), Error> {
+    let chain = read_upgrades(&local.repository).await?;
+    let Some(upgrade) = chain.origin(&local.control.system_id.to_string()) else { return Ok(()) };
+    let members = clusters.iter().flat_map(|cluster| &cluster.members);
+    for member in members.filter(|m| m.following.is_some() && m.epoch <= upgrade.timeline.epoch().0)
+    {
+        let why = format!("it has not followed the {upgrade}");
+        let refusal = Refusal::FormerVersion { member: member.name.clone(), why };
+        if !options.accept_data_loss {
+            return Err(refusal.into());
+        }
+        context.note(&format!("warning: {refusal}; move its data directory away afterward"))?;
+    }
+    Ok(())
 }
 
 /// Reads the upgrades. A damaged record is tolerated only if the member's data is current, because

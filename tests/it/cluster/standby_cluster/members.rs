@@ -148,8 +148,8 @@ async fn a_token_promotes_one_of_two_sides_with_separate_repositories() {
     let text = std::fs::read_to_string(&config).expect("read the configuration file");
     let text = text.replace("[backup]", "follow = true\n[backup]");
     let [shared, other] = [&shared, &other].map(|dir| dir.path().to_str().expect("UTF-8"));
-    let section = restored::backup_section(other.as_ref(), 24);
-    let section = &section[section.find("[[backup.").expect("a repository")..];
+    let section = format!("[[backup.repository]]\naddress = '{other}/site'");
+    let text = text.replace("backup.site", "backup.repository");
     node.stop().await;
     std::fs::write(&config, format!("{text}\n{section}")).expect("write it");
     node.start();
