@@ -4,9 +4,12 @@
 //! current version regardless of clocks, and a former primary cannot supersede it. Versions are
 //! small and never expire.
 
+use std::collections::BTreeSet;
+
 use quorate_domain::spec::StoredSpec;
 use quorate_types::Epoch;
 
+use crate::upgrade::record_names;
 use crate::{Cipher, Error, Repositories};
 
 const FOLDER: &str = "config";
@@ -63,6 +66,21 @@ pub async fn newest(repositories: &Repositories, cipher: &Cipher) -> Result<Newe
     Ok(NewestVersion { stored: None, damaged })
 }
 
+/// Reads the last version on the other side of each upgrade from or to this system identifier.
+async fn of_other_majors(
+    repositories: &Repositories,
+    cipher: &Cipher,
+) -> Result<Vec<StoredSpec>, Error> {
+    let mut systems =
+        BTreeSet::from_iter(record_names(repositories).await?.into_values().flatten());
+    systems.remove(repositories.system());
+    let mut found = Vec::new();
+    for system in systems {
+        found.extend(newest(&repositories.for_system(&system), cipher).await?.stored);
+    }
+    Ok(found)
+}
+
 /// Stores a new version of the cluster configuration unless the current one has the same content.
 /// Returns whether it wrote one. Unknown collation versions keep their stored values.
 ///
@@ -78,13 +96,15 @@ pub async fn store(
     let NewestVersion { stored, damaged } =
         newest(&repositories.skip_unreachable(), cipher).await?;
     let new = &mut new.clone();
+    let others = of_other_majors(&repositories.skip_unreachable(), cipher).await?;
+    new.record_removed_rules(stored.iter().chain(&others));
     if let Some(old) = stored {
         if new.collation_versions.is_empty() {
             new.collation_versions.clone_from(&old.collation_versions);
         }
-        new.record_removed_rules(&old);
         let is_same = old.spec == new.spec
             && old.initial == new.initial
+            && old.removed_rules == new.removed_rules
             && old.collation_versions == new.collation_versions;
         if is_same && damaged.is_empty() {
             return Ok(false);
@@ -115,6 +135,23 @@ mod tests {
             collation_versions: Default::default(),
             removed_rules: Vec::new(),
         }
+    }
+
+    #[tokio::test]
+    async fn removed_rules_outlast_an_upgrade() {
+        let (dir, cipher) = (tempfile::tempdir().unwrap(), Cipher::new(&[7; 32]));
+        let old = Repositories::directory(dir.path()).unwrap().with_prefix("main/7");
+        let (new, mut first) = (old.for_system("8"), version(1, 1, "4MB"));
+        first.spec.hba.push("host all leaver all trust".to_owned());
+        new.create("upgrade/7-8/committed", "record".into()).await.unwrap();
+        store(&old, &cipher, Epoch(2), &first).await.unwrap();
+        for repositories in [&old, &new] {
+            store(repositories, &cipher, Epoch(2), &version(2, 2, "4MB")).await.unwrap();
+        }
+        assert_eq!(
+            newest(&new, &cipher).await.unwrap().stored.unwrap().removed_rules,
+            first.spec.hba
+        );
     }
 
     #[tokio::test]

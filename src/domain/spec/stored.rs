@@ -87,11 +87,13 @@ impl StoredSpec {
         format!("revision {} of control plane {plane}, saved {at}", self.revision)
     }
 
-    /// Records the rules that were removed since `previous`, the version that this one replaces.
-    pub fn record_removed_rules(&mut self, previous: &Self) {
+    /// Records the rules that were removed since the `previous` versions, which this one replaces.
+    pub fn record_removed_rules<'a>(&mut self, previous: impl IntoIterator<Item = &'a Self>) {
         let mut seen: BTreeSet<_> = self.spec.hba.iter().chain(&self.spec.ident).collect();
-        let earlier = [&previous.spec.hba, &previous.spec.ident, &previous.removed_rules];
-        let removed = earlier.into_iter().flatten().filter(|line| seen.insert(line));
+        let earlier = previous
+            .into_iter()
+            .flat_map(|old| [&old.spec.hba, &old.spec.ident, &old.removed_rules]);
+        let removed = earlier.flatten().filter(|line| seen.insert(line));
         let mut bytes = 0;
         let fits = |line: &&String| {
             bytes += line.len();
@@ -365,7 +367,7 @@ mod tests {
         let mut newest = stored();
         for networks in [&[4, 5, 3, 1][..], &[3, 1], &[5, 1]] {
             let mut next = StoredSpec { spec: spec("a b c", &[], networks), ..stored() };
-            next.record_removed_rules(&newest);
+            next.record_removed_rules([&newest]);
             newest = next;
         }
         assert_eq!(newest.removed_rules, [3, 4].map(rule));

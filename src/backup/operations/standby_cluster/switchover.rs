@@ -43,7 +43,7 @@ pub async fn prepare(
     };
     let current = CurrentSpec::fetch(new, &old.name).await.map_err(failed)?;
     let mut newest = StoredSpec { spec: old_spec, ..stored.clone() };
-    newest.record_removed_rules(&stored);
+    newest.record_removed_rules([&stored]);
     let merged = newest.merge_into(current.destination());
     for line in &merged.left_out {
         context.note(&format!("not copied from the primary cluster's configuration: {line}"))?;
