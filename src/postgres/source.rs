@@ -142,8 +142,11 @@ impl SourceSession {
     }
 
     /// Has a primary archive a segment that it received as a standby. Returns `false` if it lacks the
-    /// segment, or does not archive.
+    /// segment, or does not archive. A marker keeps a repeated call from archiving it twice.
     pub async fn queue_for_archiving(&self, segment: &str) -> Result<bool, Error> {
+        if self.read_file(&format!("pg_wal/archive_status/{segment}.queued")).await?.is_some() {
+            return Ok(true);
+        }
         let exists = format!(
             "SELECT FROM pg_ls_waldir() WHERE name = {} AND current_setting('archive_mode') <> 'off'",
             quote::literal(segment)
@@ -151,9 +154,13 @@ impl SourceSession {
         if self.query(&exists).await?.is_empty() {
             return Ok(false);
         }
-        self.set_archive_status(segment, "done", "ready").await?;
+        self.set_archive_status(segment, ": >>$s.done && mv $s.done $s.ready && : >$s.queued")
+            .await?;
         // A checkpoint may have removed it meanwhile.
         let is_queued = !self.query(&exists).await?.is_empty();
+        if !is_queued {
+            self.remove_queued_marker(segment).await?;
+        }
         // This wakes the archiver.
         self.reload().await?;
         Ok(is_queued)
@@ -161,17 +168,20 @@ impl SourceSession {
 
     /// Removes a segment from the archiver's queue.
     pub async fn mark_archived(&self, segment: &str) -> Result<(), Error> {
-        self.set_archive_status(segment, "ready", "done").await
+        self.set_archive_status(segment, ": >>$s.ready && mv $s.ready $s.done").await
     }
 
-    async fn set_archive_status(&self, segment: &str, old: &str, new: &str) -> Result<(), Error> {
+    pub async fn remove_queued_marker(&self, segment: &str) -> Result<(), Error> {
+        self.set_archive_status(segment, "rm -f $s.queued").await
+    }
+
+    /// Runs a shell script in `archive_status`, with the segment's name in `$s`.
+    async fn set_archive_status(&self, segment: &str, script: &'static str) -> Result<(), Error> {
         // The name comes from another server, and goes into a shell command.
         if !segment.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(Error::InvalidColumn("the name of a WAL segment".to_owned()));
         }
-        let command = format!(
-            "cd pg_wal/archive_status && : >>{segment}.{old} && mv {segment}.{old} {segment}.{new} && exec sync ."
-        );
+        let command = format!("cd pg_wal/archive_status && s={segment} && {script} && exec sync .");
         self.query(&format!("COPY (SELECT WHERE false) TO PROGRAM '{command}'")).await.map(drop)
     }
 

@@ -668,7 +668,7 @@ impl<'a> Demotion<'a> {
         if exists && !deposed {
             // The prompt can take long.
             require_local_primary(client, &local).await?;
-            store_configuration(client, &local).await?;
+            prepare_repositories(client, &local).await?;
         }
         if exists {
             client.remove_cluster(&v1::RemoveClusterRequest { dry_run: false, ..request }).await?;
@@ -691,8 +691,8 @@ impl<'a> Demotion<'a> {
 }
 
 /// Stores the cluster configuration in the repositories before a demotion, so that the other data
-/// center gets even the latest change.
-async fn store_configuration(
+/// center gets even the latest change. Also names the token's arbiter, while a failure does no harm.
+async fn prepare_repositories(
     client: &mut Client,
     local: &LocalClusterMember<'_>,
 ) -> Result<(), Error> {
@@ -712,7 +712,8 @@ async fn store_configuration(
         epoch,
         &stored,
     );
-    written.await.map(drop).map_err(failed)
+    written.await.map_err(failed)?;
+    token::name_arbiter(local, epoch.timeline()).await
 }
 
 /// Checks whether the control plane has the cluster. Refuses if it is a standby cluster, which
@@ -815,11 +816,10 @@ async fn release_ownership(
         return Err(Refusal::NotLastPrimary { member: local.member.name.to_string() }.into());
     }
     let end = end_of_checkpoint(control.checkpoint, control.segment_bytes, major);
-    let token = DemotionToken { timeline, end };
     if local.owning_control_plane() == control_plane {
-        token.name_arbiter(local).await?;
+        token::name_arbiter(local, timeline).await?;
         let repositories = upload_wal(local, control_plane, timeline, end).await?;
         repositories.release_ownership(local.owner(control_plane)).await.map_err(failed)?;
     }
-    Ok(token)
+    Ok(DemotionToken { timeline, end })
 }

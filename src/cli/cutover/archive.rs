@@ -50,6 +50,7 @@ async fn take_over(
     for segment in queued {
         // Many archive commands fail for a file that is already archived.
         source.session.mark_archived(segment).await?;
+        primary.remove_queued_marker(segment).await?;
     }
     missing.map_or(Ok(()), |segment| {
         Err(Failure::refused(format!("the primary cannot archive {segment}"), ""))

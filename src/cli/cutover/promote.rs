@@ -160,6 +160,9 @@ async fn replace_foreign(
         // This one writes only what was changed since the first.
         primary.checkpoint(side.timeout).await?;
     }
+    await_members(side, options, false).await?;
+    // A server that has failed meanwhile would abort the cutover after the source's demotion.
+    Servers::connect(local, side, &config.addresses).await?.require_all()?;
     // A command may merely stop or restart the primary, so that must prove to be a standby.
     let mut round = hold(side, options, primary.filter(|_| kind == SourceKind::Patroni)).await?;
     let demoted = demote_foreign(side, local, options, &mut manager, &servers, &mut round).await;
@@ -217,19 +220,13 @@ async fn demote_foreign(
         }
         Manager::Patroni(patroni) => patroni,
     };
-    let upstream = side.own_addresses()?;
+    // A restart that Patroni has begun ignores the demotion, and its shutdown looks the same.
     if let Some(primary) = primary {
-        let demoted = async {
-            // A restart that Patroni has begun ignores the demotion, and its shutdown looks the same.
-            primary.fence_next_start().await?;
-            patroni.demote(&upstream).await
-        };
-        if let Err(failure) = demoted.await {
-            // If it remains the primary, its next reload must not stop writes.
-            _ = primary.set_write_fence(false).await;
-            return Err(failure);
-        }
-        if primary.setting("port").await.is_ok() {
+        primary.create_standby_signal().await?;
+    }
+    patroni.demote(&side.own_addresses()?).await?;
+    if let Some(primary) = primary {
+        if primary.store_write_fence(true).await.is_ok() {
             let standbys = || servers.reached.iter().filter(|server| !server.state.is_primary);
             if fence::set(standbys(), true).await.is_ok() {
                 return Ok(());
@@ -240,8 +237,6 @@ async fn demote_foreign(
         // If it stopped before the demotion was stored, a server may have been promoted since.
         output::note("the source's primary has already stopped; waiting until it is a standby")?;
         *round = side.send(hold_request(side, options)).await?;
-    } else {
-        patroni.demote(&upstream).await?;
     }
     patroni.await_standby_leader(options.max_pause).await?;
     fence::fence_standbys(side, local, &addresses, *round).await

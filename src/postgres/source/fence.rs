@@ -32,7 +32,8 @@ impl SourceSession {
         self.reload().await
     }
 
-    async fn store_write_fence(&self, is_fenced: bool) -> Result<(), Error> {
+    /// Changes the fence for the next start, without disturbing the sessions of a stopping primary.
+    pub async fn store_write_fence(&self, is_fenced: bool) -> Result<(), Error> {
         let old = self.read_file(AUTO_CONF_FILE).await?.unwrap_or_default();
         match with_fence(&old, is_fenced) {
             new if new == old => Ok(()),
@@ -45,9 +46,8 @@ impl SourceSession {
         Ok(with_fence(&content, false) != content)
     }
 
-    /// Makes a running primary come back from its next shutdown as a standby with the write fence.
-    pub async fn fence_next_start(&self) -> Result<(), Error> {
-        self.store_write_fence(true).await?;
+    /// Makes a running primary come back from its next shutdown as a standby.
+    pub async fn create_standby_signal(&self) -> Result<(), Error> {
         let sql = "COPY (SELECT WHERE false) TO PROGRAM ': >standby.signal && exec sync .'";
         self.query(sql).await.map(drop)
     }

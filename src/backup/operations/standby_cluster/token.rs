@@ -11,7 +11,7 @@ use crate::operations::error::{Error, Refusal, failed};
 use crate::repositories::owner::succession::Arbiters;
 use crate::wal::WalRange;
 
-/// File in the member's state directory with the last token and the ID of its arbiter.
+/// File in the member's state directory with the last demotion's timeline and the ID of its arbiter.
 const ARBITER_FILE: &str = "demotion";
 
 /// The end of the WAL of a demoted cluster. A standby cluster with less WAL must not be promoted.
@@ -47,23 +47,6 @@ impl DemotionToken {
         }
     }
 
-    /// Names the repository in which the token is redeemed. The choice is saved first, because a
-    /// repeated demotion may reach other repositories.
-    pub(super) async fn name_arbiter(self, local: &LocalClusterMember<'_>) -> Result<(), Error> {
-        let repositories = &local.repository.repositories;
-        let file = local.node.member_state_dir(local.member).join(ARBITER_FILE);
-        let (saved, prefix) = (atomic_file::read(&file)?.unwrap_or_default(), format!("{self} "));
-        let id = match saved.strip_prefix(&prefix) {
-            Some(id) => id.to_owned(),
-            None => repositories
-                .choose_arbiter()
-                .await
-                .ok_or_else(|| failed("no repository responds"))?,
-        };
-        atomic_file::write(&file, &(prefix + &id), 0o600)?;
-        repositories.name_arbiter(self.timeline, &id).await.map_err(failed)
-    }
-
     pub(super) async fn arbiters<'a>(
         self,
         context: &BackupContext,
@@ -88,6 +71,23 @@ impl DemotionToken {
         }
         self.arbiters(context, local).await?.reserve(own).await.map_err(failed)
     }
+}
+
+/// Names the repository in which the token of `timeline` is redeemed. The choice is saved, because
+/// a repeated demotion may reach other repositories.
+pub(super) async fn name_arbiter(
+    local: &LocalClusterMember<'_>,
+    timeline: Timeline,
+) -> Result<(), Error> {
+    let repositories = &local.repository.repositories;
+    let file = local.node.member_state_dir(local.member).join(ARBITER_FILE);
+    let prefix = format!("{} {timeline} ", local.control.system_id);
+    let id = match atomic_file::read(&file)?.unwrap_or_default().strip_prefix(&prefix) {
+        Some(id) => id.to_owned(),
+        None => repositories.choose_arbiter(timeline).await.map_err(failed)?,
+    };
+    atomic_file::write(&file, &(prefix + &id), 0o600)?;
+    repositories.name_arbiter(timeline, &id).await.map_err(failed)
 }
 
 impl std::fmt::Display for DemotionToken {

@@ -1,7 +1,7 @@
 //! Promotion of a member that has not followed a major version upgrade of the primary cluster.
 
 use quorate_pb::v1;
-use quorate_types::Timeline;
+use quorate_types::{Epoch, Timeline};
 
 use super::{LocalClusterMember, PromoteOptions};
 use crate::operations::BackupContext;
@@ -41,11 +41,20 @@ pub(super) async fn check_members(
     clusters: &[v1::Cluster],
 ) -> Result<(), Error> {
     let chain = read_upgrades(&local.repository).await?;
-    let Some(upgrade) = chain.origin(&local.control.system_id.to_string()) else { return Ok(()) };
-    let members = clusters.iter().flat_map(|cluster| &cluster.members);
-    for member in members.filter(|m| m.following.is_some() && m.epoch <= upgrade.timeline.epoch().0)
-    {
-        let why = format!("it has not followed the {upgrade}");
+    let system = local.control.system_id.to_string();
+    // The timelines of the other major versions.
+    let mut others = Vec::from_iter(chain.origin(&system).map(|upgrade| 0..=upgrade.timeline.0));
+    for upgrade in chain.abandoned(&system).filter(|upgrade| upgrade.reverted) {
+        let repositories = local.repository.repositories.for_system(&upgrade.new_system);
+        let last = wal::timelines(&repositories).await.map_err(failed)?.pop_last();
+        others.extend(last.map(|last| upgrade.timeline.0 + 1..=last.0));
+    }
+    let is_outdated = |member: &&v1::Member| {
+        let timeline = Epoch(member.epoch).timeline();
+        member.following.is_some() && others.iter().any(|range| range.contains(&timeline.0))
+    };
+    for member in clusters.iter().flat_map(|cluster| &cluster.members).filter(is_outdated) {
+        let why = "it has not followed the upgrade or its reversal".to_owned();
         let refusal = Refusal::FormerVersion { member: member.name.clone(), why };
         if !options.accept_data_loss {
             return Err(refusal.into());

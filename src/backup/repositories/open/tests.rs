@@ -569,7 +569,12 @@ async fn each_demotion_has_one_successor() {
         Some(arbiters.reserve(name).await.unwrap())
     };
     for (timeline, winner, loser) in [(3, "south", "southwest"), (11, "southwest", "south")] {
-        all.name_arbiter(Timeline(timeline), &all.choose_arbiter().await.unwrap()).await.unwrap();
+        all.name_arbiter(
+            Timeline(timeline),
+            &all.choose_arbiter(Timeline(timeline)).await.unwrap(),
+        )
+        .await
+        .unwrap();
         assert_eq!(reserve(&only(0), timeline, winner).await, Some(true));
         assert_eq!(reserve(&only(1), timeline, loser).await, None);
         assert_eq!(reserve(all, timeline, loser).await, Some(false));

@@ -54,21 +54,39 @@ impl Repositories {
         found
     }
 
-    /// Returns the ID of the first object store, or else of the first directory, which another data
-    /// center is less likely to reach.
-    pub(crate) async fn choose_arbiter(&self) -> Option<String> {
+    /// Chooses the arbiter of the demotion on `timeline`, and returns its ID. That is the first object
+    /// store, or else the first directory, which another data center is less likely to reach.
+    pub(crate) async fn choose_arbiter(&self, timeline: Timeline) -> Result<String, Error> {
         let all = self.identified().await.into_iter();
-        all.min_by_key(|(_, repository)| directory(repository).is_some()).map(|(id, _)| id)
+        let first = all.min_by_key(|(_, repository)| directory(repository).is_some());
+        let (id, repository) =
+            first.ok_or_else(|| Error::Refused("no repository responds".to_owned()))?;
+        // It must accept writes.
+        self.store_arbiter(repository, timeline, &id).await.map(|()| id)
     }
 
-    /// Records the arbiter of the demotion on `timeline`. Every attempt must name the same.
+    /// Records the arbiter in every repository that may be released. All attempts must name the same.
     pub(crate) async fn name_arbiter(&self, timeline: Timeline, id: &str) -> Result<(), Error> {
-        let object = self.succession_object(timeline, "arbiter");
-        let content = Bytes::from(format!("{id}\n"));
-        for (_, repository) in self.identified().await {
-            repository.create(&object, &content).await.map_err(error_of(repository))?;
+        for repository in self.repositories.iter() {
+            match self.read_id(repository).await {
+                Ok(Some(_)) => self.store_arbiter(repository, timeline, id).await?,
+                Err(error) if self.rejected(repository).is_none() => {
+                    return Err(error_of(repository)(error));
+                }
+                _ => {}
+            }
         }
         Ok(())
+    }
+
+    async fn store_arbiter(
+        &self,
+        repository: &Repository,
+        timeline: Timeline,
+        id: &str,
+    ) -> Result<(), Error> {
+        let object = self.succession_object(timeline, "arbiter");
+        repository.create(&object, &format!("{id}\n").into()).await.map_err(error_of(repository))
     }
 
     /// Returns `None` if the arbiter does not respond. If no repository names one, all of the

@@ -446,9 +446,11 @@ def source_failover():
     assert "may lack" in run("n1", promote_with(STOP.replace("pg1", "pg2")) + " --timeout 10s 2>&1")
     assert (ROOT / f"pg2{DATA}/pg_wal/archive_status/{last}.ready").exists(), "a failover would leave a gap"
     (archived / last).unlink()
-    run("n1", promote_with(STOP.replace("pg1", "pg2")))
     (primary,) = primaries(members)
-    assert (archived / last).exists(), "the source's last segment is not archived"
+    until("the last segment is archived", lambda: sql(primary, "SELECT pg_reload_conf()") and (archived / last).exists())
+    (archived / last).unlink()
+    run("n1", promote_with(STOP.replace("pg1", "pg2")))
+    assert not (archived / last).exists(), "it was archived twice"
     sql(primary, "INSERT INTO ledger VALUES (3)")
     await_rows(["pg2", *members], ["2", "3"])
     assert sql(primary, "SELECT active FROM pg_replication_slots WHERE slot_name = 'quorate_source'") == ["t"]
