@@ -46,6 +46,7 @@ use quorate_domain::member::member_record::MemberRecord;
 use quorate_domain::member::readiness::{AUTOMATIC_RESTART, PROMOTION_FAILED};
 use quorate_domain::member::reconcile::{Action, EndReason, ProcessState, reconcile};
 use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::alarm::NoticeCode;
 use quorate_domain::state::generation::Generation;
 use quorate_domain::state::observation::DataDirState;
@@ -588,33 +589,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 self.accept_epoch(epoch).await
             }
             Action::Promote { epoch, sync } => {
-                let outcome = match self.run_promotion_hook(epoch).await {
-                    hooks::HookVerdict::Reevaluate => return StepDelay::None,
-                    hooks::HookVerdict::Abort(reason) => {
-                        self.back_off_after_decline();
-                        Err(Error::Failed(reason))
-                    }
-                    hooks::HookVerdict::Proceed => {
-                        self.declined = 0;
-                        let outcome = self.promote(epoch, &sync, state).await;
-                        self.note_promotion(outcome.is_ok());
-                        outcome
-                    }
-                };
-                return match outcome {
-                    Ok(()) => StepDelay::None,
-                    Err(error) => {
-                        error!(
-                            member = %self.shared.member.name, %epoch, %error,
-                            "promotion failed"
-                        );
-                        self.shared.set_problem(
-                            problem_topic::PROMOTION,
-                            Some(format!("{PROMOTION_FAILED}: {error}")),
-                        );
-                        self.end_epoch(epoch, EndReason::PromotionFailed).await
-                    }
-                };
+                return self.try_promotion(epoch, &sync, state).await;
             }
             Action::ConfirmSync { syncs } => {
                 let outcome = self.confirm_sync(syncs, state).await;
@@ -660,6 +635,42 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
         };
         self.handle_outcome(outcome)
+    }
+
+    /// Runs the hook and the promotion, and ends the epoch if either fails.
+    async fn try_promotion(
+        &mut self,
+        epoch: Epoch,
+        sync: &SyncConfig,
+        state: &ClusterState,
+    ) -> StepDelay {
+        let outcome = match self.run_promotion_hook(epoch).await {
+            hooks::HookVerdict::Reevaluate => return StepDelay::None,
+            hooks::HookVerdict::Abort(reason) => {
+                self.back_off_after_decline();
+                Err(Error::Failed(reason))
+            }
+            hooks::HookVerdict::Proceed => {
+                self.declined = 0;
+                let outcome = self.promote(epoch, sync, state).await;
+                self.note_promotion(outcome.is_ok());
+                outcome
+            }
+        };
+        match outcome {
+            Ok(()) => StepDelay::None,
+            Err(error) => {
+                error!(
+                    member = %self.shared.member.name, %epoch, %error,
+                    "promotion failed"
+                );
+                self.shared.set_problem(
+                    problem_topic::PROMOTION,
+                    Some(format!("{PROMOTION_FAILED}: {error}")),
+                );
+                self.end_epoch(epoch, EndReason::PromotionFailed).await
+            }
+        }
     }
 
     fn handle_outcome(&mut self, outcome: Result<(), Error>) -> StepDelay {

@@ -110,9 +110,9 @@ fn configured_guard_dirs(file: &Path) -> Result<Vec<PathBuf>, Failure> {
     Ok(config.members.iter().map(|member| config.guard_dir(member)).collect())
 }
 
-/// Resolves a run directory given to `hactl ps` to the directories of the guards, the processes
-/// that supervise PostgreSQL. Finding none is an error: reporting that nothing runs in a wrong
-/// directory could lead the operator to start a second server.
+/// Resolves a run directory given to `hactl ps` to the directories of the guards. Finding none is an
+/// error: reporting that nothing runs in a wrong directory could lead the operator to start a
+/// second server.
 fn find_guard_dirs(dir: &Path) -> Result<Vec<PathBuf>, Failure> {
     let is_guard = |path: &Path| path.extension().is_some_and(|e| e == GUARD_DIR_EXTENSION);
     if is_guard(dir) || dir.join("guard.json").exists() {

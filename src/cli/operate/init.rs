@@ -319,9 +319,11 @@ fn validated_config(args: &InitArgs, nodes: &[InitNode], this: usize) -> Result<
     }
 }
 
+fn quoted(text: &str) -> String {
+    toml::Value::String(text.to_owned()).to_string()
+}
+
 fn config_file(args: &InitArgs, nodes: &[InitNode], this: usize) -> String {
-    let quoted = |s: &str| toml::Value::String(s.to_owned()).to_string();
-    let list = |items: Vec<String>| format!("[{}]", items.join(", "));
     let Some(local) = nodes.get(this) else { return String::new() };
     let roles = match (local.has_postgres, args.setup.proxy) {
         (true, true) => r#"["controller", "agent", "proxy"]"#,
@@ -370,9 +372,15 @@ fn config_file(args: &InitArgs, nodes: &[InitNode], this: usize) -> String {
             quoted(&host_port(&node.host, args.port)),
         );
     }
-    if !local.has_postgres {
-        return out;
+    if local.has_postgres {
+        out += &database_sections(args, nodes, local);
     }
+    out
+}
+
+/// Renders the sections that only a node with PostgreSQL has.
+fn database_sections(args: &InitArgs, nodes: &[InitNode], local: &InitNode) -> String {
+    let list = |items: Vec<String>| format!("[{}]", items.join(", "));
     let databases = nodes.iter().filter(|n| n.has_postgres);
     // The parser enables failsafe by the same rule.
     let NewClusterOptions { early_failover, failsafe: _ } =
@@ -401,8 +409,7 @@ fn config_file(args: &InitArgs, nodes: &[InitNode], this: usize) -> String {
     let cluster = quoted(&args.cluster_name);
     let initdb = args.initdb.section();
     let parameters = args.setup.sizing.section(args.initdb.options().wal_segment_bytes);
-    let _ = write!(
-        out,
+    let mut out = format!(
         "\n# The initial cluster configuration. Once the cluster exists, change it with `hactl config`.\n\
          [[cluster]]\n\
          name = {cluster}\n\
