@@ -97,6 +97,21 @@ start_nodes() {
   run n1 quickstart#2-write-the-configuration:2
   for host in n1 n2 n3; do run $host quickstart#3-start-the-nodes; done
 }
+# Restarts n3 at another address: change_address OLD NEW
+change_address() {
+  quietly on n3 sh -ec "systemctl stop quorate-members quorate
+    ip address delete $1/24 dev eth0; ip address add $2/24 dev eth0
+    sed -i s/$1:/$2:/ /etc/quorate/hanode.toml
+    systemctl start quorate quorate-members"
+}
+# Replaces n2 and n3, after a recovery has left n1 alone.
+replace_controllers() {
+  for i in 2 3; do
+    quietly on n1 hactl node add n$i --address 10.0.0.$i:7400 --roles controller,agent,proxy
+    join_as $i
+    eventually shows "n$i .*voter" on n1 hactl node list
+  done
+}
 join_as() {
   boot "$1"
   run "n$1" operations#add-a-node:2 "s/n4/n$1/"
@@ -125,8 +140,11 @@ part_install() {
   run n1 install#configure-the-nodes
   grep -q /srv/pg/main "$WORK/quorate-nodes/n2/hanode.toml"
   rm -r "$WORK/quorate-nodes"
-  run n1 disaster-recovery#set-up-a-standby-cluster
-  rm -r "$WORK/quorate-nodes"
+  (umask 077 && echo secret >"$WORK/password")
+  for name in disaster-recovery#set-up-a-standby-cluster reference/configuration#initdb-options reference/following#other-sources; do
+    run n1 "$name"
+    rm -r "$WORK/quorate-nodes"
+  done
 }
 
 part_connect() {
@@ -144,13 +162,17 @@ part_connect() {
   run n5 routing#run-the-proxy-on-an-application-host:2 's|$| >/var/log/quorate.service.log 2>\&1 \&|'
   eventually on n5 test -S /run/quorate-proxy/.s.PGSQL.6434
   run n5 routing#run-the-proxy-on-an-application-host:3
+  run n5 reference/proxy#unix-socket
   power_off n5
 
   run n1 routing#logical-replication-and-change-data-capture
   shows '^logical$' sql 'SHOW wal_level'
   quietly sql "CREATE SUBSCRIPTION orders CONNECTION '' PUBLICATION orders WITH (connect = false, slot_name = NONE)"
   run_sql routing#logical-replication-and-change-data-capture:2 on n1 hactl psql --
-  sql 'DROP SUBSCRIPTION orders'
+  sql 'CREATE TABLE orders (); CREATE TABLE order_lines ()'
+  block reference/restore#subscriptions-after-a-restore | sed "s/'...'/''/; s/WITH (/&connect = false, slot_name = NONE, /" >"$WORK/copy.sql"
+  quietly sql '\i copy.sql'
+  sql 'DROP SUBSCRIPTION orders; DROP TABLE orders, order_lines'
 }
 
 part_monitor() {
@@ -224,13 +246,30 @@ part_back_up() {
   printf '[[backup.repository]]\naddress = "/mnt/backup"\n' >"$WORK/restore.toml"
   run n5 backup#restore-on-a-machine-without-a-node
   power_off n5
+  run n1 reference/restore#the-restored-server 's|/var/lib/quorate|/srv|; s/4GB/64MB/'
+  on n1 rm -r /srv/restored
+  run n1 reference/restore#restore-across-a-major-version-upgrade "s/2026-12-01 12:00 UTC/$first/; s|/opt/pg|/usr/lib/postgresql|"
+  run n1 reference/backups#export "s/20261224T020000Z-3f9a/$name/"
+  run n1 reference/backups#export:2 '1!d'
+  run n1 reference/backups#export:3 "s/2026-12-24 08:00:00+00/$first/"
+  run n1 reference/backups#export:2 '1d; s|start -D /srv/data|& -l /srv/data/log.txt|'
+  eventually shows '^3$' as_postgres n1 psql -h /srv/data -Atc 'SELECT sum(id) FROM orders'
+  quietly as_postgres n1 "/usr/lib/postgresql/$major/bin/pg_ctl" stop -D /srv/data
+  on n1 rm -r /srv/{restored,data,wal,base.tar}
+  run n1 reference/standby-clusters#the-cluster-configuration
+  run n1 reference/backup-stores#append-only-repositories 's/ --yes//; s/expire.toml/hanode.toml/'
   run n1 backup#restore-the-whole-cluster-in-place "$times"
   shows '^3$' sql 'SELECT sum(id) FROM orders'
+  run n1 reference/backup-keys#rotate-the-key
+  run n1 reference/backup-stores#a-repository-is-missing-or-was-replaced
 }
 
 part_secure() {
   run n1 security#close-the-api
   run n1 security#api-tokens
+  TOKEN=$(sed -n 's/^key = "\(.*\)"/\1/p' "$WORK/anna.toml") run n1 reference/threat-model#tokens-and-tls
+  printed anna
+  run n1 reference/threat-model#tls-between-nodes
   run n1 security#audit-log
   printed grafana
   run n1 security#tls-for-postgresql
@@ -243,10 +282,53 @@ part_secure() {
   quietly app_psql "$verified" -c ''
 }
 
+part_reference() {
+  run n1 reference/hanode#local-tools-and-logs "s/tail -F/tail/; s/-15-/-$major-/; s/sudo -u postgres/runuser -u postgres --/"
+  # shellcheck disable=SC2016 # the block's shell expands it
+  run n1 reference/hanode#processes-and-pids 's/target PID/target $(hactl ps | grep -w init | grep -oPm 1 "\\b\\d+" | head -n 1)/; s/COMMAND/ps -e/'
+  printed postgres
+  run n1 reference/status#events 's/^hactl.*--follow -o json/timeout 2 & || [ $? = 124 ]/'
+  run n1 reference/failover#cache-warming
+  run n1 reference/failover#autovacuum-after-a-promotion
+  run n1 reference/replication#replication-timeouts
+  shows '^5min$' sql 'SHOW wal_sender_timeout'
+  run n1 reference/replication#hot-standby-feedback
+  run n1 reference/zones#when-all-other-zones-are-down
+  run n1 reference/zones#prefer-a-zone-for-the-primary
+  quietly on n1 hactl config set --unset preferred_zone --yes
+  run_sql reference/pooling#custom-settings on n1 hactl psql --
+  run_sql reference/standby-clusters#streaming-replication-between-data-centers on n1 hactl psql --
+
+  block reference/backup-tools#archive-wal:2 | sed "s|/backup|$WORK|" | install -D /dev/stdin /usr/local/bin/archive
+  install -d -o postgres "$WORK/wal"
+  run n1 reference/backup-tools#archive-wal
+  eventually test -f "$WORK/wal/$(sql 'CREATE TABLE archived (); SELECT pg_walfile_name(pg_switch_wal())')"
+  quietly on n1 hactl config set archive_command=true --yes
+
+  echo 'bootstrap_members = ["s1"]' >"$WORK/second.toml"
+  run n1 reference/nodes#several-clusters
+  run n1 reference/nodes#remove-a-cluster
+  make_primary n1
+  run n1 reference/storage#a-missing-or-failed-disk
+  healthy
+  run n1 reference/nodes#remove-a-standby
+  quietly on n3 systemctl stop quorate-members quorate
+  run n3 reference/hanode#without-systemd 's/^hanode run[^#]*/& \& until pg_isready; do sleep 1; done /'
+  quietly on n3 systemctl start quorate quorate-members
+  healthy
+  change_address 10.0.0.3 10.0.0.13
+  run n1 reference/nodes#change-the-address-of-a-node s/10.0.1.3/10.0.0.13/
+  healthy
+  change_address 10.0.0.13 10.0.0.3
+  run n3 reference/nodes#change-the-address-of-a-node:2 s/10.0.1.3/10.0.0.3/
+}
+
 part_nodes() {
   make_primary n1
   run n1 operations#add-a-node
   join_as 4
+  run n4 reference/nodes#delayed-standby
+  quietly on n1 hactl resume
   run n1 operations#remove-a-node
   power_off n4
   power_off n3
@@ -265,6 +347,10 @@ part_upgrade() {
   run n1 upgrade#minor-upgrade-of-postgresql
   ln -s "${UPGRADE_BIN_DIR%/bin}" /usr/lib/postgresql/18
   make_primary n1
+  run n1 reference/major-upgrade#set-parameters-of-the-new-version 's/$/ --check/'
+  run n1 reference/major-upgrade#replication-slots 's/$/ --check/'
+  sql "ALTER DATABASE shop SET quorate.stale_data = 'orders'"
+  run_sql reference/major-upgrade#stored-values-to-recompute as_postgres n1 psql shop
   run n1 upgrade#major-upgrade-of-postgresql
   run n1 upgrade#major-upgrade-of-postgresql:2
   run n1 upgrade#revert-an-upgrade
@@ -288,12 +374,34 @@ part_disaster() {
   # That block ends with this one, which cannot run twice.
   [[ $(block disaster-recovery#two-of-three-nodes-are-lost:2) = *"$(block troubleshooting#force-a-failover-and-accept-data-loss)" ]]
   sql 'CREATE TABLE after_the_loss ()'
-  for i in 2 3; do
-    quietly on n1 hactl node add n$i --address 10.0.0.$i:7400 --roles controller,agent,proxy
-    join_as $i
-    eventually shows "n$i .*voter" on n1 hactl node list
-  done
+  replace_controllers
   run n1 disaster-recovery#two-of-three-nodes-are-lost:3
+}
+
+part_quorum_loss() {
+  make_primary n1
+  sql 'CREATE TABLE recovered AS SELECT 5'
+  quietly on n1 hactl config set write_quorum_min=0 --yes
+  power_off n3
+  eventually quietly on n1 hactl snapshot save ready.snapshot
+  run n1 reference/quorum-loss#back-up-the-control-plane /--local/d
+  quietly on n2 systemctl stop quorate
+  quietly on n1 systemctl stop quorate
+  run n1 reference/quorum-loss#back-up-the-control-plane '/--local/!d'
+  run n2 reference/quorum-loss#recover-from-a-surviving-controller
+  run n1 reference/quorum-loss#recover-from-a-surviving-controller:2
+  for host in n1 n2; do quietly on $host systemctl start quorate; done
+  eventually quietly sql 'INSERT INTO recovered VALUES (6)'
+
+  power_off n2
+  quietly on n1 systemctl stop quorate
+  on n1 rm -r /var/lib/quorate/raft
+  run n1 reference/quorum-loss#restore-from-a-snapshot
+  quietly on n1 systemctl start quorate
+  eventually shows 'hactl failover --accept-data-loss' on n1 hactl explain
+  run n1 reference/quorum-loss#can-data-be-lost
+  shows '^11$' sql 'SELECT sum(n) FROM recovered r (n)'
+  replace_controllers
 }
 
 # Replaces the cluster, so it must be the last part.
@@ -320,7 +428,7 @@ part_migrate() {
 }
 
 parts=("${@:2}")
-[ $# -gt 1 ] || parts=(install connect monitor operate back_up secure nodes upgrade disaster migrate)
+[ $# -gt 1 ] || parts=(install connect monitor operate back_up secure reference nodes upgrade disaster quorum_loss migrate)
 quick_start
 for part in "${parts[@]}"; do
   healthy

@@ -47,6 +47,14 @@ fn user_pages() -> Vec<(String, String)> {
     links(contents).map(|name| (name.to_owned(), page(name))).collect()
 }
 
+/// Returns the user pages and the reference.
+fn manual_pages() -> Vec<(String, String)> {
+    let reference = text_files(&root().join("docs/reference")).into_iter();
+    let named = reference
+        .map(|(path, text)| (format!("reference/{}", path.file_name().unwrap().display()), text));
+    user_pages().into_iter().chain(named).collect()
+}
+
 fn anchor(heading: &str) -> String {
     let text = heading.trim_start_matches('#').trim().to_lowercase();
     let kept = text.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
@@ -316,7 +324,7 @@ fn examples<'a>(page: &str, text: &'a str) -> Vec<(String, &'a str)> {
 #[test]
 fn every_example_is_run_or_says_why_not() {
     let script = std::fs::read_to_string(root().join("tests/package/manual.sh")).unwrap();
-    let pages = user_pages();
+    let pages = manual_pages();
     let blocks: Vec<_> = pages.iter().flat_map(|(name, text)| examples(name, text)).collect();
     let is_block_name = |word: &&str| {
         word.split_once('#').is_some_and(|(page, _)| {
@@ -335,4 +343,58 @@ fn every_example_is_run_or_says_why_not() {
     }
     assert!(blocks.len() > 50, "only {} blocks were found", blocks.len());
     assert_no_problems(&problems);
+}
+
+/// The file to which the manual's TOML examples are added.
+const NODE_FILE: &str = r#"
+control_plane = "north"
+secret_file = "/etc/quorate/secret"
+node = { name = "n1", roles = ["controller", "agent", "proxy"], listen = "10.0.0.1:7400", data_dir = "/var/lib/quorate" }
+raft.node_id = 1
+controller = [{ id = 1, name = "n1", address = "10.0.0.1:7400" }]
+cluster = [{ name = "main", bootstrap_members = ["n2", "n1", "n3"] }]
+member = [{ cluster = "main", name = "n1", address = "10.0.0.1:5432", data_dir = "/srv/main" }]
+proxy.cluster = [{ name = "main", pool_port = 6434 }]
+backup.repository = [{ address = "/mnt/backup" }]
+"#;
+
+/// Adds options to a section, or to the first of a list of sections.
+fn add_options(base: &mut toml::Value, added: &toml::Value) {
+    use toml::Value::{Array, Table};
+    match (base, added) {
+        (Table(base), Table(added)) => {
+            for (key, value) in added {
+                add_options(base.entry(key).or_insert(false.into()), value);
+            }
+        }
+        (Array(base), Table(_)) => add_options(&mut base[0], added),
+        (Array(base), Array(added)) if added.len() == 1 => add_options(&mut base[0], &added[0]),
+        (base, _) => *base = added.clone(),
+    }
+}
+
+#[test]
+fn configuration_examples_are_valid() {
+    let parse = |example: &str, section: &[&str]| {
+        let [mut file, mut added] =
+            [NODE_FILE, example].map(|text| toml::Value::Table(text.parse().expect(text)));
+        for name in section.iter().rev() {
+            added = toml::Table::from_iter([(name.to_string(), added)]).into();
+        }
+        add_options(&mut file, &added);
+        quorate_config::Config::parse(&toml::to_string(&file).unwrap(), Path::new("/hanode.toml"))
+    };
+    // The text around an example may name its section.
+    let problem = |example: &str| {
+        let sections = [&[][..], &["cluster"], &["member"], &["proxy", "cluster"]].into_iter();
+        let errors = sections.map(|section| Some(parse(example, section).err()?.to_string()));
+        errors.collect::<Option<Vec<_>>>().map(|errors| format!("{example}{}", errors.join("\n")))
+    };
+    assert_eq!(problem(""), None);
+    assert!(problem("[proxy]\npool_sise = 2").is_some());
+    let pages = manual_pages();
+    let blocks = pages.iter().flat_map(|(_, text)| text.split("```toml\n").skip(1));
+    assert_no_problems(
+        &blocks.filter_map(|rest| problem(rest.split("```").next()?)).collect::<Vec<_>>(),
+    );
 }
