@@ -29,7 +29,8 @@ if ! cmp -s "$0" "$base/complete"; then
   rm -rf --one-file-system "$base"
   {
     bootstrap trixie "$base/debian-13" postgresql-17-pgvector
-    bootstrap bookworm "$base" postgresql-15
+    # pg_upgrade can reject a security update that is newer than conda-forge's next major version.
+    bootstrap bookworm "$base" postgresql{,-client}-15/bookworm
     mmdebstrap --variant=apt --include=systemd-sysv,dbus,openssh-server,python3-apt,procps,rpm bookworm "$base/host"
     (cd "$base" && "${apt[@]}" download containerd && dpkg-deb -x containerd_*.deb containerd)
   } >&2
