@@ -458,6 +458,7 @@ def source_failover():
     archive_slot = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'quorate__archive'"
     until("the primary retains WAL for the archive", lambda: sql(primary, archive_slot) == ["1"])
     demote = demote_with(PROMOTE.replace("pg1", "pg2"))
+    until("the archive alarm clears", lambda: attempt("n1", f"{demote} --dry-run")[0])
     refused("n1", demote, "the demotion was aborted")
     assert "the WAL archive would have a gap" in run("n1", "hactl history")
     # This takes longer than other shutdowns may.
