@@ -97,6 +97,14 @@ start_nodes() {
   run n1 quickstart#2-write-the-configuration:2
   for host in n1 n2 n3; do run $host quickstart#3-start-the-nodes; done
 }
+# Applies a sed script to the file of each node, and restarts its daemon.
+edit_node_files() {
+  for host in n1 n2 n3; do
+    on $host sed -i "$1" /etc/quorate/hanode.toml
+    quietly on $host systemctl restart quorate
+    healthy
+  done
+}
 # Restarts n3 at another address: change_address OLD NEW
 change_address() {
   quietly on n3 sh -ec "systemctl stop quorate-members quorate
@@ -142,7 +150,7 @@ part_install() {
   rm -r "$WORK/quorate-nodes"
   (umask 077 && echo secret >"$WORK/password")
   for name in disaster-recovery#set-up-a-standby-cluster reference/configuration#initdb-options reference/following#other-sources; do
-    run n1 "$name"
+    run n1 "$name" s/de_DE/C/
     rm -r "$WORK/quorate-nodes"
   done
 }
@@ -252,8 +260,9 @@ part_back_up() {
   run n1 reference/backups#export "s/20261224T020000Z-3f9a/$name/"
   run n1 reference/backups#export:2 '1!d'
   run n1 reference/backups#export:3 "s/2026-12-24 08:00:00+00/$first/"
-  run n1 reference/backups#export:2 '1d; s|start -D /srv/data|& -l /srv/data/log.txt|'
+  run n1 reference/backups#export:2 '2!d; s|start -D /srv/data|& -l /var/log/postgresql/export.log|'
   eventually shows '^3$' as_postgres n1 psql -h /srv/data -Atc 'SELECT sum(id) FROM orders'
+  run n1 reference/backups#export:2 '3!d'
   quietly as_postgres n1 "/usr/lib/postgresql/$major/bin/pg_ctl" stop -D /srv/data
   on n1 rm -r /srv/{restored,data,wal,base.tar}
   run n1 reference/standby-clusters#the-cluster-configuration
@@ -285,8 +294,7 @@ part_secure() {
 part_reference() {
   run n1 reference/hanode#local-tools-and-logs "s/tail -F/tail/; s/-15-/-$major-/; s/sudo -u postgres/runuser -u postgres --/"
   # shellcheck disable=SC2016 # the block's shell expands it
-  run n1 reference/hanode#processes-and-pids 's/target PID/target $(hactl ps | grep -w init | grep -oPm 1 "\\b\\d+" | head -n 1)/; s/COMMAND/ps -e/'
-  printed postgres
+  run n1 reference/hanode#processes-and-pids 's/target PID/target $(hactl ps | grep -oP "^ *\\d+(?= +1 )")/; s/COMMAND/kill -HUP 2/'
   run n1 reference/status#events 's/^hactl.*--follow -o json/timeout 2 & || [ $? = 124 ]/'
   run n1 reference/failover#cache-warming
   run n1 reference/failover#autovacuum-after-a-promotion
@@ -294,8 +302,10 @@ part_reference() {
   shows '^5min$' sql 'SHOW wal_sender_timeout'
   run n1 reference/replication#hot-standby-feedback
   run n1 reference/zones#when-all-other-zones-are-down
-  run n1 reference/zones#prefer-a-zone-for-the-primary
+  edit_node_files '1i zone = "eu-west-1a"'
+  eventually run n1 reference/zones#prefer-a-zone-for-the-primary
   quietly on n1 hactl config set --unset preferred_zone --yes
+  edit_node_files 1d
   run_sql reference/pooling#custom-settings on n1 hactl psql --
   run_sql reference/standby-clusters#streaming-replication-between-data-centers on n1 hactl psql --
 
@@ -350,7 +360,7 @@ part_upgrade() {
   run n1 reference/major-upgrade#set-parameters-of-the-new-version 's/$/ --check/'
   run n1 reference/major-upgrade#replication-slots 's/$/ --check/'
   sql "ALTER DATABASE shop SET quorate.stale_data = 'orders'"
-  run_sql reference/major-upgrade#stored-values-to-recompute as_postgres n1 psql shop
+  run_sql reference/major-upgrade#stored-values-to-recompute as_postgres n1 psql -h /run/postgresql shop
   run n1 upgrade#major-upgrade-of-postgresql
   run n1 upgrade#major-upgrade-of-postgresql:2
   run n1 upgrade#revert-an-upgrade
@@ -384,6 +394,7 @@ part_quorum_loss() {
   quietly on n1 hactl config set write_quorum_min=0 --yes
   power_off n3
   eventually quietly on n1 hactl snapshot save ready.snapshot
+  rm -f "$WORK/quorate.snapshot"
   run n1 reference/quorum-loss#back-up-the-control-plane /--local/d
   quietly on n2 systemctl stop quorate
   quietly on n1 systemctl stop quorate
