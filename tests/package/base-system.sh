@@ -30,7 +30,7 @@ if ! cmp -s "$0" "$base/complete"; then
   {
     bootstrap trixie "$base/debian-13" postgresql-17-pgvector
     # pg_upgrade can reject a security update that is newer than conda-forge's next major version.
-    bootstrap bookworm "$base" postgresql{,-client}-15/bookworm
+    bootstrap bookworm "$base" postgresql{,-client}-{15,common}/bookworm
     mmdebstrap --variant=apt --include=systemd-sysv,dbus,openssh-server,python3-apt,procps,rpm bookworm "$base/host"
     (cd "$base" && "${apt[@]}" download containerd && dpkg-deb -x containerd_*.deb containerd)
   } >&2
