@@ -142,9 +142,11 @@ impl SourceSession {
     }
 
     /// Has a primary archive a segment that it received as a standby. Returns `false` if it lacks the
-    /// segment, or does not archive. A marker keeps a repeated call from archiving it twice.
+    /// segment, or does not archive. A marker keeps a repeated call from archiving it twice. It holds for
+    /// one timeline, like the queue.
     pub async fn queue_for_archiving(&self, segment: &str) -> Result<bool, Error> {
-        if self.read_file(&format!("pg_wal/archive_status/{segment}.queued")).await?.is_some() {
+        let marker = format!("queued{}", self.state().await?.timeline);
+        if self.read_file(&format!("pg_wal/archive_status/{segment}.{marker}")).await?.is_some() {
             return Ok(true);
         }
         let exists = format!(
@@ -154,8 +156,11 @@ impl SourceSession {
         if self.query(&exists).await?.is_empty() {
             return Ok(false);
         }
-        self.set_archive_status(segment, ": >>$s.done && mv $s.done $s.ready && : >$s.queued")
-            .await?;
+        self.set_archive_status(
+            segment,
+            &format!(": >>$s.done && mv $s.done $s.ready && : >$s.{marker}"),
+        )
+        .await?;
         // A checkpoint may have removed it meanwhile.
         let is_queued = !self.query(&exists).await?.is_empty();
         if !is_queued {
@@ -172,11 +177,11 @@ impl SourceSession {
     }
 
     pub async fn remove_queued_marker(&self, segment: &str) -> Result<(), Error> {
-        self.set_archive_status(segment, "rm -f $s.queued").await
+        self.set_archive_status(segment, "rm -f $s.queued*").await
     }
 
     /// Runs a shell script in `archive_status`, with the segment's name in `$s`.
-    async fn set_archive_status(&self, segment: &str, script: &'static str) -> Result<(), Error> {
+    async fn set_archive_status(&self, segment: &str, script: &str) -> Result<(), Error> {
         // The name comes from another server, and goes into a shell command.
         if !segment.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(Error::InvalidColumn("the name of a WAL segment".to_owned()));

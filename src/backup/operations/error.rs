@@ -102,6 +102,8 @@ pub enum Refusal {
         "a repository that shows whether the token was already used is unreachable or not configured"
     )]
     ArbiterUnreachable,
+    #[error("the repository that an earlier attempt chose for the token is unreachable")]
+    ArbiterLost,
     #[error("member {member} is not registered, or has the tag nofailover or delay_ms")]
     NotPromotable { member: String },
     #[error(
@@ -193,6 +195,9 @@ impl Refusal {
             Self::ArbiterUnreachable => {
                 "give this node access to all repositories of the demoted cluster; or make sure that \
                  no other data center is promoted, and replace --token with --accept-data-loss"
+            }
+            Self::ArbiterLost => {
+                "repair it, or start a new timeline with `hactl switchover` or a restart"
             }
             Self::TokenOutdated(_) => "pass the token of the latest `hactl cluster demote`",
             Self::WalIncomplete { .. } | Self::TimelineMissing(_) => {

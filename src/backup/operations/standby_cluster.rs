@@ -713,7 +713,11 @@ async fn prepare_repositories(
         &stored,
     );
     written.await.map_err(failed)?;
-    token::name_arbiter(local, epoch.timeline()).await
+    token::name_arbiter(local, epoch.timeline()).await?;
+    match local.repository.repositories.arbiters(epoch.timeline(), 1).await.map_err(failed)? {
+        Some(_) => Ok(()),
+        None => Err(Refusal::ArbiterLost.into()),
+    }
 }
 
 /// Checks whether the control plane has the cluster. Refuses if it is a standby cluster, which

@@ -103,7 +103,8 @@ async fn replace_foreign(
                 "a server of the source would get no write fence: {}",
                 servers.errors.join("; ")
             ),
-            "start it; or retire it, remove any member with its address, and run `hactl cluster follow`",
+            "start it; or retire it, remove any member with its address, and run `hactl cluster follow`; \
+             if it was the primary, return to the source with `hactl cluster demote` next",
         ));
     }
     if let Manager::Patroni(patroni) = &manager
@@ -222,11 +223,12 @@ async fn demote_foreign(
     };
     // A restart that Patroni has begun ignores the demotion, and its shutdown looks the same.
     if let Some(primary) = primary {
+        primary.stage_write_fence().await?;
         primary.create_standby_signal().await?;
     }
     patroni.demote(&side.own_addresses()?).await?;
     if let Some(primary) = primary {
-        if primary.store_write_fence(true).await.is_ok() {
+        if primary.install_staged_fence().await.is_ok() {
             let standbys = || servers.reached.iter().filter(|server| !server.state.is_primary);
             if fence::set(standbys(), true).await.is_ok() {
                 return Ok(());

@@ -10,10 +10,11 @@ use crate::auth::internal_roles;
 use crate::sql::connection::Error;
 
 /// Replaces a file with standard input. The rename keeps a crash or a full disk from leaving the
-/// server without rules. A symbolic link, and the file's mode, are kept.
+/// server without rules. A symbolic link, and the file's mode, are kept. A backend that is terminated
+/// sends fewer than `$n` bytes.
 const REPLACE_FILE: &str = "set -e; f=$(readlink -f -- \"$f\"); t=$f.quorate$$; \
-    [ ! -e \"$f\" ] || cp -p -- \"$f\" \"$t\"; base64 -d >\"$t\"; sync \"$t\"; mv -f -- \"$t\" \"$f\"; \
-    exec sync \"${f%/*}\"";
+    [ ! -e \"$f\" ] || cp -p -- \"$f\" \"$t\"; base64 -d >\"$t\"; [ $(wc -c <\"$t\") = $n ]; \
+    sync \"$t\"; mv -f -- \"$t\" \"$f\"; exec sync \"${f%/*}\"";
 
 /// Returns the rules for members at `addresses` that log in as `user`. An import omits those of the
 /// internal replication role.
@@ -82,8 +83,8 @@ impl SourceSession {
         path: &str,
         content: &[u8],
     ) -> Result<(), Error> {
-        let content = quorate_types::hex::encode(content);
-        let program = format!("f={}; {REPLACE_FILE}", quorate_types::shell::quote(path));
+        let (bytes, content) = (content.len(), quorate_types::hex::encode(content));
+        let program = format!("f={}; n={bytes}; {REPLACE_FILE}", quorate_types::shell::quote(path));
         let sql = format!(
             "COPY (SELECT replace(encode(decode('{content}', 'hex'), 'base64'), chr(10), '')) \
              TO PROGRAM {}",

@@ -10,6 +10,8 @@ use crate::sql::connection::Error;
 const FENCE: [&str; 2] =
     ["default_transaction_read_only = 'YES'\n", "synchronous_standby_names = 'quorate_fence'\n"];
 
+const STAGED_FILE: &str = "postgresql.auto.conf.fenced";
+
 /// Returns the content of a `postgresql.auto.conf` with or without the write fence.
 pub(crate) fn with_fence(content: &[u8], is_fenced: bool) -> Vec<u8> {
     let lines = content.split_inclusive(|byte| *byte == b'\n');
@@ -27,18 +29,26 @@ pub(crate) fn with_fence(content: &[u8], is_fenced: bool) -> Vec<u8> {
 impl SourceSession {
     /// Sets or removes the write fence, which has no effect until the server is a primary.
     pub async fn set_write_fence(&self, is_fenced: bool) -> Result<(), Error> {
-        self.store_write_fence(is_fenced).await?;
+        let old = self.read_file(AUTO_CONF_FILE).await?.unwrap_or_default();
+        let new = with_fence(&old, is_fenced);
+        if new != old {
+            self.replace_config_file(AUTO_CONF_FILE, &new).await?;
+        }
         // An interrupted call may have changed only the file.
         self.reload().await
     }
 
-    /// Changes the fence for the next start, without disturbing the sessions of a stopping primary.
-    pub async fn store_write_fence(&self, is_fenced: bool) -> Result<(), Error> {
+    /// Prepares [`Self::install_staged_fence`]. This alone has no effect.
+    pub async fn stage_write_fence(&self) -> Result<(), Error> {
         let old = self.read_file(AUTO_CONF_FILE).await?.unwrap_or_default();
-        match with_fence(&old, is_fenced) {
-            new if new == old => Ok(()),
-            new => self.replace_config_file(AUTO_CONF_FILE, &new).await,
-        }
+        self.replace_config_file(STAGED_FILE, &with_fence(&old, true)).await
+    }
+
+    /// Sets the fence for the next start. It races the server's shutdown, so it does not wait for the disk.
+    pub async fn install_staged_fence(&self) -> Result<(), Error> {
+        let script =
+            format!("trap \"\" TERM; mv -f {STAGED_FILE} {AUTO_CONF_FILE} || exit; sync . &");
+        self.query(&format!("COPY (SELECT WHERE false) TO PROGRAM '{script}'")).await.map(drop)
     }
 
     pub async fn has_write_fence(&self) -> Result<bool, Error> {
