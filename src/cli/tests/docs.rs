@@ -353,7 +353,7 @@ node = { name = "n1", roles = ["controller", "agent", "proxy"], listen = "10.0.0
 raft.node_id = 1
 controller = [{ id = 1, name = "n1", address = "10.0.0.1:7400" }]
 cluster = [{ name = "main", bootstrap_members = ["n2", "n1", "n3"] }]
-member = [{ cluster = "main", name = "n1", address = "10.0.0.1:5432", data_dir = "/srv/main" }]
+member = [{ cluster = "main", name = "n1", address = "10.0.0.1:5432", data_dir = "/srv/main", standby_cluster = true }]
 proxy.cluster = [{ name = "main", pool_port = 6434 }]
 backup.repository = [{ address = "/mnt/backup" }]
 "#;
