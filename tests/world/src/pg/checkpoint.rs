@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quorate_types::{BootTime, Lsn, Timeline};
 
-use super::data_dir::DbState;
+use super::data_dir::{DbState, Pages};
 use super::server::{RunningServer, ServerPhase};
 use super::settings::Settings;
 use super::types::{RequestOutcome, Ticket};
@@ -25,6 +25,8 @@ pub(super) struct RunningCheckpoint {
     redo: Lsn,
     until: BootTime,
     record: Option<WalRecord>,
+    /// The pages as of `record`. The WAL of later changes may not be flushed with it.
+    pages: Pages,
     tickets: Vec<Ticket>,
 }
 
@@ -75,7 +77,14 @@ impl RunningServer<'_> {
             }
             None => Vec::new(),
         };
-        checkpointer.running = Some(RunningCheckpoint { kind, redo, until, record: None, tickets });
+        checkpointer.running = Some(RunningCheckpoint {
+            kind,
+            redo,
+            until,
+            record: None,
+            pages: Pages::default(),
+            tickets,
+        });
     }
 
     /// Handles `CHECKPOINT`, which waits for a checkpoint that starts after the request. A spread
@@ -133,6 +142,7 @@ impl RunningServer<'_> {
                 let record = self.append(RecordKind::Checkpoint { redo, shutdown, next_xid });
                 if let Some(running) = &mut self.run.checkpointer.running {
                     running.record = Some(record);
+                    running.pages = self.run.pages.clone();
                     running.redo = redo;
                 }
                 self.request_flush(record.end);
@@ -158,7 +168,7 @@ impl RunningServer<'_> {
             control.state = DbState::ShutDown;
         }
         let keep = self.run.postmaster.conf.wal_keep;
-        self.flush_pages(running.redo, record.end, keep);
+        self.flush_pages(running.pages.clone(), running.redo, record.end, keep);
         self.checkpoint_done(running);
     }
 
@@ -184,15 +194,15 @@ impl RunningServer<'_> {
                 control.redo = last.redo;
                 control.timeline = last.timeline;
                 let keep = self.run.postmaster.conf.wal_keep;
-                self.flush_pages(last.redo, replay, keep);
+                self.flush_pages(self.run.pages.clone(), last.redo, replay, keep);
             }
         }
         self.checkpoint_done(running);
     }
 
     /// Flushes all changed pages and removes WAL that is no longer needed.
-    fn flush_pages(&mut self, redo: Lsn, end: Lsn, keep: u64) {
-        self.dir.pages = self.run.pages.clone();
+    fn flush_pages(&mut self, pages: Pages, redo: Lsn, end: Lsn, keep: u64) {
+        self.dir.pages = pages;
         let mut oldest = redo.min(Lsn(end.0.saturating_sub(keep)));
         for slot in self.dir.slots.values_mut() {
             slot.saved_restart_lsn = slot.restart_lsn;
