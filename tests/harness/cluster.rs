@@ -174,7 +174,12 @@ impl Cluster {
 
     /// Creates the application role and the writers' table.
     pub async fn prepare_database(&self) {
-        let conn = self.superuser(self.primary().await.index).await;
+        // The status names the primary a moment before it enables writes.
+        let conn = until("the primary accepts writes", HEAL_TIMEOUT, || async {
+            let conn = self.superuser(self.primary().await.index).await;
+            (conn.rows("SHOW transaction_read_only").await.ok()? == [["off"]]).then_some(conn)
+        })
+        .await;
         let sql = format!(
             "CREATE ROLE {APP_USER} LOGIN PASSWORD '{APP_VERIFIER}';
              GRANT CREATE ON SCHEMA public TO {APP_USER};
