@@ -447,7 +447,9 @@ def source_failover():
     assert (ROOT / f"pg2{DATA}/pg_wal/archive_status/{last}.ready").exists(), "a failover would leave a gap"
     (archived / last).unlink()
     (primary,) = primaries(members)
-    until("the last segment is archived", lambda: sql(primary, "SELECT pg_reload_conf()") and (archived / last).exists())
+    until(
+        "the last segment is archived", lambda: sql(primary, "SELECT pg_reload_conf()") and (archived / last).exists()
+    )
     (archived / last).unlink()
     run("n1", promote_with(STOP.replace("pg1", "pg2")))
     assert not (archived / last).exists(), "it was archived twice"

@@ -62,6 +62,20 @@ fn recovery_stops_at_last_complete_record() {
 }
 
 #[test]
+fn a_checkpoint_writes_no_page_before_its_wal() {
+    let (mut harness, second) = (async_cluster(&[]), Duration::from_secs(1));
+    harness.set_disk("a", DiskFaults { extra_flush_time: 2 * second, ..DiskFaults::default() });
+    harness.checkpoint("a");
+    harness.advance(second);
+    assert_eq!(harness.put("a", 1), None);
+    harness.advance(2 * second);
+    harness.crash("a", SurvivingTail::NONE);
+    harness.set_disk("a", DiskFaults::default());
+    harness.start("a", false).unwrap();
+    assert!(harness.rows("a").unwrap().is_empty());
+}
+
+#[test]
 fn disk_that_ignores_fsync_loses_acknowledged_commits() {
     let mut harness = async_cluster(&[]);
     assert_eq!(harness.put("a", 1), ACKED);
