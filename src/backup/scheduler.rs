@@ -71,7 +71,7 @@ pub type TestRestoreFn = Arc<
     dyn Fn(BackupMember, OpenRepository) -> BoxFuture<'static, Result<(), String>> + Send + Sync,
 >;
 
-/// What a member has learned of a promotion in another data center.
+/// A promotion in another data center, as recorded in the repositories.
 #[derive(Debug)]
 pub struct RemotePromotion {
     pub control_plane: String,
