@@ -20,6 +20,8 @@ struct Link {
     swallowed: watch::Sender<Option<usize>>,
     /// Whether new connections get a response.
     accepts: watch::Sender<bool>,
+    /// Notified when a new connection has to wait for that.
+    delayed: std::sync::Arc<tokio::sync::Notify>,
 }
 
 impl Link {
@@ -31,10 +33,14 @@ impl Link {
             endpoint: ServerEndpoint { address, ..server.endpoint() },
             swallowed: swallowed.clone(),
             accepts: watch::Sender::new(true),
+            delayed: Default::default(),
         };
-        let mut accepts = link.accepts.subscribe();
+        let (mut accepts, delayed) = (link.accepts.subscribe(), link.delayed.clone());
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
+                if !*accepts.borrow() {
+                    delayed.notify_one();
+                }
                 let _ = accepts.wait_for(|accepts| *accepts).await;
                 tokio::spawn(Link::forward(client, port, swallowed.clone()));
             }

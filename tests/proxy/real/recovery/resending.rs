@@ -387,3 +387,31 @@ async fn readers_survive_the_loss_and_the_promotion_of_their_standby() {
     assert_eq!(reader.replies().await, "TDC<I>");
     assert_eq!(open.run(on_standby).await, "TC<I>");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reader_survives_a_failover_that_it_sees_before_its_termination() {
+    for is_promoted in [true, false] {
+        let failover = Failover::start(false, "").await;
+        let (proxy, link) = (&failover.proxy, Link::to(&failover.new).await);
+        let standbys = vec![standby_route(link.endpoint.clone())];
+        let routes = ClusterRoutes { standbys, ..routes_with_primary(1, &failover.link.endpoint) };
+        proxy.set_routes(routes.clone());
+        let mut reader = RawClient::after(proxy.ro, "Q SELECT 1").await;
+        let admin = failover.new.superuser().await;
+        // The session checks a standby that has left the routes, and reads nothing meanwhile.
+        link.accepts.send_replace(false);
+        proxy.set_routes(routes_with_primary(1, &failover.link.endpoint));
+        link.delayed.notified().await;
+        let sql = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'";
+        admin.batch_execute(sql).await.expect(sql);
+        until_backends(&admin, 0, "usename = 'app'").await;
+        if is_promoted {
+            failover.promote().await;
+            proxy.set_routes(routes_with_primary(2, &link.endpoint));
+        } else {
+            proxy.set_routes(ClusterRoutes { epoch: 2, ..routes });
+        }
+        link.accepts.send_replace(true);
+        assert_eq!(reader.run("Q SELECT 1").await, "TDC<I>", "promoted: {is_promoted}");
+    }
+}
