@@ -41,7 +41,7 @@ pub(crate) use evidence::SharedChecks;
 pub(crate) use listeners::{
     DeliveryMark, ListenerEpochs, ListenerHold, ListenerState, NOTIFICATION_GAP,
 };
-pub(crate) use lost_server::LostServer;
+pub(crate) use lost_server::{LostServer, survives_promotion};
 pub(crate) use request::{REQUEST_BYTES_MAX, RequestEffect, RequestLog, StatementTexts};
 
 /// The result of recovering an interrupted request.

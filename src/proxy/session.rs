@@ -36,7 +36,7 @@ use crate::frontend::tls_passthrough::TlsTunnel;
 use crate::message_stream::MessageStream;
 use crate::pool::{self, Pools, ScanRegistry, UnpooledSlot};
 use crate::reasons::UnpooledReason;
-use crate::recovery::{CommitProbe, ListenerState, LostServer};
+use crate::recovery::{CommitProbe, ListenerState, LostServer, survives_promotion};
 use crate::routing::cluster::{ClusterHandle, LoadGuard, ReadTarget, RouteSnapshot};
 use crate::routing::routes::ServerEndpoint;
 use crate::session::commit_guard::CommitGuard;
@@ -679,6 +679,7 @@ async fn follow_routes(
     };
     if session.backend.epoch.is_none()
         && let Some(epoch) = snapshot.cluster.primary_epoch_at(&session.backend.address)
+        && Box::pin(survives_promotion(&session.relay.server)).await
     {
         // The standby was promoted, so the session now belongs to that epoch.
         if port.cluster.settings.primary_reads == PrimaryReads::Never {

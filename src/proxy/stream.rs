@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use futures_util::FutureExt as _;
 use tokio::io::{AsyncBufRead as _, AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
@@ -159,6 +160,16 @@ impl Stream {
             Self::Tls(tls) => tls.stream.get_ref().0,
         };
         Ok((socket.local_addr()?, socket.peer_addr()?))
+    }
+
+    /// Checks whether the peer has closed the connection, even if its last data is unread.
+    pub(crate) fn is_closed_by_peer(&self) -> bool {
+        let ready = match self {
+            Self::Plain(socket) => socket.ready(Interest::READABLE).now_or_never(),
+            Self::Unix(socket) => socket.ready(Interest::READABLE).now_or_never(),
+            Self::Tls(tls) => tls.stream.get_ref().0.ready(Interest::READABLE).now_or_never(),
+        };
+        matches!(ready, Some(Ok(ready)) if ready.is_read_closed())
     }
 
     /// Re-registers the socket with this thread's runtime, which avoids cross-thread wakeups.

@@ -28,7 +28,7 @@ use super::routing::Route;
 use super::server::PooledServer;
 use super::session_state::Mobility;
 use crate::auth::login::LoginFailure;
-use crate::recovery::{LossCause, LostTransaction, REQUEST_BYTES_MAX};
+use crate::recovery::{LossCause, LostTransaction, REQUEST_BYTES_MAX, survives_promotion};
 use crate::routing::cluster::LoadGuard;
 use crate::session::ProxyPort;
 use crate::session::buffer::WriteBuffer;
@@ -348,6 +348,7 @@ impl<'a> Attachment<'a> {
         if self.server.epoch.is_none()
             && self.server.generation == routes.generation
             && let Some(epoch) = routes.cluster.primary_epoch_at(&self.server.slot.pool.address)
+            && !self.server.wire.stream.is_closed_by_peer()
         {
             // The standby has been promoted. Statements there may now write, and the attachment
             // ends with this epoch.
@@ -475,6 +476,18 @@ impl<'a> Attachment<'a> {
             let canceled = self.cancel().await;
             control.cancelled();
             canceled?;
+        }
+        if self.server.epoch.is_none()
+            && self
+                .port
+                .cluster
+                .snapshot()
+                .cluster
+                .primary_epoch_at(&self.server.slot.pool.address)
+                .is_some()
+            && !Box::pin(survives_promotion(&self.server.wire.stream)).await
+        {
+            return Ok(());
         }
         self.refresh_routing();
         // Completed replies reach the client first. The epoch is checked again at the end of that

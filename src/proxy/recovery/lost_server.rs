@@ -11,11 +11,26 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::frontend::startup::StartupMessage;
 use crate::routing::cluster::RouteSnapshot;
 use crate::session::ProxyPort;
+use crate::stream::Stream;
 
 /// How long to wait for a routing change that explains the loss of a connection.
 const ROUTE_CHANGE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Time within which a running server responds to a login.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time within which a connection closes after its backend was terminated.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Checks whether a connection to a standby has outlasted its promotion. The agent terminates such
+/// connections first, but a session may see the new routes before it reads that.
+pub(crate) async fn survives_promotion(server: &Stream) -> bool {
+    let closed = async {
+        while !server.is_closed_by_peer() {
+            sleep(CLOSE_POLL_INTERVAL).await;
+        }
+    };
+    timeout(CLOSE_TIMEOUT, closed).await.is_err()
+}
 
 /// The server that a session has lost, or may be about to.
 #[derive(Debug)]
@@ -36,7 +51,9 @@ impl LostServer {
             || match self.epoch {
                 Some(epoch) => cluster.has_epoch_ended(epoch),
                 None => {
+                    // A failover also ends the queries that delay the other standbys' replay.
                     cluster.ended
+                        || routes.epoch_seen.is_some_and(|at| at.elapsed() < ROUTE_CHANGE_TIMEOUT)
                         || cluster
                             .primary
                             .as_ref()

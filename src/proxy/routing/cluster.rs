@@ -62,6 +62,8 @@ pub(crate) struct RouteSnapshot {
     /// Number of times that an upgrade or its reversal has replaced the cluster's data. A server
     /// connection from an earlier generation must not be used.
     pub(crate) generation: u64,
+    /// When the epoch replaced an earlier one in this proxy's routes.
+    pub(crate) epoch_seen: Option<Instant>,
 }
 
 impl RouteSnapshot {
@@ -313,7 +315,10 @@ impl ClusterHandle {
         if has_lost_standby {
             self.checks.forget();
         }
-        let snapshot = RouteSnapshot { cluster, gate, awaits_listeners, upgrade_hold, generation };
+        let is_next_epoch = (1..cluster.epoch).contains(&before.cluster.epoch);
+        let epoch_seen = is_next_epoch.then(Instant::now).or(before.epoch_seen);
+        let snapshot =
+            RouteSnapshot { cluster, gate, awaits_listeners, upgrade_hold, generation, epoch_seen };
         self.snapshot.send_replace(Arc::new(snapshot));
         must_wake
             || upgrade_changed

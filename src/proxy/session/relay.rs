@@ -192,7 +192,7 @@ struct Withheld {
 /// An established session between a client and a server.
 pub(crate) struct Relay {
     client: Stream,
-    server: Stream,
+    pub(super) server: Stream,
     to_server: Direction,
     to_client: Direction,
     /// Protocol and transaction state.
