@@ -1,7 +1,8 @@
 //! Compares a standby's collation libraries with its primary's. It gets no reads until they match.
 //!
 //! Libraries change only with a restart, so identical ones are compared once per server and epoch.
-//! Others are acceptable as long as no database uses them, which is checked periodically.
+//! Within one cluster, others are acceptable while no database uses them, which is checked
+//! periodically.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -182,15 +183,14 @@ fn record<D: Database, C: Clock>(
             (Ok(Comparison { mismatch: found @ Some(_), .. }), _) => {
                 (CollationVerdict::Mismatch, found)
             }
-            // A database could use that library at any moment, and the source can serve the reads.
+            // A database could use that library at any moment.
             (Ok(found), _)
                 if found.has_other_library
-                    && servers.has_source
-                    && !servers.replays_repositories =>
+                    && (servers.has_source || servers.replays_repositories) =>
             {
                 (
                     CollationVerdict::Unknown,
-                    Some("an unused collation library differs from the source's".to_owned()),
+                    Some("an unused collation library differs from the primary's".to_owned()),
                 )
             }
             (Ok(_), _) => (CollationVerdict::Equal, None),

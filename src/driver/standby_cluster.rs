@@ -249,6 +249,8 @@ impl PgDatabase {
         };
         if is_reduced {
             self.check_replay_port().await?;
+        } else if self.state.lock_unpoisoned().replay_fallback.has_other_collations == Some(true) {
+            return Ok(Some("closing the port because of a collation version mismatch".to_owned()));
         }
         if self.state.lock_unpoisoned().replay_fallback.take_retry(plan) {
             return Ok(Some("trying to serve reads with the cluster's parameters".to_owned()));

@@ -7,6 +7,7 @@ use quorate_domain::spec::CollationVersions;
 use quorate_host::atomic_file;
 use quorate_postgres::sql::collations;
 use quorate_postgres::sql::session::SqlSession;
+use quorate_types::lock::MutexExt as _;
 
 use crate::error::{self, Result};
 use crate::{PgDatabase, blocking};
@@ -68,6 +69,11 @@ impl PgDatabase {
         primary: &CollationVersions,
     ) -> Result<Option<String>> {
         let mut session = SqlSession::new(self.target(), STATEMENT_TIMEOUT);
-        collations::standby_mismatch(&mut session, own, primary).await.map_err(error::sql)
+        let found =
+            collations::standby_mismatch(&mut session, own, primary).await.map_err(error::sql)?;
+        // The catalogs alone do not show which of the two hosts has changed.
+        let is_certain = found.is_some() && !primary.is_empty() && primary != own;
+        self.state.lock_unpoisoned().replay_fallback.has_other_collations = Some(is_certain);
+        Ok(found)
     }
 }

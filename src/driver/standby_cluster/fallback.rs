@@ -1,5 +1,5 @@
 //! Keeps a member replaying, without clients, if PostgreSQL does not start with the primary cluster's
-//! parameters or on its port.
+//! parameters or on its port, or would return wrong results.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -41,6 +41,8 @@ pub(crate) struct SettingsFallback {
     /// Why PostgreSQL did not start with the cluster's parameters.
     pub(super) start_error: Option<String>,
     pub(super) port_error: Option<String>,
+    /// Whether a collation in use differs from the primary's; `None` before the first comparison.
+    pub(crate) has_other_collations: Option<bool>,
 }
 
 impl SettingsFallback {
@@ -71,7 +73,7 @@ impl SettingsFallback {
     }
 
     fn may_listen(&self, plan: &ReplayPlan) -> bool {
-        plan.has_rules && self.port_error.is_none()
+        plan.has_rules && self.port_error.is_none() && self.has_other_collations != Some(true)
     }
 
     /// Checks whether the running server should restart without its overrides, and if so drops them.
@@ -83,6 +85,6 @@ impl SettingsFallback {
         if self.parameters != plan.spec.parameters || self.retry_at <= Some(Instant::now()) {
             self.steps = 0;
         }
-        self.steps == 0 && self.may_listen(plan)
+        self.steps == 0 && self.may_listen(plan) && self.has_other_collations.is_some()
     }
 }

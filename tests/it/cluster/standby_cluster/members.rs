@@ -90,6 +90,12 @@ async fn other_collations_stop_reads_and_a_planned_promotion() {
             && member["alarms"].to_string().contains("collation version mismatch: the library")
     })
     .await;
+    poll_until("the member refuses direct connections", HEAL_TIMEOUT, || {
+        let options = std::fs::read_to_string(node.data_dir().join("postmaster.opts")).ok()?;
+        let is_restarted = options.contains("\"listen_addresses=\"");
+        std::net::TcpStream::connect((node.host.as_str(), port)).err().filter(|_| is_restarted)
+    })
+    .await;
 
     let config = first.nodes[0].config();
     let text = std::fs::read_to_string(&config).expect("read the configuration file");
