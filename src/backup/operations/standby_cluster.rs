@@ -535,7 +535,7 @@ async fn take_ownership(
         local
             .repository
             .repositories
-            .take_ownership(local.owner(control_plane), newest.0)
+            .promote_owner(local.owner(control_plane), newest.0)
             .await
             .map_err(failed)?;
         sleep(OWNERSHIP_SETTLE_DELAY).await;

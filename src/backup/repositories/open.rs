@@ -213,6 +213,7 @@ impl RepositoryWatch {
         let repository = OpenRepository { cipher: keys.cipher(), repositories, keys };
         let watch = Self { member: member.clone(), repository, state: Mutex::new(state) };
         watch.refresh_secrets().await?;
+        watch.verify_other_versions().await?;
         for upgrade in upgrades.involving(system).cloned().collect::<Vec<_>>() {
             upgrade.store(&watch.repository).await?;
         }
@@ -257,7 +258,14 @@ impl RepositoryWatch {
     /// # Errors
     /// As for [`RepositoryWatch::poll`].
     pub async fn refresh(&self) -> Result<(), Error> {
-        self.repository.repositories.recheck(true).await.map(drop)
+        self.repository.repositories.recheck(true).await?;
+        self.verify_other_versions().await
+    }
+
+    async fn verify_other_versions(&self) -> Result<(), Error> {
+        let upgrades = self.member.known_upgrades().await?;
+        let known = self.state().current.other_systems.clone();
+        Box::pin(self.repository.verify_other_versions(&upgrades, &known)).await
     }
 
     fn take_new_key(&self) -> bool {

@@ -9,6 +9,7 @@
 
 mod admission;
 mod key_sync;
+mod other_versions;
 pub(crate) mod succession;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,6 +30,8 @@ use crate::{Error, Keys};
 
 /// The name of the identity object in each repository.
 pub(super) const ID_OBJECT: &str = "id";
+/// The name under which [`IdObject::promotion`] is signed.
+const PROMOTION: &str = "id/promotion";
 /// Number of timeline IDs reserved for the previous owner, which may keep creating timelines until
 /// it learns of the change.
 const RESERVED_TIMELINES: u32 = 8;
@@ -60,6 +63,18 @@ struct IdObject {
     accepted: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     signature: Option<String>,
+    /// A second signature of the ownership, if the promotion of a standby cluster has caused it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    promotion: Option<String>,
+}
+
+/// Why the repositories get another owner.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OwnerChange {
+    /// The previous owner must stop, whichever major version it runs by now.
+    Promotion,
+    /// A restored copy of an old major version may run beside the upgraded cluster.
+    Other,
 }
 
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "as serde calls it")]
@@ -83,6 +98,7 @@ impl IdObject {
             turn: change_number,
             accepted: 0,
             signature: None,
+            promotion: None,
         })
     }
 
@@ -272,7 +288,17 @@ impl Repositories {
     /// # Errors
     /// Too few repositories accept the change.
     pub async fn take_ownership(&self, owner: RepositoryOwner, newest: u32) -> Result<Self, Error> {
-        self.change_owner(owner, self.free_timeline(newest).await?.into()).await
+        self.change_owner(owner, self.free_timeline(newest).await?.into(), OwnerChange::Other).await
+    }
+
+    /// Like [`Self::take_ownership`], for a standby cluster that is being promoted.
+    pub(crate) async fn promote_owner(
+        &self,
+        owner: RepositoryOwner,
+        newest: u32,
+    ) -> Result<Self, Error> {
+        let first = self.free_timeline(newest).await?;
+        self.change_owner(owner, first.into(), OwnerChange::Promotion).await
     }
 
     /// Transfers ownership to the cluster that a switchover has promoted to timeline `first`. The
@@ -282,7 +308,7 @@ impl Repositories {
         owner: RepositoryOwner,
         first: u32,
     ) -> Result<(), Error> {
-        self.change_owner(owner, first.into()).await.map(drop)
+        self.change_owner(owner, first.into(), OwnerChange::Other).await.map(drop)
     }
 
     /// Returns the first timeline ID after `newest` that is not reserved for the control plane that
@@ -300,9 +326,8 @@ impl Repositories {
     /// Too few repositories accept the change.
     pub async fn release_ownership(&self, owner: RepositoryOwner) -> Result<(), Error> {
         let change_number = self.last_change().await? + 1;
-        self.change_owner(RepositoryOwner { control_plane: String::new(), ..owner }, change_number)
-            .await
-            .map(drop)
+        let nobody = RepositoryOwner { control_plane: String::new(), ..owner };
+        self.change_owner(nobody, change_number, OwnerChange::Other).await.map(drop)
     }
 
     /// Returns the first timeline ID that the repositories' current owner (the control plane that
@@ -324,13 +349,16 @@ impl Repositories {
         &self,
         owner: RepositoryOwner,
         change_number: u64,
+        change: OwnerChange,
     ) -> Result<Self, Error> {
         let name = &self.full_name(ID_OBJECT);
         let (mut taken, mut failed) = (0, None);
         for repository in self.repositories.iter() {
             let take = async {
                 let Some(id) = self.read_id(repository).await? else { return Ok(()) };
-                let id = IdObject { owner: owner.clone(), turn: change_number, ..id };
+                let mut id = IdObject { owner: owner.clone(), turn: change_number, ..id };
+                let signer = self.keys().filter(|_| change == OwnerChange::Promotion);
+                id.promotion = signer.map(|keys| keys.sign(PROMOTION, &id.ownership()));
                 repository.replace(name, &id.to_bytes(self.keys())).await
             };
             match take.await {
@@ -390,6 +418,14 @@ impl Repositories {
     }
 
     async fn read_ids(&self) -> Result<Vec<IdObject>, Error> {
+        match self.read_reachable_ids().await {
+            (ids, Some(error)) if ids.is_empty() => Err(error),
+            (ids, _) => Ok(ids.into_iter().flatten().collect()),
+        }
+    }
+
+    /// Returns the response of each reachable repository, and the first failure.
+    async fn read_reachable_ids(&self) -> (Vec<Option<IdObject>>, Option<Error>) {
         let responses = self
             .fan_out(
                 1,
@@ -405,10 +441,7 @@ impl Repositories {
                 }
             }
         }
-        match failed {
-            Some(error) if ids.is_empty() => Err(error),
-            _ => Ok(ids.into_iter().flatten().collect()),
-        }
+        (ids, failed)
     }
 
     /// Reads one repository's `id` object; `None` if it has none and none is expected.

@@ -256,9 +256,7 @@ async fn old_backups_that_another_cluster_continues_are_a_separate_history() {
     assert_eq!(new.upgrades().await.unwrap(), UpgradeChain::single("8"));
 
     // An upgrade must not hide that a standby cluster was promoted.
-    let (cluster, system) = ("main".to_owned(), "8".to_owned());
-    let south = RepositoryOwner { cluster, system, control_plane: "south".to_owned() };
-    new.repositories.take_ownership(south, 4).await.unwrap();
+    new.repositories.take_ownership(owner("south", "8"), 4).await.unwrap();
     KnownUpgrades::update(&b, "9", Some(upgrade("8", "9", 4, 2))).unwrap();
     assert!(
         matches!(fixture.try_open(&b, "9").await.map(drop), Err(Error::Deposed { system, .. }) if system == "8")
@@ -269,6 +267,76 @@ async fn old_backups_that_another_cluster_continues_are_a_separate_history() {
     assert!(
         matches!(fixture.try_open(&a, "7").await.map(drop), Err(Error::Deposed { system, .. }) if system == "8")
     );
+}
+
+fn owner(control_plane: &str, system: &str) -> RepositoryOwner {
+    let [cluster, system, control_plane] = ["main", system, control_plane].map(str::to_owned);
+    RepositoryOwner { cluster, system, control_plane }
+}
+
+impl Fixture {
+    /// Opens one repository, as a data center does that cannot reach the other.
+    async fn open_alone(&self, repository: &str, system: &str) -> Repositories {
+        let repositories = self.repositories(&[repository]).with_prefix(&format!("main/{system}"));
+        OpenRepository::read(&repositories, None, &["secret".to_owned()])
+            .await
+            .unwrap()
+            .repositories
+    }
+}
+
+#[tokio::test]
+async fn a_promotion_deposes_a_cluster_that_has_left_its_version() {
+    let first = upgrade("7", "8", 2, 1);
+    for (steps, promoted, current) in [
+        (vec![first.clone()], "7", "8"),
+        (vec![upgrade("7", "8", 40, 1)], "7", "8"),
+        (vec![first.clone(), upgrade("8", "9", 4, 2)], "7", "9"),
+        (vec![first.clone(), reverted(&first)], "8", "7"),
+    ] {
+        let fixture = Fixture::new();
+        let a = fixture.member("a");
+        fixture.open(&a, "7").await;
+        for step in &steps {
+            fixture.follow(&a, step).await;
+        }
+        let watch = fixture.try_open(&a, current).await.unwrap();
+        let south = fixture.open_alone("r1", promoted).await;
+        south.take_ownership(owner("copy", promoted), 2).await.unwrap();
+        watch.refresh().await.expect("a restored copy deposes nobody");
+        south.promote_owner(owner("south", promoted), 2).await.unwrap();
+        for result in [watch.refresh().await, fixture.try_open(&a, current).await.map(drop)] {
+            let is_deposed =
+                matches!(&result, Err(Error::Deposed { leader, .. }) if leader == "south");
+            assert!(is_deposed, "{steps:?}: {result:?}");
+        }
+        if promoted == "7" {
+            assert_eq!(replacing_system(&south).await.unwrap(), None);
+        }
+
+        // The operator decides for this side after all.
+        let north = fixture.open_alone("r0", current).await;
+        north.take_ownership(owner("north", current), 2).await.unwrap();
+        fixture.try_open(&a, current).await.unwrap().refresh().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_repository_that_has_missed_a_failback_deposes_nobody() {
+    let (fixture, first) = (Fixture::new(), upgrade("7", "8", 30, 1));
+    let (a, late) = (fixture.member("a"), fixture.member("late"));
+    let old = fixture.open(&a, "7").await.repositories;
+    old.promote_owner(owner("south", "7"), 2).await.unwrap();
+    let stale = fs::read(fixture.path("r1/main/7/id")).unwrap();
+    old.promote_owner(owner("north", "7"), 10).await.unwrap();
+    fixture.open(&a, "7").await;
+    fixture.follow(&a, &first).await;
+    fs::write(fixture.path("r1/main/7/id"), stale).unwrap();
+    fs::remove_file(fixture.path("r0/main/7/id")).unwrap();
+    for member in [a, late] {
+        KnownUpgrades::update(&member, "8", Some(first.clone())).unwrap();
+        fixture.try_open(&member, "8").await.unwrap().refresh().await.unwrap();
+    }
 }
 
 #[tokio::test]
