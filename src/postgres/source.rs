@@ -187,7 +187,13 @@ impl SourceSession {
             return Err(Error::InvalidColumn("the name of a WAL segment".to_owned()));
         }
         let command = format!("cd pg_wal/archive_status && s={segment} && {script} && exec sync .");
-        self.query(&format!("COPY (SELECT WHERE false) TO PROGRAM '{command}'")).await.map(drop)
+        self.run_script(&command).await
+    }
+
+    /// Runs a shell script in the server's data directory.
+    async fn run_script(&self, script: &str) -> Result<(), Error> {
+        let sql = format!("COPY (SELECT WHERE false) TO PROGRAM {}", quote::literal(script));
+        self.query(&sql).await.map(drop)
     }
 
     /// Drops a physical replication slot, if it exists and is not in use.

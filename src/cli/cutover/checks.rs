@@ -163,7 +163,7 @@ async fn compare_members(
 ) -> Result<BTreeMap<String, Vec<String>>, Failure> {
     let mut problems = BTreeMap::new();
     // Members have nothing to stream from a demoted source.
-    let is_demoted = !side.source().servers.iter().any(|server| server.is_primary);
+    let is_demoted = !side.has_writable_source();
     for member in side.own_members().filter(|member| member.streaming || is_demoted) {
         let own = match local.connect(&member.address).await {
             Err(_) if !member.streaming => continue,

@@ -55,7 +55,7 @@ pub(crate) async fn run(mut context: CommandContext, args: &DemoteArgs) -> Resul
         return print_result(context.format, &side, "would be demoted");
     }
     let follows =
-        |side: &CutoverSide| side.stage() == SourceStage::Following && has_writable_source(side);
+        |side: &CutoverSide| side.stage() == SourceStage::Following && side.has_writable_source();
     side.wait_for("the source's primary", follows).await.map_err(with_resume_hint)?;
     if kind != SourceKind::Quorate {
         fence::unfence_source(&side, &local).await?;
@@ -69,10 +69,6 @@ pub(crate) async fn run(mut context: CommandContext, args: &DemoteArgs) -> Resul
 
 fn with_resume_hint(failure: Failure) -> Failure {
     Failure::refused(failure.summary(), RESUME_HINT)
-}
-
-fn has_writable_source(side: &CutoverSide) -> bool {
-    side.source().servers.iter().any(|server| server.is_primary)
 }
 
 async fn return_to_foreign(
@@ -166,7 +162,7 @@ async fn await_candidates(
         let servers = Servers::connect(local, side, &candidates).await?;
         // A server that restarts meanwhile fails this, and is waited for below.
         let mut obstacle = manager.admit(side, &servers).await.err().map(|e| e.summary());
-        let mut is_promoted = servers.primary().is_some() || has_writable_source(side);
+        let mut is_promoted = servers.primary().is_some() || side.has_writable_source();
         if let Manager::Patroni(patroni) = manager {
             patroni.refresh().await?;
             candidates

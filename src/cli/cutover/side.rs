@@ -68,6 +68,10 @@ impl CutoverSide {
         self.status.source.clone().unwrap_or_default()
     }
 
+    pub fn has_writable_source(&self) -> bool {
+        self.source().servers.iter().any(|server| server.is_primary)
+    }
+
     pub fn config(&self) -> v1::SourceConfig {
         self.source().config.unwrap_or_default()
     }

@@ -48,7 +48,7 @@ impl SourceSession {
     pub async fn install_staged_fence(&self) -> Result<(), Error> {
         let script =
             format!("trap \"\" TERM; mv -f {STAGED_FILE} {AUTO_CONF_FILE} || exit; sync . &");
-        self.query(&format!("COPY (SELECT WHERE false) TO PROGRAM '{script}'")).await.map(drop)
+        self.run_script(&script).await
     }
 
     pub async fn has_write_fence(&self) -> Result<bool, Error> {
@@ -58,8 +58,7 @@ impl SourceSession {
 
     /// Makes a running primary come back from its next shutdown as a standby.
     pub async fn create_standby_signal(&self) -> Result<(), Error> {
-        let sql = "COPY (SELECT WHERE false) TO PROGRAM ': >standby.signal && exec sync .'";
-        self.query(sql).await.map(drop)
+        self.run_script(": >standby.signal && exec sync .").await
     }
 }
 
