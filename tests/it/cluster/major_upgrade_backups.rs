@@ -430,7 +430,9 @@ mod major_upgrade {
         others.iter().for_each(|node| node.install_postgres(to));
         wait_for_status("the standby cluster replays the new version", &|cluster| {
             let is_new = others.iter().all(|node| node.data_major() == Some(to));
-            is_new && is_replaying(cluster) && !cluster["members"][0].to_string().contains(&hint)
+            is_new
+                && is_replaying(cluster)
+                && (0..others.len()).all(|at| !cluster["members"][at].to_string().contains(&hint))
         })
         .await;
         for node in &second.nodes {

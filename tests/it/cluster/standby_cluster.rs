@@ -1,6 +1,7 @@
 //! Standby clusters: the cluster moves to another data center and back without losing a commit.
 //! Neither data center can see the other's files, and their members have different names and paths.
 
+mod major_upgrade;
 mod members;
 
 use std::collections::BTreeSet;

@@ -74,7 +74,8 @@ async fn a_member_shares_its_host_and_obeys_operations() {
 #[tokio::test(flavor = "multi_thread")]
 async fn other_collations_stop_reads_and_a_planned_promotion() {
     let dir = restored::repository_dir();
-    let base = Options { nodes: 1, ..options("one", String::new()) };
+    let mut base = Options { nodes: 1, ..options("one", String::new()) };
+    base.cluster.push("initdb.locale = 'C'".to_owned());
     let (first, second) = prepare_pair(dir.path(), base, None).await;
     let (node, port) = (&second.nodes[0], second.nodes[0].sql().port);
     node.start();
@@ -84,7 +85,12 @@ async fn other_collations_stop_reads_and_a_planned_promotion() {
     .await;
 
     on_primary(&first, OTHER_LIBRARIES).await;
-    on_primary(&first, "CREATE TABLE names (name text PRIMARY KEY)").await;
+    wait_for_first_member(&second, "even an unused library stops reads", |member| {
+        member["following"]["serves_reads"] == false
+            && member["problems"].to_string().contains("an unused collation library differs")
+    })
+    .await;
+    on_primary(&first, r#"CREATE TABLE names (name text COLLATE "sv-x-icu" PRIMARY KEY)"#).await;
     wait_for_first_member(&second, "the member gets no reads", |member| {
         member["following"]["serves_reads"] == false
             && member["alarms"].to_string().contains("collation version mismatch: the library")
@@ -100,11 +106,16 @@ async fn other_collations_stop_reads_and_a_planned_promotion() {
     let config = first.nodes[0].config();
     let text = std::fs::read_to_string(&config).expect("read the configuration file");
     std::fs::write(config, text.replace("[backup]", "follow = true\n[backup]")).expect("write it");
-    let refused = promote(&second, &["--token", &demote(&first).await]).await;
+    let token = demote(&first).await;
+    let refused = promote(&second, &["--token", &token]).await;
     assert!(refused.code == 1 && refused.stderr.contains("version mismatch"), "{refused:?}");
     let forced = promote(&second, &["--accept-data-loss"]).await;
     assert!(forced.code == 0 && forced.stderr.contains("on the primary; indexes"), "{forced:?}");
     wait_for_result(node, port, "SELECT to_regclass('names')", "names").await;
+
+    eprintln!("-- the forced promotion has voided the unused token");
+    let refused = promote(&first, &["--token", &token]).await;
+    assert!(refused.code == 1 && refused.stderr.contains("token"), "{refused:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
