@@ -10,7 +10,7 @@ pub(crate) mod shared_packs;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_pb::v1;
 use quorate_postgres::data_dir::adopt::end_of_checkpoint;
@@ -25,6 +25,7 @@ use crate::{Cipher, Error, Repositories, RepositoryOwner, wal};
 pub(crate) const FOLDER: &str = "upgrade";
 const COMMITTED: &str = "committed";
 const REVERTED: &str = "reverted";
+const REINSTATED: &str = "reinstated";
 const RECORD_BYTES_MAX: usize = 1 << 20;
 
 /// A committed major version upgrade.
@@ -136,6 +137,19 @@ impl UpgradeRecord {
         new.refuse_deposed(owner).await
     }
 
+    /// Records that another data center continues the new version in spite of the reversal.
+    pub(crate) async fn reinstate(&self, repository: &OpenRepository) -> Result<(), Error> {
+        let record = Self { reverted: false, ..self.clone() };
+        let text = serde_json::to_vec(&record).expect("a record has only strings and numbers");
+        let name = format!("{}/{REINSTATED}", self.folder());
+        for system in [&self.old_system, &self.new_system] {
+            let side = repository.for_system(system);
+            side.repositories.share_keys().await?;
+            create(&side, &name, &text).await?;
+        }
+        Ok(())
+    }
+
     /// Stores the record under both prefixes, unless they have it. `repository` is one of them.
     pub(crate) async fn store(&self, repository: &OpenRepository) -> Result<(), Error> {
         let (own, name) = (repository.skip_unreachable(), self.name());
@@ -178,7 +192,8 @@ pub(crate) async fn record_names(
         let (systems, kind) = name.strip_prefix(FOLDER)?.strip_prefix('/')?.split_once('/')?;
         let (old, new) = systems.split_once('-')?;
         let is_valid = [old, new].iter().all(|system| system.parse::<u64>().is_ok());
-        (is_valid && [COMMITTED, REVERTED].contains(&kind)).then(|| [old, new].map(str::to_owned))
+        let is_record = is_valid && [COMMITTED, REVERTED, REINSTATED].contains(&kind);
+        is_record.then(|| [old, new].map(str::to_owned))
     };
     let names = repositories.list(FOLDER, "").await?.into_iter().map(|object| object.name);
     Ok(names.filter_map(|name| systems(&name).map(|systems| (name, systems))).collect())
@@ -190,7 +205,14 @@ pub(crate) async fn replacing_system(repositories: &Repositories) -> Result<Opti
     let (names, system) = (record_names(repositories).await?, repositories.system());
     for [old, new] in names.values() {
         let is_reverted = names.contains_key(&format!("{FOLDER}/{old}-{new}/{REVERTED}"));
-        if is_reverted && new == system {
+        if names.contains_key(&format!("{FOLDER}/{old}-{new}/{REINSTATED}")) {
+            let last_old = last_timeline(repositories, old).await?;
+            if old == system && last_old < last_timeline(repositories, new).await? {
+                return Ok(Some(new.clone()));
+            }
+            continue;
+        }
+        if is_reverted && new == system && !outlasts_reversal(repositories, old, new).await? {
             return Ok(Some(old.clone()));
         }
         if !is_reverted && old == system {
@@ -203,6 +225,35 @@ pub(crate) async fn replacing_system(repositories: &Repositories) -> Result<Opti
         }
     }
     Ok(None)
+}
+
+async fn last_timeline(
+    repositories: &Repositories,
+    system: &str,
+) -> Result<Option<Timeline>, Error> {
+    Ok(wal::timelines(&repositories.for_system(system)).await?.pop_last())
+}
+
+/// Checks whether a cluster has continued the `new` version after the return to the `old` one, which
+/// starts a timeline above all that existed then.
+async fn outlasts_reversal(
+    repositories: &Repositories,
+    old: &str,
+    new: &str,
+) -> Result<bool, Error> {
+    let last_old = last_timeline(repositories, old).await?;
+    let mut timelines = wal::timelines(&repositories.for_system(new)).await?;
+    // That cluster may have been upgraded again.
+    let (mut pending, mut seen) = (vec![new.to_owned()], BTreeSet::from([old.to_owned()]));
+    while let Some(system) = pending.pop() {
+        for [from, to] in record_names(&repositories.for_system(&system)).await?.into_values() {
+            if from == system && seen.insert(to.clone()) {
+                timelines.extend(last_timeline(repositories, &to).await?);
+                pending.push(to);
+            }
+        }
+    }
+    Ok(timelines.first() < last_old.as_ref() && last_old.as_ref() < timelines.last())
 }
 
 impl OpenRepository {

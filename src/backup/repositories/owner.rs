@@ -20,6 +20,7 @@ use quorate_types::lock::MutexExt;
 use serde::{Deserialize, Serialize};
 
 use self::admission::Admissions;
+use self::other_versions::Promotion;
 use super::Repositories;
 use super::repository::Repository;
 use super::store_error::{FailureKind, StoreError};
@@ -30,8 +31,6 @@ use crate::{Error, Keys};
 
 /// The name of the identity object in each repository.
 pub(super) const ID_OBJECT: &str = "id";
-/// The name under which [`IdObject::promotion`] is signed.
-const PROMOTION: &str = "id/promotion";
 /// Number of timeline IDs reserved for the previous owner, which may keep creating timelines until
 /// it learns of the change.
 const RESERVED_TIMELINES: u32 = 8;
@@ -63,9 +62,9 @@ struct IdObject {
     accepted: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     signature: Option<String>,
-    /// A second signature of the ownership, if the promotion of a standby cluster has caused it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    promotion: Option<String>,
+    /// The latest promotions of standby clusters, oldest first. Later owners keep them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    promotions: Vec<Promotion>,
 }
 
 /// Why the repositories get another owner.
@@ -98,7 +97,7 @@ impl IdObject {
             turn: change_number,
             accepted: 0,
             signature: None,
-            promotion: None,
+            promotions: Vec::new(),
         })
     }
 
@@ -162,6 +161,8 @@ pub(super) struct OwnershipClaim {
     keys: Option<Keys>,
     /// Sequence number of the ownership change that gave the repositories to this owner.
     change_number: AtomicU64,
+    /// See [`IdObject::promotions`].
+    promotions: Vec<Promotion>,
     admissions: Mutex<Admissions>,
 }
 
@@ -173,7 +174,14 @@ impl OwnershipClaim {
         known: RepositoryIdentities,
     ) -> Self {
         let admissions = Mutex::new(Admissions::new(known));
-        Self { owner, base: base.to_owned(), keys, change_number: AtomicU64::new(0), admissions }
+        Self {
+            owner,
+            base: base.to_owned(),
+            keys,
+            change_number: AtomicU64::new(0),
+            promotions: Vec::new(),
+            admissions,
+        }
     }
 
     fn admissions(&self) -> MutexGuard<'_, Admissions> {
@@ -247,10 +255,15 @@ impl Repositories {
         if let Some(deposed) = newest.as_ref().and_then(|id| deposed_error(&owner, id)) {
             return Err(deposed);
         }
-        let change_number = newest.filter(|id| id.owner == owner).map_or(0, |id| id.turn);
-        let claim =
-            OwnershipClaim::new(Some(owner), &self.base, self.keys().cloned(), self.identities());
-        claim.change_number.store(change_number, Ordering::Relaxed);
+        let mut claim = OwnershipClaim::new(
+            Some(owner.clone()),
+            &self.base,
+            self.keys().cloned(),
+            self.identities(),
+        );
+        if let Some(id) = newest.filter(|id| id.owner == owner) {
+            (claim.change_number, claim.promotions) = (id.turn.into(), id.promotions);
+        }
         let claimed = Self { claim: Some(claim.into()), ..self.clone() };
         let (mut admitted, mut failed) = (0, None);
         // Sequential, so that the second of two addresses of one repository detects the duplicate.
@@ -352,13 +365,22 @@ impl Repositories {
         change: OwnerChange,
     ) -> Result<Self, Error> {
         let name = &self.full_name(ID_OBJECT);
+        let promotions = match (self.newest_id().await?, self.keys(), change) {
+            (Some(id), Some(keys), OwnerChange::Promotion) => {
+                id.promotions_with(change_number, keys)
+            }
+            (id, ..) => id.map(|id| id.promotions).unwrap_or_default(),
+        };
         let (mut taken, mut failed) = (0, None);
         for repository in self.repositories.iter() {
             let take = async {
                 let Some(id) = self.read_id(repository).await? else { return Ok(()) };
-                let mut id = IdObject { owner: owner.clone(), turn: change_number, ..id };
-                let signer = self.keys().filter(|_| change == OwnerChange::Promotion);
-                id.promotion = signer.map(|keys| keys.sign(PROMOTION, &id.ownership()));
+                let id = IdObject {
+                    owner: owner.clone(),
+                    turn: change_number,
+                    promotions: promotions.clone(),
+                    ..id
+                };
                 repository.replace(name, &id.to_bytes(self.keys())).await
             };
             match take.await {

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{UpgradeRecord, record_names};
-use crate::{Cipher, Error, Repositories, wal};
+use super::{REINSTATED, UpgradeRecord, last_timeline, outlasts_reversal, record_names};
+use crate::{Cipher, Error, Repositories};
 
 /// The upgrades of one cluster. They form a line, from which reverted upgrades branch off.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -12,8 +12,8 @@ pub struct UpgradeChain {
     start: String,
     /// Oldest first.
     upgrades: Vec<UpgradeRecord>,
-    /// Upgrades whose new data has a separate history, because the old data was restored as
-    /// another cluster.
+    /// Upgrades whose new data has a separate history, because another cluster has continued the
+    /// version that was left.
     separated: Vec<UpgradeRecord>,
 }
 
@@ -49,16 +49,22 @@ impl UpgradeChain {
         {
             return Err(error);
         }
-        let mut upgrades: Vec<UpgradeRecord> = records.into_values().collect();
+        let mut upgrades: Vec<UpgradeRecord> = records.values().cloned().collect();
         upgrades.sort_by_key(|upgrade| (upgrade.timeline, upgrade.at, !upgrade.reverted));
         upgrades.dedup_by(|later, first| later.new_system == first.new_system);
         let (mut joining, mut separated) = (Vec::new(), Vec::new());
-        for upgrade in upgrades {
-            // A cluster that was restored to the old version has continued the old backups. Both
-            // clusters may be running, so their histories are separate.
-            let old = repositories.for_system(&upgrade.old_system);
-            if upgrade.reverted || wal::timelines(&old).await?.pop_last() <= Some(upgrade.timeline)
-            {
+        for mut upgrade in upgrades {
+            let (old, new) = (&upgrade.old_system, &upgrade.new_system);
+            // If the version that was left has later timelines, two clusters may be running.
+            let is_joined = if records.contains_key(&format!("{}/{REINSTATED}", upgrade.folder())) {
+                upgrade.reverted = false;
+                last_timeline(repositories, old).await? < last_timeline(repositories, new).await?
+            } else if upgrade.reverted {
+                !outlasts_reversal(repositories, old, new).await?
+            } else {
+                last_timeline(repositories, old).await? <= Some(upgrade.timeline)
+            };
+            if is_joined {
                 joining.push(upgrade);
             } else {
                 separated.push(upgrade);

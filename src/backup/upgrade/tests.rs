@@ -302,23 +302,42 @@ async fn a_promotion_deposes_a_cluster_that_has_left_its_version() {
         }
         let watch = fixture.try_open(&a, current).await.unwrap();
         let south = fixture.open_alone("r1", promoted).await;
-        south.take_ownership(owner("copy", promoted), 2).await.unwrap();
-        watch.refresh().await.expect("a restored copy deposes nobody");
         south.promote_owner(owner("south", promoted), 2).await.unwrap();
+        let side = |system| watch.repository().for_system(system);
+        for (system, timeline) in [("8", 3), (current, 5), (promoted, 10)] {
+            add_history(&side(system), timeline, &[(2, lsn(1))]).await;
+        }
+        // A later change of the owner does not hide the promotion.
+        south.succeed_owner(owner("south", promoted), 11).await.unwrap();
         for result in [watch.refresh().await, fixture.try_open(&a, current).await.map(drop)] {
             let is_deposed =
                 matches!(&result, Err(Error::Deposed { leader, .. }) if leader == "south");
             assert!(is_deposed, "{steps:?}: {result:?}");
         }
-        if promoted == "7" {
-            assert_eq!(replacing_system(&south).await.unwrap(), None);
-        }
+        assert_eq!(replacing_system(&south).await.unwrap(), None);
+        assert_eq!(side(current).upgrades().await.unwrap().current(), promoted, "{steps:?}");
 
         // The operator decides for this side after all.
         let north = fixture.open_alone("r0", current).await;
         north.take_ownership(owner("north", current), 2).await.unwrap();
-        fixture.try_open(&a, current).await.unwrap().refresh().await.unwrap();
+        let resumed = fixture.open(&a, current).await;
+        add_history(&resumed, 60, &[(2, lsn(1))]).await;
+        assert_eq!(resumed.upgrades().await.unwrap().current(), current, "{steps:?}");
     }
+}
+
+#[tokio::test]
+async fn a_restored_copy_of_the_old_version_deposes_nobody() {
+    let fixture = Fixture::new();
+    let a = fixture.member("a");
+    fixture.open(&a, "7").await;
+    fixture.follow(&a, &upgrade("7", "8", 2, 1)).await;
+    let (watch, copy) =
+        (fixture.try_open(&a, "8").await.unwrap(), fixture.open_alone("r1", "7").await);
+    copy.take_ownership(owner("copy", "7"), 3).await.unwrap();
+    watch.refresh().await.unwrap();
+    copy.promote_owner(owner("standby", "7"), 3).await.unwrap();
+    watch.refresh().await.unwrap();
 }
 
 #[tokio::test]

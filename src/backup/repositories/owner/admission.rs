@@ -237,6 +237,7 @@ impl OwnershipClaim {
             }
             self.store_keys(repository, &listed).await?;
             let new = IdObject::new(owner, self.change_number.load(Ordering::Relaxed))?;
+            let new = IdObject { promotions: self.promotions.clone(), ..new };
             match repository.create(&name, &new.to_bytes(keys)).await {
                 Err(store_error) if store_error.kind != FailureKind::Exists => {
                     return Err(store_error);
@@ -255,7 +256,8 @@ impl OwnershipClaim {
         let change_number = self.change_number.load(Ordering::Relaxed);
         if id.owner != *owner && id.turn < change_number && !without(Mutant::StaleOwnerNotUpdated) {
             // The repository was unreachable when the owner changed.
-            id = IdObject { owner: owner.clone(), turn: change_number, ..id };
+            let promotions = self.promotions.clone();
+            id = IdObject { owner: owner.clone(), turn: change_number, promotions, ..id };
             repository.replace(&name, &id.to_bytes(keys)).await?;
         }
         if id.owner != *owner && !without(Mutant::ForeignAdmitted) {

@@ -4,20 +4,52 @@
 //! takes over only the one that the primary cluster has left.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering;
 
+use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use super::{IdObject, PROMOTION, RepositoryOwner, deposed_error};
+use super::{IdObject, RepositoryOwner, deposed_error};
 use crate::member::state::RepositoryIdentities;
 use crate::member::upgrades::KnownUpgrades;
 use crate::repositories::OpenRepository;
 use crate::upgrade::UpgradeRecord;
 use crate::{Error, Keys};
 
+/// The name under which a [`Promotion`] is signed.
+const SIGNED_NAME: &str = "id/promotion";
+const PROMOTIONS_MAX: usize = 16;
+
+/// A change of `turn` by the promotion of a standby cluster.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Promotion {
+    from: u64,
+    to: u64,
+    signature: String,
+}
+
 impl IdObject {
-    fn is_promotion(&self, keys: &Keys) -> bool {
-        self.promotion.as_ref().is_some_and(|mac| keys.verify(PROMOTION, &self.ownership(), mac))
+    fn promotion_content(&self, from: u64, to: u64) -> Vec<u8> {
+        format!("{} {from} {to}", self.owner.system).into_bytes()
+    }
+
+    /// Returns the promotions, with a new one from this turn.
+    pub(super) fn promotions_with(mut self, to: u64, keys: &Keys) -> Vec<Promotion> {
+        let signature = keys.sign(SIGNED_NAME, &self.promotion_content(self.turn, to));
+        self.promotions.push(Promotion { from: self.turn, to, signature });
+        self.promotions.split_off(self.promotions.len().saturating_sub(PROMOTIONS_MAX))
+    }
+
+    /// Checks for a promotion that has displaced an owner whose turn is in this range. An earlier one
+    /// shows in a repository that has missed the change to that owner. A later one has displaced a
+    /// restored copy.
+    fn has_displaced(&self, turns: RangeInclusive<u64>, keys: &Keys) -> bool {
+        self.promotions.iter().any(|Promotion { from, to, signature }| {
+            from <= turns.end()
+                && to > turns.start()
+                && keys.verify(SIGNED_NAME, &self.promotion_content(*from, *to), signature)
+        })
     }
 }
 
@@ -42,17 +74,15 @@ impl OpenRepository {
                 }
                 let former = self.repositories.skip_unreachable().for_system(left);
                 let (ids, failure) = former.read_reachable_ids().await;
-                let ids = ids.into_iter().flatten();
-                let Some(id) = ids.max_by_key(|id| (id.turn, id.is_promotion(&self.keys))) else {
-                    continue;
-                };
-                // A repository may have missed the change to this owner, and name an earlier one.
+                let newest =
+                    ids.into_iter().flatten().max_by_key(|id| (id.turn, id.promotions.len()));
+                let Some(id) = newest else { continue };
+                // No turn exceeds its owner's timelines. The member's own memory may be outdated.
                 let seen = known.get(left).and_then(|ids| ids.values().map(|id| id.turn).max());
-                let is_later = seen.is_none_or(|seen| id.turn > seen)
-                    && (id.turn > timeline || (seen.is_some() && failure.is_none()));
+                let last = timeline.max(seen.unwrap_or(0));
+                let first = seen.filter(|_| failure.is_none()).unwrap_or(last);
                 if let Some(deposed) = deposed_error(owner, &id)
-                    && is_later
-                    && id.is_promotion(&self.keys)
+                    && id.has_displaced(first..=last, &self.keys)
                 {
                     if let Err(error) = self.concede(upgrade, id).await {
                         warn!(%error, "could not hand the backups to the promoted cluster");
@@ -70,7 +100,9 @@ impl OpenRepository {
     /// Writes what the promotion would have written, had it seen `upgrade`.
     async fn concede(&self, upgrade: &UpgradeRecord, promoted: IdObject) -> Result<(), Error> {
         let own = self.skip_unreachable();
-        if !upgrade.reverted {
+        if upgrade.reverted {
+            upgrade.reinstate(&own).await?;
+        } else {
             let reverted = UpgradeRecord { reverted: true, ..upgrade.clone() };
             reverted.store(&own.for_system(&upgrade.new_system)).await?;
         }

@@ -66,6 +66,10 @@ async fn a_cluster_that_upgrades_while_it_is_cut_off_is_deposed() {
     })
     .await;
     back_up(&second).await;
+    let config = node.config();
+    first
+        .must(&["cluster", "demote", "main", "--yes", "--config", config.to_str().expect("UTF-8")])
+        .await;
     wait_for_table(&first, "promoted").await;
     wait_for_result(node, node.sql().port, "SELECT pg_is_in_recovery()", "t").await;
 }

@@ -87,7 +87,7 @@ async fn other_collations_stop_reads_and_a_planned_promotion() {
     on_primary(&first, OTHER_LIBRARIES).await;
     wait_for_first_member(&second, "even an unused library stops reads", |member| {
         member["following"]["serves_reads"] == false
-            && member["problems"].to_string().contains("an unused collation library differs")
+            && member["alarms"].to_string().contains("an unused collation library differs")
     })
     .await;
     on_primary(&first, r#"CREATE TABLE names (name text COLLATE "sv-x-icu" PRIMARY KEY)"#).await;
