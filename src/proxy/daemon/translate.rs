@@ -121,6 +121,7 @@ impl RouteBuilder {
             epoch: cluster.epoch,
             ended: tenure.closed.is_some() || source.is_awaited,
             primary: holder.map(server).or(source.primary),
+            is_stale: false,
             switchover_pending: source.is_stopping
                 || is_active
                     && !is_checkpointing

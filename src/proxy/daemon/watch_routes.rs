@@ -64,7 +64,7 @@ pub(super) async fn run(
         let RouteUpdate { mut changes, new_leader } = tokio::select! {
             biased;
             update = watch.next(warn_once) => update,
-            never = watcher.expire_unfenced_primaries() => match never {},
+            never = watcher.expire_routes() => match never {},
         };
         if let Some(client) = new_leader {
             if watcher.known.clusters.is_empty() {
@@ -118,10 +118,14 @@ impl RouteWatcher {
         self.publish(routes);
     }
 
-    /// Stops routing new clients to a primary with best-effort fencing once the Raft leader has
-    /// been unreachable for longer than the primary's lease. Such a primary may keep running after
-    /// another member was promoted.
-    async fn expire_unfenced_primaries(&self) -> Infallible {
+    /// Marks the routes as stale while the Raft leader is unreachable. A primary with best-effort
+    /// fencing gets no new clients once that has outlasted its lease, because it may keep running
+    /// after another member was promoted.
+    async fn expire_routes(&self) -> Infallible {
+        sleep_until(self.last_update_at + LEADER_TIMEOUT).await;
+        let mut stale = Routes::clone(&self.routes.borrow());
+        stale.clusters.values_mut().for_each(|cluster| cluster.is_stale = true);
+        self.publish(stale);
         let mut leases: Vec<Duration> = self.translator.unfenced_leases().collect();
         leases.sort_unstable();
         for lease in leases {

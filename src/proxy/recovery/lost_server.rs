@@ -15,6 +15,8 @@ use crate::stream::Stream;
 
 /// How long to wait for a routing change that explains the loss of a connection.
 const ROUTE_CHANGE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How much longer to wait while the proxy searches for the Raft leader.
+const STALE_ROUTES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time within which a running server responds to a login.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time within which a connection closes after its backend was terminated.
@@ -76,6 +78,11 @@ impl LostServer {
             // A standby accepts logins during its promotion too.
             if accepts && self.epoch.is_none() {
                 sleep_until(deadline).await;
+                let explains = |routes: &RouteSnapshot| {
+                    (!routes.cluster.is_stale).then(|| self.is_changing_role(routes))
+                };
+                let found = port.cluster.wait_for(deadline + STALE_ROUTES_TIMEOUT, explains);
+                return found.await != Some(true);
             }
             accepts
         };

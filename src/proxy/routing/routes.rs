@@ -24,6 +24,8 @@ pub struct ClusterRoutes {
     pub ended: bool,
     /// The cluster's latest primary, once it accepts writes.
     pub primary: Option<ServerEndpoint>,
+    /// Whether the Raft leader's heartbeats have stopped, so that a failover may be missing here.
+    pub is_stale: bool,
     /// Whether a switchover is about to happen.
     pub switchover_pending: bool,
     /// Whether the primary, on this proxy's node, has lost contact with its cluster and may have

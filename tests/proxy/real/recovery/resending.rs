@@ -415,3 +415,19 @@ async fn a_reader_survives_a_failover_that_it_sees_before_its_termination() {
         assert_eq!(reader.run("Q SELECT 1").await, "TDC<I>", "promoted: {is_promoted}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_terminated_reader_waits_for_current_routes() {
+    let failover = Failover::start(false, "").await;
+    failover.proxy.set_routes(ClusterRoutes {
+        standbys: vec![standby_route(failover.new.endpoint())],
+        is_stale: true,
+        ..routes_with_primary(1, &failover.link.endpoint)
+    });
+    let mut reader = RawClient::after(failover.proxy.ro, "Q SELECT 1").await;
+    failover.promote().await;
+    // With current routes, the proxy would blame an administrator by then.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    failover.activate();
+    assert_eq!(reader.run("Q SELECT 1").await, "TDC<I>");
+}
