@@ -395,7 +395,8 @@ async fn connect_and_authenticate(
             }
             _ => Ok(authenticated),
         });
-        match authenticated {
+        let prepared = async { prepare_migration(port, startup, authenticated?).await };
+        match Box::pin(prepared).await {
             Ok(authenticated) => return Ok((authenticated, target)),
             Err(LoginFailure::TryNextServer(reason)) => {
                 debug!(server = target.name, %reason, "server is not available");
@@ -411,6 +412,22 @@ async fn connect_and_authenticate(
             Err(failure) => return Err(failure),
         }
     }
+}
+
+/// Reads from the server what a dedicated session needs to recover its requests.
+async fn prepare_migration(
+    port: &ProxyPort,
+    startup: &StartupMessage,
+    mut backend: AuthenticatedBackend,
+) -> Result<AuthenticatedBackend, LoginFailure> {
+    let AuthenticatedBackend { server, startup_messages, role, keys, timeline, .. } = &mut backend;
+    if port.pooling.is_none() && keys.is_some() && startup.replication == ReplicationMode::No {
+        let scans = port.scans.of(&port.cluster.name, &startup.database());
+        let refresh = scans.refresh_code_version(server, *role != ServerRole::Standby);
+        login::within_login_timeout(port, Box::pin(refresh)).await?;
+        *timeline = migration::read_timeline(port, *role, server, startup_messages).await?;
+    }
+    Ok(backend)
 }
 
 pub(crate) fn no_server_error(port: &ProxyPort, last_error: Option<String>) -> ErrorResponse {
@@ -483,7 +500,7 @@ async fn complete_startup(
     startup: &StartupMessage,
     (authenticated, mut target): (AuthenticatedBackend, ChosenBackend),
 ) -> Result<Established, LoginFailure> {
-    let AuthenticatedBackend { mut server, key, auth_ok, mut startup_messages, role, keys } =
+    let AuthenticatedBackend { server, key, auth_ok, startup_messages, role, keys, timeline } =
         authenticated;
     if port.kind == PortKind::Ro
         && target.epoch.is_none()
@@ -512,13 +529,6 @@ async fn complete_startup(
             .into());
         }
         _ => {}
-    }
-    let mut timeline = None;
-    if keys.is_some() && startup.replication == ReplicationMode::No {
-        let scans = port.scans.of(&port.cluster.name, &startup.database());
-        let refresh = Box::pin(scans.refresh_code_version(&mut server, target.epoch.is_some()));
-        login::within_login_timeout(port, refresh).await?;
-        timeline = migration::read_timeline(port, role, &mut server, &mut startup_messages).await?;
     }
     let secret_bytes = key.as_ref().map_or(4, |key| key.secret.len());
     let who = (startup.user.as_str(), &*startup.parameter("application_name"));

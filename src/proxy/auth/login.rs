@@ -91,6 +91,8 @@ impl From<ErrorResponse> for LoginFailure {
 #[derive(Debug)]
 pub(crate) struct AuthenticatedBackend {
     pub(crate) server: MessageStream,
+    /// The server's timeline ID, if a dedicated session resolves its commits there.
+    pub(crate) timeline: Option<u64>,
     /// The server's cancel key for the session.
     pub(crate) key: Option<CancelKey>,
     /// The final authentication messages for the client, ending with AuthenticationOk.
@@ -886,5 +888,5 @@ async fn finish_startup(
             detected => detected?,
         };
     }
-    Ok(AuthenticatedBackend { server, key, auth_ok, startup_messages, role, keys })
+    Ok(AuthenticatedBackend { server, key, auth_ok, startup_messages, role, keys, timeline: None })
 }
