@@ -79,6 +79,10 @@ pub enum Refusal {
         "the repositories lack recent WAL or the configuration of control plane {control_plane}"
     )]
     NotArchiving { control_plane: String },
+    #[error(
+        "since its restore, the primary cluster has not reached timeline {first}, at which its backups expect it"
+    )]
+    TimelineBelowOwnership { first: u32 },
     #[error("member {member} is not configured for a standby cluster")]
     NotStandbyCluster { member: String },
     #[error("the data of member {member} has not been restored yet")]
@@ -171,6 +175,9 @@ impl Refusal {
             }
             Self::SwitchoverPending { .. } => {
                 "run the switchover again, or use --accept-data-loss if the other data center is lost"
+            }
+            Self::TimelineBelowOwnership { .. } => {
+                "run `hactl switchover` or `hactl restart` there until `hactl status` shows that timeline"
             }
             Self::NotArchiving { .. } => "see `hactl status` there, and retry once WAL is archived",
             Self::NotStandbyCluster { .. } => {

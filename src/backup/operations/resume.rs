@@ -108,11 +108,11 @@ impl<'a> BackupTransfer<'a> {
                 .map_err(failed)?;
         }
         if previous_owner != new_owner {
-            repository
-                .repositories
-                .take_ownership(new_owner, history.timeline.0)
-                .await
-                .map_err(failed)?;
+            // The restore has already skipped the timelines that the previous owner may still use.
+            let repositories = &repository.repositories;
+            let previous = repositories.first_timeline().await.map_err(failed)?;
+            let first = history.timeline.0.max(previous.saturating_add(1));
+            repositories.succeed_owner(new_owner, first).await.map_err(failed)?;
         }
         Ok(())
     }

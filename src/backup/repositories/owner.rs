@@ -314,8 +314,8 @@ impl Repositories {
         self.change_owner(owner, first.into(), OwnerChange::Promotion).await
     }
 
-    /// Transfers ownership to the cluster that a switchover has promoted to timeline `first`. The
-    /// previous owner is demoted, so no timelines are reserved for it.
+    /// Transfers ownership to a cluster that already runs on timeline `first`, after a switchover or
+    /// a restore.
     pub(crate) async fn succeed_owner(
         &self,
         owner: RepositoryOwner,

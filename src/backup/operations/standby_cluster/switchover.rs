@@ -41,6 +41,11 @@ pub async fn prepare(
     let Some(stored) = stored.filter(|_| is_archiving) else {
         return Err(Refusal::NotArchiving { control_plane: control_plane.to_owned() }.into());
     };
+    // The new primary would mistake its predecessor for a later owner, and stop.
+    let first = repository.repositories.first_timeline().await.map_err(failed)?;
+    if u64::from(first) > old.epoch {
+        return Err(Refusal::TimelineBelowOwnership { first }.into());
+    }
     let current = CurrentSpec::fetch(new, &old.name).await.map_err(failed)?;
     let mut newest = StoredSpec { spec: old_spec, ..stored.clone() };
     newest.record_removed_rules([&stored]);
