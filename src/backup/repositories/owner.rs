@@ -62,7 +62,7 @@ struct IdObject {
     accepted: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     signature: Option<String>,
-    /// The latest promotions of standby clusters, oldest first. Later owners keep them.
+    /// The latest promotions of standby clusters, oldest first. A failback removes its own.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     promotions: Vec<Promotion>,
 }
@@ -365,7 +365,11 @@ impl Repositories {
         change: OwnerChange,
     ) -> Result<Self, Error> {
         let name = &self.full_name(ID_OBJECT);
-        let promotions = match (self.newest_id().await?, self.keys(), change) {
+        let mut newest = self.newest_id().await?;
+        if let Some(id) = newest.as_mut().filter(|_| !owner.control_plane.is_empty()) {
+            id.promotions.retain(|promotion| promotion.displaced != owner.control_plane);
+        }
+        let promotions = match (newest, self.keys(), change) {
             (Some(id), Some(keys), OwnerChange::Promotion) => {
                 id.promotions_with(change_number, keys)
             }

@@ -321,6 +321,10 @@ impl Catalog {
     /// Records that the WAL ends at `upgrade`. If all of it is archived, it restores every time up
     /// to the upgrade, whenever it was uploaded. Otherwise its end is a gap.
     pub fn end_at_upgrade(&mut self, upgrade: &UpgradeRecord) {
+        // A deposed data center has returned to this data.
+        if self.timelines.keys().next_back() > Some(&upgrade.timeline) {
+            return self.skip_abandoned_upgrade(upgrade);
+        }
         self.expect_wal((upgrade.timeline, Lsn(upgrade.checkpoint.0 + 1)));
         let is_complete = self.missing_tail().is_none();
         let newest = self.timelines.values_mut().next_back().map(|info| &mut info.wal_ranges[0]);

@@ -330,8 +330,11 @@ async fn a_promotion_deposes_a_cluster_that_has_left_its_version() {
 async fn a_restored_copy_of_the_old_version_deposes_nobody() {
     let fixture = Fixture::new();
     let a = fixture.member("a");
-    fixture.open(&a, "7").await;
-    fixture.follow(&a, &upgrade("7", "8", 2, 1)).await;
+    // The member is down during a promotion and its failback.
+    let old = fixture.open(&a, "7").await.repositories;
+    old.promote_owner(owner("south", "7"), 2).await.unwrap();
+    old.succeed_owner(owner("north", "7"), 11).await.unwrap();
+    fixture.follow(&a, &upgrade("7", "8", 12, 1)).await;
     let (watch, copy) =
         (fixture.try_open(&a, "8").await.unwrap(), fixture.open_alone("r1", "7").await);
     copy.take_ownership(owner("copy", "7"), 3).await.unwrap();

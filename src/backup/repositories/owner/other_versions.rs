@@ -4,13 +4,12 @@
 //! takes over only the one that the primary cluster has left.
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use super::{IdObject, RepositoryOwner, deposed_error};
+use super::{IdObject, RESERVED_TIMELINES, RepositoryOwner, deposed_error};
 use crate::member::state::RepositoryIdentities;
 use crate::member::upgrades::KnownUpgrades;
 use crate::repositories::OpenRepository;
@@ -26,29 +25,31 @@ const PROMOTIONS_MAX: usize = 16;
 pub(super) struct Promotion {
     from: u64,
     to: u64,
+    /// The control plane of the turn `from`; empty if that had released the repositories.
+    pub(super) displaced: String,
     signature: String,
 }
 
-impl IdObject {
-    fn promotion_content(&self, from: u64, to: u64) -> Vec<u8> {
-        format!("{} {from} {to}", self.owner.system).into_bytes()
+impl Promotion {
+    fn signed_content(&self, system: &str) -> Vec<u8> {
+        format!("{system} {} {} {}", self.from, self.to, self.displaced).into_bytes()
     }
+}
 
+impl IdObject {
     /// Returns the promotions, with a new one from this turn.
     pub(super) fn promotions_with(mut self, to: u64, keys: &Keys) -> Vec<Promotion> {
-        let signature = keys.sign(SIGNED_NAME, &self.promotion_content(self.turn, to));
-        self.promotions.push(Promotion { from: self.turn, to, signature });
+        let displaced = self.owner.control_plane;
+        let mut new = Promotion { from: self.turn, to, displaced, signature: String::new() };
+        new.signature = keys.sign(SIGNED_NAME, &new.signed_content(&self.owner.system));
+        self.promotions.push(new);
         self.promotions.split_off(self.promotions.len().saturating_sub(PROMOTIONS_MAX))
     }
 
-    /// Checks for a promotion that has displaced an owner whose turn is in this range. An earlier one
-    /// shows in a repository that has missed the change to that owner. A later one has displaced a
-    /// restored copy.
-    fn has_displaced(&self, turns: RangeInclusive<u64>, keys: &Keys) -> bool {
-        self.promotions.iter().any(|Promotion { from, to, signature }| {
-            from <= turns.end()
-                && to > turns.start()
-                && keys.verify(SIGNED_NAME, &self.promotion_content(*from, *to), signature)
+    fn authentic_promotions(&self, keys: &Keys) -> impl Iterator<Item = &Promotion> {
+        self.promotions.iter().filter(move |promotion| {
+            let content = promotion.signed_content(&self.owner.system);
+            keys.verify(SIGNED_NAME, &content, &promotion.signature)
         })
     }
 }
@@ -68,8 +69,10 @@ impl OpenRepository {
             for upgrade in upgrades.involving(&system).collect::<Vec<_>>() {
                 let left = if upgrade.reverted { &upgrade.new_system } else { &upgrade.old_system };
                 let timeline = u64::from(upgrade.timeline.0);
-                // A takeover after the upgrade has settled which version continues.
-                if *left == system || owned_since > timeline {
+                // A takeover after the upgrade has settled which version continues. A turn that
+                // precedes it may be ahead of its timelines.
+                let reserved = if upgrade.reverted { RESERVED_TIMELINES.into() } else { 0 };
+                if *left == system || owned_since > timeline + reserved {
                     continue;
                 }
                 let former = self.repositories.skip_unreachable().for_system(left);
@@ -77,13 +80,20 @@ impl OpenRepository {
                 let newest =
                     ids.into_iter().flatten().max_by_key(|id| (id.turn, id.promotions.len()));
                 let Some(id) = newest else { continue };
-                // No turn exceeds its owner's timelines. The member's own memory may be outdated.
                 let seen = known.get(left).and_then(|ids| ids.values().map(|id| id.turn).max());
                 let last = timeline.max(seen.unwrap_or(0));
-                let first = seen.filter(|_| failure.is_none()).unwrap_or(last);
-                if let Some(deposed) = deposed_error(owner, &id)
-                    && id.has_displaced(first..=last, &self.keys)
-                {
+                // An earlier promotion shows in a repository that has missed the failback. A later
+                // one may have displaced only a restored copy.
+                let ends_own_turn =
+                    |promotion: &Promotion| match promotion.displaced == owner.control_plane {
+                        true => {
+                            promotion.from <= last.max(timeline + u64::from(RESERVED_TIMELINES) - 1)
+                                && promotion.to > seen.filter(|_| failure.is_none()).unwrap_or(last)
+                        }
+                        false => (promotion.from..promotion.to).contains(&last),
+                    };
+                let is_displaced = id.authentic_promotions(&self.keys).any(ends_own_turn);
+                if let Some(deposed) = deposed_error(owner, &id).filter(|_| is_displaced) {
                     if let Err(error) = self.concede(upgrade, id).await {
                         warn!(%error, "could not hand the backups to the promoted cluster");
                     }
