@@ -118,7 +118,7 @@ test-upgrade: setup native ## build each release, and upgrade its cluster node b
 
 lint: ## check format and run clippy
 	cargo fmt --all --check
-	cargo clippy $(ALL) $(LINT_FEATURES) --all-targets -- -D warnings
+	cargo clippy $(ALL) $(LINT_FEATURES) --all-targets -- -D warnings -D clippy::too_many_lines
 
 lint-packaging: ## lint the Ansible role, the Helm chart and the workflow
 	scripts/lint-packaging.sh

@@ -397,6 +397,7 @@ fn measure_idle_memory(clients: u32, port: u16) {
     println!("{clients} idle clients: {each:.0} bytes each");
 }
 
+#[expect(clippy::too_many_lines, reason = "one benchmark run")]
 fn main() {
     if let Some(clients) = option("--hold").and_then(|n| n.parse().ok()) {
         return hold_clients(clients, numeric_option("--port", 0) as u16);

@@ -41,6 +41,7 @@ const PRIMARY_LSN: u64 = 10 << 20;
 /// Builds a node snapshot for a test cluster with members `a` and `b`: of `a`'s node if `case` is a
 /// primary state, and of `b`'s node otherwise. `a` is primary in epoch 2. `b` has received all its
 /// WAL and replayed half of it.
+#[expect(clippy::too_many_lines, reason = "one literal")]
 pub(crate) fn snapshot_for(case: MemberCase) -> NodeSnapshot {
     let bench = Bench::active("a b c", 1);
     let is_primary = matches!(case, MemberCase::Primary | MemberCase::Promoted);

@@ -145,6 +145,7 @@ impl<RT: AsyncRuntime, T: Transport> StartingNode<RT, T> {
     /// Starts participating in Raft. With an empty store, first waits for the other controllers
     /// without a timeout; drop the future to cancel. Returns [`StartError::Formation`] if the group
     /// rejects this node.
+    #[expect(clippy::too_many_lines, reason = "starts each task of the core")]
     pub async fn start(self) -> Result<RaftHandle<RT>, StartError> {
         let found = self.await_formation().await?;
         let Self { options, config, engine, clock, caller, log, service, .. } = self;

@@ -1,5 +1,6 @@
 //! Integration tests. They share one binary because linking RocksDB takes minutes per binary.
 
+#![allow(clippy::too_many_lines, reason = "a scenario shares one cluster, which is slow to start")]
 mod api;
 mod architecture;
 mod cluster;

@@ -78,6 +78,7 @@ fn stake_text(stake: &DataLossRisk) -> String {
     )
 }
 
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn kind(kind: &EventKind) -> Option<Kind> {
     Some(match kind {
         EventKind::ClusterCreated => Kind::ClusterCreated(v1::ClusterCreated {}),
@@ -257,6 +258,7 @@ fn kind(kind: &EventKind) -> Option<Kind> {
     })
 }
 
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn text(kind: &EventKind) -> String {
     match kind {
         EventKind::ClusterCreated => "cluster created".to_owned(),

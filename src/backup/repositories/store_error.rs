@@ -186,6 +186,7 @@ fn classify_transport_error(source: &object_store::Error) -> StoreError {
 
 /// Classifies an error response. All stores put an error code into XML, and the codes mean the same
 /// in all of them.
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn classify_response(text: &str) -> StoreError {
     let status = between(text, "status code: ", ":").unwrap_or("unknown");
     let code = between(text, "<Code>", "</Code>").unwrap_or_default();

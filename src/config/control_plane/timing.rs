@@ -96,16 +96,17 @@ pub(crate) fn check_timing(
     report_ms: u64,
     problems: &mut Vec<ConfigProblem>,
 ) {
+    check_elections(raft, timing, problems);
+    check_margins(timing, report_ms, problems);
+}
+
+/// Checks that Raft elections succeed, and that a lease outlasts them.
+fn check_elections(raft: &RaftConfig, timing: &LeaseTiming, problems: &mut Vec<ConfigProblem>) {
     let RaftConfig { heartbeat_ms, election_min_ms, election_max_ms, .. } = raft;
-    let LeaseTiming { renew_ms, ttl_ms, fence_margin_ms, kill_margin_ms, suspect_ms, .. } = timing;
+    let LeaseTiming { renew_ms, ttl_ms, fence_margin_ms, suspect_ms, .. } = timing;
     let stop_ms = ttl_ms.saturating_sub(*fence_margin_ms);
     let reelection_ms = reelection_ms(raft);
-    let mut rule = |holds: bool, key: &str, value: &u64, problem: String, hint: String| {
-        if !holds {
-            problems.push(ConfigProblem::new(key, value, problem, hint));
-        }
-    };
-
+    let mut rule = rule_checker(problems);
     // Two lost heartbeats are noise; they must not depose a leader.
     let min_election_ms = heartbeat_ms.saturating_mul(3);
     rule(
@@ -183,6 +184,22 @@ pub(crate) fn check_timing(
             need.saturating_add(*fence_margin_ms)
         ),
     );
+}
+
+/// Returns a function that records a problem unless its first argument holds.
+fn rule_checker(problems: &mut Vec<ConfigProblem>) -> impl FnMut(bool, &str, &u64, String, String) {
+    |holds, key, value, problem, hint| {
+        if !holds {
+            problems.push(ConfigProblem::new(key, value, problem, hint));
+        }
+    }
+}
+
+/// Checks the order of the events within one lease.
+fn check_margins(timing: &LeaseTiming, report_ms: u64, problems: &mut Vec<ConfigProblem>) {
+    let LeaseTiming { renew_ms, ttl_ms, fence_margin_ms, kill_margin_ms, suspect_ms, .. } = timing;
+    let stop_ms = ttl_ms.saturating_sub(*fence_margin_ms);
+    let mut rule = rule_checker(problems);
     // Closing the epoch and sealing overlap with the lease's expiry. Closing later gains nothing
     // and delays every failover.
     rule(

@@ -3,6 +3,7 @@
 use super::{VALID_CONFIG, edited, parse};
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn invalid_options_are_refused() {
     // Old text, new text, the problem's key, and part of its message.
     let table: &[(&str, &str, &str, &str)] = &[

@@ -104,6 +104,7 @@ impl StoredSpec {
 
     /// Merges this configuration into the destination's. Lease timing and member names always stay
     /// the destination's.
+    #[expect(clippy::too_many_lines, reason = "names every option")]
     pub fn merge_into(&self, to: MergeDestination<'_>) -> MergedSpec {
         let (own, stored) = (to.spec, &self.spec);
         // Exhaustive, so that a restore cannot silently drop a new option.

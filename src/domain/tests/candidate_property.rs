@@ -710,6 +710,7 @@ impl ClusterModel {
         }
     }
 
+    #[expect(clippy::too_many_lines, reason = "a table of cases")]
     fn act(&mut self, act: &ModelAction) {
         let state = self.bench.state();
         let (expect_epoch, syncs) = (state.epoch, state.syncs.clone());

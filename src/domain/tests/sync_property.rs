@@ -397,6 +397,7 @@ fn any_command() -> impl Strategy<Value = RandomCommand> {
 }
 
 impl RandomCommand {
+    #[expect(clippy::too_many_lines, reason = "a table of cases")]
     fn change(&self, bench: &Bench) -> Change {
         let Some(state) = bench.control.clusters.values().next() else {
             return Change::CreateCluster { spec: spec("a b", SynchronousMode::Quorum, self.w) };

@@ -139,6 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[expect(clippy::too_many_lines, reason = "a table of cases")]
     fn detects_every_edit() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);

@@ -116,6 +116,7 @@ impl ActiveFault {
 }
 
 /// Starts `fault` on `node`. Returns `None` if that is not possible now.
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 pub async fn inject(
     cluster: &Cluster,
     node: &Node,

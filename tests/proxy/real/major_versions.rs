@@ -142,6 +142,7 @@ impl Load {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn sessions_continue_through_an_upgrade_and_end_with_its_reversal() {
     let Some((from, to)) = majors::available_upgrade_pair() else {
         quorate_testkit::skip!("a second major version of PostgreSQL is needed");

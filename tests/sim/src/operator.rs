@@ -127,6 +127,7 @@ fn refused(reason: impl ToString) -> OperatorOutcome {
 }
 
 /// Executes a request on the given controller.
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 pub async fn execute(
     controller: &ActiveController,
     clock: &SimClock,

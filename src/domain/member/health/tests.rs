@@ -244,6 +244,7 @@ fn server_refusing_all_sessions_fails_only_with_replacement() {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn each_fault_gives_expected_verdict_and_alarm() {
     let h = || HEALTHY.clone();
     let asleep_all = || FakeServer {

@@ -191,6 +191,7 @@ fn every_local() -> Vec<LocalState> {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn next_action_is_safe_for_all_desired_and_local_states() {
     let mut cases = 0;
     for local in every_local() {

@@ -111,6 +111,7 @@ fn severity(code: AlarmCode) -> Severity {
     }
 }
 
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn default_hint(code: AlarmCode) -> &'static str {
     match code {
         AlarmCode::SpaceLow | AlarmCode::SpaceCritical => {

@@ -214,6 +214,7 @@ fn full() -> Vec<Case> {
     ]
 }
 
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn mutants() -> Vec<Case> {
     let crash = Bounds { faults: 1, crash: true, ..BASE };
     let ahead = Bounds { ahead: 1, ..LONG };

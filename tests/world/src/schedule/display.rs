@@ -79,6 +79,7 @@ impl fmt::Display for WipeScope {
 }
 
 impl fmt::Display for FaultKind {
+    #[expect(clippy::too_many_lines, reason = "a table of cases")]
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             FaultKind::Loss { links, permille } => {

@@ -173,6 +173,7 @@ pub(super) fn between(a: NodeSelector, b: NodeSelector, traffic: Traffic) -> [Li
 }
 
 /// Generates a scenario of the given kind that starts at `at` milliseconds.
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 pub fn scenario(rng: &mut Rng, scenario_kind: ScenarioKind, at: u64, nodes: usize) -> Scenario {
     let mut s = Scenario::default();
     match scenario_kind {

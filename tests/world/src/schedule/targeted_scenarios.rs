@@ -193,6 +193,7 @@ fn leadership_scenario(
     }
 }
 
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn raft_store_scenario(
     rng: &mut Rng,
     scenario_kind: ScenarioKind,
@@ -380,6 +381,7 @@ fn fencing_scenario(rng: &mut Rng, scenario_kind: ScenarioKind, at: u64) -> Scen
     }
 }
 
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn durability_scenario(rng: &mut Rng, scenario_kind: ScenarioKind, at: u64) -> Scenario {
     let mut s = Scenario::default();
     let cut = |links, at, length| Fault::at(at, FaultKind::Cut { links }).lasting(length);
