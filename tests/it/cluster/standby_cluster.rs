@@ -463,6 +463,10 @@ async fn cluster_configuration_is_restored_after_all_nodes_are_lost() {
     assert!(!after.to_string().contains("%m [%p]"), "{after}");
     assert!(!data.join("quorate.cluster.json").exists());
     hactl_ok(&new, &resume).await;
+    // With a higher turn, a cluster that a switchover promotes would take itself for deposed.
+    let id = std::fs::read(repository_dir(&new, dir.path()).await.join("id")).expect("read `id`");
+    let id: Value = serde_json::from_slice(&id).expect("JSON");
+    assert_eq!(id["turn"], new.leader_status().await.cluster()["epoch"]);
 }
 
 /// Waits until both members of the standby cluster stream from the primary and have flushed all its
