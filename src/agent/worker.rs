@@ -616,18 +616,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 self.shared.update(|inner| inner.busy = None);
                 work
             }
-            Action::Restart => {
-                let job = state.jobs.get(&self.shared.member.name);
-                let text = match job.map(|job| job.by.as_str()) {
-                    Some(AUTOMATIC_RESTART) => {
-                        "restarting to load the installed PostgreSQL binaries"
-                    }
-                    Some(SLOT_RESTART) => "restarting to load copies of logical replication slots",
-                    _ => "restarting PostgreSQL at the operator's request",
-                };
-                self.shared.notice(NoticeCode::Restarted, text);
-                self.stop_server().await
-            }
+            Action::Restart => self.stop_for_restart(state).await,
             Action::Clone(duty) => {
                 let work = self.clone_from(&duty, spec).await;
                 self.shared.update(|inner| inner.busy = None);
@@ -635,6 +624,17 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
         };
         self.handle_outcome(outcome)
+    }
+
+    async fn stop_for_restart(&mut self, state: &ClusterState) -> Result<(), Error> {
+        let job = state.jobs.get(&self.shared.member.name);
+        let text = match job.map(|job| job.by.as_str()) {
+            Some(AUTOMATIC_RESTART) => "restarting to load the installed PostgreSQL binaries",
+            Some(SLOT_RESTART) => "restarting to load copies of logical replication slots",
+            _ => "restarting PostgreSQL at the operator's request",
+        };
+        self.shared.notice(NoticeCode::Restarted, text);
+        self.stop_server().await
     }
 
     /// Runs the hook and the promotion, and ends the epoch if either fails.

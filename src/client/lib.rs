@@ -130,6 +130,22 @@ enum CallKind {
     Once,
 }
 
+impl CallKind {
+    /// An endpoint that accepts but never responds must leave time for the `others`.
+    fn endpoint_deadline(self, deadline: Instant, is_leader: bool, others: usize) -> Instant {
+        let now = Instant::now();
+        let left = u32::try_from(others).unwrap_or(u32::MAX).saturating_add(2);
+        let share = (deadline.saturating_duration_since(now) / left).max(MIN_ENDPOINT_TIMEOUT);
+        match self {
+            Self::Read => deadline.min(now + share),
+            Self::Check | Self::Once if !is_leader => deadline.min(now + share),
+            // If the leader hangs, the rest is for its successor.
+            Self::Check => now + deadline.saturating_duration_since(now) / 4 * 3,
+            Self::Once | Self::Change => deadline,
+        }
+    }
+}
+
 /// The API client's next step after an error from one endpoint.
 enum NextStep {
     /// Retry the call on the Raft leader at this address.
@@ -718,19 +734,8 @@ impl Client {
                     continue;
                 }
                 tried.push(endpoint.clone());
-                // An endpoint that accepts but never responds must leave time for the others.
-                let now = Instant::now();
-                let left = u32::try_from(to_try.len()).unwrap_or(u32::MAX).saturating_add(2);
-                let share =
-                    (deadline.saturating_duration_since(now) / left).max(MIN_ENDPOINT_TIMEOUT);
                 let is_leader = self.leader.as_ref() == Some(&endpoint);
-                let endpoint_deadline = match kind {
-                    CallKind::Read => deadline.min(now + share),
-                    CallKind::Check | CallKind::Once if !is_leader => deadline.min(now + share),
-                    // If the leader hangs, the rest is for its successor.
-                    CallKind::Check => now + deadline.saturating_duration_since(now) / 4 * 3,
-                    CallKind::Once | CallKind::Change => deadline,
-                };
+                let endpoint_deadline = kind.endpoint_deadline(deadline, is_leader, to_try.len());
                 let client = match self.connect(&endpoint, endpoint_deadline).await {
                     Ok(client) => client,
                     Err(silence) => {

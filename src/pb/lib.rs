@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 #[allow(missing_docs, clippy::all, clippy::disallowed_methods, clippy::disallowed_types)]
+#[allow(clippy::too_many_lines)]
 mod generated {
     include!(concat!(env!("OUT_DIR"), "/packages.rs"));
 }
