@@ -629,6 +629,15 @@ impl<'a> Demotion<'a> {
         let deposed = !local.owning_control_plane().is_empty()
             && local.owning_control_plane() != control_plane;
         let exists = cluster_exists(client, &local).await?;
+        if deposed && exists {
+            let timeline = local.control.newest_timeline().0.into();
+            let confirmed = local.repository.repositories.has_later_owner(control_plane, timeline);
+            if !confirmed.await.map_err(failed)? {
+                return Err(
+                    Refusal::NotArchiving { control_plane: control_plane.to_owned() }.into()
+                );
+            }
+        }
         let request = v1::RemoveClusterRequest {
             cluster: cluster.clone(),
             force: true,

@@ -101,6 +101,11 @@ impl IdObject {
         })
     }
 
+    /// Two data centers that were cut off from each other must agree on a tie too.
+    fn compare_turns(&self, other: &Self) -> std::cmp::Ordering {
+        (self.turn, &self.owner.control_plane).cmp(&(other.turn, &other.owner.control_plane))
+    }
+
     fn identity(&self) -> RepositoryIdentity {
         RepositoryIdentity { id: self.site.clone(), accepted: self.accepted, turn: self.turn }
     }
@@ -225,6 +230,28 @@ impl Repositories {
     pub(crate) async fn refuse_deposed(&self, owner: &RepositoryOwner) -> Result<(), Error> {
         let newest = self.newest_id().await.ok().flatten();
         newest.and_then(|id| deposed_error(owner, &id)).map_or(Ok(()), Err)
+    }
+
+    /// Checks that another owner is a successor of the cluster that `control_plane` runs on `timeline`.
+    /// A repository that has missed that cluster's promotion names its predecessor.
+    ///
+    /// # Errors
+    /// Only an unreachable repository could tell.
+    pub(crate) async fn has_later_owner(
+        &self,
+        control_plane: &str,
+        timeline: u64,
+    ) -> Result<bool, Error> {
+        let (ids, failure) = self.read_reachable_ids().await;
+        // An unmounted directory responds, but has no `id`.
+        let missing = || Error::Refused("a repository has no object `id`".to_owned());
+        let failure = failure.or_else(|| ids.iter().any(Option::is_none).then(missing));
+        let newest = ids.into_iter().flatten().max_by(IdObject::compare_turns);
+        let is_recent = |id: &IdObject| id.turn + u64::from(RESERVED_TIMELINES) > timeline;
+        match failure {
+            Some(error) if !newest.as_ref().is_some_and(is_recent) => Err(error),
+            _ => Ok(newest.is_some_and(|id| id.owner.control_plane != control_plane)),
+        }
     }
 
     /// The keys that authenticate the unencrypted objects (`id` and `timeline/`), if the
@@ -439,7 +466,7 @@ impl Repositories {
         Ok(if without(Mutant::FirstRepositoryDecidesOwner) {
             ids.next()
         } else {
-            ids.max_by_key(|id| id.turn)
+            ids.max_by(IdObject::compare_turns)
         })
     }
 

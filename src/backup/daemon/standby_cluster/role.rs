@@ -16,7 +16,7 @@ use super::{CONTROL_POLL_INTERVAL, REQUEST_TIMEOUT, StandbyClusterTask, error_te
 use crate::operations::configuration::CurrentSpec;
 use crate::operations::standby_cluster::switchover::{self, Ownership, shares_repositories};
 use crate::scheduler::{OnDeposedFn, RemotePromotion};
-use crate::{Keys, RepositoryOwner};
+use crate::{Error, Keys, Repositories, RepositoryOwner};
 
 /// Maximum number of characters of a requester's name that are recorded in the event history.
 const REQUESTER_CHARS_MAX: usize = 90;
@@ -153,11 +153,15 @@ impl StandbyClusterTask {
         self.ownership_of(cluster, &cluster.system_id).await
     }
 
+    fn repositories_of(&self, system: &str) -> Repositories {
+        self.repositories
+            .skip_unreachable()
+            .with_prefix(&format!("{}/{system}", self.member.cluster))
+    }
+
     async fn ownership_of(&self, cluster: &v1::Cluster, system: &str) -> Result<Ownership, String> {
-        let prefix = format!("{}/{system}", cluster.name);
-        let repositories = self.repositories.skip_unreachable().with_prefix(&prefix);
         switchover::ownership(
-            &repositories,
+            &self.repositories_of(system),
             &self.member.control_plane,
             self.promoted_from(cluster),
         )
@@ -168,18 +172,41 @@ impl StandbyClusterTask {
     /// On the primary, takes the repositories over from the cluster that a switchover has demoted.
     /// Returns whether this control plane owns them.
     async fn take_over(&self, cluster: &v1::Cluster) -> Result<bool, String> {
-        if matches!(self.ownership(cluster).await?, Ownership::Unused | Ownership::Other) {
+        let (system, epoch) = match (self.ownership(cluster).await?, &cluster.upgrade) {
+            // The cluster was upgraded before it could take over.
+            (Ownership::Unused, Some(upgrade)) => {
+                (&upgrade.old_system_id, upgrade.checkpoint_epoch)
+            }
+            _ => (&cluster.system_id, cluster.epoch),
+        };
+        if self.ownership_of(cluster, system).await? == Ownership::Unused {
             return Ok(false);
         }
-        let reachable = self.repositories.skip_unreachable();
-        let repository = self.open_system(&reachable, &cluster.system_id).await?;
-        let (repositories, timeline) = (&repository.repositories, Epoch(cluster.epoch).timeline());
+        let repository = self.open_system(&self.repositories.skip_unreachable(), system).await?;
+        let (repositories, timeline) = (&repository.repositories, Epoch(epoch).timeline());
         let own = RepositoryOwner {
             cluster: cluster.name.clone(),
-            system: cluster.system_id.clone(),
+            system: system.clone(),
             control_plane: self.member.control_plane.clone(),
         };
-        if self.ownership(cluster).await? == Ownership::Predecessor {
+        let ownership = self.ownership_of(cluster, system).await?;
+        if ownership == Ownership::Other {
+            // Until a takeover has imported the key, the scheduler cannot authenticate an owner.
+            if *system == cluster.system_id
+                && let Err(Error::Deposed { leader, system, .. }) =
+                    repositories.refuse_deposed(&own).await
+            {
+                let member_system = system.clone();
+                self.remove_deposed(RemotePromotion {
+                    control_plane: leader,
+                    system,
+                    member_system,
+                })
+                .await?;
+            }
+            return Ok(false);
+        }
+        if ownership == Ownership::Predecessor {
             repositories.succeed_owner(own.clone(), timeline.0).await.map_err(error_text)?;
             info!(cluster = cluster.name, "took over the backup repositories after the switchover");
         }
@@ -207,6 +234,11 @@ impl StandbyClusterTask {
             || (self.promoted_from(&cluster).is_some()
                 && self.ownership_of(&cluster, &system).await? != Ownership::Other)
         {
+            return Ok(());
+        }
+        let repositories = self.repositories_of(&system);
+        let confirmed = repositories.has_later_owner(&self.member.control_plane, cluster.epoch);
+        if !confirmed.await.map_err(error_text)? {
             return Ok(());
         }
         warn!(

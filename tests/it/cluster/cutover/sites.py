@@ -222,3 +222,21 @@ def faults():
     until("the promoted member is restored", lambda: restores("n2") == 2)
     replicate(3)
     assert (restores("n1"), primaries(WEST)) == (1, [])
+
+    print("-- a site that has never owned the repository stops after a forced failback")
+    run("n1", FOLLOW)
+    until("the first site archives", lambda: attempt("n1", f"{PROMOTE} --dry-run")[0])
+    for host in WEST:
+        run(host, f"mount --bind -o ro {REPOSITORY} {REPOSITORY}")
+    run("n1", PROMOTE)
+    for host in EAST + WEST:
+        hosts.crash(host)
+    for host in EAST:
+        run(host, "systemctl enable --now quorate")
+    force = "hactl cluster promote --accept-data-loss"
+    until("the first site can be promoted", lambda: attempt("pg1", f"{force} --dry-run")[0])
+    run("pg1", force)
+    for host in WEST:
+        run(host, "systemctl enable --now quorate")
+    until("the lost site removes its cluster", lambda: "no clusters" in attempt("n1", "hactl status")[1])
+    until("one primary is left", lambda: primaries(EAST + WEST) == ["pg1"])

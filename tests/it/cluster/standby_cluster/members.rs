@@ -183,3 +183,47 @@ async fn a_token_promotes_one_of_two_sides_with_separate_repositories() {
     let refused = promote(&first, &["--token", &token]).await;
     assert!(refused.code == 1 && refused.stderr.contains("already used"), "{refused:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: make test-slow"]
+async fn a_repository_that_has_missed_the_promotion_does_not_stop_the_cluster() {
+    let (shared, other) = (restored::repository_dir(), restored::repository_dir());
+    let base = Options { nodes: 1, ..options("one", String::new()) };
+    let (first, second) = prepare_pair(shared.path(), base, None).await;
+    let edit = |cluster: &Cluster, from: &str, to: &str| {
+        let config = cluster.nodes[0].config();
+        let text = std::fs::read_to_string(&config).expect("read the configuration file");
+        std::fs::write(config, text.replace(from, to)).expect("write it");
+    };
+    // Only an owner that was itself promoted deposes others.
+    edit(&first, "[backup]", "follow = true\n[backup]");
+    let promoted = promote(&first, &["--token", &demote(&first).await]).await;
+    assert_eq!(promoted.code, 0, "{promoted:?}");
+    restored::wait_for_archive(&first).await;
+    first.nodes[0].kill_everything().await;
+    let (site, stale) = (shared.path().join("site"), other.path().join("site"));
+    let copied = std::process::Command::new("cp").arg("-a").args([&site, &stale]).status();
+    assert!(copied.expect("run cp").success());
+    let node = &second.nodes[0];
+    node.start();
+    wait_for_replay(&second).await;
+    let promoted = promote(&second, &["--accept-data-loss"]).await;
+    assert_eq!(promoted.code, 0, "{promoted:?}");
+    restored::wait_for_archive(&second).await;
+
+    node.stop().await;
+    std::fs::remove_dir_all(site.join("main")).expect("empty the current repository");
+    edit(
+        &second,
+        "[[backup.site]]",
+        &format!("[[backup.site]]\naddress = {stale:?}\n[[backup.site]]"),
+    );
+    node.start();
+    poll_until("the node distrusts the other owner", HEAL_TIMEOUT, || {
+        let log = node.daemon_log();
+        assert!(!log.contains("removing it from this control plane"));
+        log.contains("a repository has no object `id`").then_some(())
+    })
+    .await;
+    on_primary(&second, "CREATE TABLE later ()").await;
+}
