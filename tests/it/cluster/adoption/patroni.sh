@@ -129,6 +129,8 @@ start_patroni 1
 await responds 1 primary
 start_patroni 2
 patronictl -c pg1.yml resume
+# Patroni can miss a change while it starts its server.
+await responds 2 sync
 patronictl -c pg1.yml edit-config --force -q -p work_mem=19MB
 for i in 1 2; do await has "$i" 'SHOW work_mem' 19MB; done
 await responds 2 sync
