@@ -197,6 +197,7 @@ impl CutoverSide {
     ) -> Result<(), Failure> {
         let (started, mut progress) = (Instant::now(), Progress::new(self.format));
         loop {
+            progress.show(&format!("waiting for {what}"));
             match self.refresh().await {
                 Ok(()) if is_done(self) => return Ok(()),
                 Ok(()) | Err(Failure::Client(Error::NoLeader(_) | Error::Unreachable(_))) => {}
@@ -206,7 +207,6 @@ impl CutoverSide {
                 let hint = "see `hactl status`, and run the command again";
                 return Err(Failure::refused(format!("timed out waiting for {what}"), hint));
             }
-            progress.show(&format!("waiting for {what}"));
             sleep((started.elapsed() / 50).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL)).await;
         }
     }
