@@ -197,7 +197,12 @@ async fn a_repository_that_has_missed_the_promotion_does_not_stop_the_cluster() 
     };
     // Only an owner that was itself promoted deposes others.
     edit(&first, "[backup]", "follow = true\n[backup]");
-    let promoted = promote(&first, &["--token", &demote(&first).await]).await;
+    first.nodes[0].stop().await;
+    first.nodes[0].start();
+    first.wait_healthy().await;
+    let token = demote(&first).await;
+    wait_for_replay(&first).await;
+    let promoted = promote(&first, &["--token", &token]).await;
     assert_eq!(promoted.code, 0, "{promoted:?}");
     restored::wait_for_archive(&first).await;
     first.nodes[0].kill_everything().await;
