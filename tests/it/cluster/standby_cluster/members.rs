@@ -207,7 +207,7 @@ async fn a_repository_that_has_missed_the_promotion_does_not_stop_the_cluster() 
     restored::wait_for_archive(&first).await;
     first.nodes[0].kill_everything().await;
     let (site, stale) = (shared.path().join("site"), other.path().join("site"));
-    let copied = std::process::Command::new("cp").arg("-a").args([&site, &stale]).status();
+    let copied = std::process::Command::new("cp").arg("-aT").args([&site, &stale]).status();
     assert!(copied.expect("run cp").success());
     let node = &second.nodes[0];
     node.start();
