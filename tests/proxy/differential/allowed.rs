@@ -8,7 +8,7 @@
 //! 4. ParameterStatus messages may differ if the parameters are equal at each ReadyForQuery.
 //! 5. A session that was open during `ALTER ROLE ... SET` may get the new default.
 //! 6. A statement is prepared again after its client has moved. If that fails, the error comes first: it replaces
-//!    an error that Bind would raise, and Describe sends no ParameterDescription before it.
+//!    an error that Bind or EXECUTE would raise, and the reply to Describe.
 //!
 //! Programs avoid the following, because no comparison is possible:
 //!
@@ -49,8 +49,21 @@ fn is_reparse_error(direct: &Reply, pooled: &Reply) -> bool {
     else {
         return false;
     };
-    let is_from_bind = direct == "08P01" || direct == "42P03" || text.contains(" parameter $1");
+    let is_from_bind = direct == "08P01"
+        || direct == "42P03"
+        || text.contains(" parameter $1")
+        || text.contains("wrong number of parameters");
     is_from_bind && (pooled.starts_with("42") || pooled == "0A000" || pooled == "25P02")
+}
+
+/// Difference 6. PostgreSQL may describe a statement whose column or schema it could no longer use.
+fn is_failed_describe(direct: &[Reply], pooled: &[Reply]) -> bool {
+    let ([first, _, ready], [Reply::Error { code, .. }, last]) = (direct, pooled) else {
+        return false;
+    };
+    first.is(backend::PARAMETER_DESCRIPTION)
+        && ready == last
+        && (code == "42703" || code == "42501")
 }
 
 /// Whether the replies of a pooled port are equal to PostgreSQL's apart from the list above.
@@ -86,5 +99,6 @@ pub fn equivalent(
     let is_equal =
         |(direct, pooled): (&Reply, &Reply)| direct == pooled || is_reparse_error(direct, pooled);
     (direct.len() == pooled.len() && direct.iter().zip(&pooled).all(is_equal))
+        || is_failed_describe(&direct, &pooled)
         || (excused && direct.last() == pooled.last())
 }
