@@ -8,7 +8,8 @@
 //! 4. ParameterStatus messages may differ if the parameters are equal at each ReadyForQuery.
 //! 5. A session that was open during `ALTER ROLE ... SET` may get the new default.
 //! 6. A statement is prepared again after its client has moved. If that fails, the error comes first: it replaces
-//!    an error that Bind or EXECUTE would raise, and the reply to Describe.
+//!    an error that Bind or EXECUTE would raise, the reply to Describe, and the rest of a query string.
+//!    Preparing takes a snapshot, which fixes the isolation level of the transaction.
 //!
 //! Programs avoid the following, because no comparison is possible:
 //!
@@ -21,6 +22,9 @@
 use quorate_pgwire::protocol::backend;
 
 use crate::reply::Reply;
+use crate::request::Request;
+use crate::runner::Record;
+use crate::step::Action;
 
 /// The parameter that programs change with `ALTER ROLE ... SET`. No query result depends on it.
 pub const ROLE_DEFAULT: &str = "IntervalStyle";
@@ -53,7 +57,9 @@ fn is_reparse_error(direct: &Reply, pooled: &Reply) -> bool {
         || direct == "42P03"
         || text.contains(" parameter $1")
         || text.contains("wrong number of parameters");
-    is_from_bind && (pooled.starts_with("42") || pooled == "0A000" || pooled == "25P02")
+    // The privilege on a schema is checked by Parse, and that on its table by Bind.
+    (direct == "42501" && pooled == direct && text.contains("for table"))
+        || is_from_bind && (pooled.starts_with("42") || pooled == "0A000" || pooled == "25P02")
 }
 
 /// Difference 6. PostgreSQL may describe a statement whose column or schema it could no longer use.
@@ -101,4 +107,21 @@ pub fn equivalent(
     (direct.len() == pooled.len() && direct.iter().zip(&pooled).all(is_equal))
         || is_failed_describe(&direct, &pooled)
         || (excused && direct.last() == pooled.last())
+}
+
+/// Difference 6, where it leaves the session in another state, so that the comparison has to end.
+/// `records` ends with the step that has got the `pooled` replies.
+pub fn ends_comparison(records: &[Record], pooled: &[Reply]) -> bool {
+    let Some((current, earlier)) = records.split_last() else { return false };
+    let Action::Exchange(requests, _) = &current.step.action else { return false };
+    let executes = matches!(&requests[..], [Request::Query(sql)] if sql.contains("; EXECUTE "));
+    let fails_early =
+        matches!(pooled, [Reply::Error { .. }, _]) && current.replies.ends_with(pooled);
+    let previous = earlier.iter().rfind(|record| record.step.client == current.step.client);
+    let has_described = previous.is_some_and(|record| {
+        matches!(&record.replies[..],
+        [first, _, Reply::Ready { status: b'T', .. }] if first.is(backend::PARAMETER_DESCRIPTION))
+    });
+    let has_snapshot = |reply: &Reply| matches!(reply, Reply::Error { text, .. } if text.contains("before any query"));
+    (executes && fails_early) || (has_described && pooled.iter().any(has_snapshot))
 }

@@ -175,8 +175,15 @@ pub fn replay(
             Action::Connect(_) => changed[record.step.client] = false,
             _ => {}
         }
-        run.replay(record, changed[record.step.client])
-            .map_err(|fault| Difference { index, fault })?;
+        match run.replay(record, changed[record.step.client]) {
+            Err(Fault::Replies(found))
+                if port.is_pooled()
+                    && allowed::ends_comparison(&program.records[..=index], &found) =>
+            {
+                return Ok(());
+            }
+            result => result.map_err(|fault| Difference { index, fault })?,
+        }
     }
     run.cluster.skipped_inspections += run.endpoint.skipped_inspections(run.cluster.primary.port);
     if !until_drained {
