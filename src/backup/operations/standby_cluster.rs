@@ -629,9 +629,17 @@ impl<'a> Demotion<'a> {
         let deposed = !local.owning_control_plane().is_empty()
             && local.owning_control_plane() != control_plane;
         let exists = cluster_exists(client, &local).await?;
-        if deposed && exists {
+        if deposed
+            && exists
+            && let Some(own) = context.members().find(|m| m.cluster == cluster)
+        {
             let timeline = local.control.newest_timeline().0.into();
-            let confirmed = local.repository.repositories.has_later_owner(control_plane, timeline);
+            // The opened repositories omit the unreachable ones.
+            let all = context
+                .repositories
+                .with_prefix(local.repository.repositories.prefix())
+                .skip_unreachable();
+            let confirmed = all.has_later_owner(&own, timeline);
             if !confirmed.await.map_err(failed)? {
                 return Err(
                     Refusal::NotArchiving { control_plane: control_plane.to_owned() }.into()

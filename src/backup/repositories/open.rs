@@ -82,7 +82,7 @@ impl BackupMember {
         done.map_err(|error| Error::Refused(format!("a background task failed: {error}")))
     }
 
-    async fn load_state(&self, system: &str) -> Result<MemberState, Error> {
+    pub(super) async fn load_state(&self, system: &str) -> Result<MemberState, Error> {
         let system = system.to_owned();
         self.blocking(move |member| MemberState::load(member, Some(&system))).await
     }

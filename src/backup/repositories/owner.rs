@@ -25,6 +25,7 @@ use super::Repositories;
 use super::repository::Repository;
 use super::store_error::{FailureKind, StoreError};
 use crate::encryption::keys::signature::unsigned_digest;
+use crate::member::BackupMember;
 use crate::member::state::{RepositoryIdentities, RepositoryIdentity};
 use crate::mutant::{Mutant, without};
 use crate::{Error, Keys};
@@ -104,6 +105,11 @@ impl IdObject {
     /// Two data centers that were cut off from each other must agree on a tie too.
     fn compare_turns(&self, other: &Self) -> std::cmp::Ordering {
         (self.turn, &self.owner.control_plane).cmp(&(other.turn, &other.owner.control_plane))
+    }
+
+    /// Whether this ownership comes before that of `control_plane` with `turn`.
+    fn precedes(&self, turn: u64, control_plane: &str) -> bool {
+        turn > 0 && (self.turn, self.owner.control_plane.as_str()) < (turn, control_plane)
     }
 
     fn identity(&self) -> RepositoryIdentity {
@@ -232,25 +238,33 @@ impl Repositories {
         newest.and_then(|id| deposed_error(owner, &id)).map_or(Ok(()), Err)
     }
 
-    /// Checks that another owner is a successor of the cluster that `control_plane` runs on `timeline`.
+    /// Checks that another owner is a successor of the member's cluster, which runs on `timeline`.
     /// A repository that has missed that cluster's promotion names its predecessor.
     ///
     /// # Errors
-    /// Only an unreachable repository could tell.
+    /// The repositories that respond are outdated, or may be.
     pub(crate) async fn has_later_owner(
         &self,
-        control_plane: &str,
+        member: &BackupMember,
         timeline: u64,
     ) -> Result<bool, Error> {
+        let (control_plane, state) =
+            (&member.control_plane, member.load_state(self.system()).await?);
+        let own_turn = state.repositories.values().map(|known| known.turn).max().unwrap_or(0);
         let (ids, failure) = self.read_reachable_ids().await;
         // An unmounted directory responds, but has no `id`.
         let missing = || Error::Refused("a repository has no object `id`".to_owned());
         let failure = failure.or_else(|| ids.iter().any(Option::is_none).then(missing));
         let newest = ids.into_iter().flatten().max_by(IdObject::compare_turns);
+        if newest.as_ref().is_some_and(|id| id.precedes(own_turn, control_plane)) {
+            return Err(Error::Refused(
+                "the reachable repositories name an earlier owner".to_owned(),
+            ));
+        }
         let is_recent = |id: &IdObject| id.turn + u64::from(RESERVED_TIMELINES) > timeline;
         match failure {
             Some(error) if !newest.as_ref().is_some_and(is_recent) => Err(error),
-            _ => Ok(newest.is_some_and(|id| id.owner.control_plane != control_plane)),
+            _ => Ok(newest.is_some_and(|id| id.owner.control_plane != *control_plane)),
         }
     }
 
@@ -406,6 +420,13 @@ impl Repositories {
         for repository in self.repositories.iter() {
             let take = async {
                 let Some(id) = self.read_id(repository).await? else { return Ok(()) };
+                // The repository may have been unreachable when the caller looked.
+                if id.turn > change_number {
+                    return Err(StoreError::new(
+                        FailureKind::ForeignOwner,
+                        foreign_owner_message(&id),
+                    ));
+                }
                 let id = IdObject {
                     owner: owner.clone(),
                     turn: change_number,

@@ -362,6 +362,29 @@ async fn a_repository_that_has_missed_a_failback_deposes_nobody() {
 }
 
 #[tokio::test]
+async fn an_outdated_or_tied_owner_neither_deposes_nor_replaces_the_current_one() {
+    for (other, turn) in [("south", 7), ("east", 14)] {
+        let fixture = Fixture::new();
+        let (a, new) = (fixture.member("a"), fixture.member("new"));
+        fixture.open(&a, "7").await;
+        let (r0, r1) = (fixture.open_alone("r0", "7").await, fixture.open_alone("r1", "7").await);
+        r0.promote_owner(owner("north", "7"), 6).await.unwrap();
+        RepositoryWatch::open(&a, "7", &fixture.repositories(&["r0"])).await.unwrap();
+        r1.succeed_owner(owner(other, "7"), turn).await.unwrap();
+        r0.succeed_owner(owner(other, "7"), 7).await.unwrap_err();
+        r1.has_later_owner(&a, 14).await.unwrap_err();
+        fs::create_dir(fixture.path("unmounted")).unwrap();
+        let partial = fixture.repositories(&["unmounted", "r1"]).with_prefix("main/7");
+        partial.has_later_owner(&new, 22).await.unwrap_err();
+
+        fixture.open(&a, "7").await;
+        assert_eq!(r1.owner().await.unwrap(), Some(owner("north", "7")));
+        r1.promote_owner(owner(other, "7"), 14).await.unwrap();
+        assert!(partial.has_later_owner(&a, 14).await.unwrap());
+    }
+}
+
+#[tokio::test]
 async fn recovery_targets_select_the_version_of_their_time() {
     let (fixture, first) = (Fixture::new(), upgrade("7", "8", 1, 1));
     let a = fixture.member("a");

@@ -192,11 +192,13 @@ impl StandbyClusterTask {
         let ownership = self.ownership_of(cluster, system).await?;
         if ownership == Ownership::Other {
             // Until a takeover has imported the key, the scheduler cannot authenticate an owner.
-            if *system == cluster.system_id
+            let since = self.promoted_from(cluster).unwrap_or(epoch);
+            if (*system == cluster.system_id
+                || repository.has_promotion_between(since, epoch).await)
                 && let Err(Error::Deposed { leader, system, .. }) =
                     repositories.refuse_deposed(&own).await
             {
-                let member_system = system.clone();
+                let member_system = cluster.system_id.clone();
                 self.remove_deposed(RemotePromotion {
                     control_plane: leader,
                     system,
@@ -237,7 +239,7 @@ impl StandbyClusterTask {
             return Ok(());
         }
         let repositories = self.repositories_of(&system);
-        let confirmed = repositories.has_later_owner(&self.member.control_plane, cluster.epoch);
+        let confirmed = repositories.has_later_owner(&self.member, cluster.epoch);
         if !confirmed.await.map_err(error_text)? {
             return Ok(());
         }

@@ -254,7 +254,10 @@ impl OwnershipClaim {
             )
         })?;
         let change_number = self.change_number.load(Ordering::Relaxed);
-        if id.owner != *owner && id.turn < change_number && !without(Mutant::StaleOwnerNotUpdated) {
+        if id.owner != *owner
+            && id.precedes(change_number, &owner.control_plane)
+            && !without(Mutant::StaleOwnerNotUpdated)
+        {
             // The repository was unreachable when the owner changed.
             let promotions = self.promotions.clone();
             id = IdObject { owner: owner.clone(), turn: change_number, promotions, ..id };

@@ -55,6 +55,13 @@ impl IdObject {
 }
 
 impl OpenRepository {
+    /// Checks for a promotion that began in a turn up to `last`, and that got a later one than `first`.
+    pub(crate) async fn has_promotion_between(&self, first: u64, last: u64) -> bool {
+        let Ok(Some(id)) = self.repositories.newest_id().await else { return false };
+        id.authentic_promotions(&self.keys)
+            .any(|promotion| promotion.from <= last && promotion.to > first)
+    }
+
     /// Fails if a standby cluster was promoted on a version that the owner has left, and hands the
     /// current version's backups to it. `known` has what the member last saw of each such version.
     pub(crate) async fn verify_other_versions(

@@ -227,7 +227,7 @@ async fn a_repository_that_has_missed_the_promotion_does_not_stop_the_cluster() 
     poll_until("the node distrusts the other owner", HEAL_TIMEOUT, || {
         let log = node.daemon_log();
         assert!(!log.contains("removing it from this control plane"));
-        log.contains("a repository has no object `id`").then_some(())
+        log.contains("name an earlier owner").then_some(())
     })
     .await;
     on_primary(&second, "CREATE TABLE later ()").await;
