@@ -43,7 +43,7 @@ pub(super) fn sleep(d: Duration) -> tokio::time::Sleep {
 pub(super) async fn poll_until<T>(
     interval: Duration,
     limit: Duration,
-    poll: impl Fn() -> Option<T>,
+    mut poll: impl FnMut() -> Option<T>,
 ) -> Option<T> {
     let found = async {
         loop {

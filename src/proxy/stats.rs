@@ -118,7 +118,7 @@ pub struct StatsHandle {
     pub(crate) pools: Arc<Pools>,
     pub(crate) processes: Arc<ProcessGroup>,
     pub(crate) drain_timeout: Duration,
-    pub(crate) drain_changed: watch::Receiver<()>,
+    pub(crate) report_due: watch::Receiver<()>,
 }
 
 impl StatsHandle {
@@ -131,10 +131,10 @@ impl StatsHandle {
         self.cluster_handles.iter().any(|cluster| cluster.snapshot().awaits_listeners)
     }
 
-    /// Waits for progress of a drain or of the listeners' migration, which must be reported without
-    /// delay. Cancel safe.
-    pub async fn drain_changed(&mut self) {
-        if self.drain_changed.changed().await.is_err() {
+    /// Waits for an event that must be reported without delay: progress of a drain or of the
+    /// listeners' migration, or the exit of a predecessor. Cancel safe.
+    pub async fn report_due(&mut self) {
+        if self.report_due.changed().await.is_err() {
             std::future::pending().await
         }
     }
@@ -160,8 +160,9 @@ impl StatsHandle {
                 discarded: discards.total(),
                 discarded_recently: discards.recent(),
                 paused_databases: self.pools.paused(&cluster.name).len(),
-                is_replaced: self.processes.is_replaced(),
+                // In this order, a list that is empty because of a replacement is marked as such.
                 predecessors: self.predecessors(&cluster.name),
+                is_replaced: self.processes.is_replaced(),
                 pooled: shared,
                 counters: tally,
                 drain_timeout: drain,

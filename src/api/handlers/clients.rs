@@ -1,7 +1,7 @@
 //! Client statistics: the reports that proxies send to the leader, and the oldest transaction on
 //! the primary.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -72,6 +72,11 @@ impl ProxyReports {
             self.purged_at = now;
         }
         let key = (report.proxy.name.clone(), report.proxy.process);
+        // A report that was under way at the exit can arrive last. A new process that has the same
+        // ID, as in a container, is not replaced yet.
+        if self.has_exited(&key) && report.proxy.clusters.iter().any(|cluster| cluster.replaced) {
+            return false;
+        }
         let before = self.by_process.remove(&key);
         self.rows -= before.as_ref().map_or(0, ProxyReport::rows);
         for cluster in before.iter().flat_map(|before| &before.proxy.clusters) {
@@ -83,14 +88,30 @@ impl ProxyReports {
         if self.rows + report.rows() > ROWS_MAX {
             report.drop_details();
         }
-        let is_news = before.is_none_or(|before| !before.drains().eq(report.drains()));
+        let exited: Vec<_> =
+            before.iter().flat_map(|before| report.exited_predecessors(before)).collect();
+        let mut is_news = before.is_none_or(|before| !before.drains().eq(report.drains()));
         self.rows += report.rows();
         for cluster in report.proxy.clusters.iter().filter(|cluster| cluster.listener_epoch != 0) {
             let processes = self.listeners.entry(cluster.cluster.clone()).or_default();
             processes.insert(key.clone(), (now, cluster.listener_epoch));
         }
+        let name = key.0.clone();
         self.by_process.insert(key, report);
+        // A process that is killed, or too slow, sends no final report.
+        for process in exited {
+            if self.by_process.contains_key(&(name.clone(), process)) {
+                let proxy = v1::Proxy { name: name.clone(), process, ..Default::default() };
+                let last =
+                    ProxyReport { at: now, proxy, accepts_commands: false, usage: Vec::new() };
+                is_news |= self.insert(last);
+            }
+        }
         is_news
+    }
+
+    fn has_exited(&self, process: &ProcessKey) -> bool {
+        self.by_process.get(process).is_some_and(|report| report.proxy.clusters.is_empty())
     }
 
     fn listeners(&self, now: BootTime, cluster: &str) -> impl Iterator<Item = (&ProcessKey, u64)> {
@@ -124,6 +145,19 @@ impl ProxyReport {
             1 + cluster.sessions.len() + reasons.iter().sum::<usize>()
         });
         clusters.sum::<usize>() + self.usage.len()
+    }
+
+    /// Returns the predecessors that this process listed `before`, and no longer does. A replaced
+    /// process lists none.
+    fn exited_predecessors(&self, before: &Self) -> BTreeSet<u32> {
+        let pairs = before.proxy.clusters.iter().zip(&self.proxy.clusters);
+        pairs
+            .filter(|(old, new)| old.cluster == new.cluster && !new.replaced)
+            .flat_map(|(old, new)| {
+                old.predecessors.iter().filter(|pid| !new.predecessors.contains(pid))
+            })
+            .copied()
+            .collect()
     }
 
     fn drop_details(&mut self) {
@@ -243,6 +277,11 @@ impl ProxyRegistry {
         let recent = all.values().filter(|report| report.is_recent(now));
         let usage = recent.flat_map(|r| r.usage.iter().map(|usage| (&*r.proxy.name, usage)));
         usage.take(METRIC_ENTRIES_MAX).map(|(name, u)| (name.to_owned(), u.clone())).collect()
+    }
+
+    /// Checks whether a process is known to have exited. One that merely stopped reporting is not.
+    pub(crate) fn has_exited(&self, name: &str, process: u32) -> bool {
+        self.reports.lock_unpoisoned().has_exited(&(name.to_owned(), process))
     }
 
     /// Returns the proxy processes that have recently reported on a cluster.
@@ -384,6 +423,21 @@ mod tests {
         ["b", "c", "d", "e", "f"].into_iter().for_each(send_report);
         assert_eq!(entries(now), METRIC_ENTRIES_MAX);
         assert_eq!(entries(BootTime::from_nanos(11_000_000_000)), 0);
+    }
+
+    #[test]
+    fn an_exit_is_known_from_the_successor_and_outlasts_a_late_report() {
+        let (proxies, now) = (ProxyRegistry::default(), BootTime::from_nanos(1));
+        let send = |process, replaced, predecessors: &[u32]| {
+            let predecessors = predecessors.to_vec();
+            let clusters = vec![v1::ProxyCluster { replaced, predecessors, ..Default::default() }];
+            proxies.record_report(now, report(v1::Proxy { clusters, ..proxy("n1", process) }));
+            proxies.has_exited("n1", 1)
+        };
+        assert!(!send(1, true, &[]) && !send(2, false, &[1]));
+        assert!(!send(3, false, &[]), "an unrelated proxy has the same name");
+        assert!(send(2, false, &[]) && send(1, true, &[]));
+        assert!(!send(1, false, &[]), "a new process has the same ID");
     }
 
     #[test]

@@ -29,6 +29,8 @@ const SUMMARY_TIMEOUT: Duration = Duration::from_millis(500);
 const DISCOVERY_GRACE: Duration = Duration::from_secs(3);
 /// How long a command waits for a proxy that has reported and not yet subscribed.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a command waits to learn that a process did not respond because it has exited.
+const EXIT_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 const ROWS_DEFAULT: u32 = 10_000;
 const ROWS_MAX: u32 = 100_000;
 const WAIT_MS_MAX: u32 = 600_000;
@@ -54,8 +56,11 @@ impl Operations {
         let proxies = self.source.proxies();
         let mut expected = proxies.serving(view.now, &cluster);
         expected.retain(|proxy| only.is_none_or(|name| proxy.name == name));
-        let is_ready =
-            |p: &ProxyProcess| !p.accepts_commands || proxies.broker.is_subscribed(&p.name, p.pid);
+        let is_ready = |p: &ProxyProcess| {
+            !p.accepts_commands
+                || proxies.broker.is_subscribed(&p.name, p.pid)
+                || proxies.has_exited(&p.name, p.pid)
+        };
         poll_until(POLL_INTERVAL, SUBSCRIBE_TIMEOUT, || {
             expected.iter().all(is_ready).then_some(())
         })
@@ -64,7 +69,14 @@ impl Operations {
         let caller = auth::caller().map(|caller| caller.to_string()).unwrap_or_default();
         let timeout = RESPONSE_TIMEOUT + Duration::from_millis(command.wait_ms.into());
         let results = collect(proxies.broker.send(&command, only, &caller)?, timeout).await;
-        Ok(v1::RunProxyCommandResponse { results: with_unreached(results, expected) })
+        let mut results = with_unreached(results, expected);
+        let is_unanswered = |result: &v1::ProxyResult| result.outcome() == ProxyOutcome::NoAnswer;
+        poll_until(POLL_INTERVAL, EXIT_REPORT_TIMEOUT, || {
+            results.retain(|r| !(is_unanswered(r) && proxies.has_exited(&r.proxy, r.process)));
+            (!results.iter().any(is_unanswered)).then_some(())
+        })
+        .await;
+        Ok(v1::RunProxyCommandResponse { results })
     }
 
     /// Asks the proxies of a cluster for a current summary of their clients.

@@ -93,7 +93,7 @@ pub(super) async fn run(
         };
         tokio::select! {
             () = sleep(delay) => {}
-            () = stats.drain_changed() => {}
+            () = stats.report_due() => {}
             Ok(()) = leaders.changed() => {
                 client = leaders.borrow_and_update().clone();
                 // A subscription on a lost host would last until its keepalive fails.

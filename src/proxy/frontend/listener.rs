@@ -117,7 +117,7 @@ impl Proxy {
         let (mut clusters, mut ports) = (Vec::new(), Vec::new());
         let mut tasks: Vec<Pin<Box<dyn Future<Output = ()> + Send>>> =
             vec![Box::pin(pools.clone().run_maintenance()), Box::pin(processes.clone().run())];
-        let mut sockets = Vec::new();
+        let (mut sockets, report_due) = (Vec::new(), watch::Sender::new(()));
         let socket_failed = |dir: &Path, source| StartError::Socket { dir: dir.to_owned(), source };
         for cluster in &settings.clusters {
             let (verifiers, task) = cluster.verifiers.clone().map(LocalCatalog::new).unzip();
@@ -146,7 +146,12 @@ impl Proxy {
                     wait_timeout: settings.wait_timeout,
                     login_timeout: settings.login_timeout,
                 });
-                let sibling_task = siblings::join(port.clone(), processes.clone(), &mut joined);
+                let sibling_task = siblings::join(
+                    port.clone(),
+                    processes.clone(),
+                    &mut joined,
+                    report_due.clone(),
+                );
                 tasks.push(Box::pin(sibling_task.map_err(failed)?));
                 let mut unix = None;
                 if let Some(dir) = &settings.login.socket_dir {
@@ -159,14 +164,14 @@ impl Proxy {
             }
             clusters.push(handle);
         }
-        let ((changed_tx, changed), drain) = (watch::channel(()), settings.drain_timeout);
+        let drain = settings.drain_timeout;
         let stats = StatsHandle {
             sessions: sessions.clone(),
             cluster_handles: clusters.clone(),
             pools,
             processes,
             drain_timeout: drain,
-            drain_changed: changed,
+            report_due: report_due.subscribe(),
         };
         let (closed, _) = watch::channel(false);
         let mut runtimes = Vec::new();
@@ -182,7 +187,7 @@ impl Proxy {
             socket.publish().map_err(|error| socket_failed(dir, error))?;
         }
         let mut route_watcher =
-            Some(cluster::watch_routes(clusters, routes, sessions.clone(), drain, changed_tx));
+            Some(cluster::watch_routes(clusters, routes, sessions.clone(), drain, report_due));
         let mut threads = Vec::new();
         for (i, (runtime, ports)) in runtimes.into_iter().enumerate() {
             if let Some(route_watcher) = route_watcher.take() {

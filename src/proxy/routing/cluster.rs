@@ -419,14 +419,14 @@ struct GateStates {
     listeners: ListenerHold,
 }
 
-/// Applies route updates to the clusters and wakes their sessions. Signals `drain_changed` once a
+/// Applies route updates to the clusters and wakes their sessions. Signals `report_due` once a
 /// primary can stop. Returns when the sender of the routes is dropped.
 pub(crate) async fn watch_routes(
     handles: Vec<Arc<ClusterHandle>>,
     mut routes: watch::Receiver<Arc<Routes>>,
     sessions: Arc<SessionRegistry>,
     drain_timeout: Duration,
-    drain_changed: watch::Sender<()>,
+    report_due: watch::Sender<()>,
 ) {
     let mut states = vec![GateStates::default(); handles.len()];
     let mut unlisted_check = Instant::now();
@@ -490,7 +490,7 @@ pub(crate) async fn watch_routes(
             if std::mem::replace(&mut *handle.drained_epoch.lock_unpoisoned(), drained) != drained
                 || have_listeners_changed
             {
-                drain_changed.send_replace(());
+                report_due.send_replace(());
             }
             let check = gate.and_then(|gate| gate.next_check(now));
             let poll = awaits_listeners.then(|| now + DRAIN_POLL_INTERVAL);

@@ -24,6 +24,7 @@ use quorate_types::lock::MutexExt;
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::frontend::startup::{CancelKey, StartupPacket};
@@ -105,6 +106,7 @@ pub(crate) fn join(
     port: Arc<ProxyPort>,
     group: Arc<ProcessGroup>,
     joined: &mut BTreeSet<(i32, usize)>,
+    report_due: watch::Sender<()>,
 ) -> io::Result<impl Future<Output = ()> + use<>> {
     let (address, siblings) = (port.address, &port.cluster.siblings);
     let (mut existing, mut sharing) = (Vec::new(), Vec::new());
@@ -130,10 +132,11 @@ pub(crate) fn join(
     let (states, cancels) = (0..PROXIES_MAX).find_map(listen_both).ok_or_else(full)?;
     Ok(async move {
         for (pid, stream) in existing {
-            let port = port.clone();
+            let (port, report_due) = (port.clone(), report_due.clone());
             tokio::spawn(async move {
                 serve_sibling(UnixStream::from_std(stream), port.clone()).await;
                 port.cluster.siblings.predecessors.lock_unpoisoned().remove(&pid);
+                report_due.send_replace(());
             });
         }
         for (unread, stream) in sharing {

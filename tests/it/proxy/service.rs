@@ -65,8 +65,14 @@ async fn the_proxy_is_one_service() {
         wait_for_exit(old).await;
     }
 
-    eprintln!("-- they stop with the node");
+    eprintln!("-- a command does not wait for one that has exited without a final report");
+    let (old, _client) = replace_proxy(node).await;
+    let current = format!(" {} ", proxy(node).await.pid());
+    wait_for_output(&cluster, &["proxy", "processes"], &current).await;
+    old.kill().await;
     cluster.must(&["proxy", "pause", "shop", "--yes", "--proxy", &node.name]).await;
+
+    eprintln!("-- they stop with the node");
     let (old, _client) = replace_proxy(node).await;
     node.stop().await;
     wait_for_exit(old).await;
