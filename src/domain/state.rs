@@ -142,6 +142,9 @@ pub struct ClusterState {
     /// The external servers that the cluster follows, or that follow it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<Box<source::Source>>,
+    /// The source's last epoch at the latest promotion. Unlike `source`, it outlasts a detachment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub promoted_after: Option<Epoch>,
     /// PostgreSQL system identifier of the cluster. Set by `initdb` or from adopted data, changed
     /// only by a major version upgrade, and checked whenever a member joins.
     #[serde(default)]
@@ -277,6 +280,7 @@ impl ClusterState {
             lineage: Lineage::default(),
             restored_after: None,
             restore_operation: None,
+            promoted_after: None,
             operation: None,
             jobs: BTreeMap::new(),
             scheduled: BTreeMap::new(),

@@ -107,6 +107,7 @@ pub fn cluster(
         spec_revision: state.spec_revision,
         glance: None,
         source: super::source::source(state, live),
+        primary_since_timeline: state.primary_since().map(|epoch| epoch.0),
         failover_forecast: live.as_ref().and_then(super::failover_forecast),
         backups: leader_view.and_then(backups),
         host_rules: match &standby {

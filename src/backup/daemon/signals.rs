@@ -122,14 +122,14 @@ async fn relay_status(
         let status = client.status(&member.cluster).await.ok();
         let cluster = status.and_then(|status| status.clusters.into_iter().next());
         if let Some(cluster) = &cluster {
-            let system = cluster.system_id.clone();
+            let (system, since) = (cluster.system_id.clone(), cluster.primary_since_timeline);
             let last = cluster.upgrade.as_ref().map(UpgradeRecord::from);
             let reuses = cluster.upgrade.as_ref().is_some_and(|upgrade| upgrade.reuses_backups);
             let update = move |member: &BackupMember| {
                 if reuses {
                     KnownUpgrades::allow_reuse(member)?;
                 }
-                KnownUpgrades::update(member, &system, last)
+                KnownUpgrades::update(member, &system, last, since)
             };
             if let Ok(Err(error)) = member.blocking(update).await {
                 warn!(%error, "could not record the system identifier of the cluster");

@@ -29,6 +29,10 @@ pub(crate) struct KnownUpgrades {
     /// Whether all nodes read backups that share packs across an upgrade, and keep those packs.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     reuses_backups: bool,
+    /// The timeline since which the control plane has run the primary. It is saved together with
+    /// the upgrades, so it reflects every failback before them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) primary_since: Option<u64>,
 }
 
 fn path(member: &BackupMember) -> PathBuf {
@@ -47,9 +51,10 @@ impl KnownUpgrades {
         member: &BackupMember,
         system: &str,
         last: Option<UpgradeRecord>,
+        primary_since: Option<u64>,
     ) -> io::Result<()> {
         let before = Self::load(member);
-        let mut known = Self { system: system.to_owned(), ..before.clone() };
+        let mut known = Self { system: system.to_owned(), primary_since, ..before.clone() };
         last.into_iter().for_each(|upgrade| known.add(upgrade));
         if !system.is_empty() && !known.includes(system) {
             // Another cluster has taken the name.

@@ -535,7 +535,7 @@ async fn take_ownership(
         local
             .repository
             .repositories
-            .promote_owner(local.owner(control_plane), newest.0)
+            .take_ownership(local.owner(control_plane), newest.0)
             .await
             .map_err(failed)?;
         sleep(OWNERSHIP_SETTLE_DELAY).await;
@@ -639,7 +639,7 @@ impl<'a> Demotion<'a> {
                 .repositories
                 .with_prefix(local.repository.repositories.prefix())
                 .skip_unreachable();
-            let confirmed = all.has_later_owner(&own, timeline);
+            let confirmed = all.has_later_owner(&own, timeline, None);
             if !confirmed.await.map_err(failed)? {
                 return Err(
                     Refusal::NotArchiving { control_plane: control_plane.to_owned() }.into()

@@ -12,7 +12,6 @@ mod key_sync;
 mod other_versions;
 pub(crate) mod succession;
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
@@ -63,9 +62,10 @@ struct IdObject {
     accepted: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     signature: Option<String>,
-    /// The latest promotions of standby clusters, oldest first. A failback removes its own.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    promotions: Vec<Promotion>,
+    /// The latest promotions of standby clusters, oldest first. A failback removes its own. `None`
+    /// if the owner has never changed, or a release that does not record them has changed it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    promotions: Option<Vec<Promotion>>,
 }
 
 /// Why the repositories get another owner.
@@ -98,7 +98,7 @@ impl IdObject {
             turn: change_number,
             accepted: 0,
             signature: None,
-            promotions: Vec::new(),
+            promotions: (change_number > 0).then(Vec::new),
         })
     }
 
@@ -171,9 +171,9 @@ pub(super) struct OwnershipClaim {
     /// The encryption keys that authenticate the unencrypted objects, `id` and `timeline/`.
     keys: Option<Keys>,
     /// Sequence number of the ownership change that gave the repositories to this owner.
-    change_number: AtomicU64,
+    change_number: u64,
     /// See [`IdObject::promotions`].
-    promotions: Vec<Promotion>,
+    promotions: Option<Vec<Promotion>>,
     admissions: Mutex<Admissions>,
 }
 
@@ -185,14 +185,7 @@ impl OwnershipClaim {
         known: RepositoryIdentities,
     ) -> Self {
         let admissions = Mutex::new(Admissions::new(known));
-        Self {
-            owner,
-            base: base.to_owned(),
-            keys,
-            change_number: AtomicU64::new(0),
-            promotions: Vec::new(),
-            admissions,
-        }
+        Self { owner, base: base.to_owned(), keys, change_number: 0, promotions: None, admissions }
     }
 
     fn admissions(&self) -> MutexGuard<'_, Admissions> {
@@ -238,8 +231,9 @@ impl Repositories {
         newest.and_then(|id| deposed_error(owner, &id)).map_or(Ok(()), Err)
     }
 
-    /// Checks that another owner is a successor of the member's cluster, which runs on `timeline`.
-    /// A repository that has missed that cluster's promotion names its predecessor.
+    /// Checks that another owner is a successor of the member's cluster, which runs on `timeline`
+    /// and has had the primary `since` an earlier one. A repository that has missed that cluster's
+    /// promotion names its predecessor.
     ///
     /// # Errors
     /// The repositories that respond are outdated, or may be.
@@ -247,6 +241,7 @@ impl Repositories {
         &self,
         member: &BackupMember,
         timeline: u64,
+        since: Option<u64>,
     ) -> Result<bool, Error> {
         let (control_plane, state) =
             (&member.control_plane, member.load_state(self.system()).await?);
@@ -261,7 +256,10 @@ impl Repositories {
                 "the reachable repositories name an earlier owner".to_owned(),
             ));
         }
-        let is_recent = |id: &IdObject| id.turn + u64::from(RESERVED_TIMELINES) > timeline;
+        let is_recent = |id: &IdObject| {
+            id.turn + u64::from(RESERVED_TIMELINES) > timeline
+                || since.is_some_and(|since| id.turn > since)
+        };
         match failure {
             Some(error) if !newest.as_ref().is_some_and(is_recent) => Err(error),
             _ => Ok(newest.is_some_and(|id| id.owner.control_plane != *control_plane)),
@@ -303,7 +301,7 @@ impl Repositories {
             self.identities(),
         );
         if let Some(id) = newest.filter(|id| id.owner == owner) {
-            (claim.change_number, claim.promotions) = (id.turn.into(), id.promotions);
+            (claim.change_number, claim.promotions) = (id.turn, id.promotions);
         }
         let claimed = Self { claim: Some(claim.into()), ..self.clone() };
         let (mut admitted, mut failed) = (0, None);
@@ -335,22 +333,13 @@ impl Repositories {
         }
     }
 
-    /// Transfers ownership to `owner` from a control plane that has released it or is lost for
-    /// good. Unreachable repositories are updated when they return. `newest` is the timeline that
-    /// the new owner continues from: see [`Repositories::first_timeline`].
+    /// Transfers ownership to a standby cluster that is being promoted. Unreachable repositories are
+    /// updated when they return. `newest` is the timeline that the new owner continues from: see
+    /// [`Repositories::first_timeline`].
     ///
     /// # Errors
     /// Too few repositories accept the change.
     pub async fn take_ownership(&self, owner: RepositoryOwner, newest: u32) -> Result<Self, Error> {
-        self.change_owner(owner, self.free_timeline(newest).await?.into(), OwnerChange::Other).await
-    }
-
-    /// Like [`Self::take_ownership`], for a standby cluster that is being promoted.
-    pub(crate) async fn promote_owner(
-        &self,
-        owner: RepositoryOwner,
-        newest: u32,
-    ) -> Result<Self, Error> {
         let first = self.free_timeline(newest).await?;
         self.change_owner(owner, first.into(), OwnerChange::Promotion).await
     }
@@ -408,13 +397,15 @@ impl Repositories {
         let name = &self.full_name(ID_OBJECT);
         let mut newest = self.newest_id().await?;
         if let Some(id) = newest.as_mut().filter(|_| !owner.control_plane.is_empty()) {
-            id.promotions.retain(|promotion| promotion.displaced != owner.control_plane);
+            id.promotions
+                .get_or_insert_default()
+                .retain(|promotion| promotion.displaced != owner.control_plane);
         }
         let promotions = match (newest, self.keys(), change) {
             (Some(id), Some(keys), OwnerChange::Promotion) => {
                 id.promotions_with(change_number, keys)
             }
-            (id, ..) => id.map(|id| id.promotions).unwrap_or_default(),
+            (id, ..) => id.and_then(|id| id.promotions).unwrap_or_default(),
         };
         let (mut taken, mut failed) = (0, None);
         for repository in self.repositories.iter() {
@@ -430,7 +421,7 @@ impl Repositories {
                 let id = IdObject {
                     owner: owner.clone(),
                     turn: change_number,
-                    promotions: promotions.clone(),
+                    promotions: Some(promotions.clone()),
                     ..id
                 };
                 repository.replace(name, &id.to_bytes(self.keys())).await
@@ -469,9 +460,7 @@ impl Repositories {
         let Some(owner) = &claim.owner else { return Ok(()) };
         match self.newest_id().await {
             // A lower change number is from a repository that has missed the change to this owner.
-            Ok(Some(id))
-                if id.owner != *owner && id.turn >= claim.change_number.load(Ordering::Relaxed) =>
-            {
+            Ok(Some(id)) if id.owner != *owner && id.turn >= claim.change_number => {
                 Err(deposed_error(owner, &id)
                     .unwrap_or_else(|| Error::Refused(foreign_owner_message(&id))))
             }

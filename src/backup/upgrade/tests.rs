@@ -86,7 +86,7 @@ impl Fixture {
     /// Lets a member learn of an upgrade or its reversal, and opens the cluster's backups.
     async fn follow(&self, member: &BackupMember, upgrade: &UpgradeRecord) -> OpenRepository {
         let system = if upgrade.reverted { &upgrade.old_system } else { &upgrade.new_system };
-        KnownUpgrades::update(member, system, Some(upgrade.clone())).unwrap();
+        KnownUpgrades::update(member, system, Some(upgrade.clone()), None).unwrap();
         self.open(member, system).await
     }
 
@@ -172,7 +172,7 @@ async fn count(repository: &OpenRepository, folder: &str) -> usize {
 async fn exported_key_opens_the_backups_of_every_later_version() {
     let fixture = Fixture::new();
     let (a, b, late) = (fixture.member("a"), fixture.member("b"), fixture.member("late"));
-    KnownUpgrades::update(&a, "7", None).unwrap();
+    KnownUpgrades::update(&a, "7", None, None).unwrap();
     let old = fixture.open(&a, "7").await;
     let key = old.keys.export(&old.repositories).await.unwrap();
 
@@ -196,7 +196,7 @@ async fn exported_key_opens_the_backups_of_every_later_version() {
     }
 
     // Another cluster of the same name gets its own key and history.
-    KnownUpgrades::update(&a, "10", None).unwrap();
+    KnownUpgrades::update(&a, "10", None, None).unwrap();
     let unrelated = fixture.open(&a, "10").await;
     assert_ne!(unrelated.keys.number(), old.keys.number());
     assert_eq!(unrelated.upgrades().await.unwrap(), UpgradeChain::single("10"));
@@ -257,13 +257,13 @@ async fn old_backups_that_another_cluster_continues_are_a_separate_history() {
 
     // An upgrade must not hide that a standby cluster was promoted.
     new.repositories.take_ownership(owner("south", "8"), 4).await.unwrap();
-    KnownUpgrades::update(&b, "9", Some(upgrade("8", "9", 4, 2))).unwrap();
+    KnownUpgrades::update(&b, "9", Some(upgrade("8", "9", 4, 2)), None).unwrap();
     assert!(
         matches!(fixture.try_open(&b, "9").await.map(drop), Err(Error::Deposed { system, .. }) if system == "8")
     );
 
     // Nor must a reversal.
-    KnownUpgrades::update(&a, "7", Some(reverted(&upgrade("7", "8", 2, 1)))).unwrap();
+    KnownUpgrades::update(&a, "7", Some(reverted(&upgrade("7", "8", 2, 1))), None).unwrap();
     assert!(
         matches!(fixture.try_open(&a, "7").await.map(drop), Err(Error::Deposed { system, .. }) if system == "8")
     );
@@ -302,7 +302,7 @@ async fn a_promotion_deposes_a_cluster_that_has_left_its_version() {
         }
         let watch = fixture.try_open(&a, current).await.unwrap();
         let south = fixture.open_alone("r1", promoted).await;
-        south.promote_owner(owner("south", promoted), 2).await.unwrap();
+        south.take_ownership(owner("south", promoted), 2).await.unwrap();
         let side = |system| watch.repository().for_system(system);
         for (system, timeline) in [("8", 3), (current, 5), (promoted, 10)] {
             add_history(&side(system), timeline, &[(2, lsn(1))]).await;
@@ -319,10 +319,47 @@ async fn a_promotion_deposes_a_cluster_that_has_left_its_version() {
 
         // The operator decides for this side after all.
         let north = fixture.open_alone("r0", current).await;
-        north.take_ownership(owner("north", current), 2).await.unwrap();
+        north.succeed_owner(owner("north", current), 59).await.unwrap();
         let resumed = fixture.open(&a, current).await;
         add_history(&resumed, 60, &[(2, lsn(1))]).await;
         assert_eq!(resumed.upgrades().await.unwrap().current(), current, "{steps:?}");
+    }
+}
+
+#[tokio::test]
+async fn one_repository_deposes_a_cluster_after_many_timelines_and_two_upgrades() {
+    let fixture = Fixture::new();
+    let a = fixture.member("a");
+    fixture.open(&a, "7").await;
+    fixture.follow(&a, &upgrade("7", "8", 40, 1)).await;
+    fixture.follow(&a, &upgrade("8", "9", 42, 2)).await;
+    let watch = fixture.try_open(&a, "9").await.unwrap();
+    fixture.open_alone("r1", "7").await.take_ownership(owner("south", "7"), 2).await.unwrap();
+    fs::remove_file(fixture.path("r1/main/8/id")).unwrap();
+    for system in ["7", "8"] {
+        fs::write(fixture.path(&format!("r0/main/{system}/id")), "unreadable").unwrap();
+    }
+    // After a failback, this would be an outdated repository.
+    for (since, is_deposed) in [(None, false), (Some(18), false), (Some(1), true)] {
+        KnownUpgrades::update(&a, "9", None, since).unwrap();
+        assert_eq!(matches!(watch.refresh().await, Err(Error::Deposed { .. })), is_deposed);
+    }
+}
+
+#[tokio::test]
+async fn a_promotion_by_an_earlier_release_deposes_an_upgraded_cluster() {
+    for (turn, is_promotion) in [(10, true), (19, false)] {
+        let fixture = Fixture::new();
+        let a = fixture.member("a");
+        fixture.open(&a, "7").await;
+        fixture.follow(&a, &upgrade("7", "8", 2, 1)).await;
+        let south = fixture.open_alone("r1", "7").await;
+        south.succeed_owner(owner("south", "7"), turn).await.unwrap();
+        let watch = fixture.try_open(&a, "8").await.unwrap();
+        let path = fixture.path("r1/main/7/id");
+        let id = fs::read_to_string(&path).unwrap().replace(r#","promotions":[]"#, "");
+        fs::write(path, id).unwrap();
+        assert_eq!(matches!(watch.refresh().await, Err(Error::Deposed { .. })), is_promotion);
     }
 }
 
@@ -332,14 +369,14 @@ async fn a_restored_copy_of_the_old_version_deposes_nobody() {
     let a = fixture.member("a");
     // The member is down during a promotion and its failback.
     let old = fixture.open(&a, "7").await.repositories;
-    old.promote_owner(owner("south", "7"), 2).await.unwrap();
+    old.take_ownership(owner("south", "7"), 2).await.unwrap();
     old.succeed_owner(owner("north", "7"), 11).await.unwrap();
     fixture.follow(&a, &upgrade("7", "8", 12, 1)).await;
     let (watch, copy) =
         (fixture.try_open(&a, "8").await.unwrap(), fixture.open_alone("r1", "7").await);
-    copy.take_ownership(owner("copy", "7"), 3).await.unwrap();
+    copy.succeed_owner(owner("copy", "7"), 19).await.unwrap();
     watch.refresh().await.unwrap();
-    copy.promote_owner(owner("standby", "7"), 3).await.unwrap();
+    copy.take_ownership(owner("standby", "7"), 3).await.unwrap();
     watch.refresh().await.unwrap();
 }
 
@@ -348,16 +385,20 @@ async fn a_repository_that_has_missed_a_failback_deposes_nobody() {
     let (fixture, first) = (Fixture::new(), upgrade("7", "8", 30, 1));
     let (a, late) = (fixture.member("a"), fixture.member("late"));
     let old = fixture.open(&a, "7").await.repositories;
-    old.promote_owner(owner("south", "7"), 2).await.unwrap();
+    old.take_ownership(owner("south", "7"), 2).await.unwrap();
+    let secrets = ["secret".to_owned()];
+    let read = OpenRepository::read(&old, None, &secrets).await.unwrap();
+    assert!(read.has_displaced("north", 1).await.unwrap());
+    assert!(!read.has_displaced("north", 18).await.unwrap(), "it was restored later");
     let stale = fs::read(fixture.path("r1/main/7/id")).unwrap();
-    old.promote_owner(owner("north", "7"), 10).await.unwrap();
+    old.take_ownership(owner("north", "7"), 10).await.unwrap();
     fixture.open(&a, "7").await;
     fixture.follow(&a, &first).await;
     fs::write(fixture.path("r1/main/7/id"), stale).unwrap();
     fs::remove_file(fixture.path("r0/main/7/id")).unwrap();
-    for member in [a, late] {
-        KnownUpgrades::update(&member, "8", Some(first.clone())).unwrap();
-        fixture.try_open(&member, "8").await.unwrap().refresh().await.unwrap();
+    for (member, since) in [(&a, None), (&late, None), (&late, Some(18))] {
+        KnownUpgrades::update(member, "8", Some(first.clone()), since).unwrap();
+        fixture.try_open(member, "8").await.unwrap().refresh().await.unwrap();
     }
 }
 
@@ -368,19 +409,21 @@ async fn an_outdated_or_tied_owner_neither_deposes_nor_replaces_the_current_one(
         let (a, new) = (fixture.member("a"), fixture.member("new"));
         fixture.open(&a, "7").await;
         let (r0, r1) = (fixture.open_alone("r0", "7").await, fixture.open_alone("r1", "7").await);
-        r0.promote_owner(owner("north", "7"), 6).await.unwrap();
+        r0.take_ownership(owner("north", "7"), 6).await.unwrap();
         RepositoryWatch::open(&a, "7", &fixture.repositories(&["r0"])).await.unwrap();
         r1.succeed_owner(owner(other, "7"), turn).await.unwrap();
         r0.succeed_owner(owner(other, "7"), 7).await.unwrap_err();
-        r1.has_later_owner(&a, 14).await.unwrap_err();
+        r1.has_later_owner(&a, 14, None).await.unwrap_err();
         fs::create_dir(fixture.path("unmounted")).unwrap();
         let partial = fixture.repositories(&["unmounted", "r1"]).with_prefix("main/7");
-        partial.has_later_owner(&new, 22).await.unwrap_err();
+        partial.has_later_owner(&new, 22, None).await.unwrap_err();
+        partial.has_later_owner(&new, 22, Some(14)).await.unwrap_err();
 
         fixture.open(&a, "7").await;
         assert_eq!(r1.owner().await.unwrap(), Some(owner("north", "7")));
-        r1.promote_owner(owner(other, "7"), 14).await.unwrap();
-        assert!(partial.has_later_owner(&a, 14).await.unwrap());
+        r1.take_ownership(owner(other, "7"), 14).await.unwrap();
+        assert!(partial.has_later_owner(&a, 14, None).await.unwrap());
+        assert!(partial.has_later_owner(&a, 90, Some(14)).await.unwrap(), "after many failovers");
     }
 }
 

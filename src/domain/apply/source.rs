@@ -85,7 +85,7 @@ pub(super) fn change(
 /// Forgets the cluster's data, which the members then maintain from the repositories alone.
 fn return_to_repository(state: &mut ClusterState) {
     (state.phase, state.system_id, state.source) = (ClusterPhase::AwaitingMembers, None, None);
-    (state.epoch, state.lineage, state.primary_end) = Default::default();
+    (state.epoch, state.lineage, state.primary_end, state.promoted_after) = Default::default();
     (state.adopted, state.restored_after, state.restore_operation) = (None, None, None);
     (state.upgrade, state.upgrade_check, state.upgrade_losses) = (None, None, None);
     state.former_system_ids.clear();
@@ -235,6 +235,7 @@ fn promote(
     state.tenure = Some(initial_tenure(cutover.base, &cutover.member, at));
     (source.stage, source.primary) = (SourceStage::Promoted, None);
     (source.end, source.promoted_from) = (Some(cutover.end), Some(cutover.end.at.epoch));
+    state.promoted_after = source.promoted_from;
     Ok(SourceEvent::Promoted { end: cutover.end.at, forced })
 }
 

@@ -329,6 +329,14 @@ impl ClusterState {
         self.source.as_deref().filter(|_| self.phase == ClusterPhase::Following)
     }
 
+    /// Returns the epoch since which this control plane has run the primary; `None` if it does not.
+    pub fn primary_since(&self) -> Option<Epoch> {
+        let adopted = self.adopted.as_ref().map(|data| data.epoch);
+        let promoted = self.promoted_after.or_else(|| self.source.as_ref()?.promoted_from);
+        (self.phase == ClusterPhase::Running)
+            .then(|| adopted.max(promoted.map(Epoch::next)).unwrap_or(Epoch(1)))
+    }
+
     /// Returns the stage in effect. A demotion ends with its operation, and with the next grant.
     pub fn source_stage(&self) -> Option<SourceStage> {
         let running = self.operation.as_ref().filter(|op| op.epoch == self.epoch).map(|op| op.id);

@@ -227,19 +227,29 @@ impl StandbyClusterTask {
         let RemotePromotion { control_plane: new_owner, system, member_system } = promotion;
         let mut client = self.client()?;
         let Some(cluster) = self.cluster(&mut client).await? else { return Ok(()) };
-        // Without either, nothing here mentions another data center.
-        let has_peer = self.settings.follow || shares_repositories(&cluster);
         // A member that has missed an upgrade sees the owner of the former version's backups.
-        if !has_peer
-            || member_system != cluster.system_id
+        if member_system != cluster.system_id
             || matches!(cluster.phase(), ClusterPhase::AwaitingMembers | ClusterPhase::Following)
             || (self.promoted_from(&cluster).is_some()
                 && self.ownership_of(&cluster, &system).await? != Ownership::Other)
         {
             return Ok(());
         }
+        let since = cluster.primary_since_timeline;
+        // Without a known peer, the new owner may be a restored copy that has only taken the backups.
+        if !self.settings.follow && !shares_repositories(&cluster) {
+            let repository =
+                self.open_system(&self.repositories.skip_unreachable(), &system).await?;
+            if !repository
+                .has_displaced(&self.member.control_plane, since.unwrap_or(cluster.epoch))
+                .await
+                .map_err(error_text)?
+            {
+                return Ok(());
+            }
+        }
         let repositories = self.repositories_of(&system);
-        let confirmed = repositories.has_later_owner(&self.member, cluster.epoch);
+        let confirmed = repositories.has_later_owner(&self.member, cluster.epoch, since);
         if !confirmed.await.map_err(error_text)? {
             return Ok(());
         }

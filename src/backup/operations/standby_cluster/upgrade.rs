@@ -102,7 +102,7 @@ pub(super) async fn abandon_upgrade(
     let owner =
         RepositoryOwner { system: chain.current().to_owned(), ..local.owner(control_plane) };
     let timeline = newest.unwrap_or(upgrade.timeline).0;
-    upgraded.repositories.promote_owner(owner, timeline).await.map_err(failed)?;
+    upgraded.repositories.take_ownership(owner, timeline).await.map_err(failed)?;
     let reverted = UpgradeRecord { reverted: true, ..upgrade.clone() };
     reverted.store(&local.repository).await.map_err(failed)?;
     Ok(newest)

@@ -8,7 +8,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -236,7 +235,7 @@ impl OwnershipClaim {
                 self.check_predecessor(repository, predecessor).await?;
             }
             self.store_keys(repository, &listed).await?;
-            let new = IdObject::new(owner, self.change_number.load(Ordering::Relaxed))?;
+            let new = IdObject::new(owner, self.change_number)?;
             let new = IdObject { promotions: self.promotions.clone(), ..new };
             match repository.create(&name, &new.to_bytes(keys)).await {
                 Err(store_error) if store_error.kind != FailureKind::Exists => {
@@ -253,7 +252,7 @@ impl OwnershipClaim {
                 "the object `id` is missing right after it was written",
             )
         })?;
-        let change_number = self.change_number.load(Ordering::Relaxed);
+        let change_number = self.change_number;
         if id.owner != *owner
             && id.precedes(change_number, &owner.control_plane)
             && !without(Mutant::StaleOwnerNotUpdated)

@@ -4,7 +4,6 @@
 //! takes over only the one that the primary cluster has left.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
 use tracing::warn;
@@ -38,23 +37,72 @@ impl Promotion {
 
 impl IdObject {
     /// Returns the promotions, with a new one from this turn.
-    pub(super) fn promotions_with(mut self, to: u64, keys: &Keys) -> Vec<Promotion> {
+    pub(super) fn promotions_with(self, to: u64, keys: &Keys) -> Vec<Promotion> {
         let displaced = self.owner.control_plane;
         let mut new = Promotion { from: self.turn, to, displaced, signature: String::new() };
         new.signature = keys.sign(SIGNED_NAME, &new.signed_content(&self.owner.system));
-        self.promotions.push(new);
-        self.promotions.split_off(self.promotions.len().saturating_sub(PROMOTIONS_MAX))
+        let mut promotions = self.promotions.unwrap_or_default();
+        promotions.push(new);
+        promotions.split_off(promotions.len().saturating_sub(PROMOTIONS_MAX))
     }
 
     fn authentic_promotions(&self, keys: &Keys) -> impl Iterator<Item = &Promotion> {
-        self.promotions.iter().filter(move |promotion| {
+        self.promotions.iter().flatten().filter(move |promotion| {
             let content = promotion.signed_content(&self.owner.system);
             keys.verify(SIGNED_NAME, &content, &promotion.signature)
         })
     }
 }
 
+/// What an owner knows about its turn in the repositories of a version that it has left.
+struct FormerTurn<'a> {
+    control_plane: &'a str,
+    /// An upper bound of the turn's number.
+    start: u64,
+    /// The last timeline of that version.
+    timeline: u64,
+    /// The higher of `timeline` and the last turn that the member saw.
+    last: u64,
+    /// The highest turn that counts as a promotion if the release that took it keeps no records. It
+    /// skips the reserved timelines once for a promotion, and twice for a restored copy.
+    unrecorded_max: Option<u64>,
+}
+
+impl FormerTurn<'_> {
+    /// Checks whether a promotion has ended the turn. An earlier one shows in a repository that has
+    /// missed the failback. A later one may have displaced only a restored copy.
+    fn is_ended_by(&self, id: &IdObject, keys: &Keys) -> bool {
+        let reserved = u64::from(RESERVED_TIMELINES);
+        if id.promotions.is_none() {
+            return id.is_authentic(Some(keys))
+                && id.turn > self.start
+                && Some(id.turn) <= self.unrecorded_max;
+        }
+        id.authentic_promotions(keys).any(|promotion| {
+            if promotion.displaced == self.control_plane {
+                promotion.to > self.start
+                    && promotion.from <= self.last.max(self.timeline + reserved - 1)
+            } else {
+                (promotion.from..promotion.to).contains(&self.last)
+            }
+        })
+    }
+}
+
 impl OpenRepository {
+    /// Checks whether a standby cluster was promoted in place of the cluster that `control_plane` has
+    /// run `since` that timeline. It may have run others of the same name before.
+    pub(crate) async fn has_displaced(
+        &self,
+        control_plane: &str,
+        since: u64,
+    ) -> Result<bool, Error> {
+        Ok(self.repositories.newest_id().await?.is_some_and(|id| {
+            id.authentic_promotions(&self.keys)
+                .any(|promotion| promotion.displaced == control_plane && promotion.to > since)
+        }))
+    }
+
     /// Checks for a promotion that began in a turn up to `last`, and that got a later one than `first`.
     pub(crate) async fn has_promotion_between(&self, first: u64, last: u64) -> bool {
         let Ok(Some(id)) = self.repositories.newest_id().await else { return false };
@@ -71,7 +119,7 @@ impl OpenRepository {
     ) -> Result<(), Error> {
         let Some(claim) = &self.repositories.claim else { return Ok(()) };
         let Some(owner) = &claim.owner else { return Ok(()) };
-        let mut next = Some((owner.system.clone(), claim.change_number.load(Ordering::Relaxed)));
+        let mut next = Some((owner.system.clone(), claim.change_number));
         while let Some((system, owned_since)) = next.take() {
             for upgrade in upgrades.involving(&system).collect::<Vec<_>>() {
                 let left = if upgrade.reverted { &upgrade.new_system } else { &upgrade.old_system };
@@ -84,30 +132,36 @@ impl OpenRepository {
                 }
                 let former = self.repositories.skip_unreachable().for_system(left);
                 let (ids, failure) = former.read_reachable_ids().await;
-                let newest =
-                    ids.into_iter().flatten().max_by_key(|id| (id.turn, id.promotions.len()));
-                let Some(id) = newest else { continue };
+                let rank = |id: &IdObject| (id.turn, id.promotions.as_ref().map(Vec::len));
+                let newest = ids.into_iter().flatten().max_by_key(rank);
                 let seen = known.get(left).and_then(|ids| ids.values().map(|id| id.turn).max());
+                // The control plane knows of a failback that only an unreachable repository shows.
+                let since = upgrades.primary_since.map(|since| since.max(seen.unwrap_or(0)));
+                if !upgrade.reverted {
+                    let stored = newest.as_ref().map(|id| id.turn);
+                    let turn =
+                        stored.filter(|_| failure.is_none()).or(since.and(since.max(stored)));
+                    next = turn.map(|turn| (left.clone(), turn));
+                }
+                let Some(id) = newest else { continue };
                 let last = timeline.max(seen.unwrap_or(0));
-                // An earlier promotion shows in a repository that has missed the failback. A later
-                // one may have displaced only a restored copy.
-                let ends_own_turn =
-                    |promotion: &Promotion| match promotion.displaced == owner.control_plane {
-                        true => {
-                            promotion.from <= last.max(timeline + u64::from(RESERVED_TIMELINES) - 1)
-                                && promotion.to > seen.filter(|_| failure.is_none()).unwrap_or(last)
-                        }
-                        false => (promotion.from..promotion.to).contains(&last),
-                    };
-                let is_displaced = id.authentic_promotions(&self.keys).any(ends_own_turn);
+                let start = since.or(seen.filter(|_| failure.is_none())).unwrap_or(last).min(last);
+                // A turn of such a release may be ahead of `since`, so its end must be evident.
+                let unrecorded_max = (failure.is_none() || seen.is_some())
+                    .then_some(last + reserved + u64::from(RESERVED_TIMELINES));
+                let turn = FormerTurn {
+                    control_plane: &owner.control_plane,
+                    start,
+                    timeline,
+                    last,
+                    unrecorded_max,
+                };
+                let is_displaced = turn.is_ended_by(&id, &self.keys);
                 if let Some(deposed) = deposed_error(owner, &id).filter(|_| is_displaced) {
                     if let Err(error) = self.concede(upgrade, id).await {
                         warn!(%error, "could not hand the backups to the promoted cluster");
                     }
                     return Err(deposed);
-                }
-                if !upgrade.reverted && failure.is_none() {
-                    next = Some((left.clone(), id.turn));
                 }
             }
         }

@@ -119,6 +119,27 @@ async fn other_collations_stop_reads_and_a_planned_promotion() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_promotion_stops_a_cluster_that_knows_of_no_standby_cluster() {
+    let dir = restored::repository_dir();
+    let base = Options { nodes: 1, ..options("one", String::new()) };
+    let (first, second) = prepare_pair(dir.path(), base, None).await;
+    second.nodes[0].start();
+    wait_for_replay(&second).await;
+    let node = &first.nodes[0];
+    node.kill_everything().await;
+    let promoted = promote(&second, &["--accept-data-loss"]).await;
+    assert_eq!(promoted.code, 0, "{promoted:?}");
+    node.start();
+    until("the first data center stops", HEAL_TIMEOUT, || async {
+        let list = first.hactl(&["cluster", "list", "-o", "json"]).await.json()?;
+        list["clusters"].as_array()?.is_empty().then_some(())?;
+        std::net::TcpStream::connect((node.host.as_str(), node.sql().port)).err()
+    })
+    .await;
+    assert!(node.data_dir().join("global/pg_control").exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_former_primary_is_neither_demoted_nor_promoted() {
     let dir = restored::repository_dir();
     let backup = restored::backup_section(dir.path(), 24);
