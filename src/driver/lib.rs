@@ -183,6 +183,8 @@ struct DriverState {
     archive: archive::ArchiveState,
     /// How the server of a standby cluster starts if the cluster's parameters do not work.
     replay_fallback: standby_cluster::SettingsFallback,
+    /// Whether a collation in use differs from the primary's; `None` until that is loaded.
+    has_other_collations: Option<bool>,
     tablespace_block: data_dir::tablespace_block::TablespaceBlock,
     /// State of the copies of logical replication slots.
     logical_slots: slots::logical::LogicalSlotState,

@@ -139,7 +139,9 @@ impl PgDatabase {
     async fn check_replay_port(&self) -> Result<()> {
         let (addresses, port) = (self.settings.listen_addresses.clone(), self.settings.port);
         let error = blocking(move || start::check_port(&addresses, port)).await?.err();
-        self.state.lock_unpoisoned().replay_fallback.port_error = error.map(|e| e.to_string());
+        let state = &mut *self.state.lock_unpoisoned();
+        state.replay_fallback.port_error = error.map(|e| e.to_string());
+        state.replay_fallback.has_other_collations = state.has_other_collations == Some(true);
         Ok(())
     }
 
@@ -249,7 +251,7 @@ impl PgDatabase {
         };
         if is_reduced {
             self.check_replay_port().await?;
-        } else if self.state.lock_unpoisoned().replay_fallback.has_other_collations == Some(true) {
+        } else if self.state.lock_unpoisoned().has_other_collations == Some(true) {
             return Ok(Some("closing the port because of a collation version mismatch".to_owned()));
         }
         if self.state.lock_unpoisoned().replay_fallback.take_retry(plan) {

@@ -1,6 +1,7 @@
 //! Actions of a standby: `initdb`, starting, sealing and following.
 
 use quorate_agent_rpc::Transport;
+use quorate_domain::member::collations::CollationVerdict;
 use quorate_domain::member::desired::StandbyDuty;
 use quorate_domain::member::member_record::DataMark;
 use quorate_domain::member::reconcile::ProcessState;
@@ -306,6 +307,14 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             _ => return,
         };
         let now = self.shared.clock.now();
+        // No other step rewrites a sealed standby's access rules.
+        let is_mismatch = self.shared.lock().postmaster.collations
+            == Some(CollationVerdict::Mismatch)
+            && state.followed_source().is_some();
+        if !std::mem::replace(&mut self.running.had_collation_mismatch, is_mismatch) && is_mismatch
+        {
+            self.running.idle_at = Some(now);
+        }
         if self.running.idle_at.is_none_or(|at| now < at) {
             return;
         }

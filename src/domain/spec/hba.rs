@@ -7,6 +7,10 @@
 // From `core`, which has address types but no sockets.
 use core::net::IpAddr;
 
+/// A database name that marks the rules by which a member with other collations rejects its own
+/// clients. Proxies skip these rules, because their clients go to other servers.
+pub const COLLATION_MISMATCH_DATABASE: &str = "quorate_collation_mismatch";
+
 /// Returns the problem and a hint if a `pg_hba.conf` line is malformed. PostgreSQL does not start
 /// with a malformed line, so its syntax errors are rejected here.
 pub fn check_hba_line(line: &str) -> Option<(&'static str, &'static str)> {

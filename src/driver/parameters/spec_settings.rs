@@ -262,6 +262,7 @@ fn check_syntax(settings: &ServerSettings) -> Option<SettingsRejection> {
         peers: Vec::new(),
         peers_tls: false,
         slot_sync: false,
+        has_other_collations: false,
         operator: settings.hba.clone(),
         ident: settings.ident.clone(),
     };

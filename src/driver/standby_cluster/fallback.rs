@@ -41,8 +41,8 @@ pub(crate) struct SettingsFallback {
     /// Why PostgreSQL did not start with the cluster's parameters.
     pub(super) start_error: Option<String>,
     pub(super) port_error: Option<String>,
-    /// Whether a collation in use differs from the primary's; `None` before the first comparison.
-    pub(crate) has_other_collations: Option<bool>,
+    /// Whether a collation in use differed from the primary's when the port was last checked.
+    pub(super) has_other_collations: bool,
 }
 
 impl SettingsFallback {
@@ -73,7 +73,7 @@ impl SettingsFallback {
     }
 
     fn may_listen(&self, plan: &ReplayPlan) -> bool {
-        plan.has_rules && self.port_error.is_none() && self.has_other_collations != Some(true)
+        plan.has_rules && self.port_error.is_none() && !self.has_other_collations
     }
 
     /// Checks whether the running server should restart without its overrides, and if so drops them.
@@ -85,6 +85,6 @@ impl SettingsFallback {
         if self.parameters != plan.spec.parameters || self.retry_at <= Some(Instant::now()) {
             self.steps = 0;
         }
-        self.steps == 0 && self.may_listen(plan) && self.has_other_collations.is_some()
+        self.steps == 0 && self.may_listen(plan)
     }
 }

@@ -4,7 +4,7 @@
 //! matching rule wins, so ours come first. The file does not depend on the member's role, because
 //! libpq stops trying other hosts once one rejects it here.
 
-use quorate_domain::spec::hba;
+use quorate_domain::spec::hba::{self, COLLATION_MISMATCH_DATABASE};
 
 use crate::auth::login_fallback::{AGENT_IDENT_MAP, AGENT_ROLE};
 use crate::config::conf::HEADER;
@@ -46,6 +46,8 @@ pub struct HbaConfig {
     pub peers_tls: bool,
     /// Whether standbys synchronize logical slots from the primary, which needs a database login.
     pub slot_sync: bool,
+    /// Whether to reject every login that Quorate does not need, because queries would return wrong rows.
+    pub has_other_collations: bool,
     /// The operator's `pg_hba.conf` rules, one per entry. If empty, all users may connect with a
     /// password.
     pub operator: Vec<String>,
@@ -92,6 +94,9 @@ pub fn render(rules: &HbaConfig) -> Result<String, Error> {
             text.push_str(&format!("{kind} postgres \"{replication}\" {peer} scram-sha-256\n"));
         }
     }
+    if rules.has_other_collations {
+        text.push_str(&(collation_rules().join("\n") + "\n"));
+    }
     if rules.operator.is_empty() {
         text.push_str("local all all scram-sha-256\nhost all all all scram-sha-256\n");
     }
@@ -109,6 +114,13 @@ fn superuser_peer_rules(superuser: &str) -> [String; 2] {
     [
         format!("local {PASSWORD_TEST_DATABASE} \"{superuser}\" scram-sha-256"),
         format!("local all \"{superuser}\" peer map={SUPERUSER_IDENT_MAP}"),
+    ]
+}
+
+fn collation_rules() -> [String; 2] {
+    [
+        format!("local all,{COLLATION_MISMATCH_DATABASE} all reject"),
+        format!("host all,{COLLATION_MISMATCH_DATABASE} all all reject"),
     ]
 }
 
@@ -133,6 +145,7 @@ pub fn is_generated_map(line: &str) -> bool {
 /// operator's.
 pub fn is_generated_rule(line: &str, superuser: &str, replication: &str, rewind: &str) -> bool {
     if line.trim() == agent_rule()
+        || collation_rules().iter().any(|rule| rule == line.trim())
         || superuser_peer_rules(superuser).iter().any(|rule| rule == line.trim())
     {
         return true;
@@ -188,6 +201,7 @@ mod tests {
             peers: vec!["10.0.0.1".into(), "fd00::1".into(), "db3.example".into()],
             peers_tls: false,
             slot_sync: false,
+            has_other_collations: false,
             operator: operator.iter().map(|s| (*s).to_owned()).collect(),
             ident: vec!["m root postgres".into()],
         }
@@ -220,8 +234,11 @@ mod tests {
 
     #[test]
     fn peer_authentication_replaces_the_superusers_password_rule() {
-        let rules =
-            HbaConfig { superuser_peers: vec!["pg".into()], ..rules(&["local all all md5"]) };
+        let rules = HbaConfig {
+            superuser_peers: vec!["pg".into()],
+            has_other_collations: true,
+            ..rules(&["local all all md5"])
+        };
         let text = render(&rules).unwrap();
         let lines: Vec<_> = text.lines().skip(1).collect();
         assert_eq!(lines[1], "local quorate_password_test \"admin\" scram-sha-256");

@@ -180,6 +180,7 @@ mod tests {
             peers: vec![],
             peers_tls: false,
             slot_sync: false,
+            has_other_collations: false,
             operator: vec![],
             ident: vec![],
         };

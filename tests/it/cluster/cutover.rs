@@ -54,6 +54,12 @@ fn another_control_plane_is_followed_without_a_repository() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
+fn a_follower_with_other_collations_rejects_clients() {
+    run("other_collations");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
 fn hactl_is_killed_at_each_step() {
     run("kill_hactl");
 }

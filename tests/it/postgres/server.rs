@@ -160,6 +160,7 @@ impl PgMember {
             peers: vec![],
             peers_tls: false,
             slot_sync: false,
+            has_other_collations: false,
             operator: vec![],
             ident: vec![],
         };

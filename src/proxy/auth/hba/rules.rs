@@ -4,7 +4,7 @@
 
 use std::net::IpAddr;
 
-use quorate_config::hba::{Token, tokenize};
+use quorate_config::hba::{COLLATION_MISMATCH_DATABASE, Token, tokenize};
 
 use super::certificate::{CertificatePolicy, NoPolicy};
 use super::pattern::Pattern;
@@ -167,7 +167,10 @@ impl HbaRules {
         let mut rules = Vec::new();
         for fields in split_lines(text) {
             let Some([kind, ..]) = fields.first().map(Vec::as_slice) else { continue };
-            if !matches!(kind.text.as_slice(), b"local" | b"hostgssenc") {
+            let mut databases = fields.get(1).into_iter().flatten();
+            let is_for_member =
+                databases.any(|name| name.text == COLLATION_MISMATCH_DATABASE.as_bytes());
+            if !is_for_member && !matches!(kind.text.as_slice(), b"local" | b"hostgssenc") {
                 rules.push(parse_rule(&fields, dialect).unwrap_or_else(HbaRule::unreadable));
             }
         }

@@ -392,6 +392,34 @@ def single_server():
     load.await_writes()
 
 
+def other_collations():
+    start_single_server(["n1"])
+    sql("pg1", 'CREATE TABLE names (name text COLLATE "sv-x-icu" PRIMARY KEY)')
+    run("n1", "hactl cluster follow --from 10.0.0.1")
+    until("the member serves reads", lambda: reads_from_standby("n1"))
+    version = "CREATE OR REPLACE FUNCTION pg_catalog.pg_collation_actual_version(oid) RETURNS text LANGUAGE sql AS"
+    differing = f"{version} $$SELECT real_version($1) || repeat('.1', pg_is_in_recovery()::int)$$"
+    login = "psql postgresql://app:secret@" + ADDRESSES["n1"] + "/postgres -c ''"
+
+    def await_rejection():
+        until("the member rejects clients", lambda: "pg_hba.conf rejects" in attempt("pg1", login)[1], 60)
+        assert not reads_from_standby("n1")
+        Connection("n1", 6432, "app").query("DELETE FROM ledger")
+
+    sql("pg1", f"ALTER FUNCTION pg_collation_actual_version RENAME TO real_version; {differing}")
+    await_rejection()
+    sql("pg1", f"{version} 'SELECT real_version($1)'")
+    until("the member serves reads again", lambda: reads_from_standby("n1"))
+    run("pg1", login)
+
+    print("-- a primary admits the clients that have to reindex it")
+    sql("pg1", differing)
+    await_rejection()
+    hosts.crash("pg1")
+    until("the cluster is promoted", lambda: attempt("n1", "hactl cluster promote --accept-data-loss")[0], 60)
+    sql("n1", "REINDEX TABLE names")
+
+
 def source_failover():
     members = ["n1", "n2"]
     start_single_server(members, spare_hosts=["pg2"])

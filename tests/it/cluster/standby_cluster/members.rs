@@ -102,6 +102,14 @@ async fn other_collations_stop_reads_and_a_planned_promotion() {
         std::net::TcpStream::connect((node.host.as_str(), port)).err().filter(|_| is_restarted)
     })
     .await;
+    let file = node.data_dir().join("postmaster.opts");
+    node.stop().await;
+    std::fs::remove_file(&file).expect("remove postmaster.opts");
+    node.start();
+    let read = || std::fs::read_to_string(&file).ok().filter(|text| text.ends_with('\n'));
+    let options = poll_until("PostgreSQL starts", HEAL_TIMEOUT, read).await;
+    assert!(options.contains("\"listen_addresses=\""), "the port is open after a restart");
+    wait_for_replay(&second).await;
 
     let config = first.nodes[0].config();
     let text = std::fs::read_to_string(&config).expect("read the configuration file");
