@@ -388,7 +388,7 @@ async fn a_repository_that_has_missed_a_failback_deposes_nobody() {
     old.take_ownership(owner("south", "7"), 2).await.unwrap();
     let secrets = ["secret".to_owned()];
     let read = OpenRepository::read(&old, None, &secrets).await.unwrap();
-    assert!(read.has_displaced("north", 1).await.unwrap());
+    assert!(read.has_displaced("north", 10).await.unwrap());
     assert!(!read.has_displaced("north", 18).await.unwrap(), "it was restored later");
     let stale = fs::read(fixture.path("r1/main/7/id")).unwrap();
     old.take_ownership(owner("north", "7"), 10).await.unwrap();

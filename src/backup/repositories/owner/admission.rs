@@ -522,6 +522,7 @@ impl Repositories {
     ) -> Result<(), Error> {
         self.ensure_writable()?;
         let Some(claim) = &self.claim else { return Ok(()) };
+        let mut promotions = None;
         let mut change_number =
             before.values().map(|identity| identity.turn).max().unwrap_or_default();
         if let Some(id) =
@@ -530,7 +531,7 @@ impl Repositories {
             if id.owner != *owner {
                 return Err(Error::Refused(foreign_owner_message(&id)));
             }
-            change_number = id.turn;
+            (change_number, promotions) = (id.turn, id.promotions);
         }
         let latest = before.values().map(|identity| identity.accepted).max().unwrap_or_default();
         let (repository, name) = (&self.repositories[index], claim.full_name(ID_OBJECT));
@@ -546,6 +547,7 @@ impl Repositories {
                 Some(id) => id,
                 None => IdObject::new(owner, change_number)?,
             };
+            let id = IdObject { promotions: promotions.or(id.promotions), ..id };
             let accepted = crate::wal::now().0.max(latest.saturating_add(1));
             claim.store_keys(repository, &claim.load_keys(repository).await?).await?;
             repository

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use super::{IdObject, RESERVED_TIMELINES, RepositoryOwner, deposed_error};
+use super::{IdObject, OwnerChange, RESERVED_TIMELINES, RepositoryOwner, deposed_error};
 use crate::member::state::RepositoryIdentities;
 use crate::member::upgrades::KnownUpgrades;
 use crate::repositories::OpenRepository;
@@ -97,10 +97,13 @@ impl OpenRepository {
         control_plane: &str,
         since: u64,
     ) -> Result<bool, Error> {
-        Ok(self.repositories.newest_id().await?.is_some_and(|id| {
-            id.authentic_promotions(&self.keys)
-                .any(|promotion| promotion.displaced == control_plane && promotion.to > since)
-        }))
+        let ids = self.repositories.read_ids().await?;
+        let turn = ids.iter().map(|id| id.turn).max();
+        let newest = ids.iter().filter(|id| Some(id.turn) == turn);
+        // A restore and a promotion that have not seen each other choose the same timeline.
+        Ok(newest
+            .flat_map(|id| id.authentic_promotions(&self.keys))
+            .any(|promotion| promotion.displaced == control_plane && promotion.to >= since))
     }
 
     /// Checks for a promotion that began in a turn up to `last`, and that got a later one than `first`.
@@ -181,6 +184,9 @@ impl OpenRepository {
         let newest = timelines.into_iter().fold(upgrade.timeline, Ord::max);
         let system = own.repositories.system().to_owned();
         let owner = RepositoryOwner { system, ..promoted.owner };
-        own.repositories.take_ownership(owner, newest.0).await.map(drop)
+        let first = own.repositories.free_timeline(newest.0).await?;
+        // A promotion that was only inferred must not become a signed record.
+        let change = promoted.promotions.map_or(OwnerChange::Other, |_| OwnerChange::Promotion);
+        own.repositories.change_owner(owner, first.into(), change).await.map(drop)
     }
 }

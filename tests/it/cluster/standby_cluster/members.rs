@@ -134,6 +134,8 @@ async fn a_promotion_stops_a_cluster_that_knows_of_no_standby_cluster() {
     second.nodes[0].start();
     wait_for_replay(&second).await;
     let node = &first.nodes[0];
+    node.backup_scheduler().expect("find the backup process").freeze().await;
+    on_primary(&first, "CREATE TABLE unarchived ()").await;
     node.kill_everything().await;
     let promoted = promote(&second, &["--accept-data-loss"]).await;
     assert_eq!(promoted.code, 0, "{promoted:?}");
@@ -144,7 +146,34 @@ async fn a_promotion_stops_a_cluster_that_knows_of_no_standby_cluster() {
         std::net::TcpStream::connect((node.host.as_str(), node.sql().port)).err()
     })
     .await;
-    assert!(node.data_dir().join("global/pg_control").exists());
+
+    eprintln!("-- the operator returns to its data");
+    second.must(&["cluster", "remove", "main", "--force", "--yes"]).await;
+    let (config, other) = (node.config(), restored::repository_dir());
+    let [config, old, new] =
+        [config.as_path(), dir.path(), other.path()].map(|path| path.to_str().expect("UTF-8"));
+    let stored = first.hactl(&["backup", "config", "--config", config]).await;
+    assert_eq!(stored.code, 0, "{stored:?}");
+    let (spec, members) = (format!("{old}/spec.toml"), [&node.member]);
+    std::fs::write(&spec, format!("bootstrap_members = {members:?}\n{}", stored.stdout))
+        .expect("write it");
+    node.stop().await;
+    let text = std::fs::read_to_string(config).expect("read the configuration file");
+    let text = text.replace(old, new).replace("[backup]", "adopt = true\n[backup]");
+    std::fs::write(config, text).expect("write it");
+    node.start();
+    until("the control plane responds", HEAL_TIMEOUT, || async {
+        (first.hactl(&["cluster", "list"]).await.code == 0).then_some(())
+    })
+    .await;
+    first.must(&["cluster", "create", "main", "--file", &spec]).await;
+    until("the data is adopted", HEAL_TIMEOUT, || async {
+        let adopted = first.hactl(&["cluster", "adopt", "--primary", &node.member, "--yes"]).await;
+        (adopted.code == 0).then_some(())
+    })
+    .await;
+    on_primary(&first, "INSERT INTO unarchived DEFAULT VALUES").await;
+    back_up(&first).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
