@@ -196,7 +196,6 @@ struct RunningServer {
     /// is sealed.
     stream: Option<StreamOptions>,
     idle_at: Option<BootTime>,
-    had_collation_mismatch: bool,
     /// Time of the next maintenance run, and the inputs of the last one.
     maintenance_at: BootTime,
     maintenance_inputs: Option<MaintenanceInputs>,

@@ -307,13 +307,12 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             _ => return,
         };
         let now = self.shared.clock.now();
-        // No other step rewrites a sealed standby's access rules.
-        let is_mismatch = self.shared.lock().postmaster.collations
-            == Some(CollationVerdict::Mismatch)
-            && state.followed_source().is_some();
-        if !std::mem::replace(&mut self.running.had_collation_mismatch, is_mismatch) && is_mismatch
+        // No other step rewrites a sealed follower's access rules, which depend on the verdict.
+        let verdict = self.shared.lock().postmaster.collations;
+        if state.followed_source().is_some()
+            && verdict.is_some_and(|v| v != CollationVerdict::Equal)
         {
-            self.running.idle_at = Some(now);
+            self.running.idle_at.get_or_insert(now.plus(SEALED_IDLE_DELAY));
         }
         if self.running.idle_at.is_none_or(|at| now < at) {
             return;
