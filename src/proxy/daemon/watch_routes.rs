@@ -129,7 +129,7 @@ impl RouteWatcher {
         let mut leases: Vec<Duration> = self.translator.unfenced_leases().collect();
         leases.sort_unstable();
         for lease in leases {
-            let silence = (lease + Duration::from_millis(1)).max(LEADER_TIMEOUT);
+            let silence = lease + Duration::from_millis(1);
             sleep_until(self.last_update_at + silence).await;
             let current = self.routes.borrow().clone();
             self.publish(self.translator.without_leader(&current, self.last_update_at.elapsed()));
