@@ -7,11 +7,13 @@ use quorate_postgres::sql::session::SqlSession;
 use quorate_types::{Lsn, Timeline, WallMillis};
 use tokio::time::Instant;
 
-const QUERY: &str = "SELECT r AS recovery, coalesce(pg_last_wal_replay_lsn(), '0/0') AS replayed, \
+const QUERY: &str = "WITH receiver AS (SELECT * FROM pg_stat_wal_receiver WHERE status = 'streaming' \
+    AND pid NOT IN (SELECT pid FROM pg_stat_activity WHERE wait_event = 'WalReceiverUpstreamCatchup')) \
+    SELECT r AS recovery, coalesce(pg_last_wal_replay_lsn(), '0/0') AS replayed, \
     CASE WHEN r THEN pg_is_wal_replay_paused() ELSE false END AS paused, \
     current_setting('listen_addresses') <> '' AS listens, \
-    (SELECT coalesce(latest_end_lsn, '0/0') FROM pg_stat_wal_receiver WHERE status = 'streaming') AS source_end, \
-    (SELECT received_tli FROM pg_stat_wal_receiver WHERE status = 'streaming') AS source_timeline, \
+    (SELECT coalesce(latest_end_lsn, '0/0') FROM receiver) AS source_end, \
+    (SELECT received_tli FROM receiver) AS source_timeline, \
     (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::bigint AS committed, \
     EXISTS (SELECT FROM pg_stat_activity WHERE backend_type = 'startup' \
         AND wait_event IN ('RecoveryRetrieveRetryInterval', 'RecoveryWalStream')) AS waits_for_wal \

@@ -56,12 +56,15 @@ pub(crate) fn slot_entries(rows: &[Row]) -> Result<Vec<SlotEntry>, Error> {
     rows.iter().map(entry).collect()
 }
 
+/// In recent minor releases, a WAL receiver that starts ahead of its upstream waits instead of failing,
+/// and calls that streaming. The WAL that it waits for may never come.
 const STANDBY_STATUS_QUERY: PreparedQuery = PreparedQuery(&[(
     "standby",
     "\
 SELECT pg_is_in_recovery() AS in_recovery, pg_last_wal_replay_lsn() AS replay,
  pg_last_wal_receive_lsn() AS receive, r.received_tli, r.latest_end_lsn,
- r.status AS receiver_status,
+ CASE WHEN (SELECT wait_event FROM pg_stat_get_activity(coalesce(r.pid, 0))) = 'WalReceiverUpstreamCatchup'
+  THEN 'waiting' ELSE r.status END AS receiver_status,
  EXISTS (SELECT FROM pg_stat_get_activity(NULL) WHERE backend_type = 'walreceiver')
   OR r.pid IS NOT NULL AS has_receiver,
  CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() ELSE false END AS paused,
