@@ -216,3 +216,23 @@ fn only_an_equal_prepared_statement_is_shared() {
     equal.query("COMMIT");
     assert_eq!(exchange(&mut late, &execute), new);
 }
+
+#[test]
+fn a_skipped_parse_leaves_the_unnamed_statement_of_a_client_that_has_moved() {
+    let Some(mut cluster) = start_cluster(false) else { return };
+    cluster.prepare_run(Port::Direct);
+    let parse = |sql: &str| Request::Parse { name: "", sql: sql.to_owned() };
+    let bind = |statement| Request::Bind { portal: "", statement, argument: None, binary: false };
+    let execute = [bind(""), Request::Execute { portal: "", rows: 0 }, Request::Sync];
+    let endpoint = cluster.start_proxy(Port::Pool);
+    let mut client = connect(&endpoint);
+    exchange(&mut client, &[parse("SELECT 'own'"), Request::Sync]);
+    let mut others: [_; POOL_SIZE] = std::array::from_fn(|_| connect(&endpoint));
+    for sql in ["BEGIN", "SELECT 1", "COMMIT", "SELECT 'other'"] {
+        for other in &mut others {
+            exchange(other, &[&[parse(sql)], &execute[..]].concat());
+        }
+    }
+    exchange(&mut client, &[bind("missing"), parse("SELECT 'skipped'"), Request::Sync]);
+    assert_eq!(exchange(&mut client, &execute), ask(&mut cluster.admin, "SELECT 'own'"));
+}

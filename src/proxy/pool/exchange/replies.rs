@@ -213,6 +213,7 @@ impl Exchange {
                         .statements
                         .insert(name.clone(), LoadedStatement::Statement(statement.id));
                 }
+                self.has_unnamed |= name.is_empty();
                 session.statements.set(&name, statement);
                 true
             }

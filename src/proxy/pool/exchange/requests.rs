@@ -268,7 +268,7 @@ impl Exchange {
         }
         if let Some((name, statement)) =
             used.and_then(|name| Some((name, session.statements.get(name)?)))
-            && !(name.is_empty() && self.has_unnamed)
+            && !(name.is_empty() && (self.has_unnamed || self.batch_parses_unnamed()))
         {
             referenced.clone_from(&statement.source.references);
             if backend.statements.get(name) != Some(&LoadedStatement::Statement(statement.id)) {
@@ -346,7 +346,6 @@ impl Exchange {
             frontend::SYNC => PendingRequest::Sync,
             _ => PendingRequest::FunctionCall,
         };
-        self.has_unnamed |= tag == frontend::QUERY || (tag == frontend::PARSE && first.is_empty());
         self.has_executed |= matches!(
             request,
             PendingRequest::Query | PendingRequest::Execute | PendingRequest::FunctionCall
@@ -382,6 +381,13 @@ impl Exchange {
         }
     }
 
+    /// Checks whether the next message can only see a new unnamed statement. A Parse that is skipped
+    /// after an error leaves the previous one, but an error in the same batch skips that message too.
+    fn batch_parses_unnamed(&self) -> bool {
+        let mut batch = self.pending.iter().rev().take_while(|request| !request.ends_batch());
+        batch.any(|request| matches!(request, PendingRequest::Parse(name, _) if name.is_empty()))
+    }
+
     /// Records what a message can run: the statement that it has `parsed`, or the prepared
     /// statement named `used`. A query's text is added when it is sent.
     fn extend_footprint(
@@ -396,12 +402,7 @@ impl Exchange {
             pending
                 .any(|request| matches!(request, PendingRequest::Parse(new, _) if **new == *name))
         };
-        // A Parse that is skipped after an error leaves the previous statement of its name, but an
-        // error in the same batch skips this message as well.
-        let mut batch = self.pending.iter().rev().take_while(|request| !request.ends_batch());
-        let is_replaced = used == Some(b"")
-            && batch
-                .any(|request| matches!(request, PendingRequest::Parse(new, _) if new.is_empty()));
+        let is_replaced = used == Some(b"") && self.batch_parses_unnamed();
         let source = parsed.or_else(|| Some(&*session.statements.get(used?)?.source));
         match (tag, source) {
             _ if is_replaced => {}
