@@ -100,6 +100,11 @@ async fn warming_holds_up_no_client_shutdown_or_failover() {
     let (first, standbys) = (cluster.primary().await, cluster.standbys().await);
     let primary = connect(&cluster, first).await;
     primary.must(TABLE_SQL).await;
+    if first.data_major() >= Some(17) {
+        quorate_testkit::skip_version!(
+            "event triggers cannot block the agent from PostgreSQL 17 on"
+        );
+    }
     // Listing the hot blocks creates a function, and so never ends.
     let sql = "CREATE FUNCTION hang() RETURNS event_trigger LANGUAGE plpgsql \
          AS 'BEGIN PERFORM pg_sleep(600); END'; \

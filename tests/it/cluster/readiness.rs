@@ -149,9 +149,14 @@ async fn standbys_check_readiness_and_restart_after_an_update() {
     let (lacking, paused) = (standbys[0], standbys[1]);
     let servers: Vec<_> = cluster.nodes.iter().map(|node| node.tree().postmaster()).collect();
 
-    eprintln!("-- an update is installed everywhere, and one standby lacks an extension");
-    std::fs::remove_file(installations[lacking.index].libdir.join("citext.so")).expect("citext");
-    cluster.superuser(primary.index).await.must("CREATE EXTENSION citext").await;
+    eprintln!("-- an update is installed everywhere, and one standby lacks a library");
+    // Not every build finds its libraries relative to the executable. A relative path starts at PGDATA.
+    for node in [primary, paused] {
+        let library = installations[node.index].libdir.join("citext.so");
+        symlink(library, node.data_dir().join("citext.so")).expect("create a symlink");
+    }
+    let sql = "CREATE FUNCTION citext_hash(text) RETURNS int LANGUAGE c AS './citext'";
+    cluster.superuser(primary.index).await.must(sql).await;
     for installation in &installations {
         replace(&installation.server);
     }

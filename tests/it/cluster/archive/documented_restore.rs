@@ -3,7 +3,9 @@
 use std::path::Path;
 use std::process::Command;
 
-use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Node, Options, restored, until};
+use quorate_harness::{
+    Cluster, HEAL_TIMEOUT, Mode, Node, Options, postgres_program, restored, until,
+};
 
 use super::wal_archive::TestArchive;
 
@@ -45,6 +47,10 @@ impl Substitutions<'_> {
         let run = path(&self.store.run_dir());
         let mut text = text.to_owned();
         for (manual, here) in [
+            (
+                "/usr/lib/postgresql/15/bin",
+                path(postgres_program("postgres").parent().expect("a directory")),
+            ),
             ("'/tmp'", format!("'{run}'")),
             ("-h /tmp", format!("-h {run}")),
             ("/tmp/restored", format!("{run}/restored")),

@@ -45,12 +45,18 @@ async fn pgbackrest_backs_up_and_reinitializes_a_member() {
     }
     write_file(&store.dir().join("all"), &settings, 0o644);
     cluster.bring_up(&options).await;
-    until("pgBackRest has taken a backup", 2 * HEAL_TIMEOUT, || async {
+    let is_supported = until("pgBackRest has taken a backup", 2 * HEAL_TIMEOUT, || async {
         let status = cluster.hactl(&["status", "-o", "json"]).await;
+        if status.stdout.contains("VersionNotSupportedError") {
+            return Some(false);
+        }
         assert!(!status.stdout.contains("the external backup command failed"), "{status:?}");
-        status.json()?["clusters"][0]["backups"]["command_ended_unix_ms"].as_u64()
+        status.json()?["clusters"][0]["backups"]["command_ended_unix_ms"].as_u64().map(|_| true)
     })
     .await;
+    if !is_supported {
+        quorate_testkit::skip_version!("the installed pgBackRest is older than this PostgreSQL");
+    }
 
     eprintln!("-- the archived WAL continues on a new timeline");
     let old = cluster.primary().await;

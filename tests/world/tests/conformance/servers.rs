@@ -112,6 +112,9 @@ pub enum RewindResult {
 
 /// A set of servers with a common origin. An operation panics if the server cannot perform it.
 pub trait Servers {
+    /// Returns the major version of PostgreSQL that a server runs or models.
+    fn major(&self, name: Name) -> u32;
+
     // --- server lifecycle ----------------------------------------------------------------
 
     /// Creates and starts a primary with an empty table.

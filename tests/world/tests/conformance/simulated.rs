@@ -87,6 +87,10 @@ impl SimulatedServers {
 }
 
 impl Servers for SimulatedServers {
+    fn major(&self, _: Name) -> u32 {
+        15
+    }
+
     fn create_primary(&mut self, name: Name) {
         self.add(name);
         self.start(name).unwrap();

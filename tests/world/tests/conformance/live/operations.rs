@@ -17,6 +17,11 @@ use crate::servers::{
 use crate::servers::{Sender, Servers, Slot, WriteId};
 
 impl Servers for RealServers {
+    fn major(&self, name: Name) -> u32 {
+        let file = self.sandbox.data_dir(name).join("PG_VERSION");
+        std::fs::read_to_string(file).unwrap().trim().parse().unwrap()
+    }
+
     fn create_primary(&mut self, name: Name) {
         self.sandbox.copy_template(&self.sandbox.data_dir(name));
         self.add(name);

@@ -24,7 +24,10 @@ pub fn rewind_before_first_checkpoint_does_nothing(s: &mut impl ServersExt) {
     s.freeze("b", Process::Checkpointer);
     assert_eq!(s.promote("b"), 2);
     s.put("b", 3);
-    assert_eq!(s.rewind("a", "b"), RewindResult::NotRequired);
+    // Later versions find the new timeline without the checkpoint.
+    if s.major("b") < 16 {
+        assert_eq!(s.rewind("a", "b"), RewindResult::NotRequired);
+    }
     s.thaw("b", Process::Checkpointer);
     s.checkpoint("b");
     // The directory is unchanged.

@@ -145,7 +145,8 @@ pub fn diverged_standby_acknowledges_commits_it_lacks(s: &mut impl ServersExt) {
     s.put("a", 1);
     s.await_rows("b", &[1]);
     s.freeze("b", Process::Receiver);
-    s.fill("a", 1000..1200);
+    // This has to end in the segment of the fork.
+    s.fill("a", 1000..1080);
     s.put("a", 2);
     s.await_that("c has received all WAL", |s| s.rows("c").contains(&2));
     let ahead = s.replay_lsn("c");
