@@ -50,6 +50,11 @@ pub enum Error {
     /// until it restarts.
     #[error("the standby has switched to {0} and must be restarted")]
     WrongTimeline(String),
+    /// The standby must restart before it follows the new timeline.
+    #[error(
+        "the standby waits for the rest of a WAL record that the previous primary did not complete"
+    )]
+    AbandonedRecord,
     /// PostgreSQL or one of its tools reported an error.
     #[error("{0}")]
     Failed(String),

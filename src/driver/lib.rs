@@ -185,6 +185,8 @@ struct DriverState {
     replay_fallback: standby_cluster::SettingsFallback,
     /// Whether a collation in use differs from the primary's; `None` until that is loaded.
     has_other_collations: Option<bool>,
+    /// A timeline history that has abandoned the last WAL record, which the next start erases.
+    abandoning_lineage: Option<Lineage>,
     tablespace_block: data_dir::tablespace_block::TablespaceBlock,
     /// State of the copies of logical replication slots.
     logical_slots: slots::logical::LogicalSlotState,

@@ -53,6 +53,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             .await
         {
             Ok(()) => self.await_replay(order).await,
+            Err(Error::AbandonedRecord) => self.stop_server().await.map(|()| false),
             Err(error) => Err(error),
         };
         match outcome {

@@ -389,6 +389,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 }
                 return self.stop_server().await;
             }
+            Err(error @ Error::AbandonedRecord) => {
+                warn!(member = %self.shared.member.name, %error, "restarting the standby");
+                return self.stop_server().await;
+            }
             outcome => outcome?,
         }
         let (epoch, address) = (duty.epoch, duty.streams_from().1.to_owned());

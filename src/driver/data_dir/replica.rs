@@ -28,6 +28,7 @@ use quorate_postgres::tools::basebackup::SourceServer;
 use quorate_postgres::tools::controldata::{self, DataDirectory, DbState};
 use quorate_postgres::tools::initdb;
 use quorate_postgres::wal::timeline_history;
+use quorate_postgres::wal::wal_truncate;
 use quorate_postgres::{files, wal};
 use quorate_types::{Epoch, Lsn, SystemId, Timeline};
 
@@ -134,6 +135,7 @@ impl PgDatabase {
     pub(crate) async fn follow(&self, duty: &StandbyDuty, spec: &ClusterSpec) -> Result<()> {
         self.running()?;
         self.ensure_on_lineage(duty).await?;
+        self.ensure_no_abandoned_record(duty).await?;
         self.state.lock_unpoisoned().process.only_sealed = false;
         let eager = self.standby_role(duty, true).await?;
         let steady = eager.clone().without_fast_retry();
@@ -147,6 +149,28 @@ impl PgDatabase {
         memory.process.following = Some(FollowProgress::new(duty.streams_from().1, awake()));
         memory.process.conf_once_streaming = Some(steady_files);
         Ok(())
+    }
+
+    /// Only the next start erases such a record: a seal of this server would take that for damage.
+    async fn ensure_no_abandoned_record(&self, duty: &StandbyDuty) -> Result<()> {
+        let (wal, bytes) = (self.settings.layout.wal_dir(), self.segment_bytes().await?);
+        let lineage = duty.lineage.clone();
+        let find = move || wal_truncate::find_abandoned_record(&wal, &lineage, bytes);
+        if blocking(find).await?.map_err(error::file)?.is_none() {
+            return Ok(());
+        }
+        self.state.lock_unpoisoned().abandoning_lineage = Some(duty.lineage.clone());
+        Err(Error::AbandonedRecord)
+    }
+
+    pub(crate) async fn erase_abandoned_record(&self, segment_bytes: u64) -> Result<()> {
+        let Some(lineage) = self.state.lock_unpoisoned().abandoning_lineage.take() else {
+            return Ok(());
+        };
+        let wal = self.settings.layout.wal_dir();
+        let erase = move || wal_truncate::erase_abandoned_record(&wal, &lineage, segment_bytes);
+        // A start waits for this queue, so a canceled call cannot write under a running server.
+        self.settings_writes.write(erase).await?.map_err(error::file)
     }
 
     /// Fails if the running standby may have switched to a timeline outside the timeline history

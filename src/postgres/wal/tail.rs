@@ -178,6 +178,36 @@ pub fn last_record_end(
     Ok(received)
 }
 
+/// Returns the start of the record at `fork`, if that is incomplete and fills the rest of its segment.
+pub(super) fn incomplete_record_at_segment_end(
+    wal_dir: &Path,
+    segment_bytes: u64,
+    timeline: Timeline,
+    fork: Lsn,
+) -> Result<Option<Lsn>, files::Error> {
+    let reader = TailReader::new(wal_dir, segment_bytes, timeline, fork)?;
+    let sizes = reader.sizes;
+    let start = sizes.skip_page_header(fork.0);
+    let boundary = start.next_multiple_of(segment_bytes);
+    let page = reader.page(sizes.page_start(start))?.unwrap_or_default();
+    let header = RecordHeader(page.get(sizes.page_offset(start)..).unwrap_or_default());
+    let length = header.total_bytes().unwrap_or(0);
+    if length <= reader.payload_between(start, boundary)
+        || header.previous().is_some_and(|previous| !(1..start).contains(&previous))
+        || reader.page(boundary - sizes.page_bytes)?.is_none()
+    {
+        return Ok(None);
+    }
+    let mut last_page = boundary;
+    while reader.payload_between(start, last_page + sizes.page_bytes) < length {
+        last_page += sizes.page_bytes;
+    }
+    // A damaged length looks the same, but intact records follow it.
+    let is_incomplete = reader.page(last_page)?.is_none()
+        && reader.find_record(start, start + 8, |_| false)?.is_none();
+    Ok(is_incomplete.then_some(Lsn(start)))
+}
+
 /// Reads WAL segments from the end of replay on, to look for damage.
 struct TailReader {
     sizes: WalSizes,

@@ -193,6 +193,35 @@ async fn a_diverged_primary_is_rewound() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_record_that_is_cut_at_a_segment_boundary_needs_no_clone() {
+    let cluster = Cluster::start("cut_record", &Options::default()).await;
+    let (before, primary) = (cluster.wait_healthy().await, cluster.primary().await);
+    let offsets: Vec<_> = cluster.nodes.iter().map(log_size).collect();
+    let conn = cluster.superuser(primary.index).await;
+    conn.must("SELECT pg_switch_wal(); CREATE TABLE kept AS SELECT 1").await;
+    // PostgreSQL crashes when it cannot open the next segment.
+    let next = conn.must("SELECT pg_walfile_name(('0/' || to_hex((pg_current_wal_lsn() - '0/0')::bigint + (16 << 20)))::pg_lsn)").await;
+    let next = primary.data_dir().join("pg_wal").join(next);
+    _ = std::fs::remove_file(&next);
+    std::fs::create_dir(&next).expect("block the next segment");
+    let sql = "SELECT pg_logical_emit_message(true, '', repeat('x', 20 << 20))";
+    conn.rows(sql).await.expect_err("the primary crashes");
+    primary.kill_everything().await;
+    std::fs::remove_dir(&next).expect("unblock it");
+    cluster.wait_for_new_epoch(before.epoch()).await;
+    let conn = cluster.superuser(cluster.primary().await.index).await;
+    conn.must("INSERT INTO kept VALUES (2)").await;
+    primary.start();
+    cluster.wait_healthy().await;
+    for (node, offset) in cluster.nodes.iter().zip(offsets) {
+        cluster.wait_for_result(node, "SELECT count(*) FROM kept", "2").await;
+        let log = std::fs::read(node.log_path()).expect("read the daemon log");
+        let log = String::from_utf8_lossy(&log[offset..]);
+        assert!(!log.contains("action=Clone"), "{log}");
+    }
+}
+
 /// Failover succeeds although queries on the standbys would block replay indefinitely.
 #[tokio::test(flavor = "multi_thread")]
 async fn failover_succeeds_when_a_query_blocks_replay() {
