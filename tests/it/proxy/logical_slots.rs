@@ -14,7 +14,7 @@ use super::{RW, port};
 
 const SLOTS: [&str; 4] = ["direct", "proxied", "idle", "late"];
 /// The IDs of rows that only a lost primary had. The writers' IDs are positive.
-const LOST_ROWS: std::ops::RangeInclusive<i64> = -20_000..=-1;
+const LOST_ROWS: std::ops::RangeInclusive<i64> = -100..=-1;
 
 /// `pg_recvlogical`, which reconnects and resumes at the last LSN that it received.
 struct Consumer {
@@ -143,6 +143,8 @@ fn logical_consumers_miss_no_row() {
         let epoch = cluster.wait_healthy().await.epoch();
         cluster.network().cut_from_peers(second.index);
         conn.must("SET synchronous_commit = local").await;
+        // A busy machine would not decode as much WAL in rows before the lease expires.
+        conn.must("SELECT pg_logical_emit_message(true, '', repeat('x', 3 << 20))").await;
         let (from, to) = (LOST_ROWS.start(), LOST_ROWS.end());
         conn.must(&format!("INSERT INTO q_rows SELECT generate_series({from}, {to})")).await;
         let end = conn.must("SELECT pg_current_wal_flush_lsn()").await;
