@@ -6,6 +6,7 @@
 
 pub mod feedback;
 pub mod hba;
+pub mod hba_order;
 pub mod initdb;
 mod new_cluster;
 mod objects;

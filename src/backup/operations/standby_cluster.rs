@@ -359,6 +359,7 @@ async fn run_preflight(
         reporter.track(restored, Step::RestoreNewestBackup).await?;
     }
     configuration.install(local)?;
+    configuration.check_file_values(context)?;
     if options.token.is_none() {
         configuration.check_for_lost_commits()?;
     }

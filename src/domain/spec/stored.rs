@@ -12,6 +12,7 @@ use quorate_types::WallMillis;
 use serde::{Deserialize, Serialize};
 
 use super::hba::SITE_ROLE_PREFIX;
+use super::hba_order::subordinate_network_rules;
 use super::{
     ClusterSpec, DatabaseSpec, RoleSpec, SpecChange, display_name, validate_spec,
     without_auth_options,
@@ -155,6 +156,16 @@ impl StoredSpec {
         // Other destinations have chosen their rules. A switchover leaves those for the site roles.
         let is_failback =
             to.ran_before || own.hba.iter().any(|rule| rule.contains(SITE_ROLE_PREFIX));
+        for name in merged
+            .spec
+            .parameters
+            .keys()
+            .filter(|name| is_failback && !parameters.contains_key(*name))
+        {
+            merged
+                .left_out
+                .push(format!("{name} is unset there: this control plane's value is kept"));
+        }
         let removed = || self.removed_rules.iter().filter(|_| is_failback);
         for line in removed().filter(|line| own.hba.contains(line) || own.ident.contains(line)) {
             let line = without_auth_options(line);
@@ -162,6 +173,7 @@ impl StoredSpec {
         }
         merged.spec.hba =
             merge_lines(&own.hba, hba, removed().chain(initial.iter().flat_map(|s| &s.hba)));
+        merged.left_out.extend(subordinate_network_rules(&mut merged.spec.hba, hba));
         merged.spec.ident =
             merge_lines(&own.ident, ident, removed().chain(initial.iter().flat_map(|s| &s.ident)));
 
@@ -357,8 +369,9 @@ mod tests {
 
     #[test]
     fn a_control_plane_that_ran_the_cluster_keeps_its_configuration() {
-        let merged =
-            merge(&spec("x y z", &[("work_mem", "4MB"), ("jit", "off")], &[1, 2]), true).spec;
+        let MergedSpec { spec: merged, left_out } =
+            merge(&spec("x y z", &[("work_mem", "4MB"), ("jit", "off")], &[1, 2]), true);
+        assert!(left_out.iter().any(|line| line.starts_with("jit is unset")), "{left_out:?}");
         assert_eq!(Vec::from_iter(merged.parameters.values()), ["off", "8GB", "4MB"]);
         assert_eq!((merged.write_quorum, merged.hba), (1, [3, 1, 2].map(rule).to_vec()));
     }

@@ -105,3 +105,9 @@ fn two_data_centers_switch_over_without_a_client_error() {
 fn a_standby_cluster_keeps_its_readers_and_undoes_a_manual_promotion() {
     run("sites_faults");
 }
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn a_standby_cluster_is_no_weaker_than_its_primary() {
+    run("sites_inherited_rules");
+}

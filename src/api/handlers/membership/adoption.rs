@@ -1,6 +1,7 @@
 //! The API call that adopts existing servers, or previews that while they still run.
 
 use quorate_domain::spec::hba::split_fields;
+use quorate_domain::spec::hba_order::rule_parts;
 use quorate_domain::spec::{MergeDestination, StoredSpec, without_auth_options};
 use quorate_domain::state::adoption::{AdoptableData, Adoption, AdoptionRefusal, import};
 use quorate_domain::state::command::Change;
@@ -136,7 +137,7 @@ fn added_access(spec: &ClusterSpec, data: &AdoptableData) -> Option<String> {
     if !data.source.is_foreign || data.hba.is_empty() {
         return None;
     }
-    let rules = spec.hba.iter().filter(|rule| import::rule_parts(rule)[2] != "reject");
+    let rules = spec.hba.iter().filter(|rule| rule_parts(rule)[2] != "reject");
     let maps = spec.ident.iter().map(|map| ("ident", map, &data.ident));
     let (option, line, _) = rules
         .map(|rule| ("hba", rule, &data.hba))

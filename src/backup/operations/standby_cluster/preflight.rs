@@ -8,7 +8,8 @@ use std::time::Duration;
 use quorate_api::convert;
 use quorate_client::Client;
 use quorate_domain::spec::preload_libraries::check_for_older_data;
-use quorate_domain::spec::{MergedSpec, StoredSpec};
+use quorate_domain::spec::{MergedSpec, StoredSpec, redacted_value};
+use quorate_domain::state::adoption::import::is_weaker_than;
 use quorate_domain::state::{ClusterSpec, SynchronousMode};
 use quorate_pb::v1;
 use quorate_postgres::data_dir::adopt;
@@ -105,6 +106,36 @@ impl PromotionConfig {
             overrides.iter().map(|(name, value)| format!("{name}={value}")).collect();
         let overrides = SetOverrides::parse(&arguments).map_err(failed)?;
         standalone::detach(data, user, Some(&overrides)).map(drop).map_err(failed)
+    }
+
+    /// Reports the values that the whole cluster would get from this member's files, and refuses weaker
+    /// ones. The primary may have reset them since the base backup.
+    pub(super) fn check_file_values(&self, context: &BackupContext) -> Result<(), Error> {
+        let Some(StoredSpec { spec: stored, .. }) = &self.stored else { return Ok(()) };
+        let merged = self.merged().spec;
+        for (name, value) in &self.in_files {
+            let has = |parameters: &BTreeMap<String, String>| {
+                parameters.iter().any(|(key, own)| {
+                    key.eq_ignore_ascii_case(name) && own.eq_ignore_ascii_case(value)
+                })
+            };
+            let is_chosen =
+                [&stored.parameters, &self.current.spec.parameters, &self.set].into_iter().any(has);
+            if is_chosen || !has(&merged.parameters) {
+                continue;
+            }
+            let text = format!(
+                "{name} = {} comes from this member's files, such as postgresql.auto.conf",
+                redacted_value(name, value)
+            );
+            if is_weaker_than(stored, name, value) {
+                return Err(Error::InvalidInput(format!(
+                    "{text}, and is weaker than the primary cluster's value; choose one with --set {name}=VALUE"
+                )));
+            }
+            context.note(&text)?;
+        }
+        Ok(())
     }
 
     /// Checks that the cluster can be promoted although it may lack commits.

@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::AdoptableData;
-use crate::spec::hba::split_fields;
+use crate::protocol::zones::CrossZoneCommit;
+use crate::spec::hba_order::{fields, may_weaken};
 use crate::spec::preload_libraries::check_for_older_data;
 use crate::spec::settings_catalog::parse_bool;
 use crate::spec::{ConfigProblem, redacted_value, validate_entries, without_auth_options};
@@ -175,6 +176,12 @@ fn weakened<'a>(
     spec.parameters.iter().filter_map(weakened).chain(quorum_problem(spec, quorum)).collect()
 }
 
+/// Checks whether `value` protects the data less than the parameter's value in `spec`.
+pub fn is_weaker_than(spec: &ClusterSpec, name: &str, value: &str) -> bool {
+    strength(name, value)
+        < strength(name, parameter(spec, name).map_or(default_value(name), String::as_str))
+}
+
 /// Ranks the values of a parameter that protects data. All values of other parameters rank equal.
 fn strength(name: &str, value: &str) -> usize {
     let order: &[&str] = match name {
@@ -213,22 +220,6 @@ fn quorum_problem(spec: &ClusterSpec, found: (u32, u32)) -> Option<String> {
     })
 }
 
-/// Returns the connection type, the address (empty for `local`) and the method of a valid
-/// `pg_hba.conf` rule.
-pub fn rule_parts(rule: &str) -> [String; 3] {
-    let fields = fields(rule);
-    let field = |at: usize| fields.get(at).cloned().unwrap_or_default();
-    if field(0) == "local" {
-        return [field(0), String::new(), field(3)];
-    }
-    let has_mask = field(3).parse::<core::net::IpAddr>().is_ok();
-    [field(0), field(3), field(4 + usize::from(has_mask))]
-}
-
-fn fields(line: &str) -> Vec<String> {
-    split_fields(line).unwrap_or_default()
-}
-
 /// Returns the pairs of a configured rule and an imported rule that it would precede, although it
 /// does not on the server. Imported rules are appended to the configured ones.
 pub fn reordered_rules<'a>(
@@ -248,24 +239,9 @@ pub fn reordered_rules<'a>(
     pairs
 }
 
-/// Finds a configured rule that may admit clients of whom an imported rule demands more. Databases,
-/// users and addresses are assumed to overlap, because groups and host names can make them.
+/// Finds a configured rule that may admit clients of whom an imported rule demands more.
 fn overridden_rule_problem(configured: &[String], imported: &[String]) -> Option<String> {
-    let weakens = |(first, second): &(&String, &String)| {
-        let ([kind, _, method], [old_kind, _, old_method]) =
-            (rule_parts(first), rule_parts(second));
-        let keeps_transport = kind == old_kind || old_kind == "host";
-        let has_options = fields(second).last() != Some(&old_method);
-        let keeps_method = match old_method.as_str() {
-            "trust" => true,
-            "password" | "md5" | "scram-sha-256" => {
-                method == old_method || method == "scram-sha-256"
-            }
-            _ => false,
-        };
-        let can_overlap = (kind == "local") == (old_kind == "local");
-        can_overlap && method != "reject" && (!keeps_transport || !keeps_method || has_options)
-    };
+    let weakens = |(first, second): &(&String, &String)| may_weaken(first, second);
     let (first, second) = reordered_rules(configured, imported).into_iter().find(weakens)?;
     Some(format!(
         "the cluster's hba rule \"{}\" would match before the server's pg_hba.conf rule \"{}\"; \

@@ -6,9 +6,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use quorate_config::{former_reason, managed_setting};
+use quorate_domain::spec::hba_order::rule_parts;
 use quorate_domain::spec::preload_libraries;
 use quorate_domain::spec::settings_catalog::parse_bool;
-use quorate_domain::state::adoption::import::{check_parameter, has_safe_default, rule_parts};
+use quorate_domain::state::adoption::import::{check_parameter, has_safe_default};
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::{ClusterSpec, SynchronousMode};
 use quorate_host::fs;

@@ -624,6 +624,10 @@ def sites_switchover():
     importlib.import_module("sites").switchover()
 
 
+def sites_inherited_rules():
+    importlib.import_module("sites").inherited_rules()
+
+
 def shared_host():
     importlib.import_module("shared_host").tablespaces()
 

@@ -58,10 +58,10 @@ def status(host):
     return (json.loads(output or "{}").get("clusters") or [{}])[0]
 
 
-def start_site(name, nodes, is_standby):
+def start_site(name, nodes, is_standby, clients="samenet"):
     listed = " ".join(f"--node {host}={hosts.ADDRESSES[host]}" for host in nodes)
     options = f"--open --proxy --control-plane {name} --backup {REPOSITORY} --superuser-password-file password"
-    run(nodes[0], f"(umask 077; echo secret >password); hactl init {options} {listed}")
+    run(nodes[0], f"(umask 077; echo secret >password); hactl init {options} --clients {clients} {listed}")
     for host in nodes:
         run(nodes[0], f"scp quorate-nodes/{host}/* {host}:/etc/quorate/")
         add_option(host, "[backup]", "verify_days = 0")
@@ -104,6 +104,36 @@ def log(host):
 
 def restores(host):
     return log(host).count("restoring a base backup for the standby")
+
+
+def inherited_rules():
+    """The second site is initialized with the default rule, which the first never had."""
+    hosts.create("pg1", "n1")
+    REPOSITORY.mkdir()
+    start_site("east", ["pg1"], is_standby=False, clients="10.0.0.0/24")
+    until("the first site accepts writes", lambda: try_sql("pg1", SCHEMA) == [])
+    sql("pg1", "CREATE ROLE leaver LOGIN PASSWORD 'secret'")
+    set_access_rules("pg1", ["host all leaver all reject", *access_rules("pg1")])
+    sql("pg1", "ALTER SYSTEM SET ssl_min_protocol_version = 'TLSv1'")
+    until("a backup exists", lambda: attempt("pg1", "hactl backup now --fast")[0])
+    sql("pg1", "ALTER SYSTEM RESET ssl_min_protocol_version")
+    until("the rule is stored", lambda: "leaver" in attempt("pg1", "hactl backup config")[1])
+    run("pg1", f"umask 077; hactl backup key >{ROOT}/key")
+    start_site("west", ["n1"], is_standby=True)
+    await_standby(["n1"], "east")
+    login = "psql postgresql://{}:secret@10.0.0.11/postgres -c ''"
+    run("pg1", login.format("app"))
+    refused("pg1", login.format("leaver"), "pg_hba.conf rejects")
+
+    print("-- an ALTER SYSTEM value that only the backup still has does not weaken the promoted cluster")
+    add_option("pg1", "[[member]]", "standby_cluster = true")
+    token = re.search(r"--token (\S+/\w+)", run("pg1", "hactl cluster demote main"))[1]
+    promote = f"hactl cluster promote main --token {token}"
+    refused("n1", promote, "ssl_min_protocol_version = TLSv1")
+    run("n1", f"{promote} --set ssl_min_protocol_version=TLSv1.2")
+    until("the second site has a primary", lambda: primaries(["n1"]))
+    assert sql("n1", "SHOW ssl_min_protocol_version") == ["TLSv1.2"]
+    refused("pg1", login.format("leaver"), "pg_hba.conf rejects")
 
 
 def refusals():
