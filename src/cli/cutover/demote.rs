@@ -2,6 +2,7 @@
 
 use clap::Args;
 use quorate_domain::plan::SWITCHOVER_LAG_BYTES_MAX;
+use quorate_domain::state::SynchronousMode;
 use quorate_pb::v1::{self, SourceAction, SourceStage};
 use quorate_types::Lsn;
 use tokio::time::{Instant, sleep};
@@ -46,7 +47,14 @@ pub(crate) async fn run(mut context: CommandContext, args: &DemoteArgs) -> Resul
     let local = LocalMember::load(file, &side)?;
     if kind == SourceKind::Quorate {
         let mut other = quorate::open(&context, &side, options.source_config.as_deref()).await?;
-        quorate::switch_over([&mut side, &mut other], &local, options, consent).await?;
+        quorate::switch_over(
+            [&mut side, &mut other],
+            quorate::Direction::Demote,
+            &local,
+            options,
+            consent,
+        )
+        .await?;
     } else {
         let command = ("--promote-command", promote_command);
         let manager = Manager::open(&side, &local, kind, options, command).await?;
@@ -85,6 +93,13 @@ async fn return_to_foreign(
         output::note(
             "warning: the cluster's access rules have changed since their import, and the source keeps its own",
         )?;
+    }
+    let [quorum, _] = import::imported_quorum(side);
+    if spec.synchronous != SynchronousMode::Async && quorum < spec.write_quorum {
+        output::note(&format!(
+            "warning: commits on the source waited for {quorum} standbys, and the cluster has write_quorum = {}",
+            spec.write_quorum
+        ))?;
     }
     if common.dry_run {
         return side

@@ -258,7 +258,7 @@ impl Setup {
         primary: &Server,
         spec: &mut ClusterSpec,
     ) -> Result<(), Failure> {
-        let mut data = import::read_primary(local, primary, self.patroni.as_ref()).await?;
+        let mut data = import::read_primary(side, local, primary, self.patroni.as_ref()).await?;
         let preview = &mut self.preview;
         preview.problems.append(&mut data.problems);
         for server in servers.reached.iter().filter(|server| !server.state.is_primary) {

@@ -43,10 +43,15 @@ pub(super) async fn read_demoted(
     local: &LocalMember,
     server: &Server,
 ) -> Result<AdoptableData, Failure> {
-    let (mut data, manager) = (read_settings(local, server).await?, side.config().manager);
-    [data.source.write_quorum, data.source.write_quorum_min] =
-        QUORUM_KEYS.map(|key| manager.get(key).and_then(|n| n.parse().ok()).unwrap_or(0));
+    let mut data = read_settings(local, server).await?;
+    [data.source.write_quorum, data.source.write_quorum_min] = imported_quorum(side);
     Ok(data)
+}
+
+/// Returns the values of [`QUORUM_KEYS`].
+pub(super) fn imported_quorum(side: &CutoverSide) -> [u32; 2] {
+    let manager = side.config().manager;
+    QUORUM_KEYS.map(|key| manager.get(key).and_then(|n| n.parse().ok()).unwrap_or(0))
 }
 
 async fn read_settings(local: &LocalMember, server: &Server) -> Result<AdoptableData, Failure> {
@@ -54,9 +59,8 @@ async fn read_settings(local: &LocalMember, server: &Server) -> Result<Adoptable
     let left_out = found.skipped.clone();
     found.skip_generated_rules(SUPERUSER, REPLICATION_USER, REWIND_USER);
     found.check_listen_addresses(&local.config.listen_addresses);
-    if local.has_shared_socket {
-        found.check_shared_socket();
-    }
+    // The sockets of the other members are unknown.
+    found.check_shared_socket();
     let address = &server.session.address;
     Ok(AdoptableData {
         system_id: server.state.system_id,
@@ -81,17 +85,20 @@ async fn read_settings(local: &LocalMember, server: &Server) -> Result<Adoptable
 
 /// Reads the primary's configuration, with the quorum that its manager guarantees.
 pub(super) async fn read_primary(
+    side: &CutoverSide,
     local: &LocalMember,
     primary: &Server,
     patroni: Option<&Patroni>,
 ) -> Result<AdoptableData, Failure> {
     let mut data = read(local, primary).await?;
     if let Some(patroni) = patroni {
-        // Patroni briefly waits for more standbys while it changes them.
+        // Patroni briefly waits for more standbys while it changes them, and for none that was taken over.
         let found = data.source.write_quorum;
         let (wanted, minimum) = patroni.write_quorum().unwrap_or((found, found));
+        let standbys = side.status.members.len().saturating_sub(1);
+        let possible = found.max(u32::try_from(standbys).unwrap_or(u32::MAX));
         (data.source.write_quorum, data.source.write_quorum_min) =
-            (wanted.min(found), minimum.min(found));
+            (wanted.min(possible), minimum.min(possible));
     }
     Ok(data)
 }
@@ -103,7 +110,7 @@ pub(super) async fn verify(
     primary: &Server,
     patroni: Option<&Patroni>,
 ) -> Result<Vec<String>, Failure> {
-    let data = read_primary(local, primary, patroni).await?;
+    let data = read_primary(side, local, primary, patroni).await?;
     let mut problems = weaker_settings(&side.spec().await?.0, &data);
     if side.config().manager.get(CHECKSUM_KEY) != Some(&checksum(&data)) {
         let text = "the source's parameters or access rules have changed since their import; run \

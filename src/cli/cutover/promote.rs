@@ -72,7 +72,14 @@ pub(crate) async fn run(mut context: CommandContext, args: &PromoteArgs) -> Resu
         force(&mut side, &local, kind, args).await?;
     } else if kind == SourceKind::Quorate {
         let mut other = quorate::open(&context, &side, options.source_config.as_deref()).await?;
-        quorate::switch_over([&mut other, &mut side], &local, options, consent).await?;
+        quorate::switch_over(
+            [&mut other, &mut side],
+            quorate::Direction::Promote,
+            &local,
+            options,
+            consent,
+        )
+        .await?;
     } else {
         replace_foreign(&mut side, &local, kind, args).await?;
     }

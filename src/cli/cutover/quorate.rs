@@ -18,6 +18,7 @@ use crate::backup::BackupConfigArgs;
 use crate::config::settings::{self, HactlSettings};
 use crate::confirm::Consent;
 use crate::failure::Failure;
+use crate::render::output;
 
 /// Key in `SourceConfig.manager` of the only control plane that may continue after a demotion.
 const SUCCESSOR_KEY: &str = "successor";
@@ -90,9 +91,17 @@ pub(super) async fn prepare(
     source.update_spec(&spec, revision).await
 }
 
+/// The command that moves the primary role.
+#[derive(Clone, Copy)]
+pub(super) enum Direction {
+    Promote,
+    Demote,
+}
+
 /// Moves the primary role between two sites. `consent` is `None` for a dry run.
 pub(super) async fn switch_over(
     [old, new]: [&mut CutoverSide; 2],
+    direction: Direction,
     local: &LocalMember,
     options: &CutoverOptions,
     consent: Option<Consent>,
@@ -118,7 +127,8 @@ pub(super) async fn switch_over(
         checks::refuse_any(&checks::losses(&inventory, options.discard_unlogged))?;
         checks::refuse_any(&checks::members(local, new, &inventory).await?)?;
     }
-    let reviewed = if is_running { Some(successor_spec(old, new, local).await?) } else { None };
+    let reviewed =
+        if is_running { Some(successor_spec(old, new, direction, local).await?) } else { None };
     promote::await_members(new, options, consent.is_none()).await?;
     let Some(consent) = consent else { return Ok(()) };
     let (from, to) = (&old.control_plane, &new.control_plane);
@@ -162,6 +172,7 @@ struct SuccessorSpec {
 async fn successor_spec(
     old: &mut CutoverSide,
     new: &mut CutoverSide,
+    direction: Direction,
     local: &LocalMember,
 ) -> Result<SuccessorSpec, Failure> {
     let (spec, source_revision) = old.spec().await?;
@@ -173,9 +184,14 @@ async fn successor_spec(
     }
     let (mut own, revision) = new.spec().await?;
     let mut problems = Vec::from_iter(import::changed_rules(new, &own, &spec.hba, &spec.ident));
-    // The way back stays open.
-    if !new.config().manager.contains_key(SUCCESSOR_KEY) {
-        problems.extend(weakened_from_cluster(&own, &spec));
+    for problem in weakened_from_cluster(&own, &spec) {
+        match direction {
+            Direction::Promote => problems.push(problem),
+            // The way back stays open.
+            Direction::Demote => {
+                output::note(&format!("warning: in {}: {problem}", new.control_plane))?
+            }
+        }
     }
     if spec.encryption_required && !own.encryption_required {
         problems

@@ -36,8 +36,6 @@ pub(super) struct LocalMember {
     pub bootstrap_members: Vec<String>,
     /// Path of the node's file.
     pub file: PathBuf,
-    /// Whether other users of the host can reach a Unix socket of the member.
-    pub has_shared_socket: bool,
     requires_tls: bool,
     pub allows_unverified: bool,
 }
@@ -59,8 +57,6 @@ impl LocalMember {
             config: member.clone(),
             bootstrap_members: listed.map(ToString::to_string).collect(),
             file: file.to_owned(),
-            has_shared_socket: !member.local_access.extra_socket_dirs.is_empty()
-                || !member.socket_dir.starts_with(&node.node.run_dir),
             allows_unverified: side.config().manager.contains_key(UNVERIFIED_KEY),
             requires_tls: match side.source().config {
                 Some(config) => config.encryption_required,

@@ -120,6 +120,20 @@ pub fn weakened_settings(spec: &ClusterSpec, data: &AdoptableData) -> Vec<String
 pub fn weakened_from_cluster(spec: &ClusterSpec, source: &ClusterSpec) -> Vec<String> {
     let mut problems = weakened(spec, |name| parameter(source, name), write_quorum(source));
     problems.extend(missing_protections(spec, &source.parameters).map(describe_missing));
+    let fix = "change it on either side with `hactl config set --no-wait`";
+    let requires_zones = |spec: &ClusterSpec| spec.cross_zone_commit == CrossZoneCommit::Required;
+    if requires_zones(source) && !requires_zones(spec) {
+        problems.push(format!(
+            "cross_zone_commit = required: the cluster configuration lacks it; {fix}"
+        ));
+    }
+    if let Some(bytes) = spec.max_lag_bytes.filter(|bytes| Some(*bytes) > source.max_lag_bytes)
+        && spec.synchronous == SynchronousMode::Async
+    {
+        problems.push(format!(
+            "max_lag_bytes = {bytes} lets a failover lose more than on the source; {fix}"
+        ));
+    }
     problems
 }
 
@@ -299,6 +313,17 @@ mod tests {
 
     fn plan(spec: &ClusterSpec, data: &AdoptableData) -> ConfigImport {
         plan_import(spec, spec.bootstrap_members.len(), FeatureLevel::THIRD, data)
+    }
+
+    #[test]
+    fn another_cluster_must_keep_the_zones_and_the_limit_on_lost_wal() {
+        let lagging = |max_lag_bytes| ClusterSpec { max_lag_bytes, ..spec(&["a"]) };
+        let zoned = ClusterSpec { cross_zone_commit: CrossZoneCommit::Required, ..lagging(None) };
+        let strictest_first = [zoned, lagging(None), lagging(Some(1)), lagging(Some(2))];
+        for pair in strictest_first.windows(2) {
+            assert!(weakened_from_cluster(&pair[0], &pair[1]).is_empty());
+            assert_eq!(weakened_from_cluster(&pair[1], &pair[0]).len(), 1);
+        }
     }
 
     #[test]

@@ -79,8 +79,8 @@ impl AdoptedConfig {
         if self.had_private_sockets && self.hba.iter().any(is_local_trust) {
             self.problems.push(
                 "unix_socket_directories or unix_socket_permissions protects a local trust rule of \
-                 pg_hba.conf, and the member's socket is open to all users; change the rule to \
-                 peer, or remove extra_socket_dirs and socket_dir from the [[member]] section"
+                 pg_hba.conf, and a member's socket can be open to all users; change the rule to \
+                 peer, or adopt the server without extra_socket_dirs and socket_dir in [[member]]"
                     .to_owned(),
             );
         }
