@@ -111,3 +111,21 @@ fn a_standby_cluster_keeps_its_readers_and_undoes_a_manual_promotion() {
 fn a_standby_cluster_is_no_weaker_than_its_primary() {
     run("sites_inherited_rules");
 }
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn the_raft_leader_is_killed_beside_patroni() {
+    run("patroni_kill_leader");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn the_candidate_is_killed_beside_patroni() {
+    run("patroni_kill_candidate");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn the_source_is_killed_beside_patroni() {
+    run("patroni_kill_source");
+}

@@ -627,6 +627,60 @@ def kill_source():
     kill_at_each_step(lambda _: "pg1")
 
 
+def kill_beside_patroni(choose_victim):
+    """Like `kill_at_each_step`. A cutover does not wait until Patroni's primary is back as a standby."""
+    _, follow, _, promote, _ = manual("From Patroni")
+    (demote,), (install, _) = manual("Go back to Patroni"), manual("On new hosts")
+    promote, demote = (f"{line.strip()} --max-pause 15s --timeout 40s --revoke-permits" for line in (promote, demote))
+    hosts.create(*OLD, *NEW)
+    start_patroni(rules_in_dcs=True, tls=False)
+    run("pg1", install)
+    run("n1", follow)
+    load, source = Load(["n1"], OLD + NEW), "pg1"
+
+    def is_ready(command):
+        succeeded, output = attempt("n1", command.replace("--revoke-permits", "--dry-run"))
+        return succeeded or "source.permit" in output
+
+    def finish(command):
+        succeeded, output = attempt("n1", command)
+        print(output, end="")
+        assert not (primaries(OLD) and primaries(NEW))
+        if not succeeded and command == promote and "promotion was aborted" in output:
+            attempt("n1", demote)
+        return succeeded
+
+    for text, command, side in [
+        ("last WAL record", promote, NEW),
+        ("primary to stop", demote, OLD),
+        ("the new primary", promote, NEW),
+        ("the source's primary", demote, OLD),
+    ]:
+        until("both sides are ready", lambda line=command: is_ready(line))
+        (source,) = primaries(OLD) or [source]
+        victim = choose_victim(json.loads(run("n1", "hactl status -o json"))) or source
+        print(f"-- {victim} crashes while hactl waits for {text}")
+        kill_at("n1", command, text, lambda process, host=victim: hosts.crash(host, spared=process.pid))
+        assert not (primaries(OLD) and primaries(NEW))
+        run(victim, f"systemctl enable --now {'patroni' if victim in OLD else 'quorate'}")
+        until("the cutover is finished", lambda line=command: finish(line), 400)
+        load.await_writes()
+        load.verify(OLD + NEW)
+        assert len(primaries(OLD + NEW)) == len(primaries(side)) == 1
+
+
+def patroni_kill_leader():
+    kill_beside_patroni(lambda status: status["raft"]["leader"])
+
+
+def patroni_kill_candidate():
+    kill_beside_patroni(lambda status: status["clusters"][0].get("primary") or "n1")
+
+
+def patroni_kill_source():
+    kill_beside_patroni(lambda _: None)
+
+
 def sites_switchover():
     importlib.import_module("sites").switchover()
 
