@@ -105,6 +105,11 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
         if result.is_ok() || failures > FAILURES_TOLERATED {
             record(&shared, &servers, result);
         }
+        let is_equal = shared.lock().postmaster.collations == Some(CollationVerdict::Equal);
+        if !is_equal && (servers.has_source || servers.replays_repositories) {
+            shared.lock().postmaster.has_new_comparison = true;
+            shared.wake.notify_one();
+        }
         // Routing does not reach pinned sessions, or those that a load balancer keeps open.
         if must_disconnect && let Err(error) = shared.database.terminate_readers().await {
             warn!(%error, "could not disconnect the clients of a standby with other collations");

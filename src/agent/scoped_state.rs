@@ -47,6 +47,8 @@ pub(super) struct PostmasterState {
     pub service: ClientAvailability,
     /// `None` before the first comparison.
     pub collations: Option<CollationVerdict>,
+    /// Whether a comparison may have changed a follower's access rules.
+    pub has_new_comparison: bool,
     /// Progress of this PostgreSQL server in applying the cluster's configured settings.
     pub settings: SettingsReport,
     /// Digest of the parameter catalog, as last read.

@@ -183,8 +183,8 @@ struct DriverState {
     archive: archive::ArchiveState,
     /// How the server of a standby cluster starts if the cluster's parameters do not work.
     replay_fallback: standby_cluster::SettingsFallback,
-    /// Whether a collation in use differs from the primary's; `None` until that is loaded.
-    has_other_collations: Option<bool>,
+    /// `None` until it is loaded.
+    collations: Option<monitoring::admission::CollationRecord>,
     /// A timeline history that has abandoned the last WAL record, which the next start erases.
     abandoning_lineage: Option<Lineage>,
     tablespace_block: data_dir::tablespace_block::TablespaceBlock,

@@ -8,7 +8,7 @@ use quorate_agent::driver::{Error, SourceAccess};
 use quorate_domain::member::data_identity::DurableLsn;
 use quorate_domain::protocol::flushed::replayable;
 use quorate_domain::state::ClusterState;
-use quorate_domain::state::source::{FollowerWal, Source, SourceServerState};
+use quorate_domain::state::source::{FollowerWal, Source, SourceServerState, SourceStage};
 use quorate_postgres::auth::credentials::Login;
 use quorate_postgres::auth::internal_roles;
 use quorate_postgres::sql::remote::RemoteServer;
@@ -38,6 +38,12 @@ pub(crate) struct SourceState {
 impl PgDatabase {
     pub(crate) fn known_source(&self) -> Option<Arc<Source>> {
         self.source_state.known.lock_unpoisoned().as_ref().map(|(source, _)| source.clone())
+    }
+
+    pub(crate) fn follows_source(&self) -> bool {
+        self.known_source().is_some_and(|source| {
+            !matches!(source.stage, SourceStage::Promoted | SourceStage::Demoting { .. })
+        })
     }
 
     /// Returns the source if this server belongs to it.

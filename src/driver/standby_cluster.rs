@@ -16,6 +16,7 @@ use quorate_types::lock::MutexExt;
 
 pub(crate) use self::fallback::SettingsFallback;
 use crate::error::{self, Result};
+use crate::monitoring::admission::CollationCheck;
 use crate::parameters::conf::{ConfigFiles, ReplicationRole};
 use crate::parameters::validation::ServerSettings;
 use crate::{PgDatabase, blocking};
@@ -44,13 +45,19 @@ pub(crate) struct ReplayProcess {
     stream: streaming::StreamingState,
 }
 
-impl ConfigFiles {
+impl PgDatabase {
     /// Turns the files of a sealed or streaming standby into those of a standby cluster's member.
     /// It uses the connection `stream` unless it has a source.
-    pub(crate) fn for_replay(mut self, plan: &ReplayPlan, restores: bool, stream: String) -> Self {
-        let source = conf::primary_conninfo(&self.settings, None);
-        self.settings.role = ReplicationRole::StandbyCluster {
-            epoch: self.settings.role.epoch(),
+    pub(crate) fn for_replay(
+        &self,
+        mut files: ConfigFiles,
+        plan: &ReplayPlan,
+        restores: bool,
+        stream: String,
+    ) -> ConfigFiles {
+        let source = conf::primary_conninfo(&files.settings, None);
+        files.settings.role = ReplicationRole::StandbyCluster {
+            epoch: files.settings.role.epoch(),
             restore_command: if restores { plan.restore_command.clone() } else { String::new() },
             primary_conninfo: if source.is_empty() { stream } else { source },
             retry_ms: match restores {
@@ -59,13 +66,12 @@ impl ConfigFiles {
             },
         };
         // A parameter that this host rejects must not keep a removed access rule in force.
-        self.rules.operator.clone_from(&plan.spec.hba);
-        self.rules.ident.clone_from(&plan.spec.ident);
-        self
+        files.rules.operator.clone_from(&plan.spec.hba);
+        files.rules.ident.clone_from(&plan.spec.ident);
+        files.rules.admits = self.admission(&files.settings.role);
+        files
     }
-}
 
-impl PgDatabase {
     pub(crate) async fn with_replay_files<T: Send + 'static>(
         &self,
         work: impl FnOnce(&ReplayFiles) -> std::io::Result<T> + Send + 'static,
@@ -139,9 +145,10 @@ impl PgDatabase {
     async fn check_replay_port(&self) -> Result<()> {
         let (addresses, port) = (self.settings.listen_addresses.clone(), self.settings.port);
         let error = blocking(move || start::check_port(&addresses, port)).await?.err();
+        let is_mismatch = self.collation_check() == CollationCheck::Mismatch;
         let state = &mut *self.state.lock_unpoisoned();
         state.replay_fallback.port_error = error.map(|e| e.to_string());
-        state.replay_fallback.has_other_collations = state.has_other_collations == Some(true);
+        state.replay_fallback.has_other_collations = is_mismatch;
         Ok(())
     }
 
@@ -216,7 +223,7 @@ impl PgDatabase {
             false => self.config_files(role, self.standby_sync(), &plan.spec).await?,
         };
         let stream = self.state.lock_unpoisoned().process.replay.stream.conninfo(&plan);
-        let files = files.for_replay(&plan, !is_cutover, stream);
+        let files = self.for_replay(files, &plan, !is_cutover, stream);
         let is_current = {
             let process = &self.state.lock_unpoisoned().process;
             process.installed.as_ref() == Some(&files) && !process.reload_due
@@ -251,7 +258,7 @@ impl PgDatabase {
         };
         if is_reduced {
             self.check_replay_port().await?;
-        } else if self.state.lock_unpoisoned().has_other_collations == Some(true) {
+        } else if self.collation_check() == CollationCheck::Mismatch {
             return Ok(Some("closing the port because of a collation version mismatch".to_owned()));
         }
         if self.state.lock_unpoisoned().replay_fallback.take_retry(plan) {

@@ -52,6 +52,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         snapshot: &AgentSnapshot,
     ) -> StepDelay {
         self.reload(state).await;
+        self.schedule_access_rules(state);
         let desired = desired_on(state, &self.shared.member.name, &self.shared.options.node);
         let (process, mark, status) = {
             let inner = self.shared.lock();
@@ -108,10 +109,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.shared.database.prefetch_addresses(&addresses.collect::<Vec<_>>());
         let source = state.source.as_ref().map(|_| source_name());
         let slotless = state.removed.keys().chain([&self.shared.member.name]).chain(&source);
-        let obsolete_slots = slotless.map(MemberName::slot_name).collect();
         let maintenance_duty = MaintenanceInput {
             has_outdated_nodes: snapshot.level < FeatureLevel::FOURTH,
-            obsolete_slots,
+            obsolete_slots: slotless.map(MemberName::slot_name).collect(),
             peers: others,
             source: self.source_peer(state),
             sync: state.current_sync().filter(|_| primary).cloned(),
@@ -154,6 +154,16 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
         }
         StepDelay::For(TICK_INTERVAL)
+    }
+
+    /// Makes the steps that write a follower's access rules due, after a comparison of collations.
+    fn schedule_access_rules(&mut self, state: &ClusterState) {
+        let is_cutover =
+            state.followed_source().is_some_and(|source| source.stage.hold().is_some());
+        if !is_cutover && std::mem::take(&mut self.shared.lock().postmaster.has_new_comparison) {
+            self.running.maintenance_inputs = None;
+            self.running.idle_at = Some(self.shared.clock.now());
+        }
     }
 
     /// Returns what the leader knows of `others`, and tells the driver which are impersonated.

@@ -1,7 +1,6 @@
 //! Actions of a standby: `initdb`, starting, sealing and following.
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::member::collations::CollationVerdict;
 use quorate_domain::member::desired::StandbyDuty;
 use quorate_domain::member::member_record::DataMark;
 use quorate_domain::member::reconcile::ProcessState;
@@ -307,13 +306,6 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             _ => return,
         };
         let now = self.shared.clock.now();
-        // No other step rewrites a sealed follower's access rules, which depend on the verdict.
-        let verdict = self.shared.lock().postmaster.collations;
-        if state.followed_source().is_some()
-            && verdict.is_some_and(|v| v != CollationVerdict::Equal)
-        {
-            self.running.idle_at.get_or_insert(now.plus(SEALED_IDLE_DELAY));
-        }
         if self.running.idle_at.is_none_or(|at| now < at) {
             return;
         }

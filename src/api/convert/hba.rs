@@ -83,7 +83,8 @@ mod tests {
     fn the_default_applies_only_without_any_rule() {
         assert_eq!(rules(&[]), Some(vec![DEFAULT_RULE.to_owned()]));
         assert!(
-            include_str!("../../postgres/config/hba.rs").contains(&format!("\\n{DEFAULT_RULE}\\n"))
+            include_str!("../../postgres/data_dir/adopt.rs")
+                .contains(&format!("{DEFAULT_RULE:?}]"))
         );
         assert_eq!(rules(&["local all all peer"]), Some(Vec::new()));
         assert_eq!(rules(&["host all all ldapbindpasswd=secret"]), None);

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_agent::driver::Error;
-use quorate_domain::state::source::SourceStage;
 use quorate_host::{atomic_file, fs};
 use quorate_postgres::data_dir::tablespace_block::{self, LINKS_DIR};
 use quorate_postgres::process::exit_reason::FatalError;
@@ -51,10 +50,10 @@ impl PgDatabase {
     /// Whether the member follows a source, or has one that would replay a new tablespace unchecked.
     /// A standby cluster has its own block.
     pub(crate) fn shares_wal(&self) -> bool {
-        self.known_source().is_some_and(|source| {
-            !(source.config.is_empty() || source.config.uses_repository)
-                || !matches!(source.stage, SourceStage::Promoted | SourceStage::Demoting { .. })
-        })
+        self.follows_source()
+            || self
+                .known_source()
+                .is_some_and(|source| !(source.config.is_empty() || source.config.uses_repository))
     }
 
     /// Blocks new tablespaces if the member `shares_wal` with another cluster and has a neighbor, and

@@ -219,10 +219,11 @@ impl PgDatabase {
             self.record_start_failure().await?;
         }
         self.prepare_tls().await;
+        self.expire_collation_check(control.system_id).await?;
         let mut files = self.config_files_at_start(role, self.standby_sync(), spec).await?;
         let mut replay_arguments = None;
         if let Some(plan) = plan {
-            files = files.for_replay(plan, true, String::new());
+            files = self.for_replay(files, plan, true, String::new());
             replay_arguments =
                 Some(self.replay_arguments(plan, &mut control.floor, last_start_failed).await?);
         } else {

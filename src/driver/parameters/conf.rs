@@ -198,7 +198,7 @@ impl PgDatabase {
         spec: &ClusterSpec,
     ) -> Result<ConfigFiles> {
         self.record_tls_requirement(spec);
-        self.load_collation_verdict().await?;
+        self.load_collation_check().await?;
         Ok(self.build_config_files(role, synchronous, self.server_settings(spec).await?))
     }
 
@@ -210,7 +210,7 @@ impl PgDatabase {
         spec: &ClusterSpec,
     ) -> Result<ConfigFiles> {
         self.record_tls_requirement(spec);
-        self.load_collation_verdict().await?;
+        self.load_collation_check().await?;
         Ok(self.build_config_files(role, synchronous, self.server_settings_at_start(spec).await?))
     }
 
@@ -223,7 +223,7 @@ impl PgDatabase {
         spec: &ClusterSpec,
     ) -> Result<ConfigFiles> {
         self.record_tls_requirement(spec);
-        self.load_collation_verdict().await?;
+        self.load_collation_check().await?;
         Ok(self.build_config_files(role, synchronous, self.server_settings_in_effect(spec).await?))
     }
 
@@ -251,7 +251,7 @@ impl PgDatabase {
             ReplicationRole::Standby { host, port, .. } => self.source_remote(host, *port),
             _ => None,
         };
-        let has_other_collations = self.rejects_clients(&role);
+        let admits = self.admission(&role);
         let upstream_login = source.as_ref().map_or(&credentials.replication, |s| &s.login);
         ConfigFiles {
             settings: conf::ManagedSettings {
@@ -290,7 +290,7 @@ impl PgDatabase {
                 peers: Vec::new(),
                 peers_tls: self.requires_tls(),
                 slot_sync: conf::syncs_slots(major, &operator),
-                has_other_collations,
+                admits,
                 operator: hba,
                 ident,
             },

@@ -262,7 +262,7 @@ fn check_syntax(settings: &ServerSettings) -> Option<SettingsRejection> {
         peers: Vec::new(),
         peers_tls: false,
         slot_sync: false,
-        has_other_collations: false,
+        admits: Default::default(),
         operator: settings.hba.clone(),
         ident: settings.ident.clone(),
     };

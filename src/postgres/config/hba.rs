@@ -5,9 +5,11 @@
 //! libpq stops trying other hosts once one rejects it here.
 
 use quorate_domain::spec::hba::{self, COLLATION_MISMATCH_DATABASE};
+use quorate_domain::spec::hba_order::rule_parts;
 
 use crate::auth::login_fallback::{AGENT_IDENT_MAP, AGENT_ROLE};
 use crate::config::conf::HEADER;
+use crate::data_dir::adopt::DEFAULT_RULES;
 
 /// The `pg_ident.conf` map of the OS users that log in as the superuser without a password.
 const SUPERUSER_IDENT_MAP: &str = "quorate_superuser";
@@ -46,13 +48,23 @@ pub struct HbaConfig {
     pub peers_tls: bool,
     /// Whether standbys synchronize logical slots from the primary, which needs a database login.
     pub slot_sync: bool,
-    /// Whether to reject every login that Quorate does not need, because queries would return wrong rows.
-    pub has_other_collations: bool,
+    pub admits: Admission,
     /// The operator's `pg_hba.conf` rules, one per entry. If empty, all users may connect with a
     /// password.
     pub operator: Vec<String>,
     /// The operator's lines for `pg_ident.conf`.
     pub ident: Vec<String>,
+}
+
+/// The users to whom the operator's rules apply. The others are rejected, because their queries could
+/// return wrong rows.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Admission {
+    #[default]
+    All,
+    /// `hactl` needs this login to compare the member with its source.
+    Superuser,
+    Nobody,
 }
 
 fn check_peer(peer: &str) -> Result<(), Error> {
@@ -94,13 +106,15 @@ pub fn render(rules: &HbaConfig) -> Result<String, Error> {
             text.push_str(&format!("{kind} postgres \"{replication}\" {peer} scram-sha-256\n"));
         }
     }
-    if rules.has_other_collations {
+    let defaults = DEFAULT_RULES.map(str::to_owned);
+    let operator = if rules.operator.is_empty() { &defaults[..] } else { &rules.operator };
+    if rules.admits == Admission::Superuser {
+        text.extend(operator.iter().filter_map(|rule| for_superuser(rule, &rules.superuser)));
+    }
+    if rules.admits != Admission::All {
         text.push_str(&(collation_rules().join("\n") + "\n"));
     }
-    if rules.operator.is_empty() {
-        text.push_str("local all all scram-sha-256\nhost all all all scram-sha-256\n");
-    }
-    for (i, rule) in rules.operator.iter().enumerate() {
+    for (i, rule) in operator.iter().enumerate() {
         if let Some((why, _)) = hba::check_hba_line(rule) {
             return Err(Error { what: format!("pg_hba.conf rule {}", i + 1), why });
         }
@@ -124,6 +138,29 @@ fn collation_rules() -> [String; 2] {
     ]
 }
 
+/// Narrows a rule to the superuser, if it applies to that role by its name or as one of `all`. Keeps
+/// the rules for another site's agents.
+fn for_superuser(rule: &str, superuser: &str) -> Option<String> {
+    let mut fields = hba::split_fields(rule)?;
+    let users = hba::tokenize(rule.as_bytes()).into_iter().nth(2)?;
+    let names = |user: &hba::Token| {
+        user.text == superuser.as_bytes() || user.text == b"all" && !user.is_quoted
+    };
+    let may_match = |user: &hba::Token| matches!(user.text.first(), Some(b'+' | b'/'));
+    fields[1] = format!("{},{COLLATION_MISMATCH_DATABASE}", fields[1]);
+    if users.iter().any(names) {
+        fields[2] = format!("\"{superuser}\"");
+    } else if users.iter().any(may_match) {
+        // If the superuser is in the group, a later rule must not admit it on easier terms.
+        let [.., method] = rule_parts(rule);
+        fields.truncate(fields.iter().rposition(|field| *field == method)?);
+        fields.push("reject".to_owned());
+    } else if !users.iter().all(|user| user.text.starts_with(hba::SITE_ROLE_PREFIX.as_bytes())) {
+        return None;
+    }
+    Some(fields.join(" ") + "\n")
+}
+
 fn agent_rule() -> String {
     format!("local all \"{AGENT_ROLE}\" peer map={AGENT_IDENT_MAP}")
 }
@@ -145,7 +182,7 @@ pub fn is_generated_map(line: &str) -> bool {
 /// operator's.
 pub fn is_generated_rule(line: &str, superuser: &str, replication: &str, rewind: &str) -> bool {
     if line.trim() == agent_rule()
-        || collation_rules().iter().any(|rule| rule == line.trim())
+        || line.contains(&format!(",{COLLATION_MISMATCH_DATABASE} "))
         || superuser_peer_rules(superuser).iter().any(|rule| rule == line.trim())
     {
         return true;
@@ -201,9 +238,26 @@ mod tests {
             peers: vec!["10.0.0.1".into(), "fd00::1".into(), "db3.example".into()],
             peers_tls: false,
             slot_sync: false,
-            has_other_collations: false,
+            admits: Default::default(),
             operator: operator.iter().map(|s| (*s).to_owned()).collect(),
             ident: vec!["m root postgres".into()],
+        }
+    }
+
+    #[test]
+    fn narrowed_rules_admit_only_the_superuser_on_its_own_terms() {
+        for (rule, expected) in [
+            ("hostssl a, b all all cert map=m", Some("hostssl a,b,* \"admin\" all cert map=m\n")),
+            ("local all app,admin reject", Some("local all,* \"admin\" reject\n")),
+            (
+                "host all +staff ::1 ffff:: ldap ldapserver=a",
+                Some("host all,* +staff ::1 ffff:: reject\n"),
+            ),
+            ("host all quorate_site_a all md5", Some("host all,* quorate_site_a all md5\n")),
+            ("host all app,\"all\" all trust", None),
+        ] {
+            let expected = expected.map(|rule| rule.replace('*', COLLATION_MISMATCH_DATABASE));
+            assert_eq!(for_superuser(rule, "admin"), expected);
         }
     }
 
@@ -236,7 +290,7 @@ mod tests {
     fn peer_authentication_replaces_the_superusers_password_rule() {
         let rules = HbaConfig {
             superuser_peers: vec!["pg".into()],
-            has_other_collations: true,
+            admits: Admission::Superuser,
             ..rules(&["local all all md5"])
         };
         let text = render(&rules).unwrap();

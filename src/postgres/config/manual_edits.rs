@@ -180,7 +180,7 @@ mod tests {
             peers: vec![],
             peers_tls: false,
             slot_sync: false,
-            has_other_collations: false,
+            admits: Default::default(),
             operator: vec![],
             ident: vec![],
         };

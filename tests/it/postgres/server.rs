@@ -160,7 +160,7 @@ impl PgMember {
             peers: vec![],
             peers_tls: false,
             slot_sync: false,
-            has_other_collations: false,
+            admits: Default::default(),
             operator: vec![],
             ident: vec![],
         };

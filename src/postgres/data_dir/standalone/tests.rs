@@ -68,7 +68,7 @@ fn backup_config_dir(operator_rules: &[&str]) -> tempfile::TempDir {
         peers: vec!["198.51.100.2".into()],
         peers_tls: true,
         slot_sync: true,
-        has_other_collations: false,
+        admits: Default::default(),
         operator: operator_rules.iter().map(|rule| (*rule).to_owned()).collect(),
         ident: vec!["staff alice app".into()],
     };

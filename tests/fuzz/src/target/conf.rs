@@ -191,7 +191,7 @@ fn check_hba(input: &mut FuzzInput<'_>) {
         }),
         peers_tls: input.flag(),
         slot_sync: input.flag(),
-        has_other_collations: false,
+        admits: Default::default(),
         operator: input.list(3, |i| {
             let line = i.pick(&["host all all 10.0.0.0/8 md5", "local all all peer", ""]);
             if i.flag() { short_string(i) } else { format!("{line}{}", short_string(i)) }

@@ -444,6 +444,17 @@ def other_collations():
     until("the member serves reads again", lambda: reads_from_standby("n1"))
     run("pg1", login)
 
+    print("-- after a library update, no client gets in before the comparison")
+    sql("pg1", f"{version} 'SELECT real_version($1) WHERE 1 / (NOT pg_is_in_recovery())::int = 1'")
+    until("the comparison fails", lambda: try_sql("n1", "SELECT pg_collation_actual_version(950)") is None)
+    for update, is_admitted in [(":", True), ("touch /etc/ld.so.cache", False)]:
+        hosts.crash("n1")
+        run("n1", f"{update}; systemctl enable --now quorate")
+        until("the superuser logs in", lambda: try_sql("n1", "SELECT 1"))
+        assert attempt("pg1", login)[0] == is_admitted, update
+    sql("pg1", f"{version} 'SELECT real_version($1)'")
+    until("the member admits clients", lambda: attempt("pg1", login)[0])
+
     print("-- a primary admits the clients that have to reindex it")
     sql("pg1", differing)
     await_rejection()
