@@ -3,8 +3,7 @@
 //! The server can reject or skip any message. So an effect counts as soon as it is sent, and is
 //! forgotten only after replies without an error.
 
-use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_pgwire::protocol::{frontend, target};
 use quorate_pgwire::sql::{lexers, split_cstring, truncate_name};
@@ -14,11 +13,10 @@ use crate::sql::last_statement::LastStatement;
 use crate::sql::mentions::Key;
 use crate::sql::setting_names::{COMPUTED_NAME, SettingNames};
 use crate::sql::statement_effects::StatementEffect;
+use crate::sql::stored_settings::LOCK_FUNCTIONS;
 
 /// The OID of `set_config`.
 const SET_CONFIG: u32 = 2078;
-/// The OIDs of the functions for session-level advisory locks.
-const LOCK_FUNCTIONS: RangeInclusive<u32> = 2880..=2892;
 /// The lowest OID of a user-defined object.
 const FIRST_USER_OID: u32 = 16384;
 
@@ -56,7 +54,9 @@ pub(crate) struct SessionTracker {
     unnamed: UnnamedStatement,
     /// Named statements that may change session state or end a transaction.
     named: BTreeMap<Box<[u8]>, StatementEffect>,
-    /// Portals that end a transaction. They may be executed in a later batch than the one that
+    /// The names that parsed statements run with SQL `EXECUTE`. The server looks them up only then.
+    executed: BTreeSet<Box<[u8]>>,
+    /// Portals that may end a transaction. They may be executed in a later batch than the one that
     /// binds them.
     portals: BTreeMap<Box<[u8]>, Portal>,
 }
@@ -144,6 +144,9 @@ impl SessionTracker {
     pub(crate) fn parse(&mut self, statement: &[u8], text: &[u8], effect: StatementEffect) {
         self.last_statement.parse(statement, text);
         let (statement, mut effect) = (truncate_name(statement), self.with_executed(text, effect));
+        if effect.executes {
+            self.executed.extend(executed_names(text));
+        }
         if statement.is_empty() {
             self.has_old_unnamed = false;
             let unnamed = &mut self.unnamed;
@@ -161,9 +164,22 @@ impl SessionTracker {
 
     /// The effects of a name accumulate, because the server rejects a Parse if the name is taken.
     pub(crate) fn add_statement(&mut self, name: &[u8], effect: StatementEffect) {
-        if effect.changes_session || effect.commits || effect.rolls_back {
-            *self.named.entry(name.into()).or_default() |= effect;
+        if !(effect.changes_session || effect.commits || effect.rolls_back) {
+            return;
         }
+        let known = self.named.entry(name.into()).or_default();
+        let before = *known;
+        *known |= effect;
+        if *known != before && self.executed.contains(name) {
+            self.executing().for_each(|caller| *caller |= effect);
+        }
+    }
+
+    /// Returns the effects of the statements and portals that use SQL `EXECUTE`.
+    fn executing(&mut self) -> impl Iterator<Item = &mut StatementEffect> {
+        let portals = self.portals.values_mut().map(|portal| &mut portal.effect);
+        let unnamed = self.unnamed.earlier.iter_mut().chain([&mut self.unnamed.effect]);
+        self.named.values_mut().chain(portals).chain(unnamed).filter(|effect| effect.executes)
     }
 
     fn bind(&mut self, body: &[u8]) {
@@ -180,7 +196,7 @@ impl SessionTracker {
             self.names.scan_parameters(body);
             self.check_names();
         }
-        if effect.commits || effect.rolls_back {
+        if effect.commits || effect.rolls_back || effect.executes {
             let portal = self.portals.entry(portal.into()).or_default();
             portal.effect |= effect;
             portal.is_used_up = false;
@@ -202,11 +218,8 @@ impl SessionTracker {
 
     /// Adds the effects of the statements that `text` runs with SQL `EXECUTE`.
     fn with_executed(&self, text: &[u8], mut effect: StatementEffect) -> StatementEffect {
-        for mut lexer in effect.executes.then(|| lexers(text)).into_iter().flatten() {
-            while lexer.any(|token| token.is("execute")) {
-                let known = lexer.next().and_then(|token| self.named.get(&*token.name()?));
-                effect |= known.copied().unwrap_or_default();
-            }
+        for name in effect.executes.then(|| executed_names(text)).into_iter().flatten() {
+            effect |= self.named.get(&name).copied().unwrap_or_default();
         }
         effect
     }
@@ -225,6 +238,9 @@ impl SessionTracker {
             portal.is_used_up = true;
             portal.effect
         });
+        if let Some(effect) = effect.filter(|effect| effect.executes) {
+            self.apply(effect);
+        }
         self.run(effect.unwrap_or_default());
     }
 
@@ -261,6 +277,9 @@ impl SessionTracker {
     /// Stops tracking the effects of named prepared statements that no longer exist on the server.
     pub(crate) fn retain_statements(&mut self, has: impl Fn(&[u8]) -> bool) {
         self.named.retain(|name, _| has(name));
+        if self.executing().next().is_none() {
+            self.executed.clear();
+        }
         self.names.retain_statements(|name| name.is_empty() || has(name));
         self.last_statement.retain(has);
     }
@@ -297,6 +316,16 @@ impl SessionTracker {
                 .get_or_insert((PinReason::UnknownSetting, "it has too many custom settings"));
         }
     }
+}
+
+fn executed_names(text: &[u8]) -> Vec<Box<[u8]>> {
+    let mut names = Vec::new();
+    for mut lexer in lexers(text) {
+        while lexer.any(|token| token.is("execute")) {
+            names.extend(lexer.next().and_then(|token| Some(Box::from(&*token.name()?))));
+        }
+    }
+    names
 }
 
 #[cfg(test)]

@@ -51,7 +51,7 @@ pub(crate) fn query(can_read_pg_proc: bool) -> String {
 /// The setting that `set_limit` of pg_trgm changes.
 pub(crate) const TRIGRAM_LIMIT: &str = "pg_trgm.similarity_threshold";
 /// The OIDs of the functions that take a session-level advisory lock.
-const LOCK_FUNCTIONS: [&str; 8] = ["2880", "2881", "2882", "2883", "2886", "2887", "2888", "2889"];
+pub(super) const LOCK_FUNCTIONS: [u32; 8] = [2880, 2881, 2882, 2883, 2886, 2887, 2888, 2889];
 
 static SCANS: AtomicU64 = AtomicU64::new(0);
 
@@ -139,7 +139,8 @@ impl StoredSettings {
                     continue;
                 }
                 b"tree" => {
-                    let locks = calls(&text).any(|(oid, _)| LOCK_FUNCTIONS.contains(&oid));
+                    let locks = calls(&text)
+                        .any(|(oid, _)| oid.parse().is_ok_and(|oid| LOCK_FUNCTIONS.contains(&oid)));
                     stored.add_if(locks, Effect::KeepsState, key);
                     scan_tree(&text)
                 }

@@ -61,6 +61,9 @@ async fn a_commit_that_was_sent_is_never_reported_as_failed() {
         (&with_portal("B none|E p|S"), "E p|S", "[08007]"),
         (&with_portal("B p:s|S"), "E p|S", "[08007]"),
         (&["P c:COMMIT|S", "Q BEGIN"], "Q EXECUTE c", "[08007]"),
+        (&["P e:EXECUTE c|P c:COMMIT|S", "Q BEGIN"], "B e|E|S", "[08007]"),
+        (&["Q", "Q BEGIN", "P :EXECUTE c|B p:|P c:COMMIT|S"], "E p|S", "[08007]"),
+        (&["P e:EXECUTE d|P d:DELETE FROM t|P c:COMMIT|S", "Q BEGIN"], "B e|E|S", "[40001]<E>"),
         (&["P :COMMIT|B|E|S", "Q BEGIN", "P :DELETE FROM t|S"], "B|E|S", "[40001]<E>"),
     ];
     check(Failover::start(false, "").await, true, &cases).await;
