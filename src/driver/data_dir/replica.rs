@@ -174,8 +174,9 @@ impl PgDatabase {
             (StartMode::Sealed { .. }, Some(lineage)) => lineage,
             (StartMode::Sealed { .. }, None) => return Ok(()),
         };
-        let wal = self.settings.layout.wal_dir();
-        let erase = move || wal_truncate::erase_abandoned_record(&wal, &lineage, segment_bytes);
+        let (wal, user) = (self.settings.layout.wal_dir(), self.user.clone());
+        let erase =
+            move || wal_truncate::erase_abandoned_record(&wal, &lineage, segment_bytes, &user);
         // A start waits for this queue, so a canceled call cannot write under a running server.
         self.settings_writes.write(erase).await?.map_err(error::file)
     }

@@ -12,6 +12,8 @@ use quorate_host::fs::{File, OpenOptions};
 use quorate_types::Lsn;
 
 use crate::files::{self, Error};
+use crate::process::os_user::OsUser;
+use crate::wal::archive_status::{self, ArchiveStatus};
 use crate::wal::layout::FIRST_HEADER_BYTES;
 use crate::wal::timeline_history::TimelineHistory;
 use crate::wal::{Segment, segments, tail};
@@ -119,10 +121,14 @@ pub fn erase_abandoned_record(
     wal_dir: &Path,
     lineage: &Lineage,
     segment_bytes: u64,
+    user: &OsUser,
 ) -> Result<(), Error> {
     let Some((path, from)) = find_abandoned_record(wal_dir, lineage, segment_bytes)? else {
         return Ok(());
     };
+    // With `archive_mode = always`, a copy that differs from the archived one would block the archiver.
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    archive_status::set_status(wal_dir, &name, Some(ArchiveStatus::Done), user)?;
     zero_range(&path, from, from + size_of::<u32>() as u64).map_err(|e| Error::new("cut", &path, e))
 }
 
