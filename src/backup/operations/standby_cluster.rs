@@ -46,7 +46,7 @@ use crate::wal::{WalRange, WalSource, WalUploader};
 use crate::{Keys, Repositories, RepositoryOwner};
 
 /// Delay after taking ownership of the repositories, so that concurrent promotions detect each other
-/// even if they are forced, or the store has no conditional writes.
+/// even if they are forced.
 const OWNERSHIP_SETTLE_DELAY: Duration = Duration::from_secs(2);
 /// Timeout for PostgreSQL to stop here, which includes flushing its buffers.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1800);

@@ -95,7 +95,7 @@ pub(crate) struct Repository {
     /// Device and inode of a directory repository at the last check.
     root: Mutex<Option<(u64, u64)>>,
     /// Whether the store supports conditional writes, which fail if the object exists.
-    conditional_writes: AtomicBool,
+    pub(super) conditional_writes: AtomicBool,
     health: Mutex<HealthRecord>,
     missing: Mutex<MissingObjects>,
     /// Number of responses received from this repository.
@@ -430,6 +430,16 @@ impl Repository {
             return Ok(());
         }
         self.replace(name, content).await
+    }
+
+    /// Checks whether only one of two concurrent calls of [`Self::create`] can succeed. Some stores
+    /// ignore the condition, so this tries to create an `existing` object again.
+    pub(super) async fn creates_atomically(&self, existing: &str, content: &Bytes) -> bool {
+        self.conditional_writes.load(Ordering::Relaxed)
+            && self
+                .put(existing, content, PutMode::Create)
+                .await
+                .is_err_and(|error| error.kind == FailureKind::Exists)
     }
 
     async fn put_new(&self, name: &str, content: &Bytes) -> Result<(), StoreError> {

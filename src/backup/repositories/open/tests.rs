@@ -583,4 +583,14 @@ async fn each_demotion_has_one_successor() {
     assert_eq!(reserve(&only(0), 19, "south").await, None, "no arbiter is named");
     assert_eq!(reserve(all, 19, "south").await, Some(true));
     assert_eq!(reserve(all, 19, "north").await, Some(false));
+
+    // Without conditional writes, while the first site's last write is still on its way.
+    all.repositories[0].conditional_writes.store(false, std::sync::atomic::Ordering::Relaxed);
+    all.name_arbiter(Timeline(32), &all.choose_arbiter(Timeline(32)).await.unwrap()).await.unwrap();
+    assert_eq!(reserve(all, 32, "south").await, Some(true));
+    let (winner, delayed) = (fixture.object("successor/00000020.winner"), fixture.path("delayed"));
+    fs::rename(&winner, &delayed).unwrap();
+    assert_eq!(reserve(all, 32, "north").await, Some(false));
+    fs::rename(&delayed, &winner).unwrap();
+    assert_eq!(reserve(all, 32, "south").await, Some(true));
 }

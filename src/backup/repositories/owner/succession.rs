@@ -15,7 +15,9 @@ use crate::{Error, Repositories};
 
 /// The repositories that decide who continues from the demotion on one timeline.
 pub(crate) struct Arbiters<'a> {
-    object: String,
+    winner: String,
+    /// The prefix of one object per control plane that has tried to win.
+    candidates: String,
     /// By ID, so that data centers that list them in different orders do not win one each.
     repositories: BTreeMap<String, &'a Repository>,
 }
@@ -23,14 +25,37 @@ pub(crate) struct Arbiters<'a> {
 impl Arbiters<'_> {
     /// Makes `control_plane` the successor. Returns `false` if another came first.
     pub(crate) async fn reserve(&self, control_plane: &str) -> Result<bool, Error> {
-        let content = Bytes::from(format!("{control_plane}\n"));
         for repository in self.repositories.values() {
-            match repository.create(&self.object, &content).await {
-                Err(error) if error.kind == FailureKind::Exists => return Ok(false),
-                created => created.map_err(error_of(repository))?,
+            if !self.reserve_in(repository, control_plane).await.map_err(error_of(repository))? {
+                return Ok(false);
             }
         }
         Ok(true)
+    }
+
+    async fn reserve_in(
+        &self,
+        repository: &Repository,
+        control_plane: &str,
+    ) -> Result<bool, StoreError> {
+        let content = Bytes::from(format!("{control_plane}\n"));
+        if let Some(winner) =
+            repository.get(&self.winner, None).await?.filter(|line| line.ends_with(b"\n"))
+        {
+            return Ok(winner == content);
+        }
+        let own = format!("{}/{control_plane}", self.candidates);
+        repository.create(&own, &content).await?;
+        // Of two candidates, at least the later one sees the other. Both may lose.
+        if !repository.creates_atomically(&own, &content).await
+            && repository.list(&self.candidates, "").await?.len() != 1
+        {
+            return Ok(false);
+        }
+        match repository.create(&self.winner, &content).await {
+            Err(error) if error.kind == FailureKind::Exists => Ok(false),
+            created => created.map(|()| true),
+        }
     }
 }
 
@@ -105,7 +130,8 @@ impl Repositories {
         if let Some(named) = named {
             repositories.retain(|id, _| id.as_bytes() == named.trim_ascii());
         }
-        let object = self.succession_object(timeline, "winner");
-        Ok((repositories.len() >= needed).then_some(Arbiters { object, repositories }))
+        let [winner, candidates] =
+            ["winner", "candidates"].map(|name| self.succession_object(timeline, name));
+        Ok((repositories.len() >= needed).then_some(Arbiters { winner, candidates, repositories }))
     }
 }
