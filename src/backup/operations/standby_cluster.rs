@@ -630,10 +630,11 @@ impl<'a> Demotion<'a> {
         let deposed = !local.owning_control_plane().is_empty()
             && local.owning_control_plane() != control_plane;
         let exists = cluster_exists(client, &local).await?;
-        if deposed
-            && exists
-            && let Some(own) = context.members().find(|m| m.cluster == cluster)
-        {
+        // A repository that has missed this cluster's promotion would not get its last WAL.
+        if exists && local.owning_control_plane().is_empty() {
+            return Err(Refusal::NotArchiving { control_plane: control_plane.to_owned() }.into());
+        }
+        if deposed && let Some(own) = context.members().find(|m| m.cluster == cluster) {
             let timeline = local.control.newest_timeline().0.into();
             // The opened repositories omit the unreachable ones.
             let all = context
@@ -715,9 +716,6 @@ async fn prepare_repositories(
     local: &LocalClusterMember<'_>,
 ) -> Result<(), Error> {
     let control_plane = &local.node.control_plane;
-    if local.owning_control_plane() != control_plane {
-        return Ok(());
-    }
     let status = client.status(&local.cluster).await?;
     let epoch = Epoch(status.clusters.first().map_or(0, |cluster| cluster.epoch));
     let current = CurrentSpec::fetch(client, &local.cluster).await.map_err(failed)?;
@@ -838,10 +836,14 @@ async fn release_ownership(
         return Err(Refusal::NotLastPrimary { member: local.member.name.to_string() }.into());
     }
     let end = end_of_checkpoint(control.checkpoint, control.segment_bytes, major);
+    let token = DemotionToken { timeline, end };
     if local.owning_control_plane() == control_plane {
         token::name_arbiter(local, timeline).await?;
         let repositories = upload_wal(local, control_plane, timeline, end).await?;
         repositories.release_ownership(local.owner(control_plane)).await.map_err(failed)?;
+    } else if token.check(&archived_wal_range(&local.repository).await?).is_err() {
+        // An earlier demotion has released these repositories, and not an earlier attempt.
+        return Err(Refusal::NotArchiving { control_plane: control_plane.to_owned() }.into());
     }
-    Ok(DemotionToken { timeline, end })
+    Ok(token)
 }

@@ -442,6 +442,13 @@ impl Repositories {
         }
     }
 
+    /// Checks whether every repository responds, and names `control_plane` as its owner.
+    pub(crate) async fn all_belong_to(&self, control_plane: &str) -> bool {
+        let (ids, _) = self.read_reachable_ids().await;
+        let owned = ids.iter().flatten().filter(|id| id.owner.control_plane == control_plane);
+        owned.count() == self.repositories.len()
+    }
+
     /// Returns the owner according to the reachable repositories; `None` if there is none yet.
     ///
     /// # Errors

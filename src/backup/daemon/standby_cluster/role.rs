@@ -220,7 +220,12 @@ impl StandbyClusterTask {
             let secrets: Vec<_> = secrets.iter().map(String::as_bytes).collect();
             Keys::import_printed(&claimed, &key, &secrets).await.map_err(error_text)?;
         }
-        Ok(true)
+        // A repository that the predecessor never reached still names this control plane.
+        let first = repositories.first_timeline().await.map_err(error_text)?;
+        let may_be_outdated =
+            shares_repositories(cluster) && Some(u64::from(first)) <= self.promoted_from(cluster);
+        Ok(!may_be_outdated
+            || self.repositories_of(system).all_belong_to(&self.member.control_plane).await)
     }
 
     async fn remove_deposed(&self, promotion: RemotePromotion) -> Result<(), String> {

@@ -269,13 +269,26 @@ async fn a_repository_that_has_missed_the_promotion_does_not_stop_the_cluster() 
     first.wait_healthy().await;
     let token = demote(&first).await;
     wait_for_replay(&first).await;
+    let site = shared.path().join("site");
+    let copy_repository = |name: &str| {
+        let copy = other.path().join(name);
+        let copied = std::process::Command::new("cp").arg("-aT").args([&site, &copy]).status();
+        assert!(copied.expect("run cp").success());
+        copy
+    };
+    let released = copy_repository("released");
     let promoted = promote(&first, &["--token", &token]).await;
     assert_eq!(promoted.code, 0, "{promoted:?}");
     restored::wait_for_archive(&first).await;
+
+    eprintln!("-- a demotion that reaches only such a repository is refused");
+    let config = first.nodes[0].config();
+    let [from, to, config] = [&site, &released, &config].map(|path| path.to_str().expect("UTF-8"));
+    edit(&first, from, to);
+    let refused = first.hactl(&["cluster", "demote", "main", "--yes", "--config", config]).await;
+    assert!(refused.code == 1 && refused.stderr.contains("lack recent WAL"), "{refused:?}");
     first.nodes[0].kill_everything().await;
-    let (site, stale) = (shared.path().join("site"), other.path().join("site"));
-    let copied = std::process::Command::new("cp").arg("-aT").args([&site, &stale]).status();
-    assert!(copied.expect("run cp").success());
+    let stale = copy_repository("site");
     let node = &second.nodes[0];
     node.start();
     wait_for_replay(&second).await;
