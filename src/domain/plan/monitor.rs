@@ -93,7 +93,10 @@ impl PlanPass<'_> {
         let (_, seen) = self.observed.epoch_seen.filter(|(e, _)| *e == tenure.epoch)?;
         let overdue = match tenure.stage {
             TenureStage::Granted => self.now.since(seen) >= self.state.promotion_deadline(),
-            TenureStage::Promoted => self.is_stuck_at_barrier(tenure),
+            // A barrier that needs no standby has no connection to start its timeout.
+            TenureStage::Promoted => {
+                self.now.since(seen) >= PROMOTION_DEADLINE && self.is_stuck_at_barrier(tenure)
+            }
             TenureStage::Active { .. } => false,
         };
         if !overdue || self.predicted_refusal().is_some() {

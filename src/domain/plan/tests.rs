@@ -358,6 +358,24 @@ fn blocked_barrier_adds_available_standbys() {
 }
 
 #[test]
+fn a_barrier_without_synchronous_standbys_gets_the_whole_timeout() {
+    let mut bench = Bench::initial("a b c", SynchronousMode::Async, 1);
+    let state = bench.control.clusters.get_mut(&crate::fixture::cluster()).unwrap();
+    state.spec.max_lag_bytes = Some(1 << 20);
+    let mut leader = TestLeader::new();
+    bench.ok(grant(&bench, "a", vec![holder("a", 2, 1, 100, 1)], any(2, 0, "")));
+    bench.ok(promotion(&bench, 200));
+    for is_overdue in [false, true] {
+        leader.renewed(2);
+        leader.receive("a", primary("a", 2, "b c", None));
+        leader.receive("b", standby("b", 2, 300)).receive("c", standby("c", 2, 300));
+        let proposal = leader.plan(&bench).proposal;
+        assert_eq!(matches!(proposal, Some(Change::Close { .. })), is_overdue, "{proposal:?}");
+        leader.advance_ms(PROMOTION_DEADLINE.as_millis() as u64);
+    }
+}
+
+#[test]
 fn stuck_promotion_times_out() {
     let (mut bench, mut leader) = crashed_cluster("a b c", 2);
     let change = grant(&bench, "b", vec![sealed("b", 3, 2, 500)], any(3, 2, "a c"));
