@@ -3,6 +3,8 @@
 //! This library is the stable Rust interface: the gRPC [`client`] and the generated messages in
 //! [`pb`]. All other crates of the workspace are internal.
 
+#![forbid(unsafe_code)]
+
 pub use quorate_client as client;
 pub use quorate_pb as pb;
 

@@ -346,8 +346,7 @@ pub struct PollReply {
     /// runs an older version.
     #[serde(default)]
     pub controllers: Vec<ControllerInfo>,
-    /// Feature level: a number that says which features all controllers and agents support, for
-    /// rolling upgrades.
+    /// The feature level in effect.
     #[serde(default)]
     pub level: FeatureLevel,
     /// System identifiers of removed clusters that had the name of a requested one. Empty if

@@ -92,8 +92,7 @@ const STARTUP_FAILURE_GRACE: Duration = Duration::from_secs(60);
 /// without progress after which its process tree is killed.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(10);
 const SEAL_STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Idle time after which a sealed standby (one cut off from all WAL sources) polls for WAL less
-/// often.
+/// Idle time after which a sealed standby polls for WAL less often.
 const SEALED_IDLE_DELAY: Duration = Duration::from_secs(10);
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout of short database operations.
@@ -154,8 +153,8 @@ struct Worker<RT, T, D, C> {
     /// System identifier of the existing data directory that this agent process took over
     /// (adopted), and the cluster's incarnation number, which increases with each adoption.
     adopted: Option<(SystemId, u64)>,
-    /// The last observed term of the cluster's primary: its epoch, whether the epoch is closed
-    /// (lease renewals are refused), and its stage (granted, promoted or active).
+    /// The last observed term of the cluster's primary: its epoch, whether the epoch is closed, and
+    /// its stage.
     tenure: Option<(Epoch, bool, TenureStage)>,
     /// Time of the last change to the primary's term: a new epoch, a new promotion stage, or the
     /// end of its lease renewals.
@@ -189,8 +188,7 @@ struct RunningServer {
     state: Option<RunState>,
     /// Whether the data directory's volume identity has been persisted.
     volume_persisted: bool,
-    /// Progress of sealing the standby (stopping its WAL reception and replay), while that is under
-    /// way.
+    /// Progress of sealing the standby, while that is under way.
     sealing: Option<SealProgress>,
     /// The standby's known streaming configuration, and when it may poll for WAL less often once it
     /// is sealed.

@@ -97,8 +97,8 @@ pub enum Mutant {
     FollowsDiverged,
     /// Injected fault: a standby's seal from an earlier failover counts for the next one.
     OldSealCounts,
-    /// Injected fault: an early failover (before the old lease expires) checks only the newest
-    /// synchronous configuration, not all that are in force.
+    /// Injected fault: an early failover checks only the newest synchronous configuration, not all
+    /// that are in force.
     NewestIsSilenced,
     /// Injected fault: a failover treats a primary with asynchronous replication as unable to
     /// acknowledge commits.
@@ -106,8 +106,7 @@ pub enum Mutant {
     /// Injected fault: a primary that no standby can connect to stays primary while it renews its
     /// lease.
     UnreachablePrimaryKept,
-    /// Injected fault: every short network outage causes an early failover (before the primary's
-    /// lease expires).
+    /// Injected fault: every short network outage causes an early failover.
     NoDamping,
     /// Injected fault: lease renewals wait in one queue with all other calls of agents.
     NoAdmission,

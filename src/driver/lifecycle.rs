@@ -1,5 +1,4 @@
-//! Starting, promoting and stopping PostgreSQL, and sealing a standby (stopping its WAL intake for
-//! a failover).
+//! Starting, promoting and stopping PostgreSQL, and sealing a standby.
 
 pub(crate) mod analyze;
 pub(crate) mod prewarm;

@@ -54,8 +54,8 @@ pub trait PrimaryRole: Send + Sync + 'static {
     /// Sets, before a switchover, whether the proxies have clients with `LISTEN` channels.
     fn set_has_listeners(&self, _has_listeners: bool) {}
 
-    /// Applies the synchronous configuration `sync` and waits for its barrier: enough standbys must
-    /// flush WAL of this epoch. Returns the postmaster's start time, in microseconds since 1970.
+    /// Applies the synchronous configuration `sync` and waits for its barrier. Returns the
+    /// postmaster's start time, in microseconds since 1970.
     fn confirm_sync(
         &self,
         epoch: Epoch,

@@ -86,8 +86,8 @@ pub trait StandbyRole: Send + Sync + 'static {
         async { Ok(None) }
     }
 
-    /// Makes a sealed standby (one cut off from all WAL sources) whose end LSN is known poll for
-    /// WAL less often. It can still be switched to any role.
+    /// Makes a sealed standby whose end LSN is known poll for WAL less often. It can still be
+    /// switched to any role.
     fn idle_sealed(
         &self,
         promise: Epoch,

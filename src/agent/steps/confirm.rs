@@ -23,8 +23,8 @@ use crate::driver::Error;
 /// standbys to acknowledge an LSN.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Applies the synchronous configuration `sync` and waits for its barrier: enough standbys must
-/// flush WAL of this epoch. Returns the postmaster's start time, in microseconds since 1970.
+/// Applies the synchronous configuration `sync` and waits for its barrier. Returns the postmaster's
+/// start time, in microseconds since 1970.
 pub async fn confirm<RT: Runtime, D: Driver>(
     driver: &D,
     server: &mut D::Server,

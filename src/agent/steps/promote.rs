@@ -142,9 +142,9 @@ async fn terminate_walsenders<RT: Runtime, S: Server>(
     }
 }
 
-/// Promotes the sealed standby (one that receives no more WAL) to exactly the timeline of `epoch`.
-/// The call can be repeated. Returns the timeline history. Terminates all sessions older
-/// than the promotion except the agent's. The caller must apply a timeout.
+/// Promotes the sealed standby to exactly the timeline of `epoch`. The call can be repeated.
+/// Returns the timeline history. Terminates all sessions older than the promotion except the
+/// agent's. The caller must apply a timeout.
 pub async fn promote_to_timeline<RT: Runtime, S: Server>(
     server: &mut S,
     epoch: Epoch,

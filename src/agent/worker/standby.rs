@@ -298,8 +298,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         })
     }
 
-    /// Reduces WAL polling of a sealed standby (one cut off from all WAL sources) that has been
-    /// idle for a while.
+    /// Reduces WAL polling of a sealed standby that has been idle for a while.
     pub(super) async fn idle_sealed_standby(&mut self, state: &ClusterState) {
         let promise = match &self.shared.lock().process {
             ProcessState::Sealed { promise, position: Some(_) } => *promise,

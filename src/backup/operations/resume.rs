@@ -21,8 +21,8 @@ use crate::member::{BackupMember, node_config};
 use crate::repositories::OpenRepository;
 use crate::{Keys, RepositoryOwner, wal};
 
-/// Maximum wait for the member to run if the control plane has only just begun to adopt (take over
-/// managing) its data directory.
+/// Maximum wait for the member to run if the control plane has only just begun to adopt its data
+/// directory.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);

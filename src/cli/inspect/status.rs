@@ -561,9 +561,8 @@ fn state_cell(cluster: &v1::Cluster, member: &v1::Member) -> CellText {
     }
 }
 
-/// Builds the `hactl status` state cell of a sealed member: a standby that has stopped receiving
-/// WAL for a promotion. The cell says what the member is waiting for, since not every sealed member
-/// can be promoted.
+/// Builds the `hactl status` state cell of a sealed member. The cell says what the member is
+/// waiting for, since not every sealed member can be promoted.
 fn sealed_state_cell(cluster: &v1::Cluster, member: &v1::Member) -> CellText {
     let spaces = [&member.data_space, &member.wal_space];
     let full = spaces.into_iter().flatten().any(|s| s.level() == v1::SpaceLevel::Critical);

@@ -72,8 +72,7 @@ pub enum ProcessState {
     Down,
     /// PostgreSQL has exited, but it is not yet known whether any of its processes remain.
     Exiting,
-    /// A sealed standby: it has stopped streaming for a failover. `position` is set once its final
-    /// LSN is confirmed.
+    /// A sealed standby. `position` is set once its final LSN is confirmed.
     Sealed {
         /// The epoch for which the standby stopped streaming in a failover. It accepts no WAL of an
         /// older one.

@@ -257,11 +257,11 @@ impl PlanPass<'_> {
 
     /// Chooses the initial synchronous standbys of a new primary.
     ///
-    /// It uses the sealed members (those that take part in the failover). If they are too few, it
-    /// uses the recently seen ones, such as the old primary that a switchover just stopped. If
-    /// those are also too few, it uses all members that may return. If no other member is sealed
-    /// and `write_quorum_min` is 0, replication is asynchronous. Long-unreachable members are
-    /// avoided because the next failover would need them for its read quorum.
+    /// It uses the sealed members. If they are too few, it uses the recently seen ones, such as the
+    /// old primary that a switchover just stopped. If those are also too few, it uses all members
+    /// that may return. If no other member is sealed and `write_quorum_min` is 0, replication is
+    /// asynchronous. Long-unreachable members are avoided because the next failover would need them
+    /// for its read quorum.
     pub(super) fn initial_sync_config(
         &self,
         primary: &MemberName,

@@ -2,8 +2,7 @@
 //!
 //! The member with the most WAL may be unable to become primary, and its last records may be
 //! acknowledged commits. The leader then tells a healthy standby to stream them from it and to seal
-//! again (stop streaming and report its final LSN). The new primary is then chosen as usual, from
-//! the new LSNs.
+//! again. The new primary is then chosen as usual, from the new LSNs.
 //!
 //! The source is sealed too, so its WAL of earlier epochs is final and it acknowledges nothing to
 //! the old primary. The WAL of the standby is a prefix of the source's and only grows: an LSN

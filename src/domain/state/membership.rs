@@ -95,8 +95,8 @@ pub enum MembershipRefusal {
     LeavingAlready { member: MemberName },
     #[error("{member} is not being removed")]
     NotLeaving { member: MemberName },
-    /// The member is the primary's last reachable failsafe peer (a member that can extend its
-    /// lease). Without it, no failover would be possible after a permanent loss of the primary.
+    /// The member is the primary's last reachable failsafe peer. Without it, no failover would be
+    /// possible after a permanent loss of the primary.
     #[error(
         "{member} is the last reachable failsafe peer of primary {holder} on timeline {epoch}: \
          without it, a failover from {holder} would be impossible"

@@ -127,7 +127,7 @@ pub struct MemberReport {
     #[serde(default)]
     pub settings: SettingsReport,
     /// Cluster incarnation that the member's durable record belongs to. The number increases each
-    /// time the cluster adopts (takes over) an existing data directory; 0 for none.
+    /// time the cluster adopts an existing data directory; 0 for none.
     #[serde(default)]
     pub life: u64,
     /// ID of the last operation that reinitialized the member's data; 0 for none.
@@ -496,8 +496,7 @@ pub struct Observations {
     pub last_streaming: BTreeMap<MemberName, BootTime>,
     /// When this leader first saw the current epoch.
     pub epoch_seen: Option<(Epoch, BootTime)>,
-    /// When this leader first saw the current epoch closed (its primary's lease is no longer
-    /// renewed).
+    /// When this leader first saw the current epoch closed.
     pub closed_seen: Option<(Epoch, BootTime)>,
     /// The revision of the pending timing change, and when the primary confirmed it to this leader.
     pub timing_confirmed: Option<(u64, BootTime)>,
@@ -537,9 +536,8 @@ pub struct Observations {
     /// Members that are impersonated: another server acknowledges WAL to the primary under their
     /// name.
     pub impostors: Impostors,
-    /// Feature level in effect: the version of the feature set that all nodes support. A command
-    /// that older versions do not know is proposed only once the level that introduced it is
-    /// reached.
+    /// Feature level in effect. A command that older versions do not know is proposed only once the
+    /// level that introduced it is reached.
     pub level: FeatureLevel,
 }
 

@@ -24,8 +24,8 @@ use crate::state::{CloseReason, ClusterSpec, SynchronousMode};
 const EPOCH: Epoch = Epoch(2);
 
 /// Builds a cluster in which `a` is the active primary of epoch 2, chosen with `ANY 1 (b)` and
-/// failsafe enabled. `b` and `c` are its failsafe peers (they can extend its lease), and `c` is not
-/// promotable. `d` joined later and is now the only synchronous standby.
+/// failsafe enabled. `b` and `c` are its failsafe peers, and `c` is not promotable. `d` joined
+/// later and is now the only synchronous standby.
 fn bench() -> Bench {
     let mut bench = Bench::empty();
     let plain = spec("a b c", SynchronousMode::Quorum, 1);
@@ -54,8 +54,7 @@ fn change_sync_to(bench: &mut Bench, list: &str) {
     bench.ok(Change::FinishSyncChange { expect_epoch, expect_syncs });
 }
 
-/// Builds the failover report of a member that has all WAL of epoch 2 and is sealed for epoch 3
-/// (accepts no more WAL from older epochs).
+/// Builds the failover report of a member that has all WAL of epoch 2 and is sealed for epoch 3.
 fn sealed_after_epoch_two(name: &str) -> SealedState {
     let lineage = Lineage::root(Epoch(1)).with(EPOCH, Lsn(200));
     SealedState { lineage, ..sealed(name, 3, 2, 500) }

@@ -58,7 +58,7 @@ impl CollationRecord {
         let write = || atomic_file::write(path, &serde_json::to_string(self)?, 0o600);
         if let Err(error) = write() {
             warn!(%error, "could not update {RECORD_FILE}");
-            _ = fs::OpenOptions::new().write(true).create(true).truncate(true).open(path);
+            _ = fs::create(path);
         }
     }
 }

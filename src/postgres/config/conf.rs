@@ -35,14 +35,12 @@ pub const REPLICATION_FILE: &str = "quorate.replication.conf";
 /// ([`crate::process::start::raise_to_floor`]).
 pub const FLOOR_FILE: &str = "quorate.floor.conf";
 
-/// `wal_retrieve_retry_interval`, in milliseconds, of a sealed standby (one cut off from all WAL
-/// sources for a failover). The startup process sleeps this long between polls for WAL, which
-/// limits how fast the standby's final LSN can be confirmed.
+/// `wal_retrieve_retry_interval`, in milliseconds, of a sealed standby. The startup process sleeps
+/// this long between polls for WAL, which limits how fast the standby's final LSN can be confirmed.
 pub const SEALED_RETRY_MS: u32 = 20;
 
-/// `wal_retrieve_retry_interval` of a sealed standby (one that receives no WAL) whose final LSN has
-/// already been read. It can be long, because any role change starts with a reload, which wakes the
-/// startup process.
+/// `wal_retrieve_retry_interval` of a sealed standby whose final LSN has already been read. It can
+/// be long, because any role change starts with a reload, which wakes the startup process.
 const SEALED_IDLE_RETRY_MS: u32 = 60_000;
 
 /// `wal_retrieve_retry_interval` of a streaming standby. PostgreSQL's default of 5 s can delay a
@@ -189,8 +187,8 @@ pub enum ReplicationRole {
         /// from primaries of older epochs.
         promised: Epoch,
     },
-    /// A sealed standby (one that receives no WAL) whose final LSN has been read and that has since
-    /// been idle. It polls for WAL rarely, because each poll writes a line to the server log.
+    /// A sealed standby whose final LSN has been read and that has since been idle. It polls for
+    /// WAL rarely, because each poll writes a line to the server log.
     SealedIdle {
         /// The epoch that this standby waits for while it receives no WAL.
         promised: Epoch,
