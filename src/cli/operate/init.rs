@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use clap::builder::ArgPredicate;
 use quorate_config::{Address, Config, HTTP_PORT, NewClusterOptions};
+use quorate_domain::spec::hba_order::{DEFAULT_NETWORK, client_rule};
 use quorate_host::fs;
 use quorate_postgres::auth::credentials::Password;
 use quorate_types::NodeName;
@@ -64,7 +65,7 @@ pub(crate) struct InitArgs {
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Client network to allow, as in pg_hba.conf. May be given more than once
-    #[arg(long = "clients", default_value = "samenet", value_name = "NETWORK")]
+    #[arg(long = "clients", default_value = DEFAULT_NETWORK, value_name = "NETWORK")]
     clients: Vec<String>,
     /// Prepare the nodes to adopt the existing servers in --data-dir, with their access rules
     #[arg(long, requires = "data_dir", conflicts_with = "clients")]
@@ -387,7 +388,7 @@ fn database_sections(args: &InitArgs, nodes: &[InitNode], local: &InitNode) -> S
         NewClusterOptions::for_members(databases.clone().count());
     let members = list(databases.map(|n| quoted(&n.name)).collect());
     let networks = args.setup.networks(&args.clients, nodes);
-    let rules = networks.iter().map(|c| quoted(&format!("host all all {c} scram-sha-256")));
+    let rules = networks.iter().map(|c| quoted(&client_rule(c)));
     let mut cluster_options = match args.imports() {
         true => "# `hactl cluster follow` or `adopt` imports the parameters and access rules.\n"
             .to_owned(),

@@ -1,11 +1,16 @@
 //! Decides where a `pg_hba.conf` rule may stand among those of another configuration. The first
 //! matching rule wins, so an added rule can disable those that follow it.
 
-use super::hba::split_fields;
+use super::hba::{SITE_ROLE_PREFIX, split_fields};
 
-/// The rule that `hactl init` writes unless it is told which clients to admit.
-const DEFAULT_RULE: &str = "host all all samenet scram-sha-256";
+/// The network that `hactl init` admits unless it is told another.
+pub const DEFAULT_NETWORK: &str = "samenet";
 const PASSWORD_METHODS: [&str; 3] = ["password", "md5", "scram-sha-256"];
+
+/// Returns the rule that `--clients` adds.
+pub fn client_rule(network: &str) -> String {
+    format!("host all all {network} scram-sha-256")
+}
 
 /// Returns the connection type, the address (empty for `local`) and the method of a valid
 /// `pg_hba.conf` rule.
@@ -43,7 +48,7 @@ fn network_rule(rule: &str) -> Option<(String, String)> {
 }
 
 /// Keeps the rules that only new nodes have from weakening the `stored` ones, if they have the form that
-/// `hactl init` writes. Nobody chose their place. Returns a note for each that it drops.
+/// `hactl init` writes. Nobody chose their place. Returns a note for each that it drops or changes.
 pub(super) fn subordinate_network_rules(
     merged: &mut Vec<String>,
     stored: &[String],
@@ -67,16 +72,37 @@ pub(super) fn subordinate_network_rules(
         network_rule(rule).is_some_and(|(_, method)| method == "scram-sha-256")
             && !stored.contains(rule)
     };
+    // A client without TLS would skip such a rule. The database `all` excludes replication.
+    let is_for_tls_clients = |rule: &String| match &fields(rule)[..] {
+        [kind, database, user, ..] => {
+            kind == "hostssl" && database != "replication" && !user.contains(SITE_ROLE_PREFIX)
+        }
+        _ => false,
+    };
+    let requires_tls = !admits_a_network && stored.iter().any(is_for_tls_clients);
     let mut notes = Vec::new();
     for rule in merged.iter().filter(is_added).cloned().collect::<Vec<_>>() {
         let Some(at) = merged.iter().position(|own| *own == rule) else { continue };
         let is_stricter = |other: &String| may_weaken(&rule, other) && effective.contains(other);
-        if rule == DEFAULT_RULE && !admits_a_network {
+        if rule == client_rule(DEFAULT_NETWORK) && !admits_a_network {
             merged.remove(at);
             notes.push(format!(
                 "{rule}: this control plane's default rule is dropped, because the stored rules are narrower"
             ));
-        } else if let Some(last) = merged.iter().rposition(is_stricter).filter(|last| *last > at) {
+            continue;
+        }
+        if requires_tls {
+            notes.push(format!(
+                "{rule}: it now admits only clients with TLS, as the stored rules do"
+            ));
+            let with_tls = rule.replacen("host", "hostssl", 1);
+            if merged.contains(&with_tls) {
+                merged.remove(at);
+                continue;
+            }
+            merged[at] = with_tls;
+        }
+        if let Some(last) = merged.iter().rposition(is_stricter).filter(|last| *last > at) {
             merged[at..=last].rotate_left(1);
         }
     }
@@ -87,6 +113,8 @@ pub(super) fn subordinate_network_rules(
 mod tests {
     use super::*;
 
+    const DEFAULT_RULE: &str = "host all all samenet scram-sha-256";
+
     #[test]
     fn a_network_rule_of_new_nodes_bypasses_no_stored_rule() {
         let (north, south) =
@@ -94,6 +122,9 @@ mod tests {
         let (leaver, others) = ("host all leaver all reject", "host all all 0.0.0.0/0 reject");
         let (cert, loopback) = ("hostssl all all all cert", "host all all 127.0.0.1/32 md5");
         let chosen = "host shop app 10.1.0.0/16 scram-sha-256";
+        let south_tls = "hostssl all all 10.1.0.0/16 scram-sha-256";
+        let replication = "hostssl replication site all scram-sha-256";
+        let site = "hostssl postgres quorate_site_east 10.2.0.1/32 scram-sha-256";
         let cases: [(&str, &[&str], &[&str]); _] = [
             (DEFAULT_RULE, &[], &[DEFAULT_RULE]),
             (DEFAULT_RULE, &[north], &[DEFAULT_RULE, north]),
@@ -101,7 +132,10 @@ mod tests {
             (DEFAULT_RULE, &[loopback, cert], &[loopback, cert]),
             (DEFAULT_RULE, &[others, north], &[others, DEFAULT_RULE, north]),
             (DEFAULT_RULE, &[chosen], &[chosen]),
-            (south, &[leaver, cert, others], &[leaver, cert, south, others]),
+            (south, &[leaver, cert, others], &[leaver, cert, south_tls, others]),
+            (south, &[cert, north], &[cert, south, north]),
+            (south, &[cert, south_tls], &[cert, south_tls]),
+            (south, &[replication, site], &[replication, site, south]),
             (chosen, &[cert], &[chosen, cert]),
         ];
         for (own, stored, expected) in cases {

@@ -3,6 +3,7 @@
 //! Replication needs no rule. But the node's proxy and `hactl psql` connect like any application.
 
 use quorate_config::{Address, hba};
+use quorate_domain::spec::hba_order::client_rule;
 use quorate_pb::v1;
 
 use crate::CommandContext;
@@ -38,7 +39,7 @@ impl HbaChanges {
             // Without rules, every address is admitted.
             let Some(mut spec) = current.spec.filter(|spec| !spec.hba.is_empty()) else { continue };
             let count = spec.hba.len();
-            for rule in networks.iter().map(|net| format!("host all all {net} scram-sha-256")) {
+            for rule in networks.iter().map(|net| client_rule(net)) {
                 if !spec.hba.contains(&rule) {
                     spec.hba.push(rule);
                 }
