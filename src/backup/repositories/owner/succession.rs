@@ -48,7 +48,7 @@ impl Arbiters<'_> {
         repository.create(&own, &content).await?;
         // Of two candidates, at least the later one sees the other. Both may lose.
         if !repository.creates_atomically(&own, &content).await
-            && repository.list(&self.candidates, "").await?.len() != 1
+            && !matches!(&repository.list(&self.candidates, "").await?[..], [only] if only.name == own)
         {
             return Ok(false);
         }
