@@ -1,5 +1,7 @@
 //! Monitors the current primary: advances its promotion, and closes its epoch when it fails.
 
+use std::time::Duration;
+
 use quorate_types::{Epoch, Lsn, MemberName};
 
 use super::{Finding, PROMOTION_DEADLINE, PlanPass, awaiting_peers, promoting, tenure_guard};
@@ -93,10 +95,7 @@ impl PlanPass<'_> {
         let (_, seen) = self.observed.epoch_seen.filter(|(e, _)| *e == tenure.epoch)?;
         let overdue = match tenure.stage {
             TenureStage::Granted => self.now.since(seen) >= self.state.promotion_deadline(),
-            // A barrier that needs no standby has no connection to start its timeout.
-            TenureStage::Promoted => {
-                self.now.since(seen) >= PROMOTION_DEADLINE && self.is_stuck_at_barrier(tenure)
-            }
+            TenureStage::Promoted => self.is_stuck_at_barrier(tenure, self.now.since(seen)),
             TenureStage::Active { .. } => false,
         };
         if !overdue || self.predicted_refusal().is_some() {
@@ -110,7 +109,7 @@ impl PlanPass<'_> {
     /// Checks whether a new primary's barrier stays unacknowledged although enough standbys of its
     /// newest synchronous configuration are connected. The timeout starts when they connect, so a
     /// preceding rewind or clone may take any time.
-    fn is_stuck_at_barrier(&self, tenure: &Tenure) -> bool {
+    fn is_stuck_at_barrier(&self, tenure: &Tenure, since_grant: Duration) -> bool {
         let (view, current) = (self.primary_view(tenure), self.state.current_sync());
         let Some((view, current)) = view.zip(current) else { return false };
         let passed = view.confirmed.as_ref().is_some_and(|c| c.syncs == self.state.syncs);
@@ -118,8 +117,12 @@ impl PlanPass<'_> {
             let connected = self.observed.ack_progress.get(*m);
             connected.is_some_and(|c| self.now.since(c.connected_at) >= PROMOTION_DEADLINE)
         };
-        !passed
-            && current.members.iter().filter(connected_long_enough).count() >= current.w as usize
+        let is_overdue = match current.w as usize {
+            // No connection starts the timeout, so it follows that of the promotion.
+            0 => since_grant >= self.state.promotion_deadline() + PROMOTION_DEADLINE,
+            w => current.members.iter().filter(connected_long_enough).count() >= w,
+        };
+        is_overdue && !passed
     }
 
     /// Checks whether all of the primary's processes are proven to have exited. Only proof about

@@ -364,6 +364,8 @@ fn a_barrier_without_synchronous_standbys_gets_the_whole_timeout() {
     state.spec.max_lag_bytes = Some(1 << 20);
     let mut leader = TestLeader::new();
     bench.ok(grant(&bench, "a", vec![holder("a", 2, 1, 100, 1)], any(2, 0, "")));
+    leader.observed.observe_state(bench.state(), leader.now);
+    leader.advance_ms(PROMOTION_DEADLINE.as_millis() as u64);
     bench.ok(promotion(&bench, 200));
     for is_overdue in [false, true] {
         leader.renewed(2);
