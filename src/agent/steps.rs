@@ -286,9 +286,9 @@ pub trait Postmaster: Sync {
     /// Returns the flag that is set while a clean shutdown of PostgreSQL is making progress.
     fn stopping(&self) -> &AtomicBool;
 
-    /// Checks whether the server has unlogged tables that a clean restart would keep.
-    fn keeps_unlogged(&self) -> bool {
-        false
+    /// Checks whether the server may have unlogged tables that a clean restart would keep.
+    fn may_keep_unlogged(&self) -> impl Future<Output = bool> + Send {
+        async { false }
     }
 
     /// Checks whether the server stops for a demotion, after which nothing archives its WAL.

@@ -282,6 +282,8 @@ struct ProcessCache {
     weakened: maintenance::WeakCommitCache,
     /// Unlogged tables, by database.
     unlogged: monitoring::unlogged::Scans,
+    /// The last search of their files, and when it expires.
+    unlogged_files: Option<(monitoring::unlogged::UnloggedRelations, Instant)>,
     /// Whether the removal of the unlogged tables saved before the start has begun.
     unlogged_discarded: bool,
     /// The epoch whose unlogged rows the promotion has kept.

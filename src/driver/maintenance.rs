@@ -143,8 +143,7 @@ impl PgDatabase {
             if duty.active {
                 self.schedule_analyze(&mut session, duty).await;
                 self.rotate_passwords(&mut session).await?;
-                result.unlogged_tables = self.unlogged_tables(&mut session).await?;
-                result.keeps_unlogged = self.keeps_unlogged_tables();
+                self.list_unlogged_tables(&mut session, &mut result).await?;
                 result.alarms.extend(self.maintain_logins(&mut session).await?);
             }
             result.alarms.extend(self.maintain_objects(duty, &result.settings));

@@ -89,6 +89,9 @@ pub async fn stop_for_switchover<RT: Runtime, P: Postmaster, S: Server>(
     target: &MemberName,
     still_wanted: &StillRequested,
 ) -> Result<()> {
+    let keeps_unlogged = target == postmaster.member()
+        && !postmaster.must_keep_unlogged()
+        && postmaster.may_keep_unlogged().await;
     // Without a connection, skip this wait. The shutdown itself also waits for the standbys.
     let unresponsive = match server.accepts_sessions().await? {
         true => await_standbys::<RT, P, S>(postmaster, server, target).await?,
@@ -113,7 +116,7 @@ pub async fn stop_for_switchover<RT: Runtime, P: Postmaster, S: Server>(
         true if postmaster.must_keep_unlogged() => {
             (UNLOGGED_SHUTDOWN_TIMEOUT, UNLOGGED_HOLDER_TIMEOUT)
         }
-        true if postmaster.keeps_unlogged() => (UNLOGGED_SHUTDOWN_TIMEOUT, SHUTDOWN_STALL_TIMEOUT),
+        true if keeps_unlogged => (UNLOGGED_SHUTDOWN_TIMEOUT, SHUTDOWN_STALL_TIMEOUT),
         _ => (SWITCHOVER_SHUTDOWN_TIMEOUT, SHUTDOWN_STALL_TIMEOUT),
     };
     await_stop(postmaster, limit, stall_limit).await

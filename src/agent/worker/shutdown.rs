@@ -136,9 +136,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if let Err(error) = self.recheck_upgrade(state).await {
             return self.handle_outcome(Err(error));
         }
-        let keeps_unlogged = self.shared.lock().postmaster.keeps_unlogged
-            || state.upgrade_losses.as_ref().is_some_and(|record| record.at_risk.unlogged);
-        let timeout = match keeps_unlogged && *target == self.shared.member.name {
+        let timeout = match *target == self.shared.member.name {
             true => LONG_OP_TIMEOUT + UNLOGGED_SHUTDOWN_TIMEOUT,
             false => LONG_OP_TIMEOUT,
         };

@@ -30,6 +30,7 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::error::{self, Result, timed_out};
+use crate::monitoring::unlogged::UnloggedRelations;
 use crate::parameters::spec_settings::may_be_too_low;
 use crate::parameters::validation::ServerSettings;
 use crate::{PgDatabase, awake, blocking};
@@ -552,7 +553,8 @@ impl PgDatabase {
         // failover starts only after it has exited.
         let is_primary = self.state.lock_unpoisoned().process.known_status.primary;
         // No earlier checkpoint writes the pages of unlogged tables, and a kill would empty them.
-        let limit = if is_primary && !self.keeps_unlogged_tables() {
+        let limit = if is_primary && self.unlogged_relations().await != UnloggedRelations::MayBeKept
+        {
             PRIMARY_STOP_TIMEOUT
         } else {
             STOP_TIMEOUT

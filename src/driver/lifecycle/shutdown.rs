@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use crate::error::{self, Result};
+use crate::monitoring::unlogged::UnloggedRelations;
 use crate::server::{CheckpointSession, PgServer};
 use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking};
 
@@ -136,8 +137,8 @@ impl Postmaster for PgDatabase {
         &self.stopping
     }
 
-    fn keeps_unlogged(&self) -> bool {
-        self.keeps_unlogged_tables()
+    async fn may_keep_unlogged(&self) -> bool {
+        self.unlogged_relations().await == UnloggedRelations::MayBeKept
     }
 
     fn must_finish_archiving(&self) -> bool {
@@ -161,7 +162,8 @@ impl Postmaster for PgDatabase {
     async fn is_shut_down(&self) -> Result<bool> {
         let pgdata = self.settings.layout.pgdata.clone();
         // An unreadable control file does not count as shut down, so the longer timeout applies.
-        Ok(blocking(move || controldata::is_shut_down(&pgdata)).await?.unwrap_or(false))
+        let read = blocking(move || controldata::is_shut_down(&pgdata).unwrap_or(false));
+        tokio::time::timeout(STATEMENT_TIMEOUT, read).await.unwrap_or(Ok(false))
     }
 
     async fn kill_and_wait(&self) -> Result<()> {

@@ -5,18 +5,21 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use quorate_agent::driver::MaintenanceResult;
+use quorate_postgres::data_dir::unlogged;
 use quorate_postgres::sql::connection;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_types::lock::MutexExt;
 
-use crate::PgDatabase;
 use crate::error::{self, Result};
+use crate::{PgDatabase, blocking};
 
 /// Maximum number of unlogged table names that are reported.
 const NAMES_MAX: usize = 10;
 /// Maximum number of databases that are scanned for unlogged tables in one maintenance round.
 const SCANS_MAX: usize = 4;
 const SCAN_TIMEOUT: Duration = Duration::from_millis(500);
+const FILE_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a database is rescanned for unlogged tables even if its statistics do not
 /// change, as with `track_counts = off`.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
@@ -64,16 +67,45 @@ impl Scan {
     }
 }
 
+/// What a clean restart does to the unlogged relations in the data directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum UnloggedRelations {
+    Absent,
+    /// There are some, or the search has failed.
+    MayBeKept,
+    Emptied,
+}
+
 impl PgDatabase {
-    /// Whether the scans found unlogged tables, and nothing that makes a restart empty them.
-    pub(crate) fn keeps_unlogged_tables(&self) -> bool {
-        let memory = self.state.lock_unpoisoned();
-        let found = || memory.process.unlogged.values().map(|scan| &scan.tables);
-        found().any(|tables| tables.total > 0) && !found().any(|tables| tables.has_gist_index)
+    /// Searches the files, because the scans can be outdated or incomplete.
+    pub(crate) async fn unlogged_relations(&self) -> UnloggedRelations {
+        let pgdata = self.settings.layout.pgdata.clone();
+        let search = blocking(move || unlogged::has_relations(&pgdata));
+        match tokio::time::timeout(FILE_SEARCH_TIMEOUT, search).await {
+            Ok(Ok(Ok(false))) => UnloggedRelations::Absent,
+            Ok(Ok(Err(unlogged::Error::GistIndex(_)))) => UnloggedRelations::Emptied,
+            _ => UnloggedRelations::MayBeKept,
+        }
     }
 
-    /// The first few unlogged tables, followed by "and N more" if there are others.
-    pub(crate) async fn unlogged_tables(&self, session: &mut SqlSession) -> Result<Vec<String>> {
+    /// A scan can fail for good, and a large data directory must not be searched in every round.
+    async fn cached_unlogged_relations(&self) -> UnloggedRelations {
+        let (at, last) = (Instant::now(), self.state.lock_unpoisoned().process.unlogged_files);
+        if let Some((found, _)) = last.filter(|(_, expires)| at < *expires) {
+            return found;
+        }
+        let found = self.unlogged_relations().await;
+        self.state.lock_unpoisoned().process.unlogged_files =
+            Some((found, at + at.elapsed() * COST_FACTOR));
+        found
+    }
+
+    /// Reports the first few unlogged tables, followed by "and N more" if there are others.
+    pub(crate) async fn list_unlogged_tables(
+        &self,
+        session: &mut SqlSession,
+        result: &mut MaintenanceResult,
+    ) -> Result<()> {
         let mut databases = BTreeMap::new();
         for row in session.query(DATABASES).await.map_err(error::sql)? {
             let changes: i64 = row.parse("changes").map_err(error::sql)?;
@@ -81,6 +113,7 @@ impl PgDatabase {
         }
         let mut scans = self.state.lock_unpoisoned().process.unlogged.clone();
         scans.retain(|name, _| databases.contains_key(name));
+        let count = databases.len();
         let mut stale: Vec<(String, i64)> = databases.into_iter().collect();
         stale.retain(|(name, changes)| scans.get(name).is_none_or(|scan| scan.is_stale(*changes)));
         stale.sort_by_key(|(name, _)| scans.get(name).map(|scan| scan.at));
@@ -98,8 +131,19 @@ impl PgDatabase {
         if total > names.len() {
             names.push(format!("and {} more", total - names.len()));
         }
+        let mut is_emptied = scans.values().any(|scan| scan.tables.has_gist_index);
+        let unscanned = count - scans.values().filter(|scan| scan.changes.is_some()).count();
         self.state.lock_unpoisoned().process.unlogged = scans;
-        Ok(names)
+        if unscanned > 0
+            && let found = self.cached_unlogged_relations().await
+            && found != UnloggedRelations::Absent
+        {
+            is_emptied |= found == UnloggedRelations::Emptied;
+            names.push(format!("any in unscanned databases ({unscanned} of {count})"));
+        }
+        result.keeps_unlogged = !names.is_empty() && !is_emptied;
+        result.unlogged_tables = names;
+        Ok(())
     }
 }
 

@@ -256,11 +256,13 @@ fn find_files(pgdata: &Path) -> Result<Vec<UnloggedFiles>, Error> {
             let nodes: BTreeSet<&str> =
                 forks().filter(|(_, fork)| *fork == INIT_FORK).map(|(node, _)| node).collect();
             for node in &nodes {
-                // An upgraded standby and a cold backup have only the init forks.
-                if !all.contains(*node) {
+                let init = dir.join(format!("{node}{INIT_FORK}"));
+                // An upgraded standby and a cold backup have only the init forks. The listing can
+                // miss a file that a running server is creating.
+                if !all.contains(*node) && !files::exists(&dir.join(node))? && files::exists(&init)?
+                {
                     return Ok(Vec::new());
                 }
-                let init = dir.join(format!("{node}{INIT_FORK}"));
                 if is_gist_index(&init).map_err(|e| files::Error::new("read", &init, e))? {
                     return Err(Error::GistIndex(init));
                 }

@@ -4,7 +4,10 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::PathBuf;
 
-use quorate_agent::driver::{PrimaryRole, ProcessControl};
+use quorate_agent::driver::{
+    Maintenance, MaintenanceInput, Monitoring, PrimaryRole, ProcessControl,
+};
+use quorate_domain::member::health::HealthProbe;
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_types::Epoch;
 
@@ -137,4 +140,44 @@ async fn unlogged_rows_do_not_return_after_another_primary() {
     assert!(saved_dir(&a).exists());
     a.promote_and_open(&guard_a, 4, &sync_config(4, &[])).await;
     assert_rows(&a, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_shutdown_keeps_a_table_that_no_scan_has_found() {
+    let env = DriverEnv::new();
+    let (a, guard, _) = first_primary(&env).await;
+    run(&a, &format!("{CREATE}; {INSERT}")).await;
+    a.db.observe().await.unwrap();
+    a.db.probe(HealthProbe::Held, TEST_TIMEOUT).await;
+    let pid =
+        value(&a, "(SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer')").await;
+    // This delays the shutdown, and keeps the checkpointer active meanwhile.
+    let program = format!(
+        "trap '' TERM INT; : >delaying; for i in $(seq 35); do kill -HUP {pid}; sleep 0.2; done"
+    );
+    let delay = format!("COPY (SELECT WHERE false) TO PROGRAM $p${program}$p$");
+    let (mut session, marker) = (a.session(), a.settings.layout.pgdata.join("delaying"));
+    let shutdown = async {
+        eventually("the program runs", || async { marker.exists().then_some(()) }).await;
+        a.arm(&guard).await;
+        stop(&a).await;
+    };
+    _ = tokio::join!(session.query(&delay), shutdown);
+    start_as_primary(&a, 3).await;
+    assert_rows(&a, 1000).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unscanned_databases_are_reported() {
+    let env = DriverEnv::new();
+    let (a, ..) = first_primary(&env).await;
+    run(&a, CREATE).await;
+    // The first round scans only these.
+    for name in ["a", "b", "c", "d"] {
+        run(&a, &format!("CREATE DATABASE {name}")).await;
+    }
+    let duty = MaintenanceInput { active: true, ..maintenance_duty(&[]) };
+    let found = retry_until_ready("maintain", || a.db.maintain(&duty)).await;
+    assert!(found.unlogged_tables.concat().contains("unscanned"), "{:?}", found.unlogged_tables);
+    assert!(found.keeps_unlogged);
 }
