@@ -166,7 +166,7 @@ fn observations(syncs: &[SyncConfig], now: BootTime) -> Observations {
         progress: PromotionProgress::Promoted {
             lineage: Lineage::root(Epoch(1)).with(Epoch(2), Lsn(200)),
         },
-        flushed: Lsn(500),
+        flushed: Some(Lsn(500)),
         standbys: MEMBERS[1..].iter().map(|s| (member(s), progress.clone())).collect(),
         confirmed: Some(ConfirmedSync { syncs: syncs.to_vec(), postmaster_start_us: 1 }),
         failsafe: false,

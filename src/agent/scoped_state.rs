@@ -53,8 +53,8 @@ pub(super) struct PostmasterState {
     pub settings: SettingsReport,
     /// Digest of the parameter catalog, as last read.
     pub catalog_digest: Option<u64>,
-    /// Replication slots that belong to clients.
-    pub slots: Vec<ClientSlot>,
+    /// Replication slots that belong to clients. `None` until maintenance has listed them.
+    pub slots: Option<Vec<ClientSlot>>,
     /// Names of the first few unlogged tables that were found on a primary.
     pub unlogged_tables: Vec<String>,
     /// Whether those tables keep their rows in a clean restart in place.

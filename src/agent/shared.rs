@@ -32,7 +32,7 @@ use quorate_host::watch;
 use quorate_types::custom_tags::CustomTags;
 use quorate_types::disk_space::{Disks, SetAsideDir};
 use quorate_types::lock::MutexExt;
-use quorate_types::{BootTime, Epoch, Lsn, MemberName};
+use quorate_types::{BootTime, Epoch, MemberName};
 use tokio::sync::Notify;
 
 use crate::custom_tags::ReadTagsFn;
@@ -449,7 +449,8 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
                 catalog_digest: inner.postmaster.catalog_digest,
                 ..inner.postmaster.settings.clone()
             },
-            slots: inner.postmaster.slots.clone(),
+            slots: inner.postmaster.slots.clone().unwrap_or_default(),
+            has_unlisted_slots: server.has_client_slots && inner.postmaster.slots.is_none(),
             oldest: server.oldest,
             load: server.load,
             connectivity: Connectivity {
@@ -552,9 +553,9 @@ impl MemberRuntime {
             ProcessState::Primary { epoch, confirmed, .. } => {
                 let (flushed, standbys) = match &self.postmaster.status {
                     Some(ServerStatus::Primary { flushed, standbys, .. }) => {
-                        (*flushed, standbys.clone())
+                        (Some(*flushed), standbys.clone())
                     }
-                    _ => (Lsn(0), BTreeMap::new()),
+                    _ => (None, BTreeMap::new()),
                 };
                 let progress = match &self.postmaster.lineage {
                     Some(lineage) => PromotionProgress::Promoted { lineage: lineage.clone() },

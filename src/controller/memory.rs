@@ -439,7 +439,8 @@ impl LeaderMemory {
         let lsn = |report: &MemberReport| match &report.condition {
             // A standby that is not streaming may have diverged from the primary's WAL.
             MemberCondition::Standby(view) => view.streaming.map(|_| view.replay),
-            MemberCondition::Primary(view) => Some(view.flushed),
+            // Without any LSN, standbys would drop their slot for the primary.
+            MemberCondition::Primary(view) => Some(view.flushed.unwrap_or_default()),
             _ => None,
         };
         let welcomes = |report: &MemberReport| match &report.condition {

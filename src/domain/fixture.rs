@@ -134,6 +134,7 @@ pub fn report(name: &str, condition: MemberCondition) -> MemberReport {
         backups: None,
         service: Default::default(),
         slots: Vec::new(),
+        has_unlisted_slots: false,
         reloaded: None,
         restored: None,
         about: NodeInfo { level: FeatureLevel::KNOWN, ..NodeInfo::default() },
@@ -193,7 +194,7 @@ pub fn primary(
         progress: PromotionProgress::Promoted {
             lineage: Lineage::root(Epoch(1)).with(Epoch(epoch), Lsn(epoch * 100)),
         },
-        flushed: Lsn(500),
+        flushed: Some(Lsn(500)),
         standbys: names(streaming).into_iter().map(|s| (s, progress.clone())).collect(),
         confirmed: acknowledged
             .map(|syncs| ConfirmedSync { syncs: syncs.to_vec(), postmaster_start_us: 1 }),
@@ -201,6 +202,15 @@ pub fn primary(
         commits: Default::default(),
     };
     report(name, MemberCondition::Primary(view))
+}
+
+/// Turns a primary's report into the one that follows a failed status query.
+pub fn without_status(mut report: MemberReport) -> MemberReport {
+    if let MemberCondition::Primary(view) = &mut report.condition {
+        view.flushed = None;
+        view.standbys.clear();
+    }
+    report
 }
 
 /// Test harness with one cluster named `main`. Every command is checked against every invariant,

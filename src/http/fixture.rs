@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_domain::fixture::{self as domain, Bench, at_ms, m};
+use quorate_domain::member::data_identity::DurableLsn;
 use quorate_domain::protocol::lease::{HolderLease, LeaseTiming};
 use quorate_domain::state::backup::{BackupCoverage, BaseBackupInfo};
 use quorate_domain::state::observation::MemberCondition;
@@ -58,7 +59,7 @@ pub(crate) fn snapshot_for(case: MemberCase) -> NodeSnapshot {
         false => domain::standby("b", 2, PRIMARY_LSN / 2),
     };
     match &mut report.condition {
-        MemberCondition::Primary(view) => view.flushed = Lsn(PRIMARY_LSN),
+        MemberCondition::Primary(view) => view.flushed = Some(Lsn(PRIMARY_LSN)),
         MemberCondition::Standby(view) => view.flushed = Lsn(PRIMARY_LSN),
         _ => {}
     }
@@ -95,6 +96,7 @@ pub(crate) fn snapshot_for(case: MemberCase) -> NodeSnapshot {
     let reported = |lsn| MemberSnapshot {
         lsn: Some(Lsn(lsn)),
         flush_lsn: Some(Lsn(PRIMARY_LSN)),
+        highest_flush: Some(DurableLsn { epoch: Epoch(2), lsn: Lsn(PRIMARY_LSN) }),
         report_age: Some(Duration::from_millis(200)),
     };
     let others = [

@@ -102,7 +102,10 @@ impl HealthCheck {
         let has_sync_state = |how| snapshot.sync_state(local) == Some(how);
         let behind = |bytes_max: Option<u64>| {
             let lag = snapshot.lag(local).map_or(0, |(_, replayed)| replayed);
-            bytes_max.is_some_and(|max| lag > max)
+            let is_unknown = serves_reads.is_none()
+                && !is_streaming(local)
+                && snapshot.lacks_primary_lsn(&local.cluster);
+            bytes_max.is_some_and(|max| is_unknown || lag > max)
         };
         let replica = || {
             let state_wanted = request.parameter("replication_state");
@@ -396,6 +399,26 @@ mod tests {
             );
             assert_eq!(passes, Ok(still), "{path}");
         }
+    }
+
+    #[test]
+    fn disconnected_standby_does_not_measure_its_lag_against_itself() {
+        let passes = |query, primary_lsn, has_contact: bool| {
+            let mut snapshot = snapshot_for(MemberCase::Async);
+            snapshot.last_contact.take_if(|_| !has_contact);
+            let members = snapshot.clusters.values_mut().flat_map(|c| c.members.values_mut());
+            members.for_each(|member| member.lsn = primary_lsn);
+            let mut local = snapshot.members[0].clone();
+            if let MemberCondition::Standby(view) = &mut local.report.condition {
+                (view.streaming, view.primary_end) = (None, Some((Epoch(2), view.replay)));
+            }
+            let request = HttpRequest { query, ..HttpRequest::default() };
+            HealthCheck::Replica.passes(&request, &snapshot, &local).unwrap()
+        };
+        assert!(!passes("lag=1MB", None, true) && passes("lag=5MB", None, true), "in a failover");
+        assert!(!passes("lag=1GB", Some(Lsn(0)), true), "the primary's status query fails");
+        assert!(!passes("lag=1GB", Some(Lsn(1)), false), "the node is cut off");
+        assert!(passes("", Some(Lsn(0)), false));
     }
 
     #[test]

@@ -121,7 +121,8 @@ fn add_patroni_metrics(samples: &mut Samples, snapshot: &NodeSnapshot, local: &L
     let mut failsafe = false;
     match &local.report.condition {
         MemberCondition::Primary(view) => {
-            (written, timeline, failsafe) = (view.flushed.0, view.epoch.0, view.failsafe);
+            (written, timeline, failsafe) =
+                (view.flushed.unwrap_or_default().0, view.epoch.0, view.failsafe);
         }
         MemberCondition::Standby(StandbyView { replay, flushed, wal_epoch, .. }) => {
             received = local.server.received.unwrap_or(*flushed).0;

@@ -123,7 +123,7 @@ fn add_server_fields(local: &LocalMember, put: &mut impl FnMut(&str, Value)) {
     }
     match &local.report.condition {
         MemberCondition::Primary(view) => {
-            put("xlog", json!({ "location": view.flushed.0 }));
+            put("xlog", json!({ "location": view.flushed.unwrap_or_default().0 }));
             put("timeline", json!(view.epoch.0));
         }
         MemberCondition::Standby(StandbyView { replay, flushed, wal_epoch, .. }) => {

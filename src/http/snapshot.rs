@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_domain::ControlState;
+use quorate_domain::member::data_identity::DurableLsn;
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::backup::BackupCoverage;
 use quorate_domain::state::observation::{MemberCondition, StandbyView};
@@ -70,6 +71,8 @@ pub struct MemberSnapshot {
     pub lsn: Option<Lsn>,
     /// Flush LSN of a streaming standby.
     pub flush_lsn: Option<Lsn>,
+    /// The most WAL that the member has ever been known to have.
+    pub highest_flush: Option<DurableLsn>,
     /// Time since the member's last report, or `None` if it has never reported.
     pub report_age: Option<Duration>,
 }
@@ -149,7 +152,18 @@ impl ClusterSnapshot {
 
     /// Returns the primary's LSN, as last known to the leader.
     pub(crate) fn primary_lsn(&self) -> Option<Lsn> {
+        self.reported_primary_lsn().filter(|lsn| *lsn != Lsn(0))
+    }
+
+    /// Zero means that the primary's status query fails.
+    fn reported_primary_lsn(&self) -> Option<Lsn> {
         self.members.get(self.state.active_primary()?)?.lsn
+    }
+
+    /// Returns the newest known end of the WAL, also during a failover.
+    fn wal_end(&self) -> Option<Lsn> {
+        let flushed = self.members.values().filter_map(|member| member.highest_flush);
+        self.primary_lsn().or_else(|| Some(flushed.max()?.lsn))
     }
 }
 
@@ -186,6 +200,12 @@ impl NodeSnapshot {
         Some(cluster.sync_state(&local.name))
     }
 
+    /// Checks whether the primary may be writing without the controllers telling this node.
+    pub(crate) fn lacks_primary_lsn(&self, cluster: &ClusterName) -> bool {
+        !self.has_controller_contact()
+            || self.clusters.get(cluster).is_none_or(|c| c.reported_primary_lsn() == Some(Lsn(0)))
+    }
+
     /// Returns a local standby's receive lag and replay lag in bytes, relative to the newest known
     /// LSN of the primary. Returns `None` if no such LSN is known.
     pub(crate) fn lag(&self, local: &LocalMember) -> Option<(u64, u64)> {
@@ -200,7 +220,7 @@ impl NodeSnapshot {
         };
         let epoch = cluster.map_or(0, |c| c.state.epoch.0);
         let own_end = primary_end.filter(|(of, _)| of.0 >= epoch).map(|(_, end)| end);
-        let end = own_end.max(cluster.and_then(ClusterSnapshot::primary_lsn))?;
+        let end = own_end.max(cluster.and_then(ClusterSnapshot::wal_end))?;
         Some((end.0.saturating_sub(flushed.0), end.0.saturating_sub(replay.0)))
     }
 }

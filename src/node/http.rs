@@ -341,7 +341,12 @@ fn cluster_snapshots(agent: &AgentView, now: BootTime) -> BTreeMap<ClusterName, 
             let report_age = status.heard.then_some(report_age);
             (
                 member.clone(),
-                MemberSnapshot { lsn: status.position, flush_lsn: status.received, report_age },
+                MemberSnapshot {
+                    lsn: status.position,
+                    flush_lsn: status.received,
+                    highest_flush: status.flushed,
+                    report_age,
+                },
             )
         });
         (name.clone(), ClusterSnapshot { state: state.clone(), members: members.collect() })

@@ -233,6 +233,7 @@ fn report(condition: MemberCondition) -> MemberReport {
         backups: None,
         service: Default::default(),
         slots: Vec::new(),
+        has_unlisted_slots: false,
         reloaded: None,
         restored: None,
         about: Default::default(),
@@ -267,7 +268,7 @@ fn view() -> NodeView {
     let primary = report(MemberCondition::Primary(PrimaryView {
         epoch: Epoch(3),
         progress: PromotionProgress::Promoted { lineage: Lineage::root(Epoch(3)) },
-        flushed: Lsn(end),
+        flushed: Some(Lsn(end)),
         standbys: BTreeMap::from([(member("b"), progress(b_at)), (member("c"), progress(c_at))]),
         confirmed: None,
         failsafe: false,

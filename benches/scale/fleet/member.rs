@@ -321,7 +321,7 @@ impl SimulatedMember {
                 true => PromotionProgress::Promoted { lineage: self.lineage.clone() },
                 false => PromotionProgress::Accepted,
             },
-            flushed: lsn,
+            flushed: Some(lsn),
             standbys: peers.standbys.into_iter().map(|name| (name, streams.clone())).collect(),
             confirmed: promoted
                 .then(|| ConfirmedSync { syncs: duty.syncs.clone(), postmaster_start_us: 1 }),

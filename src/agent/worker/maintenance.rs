@@ -228,7 +228,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.report_settings(settings);
         let is_open = matches!(process, ProcessState::Primary { writes_open: true, .. });
         self.report_upgrade_losses(state, is_open).await;
-        self.shared.lock().postmaster.slots = slots;
+        self.shared.lock().postmaster.slots = Some(slots);
         self.shared.lock().postmaster.unlogged_tables = unlogged_tables;
         self.shared.lock().postmaster.keeps_unlogged = keeps_unlogged;
     }

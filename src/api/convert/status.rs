@@ -359,8 +359,11 @@ fn member(
     let is_not_alarm = |text: &&String| !report.alarms.iter().any(|a| a.text == **text);
     let primary = live.primary_view();
     let progress = primary.and_then(|p| p.standbys.get(name));
-    let position = member_lsns(&report.condition);
-    let primary_lsn = primary.map(|view| view.flushed).or_else(|| live.source_lsn());
+    let mut position = member_lsns(&report.condition);
+    if state.active_primary() == Some(name) {
+        position.flushed = live.primary_lsn().unwrap_or(position.flushed);
+    }
+    let primary_lsn = live.primary_lsn().or_else(|| live.source_lsn());
     let behind = |standby_lsn: Lsn| {
         let primary = primary_lsn.filter(|_| position.is_standby && standby_lsn != Lsn(0))?;
         Some(primary.0.saturating_sub(standby_lsn.0))
@@ -486,7 +489,7 @@ fn member_lsns(condition: &MemberCondition) -> MemberLsns {
         },
         MemberCondition::Primary(view) => MemberLsns {
             epoch: view.epoch,
-            flushed: view.flushed,
+            flushed: view.flushed.unwrap_or_default(),
             counts: true,
             ..Default::default()
         },

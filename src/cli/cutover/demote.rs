@@ -241,6 +241,9 @@ fn behind(side: &CutoverSide, candidates: &[String], slack: u64) -> Option<Strin
     let members = side.own_members().filter(|member| member.epoch == timeline);
     let servers = source.servers.iter().filter(|server| server.timeline == timeline);
     let newest = match (side.primary(), lsn(&source.end_lsn)) {
+        (Some(primary), _) if primary.flush_lsn.is_empty() => {
+            return Some(format!("the LSN of {} is unknown", primary.name));
+        }
         (Some(primary), _) => lsn(&primary.flush_lsn),
         (None, end @ 1..) => end,
         (None, 0) => {

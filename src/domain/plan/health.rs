@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_types::{Lsn, MemberName};
+use quorate_types::MemberName;
 
 use super::PlanPass;
 use crate::member::logical_slots::is_skip_pending;
@@ -21,13 +21,14 @@ impl PlanPass<'_> {
     pub(super) fn record_primary_lsn(&self) -> Option<Change> {
         let (spec, tenure) = (&self.state.spec, self.state.open_tenure()?);
         let has_logical_slots = || {
-            self.fresh_report(&tenure.member)
-                .is_some_and(|o| o.report.slots.iter().any(|s| s.logical))
+            self.fresh_report(&tenure.member).is_some_and(|o| {
+                o.report.has_unlisted_slots || o.report.slots.iter().any(|s| s.logical)
+            })
         };
         if spec.max_lag_bytes.is_none() && !(spec.failover_slots && has_logical_slots()) {
             return None;
         }
-        let lsn = self.primary_view(tenure).map(|v| v.flushed).filter(|lsn| *lsn > Lsn(0))?;
+        let lsn = self.primary_view(tenure)?.flushed?;
         if is_skip_pending(self.state, lsn) && has_logical_slots() {
             return None;
         }

@@ -23,7 +23,7 @@ use crate::rule::Rule;
 use crate::state::command::Change;
 use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::{
-    DataDirState, MemberCondition, Observations, PrimaryView, REPORT_TTL,
+    CLIENT_SLOTS_MAX, DataDirState, MemberCondition, Observations, PrimaryView, REPORT_TTL,
 };
 use crate::state::upgrade::UpgradeStage;
 use crate::state::{ClusterState, Operation, OperationKind, OperationOutcome, Tenure, operation};
@@ -186,6 +186,12 @@ pub enum OperationProblem {
         /// Names of the client replication slots that the switchover target lacks.
         slots: String,
     },
+    #[error("the primary has not listed its replication slots yet")]
+    SlotsUnlisted,
+    #[error(
+        "the primary has at least {CLIENT_SLOTS_MAX} replication slots of clients, too many to verify"
+    )]
+    TooManySlots,
     /// After the primary stopped, too few standbys would remain to prove that the new primary has
     /// every acknowledged commit.
     #[error("no standby could be promoted after stopping the primary: {0}")]
@@ -253,7 +259,9 @@ impl OperationProblem {
             OperationProblem::Outdated(_) => rule!("switchover.target-version"),
             OperationProblem::Lagging { .. } => rule!("switchover.target-lag"),
             OperationProblem::ReplayLag { .. } => rule!("operation.replay-lag"),
-            OperationProblem::SlotsMissing { .. } => rule!("switchover.target-slots"),
+            OperationProblem::SlotsMissing { .. }
+            | OperationProblem::SlotsUnlisted
+            | OperationProblem::TooManySlots => rule!("switchover.target-slots"),
             OperationProblem::NoQuorum(_) => rule!("switchover.read-quorum"),
             OperationProblem::NoTarget => rule!("switchover.target"),
             OperationProblem::Paused(_) => rule!("cluster.paused"),
@@ -375,6 +383,13 @@ fn missing_slots(
     target: &MemberName,
     now: BootTime,
 ) -> Option<OperationProblem> {
+    let primary = &fresh_report(observed, state.active_primary()?, now)?.report;
+    if primary.has_unlisted_slots {
+        return Some(OperationProblem::SlotsUnlisted);
+    }
+    if primary.slots.len() >= CLIENT_SLOTS_MAX && primary.slots.iter().any(|slot| slot.copied) {
+        return Some(OperationProblem::TooManySlots);
+    }
     let absent = slots_missing_on(state, observed, target, now);
     let slots = format_slot_names(absent.into_iter().filter(|slot| slot.copied));
     (!slots.is_empty()).then(|| OperationProblem::SlotsMissing { member: target.clone(), slots })
@@ -469,7 +484,7 @@ pub(super) fn target_problems(
     }
     match view.standbys.get(target) {
         Some(progress) if progress.streaming => {
-            let lag_bytes = view.flushed.0.saturating_sub(progress.flushed.0);
+            let lag_bytes = view.lag_bytes(progress);
             if lag_bytes > SWITCHOVER_LAG_BYTES_MAX {
                 problems.push(OperationProblem::Lagging {
                     member: target.clone(),

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_types::{Lsn, MemberName};
+use quorate_types::MemberName;
 
 use super::{Finding, PlanPass};
 use crate::mutant::{Mutant, without};
@@ -111,7 +111,7 @@ impl PlanPass<'_> {
         };
         let acknowledging = sync.members.iter().filter(acknowledges).count();
         // Without an LSN, PostgreSQL does not respond. The health checks tell hung from busy.
-        if acknowledging >= sync.w as usize || view.flushed == Lsn(0) {
+        if acknowledging >= sync.w as usize || view.flushed.is_none() {
             return None;
         }
         if acknowledging < spec.write_quorum_min as usize {

@@ -5,7 +5,7 @@ use quorate_types::{BootTime, MemberName};
 use super::{PlanPass, fresh_report};
 use crate::state::ClusterState;
 use crate::state::feature_level::FeatureLevel;
-use crate::state::observation::{CLIENT_SLOTS_MAX, ClientSlot, MemberCondition, Observations};
+use crate::state::observation::{ClientSlot, MemberCondition, Observations};
 
 /// Maximum number of replication slot names listed in a message about slots that a switchover
 /// target lacks.
@@ -24,8 +24,8 @@ pub fn slots_missing_on<'a>(
     else {
         return Vec::new();
     };
-    // Older versions do not report their slots, and a full list may be truncated.
-    if standby.about.level < FeatureLevel::SECOND || standby.slots.len() >= CLIENT_SLOTS_MAX {
+    // Older versions do not report their slots.
+    if standby.about.level < FeatureLevel::SECOND {
         return Vec::new();
     }
     let has = |name: &str| standby.slots.iter().any(|s| s.copied && s.name == name);

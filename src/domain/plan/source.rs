@@ -175,8 +175,7 @@ impl<'a> LiveStatus<'a> {
     /// Checks that the source has no primary and, unless `unconfirmed`, that it has caught up.
     fn check_demotion(&self, unconfirmed: bool) -> Result<(), SourceRefusal> {
         expect_no_primary(&self.source_evidence())?;
-        let own =
-            self.primary_view().map(|view| DurableLsn { epoch: view.epoch, lsn: view.flushed });
+        let own = self.primary_lsn().map(|lsn| DurableLsn { epoch: self.state.epoch, lsn });
         if unconfirmed
             || self.state.followed_source().is_some()
             || self.source_replayed().zip(own).is_some_and(|(at, own)| is_near(at, own))

@@ -94,10 +94,10 @@ impl Observations {
         let (epoch, _) = self.epoch_seen.filter(|_| self.level >= FeatureLevel::FOURTH)?;
         let (state, recorded) = (control.cluster(name)?, control.flushed_lsns(name));
         let mut fresh = self.members.values().filter(|o| now.since(o.at) <= REPORT_TTL);
-        // A primary that does not report may still commit.
+        // A primary that does not report, or whose status query fails, may still commit.
         let client_end = fresh.find_map(|o| match &o.report.condition {
             MemberCondition::Primary(view) if view.epoch == epoch => {
-                Some(DurableLsn { epoch, lsn: view.commits.client_lsn? })
+                Some(DurableLsn { epoch, lsn: view.flushed.and(view.commits.client_lsn)? })
             }
             _ => None,
         });
@@ -162,7 +162,9 @@ impl FlushMarks {
                 }
             }
             MemberCondition::Primary(view) => {
-                self.raise(member, view.epoch, replayable(view.flushed, Lsn(0)));
+                if let Some(flushed) = view.flushed {
+                    self.raise(member, view.epoch, replayable(flushed, Lsn(0)));
+                }
                 for (standby, lsn) in &view.commits.impersonated {
                     self.raise(standby, view.epoch, *lsn);
                 }

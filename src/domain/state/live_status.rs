@@ -9,7 +9,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use quorate_types::{BootTime, MemberName};
+use quorate_types::{BootTime, Lsn, MemberName};
 
 use crate::protocol::sync_config::SyncConfig;
 use crate::state::alarm::{Alarm, AlarmCode};
@@ -226,6 +226,16 @@ impl<'a> LiveStatus<'a> {
         }
     }
 
+    /// Returns the primary's flush LSN. If its status query fails, streaming standbys still know it.
+    pub fn primary_lsn(&self) -> Option<Lsn> {
+        let view = self.primary_view()?;
+        view.flushed.or_else(|| {
+            let standbys = self.observations.direct_standbys(view.epoch, self.now);
+            let ends = standbys.filter_map(|(_, standby)| standby.primary_end);
+            ends.filter(|(epoch, _)| *epoch == view.epoch).map(|(_, lsn)| lsn).max()
+        })
+    }
+
     /// Checks whether a standby reports that it receives no WAL and cannot reach the primary.
     fn is_cut_off(&self, member: &MemberName) -> bool {
         let blocked =
@@ -249,7 +259,9 @@ impl<'a> LiveStatus<'a> {
             _ => None,
         });
         let reports_streaming = view.is_some_and(|v| v.streaming == Some(self.state.epoch));
-        let Some(primary) = self.primary_view() else { return reports_streaming };
+        let Some(primary) = self.primary_view().filter(|view| view.flushed.is_some()) else {
+            return reports_streaming;
+        };
         if view.is_some_and(|v: &StandbyView| v.upstream.is_some()) {
             return reports_streaming;
         }

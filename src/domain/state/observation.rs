@@ -168,6 +168,9 @@ pub struct MemberReport {
     /// [`CLIENT_SLOTS_MAX`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub slots: Vec<ClientSlot>,
+    /// Whether the primary has client slots that it has not listed yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_unlisted_slots: bool,
     /// On a primary: the oldest long-running client transaction.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oldest: Option<OpenTransaction>,
@@ -413,8 +416,10 @@ impl MemberReport {
 pub struct PrimaryView {
     pub epoch: Epoch,
     pub progress: PromotionProgress,
-    /// End of the WAL that the primary has flushed.
-    pub flushed: Lsn,
+    /// End of the WAL that the primary has flushed. `None` if its status query has failed, which
+    /// also leaves `standbys` empty. Such a primary may be hung, or busy and committing.
+    #[serde(with = "zero_if_unknown")]
+    pub flushed: Option<Lsn>,
     /// Connected standbys, identified by the replication slot that each holds.
     pub standbys: BTreeMap<MemberName, StandbyProgress>,
     /// Newest synchronous configuration whose standbys have flushed a barrier, with all
@@ -426,6 +431,20 @@ pub struct PrimaryView {
     pub failsafe: bool,
     #[serde(default, skip_serializing_if = "CommitEvidence::is_empty")]
     pub commits: CommitEvidence,
+}
+
+/// The form of an optional LSN that all releases read.
+mod zero_if_unknown {
+    use quorate_types::Lsn;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    pub fn serialize<S: Serializer>(lsn: &Option<Lsn>, to: S) -> Result<S::Ok, S::Error> {
+        lsn.unwrap_or_default().serialize(to)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Lsn>, D::Error> {
+        Ok(Some(Lsn::deserialize(from)?).filter(|lsn| *lsn != Lsn(0)))
+    }
 }
 
 /// Progress of a member's promotion.
@@ -558,7 +577,7 @@ pub struct AckProgress {
 impl PrimaryView {
     /// Returns the standby's flush lag in bytes.
     pub fn lag_bytes(&self, standby: &StandbyProgress) -> u64 {
-        self.flushed.0.saturating_sub(standby.flushed.0)
+        self.flushed.map_or(u64::MAX, |end| end.0.saturating_sub(standby.flushed.0))
     }
 }
 
@@ -608,10 +627,18 @@ impl Observations {
                     self.last_streaming.insert(standby.clone(), now);
                 }
             }
+            // Otherwise a busy primary would lose its synchronous standbys.
+            if view.flushed.is_none() {
+                let streaming = self.direct_standbys(view.epoch, now);
+                let streaming: Vec<_> = streaming.map(|(name, _)| (name.clone(), now)).collect();
+                self.last_streaming.extend(streaming);
+            }
             self.record_acks(view, now);
             self.impostors.note_primary(view, &self.members, now);
-            if matches!(view.progress, PromotionProgress::Promoted { .. }) {
-                let end = (view.epoch, view.flushed);
+            if let (PromotionProgress::Promoted { .. }, Some(flushed)) =
+                (&view.progress, view.flushed)
+            {
+                let end = (view.epoch, flushed);
                 self.primary_reported_end = self.primary_reported_end.max(Some(end));
                 self.record_primary_end(end);
             }
@@ -632,6 +659,22 @@ impl Observations {
         self.impostors.note_member(member, &report.condition);
     }
 
+    /// Returns the members that stream from the primary of `epoch`, according to their own reports.
+    pub(crate) fn direct_standbys(
+        &self,
+        epoch: Epoch,
+        now: BootTime,
+    ) -> impl Iterator<Item = (&MemberName, &StandbyView)> {
+        self.members.iter().filter_map(move |(name, ReceivedReport { at, report })| {
+            let MemberCondition::Standby(view) = &report.condition else { return None };
+            let streams = now.since(*at) <= REPORT_TTL
+                && view.streaming == Some(epoch)
+                && view.upstream.is_none()
+                && report.connectivity.blocked.is_none();
+            streams.then_some((name, view))
+        })
+    }
+
     fn record_acks(&mut self, view: &PrimaryView, now: BootTime) {
         let to_entry = |(name, progress): (&MemberName, &StandbyProgress)| {
             let connected = self.ack_progress.get(name);
@@ -641,7 +684,7 @@ impl Observations {
                 flushed: progress.flushed,
                 connected_at: connected.map_or(now, |b| b.connected_at),
                 advanced_at: before.map_or(now, |b| b.advanced_at),
-                stalled_since: (progress.flushed < view.flushed).then_some(stalled_since),
+                stalled_since: (Some(progress.flushed) < view.flushed).then_some(stalled_since),
             };
             (name.clone(), acks)
         };

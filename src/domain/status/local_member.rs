@@ -61,6 +61,8 @@ pub struct ServerDetails {
     pub oldest: Option<OpenTransaction>,
     /// On a primary: its connections and transactions.
     pub load: Option<ClientLoad>,
+    /// On a primary: whether any replication slot belongs to a client.
+    pub has_client_slots: bool,
 }
 
 /// A replication connection, as shown in `pg_stat_replication`.

@@ -84,7 +84,7 @@ fn an_unreachable_primary_is_replaced_only_if_a_successor_could_commit() {
 fn primary_at(lsn: u64, connected: &str) -> MemberReport {
     let mut report = primary("a", 2, connected, None);
     let MemberCondition::Primary(view) = &mut report.condition else { panic!() };
-    view.flushed = Lsn(lsn);
+    view.flushed = (lsn != 0).then_some(Lsn(lsn));
     let stalled = names(connected).into_iter().filter(|_| lsn > 500);
     report.connectivity.unacknowledged_ms = stalled.map(|name| (name, 7000)).collect();
     report

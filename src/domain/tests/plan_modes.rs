@@ -4,7 +4,7 @@ use quorate_types::{Epoch, Lsn};
 
 use crate::fixture::{
     Bench, TestLeader, activation, any, grant, holder, m, primary, promotion, register, rules,
-    sealed, sealed_report, standby, tagged, without_seq,
+    sealed, sealed_report, standby, tagged, without_seq, without_status,
 };
 use crate::protocol::candidate::CandidateRefusal;
 use crate::protocol::sync_config::SyncConfig;
@@ -26,6 +26,7 @@ pub(crate) struct Scenario {
     /// If set, the simulated primary keeps confirming these synchronous configurations and never a
     /// newer one.
     stuck_with: Option<Vec<SyncConfig>>,
+    status_query_fails: bool,
 }
 
 impl Scenario {
@@ -43,8 +44,14 @@ impl Scenario {
         let system_id = crate::fixture::SYSTEM;
         bench.ok(Change::FinishBootstrap { member: first.clone(), system_id, epoch: Epoch(1) });
         let leader = TestLeader::new();
-        let mut scenario =
-            Self { bench, leader, primary: first.to_string(), primary_lsn: 500, stuck_with: None };
+        let mut scenario = Self {
+            bench,
+            leader,
+            primary: first.to_string(),
+            primary_lsn: 500,
+            stuck_with: None,
+            status_query_fails: false,
+        };
         let first = holder(first.as_str(), 2, 1, 100, 1);
         scenario.leader.receive(&first.member.to_string(), sealed_report(&first));
         scenario.fail_over();
@@ -85,10 +92,13 @@ impl Scenario {
         let syncs = self.stuck_with.clone().unwrap_or_else(|| self.bench.state().syncs.clone());
         let mut report = primary(&self.primary, epoch, &names.join(" "), Some(&syncs));
         if let MemberCondition::Primary(view) = &mut report.condition {
-            view.flushed = Lsn(self.primary_lsn);
+            view.flushed = Some(Lsn(self.primary_lsn));
             for (name, behind) in streaming {
                 view.standbys.get_mut(&m(name)).unwrap().flushed = Lsn(self.primary_lsn - behind);
             }
+        }
+        if self.status_query_fails {
+            report = without_status(report);
         }
         let primary = self.primary.clone();
         self.leader.receive(&primary, report);
@@ -522,4 +532,33 @@ fn max_lag_bytes_never_overrides_a_synchronous_config() {
             crate::state::command::Rejection::Candidate(CandidateRefusal::NotCovered { .. })
         ));
     }
+}
+
+#[test]
+fn failing_status_query_removes_only_a_standby_that_is_down() {
+    let mut scenario = Scenario::new("a b", |s| (s.write_quorum, s.write_quorum_min) = (1, 0));
+    scenario.steps(10, &[("b", 0)]);
+    scenario.status_query_fails = true;
+    scenario.steps(60, &[("b", 0)]);
+    assert_eq!(scenario.setting(), "ANY 1 (\"b\")");
+    scenario.steps(15, &[]);
+    assert_eq!(scenario.setting(), "");
+}
+
+#[test]
+fn failing_status_query_gives_max_lag_bytes_no_lsn() {
+    let mut scenario = Scenario::new("a b", async_with_max_lag(1000));
+    (scenario.primary_lsn, scenario.status_query_fails) = (50_000, true);
+    scenario.steps(3, &[]);
+    scenario.lose_primary(&[("b", 40_000)]);
+    assert_eq!(scenario.leader.plan(&scenario.bench).proposal, None);
+}
+
+#[test]
+fn unknown_lsn_of_a_primary_is_zero_in_its_report() {
+    let condition = without_status(primary("a", 2, "b", None)).condition;
+    let MemberCondition::Primary(view) = condition else { panic!() };
+    let sent = serde_json::to_value(&view).unwrap();
+    assert_eq!(sent["flushed"], serde_json::to_value(Lsn(0)).unwrap());
+    assert_eq!(view, serde_json::from_value(sent).unwrap());
 }

@@ -267,3 +267,20 @@ fn release_needs_every_complete_segment_in_the_archive() {
     assert!(matches!(plan(2, true), Some(Change::FinishOperation { .. })));
     assert!(matches!(plan(3, true), Some(Change::Source(_))));
 }
+
+#[test]
+fn demotion_needs_the_lsn_of_the_primary() {
+    let mut bench = Bench::active("a b", 1);
+    bench.control.level = FeatureLevel::FOURTH;
+    bench.ok(change(&bench, configure()));
+    let mut source = source_report(&bench, &[false]);
+    source.servers.values_mut().for_each(|server| server.end.epoch = bench.state().epoch);
+    let report = MemberReport { source: Some(source), ..primary("a", 2, "b", None) };
+    for (report, is_allowed) in [(report.clone(), true), (without_status(report), false)] {
+        let mut leader = TestLeader::new();
+        leader.receive("a", report);
+        let (state, observations) = (bench.state(), &leader.observed);
+        let live = LiveStatus { state, observations, lease_age: None, now: leader.now };
+        assert_eq!(live.check_source_step(&demote(&bench), false).is_ok(), is_allowed);
+    }
+}

@@ -26,7 +26,7 @@ fn acknowledge(bench: &Bench, leader: &mut TestLeader, lsn: u64) {
     let MemberCondition::Primary(view) = &mut report.condition else {
         panic!("expected a primary's report")
     };
-    view.flushed = Lsn(lsn);
+    view.flushed = Some(Lsn(lsn));
     view.standbys.get_mut(&m("b")).unwrap().flushed = Lsn(lsn);
     leader.renewed(2);
     send_report(leader, "a", report);
@@ -183,7 +183,7 @@ fn report_commits(bench: &Bench, leader: &mut TestLeader, lsn: u64, commits: Com
     let MemberCondition::Primary(view) = &mut report.condition else {
         panic!("expected a primary's report")
     };
-    (view.flushed, view.commits) = (Lsn(lsn), commits);
+    (view.flushed, view.commits) = (Some(Lsn(lsn)), commits);
     send_report(leader, "a", report);
 }
 
@@ -245,6 +245,9 @@ fn lsns_are_recorded_only_for_client_writes_and_change_no_cluster() {
     bench.ok(due_record(&bench, &leader).expect("a late standby has the commit now"));
     send_report(&mut leader, "b", standby("b", 2, 900));
     assert_eq!(due_record(&bench, &leader), None);
+    let last = MemberReport::clone(&leader.observed.members[&m("a")].report);
+    send_report(&mut leader, "a", crate::fixture::without_status(last));
+    assert!(due_record(&bench, &leader).is_some(), "its status query fails, but it may commit");
     leader.advance_ms(10_000);
     assert!(due_record(&bench, &leader).is_some(), "an unreachable primary may be busy");
     leader.observed.level = FeatureLevel::THIRD;

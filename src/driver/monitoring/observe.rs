@@ -19,6 +19,7 @@ use quorate_types::MemberName;
 use quorate_types::lock::MutexExt;
 
 use crate::error::{self, Result};
+use crate::slots::external::has_client_slots;
 use crate::{PgDatabase, awake};
 
 /// Wait events of a startup process that has replayed all local WAL (PostgreSQL manual, table
@@ -168,6 +169,7 @@ impl RoleStatus {
             streams,
             oldest,
             load: Some(load),
+            has_client_slots: has_client_slots(status),
             ..ServerDetails::default()
         }
     }

@@ -223,6 +223,10 @@ fn client_slots(own: &[SlotEntry], in_recovery: bool, copies: bool) -> Vec<Clien
     own.iter().filter(theirs).filter(used).take(CLIENT_SLOTS_MAX).map(slot).collect()
 }
 
+pub(crate) fn has_client_slots(status: &PrimaryStatus) -> bool {
+    status.slots.values().any(|s| !s.temporary && !s.name.starts_with(SLOT_PREFIX))
+}
+
 impl PgDatabase {
     /// Lists the replication slots that belong to clients, such as backup tools and logical
     /// consumers.
@@ -232,8 +236,7 @@ impl PgDatabase {
         status: &PrimaryStatus,
         duty: &MaintenanceInput,
     ) -> Result<Vec<ClientSlot>> {
-        // Skip the query if there are none.
-        if !status.slots.values().any(|s| !s.temporary && !s.name.starts_with(SLOT_PREFIX)) {
+        if !has_client_slots(status) {
             return Ok(Vec::new());
         }
         let own = session.slot_entries().await.map_err(error::sql)?;

@@ -93,7 +93,9 @@ impl RouteBuilder {
             wal_end.filter(|_| pause.is_some() && (!is_active || tenure.closed.is_some()));
         // In a large control plane, the primary may have written for seconds since its last report.
         let report_age_ms = holder.and_then(|m| m.report_age_ms).unwrap_or(0);
-        let unseen_ms = report_age_ms.saturating_sub(REPORT_INTERVAL_MS);
+        let lacks_lsn = |m: &v1::Member| m.role() == MemberRole::Primary && m.flush_lsn.is_empty();
+        let unseen_ms = (!holder.is_some_and(lacks_lsn))
+            .then(|| report_age_ms.saturating_sub(REPORT_INTERVAL_MS));
         let standby = |m: &v1::Member| {
             let tags = m.tags.clone().unwrap_or_default();
             let missing = wal_end.zip(parse_lsn(&m.replay_lsn));
@@ -105,7 +107,7 @@ impl RouteBuilder {
                     .following
                     .map(|following| following.lag_ms)
                     .or(missing.filter(|bytes| *bytes == 0))
-                    .or_else(|| Some(lag.lag_ms(now_ms, parse_lsn(&m.replay_lsn)?)? + unseen_ms)),
+                    .or_else(|| Some(lag.lag_ms(now_ms, parse_lsn(&m.replay_lsn)?)? + unseen_ms?)),
                 noloadbalance: tags.noloadbalance || tags.delay_ms > 0,
             }
         };
@@ -279,6 +281,15 @@ mod tests {
         let lag =
             |age_ms| translated(|c| c.members[0].report_age_ms = Some(age_ms)).standbys[0].lag_ms;
         assert_eq!(lag(5000), Some(lag(500).unwrap() + 4500));
+    }
+
+    #[test]
+    fn lag_is_unknown_while_the_lsn_of_the_primary_is() {
+        let (mut builder, mut status) = (RouteBuilder::default(), status(TenureStage::Active));
+        status.clusters[0].members[1].replay_lsn = "1/20".into();
+        assert_eq!(builder.routes(&status, 0).clusters["main"].standbys[0].lag_ms, Some(0));
+        status.clusters[0].members[0].flush_lsn.clear();
+        assert_eq!(builder.routes(&status, 9000).clusters["main"].standbys[0].lag_ms, None);
     }
 
     #[test]

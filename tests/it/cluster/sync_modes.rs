@@ -98,6 +98,35 @@ async fn two_members_and_a_witness() {
     cluster.verify_rows(writers, since).await;
 }
 
+/// The agent's status query can time out on a primary that is busy and still commits.
+#[tokio::test(flavor = "multi_thread")]
+async fn failing_status_query_hides_no_standby_and_no_lag() {
+    let options =
+        Options { nodes: 3, witnesses: 1, ..cluster_options(&["shrink_after_ms = 5000"]) };
+    let cluster = &Cluster::start("failing_status_query", &options).await;
+    wait_for_sync_config(cluster, "the standby is synchronous", |w, _| w == 1).await;
+    let standby = cluster.standbys().await[0];
+    let conn = cluster.superuser(cluster.primary().await.index).await;
+    cluster.superuser(standby.index).await.must("SELECT pg_wal_replay_pause()").await;
+    // A new schema invalidates the agent's prepared statement.
+    conn.must("ALTER FUNCTION pg_prepared_xact RENAME TO hidden; CREATE SCHEMA other").await;
+    // There is no event to wait for, so sleep.
+    tokio::time::sleep(Duration::from_secs(8)).await;
+    assert_eq!(sync_config(&cluster.leader_status().await).0, 1);
+
+    conn.must("SELECT pg_logical_emit_message(true, 'test', repeat('x', 8000000))").await;
+    until("the status shows the replay lag", HEAL_TIMEOUT, || async {
+        let status = cluster.leader_status().await;
+        let mut members = status.cluster()["members"].as_array()?.iter();
+        members.any(|member| member["replay_lag_bytes"].as_u64() > Some(8_000_000)).then_some(())
+    })
+    .await;
+
+    standby.kill_everything().await;
+    wait_for_sync_config(cluster, "the write quorum shrinks to 0", |w, _| w == 0).await;
+    conn.must("ALTER FUNCTION hidden RENAME TO pg_prepared_xact").await;
+}
+
 /// The quorum shrinks to its minimum and grows again. Below the minimum, commits wait and are not
 /// lost. A canceled wait has an unknown outcome and is never acknowledged.
 #[tokio::test(flavor = "multi_thread")]

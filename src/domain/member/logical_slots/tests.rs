@@ -170,7 +170,7 @@ fn standbys_restart_one_at_a_time_and_never_stall_commits() {
     // Commits would wait for c, which lags, so c restarts first.
     let mut report = crate::fixture::primary("a", 2, "b c", Some(&bench.state().syncs));
     if let crate::state::observation::MemberCondition::Primary(view) = &mut report.condition {
-        view.flushed = Lsn(32 << 20);
+        view.flushed = Some(Lsn(32 << 20));
         view.standbys.get_mut(&m("b")).unwrap().flushed = Lsn(32 << 20);
     }
     leader.receive("a", report);
@@ -280,4 +280,19 @@ fn consumer_that_resumes_past_the_skipped_wal_is_ahead() {
     }
     assert_eq!(judge(Some(501), 100), Some(Resumption::Ahead(Lsn(501))));
     assert_eq!(judge(None, 901), Some(Resumption::Ahead(Lsn(901))));
+}
+
+#[test]
+fn the_lsn_is_recorded_for_slots_that_are_not_listed_yet() {
+    let (bench, mut leader) = cluster("a b c");
+    for has_unlisted_slots in [false, true] {
+        let report = crate::fixture::primary("a", 2, "b c", Some(&bench.state().syncs));
+        leader.receive("a", MemberReport { has_unlisted_slots, ..report });
+        let proposal = leader.plan(&bench).proposal;
+        assert_eq!(
+            matches!(proposal, Some(Change::NotePosition { .. })),
+            has_unlisted_slots,
+            "{proposal:?}"
+        );
+    }
 }

@@ -39,7 +39,7 @@ impl Fixture {
     fn report_primary(&mut self, lsn: u64, confirmed: u64) {
         let mut report: MemberReport = primary("a", 2, "b c", Some(&[]));
         let MemberCondition::Primary(view) = &mut report.condition else { panic!() };
-        view.flushed = Lsn(lsn);
+        view.flushed = Some(Lsn(lsn));
         view.standbys.values_mut().for_each(|s| s.flushed = Lsn(confirmed));
         self.leader.receive("a", report);
     }

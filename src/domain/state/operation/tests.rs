@@ -302,3 +302,23 @@ fn switchover_waits_for_client_slots() {
     leader.receive("b", old);
     assert_eq!(check(&leader, Some("b"), SlotPolicy::Required), Ok("b".to_owned()));
 }
+
+#[test]
+fn switchover_does_not_take_unlisted_slots_for_synchronized() {
+    let (bench, mut leader) = healthy_cluster("a b", 1);
+    let slot =
+        |n| ClientSlot { name: format!("s{n}"), logical: true, copied: true, needs_restart: false };
+    let full: Vec<_> = (0..crate::state::observation::CLIENT_SLOTS_MAX).map(slot).collect();
+    for (slots, has_unlisted_slots) in [(Vec::new(), true), (full, false)] {
+        let report = primary("a", 2, "b", Some(&bench.state().syncs));
+        leader.receive("b", MemberReport { slots: slots.clone(), ..standby("b", 2, 500) });
+        leader.receive("a", MemberReport { slots, has_unlisted_slots, ..report });
+        let check =
+            |slots| check_switchover_with(bench.state(), &leader.observed, None, slots, leader.now);
+        assert_eq!(
+            check(SlotPolicy::Required).unwrap_err()[0].rule().name,
+            "switchover.target-slots"
+        );
+        assert_eq!(check(SlotPolicy::AllowLoss), Ok(m("b")));
+    }
+}

@@ -86,6 +86,7 @@ pub fn report(
         backups: None,
         service: Default::default(),
         slots: Vec::new(),
+        has_unlisted_slots: false,
         reloaded: None,
         restored: None,
         about: Default::default(),
@@ -191,7 +192,7 @@ fn primary(input: &mut FuzzInput<'_>, state: &ClusterState) -> PrimaryView {
                 },
             },
         },
-        flushed: lsn(input),
+        flushed: Some(lsn(input)).filter(|lsn| lsn.0 != 0),
         standbys,
         confirmed: if input.flag() {
             Some(ConfirmedSync { syncs, postmaster_start_us: input.number(1) as i64 })
