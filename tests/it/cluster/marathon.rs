@@ -11,7 +11,10 @@ use quorate_harness::{Cluster, Mode, Node, Options};
 #[derive(Debug, Clone, Copy)]
 struct ResourceUsage {
     memory_kib: usize,
+    /// Open files, without `table_files`.
     files: usize,
+    /// Open table files of the Raft store. Their number rises until a compaction.
+    table_files: usize,
     threads: usize,
     slots: usize,
     /// Size of the Raft store.
@@ -44,12 +47,16 @@ async fn node_usage(cluster: &Cluster, node: &Node) -> ResourceUsage {
     };
     let slots = "SELECT count(*) FROM pg_replication_slots";
     let slots = cluster.superuser(node.index).await.must(slots).await;
+    let (tables, files): (Vec<_>, Vec<_>) = std::fs::read_dir(format!("/proc/{pid}/fd"))
+        .expect("list the daemon's open files")
+        .filter_map(|fd| std::fs::read_link(fd.ok()?.path()).ok())
+        .partition(|path| path.extension().is_some_and(|extension| extension == "sst"));
+    eprintln!("open files of {}: {files:?}", node.name);
     ResourceUsage {
         memory_kib: field("VmRSS:"),
         threads: field("Threads:"),
-        files: std::fs::read_dir(format!("/proc/{pid}/fd"))
-            .expect("list the daemon's open files")
-            .count(),
+        files: files.len(),
+        table_files: tables.len(),
         slots: slots.parse().expect("a number"),
         store_kib: dir_size_kib(&node.state_dir().join("raft")),
         state_kib: dir_size_kib(&node.state_dir().join("member")),
@@ -102,6 +109,7 @@ async fn switchovers_leak_no_resources() {
         let grown = |of: fn(&ResourceUsage) -> usize| of(after).saturating_sub(of(before));
         let text = format!("{before:?} became {after:?}");
         assert!(grown(|u| u.files) <= 8 && grown(|u| u.threads) <= 8, "{text}");
+        assert!(grown(|u| u.table_files) <= 32, "{text}");
         assert_eq!(grown(|u| u.slots), 0, "{text}");
         // Allow for recent events, the Raft log since the last snapshot, and allocator overhead.
         assert!(grown(|u| u.memory_kib) <= 24 << 10, "{text}");
