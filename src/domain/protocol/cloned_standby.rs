@@ -92,8 +92,10 @@ impl Impostors {
     ) {
         let fresh =
             |member: &MemberName| members.get(member).filter(|o| now.since(o.at) <= REPORT_TTL);
+        let may_be_connected =
+            |member: &MemberName| view.flushed.is_none() || view.standbys.contains_key(member);
         self.0.retain(|member, d| {
-            fresh(member).is_some() && (d.confirmed.is_some() || view.standbys.contains_key(member))
+            fresh(member).is_some() && (d.confirmed.is_some() || may_be_connected(member))
         });
         for (member, progress) in &view.standbys {
             let Some(observed) = fresh(member) else { continue };

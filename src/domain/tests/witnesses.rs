@@ -5,7 +5,7 @@ use quorate_types::{Epoch, Lsn};
 
 use crate::fixture::{
     Bench, TestLeader, any, cluster, grant, holder, m, names, primary, report, sealed,
-    sealed_report, standby,
+    sealed_report, standby, without_status,
 };
 use crate::member::commits::CommitEvidence;
 use crate::plan::tests::{grantee, healthy_cluster};
@@ -141,6 +141,20 @@ fn walreceiver_denied_its_slot_does_not_hide_an_impostor() {
         if second.is_multiple_of(2) { standby("b", 2, 500) } else { disconnected(500) }
     };
     let (_, leader) = compare(own, |second| 600 + second);
+    assert!(leader.observed.impostors.persists(&m("b"), leader.now));
+}
+
+#[test]
+fn intermittent_status_query_does_not_hide_an_impostor() {
+    let (bench, mut leader) = started();
+    for second in 0..15 {
+        leader.advance_ms(1_000);
+        send_report(&mut leader, "b", disconnected(500));
+        match second % 3 {
+            0 => send_report(&mut leader, "a", without_status(primary("a", 2, "b c", None))),
+            _ => acknowledge(&bench, &mut leader, 600 + second),
+        }
+    }
     assert!(leader.observed.impostors.persists(&m("b"), leader.now));
 }
 
