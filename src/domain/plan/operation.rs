@@ -236,6 +236,10 @@ pub enum OperationProblem {
 }
 
 impl OperationProblem {
+    pub(super) fn concerns_slots(&self) -> bool {
+        matches!(self, Self::SlotsMissing { .. } | Self::SlotsUnlisted | Self::TooManySlots)
+    }
+
     /// Returns the rule (stable name, code and hint) that prevents the operation from starting.
     pub fn rule(&self) -> Rule {
         match self {

@@ -89,7 +89,7 @@ impl PlanPass<'_> {
                 None
             }
             Err(problems) => {
-                let slots = problems.iter().find(|p| p.rule().name == "switchover.target-slots");
+                let slots = problems.iter().find(|p| p.concerns_slots());
                 let awaited = slots.map_or("a standby that can be promoted".to_owned(), |p| {
                     format!(
                         "replication slots to be synchronized, at most {} s: {p}",

@@ -3,7 +3,7 @@
 
 use super::hba::{SITE_ROLE_PREFIX, split_fields};
 
-/// The network that `hactl init` admits unless it is told another.
+/// The servers' own subnets: the default of `hactl init --clients`.
 pub const DEFAULT_NETWORK: &str = "samenet";
 const PASSWORD_METHODS: [&str; 3] = ["password", "md5", "scram-sha-256"];
 

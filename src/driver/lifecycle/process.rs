@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{AttachedTree, Error, ExitProof, ProcessTree, StartMode, StartedTree};
 use quorate_agent::steps::following::FollowProgress;
-use quorate_agent::steps::stop;
+use quorate_agent::steps::{Postmaster, stop};
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::observation::Fencing;
 use quorate_guard::{
@@ -30,7 +30,6 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::error::{self, Result, timed_out};
-use crate::monitoring::unlogged::UnloggedRelations;
 use crate::parameters::spec_settings::may_be_too_low;
 use crate::parameters::validation::ServerSettings;
 use crate::{PgDatabase, awake, blocking};
@@ -553,8 +552,7 @@ impl PgDatabase {
         // failover starts only after it has exited.
         let is_primary = self.state.lock_unpoisoned().process.known_status.primary;
         // No earlier checkpoint writes the pages of unlogged tables, and a kill would empty them.
-        let limit = if is_primary && self.unlogged_relations().await != UnloggedRelations::MayBeKept
-        {
+        let limit = if is_primary && !Postmaster::may_keep_unlogged(self).await {
             PRIMARY_STOP_TIMEOUT
         } else {
             STOP_TIMEOUT

@@ -67,12 +67,13 @@ impl Scan {
     }
 }
 
-/// What a clean restart does to the unlogged relations in the data directory.
+/// Whether the data directory has unlogged relations, and whether they survive a clean restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum UnloggedRelations {
     Absent,
     /// There are some, or the search has failed.
     MayBeKept,
+    /// One is a GiST index, so none can be kept.
     Emptied,
 }
 

@@ -3,6 +3,7 @@
 use std::io::{self, Write as _};
 
 use clap::Args;
+use quorate_domain::spec::hba_order::DEFAULT_NETWORK;
 
 use super::backup::{BackupOptions, CopiedFile};
 use super::sizing::SizingOptions;
@@ -85,7 +86,7 @@ impl SetupOptions {
         let is_admitted =
             |node: &InitNode| clients.iter().any(|net| proxy::admits(net, &node.host));
         let needs_own = self.proxy && nodes.iter().any(|n| n.has_postgres && !is_admitted(n));
-        clients.iter().cloned().chain(needs_own.then(|| "samenet".to_owned())).collect()
+        clients.iter().cloned().chain(needs_own.then(|| DEFAULT_NETWORK.to_owned())).collect()
     }
 
     /// Renders the sections that follow a node's `[[member]]`.
