@@ -835,6 +835,7 @@ impl Monitoring for PgDatabase {
         CommitEvidence {
             client_lsn: process.commits.activity.lsn(),
             impersonated: process.impostors.acknowledged.clone(),
+            probed_end: process.commits.probed_end,
         }
     }
 

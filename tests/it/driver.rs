@@ -4,6 +4,7 @@
 mod analyze;
 mod archive;
 mod cancellation;
+mod commits;
 mod disk_full;
 mod disks;
 mod faults;

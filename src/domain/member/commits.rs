@@ -27,6 +27,9 @@ pub struct CommitEvidence {
     /// The end of the WAL that another client may have acknowledged in place of each member.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub impersonated: BTreeMap<MemberName, Lsn>,
+    /// While the status query fails: the flush LSN at the last health probe.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub probed_end: Option<Lsn>,
 }
 
 impl CommitEvidence {

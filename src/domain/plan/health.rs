@@ -28,7 +28,7 @@ impl PlanPass<'_> {
         if spec.max_lag_bytes.is_none() && !(spec.failover_slots && has_logical_slots()) {
             return None;
         }
-        let lsn = self.primary_view(tenure)?.flushed?;
+        let lsn = self.primary_view(tenure)?.wal_end()?;
         if is_skip_pending(self.state, lsn) && has_logical_slots() {
             return None;
         }

@@ -575,6 +575,11 @@ pub struct AckProgress {
 }
 
 impl PrimaryView {
+    /// Returns the flush LSN, from a health probe if the status query has failed.
+    pub fn wal_end(&self) -> Option<Lsn> {
+        self.flushed.or(self.commits.probed_end)
+    }
+
     /// Returns the standby's flush lag in bytes.
     pub fn lag_bytes(&self, standby: &StandbyProgress) -> u64 {
         self.flushed.map_or(u64::MAX, |end| end.0.saturating_sub(standby.flushed.0))
@@ -636,7 +641,7 @@ impl Observations {
             self.record_acks(view, now);
             self.impostors.note_primary(view, &self.members, now);
             if let (PromotionProgress::Promoted { .. }, Some(flushed)) =
-                (&view.progress, view.flushed)
+                (&view.progress, view.wal_end())
             {
                 let end = (view.epoch, flushed);
                 self.primary_reported_end = self.primary_reported_end.max(Some(end));

@@ -555,6 +555,18 @@ fn failing_status_query_gives_max_lag_bytes_no_lsn() {
 }
 
 #[test]
+fn max_lag_bytes_uses_the_lsn_of_a_health_probe() {
+    let mut scenario = Scenario::new("a b", async_with_max_lag(1000));
+    scenario.steps(3, &[("b", 0)]);
+    let mut report = without_status(primary("a", 2, "b", None));
+    let MemberCondition::Primary(view) = &mut report.condition else { panic!() };
+    view.commits.probed_end = Some(Lsn(50_000));
+    scenario.leader.receive("a", report);
+    scenario.lose_primary(&[("b", 0)]);
+    assert_eq!(scenario.leader.plan(&scenario.bench).proposal, None);
+}
+
+#[test]
 fn unknown_lsn_of_a_primary_is_zero_in_its_report() {
     let condition = without_status(primary("a", 2, "b", None)).condition;
     let MemberCondition::Primary(view) = condition else { panic!() };

@@ -206,7 +206,8 @@ fn report_commits(bench: &Bench, leader: &mut TestLeader, lsn: u64, commits: Com
 fn failed_with_leader() -> (Bench, TestLeader, Change) {
     let mut bench = Bench::active("a b c", 1);
     let mut leader = next_leader(&bench);
-    let commits = CommitEvidence { client_lsn: None, impersonated: [(m("b"), Lsn(900))].into() };
+    let commits =
+        CommitEvidence { impersonated: [(m("b"), Lsn(900))].into(), ..Default::default() };
     report_commits(&bench, &mut leader, 900, commits);
     let record = due_record(&bench, &leader).unwrap();
     assert!(leader.observed.has_unrecorded_impostor(None));

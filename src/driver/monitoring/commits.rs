@@ -25,17 +25,34 @@ use crate::{PgDatabase, blocking};
 
 /// Minimum interval between writes of the acknowledged LSN: just under two observations.
 const SAVE_INTERVAL: Duration = Duration::from_millis(900);
+/// How long the status query may go unanswered before the health probe tracks the commits.
+const STATUS_OVERDUE: Duration = Duration::from_secs(3);
 
 /// The client activity and acknowledged LSN of one run of PostgreSQL.
 #[derive(Default)]
 pub(crate) struct CommitState {
     pub activity: ClientActivity,
-    was_writable: bool,
+    /// See [`quorate_domain::member::commits::CommitEvidence::probed_end`].
+    pub probed_end: Option<Lsn>,
+    /// When the first status query since the last answer began.
+    unanswered_since: Option<Instant>,
+    /// Once the primary has opened for writes: its epoch, and whether it was last asynchronous.
+    writable: Option<(Epoch, bool)>,
     acknowledged: Option<Lsn>,
     /// The LSN on disk, and whether the primary was asynchronous then.
     saved: Option<(DurableLsn, bool)>,
     /// The last write, and when it began.
     saving: Option<(JoinHandle<()>, Instant)>,
+}
+
+impl CommitState {
+    pub fn begin_status_query(&mut self) {
+        self.unanswered_since.get_or_insert_with(Instant::now);
+    }
+
+    pub fn end_status_query(&mut self) {
+        (self.unanswered_since, self.probed_end) = (None, None);
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -89,13 +106,33 @@ impl PgDatabase {
         let (epoch, state) = (timeline.epoch(), &mut self.state.lock_unpoisoned().process.commits);
         state.activity.record(flushed, clients.load.next_xid, clients.open_digest);
         // A failover may abandon an epoch that never opened for writes.
-        state.was_writable |= !status.read_only && status.epoch == Some(epoch.0);
-        if !state.was_writable {
+        if state.writable.is_none() && (status.read_only || status.epoch != Some(epoch.0)) {
             return;
         }
+        state.writable = Some((epoch, status.synchronous_standby_names.is_empty()));
         state.acknowledged = state.acknowledged.max(acknowledged_lsn(status));
-        let Some(lsn) = state.acknowledged.min(state.activity.lsn()) else { return };
-        let latest = (DurableLsn { epoch, lsn }, status.synchronous_standby_names.is_empty());
+        if let Some(lsn) = state.acknowledged.min(state.activity.lsn()) {
+            self.save_if_due(state, lsn);
+        }
+    }
+
+    /// Takes in the flush LSN of a health probe. Without a status, all of it may be acknowledged.
+    pub(crate) fn track_probed_commits(&self, flushed: Lsn) {
+        let state = &mut self.state.lock_unpoisoned().process.commits;
+        if state.unanswered_since.is_none_or(|at| at.elapsed() < STATUS_OVERDUE) {
+            return;
+        }
+        state.probed_end = Some(flushed);
+        // A later status may lack the standby that acknowledged it.
+        state.acknowledged = state.acknowledged.max(record_end(flushed));
+        if let Some(lsn) = state.acknowledged {
+            self.save_if_due(state, lsn);
+        }
+    }
+
+    fn save_if_due(&self, state: &mut CommitState, lsn: Lsn) {
+        let Some((epoch, is_asynchronous)) = state.writable else { return };
+        let latest = (DurableLsn { epoch, lsn }, is_asynchronous);
         let is_due = (state.saving.as_ref())
             .is_none_or(|(task, at)| task.is_finished() && at.elapsed() >= SAVE_INTERVAL);
         if is_due && state.saved != Some(latest) {

@@ -96,6 +96,9 @@ impl PgDatabase {
             Ok(answer) => answer,
             Err(e) => return to_probe_result(e.into()),
         };
+        if let HealthProbeResult::Ok { flushed: Some(flushed) } = answer {
+            self.track_probed_commits(flushed);
+        }
         if probes.memory.lock_unpoisoned().checkpointer.is_none() {
             // If its PID stays unknown, the checkpointer is not evaluated.
             if let Ok(pid) = probe::checkpointer_pid(&mut session, AUXILIARY_QUERY_TIMEOUT).await {

@@ -39,6 +39,7 @@ impl PgDatabase {
     pub(crate) async fn observe(&self) -> Result<ServerStatus> {
         self.running()?;
         let last = self.state.lock_unpoisoned().process.known_status;
+        self.state.lock_unpoisoned().process.commits.begin_status_query();
         let mut session = self.observer_session.take(|| self.target());
         let mut result = query_status(&mut session, last.primary).await;
         if matches!(result, Err(connection::Error::ConnectionLost(_))) && last.answered {
@@ -72,6 +73,7 @@ impl PgDatabase {
             let mut memory = self.state.lock_unpoisoned();
             memory.process.known_status = LastObservation { answered: true, primary };
             memory.process.server = server;
+            memory.process.commits.end_status_query();
         }
         match role_status {
             RoleStatus::Primary(status, _) => {
