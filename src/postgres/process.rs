@@ -14,4 +14,5 @@ pub mod shared_memory;
 pub mod sockets;
 pub mod start;
 mod supervisor;
+pub mod titles;
 pub mod wal_receiver;

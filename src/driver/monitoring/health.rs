@@ -12,6 +12,7 @@ use quorate_domain::member::health::{
     HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot,
 };
 use quorate_postgres::process::proc_stats::{self, BlockDevice, ProcessSample};
+use quorate_postgres::process::titles;
 use quorate_postgres::sql::connection::{Error, LocalTarget};
 use quorate_postgres::sql::probe::{self, ProbeOutcome};
 use quorate_postgres::sql::session::SqlSession;
@@ -24,6 +25,7 @@ use crate::{PgDatabase, SessionSlot};
 const CHECKPOINT_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Timeout of the small queries that accompany a PostgreSQL health probe.
 const AUXILIARY_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+const TITLE_SEARCH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Probe connections and cached state for one run of the server.
 #[derive(Default)]
@@ -200,8 +202,23 @@ impl PgDatabase {
         }
     }
 
+    /// Identifies the checkpointer if no probe has. A server that shuts down accepts no connection.
+    async fn find_checkpointer(&self) {
+        if self.probes.memory.lock_unpoisoned().checkpointer.is_some() {
+            return;
+        }
+        let search = async {
+            let postmaster = self.postmaster_pid().await?;
+            crate::blocking(move || titles::checkpointer(postmaster)).await.ok()?
+        };
+        if let Ok(Some(pid)) = tokio::time::timeout(TITLE_SEARCH_TIMEOUT, search).await {
+            self.probes.memory.lock_unpoisoned().checkpointer = Some(pid);
+        }
+    }
+
     /// Samples checkpoint progress. Two equal samples mean that no work was done in between.
     pub(crate) async fn sample_checkpoint(&self) -> CheckpointSample {
+        self.find_checkpointer().await;
         let device = self.probes.memory.lock_unpoisoned().device.flatten();
         CheckpointSample {
             activity: self.checkpointer().await.0,

@@ -4,21 +4,16 @@ use std::io;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use quorate_host::fs;
 
-use super::proc_stats;
-use super::wal_receiver::process_type;
+use super::titles;
 
 /// The first major version in which a reload is enough.
 pub const WAKES_AT_RELOAD_MAJOR: u32 = 14;
 
 /// Sends SIGUSR1 to the archiver of `postmaster`, if any. Reading a process title can block.
 pub fn wake(postmaster: i32) -> io::Result<()> {
-    for child in proc_stats::children(postmaster)? {
-        let title = fs::read(format!("/proc/{child}/cmdline")).unwrap_or_default();
-        if process_type(&String::from_utf8_lossy(&title)) == Some("archiver") {
-            kill(Pid::from_raw(child), Signal::SIGUSR1)?;
-        }
+    for child in titles::children(postmaster, "archiver")? {
+        kill(Pid::from_raw(child), Signal::SIGUSR1)?;
     }
     Ok(())
 }

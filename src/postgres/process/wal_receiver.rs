@@ -5,9 +5,8 @@ use std::io;
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use quorate_host::fs;
 
-use super::proc_stats;
+use super::{proc_stats, titles};
 
 /// Sends SIGTERM to the WAL receiver of `postmaster`. Returns `true` if there is none, nor a child
 /// that is too young to tell. Reading a process title can block.
@@ -19,8 +18,7 @@ pub fn stop(postmaster: i32) -> io::Result<bool> {
     for child in proc_stats::children(postmaster)? {
         // A backend sleeps without a title until its client speaks. A receiver sets its title first.
         let was_asleep = proc_stats::sample_process(child)?.is_some_and(|p| p.state == 'S');
-        let title = fs::read(format!("/proc/{child}/cmdline")).unwrap_or_default();
-        let found = is_receiver(&String::from_utf8_lossy(&title));
+        let found = is_receiver(&titles::read(child));
         is_stopped &= !found.unwrap_or(!was_asleep);
         if found == Some(true) {
             match kill(Pid::from_raw(child), Signal::SIGTERM) {
@@ -32,15 +30,8 @@ pub fn stop(postmaster: i32) -> io::Result<bool> {
     Ok(is_stopped)
 }
 
-/// Returns `None` if the process has not set its title yet, or is exiting.
-pub(super) fn process_type(title: &str) -> Option<&str> {
-    // `cluster_name` comes first.
-    let activity = title.strip_prefix("postgres: ")?.rsplit(": ").next()?;
-    activity.split([' ', '\0']).next()
-}
-
 fn is_receiver(title: &str) -> Option<bool> {
-    Some(process_type(title)? == "walreceiver")
+    Some(titles::process_type(title)? == "walreceiver")
 }
 
 #[cfg(test)]

@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use quorate_agent::driver::{
     Maintenance, MaintenanceInput, Monitoring, PrimaryRole, ProcessControl,
 };
-use quorate_domain::member::health::HealthProbe;
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_types::Epoch;
 
@@ -148,7 +147,6 @@ async fn slow_shutdown_keeps_a_table_that_no_scan_has_found() {
     let (a, guard, _) = first_primary(&env).await;
     run(&a, &format!("{CREATE}; {INSERT}")).await;
     a.db.observe().await.unwrap();
-    a.db.probe(HealthProbe::Held, TEST_TIMEOUT).await;
     let pid =
         value(&a, "(SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer')").await;
     // This delays the shutdown, and keeps the checkpointer active meanwhile.

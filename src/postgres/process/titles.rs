@@ -1,0 +1,33 @@
+//! Identifies the postmaster's children by their process titles. Reading a title can block.
+
+use std::io;
+
+use quorate_host::fs;
+
+use super::proc_stats;
+
+/// Returns the title of a process, which is empty once it has exited.
+pub(super) fn read(pid: i32) -> String {
+    let title = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    String::from_utf8_lossy(&title).into_owned()
+}
+
+/// Returns `None` if the process has not set its title yet, or is exiting. A backend's title has
+/// its user in this place.
+pub(super) fn process_type(title: &str) -> Option<&str> {
+    // `cluster_name` comes first.
+    let activity = title.strip_prefix("postgres: ")?.rsplit(": ").next()?;
+    activity.split([' ', '\0']).next()
+}
+
+/// Returns the PIDs of the postmaster's children of one type, oldest first.
+pub(super) fn children(postmaster: i32, kind: &str) -> io::Result<impl Iterator<Item = i32>> {
+    let all = proc_stats::children(postmaster)?.into_iter();
+    Ok(all.filter(move |child| process_type(&read(*child)) == Some(kind)))
+}
+
+/// Returns the PID of the checkpointer, in PostgreSQL's PID namespace.
+pub fn checkpointer(postmaster: i32) -> Option<i32> {
+    let pid = children(postmaster, "checkpointer").ok()?.next()?;
+    Some(proc_stats::sample_process(pid).ok()??.inner_pid)
+}
