@@ -5,6 +5,7 @@ mod analyze;
 mod archive;
 mod cancellation;
 mod commits;
+mod consumers;
 mod disk_full;
 mod disks;
 mod faults;

@@ -338,6 +338,8 @@ fn gap_after(start: Lsn, known: Option<Lsn>) -> WalGap {
 pub struct ConsumerLsns {
     /// The LSN of its `START_REPLICATION` command, while it is connected.
     pub requested: Option<Lsn>,
+    /// Whether it is connected, and `track_activities = off` hides its command.
+    pub is_request_hidden: bool,
     pub confirmed: Lsn,
     /// The end of the primary's WAL.
     pub wal_end: Lsn,
@@ -350,16 +352,20 @@ pub enum Resumption {
     Complete,
     /// It has this LSN from the old primary, and skips the new primary's commits before it.
     Ahead(Lsn),
+    /// The LSN that it asked for is hidden.
+    Unknown,
 }
 
 /// Judges a consumer's first connection to a primary that opened for writes at `opened_at`, because
 /// the [`WalGap`] is only an estimate. Returns `None` while the consumer has not resumed.
 pub fn judge_resumption(opened_at: Lsn, consumer: ConsumerLsns) -> Option<Resumption> {
-    let ConsumerLsns { requested, confirmed, wal_end } = consumer;
+    let ConsumerLsns { requested, is_request_hidden, confirmed, wal_end } = consumer;
     match requested {
         Some(lsn) if lsn > opened_at => Some(Resumption::Ahead(lsn)),
         _ if confirmed > wal_end => Some(Resumption::Ahead(confirmed)),
         Some(_) => Some(Resumption::Complete),
+        // Its first confirmation may still show that it is ahead.
+        None if is_request_hidden => (confirmed > opened_at).then_some(Resumption::Unknown),
         // It reads with SQL functions, or has come and gone. Its next request proves nothing.
         None => (confirmed > opened_at).then_some(Resumption::Complete),
     }

@@ -67,6 +67,8 @@ pub(crate) struct LogicalSlotState {
     lost: BTreeMap<String, (Instant, SlotLoss)>,
     /// Where the consumers have resumed since this member's promotion.
     resumed: BTreeMap<String, Resumption>,
+    /// When each consumer with [`Resumption::Unknown`] was found.
+    unverified: BTreeMap<String, Instant>,
 }
 
 /// Why a new primary lacks a slot.
@@ -135,6 +137,7 @@ impl PgDatabase {
             at.elapsed() < LOST_ALARM_DURATION && !status.slots.contains_key(name)
         });
         self.stop_consumers_ahead(session).await?;
+        result.alarms.extend(self.unverified_consumers(status));
         let any = status.slots.values().any(|slot| !slot.physical);
         let own = match duty.spec.failover_slots && any {
             true => session.slot_listing().await.map_err(error::sql)?.logical,
@@ -205,6 +208,7 @@ impl PgDatabase {
                 state.receiver = receiver;
                 state.lost.clear();
                 state.resumed.clear();
+                state.unverified.clear();
             }
             let mut round =
                 Round { source, duty, primary: &primary, wal, records, jobs: Vec::new() };

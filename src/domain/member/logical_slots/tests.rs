@@ -272,7 +272,10 @@ fn the_option_needs_feedback_and_upgraded_nodes() {
 fn consumer_that_resumes_past_the_skipped_wal_is_ahead() {
     let judge = |requested: Option<u64>, confirmed| {
         let (requested, confirmed) = (requested.map(Lsn), Lsn(confirmed));
-        judge_resumption(Lsn(500), ConsumerLsns { requested, confirmed, wal_end: Lsn(900) })
+        judge_resumption(
+            Lsn(500),
+            ConsumerLsns { requested, is_request_hidden: false, confirmed, wal_end: Lsn(900) },
+        )
     };
     assert_eq!(judge(None, 500), None);
     for (requested, confirmed) in [(Some(0), 100), (Some(500), 900), (None, 900)] {

@@ -7,16 +7,32 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use quorate_domain::member::logical_slots::{CopyRecord, Resumption, judge_resumption};
-use quorate_domain::state::alarm::NoticeCode;
+use quorate_domain::state::alarm::{Alarm, NoticeCode};
 use quorate_postgres::sql::logical_slots::SlotListing;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::sql::status::PrimaryStatus;
 use quorate_types::lock::MutexExt;
 use quorate_types::{Epoch, Lsn};
 
-use super::{SlotLoss, force_drop};
+use super::{ALARMS_MAX, LOST_ALARM_DURATION, LogicalSlotState, SlotLoss, force_drop, slot_alarm};
 use crate::PgDatabase;
 use crate::error::{self, Result};
+
+impl LogicalSlotState {
+    fn open_at(&mut self, own: &SlotListing, epoch: Epoch, wal_end: Lsn, is_open: bool) {
+        let Some(file) = &mut self.file else { return };
+        for name in own.logical.values().filter(|slot| slot.is_kept()).map(|slot| &slot.name) {
+            // Clients may have committed since an earlier attempt to enable writes.
+            let earlier = file.slots.get(name).and_then(|record| record.opened_at);
+            let earlier = earlier
+                .filter(|(of, _)| is_open && *of == epoch && !self.resumed.contains_key(name));
+            let opened_at = earlier.or(Some((epoch, wal_end)));
+            file.slots.insert(name.clone(), CopyRecord { opened_at, ..CopyRecord::original() });
+        }
+        self.resumed.retain(|_, resumption| *resumption != Resumption::Complete);
+        self.is_unsaved = true;
+    }
+}
 
 impl PgDatabase {
     /// Notes the end of the WAL before writes are enabled. No consumer may resume past it.
@@ -26,20 +42,16 @@ impl PgDatabase {
         own: &SlotListing,
     ) -> Result<()> {
         let wal_end = session.next_record_lsn().await.map_err(error::sql)?;
-        let opened_at = own.primary_epoch.map(|epoch| (Epoch(epoch), wal_end));
-        let state = &mut self.state.lock_unpoisoned().logical_slots;
-        let Some(file) = &mut state.file else { return Ok(()) };
-        for slot in own.logical.values().filter(|slot| slot.is_kept()) {
-            file.slots
-                .insert(slot.name.clone(), CopyRecord { opened_at, ..CopyRecord::original() });
+        let is_open = !session.primary_status().await.map_err(error::sql)?.read_only;
+        if let Some(epoch) = own.primary_epoch {
+            self.state.lock_unpoisoned().logical_slots.open_at(own, Epoch(epoch), wal_end, is_open);
+            self.record_promoted_copies().await;
         }
-        state.resumed.retain(|_, resumption| *resumption != Resumption::Complete);
-        // The next maintenance round writes this, because clients are waiting.
-        state.is_unsaved = true;
         Ok(())
     }
 
-    /// Returns the slots whose consumers have not resumed yet, with [`CopyRecord::opened_at`].
+    /// Returns the slots whose consumers have not resumed yet, with [`CopyRecord::opened_at`]. That
+    /// includes a verdict that has not been acted on, because a crash of the daemon would lose it.
     pub(super) fn awaited_consumers(
         &self,
         status: &PrimaryStatus,
@@ -47,7 +59,7 @@ impl PgDatabase {
         let state = &self.state.lock_unpoisoned().logical_slots;
         let records = state.file.iter().flat_map(|file| &file.slots);
         records
-            .filter(|(name, _)| !state.resumed.contains_key(*name))
+            .filter(|(name, _)| state.resumed.get(*name) != Some(&Resumption::Complete))
             .filter_map(|(name, record)| Some((record.opened_at?, name)))
             .filter(|((epoch, _), _)| status.epoch == Some(epoch.0))
             .map(|(opened_at, name)| (name.clone(), opened_at))
@@ -72,8 +84,28 @@ impl PgDatabase {
                 // A new slot of this name has nothing to do with the old primary.
                 None => Some(Resumption::Complete),
             };
-            resumed.extend(resumption.map(|resumption| (name, resumption)));
+            if let Some(resumption) = resumption {
+                resumed.entry(name).or_insert(resumption);
+            }
         }
+    }
+
+    /// Returns alarms for the consumers that could not be judged. They keep their slots, because
+    /// every failover would otherwise drop them.
+    pub(super) fn unverified_consumers(&self, status: &PrimaryStatus) -> Vec<Alarm> {
+        const TEXT: &str = "has a consumer that may have missed rows in the failover, which cannot \
+                            be checked with track_activities = off; compare its data with the primary";
+        let state = &mut self.state.lock_unpoisoned().logical_slots;
+        for (name, resumption) in &mut state.resumed {
+            if *resumption == Resumption::Unknown {
+                *resumption = Resumption::Complete;
+                state.unverified.insert(name.clone(), Instant::now());
+            }
+        }
+        state.unverified.retain(|name, at| {
+            at.elapsed() < LOST_ALARM_DURATION && status.slots.contains_key(name)
+        });
+        state.unverified.keys().take(ALARMS_MAX).map(|name| slot_alarm(name, TEXT)).collect()
     }
 
     /// Drops the slots of the consumers that are ahead. A consumer that is only disconnected would

@@ -1,0 +1,92 @@
+//! Tests the check of where a logical consumer resumes after a failover.
+
+use quorate_agent::driver::{Maintenance, MaintenanceInput, Monitoring, ProcessControl, StartMode};
+use quorate_domain::member::logical_slots::WalGap;
+use quorate_domain::state::ClusterSpec;
+use quorate_harness::postgres_program;
+use quorate_types::{Epoch, Lsn};
+use tokio::process::{Child, Command};
+
+use super::harness::*;
+
+const NO_GAP: WalGap = WalGap { until: Lsn(1), is_truncated: false };
+const INSERT: &str = "INSERT INTO public.t VALUES (2)";
+
+fn logical_spec() -> ClusterSpec {
+    let mut spec = ClusterSpec { failover_slots: true, ..spec() };
+    spec.parameters.insert("wal_level".into(), "logical".into());
+    spec
+}
+
+/// Returns a new primary with the slot `feed`, and one commit that its consumer needs.
+async fn promoted(env: &DriverEnv) -> DriverMember {
+    let (a, ..) = first_primary(env).await;
+    a.db.stop().await.unwrap();
+    a.prove_stopped().await;
+    let sealed = StartMode::Sealed { promise: Epoch(3) };
+    let guard = a.db.start(&sealed, &logical_spec()).await.unwrap().guard;
+    a.seal(3).await;
+    a.promote_and_open(&guard, 3, &sync_config(3, &[])).await;
+    a.value("pg_create_logical_replication_slot('feed', 'test_decoding')").await;
+    a.db.skip_wal(NO_GAP).await.unwrap();
+    a.session().query(INSERT).await.unwrap();
+    a
+}
+
+/// Starts a consumer, and gives it a commit to confirm.
+async fn resume_at(a: &DriverMember, lsn: &str, options: &str) -> Child {
+    let login = a.settings.keyring.logins.active().superuser.clone();
+    let consumer = Command::new(postgres_program("pg_recvlogical"))
+        .args(["--start", "--no-loop", "--slot=feed", "--dbname=postgres", "--file=/dev/null"])
+        .args(["--status-interval=1", "--fsync-interval=1", "--host=127.0.0.1", "--startpos", lsn])
+        .args([format!("--port={}", a.settings.port), format!("--username={}", login.user())])
+        .env("PGPASSWORD", login.password().reveal())
+        .env("PGOPTIONS", options)
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    a.wait_until("(SELECT active FROM pg_replication_slots WHERE slot_name = 'feed')").await;
+    a.session().query(INSERT).await.unwrap();
+    consumer
+}
+
+async fn await_alarm(a: &DriverMember, text: &str) {
+    let sync = Some(sync_config(3, &[]));
+    let duty =
+        MaintenanceInput { sync, spec: logical_spec(), active: true, ..maintenance_duty(&[]) };
+    eventually(text, || async {
+        a.db.observe().await.unwrap();
+        let alarms = retry_until_ready("maintain", || a.db.maintain(&duty)).await.alarms;
+        alarms.iter().any(|alarm| alarm.text.contains(text)).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumer_that_is_ahead_is_stopped_after_a_daemon_crash() {
+    let env = DriverEnv::new();
+    let a = promoted(&env).await;
+    let (settings, ahead) = (a.settings.clone(), a.value("pg_current_wal_flush_lsn()").await);
+    eventually("the check is on disk", || async {
+        let file = std::fs::read_to_string(settings.state_dir.join("logical-slots.json")).ok()?;
+        file.contains("opened_at").then_some(())
+    })
+    .await;
+    drop(a);
+    let a = DriverMember::new(settings).await;
+    a.db.reattach().await.unwrap().expect("the server is running");
+    // The new daemon does not know that writes are enabled already.
+    a.db.skip_wal(NO_GAP).await.unwrap();
+    let _consumer = resume_at(&a, &ahead, "").await;
+    await_alarm(&a, "feed was dropped").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumer_that_cannot_be_checked_raises_an_alarm() {
+    let env = DriverEnv::new();
+    let a = promoted(&env).await;
+    let ahead = a.value("pg_current_wal_flush_lsn()").await;
+    let _consumer = resume_at(&a, &ahead, "-c track_activities=off").await;
+    await_alarm(&a, "track_activities = off").await;
+    assert_eq!(a.value("(SELECT count(*) FROM pg_replication_slots WHERE active)").await, "1");
+}
