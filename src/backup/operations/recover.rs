@@ -789,6 +789,8 @@ fn server_options(
         // The server log is parsed.
         ("lc_messages", "C"),
         ("log_min_messages", "warning"),
+        // PostgreSQL 13 would hide that replay waits for WAL.
+        ("track_activities", "on"),
         ("synchronous_standby_names", ""),
         ("hot_standby_feedback", "off"),
         ("primary_slot_name", ""),

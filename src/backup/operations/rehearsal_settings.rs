@@ -28,7 +28,7 @@ const REPLICATION_SLOTS_MIN: u32 = 32;
 
 /// The PostgreSQL options of a replay-only recovery that also apply to a standby that serves
 /// clients.
-const RECOVERY_OPTIONS: [&str; 17] = [
+const RECOVERY_OPTIONS: [&str; 18] = [
     "archive_cleanup_command",
     "archive_mode",
     "data_directory",
@@ -44,6 +44,7 @@ const RECOVERY_OPTIONS: [&str; 17] = [
     "recovery_end_command",
     "recovery_min_apply_delay",
     "restore_command",
+    "track_activities",
     "unix_socket_directories",
     "wal_retrieve_retry_interval",
 ];

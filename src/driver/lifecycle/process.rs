@@ -34,6 +34,8 @@ use crate::parameters::spec_settings::may_be_too_low;
 use crate::parameters::validation::ServerSettings;
 use crate::{PgDatabase, awake, blocking};
 
+/// The first major version that reports wait events with `track_activities = off`.
+const UNCONDITIONAL_WAIT_EVENTS_MAJOR: u32 = 14;
 /// Timeout for starting a new guard.
 const SPAWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for connecting to a guard that may be alive. Waiting longer is pointless: the kill timer
@@ -317,7 +319,11 @@ impl PgDatabase {
     }
 
     /// Starts a guard, and PostgreSQL under it.
-    async fn start_guarded(&self, arguments: Vec<String>) -> Result<StartedTree> {
+    async fn start_guarded(&self, mut arguments: Vec<String>) -> Result<StartedTree> {
+        if self.binaries.major() < UNCONDITIONAL_WAIT_EVENTS_MAJOR {
+            // Only a wait event shows that a sealed standby has replayed all its WAL.
+            arguments.extend(["-c", "track_activities=on"].map(str::to_owned));
+        }
         let settings = &self.settings;
         let client =
             GuardClient::spawn(&settings.guard_program, &settings.guard_dir, SPAWN_TIMEOUT)

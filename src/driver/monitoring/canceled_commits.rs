@@ -17,8 +17,8 @@ use crate::{PgDatabase, blocking};
 /// interrupted: long enough for alert rules to fire.
 const ALARM_TTL: Duration = Duration::from_secs(5 * 60);
 
-/// PostgreSQL's warnings for a cancel request and for `pg_terminate_backend`. `lc_messages` is
-/// always `C`.
+/// PostgreSQL's warnings for a cancel request and for `pg_terminate_backend`. A session with its own
+/// `lc_messages` logs a translation, which is missed.
 const WARNINGS: [&str; 2] = [
     "canceling wait for synchronous replication due to user request",
     "canceling the wait for synchronous replication and terminating connection",

@@ -159,6 +159,8 @@ impl LocalTarget {
             "idle_in_transaction_session_timeout=0".to_owned(),
             "jit=off".to_owned(),
             "lc_messages=C".to_owned(),
+            // PostgreSQL 13 would hide that a commit waits for standbys.
+            "track_activities=on".to_owned(),
             // We query several times per second, which would flood the server log.
             "log_statement=none".to_owned(),
             "log_duration=off".to_owned(),

@@ -187,3 +187,18 @@ async fn primary_killed_during_exclusive_backup_restarts() {
     a.start_sealed(3).await;
     assert_eq!(a.seal(3).await.wal_epoch, Epoch(2));
 }
+
+/// PostgreSQL 13 then reports no wait events.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_is_sealed_with_track_activities_off() {
+    let env = DriverEnv::new();
+    let (a, ..) = first_primary(&env).await;
+    for scope in ["SYSTEM", "ROLE ALL"] {
+        a.session().query(&format!("ALTER {scope} SET track_activities = off")).await.unwrap();
+    }
+    a.db.stop().await.unwrap();
+    a.prove_stopped().await;
+    a.start_sealed(3).await;
+    assert_eq!(a.seal(3).await.wal_epoch, Epoch(2));
+    assert_eq!(a.value("current_setting('track_activities')").await, "on");
+}
