@@ -21,16 +21,18 @@ const SCANS_MAX: usize = 4;
 const SCAN_TIMEOUT: Duration = Duration::from_millis(500);
 const FILE_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a database is rescanned for unlogged tables even if its statistics do not
-/// change, as with `track_counts = off`.
+/// change, as when a role has `track_counts = off`.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
 /// The interval between two scans of a database for unlogged tables is at least this multiple of
 /// the last scan's duration.
 const COST_FACTOR: u32 = 100;
 
 /// A name is not converted at login, so in other encodings than UTF8 only ASCII names work.
+/// Without `track_counts`, every database may have changed.
 const DATABASES: &str = "\
 SELECT datname, pg_stat_get_db_tuples_inserted(oid) + pg_stat_get_db_tuples_updated(oid)
- + pg_stat_get_db_tuples_deleted(oid) AS changes
+ + pg_stat_get_db_tuples_deleted(oid) + CASE WHEN current_setting('track_counts')::boolean THEN 0
+  ELSE extract(epoch FROM now())::bigint END AS changes
 FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2
  AND (getdatabaseencoding() IN ('UTF8', 'SQL_ASCII') OR datname ~ '^[ -~]*$')";
 

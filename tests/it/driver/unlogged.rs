@@ -179,3 +179,18 @@ async fn unscanned_databases_are_reported() {
     assert!(found.unlogged_tables.concat().contains("unscanned"), "{:?}", found.unlogged_tables);
     assert!(found.keeps_unlogged);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_table_is_reported_with_track_counts_off() {
+    let env = DriverEnv::new();
+    let (a, ..) = first_primary(&env).await;
+    run(&a, "ALTER SYSTEM SET track_counts = off").await;
+    stop(&a).await;
+    start_as_primary(&a, 3).await;
+    let duty = MaintenanceInput { active: true, ..maintenance_duty(&[]) };
+    let tables =
+        async || retry_until_ready("maintain", || a.db.maintain(&duty)).await.unlogged_tables;
+    assert!(tables().await.is_empty());
+    run(&a, CREATE).await;
+    eventually("the table is reported", || async { tables().await.pop() }).await;
+}
