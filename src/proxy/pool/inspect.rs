@@ -80,11 +80,13 @@ const CHANNELS_QUERY: &str = "SELECT pg_catalog.pg_listening_channels()";
 const STATEMENTS: &str = "SELECT name, CASE WHEN from_sql THEN statement END, \
     pg_catalog.date_part('epoch', prepare_time) FROM pg_catalog.pg_prepared_statement() \
     WHERE from_sql OR NOT pg_catalog.starts_with(name, 'quorate_proxy_')";
-/// Sets a safe `search_path` and timeouts for catalog queries that are too long to schema-qualify
+/// Sets a safe `search_path`, quoting and timeouts for catalog queries that are too long to schema-qualify
 /// every name. The settings end with the transaction.
 const CATALOG_SETTINGS: &str = "SELECT pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true), \
     pg_catalog.set_config('jit', 'off', true), pg_catalog.set_config('statement_timeout', '0', true), \
-    pg_catalog.set_config('lock_timeout', '1s', true)";
+    pg_catalog.set_config('lock_timeout', '1s', true), \
+    pg_catalog.set_config('standard_conforming_strings', 'on', true), \
+    pg_catalog.set_config('quote_all_identifiers', 'off', true)";
 
 /// Starts a transaction for catalog queries without qualified names.
 pub(super) fn begin_catalog_query(prepared: &mut PreparedSet) -> InternalBatch {

@@ -44,7 +44,7 @@ used(name, kind, id) AS (
         SELECT ev_action::text FROM pg_rewrite JOIN pg_class c ON c.oid = ev_class
           WHERE ev_class = used.id AND ev_type = '1' AND relkind = 'v'
         UNION ALL SELECT polqual::text FROM pg_policy WHERE polrelid = used.id
-      ) tree(nodes), regexp_matches(nodes, ':(relid|funcid|opfuncid|aggfnoid) (\d+)', 'g') m
+      ) tree(nodes), regexp_matches(nodes, ':(relid|funcid|opfuncid|aggfnoid) ([0-9]+)', 'g') m
   ) part(kind, id) WHERE used.kind = 'relid'
 )
 SELECT name FROM used JOIN pg_class c ON kind = 'relid' AND c.oid = id

@@ -114,7 +114,20 @@ async fn the_background_scan_remembers_dropped_code() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_that_calls_unknown_compiled_code_is_pinned() {
+    call_compiled_code("").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn compiled_code_is_found_with_quoted_identifiers_and_without_pg_proc() {
+    call_compiled_code(
+        "REVOKE SELECT ON pg_proc FROM PUBLIC; ALTER ROLE app SET quote_all_identifiers = on",
+    )
+    .await;
+}
+
+async fn call_compiled_code(setup: &str) {
     let pooled = PoolFixture::start("", |_| {}).await;
+    pooled.administer(setup).await;
     let function =
         "CREATE FUNCTION tune(real) RETURNS real LANGUAGE c AS '$libdir/pg_trgm', 'set_limit'";
     pooled.administer(function).await;

@@ -32,7 +32,7 @@ const INSPECTING_MAX: usize = 2;
 
 /// Settings of the commit guard's own connections to the primary. They override `ALTER ROLE ...
 /// SET` and `ALTER DATABASE ... SET`.
-const SETTINGS: [(&str, &str); 6] = [
+const SETTINGS: [(&str, &str); 8] = [
     ("application_name", "hanode proxy"),
     ("search_path", "pg_catalog, pg_temp"),
     // Only the login role sees the wait events of its other sessions.
@@ -40,6 +40,8 @@ const SETTINGS: [(&str, &str); 6] = [
     ("statement_timeout", "0"),
     ("default_transaction_read_only", "off"),
     ("default_transaction_isolation", "read committed"),
+    ("standard_conforming_strings", "on"),
+    ("quote_all_identifiers", "off"),
 ];
 
 #[derive(Debug)]

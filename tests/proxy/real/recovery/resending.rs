@@ -213,9 +213,9 @@ async fn without_the_library_only_a_read_that_cannot_commit_is_resent() {
     lose_host(failover, &[("Q", "Q TABLE t", "[08007]"), in_block]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_standby_read_of_a_replaced_view_is_not_resent() {
-    let failover = Failover::start(false, SCHEMA).await;
+/// Loses a standby while it reads the view `claims`, runs `ddl`, and returns the replies.
+async fn lose_standby(schema: &str, ddl: &str) -> String {
+    let failover = Failover::start(false, schema).await;
     let (proxy, link) = (&failover.proxy, Link::to(&failover.new).await);
     let routes = |standby| ClusterRoutes {
         standbys: vec![standby_route(standby)],
@@ -226,11 +226,22 @@ async fn a_standby_read_of_a_replaced_view_is_not_resent() {
     link.cut();
     reader.start("Q TABLE claims").await;
     link.until_swallowed(1).await;
+    failover.admin.batch_execute(ddl).await.expect(ddl);
+    proxy.set_routes(routes(failover.new.endpoint()));
+    reader.replies().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_read_of_a_replaced_view_is_not_resent() {
     let replace =
         "ALTER VIEW claims RENAME TO old; CREATE TABLE claims (); GRANT ALL ON claims TO app";
-    failover.admin.batch_execute(replace).await.expect(replace);
-    proxy.set_routes(routes(failover.new.endpoint()));
-    assert_eq!(reader.replies().await, "[40001]<I>");
+    assert_eq!(lose_standby(SCHEMA, replace).await, "[40001]<I>");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn views_are_examined_with_nonstandard_strings() {
+    let schema = format!("{SCHEMA}; ALTER ROLE app SET standard_conforming_strings = off");
+    assert_eq!(lose_standby(&schema, "").await, "[40001]<I>");
 }
 
 #[tokio::test(flavor = "multi_thread")]
