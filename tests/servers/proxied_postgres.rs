@@ -103,7 +103,7 @@ impl Postgres {
             run(
                 &bin,
                 "initdb",
-                &["-D", path_str(&dir), "-U", "postgres", "-A", "trust", "--no-sync"],
+                &["-D", path_str(&dir), "-U", "postgres", "-A", "trust", "-E", "UTF8", "--no-sync"],
             );
         });
         let hba = "local all all trust\nhost all app all scram-sha-256\nhost all postgres all trust\n\

@@ -35,18 +35,16 @@ impl Key {
     /// Code that a statement can use without a name: operators, casts and domains.
     pub(crate) const IMPLICIT: Self = Self::new(b'*', b"");
 
-    /// The kind is `r` for any use, `w` for a write and `f` for a call. The hash is FNV-1a. It skips
-    /// non-ASCII bytes, which depend on the client's encoding.
+    /// The kind is `r` for any use, `w` for a write and `f` for a call. The hash is FNV-1a. It ends
+    /// at the first non-ASCII byte, because the rest depends on the client's encoding.
     pub(crate) const fn new(kind: u8, name: &[u8]) -> Self {
         const PRIME: u32 = 0x0100_0193;
         let (mut hash, mut at) = ((0x811c_9dc5 ^ kind as u32).wrapping_mul(PRIME), 0);
-        while at < name.len() {
-            if name[at].is_ascii() {
-                hash = (hash ^ name[at].to_ascii_lowercase() as u32).wrapping_mul(PRIME);
-            }
+        while at < name.len() && name[at].is_ascii() {
+            hash = (hash ^ name[at].to_ascii_lowercase() as u32).wrapping_mul(PRIME);
             at += 1;
         }
-        Self(hash)
+        Self(if at < name.len() { !hash } else { hash })
     }
 }
 
@@ -77,6 +75,13 @@ impl<'a> KeyReader<'a> {
         };
         let is_name =
             |token: &Token<'_>| matches!(token.kind, TokenKind::Word | TokenKind::QuotedName);
+        // In encodings such as SJIS, this symbol may be part of the name's last character.
+        if let Some(name) = previous.filter(|name| name.text.last() >= Some(&0x80))
+            && token.kind == TokenKind::Symbol
+            && token.text[0] >= b'@'
+        {
+            found(key(b'f', &name));
+        }
         if is_name(&token) {
             found(key(b'r', &token));
             if self.writes {

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::pool_fixture::{PoolFixture, primary_with_library, value_or_sqlstate};
+use crate::sessions::RawClient;
 use crate::settings::{connect_with, run, share_a_backend, switch_over};
 
 const READ: &str = "SELECT coalesce(current_setting('app.' || 'k', true), 'unset')";
@@ -242,4 +243,25 @@ async fn the_connection_that_polls_lsns_counts_against_the_limits() {
             && pooled.backends("true").await == 2
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stored_code_is_found_by_a_name_in_shift_jis() {
+    let pooled = PoolFixture::start("", |_| {}).await;
+    let schema = format!("{}; CREATE VIEW 顧客 AS SELECT 表示()", ENTER.replace("enter", "表示"));
+    run(&direct(&pooled).await, &schema).await;
+    // The second bytes of these characters include `q` and a backslash.
+    let statements: [&[u8]; 2] = [b"TABLE \x8c\xda\x8b\x71\0", b"SELECT \x95\x5c\x8e\xa6()\0"];
+    for (epoch, sql) in (1..).zip(statements) {
+        let mut client = RawClient::connect(pooled.proxy.rw).await;
+        let mut query = async |sql: &[u8]| {
+            client.send(&[(b'Q', sql)]).await;
+            client.replies_until(b'Z').await
+        };
+        query(b"SET client_encoding = SJIS\0").await;
+        let row = query(b"SELECT 1\0").await;
+        assert_eq!(query(sql).await, row);
+        switch_over(&pooled, epoch).await;
+        assert_eq!(query(b"SELECT current_setting('app.k')::int\0").await, row, "epoch {epoch}");
+    }
 }

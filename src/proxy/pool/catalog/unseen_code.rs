@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::query;
 use super::reach::number;
+use crate::auth::local_catalog::unhex;
 use crate::message_stream::MessageStream;
 use crate::pool::internal::{Error, column};
 use crate::pool::session_state::BackendState;
@@ -58,7 +59,8 @@ fn census_query() -> String {
         "SELECT 'code', 0::oid, '', {} \
          UNION ALL SELECT 'schema', 0, '', {} \
          UNION ALL SELECT 'schema', oid, '', {} FROM {SCHEMAS} \
-         UNION ALL SELECT 'users', id, regexp_replace(id::regproc::text, '^.*[.]|[^ !#-~]', '', 'g'), {} \
+         UNION ALL SELECT 'users', id, \
+           encode(convert_to(regexp_replace(id::regproc::text, '^.*[.]|\"', '', 'g'), 'SQL_ASCII'), 'hex'), {} \
            FROM (SELECT DISTINCT objid FROM pg_depend WHERE classid = 1255 AND objid >= 16384) function(id) \
          UNION ALL SELECT 'database', oid, left(current_setting('server_version_num'), 2), 0, '', 0 \
            FROM pg_database WHERE datname = current_database()",
@@ -114,7 +116,10 @@ impl Census {
             match column(&row, 0) {
                 b"code" => census.code = group,
                 b"schema" => _ = census.schemas.insert(id, group),
-                b"users" => _ = census.users.insert(id, (Key::new(b'f', column(&row, 2)), group)),
+                b"users" => {
+                    let name = unhex(column(&row, 2)).unwrap_or_default();
+                    census.users.insert(id, (Key::new(b'f', &name), group));
+                }
                 _ => census.database = row,
             }
         }
