@@ -225,7 +225,7 @@ impl Footprint {
 
 /// Whether the two tokens before an `INTO` start an `INSERT` or a `MERGE`. In `SELECT (1) insert
 /// INTO t` they do not, but the new table is then noticed like any other DDL.
-fn starts_insert([before, command]: [Option<Token<'_>>; 2]) -> bool {
+pub(super) fn starts_insert([before, command]: [Option<Token<'_>>; 2]) -> bool {
     command.is_some_and(|word| word.is_any(&["insert", "merge"]))
         && before.is_none_or(|token| token.is_any(&["(", ")"]))
 }

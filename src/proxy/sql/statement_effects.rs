@@ -6,7 +6,9 @@
 
 use std::ops::BitOrAssign;
 
-use quorate_pgwire::sql::whitespace_len;
+use quorate_pgwire::sql::{lexers, whitespace_len};
+
+use super::footprint::starts_insert;
 
 /// First keywords of statements that change at most data, never session state. Sorted.
 const STATELESS_COMMANDS: &[&str] = &[
@@ -272,6 +274,7 @@ impl StatementEffect {
         let (mut expects_name, mut is_name) = (false, false);
         let (mut updates, mut inserts) = (false, false);
         let (mut names_setting, mut may_execute, mut has_code) = (false, false, false);
+        let mut may_select_into = false;
         for word in words(text) {
             // Between the quoted parts of one name.
             if word.text == b"." {
@@ -315,10 +318,11 @@ impl StatementEffect {
                 || word.is("temporary")
                 || word.has_prefix("pg_temp")
                 || (updates && word.without_schema().is("pg_settings"));
+            may_select_into |= word.is("into") && !inserts;
             expects_name = ["into", "as", "update", "table"].iter().any(|before| word.is(before));
         }
         effect.advances_sequence |= inserts;
-        effect.changes_session |= effect.executes;
+        effect.changes_session |= effect.executes || may_select_into && selects_into(text);
         effect.outlasts_rollback |= effect.binds_backend || effect.loads_library;
         effect
     }
@@ -342,6 +346,18 @@ impl StatementEffect {
             },
         }
     }
+}
+
+/// Checks for `SELECT INTO`, whose table is temporary if `search_path` begins with `pg_temp`.
+fn selects_into(text: &[u8]) -> bool {
+    lexers(text).any(|mut lexer| {
+        let mut recent = [None; 2];
+        lexer.any(|token| {
+            let is_found = token.is("into") && !starts_insert(recent);
+            recent = [recent[1], Some(token).filter(|token| !token.is(";"))];
+            is_found
+        })
+    })
 }
 
 /// A word of a query string. Unlike the tokens of the lexer, words include the content of strings,
@@ -475,6 +491,7 @@ mod tests {
             "BEGIN; DELETE FROM t; COMMIT;",
             "WITH x AS (SELECT pg_catalog.now()) SELECT * FROM x JOIN u USING (id)",
             "COPY t FROM STDIN",
+            "WITH x AS (SELECT 'into') INSERT INTO t TABLE x",
             "SELECT * FROM t JOIN (VALUES (1)) AS v (n) ON true /* by='shop' */",
             "INSERT INTO \"public\".\"users\" (\"email\") VALUES ($1)",
         ] {
@@ -494,6 +511,7 @@ mod tests {
             "SELECT * INTO TEMP x FROM t",
             "CREATE TEMPORARY TABLE x (a int)",
             "SELECT 1 INTO pg_temp.x",
+            "SELECT 1 AS insert INTO x",
             "PREPARE x AS SELECT 1",
             "EXECUTE x",
             "DECLARE c CURSOR WITH HOLD FOR SELECT 1",

@@ -265,3 +265,12 @@ async fn stored_code_is_found_by_a_name_in_shift_jis() {
         assert_eq!(query(b"SELECT current_setting('app.k')::int\0").await, row, "epoch {epoch}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_does_not_outlive_a_table_that_search_path_made_temporary() {
+    let pooled = PoolFixture::start("", |_| {}).await;
+    let client = connect_with(pooled.proxy.rw, "-c search_path=pg_temp,public").await;
+    run(&client, "SELECT 1 AS n INTO scratch").await;
+    switch_over(&pooled, 1).await;
+    assert_ends(&client, "the session ends").await;
+}
