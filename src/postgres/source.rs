@@ -17,7 +17,7 @@ use tokio_postgres::Config;
 
 use crate::auth::credentials::Login;
 use crate::auth::login_fallback::DEFAULT_DATABASE;
-use crate::sql::connection::{APPLICATION_NAME, Connection, Error, Row};
+use crate::sql::connection::{APPLICATION_NAME, Connection, Error, Row, SQL_OPTIONS};
 use crate::sql::session::single_row;
 pub use login::LoginPolicy;
 
@@ -25,9 +25,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Overrides the settings of the role and the database that would change our statements.
-const OPTIONS: &str = "-c search_path=pg_catalog -c role=none -c standard_conforming_strings=on \
-    -c statement_timeout=0 -c lock_timeout=10000 -c default_transaction_read_only=off \
-    -c default_transaction_isolation=read\\ committed -c synchronous_commit=local";
+const OPTIONS: &str = "-c role=none -c statement_timeout=0 -c lock_timeout=10000 \
+    -c default_transaction_read_only=off -c synchronous_commit=local";
 
 /// A session waits through prompts and long checkpoints. Older servers lack these timeouts.
 const DISABLE_TIMEOUTS: &str = "SELECT set_config(name, '0', false) FROM pg_settings \
@@ -82,7 +81,7 @@ impl SourceSession {
         name: &str,
     ) -> Result<Self, Error> {
         let mut config = Config::new();
-        config.dbname(name).options(OPTIONS);
+        config.dbname(name).options(format!("{SQL_OPTIONS} {OPTIONS}"));
         config.user(login.user()).password(login.password().reveal());
         config.application_name(APPLICATION_NAME);
         let opening = Box::pin(login::connect(address, config, policy));

@@ -133,6 +133,10 @@ enum SessionPurpose {
     ClientProbe,
 }
 
+/// Options for every connection that runs our SQL. A standby refuses serializable transactions.
+pub(crate) const SQL_OPTIONS: &str = "-c search_path=pg_catalog -c standard_conforming_strings=on \
+    -c default_transaction_isolation=read\\ committed";
+
 impl LocalTarget {
     /// Returns a target for `dbname` on the same server, without fallback to other databases.
     pub fn with_database(&self, dbname: &str) -> Self {
@@ -145,14 +149,11 @@ impl LocalTarget {
 
     fn config(&self, method: &LoginMethod, purpose: SessionPurpose) -> Config {
         let mut options = vec![
-            "search_path=pg_catalog".to_owned(),
             // `ALTER ROLE ... SET role` could switch the session to another role.
             "role=none".to_owned(),
             // Our own statements must not wait for standbys.
             "synchronous_commit=local".to_owned(),
             "default_transaction_read_only=off".to_owned(),
-            "default_transaction_isolation=read\\ committed".to_owned(),
-            "standard_conforming_strings=on".to_owned(),
             "client_min_messages=notice".to_owned(),
             format!("statement_timeout={STATEMENT_TIMEOUT_MS}"),
             "lock_timeout=2000".to_owned(),
@@ -192,7 +193,7 @@ impl LocalTarget {
             .password(password)
             .dbname(&method.dbname)
             .application_name(APPLICATION_NAME)
-            .options(options.join(" "));
+            .options(format!("{SQL_OPTIONS} {}", options.join(" ")));
         config
     }
 }

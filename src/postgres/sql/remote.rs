@@ -16,7 +16,7 @@ use tokio_postgres::{Config, NoTls, Socket};
 use crate::auth::credentials::Login;
 use crate::auth::internal_roles::CONNECTION_OPTIONS;
 use crate::auth::login_fallback::DEFAULT_DATABASE;
-use crate::sql::connection::{APPLICATION_NAME, Connection, Error, LocalTarget, Row};
+use crate::sql::connection::{APPLICATION_NAME, Connection, Error, LocalTarget, Row, SQL_OPTIONS};
 pub use quorate_types::pg_status::{UpstreamInfo, WalPosition, WritePosition};
 use quorate_types::{Lsn, SystemId, Timeline};
 
@@ -241,9 +241,7 @@ fn config(login: &Login) -> Config {
         .password(login.password().reveal())
         .dbname(DEFAULT_DATABASE)
         .application_name(APPLICATION_NAME)
-        .options(format!(
-            "-c search_path=pg_catalog -c statement_timeout=10000 {CONNECTION_OPTIONS}"
-        ));
+        .options(format!("{SQL_OPTIONS} -c statement_timeout=10000 {CONNECTION_OPTIONS}"));
     config
 }
 

@@ -36,6 +36,12 @@ fn inherited_settings_are_imported_or_refused() {
 }
 
 #[test]
+#[ignore = "slow: make test-slow"]
+fn a_serializable_source_is_replaced_and_restored() {
+    run("serializable_source");
+}
+
+#[test]
 fn members_follow_a_failover_of_the_source() {
     run("source_failover");
 }

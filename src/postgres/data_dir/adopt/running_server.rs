@@ -65,9 +65,10 @@ impl LoadedConfig {
         for host in socket.into_iter().chain(address.map(PathBuf::from)) {
             let psql = Command::new(&binaries.program("psql"), user, PROGRAM_TIMEOUT)
                 .args(["-XAtqw", "-d", "postgres", "-U", superuser.user(), "-p", line(3)])
-                .args(["-c", "SET search_path = pg_catalog", "-c", QUERY, "-h"])
+                .args(["-c", QUERY, "-h"])
                 .arg(host)
                 .env("PGPASSWORD", superuser.password().reveal())
+                .env("PGOPTIONS", crate::sql::connection::SQL_OPTIONS)
                 .env("PGCLIENTENCODING", "UTF8");
             error = match psql.run().await {
                 Ok(output) if output.success => {

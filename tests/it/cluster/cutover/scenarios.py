@@ -396,6 +396,17 @@ def single_server():
     load.await_writes()
 
 
+def serializable_source():
+    start_single_server(["n1"])
+    alter_system("SET default_transaction_isolation = serializable")
+    sql("pg1", "ALTER ROLE postgres SET default_transaction_isolation = 'read committed'")
+    run("n1", "hactl cluster follow --from 10.0.0.1")
+    run("n1", promote_with(STOP))
+    assert primaries(["pg1", "n1"]) == ["n1"]
+    run("n1", demote_with(PROMOTE))
+    assert primaries(["pg1", "n1"]) == ["pg1"]
+
+
 def inherited_settings():
     start_single_server(["n1"])
     certify = "openssl req -x509 -nodes -subj /CN=shop -keyout server.key -out server.crt"
