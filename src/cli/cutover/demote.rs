@@ -87,6 +87,13 @@ async fn return_to_foreign(
     DemoteArgs { common, options, .. }: &DemoteArgs,
 ) -> Result<(), Failure> {
     check_primary(side, local, options).await?;
+    // Patroni chooses its own candidates and synchronous standbys.
+    if side.stage() == SourceStage::Promoted && manager.patroni().is_none() {
+        let addresses = side.config().addresses;
+        for server in Servers::connect(local, side, &addresses).await?.reached {
+            checks::refuse_any(&server.session.promotion_problems().await?)?;
+        }
+    }
     let (spec, _) = side.spec().await?;
     let rules = import::rules_checksum(&spec.hba, &spec.ident);
     if side.config().manager.get(import::RULES_KEY).is_some_and(|imported| *imported != rules) {

@@ -286,8 +286,8 @@ async fn missing_limits(
     };
     let member = local.connect(&member.address).await?.session;
     for name in STANDBY_LIMITS {
-        let values = [member.setting(name).await?, primary.setting(name).await?];
-        let [needed, found] = values.map(|value| value.parse::<u64>().unwrap_or(0));
+        let needed = member.setting(name).await?.parse().unwrap_or(0);
+        let found = primary.lowest_limit(name).await?;
         missing.extend((found < needed).then_some((name, needed)));
     }
     Ok(missing)

@@ -1,19 +1,72 @@
-//! Finds the parameters with which a server would not be a fenced standby of the cluster.
+//! Finds the parameters with which a server would not be a fenced standby of the cluster, or could
+//! not be promoted again.
 
 use quorate_domain::spec::redacted_value;
 use quorate_domain::spec::settings_catalog::parse_bool;
+use quorate_domain::state::source::source_name;
 
 use super::SourceSession;
 use crate::data_dir::adopt::remote::StartSettings;
+use crate::data_dir::adopt::standby_count;
 use crate::sql::connection::Error;
 
 /// A cutover restarts only the primary, so a standby keeps the targets that it was started with.
 const RUNNING_TARGETS: &str = "SELECT name, setting FROM pg_settings \
     WHERE name ~ '^recovery_target' AND setting <> boot_val AND pg_is_in_recovery()";
 
+/// `pending_restart` alone is also set after a change was undone, or if the command line overrides it.
+const PENDING_PORT: &str = "SELECT FROM pg_settings s WHERE name = 'port' AND pending_restart \
+    AND source <> 'command line' AND setting <> coalesce((SELECT setting FROM pg_file_settings \
+      WHERE lower(name) = 'port' ORDER BY seqno DESC LIMIT 1), \
+      CASE source WHEN 'configuration file' THEN boot_val END)";
+
+/// The value that applies once the write fence is removed.
+const UNFENCED_STANDBY_NAMES: &str = "SELECT setting AS value FROM pg_file_settings \
+    WHERE lower(name) = 'synchronous_standby_names' AND setting <> 'quorate_fence' ORDER BY seqno";
+const STANDBYS: &str = "SELECT application_name AS value FROM pg_stat_replication";
+
 impl SourceSession {
-    /// Lists them for a server whose manager, if any, does not write its recovery parameters. The
-    /// cutover will raise `limits`.
+    /// Returns the lower of a limit's running value and its value after a restart.
+    pub async fn lowest_limit(&self, name: &'static str) -> Result<u64, Error> {
+        let next = match StartSettings::read(self).await?.values.remove(name) {
+            Some(value) => value,
+            None => {
+                let sql =
+                    format!("SELECT boot_val AS value FROM pg_settings WHERE name = '{name}'");
+                self.values(&sql).await?.concat()
+            }
+        };
+        let [running, next] = [self.setting(name).await?, next].map(|v| v.parse().unwrap_or(0));
+        Ok(running.min(next))
+    }
+
+    /// Lists what would pause writes if the cluster were demoted for this server's source.
+    pub async fn promotion_problems(&self) -> Result<Vec<String>, Error> {
+        let (mut problems, address) = (Vec::new(), &self.address);
+        let delay = self.setting("recovery_min_apply_delay").await?;
+        if delay != "0" {
+            problems.push(format!(
+                "{address} has recovery_min_apply_delay = '{delay}': writes would pause for as long; \
+                 remove it until the demotion has finished"
+            ));
+        }
+        // Only the former primary is promoted.
+        let is_leader = self.setting("primary_slot_name").await? == source_name().slot_name();
+        let names = self.values(UNFENCED_STANDBY_NAMES).await?.pop().unwrap_or_default();
+        let mut connected = self.values(STANDBYS).await?;
+        let listed = || names.split([',', '(', ')']).map(|name| name.trim().trim_matches('"'));
+        connected.retain(|name| listed().any(|it| it == "*" || it.eq_ignore_ascii_case(name)));
+        if is_leader && standby_count(&names) as usize > connected.len() {
+            problems.push(format!(
+                "{address} has synchronous_standby_names = '{names}' and too few standbys, so its \
+                 commits would hang; start them, or remove that line from its file (not with ALTER SYSTEM)"
+            ));
+        }
+        Ok(problems)
+    }
+
+    /// Lists what prevents the demotion of a server whose manager, if any, does not write its
+    /// recovery parameters. The cutover will raise `limits`.
     pub async fn demotion_problems(&self, limits: &[(&str, u64)]) -> Result<Vec<String>, Error> {
         let (mut settings, address) = (StartSettings::read(self).await?, &self.address);
         for row in self.query(RUNNING_TARGETS).await? {
@@ -22,6 +75,10 @@ impl SourceSession {
         let is_primary = self.state().await?.is_primary;
         let remove = if is_primary { "remove it" } else { "remove it, and restart the server" };
         let mut problems = Vec::from_iter(settings.problem.map(|why| format!("{address}: {why}")));
+        if is_primary && !self.query(PENDING_PORT).await?.is_empty() {
+            problems
+                .push(format!("{address} would restart on another port; undo the change of port"));
+        }
         for (name, value) in &settings.values {
             let is_off = parse_bool(value) == Some(false);
             let is_changed = match name.as_str() {

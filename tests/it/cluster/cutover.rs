@@ -42,6 +42,18 @@ fn a_serializable_source_is_replaced_and_restored() {
 }
 
 #[test]
+#[ignore = "slow: make test-slow"]
+fn a_source_with_pending_settings_restarts_or_is_refused() {
+    run("pending_settings");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn no_demotion_for_a_source_that_could_not_commit() {
+    run("unready_source");
+}
+
+#[test]
 fn members_follow_a_failover_of_the_source() {
     run("source_failover");
 }

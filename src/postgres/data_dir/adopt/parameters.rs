@@ -142,7 +142,7 @@ fn omission_reason(name: &str, value: &str) -> Option<&'static str> {
 }
 
 /// Returns the number of standbys that a value of `synchronous_standby_names` waits for.
-fn standby_count(names: &str) -> u32 {
+pub(crate) fn standby_count(names: &str) -> u32 {
     let number = names.split_once('(').and_then(|(head, _)| head.split_whitespace().next_back());
     number.and_then(|n| n.parse().ok()).unwrap_or(u32::from(!names.trim().is_empty()))
 }

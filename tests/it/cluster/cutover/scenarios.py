@@ -407,6 +407,32 @@ def serializable_source():
     assert primaries(["pg1", "n1"]) == ["pg1"]
 
 
+def pending_settings():
+    start_single_server(["n1"])
+    run("n1", "hactl cluster follow --from 10.0.0.1")
+    alter_system("SET max_locks_per_transaction = 20")
+    run("n1", "hactl cluster follow")
+    run("n1", promote_with(STOP))
+    until("the source restarts", lambda: try_sql("pg1", "SHOW max_locks_per_transaction") == ["64"])
+    run("n1", demote_with(PROMOTE))
+    alter_system("SET port = 5499")
+    refused("n1", promote_with(STOP), "another port")
+    alter_system("RESET port")
+    until("the source can be replaced again", lambda: attempt("n1", f"{promote_with(STOP)} --dry-run")[0])
+
+
+def unready_source():
+    start_single_server(["n1"])
+    run("n1", "hactl cluster follow --from 10.0.0.1")
+    run("n1", promote_with(STOP))
+    for line in ("synchronous_standby_names = 'gone'", "recovery_min_apply_delay = '2min'"):
+        run("pg1", f'echo "{line}" >>{CONFIG}/postgresql.conf; {PG_CTL} reload')
+        refused("n1", demote_with(PROMOTE), line)
+        assert primaries(["pg1", "n1"]) == ["n1"]
+        run("pg1", f"sed -i '$d' {CONFIG}/postgresql.conf; {PG_CTL} reload")
+    run("n1", demote_with(PROMOTE))
+
+
 def inherited_settings():
     start_single_server(["n1"])
     certify = "openssl req -x509 -nodes -subj /CN=shop -keyout server.key -out server.crt"
