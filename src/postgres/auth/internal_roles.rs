@@ -282,6 +282,18 @@ pub async fn find_problems(
             fix_sql: format!("GRANT SELECT ON pg_catalog.pg_tablespace TO \"{rewind}\";"),
         });
     }
+    let sql = format!(
+        "SELECT has_database_privilege('{rewind}', '{DEFAULT_DATABASE}', 'TEMP') AS granted"
+    );
+    // The `pg_rewind` of later versions creates no temporary table.
+    if major < 14 && !session.row(&sql).await?.flag("granted")? {
+        found.push(RoleProblem {
+            role: rewind.to_owned(),
+            kind: RoleProblemKind::Privilege,
+            description: format!("has no TEMPORARY privilege on database {DEFAULT_DATABASE}"),
+            fix_sql: format!("GRANT TEMPORARY ON DATABASE \"{DEFAULT_DATABASE}\" TO \"{rewind}\";"),
+        });
+    }
     Ok(found)
 }
 

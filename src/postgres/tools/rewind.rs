@@ -22,6 +22,7 @@ use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 use tokio::sync::watch;
 
 use crate::auth::credentials::Login;
+use crate::config::conf;
 use crate::config::local_files;
 use crate::data_dir::layout::{self, Layout};
 use crate::files;
@@ -263,12 +264,15 @@ async fn run_pg_rewind(
     job: &RewindJob,
     stop: &watch::Receiver<()>,
 ) -> Result<Output, Error> {
+    // Version 13 creates a temporary table, and a new primary is read-only until its barrier.
+    let options = format!("{} -c default_transaction_read_only=off", conf::member_options());
+    let options = conf::conninfo([("options", options.as_str())]);
     let command = |source: &SourceServer| {
         Command::new(&binaries.program("pg_rewind"), user, job.timeout)
             .args(["--no-ensure-shutdown", "--target-pgdata"])
             .arg(&layout.pgdata)
             .arg("--source-server")
-            .arg(source.conninfo(Some("postgres"), "quorate_rewind"))
+            .arg(format!("{} {options}", source.conninfo(Some("postgres"), "quorate_rewind")))
             .env("PGPASSFILE", &source.passfile)
     };
     let output = command(&job.source).run_until(canceled(stop)).await?;
@@ -352,6 +356,8 @@ async fn crash_recovery(
         // Log to our stderr pipe, wait for no standby, and archive nothing.
         .args(["-c", "logging_collector=off", "-c", "log_destination=stderr"])
         .args(["-c", "synchronous_standby_names=", "-c", "archive_mode=off"])
+        // The checkpoint would remove WAL that the rewind reads, and that is saved afterward.
+        .args(["-c", "wal_keep_size=2147483647"])
         .arg("template1")
         .run_until(canceled(stop))
         .await?)

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_agent::driver::{
-    DataStorage, Error, Maintenance, Monitoring, ProcessControl, RewindOutcome, ServerStatus,
-    StandbyRole, StartMode,
+    DataStorage, Error, Maintenance, MaintenanceInput, Monitoring, ProcessControl, RewindOutcome,
+    ServerStatus, StandbyRole, StartMode,
 };
 use quorate_config::Secret;
 use quorate_domain::member::desired::{StandbyDuty, Upstream};
@@ -166,6 +166,12 @@ async fn manually_promoted_standby_is_rewound() {
     b.clone_and_start(&duty).await;
     b.wait_for_streaming(2).await;
     let id = b.db.load_record().await.unwrap().unwrap().system_id.unwrap();
+    // The `pg_rewind` of PostgreSQL 13 creates a temporary table.
+    let restrict = "ALTER DATABASE postgres SET default_transaction_read_only = on; \
+        REVOKE TEMPORARY ON DATABASE postgres FROM PUBLIC";
+    a.session().query(restrict).await.unwrap();
+    let upkeep = MaintenanceInput { active: true, ..maintenance_duty(&["b"]) };
+    retry_until_ready("maintenance", || a.db.maintain(&upkeep)).await;
     for commit in ["local", "on"] {
         let clean_stop = commit == "on";
         // A rewind needs WAL back to the last common checkpoint, and this setup retains none.
@@ -195,6 +201,10 @@ async fn manually_promoted_standby_is_rewound() {
             b.db.stop().await.unwrap();
             b.prove_stopped().await;
         } else {
+            // Crash recovery must keep the segment with the last common checkpoint.
+            let switch = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots; \
+                SELECT pg_switch_wal(); INSERT INTO public.t VALUES (66)";
+            b.session().query(switch).await.unwrap();
             b.kill_and_prove().await;
         }
         assert!(!timeline_files(&b, 3).is_empty());
