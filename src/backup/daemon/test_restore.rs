@@ -455,7 +455,14 @@ impl TestRestoreEnv {
             command.arg("-h").arg(&socket).args(["-p", PORT, "-U", SUPERUSER])
         };
         let mut findings = if binaries.program("pg_amcheck").is_file() {
-            match client("pg_amcheck").args(["--all", "--install-missing"]).run().await {
+            // `verify_query` keeps the database's role, on which its `search_path` may depend.
+            let options = format!("{} -c role=none", session_options(major));
+            match client("pg_amcheck")
+                .env("PGOPTIONS", options)
+                .args(["--all", "--install-missing"])
+                .run()
+                .await
+            {
                 Ok(output) => amcheck_findings(&output),
                 Err(error) => {
                     TestRestoreFindings::skipped(format!("pg_amcheck failed: {error}"), true)

@@ -38,6 +38,7 @@ async fn repository_damage_is_repaired_or_avoided_by_restore() {
         cluster.hactl(&[arguments, &["--config", config]].concat()).await
     };
     // Production limits that would stop pg_amcheck.
+    conn.must("ALTER DATABASE template1 SET role = pg_monitor").await;
     conn.must("ALTER DATABASE template1 SET statement_timeout = 1").await;
     conn.must("ALTER DATABASE template1 SET default_transaction_read_only = on").await;
     let taken = on_node(&["backup", "now", "--fast"]).await;
