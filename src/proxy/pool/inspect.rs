@@ -420,6 +420,7 @@ impl Inspection<'_> {
             session.digests.clear();
         }
         (session.settings, session.custom_settings) = (settings, custom);
+        self.server.backend.has_mixed_plans |= session.parses_differently();
         // A SECURITY DEFINER function, or another role, can set what the user could not set again.
         let privileged =
             rows.filter(|_| !self.server.is_superuser).find(|row| column(row, 3) != b"user");

@@ -70,6 +70,7 @@ pub(super) fn handoff(
     // Cached PL/pgSQL plans contain constants that were parsed under the previous client's settings.
     let discards_plans = is_other
         && (std::mem::take(&mut backend.has_mixed_plans)
+            || session.parses_differently()
             || backend.parameters.affecting_constants(Some(&session.parameters)).next().is_some());
     // A role is set again, because its name may have passed to another role.
     let keeps_settings = backend.library.is_uneventful()

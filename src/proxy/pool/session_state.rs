@@ -16,6 +16,7 @@ use super::statements::{LoadedStatement, Statements};
 use crate::reasons::PinReason;
 use crate::recovery::{CommitProbe, DeliveryMark, LostServer};
 use crate::sql::session_tracker::SessionTracker;
+use crate::sql::setting_names::AFFECT_PARSING;
 
 /// Whether a session can leave its server connection.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -90,6 +91,13 @@ pub(super) struct SessionState {
 }
 
 impl SessionState {
+    /// Whether the cached plans of functions may mean something else for this session, for a reason
+    /// that its reported parameters do not show.
+    pub(super) fn parses_differently(&self) -> bool {
+        let affects = |name: &[u8]| AFFECT_PARSING.iter().any(|known| known.as_bytes() == name);
+        self.trace.names.changes_parsing || self.settings.iter().any(|(name, _)| affects(name))
+    }
+
     pub(super) fn new(
         parameters: Arc<ReportedParameters>,
         login_application: Option<Vec<u8>>,

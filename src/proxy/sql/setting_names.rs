@@ -26,6 +26,10 @@ const NAME_MAX: usize = 128;
 /// Number of bytes of an argument that are searched for a command.
 const COMMAND_MAX: usize = 1024;
 
+/// Settings that decide how a statement is parsed, and whose changes the server does not report.
+pub(crate) const AFFECT_PARSING: [&str; 5] =
+    ["array_nulls", "lc_monetary", "timezone_abbreviations", "transform_null_equals", "xmloption"];
+
 /// The custom settings that a session may have.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct SettingNames {
@@ -38,6 +42,8 @@ pub(crate) struct SettingNames {
     /// Whether the client has run `SET` or `RESET` on a built-in setting, as opposed to a custom
     /// one.
     pub(crate) saw_builtin: bool,
+    /// Whether the client's own text has changed one of [`AFFECT_PARSING`].
+    pub(crate) changes_parsing: bool,
     /// Whether the client's own text may have changed a setting with a computed name.
     pub(crate) computes_name: bool,
     /// The same for a change that ended with its transaction.
@@ -119,6 +125,7 @@ impl SettingNames {
     fn merge(&mut self, found: SettingUse) {
         found.custom.iter().for_each(|name| self.add(name.as_bytes(), true));
         self.saw_builtin |= found.changed.iter().any(|name| !name.contains('.'));
+        self.changes_parsing |= found.changes_parsing;
         self.computes_name |= found.computes_name || found.runs_any_sql;
         self.computes_local_name |= found.computes_local_name;
         if found.assembles_sql {

@@ -328,3 +328,17 @@ async fn a_reset_returns_to_the_application_name_of_the_login() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unreported_parser_settings_stay_out_of_cached_plans() {
+    let function = "CREATE FUNCTION is_null(x int) RETURNS bool LANGUAGE plpgsql AS 'BEGIN RETURN (x = NULL) IS TRUE; END'";
+    for scope in ["SESSION", "LOCAL"] {
+        let pooled = PoolFixture::start(function, |_| {}).await;
+        let (legacy, other) = (pooled.client("").await, pooled.client("").await);
+        let call = format!("SET {scope} transform_null_equals = on; SELECT is_null(NULL)");
+        for _ in 0..2 {
+            assert_eq!(value_or_sqlstate(&legacy, &call).await, "t", "{scope}");
+            assert_eq!(value_or_sqlstate(&other, "SELECT is_null(NULL)").await, "f", "{scope}");
+        }
+    }
+}

@@ -241,6 +241,7 @@ impl Exchange {
                     session.statements.set(b"", None);
                 }
                 let is_for_client = !matches!(request, PendingRequest::InternalSync);
+                backend.has_mixed_plans |= session.parses_differently();
                 if is_for_client && backend.parameters_changed {
                     self.report_parameters(session, backend, out);
                 }
