@@ -66,7 +66,9 @@ mod summary {
 /// This copies the server's whole lock table. PostgreSQL has no other way to list a session's locks.
 const ADVISORY_LOCK_QUERY: &str = "SELECT 1 FROM pg_catalog.pg_lock_status() \
     WHERE locktype OPERATOR(pg_catalog.=) 'advisory' AND pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid() LIMIT 1";
-const GET_SETTING_QUERY: &str = "SELECT pg_catalog.current_setting($1, true)";
+/// The second column keeps it out of a parallel worker, which lacks the settings that were reset.
+const GET_SETTING_QUERY: &str =
+    "SELECT pg_catalog.current_setting($1, true), pg_catalog.pg_backend_pid()";
 /// Query for the settings changed in the session, and for those with a dot in their name that a
 /// library defines and that are therefore not custom settings.
 const SETTINGS: &str = "SELECT name, setting, source, context FROM pg_catalog.pg_show_all_settings() \
@@ -78,7 +80,7 @@ const TEMP_OBJECT_QUERY: &str = "SELECT pg_catalog.pg_describe_object(classid, o
     AND refobjid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema() LIMIT 1";
 const CHANNELS_QUERY: &str = "SELECT pg_catalog.pg_listening_channels()";
 const STATEMENTS: &str = "SELECT name, CASE WHEN from_sql THEN statement END, \
-    pg_catalog.date_part('epoch', prepare_time) FROM pg_catalog.pg_prepared_statement() \
+    pg_catalog.encode(pg_catalog.timestamptz_send(prepare_time), 'hex') FROM pg_catalog.pg_prepared_statement() \
     WHERE from_sql OR NOT pg_catalog.starts_with(name, 'quorate_proxy_')";
 /// Sets a safe `search_path`, quoting and timeouts for catalog queries that are too long to schema-qualify
 /// every name. The settings end with the transaction.
@@ -220,8 +222,11 @@ impl Inspection<'_> {
         let (trace, stored, mut has_computed) = (&mut self.session.trace, &scan.settings, false);
         if !is_fully_listed {
             let names = &mut trace.names;
+            // The query for its value has the name in UTF-8.
+            let is_unreadable = self.server.backend.parameters.converts_text()
+                && stored.changed_by(&names.mentions).any(|name| !name.is_ascii());
             // Earlier statements must not pin a client to a standby, where it cannot write.
-            names.computes_name |= stored.computes_name(&names.mentions)
+            names.computes_name |= (is_unreadable || stored.computes_name(&names.mentions))
                 && (self.server.epoch.is_some()
                     || stored.has_changed_since_capture(&names.mentions));
             has_computed = names.computes_local_name

@@ -164,9 +164,7 @@ impl BackendState {
     fn readable_report(&self) -> Option<&SessionReport> {
         self.library.report.as_ref().filter(|report| {
             report.flags & flag::SETTINGS_INCOMPLETE == 0
-                && (report.is_ascii
-                    || self.parameters.get("client_encoding")
-                        == self.parameters.get("server_encoding"))
+                && (report.is_ascii || !self.parameters.converts_text())
         })
     }
 

@@ -57,6 +57,12 @@ impl ReportedParameters {
         self.entries().find(|(own, _)| *own == name.as_bytes()).map_or(&[], |(_, value)| value)
     }
 
+    /// Whether non-ASCII text differs between the client and the catalogs.
+    pub(super) fn converts_text(&self) -> bool {
+        let [client, server] = ["client_encoding", "server_encoding"].map(|name| self.get(name));
+        client != server && client != b"SQL_ASCII" && server != b"SQL_ASCII"
+    }
+
     /// The server's major version.
     pub(super) fn major_version(&self) -> u32 {
         let digits = self.get("server_version").iter().take_while(|b| b.is_ascii_digit()).take(4);

@@ -102,6 +102,13 @@ pub(super) fn route(
         Some(false) => return Route::Anywhere,
         Some(true) => {}
     }
+    // In encodings such as SJIS, the lexer splits or changes such a name.
+    if names.iter().any(|name| !name.is_ascii())
+        && session.parameters.converts_text()
+        && session.parameters.get("client_encoding") != b"UTF8"
+    {
+        return Route::Primary;
+    }
     let caches = group.routing_caches.lock_unpoisoned();
     let cache = standby.map_or(caches.values().next(), |address| caches.get(address));
     let cache = cache.filter(|cache| cache.is_current(group));

@@ -274,3 +274,19 @@ async fn a_session_does_not_outlive_a_table_that_search_path_made_temporary() {
     switch_over(&pooled, 1).await;
     assert_ends(&client, "the session ends").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_setting_with_a_name_in_latin1_is_not_lost() {
+    let pooled = PoolFixture::start("", |_| {}).await;
+    run(&direct(&pooled).await, &ENTER.replace("app.k", "app.größe")).await;
+    let read = r"SELECT current_setting(U&'app.gr\00f6\00dfe', true)";
+    let (client, dedicated) = (connect_app(pooled.port).await, connect_app(pooled.proxy.rw).await);
+    for sql in ["SET client_encoding = LATIN1", "SELECT enter()"] {
+        run(&client, sql).await;
+        run(&dedicated, sql).await;
+    }
+    pooled.interpose().await;
+    assert_eq!(value_or_sqlstate(&client, read).await, "1");
+    switch_over(&pooled, 1).await;
+    assert_ends(&dedicated, "the dedicated session ends").await;
+}

@@ -342,3 +342,17 @@ async fn unreported_parser_settings_stay_out_of_cached_plans() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replaced_statement_is_noticed_with_few_float_digits() {
+    let pooled = PoolFixture::start("", |_| {}).await;
+    let client = pooled.client("SET extra_float_digits = -15").await;
+    let replace = ["BEGIN", "DEALLOCATE p", "PREPARE p AS SELECT 2", "COMMIT"];
+    for statements in [&["PREPARE p AS SELECT 1"][..], &replace] {
+        for sql in statements {
+            client.batch_execute(sql).await.expect(sql);
+        }
+        pooled.interpose().await;
+    }
+    assert_eq!(value_or_sqlstate(&client, "EXECUTE p").await, "2");
+}

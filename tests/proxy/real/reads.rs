@@ -268,3 +268,17 @@ async fn primary_only_state_is_read_on_the_primary() {
         assert_eq!(value_or_sqlstate(&client, query).await, expected, "{before:?} {query}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sequence_with_a_name_in_shift_jis_is_read_on_the_primary() {
+    let (a, _b, _proxy, auto) = start_with_standby(Consistency::Session).await;
+    let owner = connect_app(SocketAddr::from(([127, 0, 0, 1], a.port))).await;
+    owner.batch_execute("CREATE SEQUENCE ア; SELECT nextval('ア')").await.expect("a sequence");
+    let mut client = crate::sessions::RawClient::connect(auto).await;
+    assert_eq!(client.exchange(&[(b'Q', b"SET client_encoding = SJIS\0")]).await, "");
+    for _ in 0..20 {
+        client.send(&[(b'Q', b"SELECT FROM \x83\x41 WHERE last_value = 1\0")]).await;
+        assert!(client.replies_until(b'Z').await.contains('D'), "a standby's value is ahead");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}

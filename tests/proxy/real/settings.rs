@@ -189,3 +189,15 @@ async fn pg_stat_activity_shows_the_clients_last_statement() {
     let shown = "state = 'idle' AND query = '-- SELECT pg_advisory_lock_shared(7) /* ?? */'";
     pooled.until_backends(2, shown).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reset_setting_is_noticed_with_forced_parallel_queries() {
+    let pooled = PoolFixture::start("", |_| {}).await;
+    let other = connect_app(pooled.port).await;
+    let name =
+        "SELECT name FROM pg_settings WHERE name ~ 'force_parallel_mode|debug_parallel_query'";
+    let name = value_or_sqlstate(&other, name).await;
+    let _client = pooled.client(&format!("SET {name} = on; SET LOCAL app.x = 1")).await;
+    let is_null = "SELECT current_setting('app.x', true) IS NULL";
+    assert_eq!(value_or_sqlstate(&other, is_null).await, "t");
+}
