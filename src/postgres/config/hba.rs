@@ -69,7 +69,11 @@ pub enum Admission {
 
 fn check_peer(peer: &str) -> Result<(), Error> {
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | ':' | '/' | '-' | '_');
-    if !peer.is_empty() && peer.chars().all(plain) {
+    let has_valid_mask = peer.split_once('/').is_none_or(|(ip, bits)| {
+        let width = ip.parse().map(|ip: std::net::IpAddr| if ip.is_ipv4() { 32 } else { 128 });
+        matches!((bits.parse::<u8>(), width), (Ok(bits), Ok(width)) if bits <= width)
+    });
+    if !peer.is_empty() && peer.chars().all(plain) && has_valid_mask {
         return Ok(());
     }
     Err(Error { what: format!("{peer:?}"), why: "is not a valid member address" })

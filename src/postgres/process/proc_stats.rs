@@ -62,7 +62,8 @@ pub fn parse(stat: &str, status: &str) -> Option<(ProcessSample, bool)> {
         let value = status.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix(':'))?;
         value.split_ascii_whitespace().last()?.parse::<u64>().ok()
     };
-    let switches = line("voluntary_ctxt_switches")? + line("nonvoluntary_ctxt_switches")?;
+    let switches =
+        line("voluntary_ctxt_switches")?.wrapping_add(line("nonvoluntary_ctxt_switches")?);
     let cpu = number(14)?.wrapping_add(number(15)?);
     let process = ProcessSample {
         state: fields.first()?.chars().next()?,
