@@ -40,9 +40,10 @@ const TOOL_TIMEOUT: Duration = Duration::from_secs(120);
 const JOBS_MAX: usize = 8;
 /// The first major version whose `pg_upgrade` has `--no-sync`.
 const NO_SYNC_MAJOR: u32 = 15;
-/// Overrides settings of roles and databases that would interrupt `pg_upgrade`.
+/// Overrides settings of roles and databases that would interrupt `pg_upgrade`, or change the arrays
+/// that it restores.
 const SESSION_OPTIONS: &str = "-c role=none -c statement_timeout=0 -c lock_timeout=0 \
-    -c idle_in_transaction_session_timeout=0 -c default_transaction_read_only=off";
+    -c idle_in_transaction_session_timeout=0 -c default_transaction_read_only=off -c array_nulls=on";
 /// Characters that the shell interprets in the commands that `pg_upgrade` builds.
 const SHELL_CHARACTERS: [char; 4] = ['"', '$', '`', '\\'];
 const AUTO_CONF: &str = "postgresql.auto.conf";

@@ -11,6 +11,8 @@ const OBJECTS: &str = "SET search_path = public;
     CREATE ROLE clerk CONNECTION LIMIT 3 VALID UNTIL '2100-01-01' PASSWORD 'x';
     ALTER ROLE clerk IN DATABASE shop SET work_mem = '5MB';
     ALTER ROLE ALL SET geqo = off;
+    CREATE TABLE padded AS SELECT 1 AS n; ALTER TABLE padded ADD pad text[] DEFAULT ARRAY['a', NULL];
+    ALTER DATABASE shop SET array_nulls = off;
     ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO clerk;
     GRANT EXECUTE ON FUNCTION pg_switch_wal() TO clerk;
     CREATE UNLOGGED TABLE cache (id serial PRIMARY KEY, body text, tags int[], place point);
