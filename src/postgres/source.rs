@@ -25,7 +25,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Overrides the settings of the role and the database that would change our statements.
-const OPTIONS: &str = "-c role=none -c statement_timeout=0 -c lock_timeout=10000 \
+const OPTIONS: &str = "-c statement_timeout=0 -c lock_timeout=10000 \
     -c default_transaction_read_only=off -c synchronous_commit=local";
 
 /// A session waits through prompts and long checkpoints. Older servers lack these timeouts.

@@ -135,7 +135,8 @@ enum SessionPurpose {
 
 /// Options for every connection that runs our SQL. A standby refuses serializable transactions.
 pub(crate) const SQL_OPTIONS: &str = "-c search_path=pg_catalog -c standard_conforming_strings=on \
-    -c default_transaction_isolation=read\\ committed";
+    -c default_transaction_isolation=read\\ committed -c role=none -c quote_all_identifiers=off \
+    -c array_nulls=on";
 
 impl LocalTarget {
     /// Returns a target for `dbname` on the same server, without fallback to other databases.
@@ -149,8 +150,6 @@ impl LocalTarget {
 
     fn config(&self, method: &LoginMethod, purpose: SessionPurpose) -> Config {
         let mut options = vec![
-            // `ALTER ROLE ... SET role` could switch the session to another role.
-            "role=none".to_owned(),
             // Our own statements must not wait for standbys.
             "synchronous_commit=local".to_owned(),
             "default_transaction_read_only=off".to_owned(),

@@ -217,7 +217,7 @@ WITH RECURSIVE lexeme_types (oid) AS (
    AS collations,
   ARRAY(SELECT opcname::text FROM pg_opclass c WHERE c.oid = ANY (classes)) AS classes,
   (SELECT string_agg(uses, ' ') FROM configurations c WHERE source ~ 'to_ts'
-   AND source !~ 'to_ts\w+\s*\(\s*[^''\s]'
+   AND source !~ 'to_ts\w+"?\s*\(\s*[^''\s]'
    AND strpos(replace(source, '"', ''), c.name || '''') > 0) AS dictionaries
  FROM stored LEFT JOIN bodies USING (kind, name), locales,
   concat_ws(' ', definition, body COLLATE "C") cased_source, lower(cased_source) source

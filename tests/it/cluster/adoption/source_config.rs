@@ -87,6 +87,7 @@ async fn adoption_keeps_what_the_server_ran_with_also_after_a_rollback() {
     old.sql(&format!("ALTER ROLE postgres PASSWORD '{SUPERUSER_PASSWORD}'"));
     old.sql("CREATE UNLOGGED TABLE cache AS SELECT generate_series(1, 10)");
     old.sql("SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')");
+    old.sql("ALTER DATABASE postgres SET role = pg_signal_backend");
     write("main.conf", &format!("{main}max_files_per_process = 500\n"));
     node.start();
     let assert_preview = async |expected: &[&str]| {
@@ -101,7 +102,7 @@ async fn adoption_keeps_what_the_server_ran_with_also_after_a_rollback() {
         "pg_hba.conf lacks",
     ])
     .await;
-    old.sql("SELECT pg_reload_conf()");
+    old.sql("SET ROLE NONE; ALTER DATABASE postgres RESET role; SELECT pg_reload_conf()");
     cluster.must(&UNSET_HBA).await;
     assert_preview(&["max_files_per_process is taken from the running", "ready once"]).await;
     stop_and_adopt(cluster, &old).await;

@@ -18,6 +18,9 @@ CREATE INDEX words_german ON words USING gin (stems(s));
 CREATE UNIQUE INDEX words_unique ON words (strip(to_tsvector('german', s)));
 CREATE INDEX words_english ON words USING gin (to_tsvector('english', s));
 CREATE INDEX words_simple ON words USING gin (to_tsvector('simple', s));
+CREATE TABLE texts (s text, config oid);
+CREATE INDEX texts_mixed ON texts USING gin ((to_tsvector('simple', s) || to_tsvector(config::regconfig, s)));
+ALTER DATABASE shop SET quote_all_identifiers = on;
 CREATE VIEW stemmed AS SELECT stems(s)::text FROM words;
 CREATE MATERIALIZED VIEW saved AS TABLE stemmed;
 CREATE TABLE tags (s text);
@@ -91,6 +94,7 @@ async fn stale_indexes_are_named_disabled_and_rebuilt_or_stay_an_alarm() {
     assert_eq!(found.obstacles.len(), 3, "{found:#?}");
     let named = [
         "public.words_english, public.words_german",
+        "public.texts_mixed",
         "STATISTICS DATA coded: ERROR: division by zero",
         "reconnect: \"legacy\"",
     ];
