@@ -19,7 +19,8 @@ const WRITE_HOLD_TIMEOUT: Duration = Duration::from_secs(3);
 /// Query for the recovery and read-only state, which servers before PostgreSQL 14 do not report at
 /// login, and for the source of a read-only default. Every name is schema-qualified because the
 /// client may have set `search_path`.
-const ROLE_QUERY: &str = "SELECT pg_catalog.pg_is_in_recovery(), s.setting, s.source FROM \
+const ROLE_QUERY: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; \
+                        SELECT pg_catalog.pg_is_in_recovery(), s.setting, s.source FROM \
                         pg_catalog.pg_show_all_settings() s WHERE s.name OPERATOR(pg_catalog.=) \
                         'default_transaction_read_only'";
 

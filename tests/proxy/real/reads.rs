@@ -282,3 +282,13 @@ async fn a_sequence_with_a_name_in_shift_jis_is_read_on_the_primary() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
+
+/// PostgreSQL 13 must be asked whether it is a standby.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_serializable_client_logs_in_to_a_standby() {
+    let (_a, _b, proxy, _) = start_with_standby(Consistency::Session).await;
+    let options = "-c default_transaction_isolation=serializable";
+    let client = crate::settings::connect_with(proxy.ro, options).await;
+    let read = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT pg_is_in_recovery()";
+    assert_eq!(crate::pool_fixture::value_or_sqlstate(&client, read).await, "t");
+}
