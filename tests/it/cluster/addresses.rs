@@ -117,8 +117,11 @@ fn a_running_primary_gets_no_lease_at_another_address() {
         wait_for_log(primary, "no longer has the node's address").await;
 
         cluster.network().set_address(primary.index, &primary.host);
-        cluster.stable_leader().await;
-        cluster.must(&["resume"]).await;
+        // The node's return can cause an election.
+        until("the cluster is resumed", HEAL_TIMEOUT, || async {
+            (cluster.hactl(&["resume"]).await.code == 0).then_some(())
+        })
+        .await;
         cluster.wait_healthy().await;
     });
 }
