@@ -261,7 +261,7 @@ pub(super) fn quoted(name: &str) -> String {
 }
 
 fn weak_commit_alarm(row: &Row) -> std::result::Result<Alarm, connection::Error> {
-    let (role, database) = (row.optional("role")?, row.optional("database")?);
+    let (role, database) = (row.label("role")?, row.label("database")?);
     let value = row.text("value")?;
     let (subject, command) = match (role, database) {
         (Some(role), Some(database)) => (

@@ -19,11 +19,15 @@ use crate::{PgDatabase, blocking};
 const ALARMS_MAX: usize = 8;
 const LIBRARY_PATH: &str = "dynamic_library_path";
 
-/// Builds one transaction. Unlike `ALTER SUBSCRIPTION`, the update reaches all databases at once.
-const DISABLE_SCRIPT_SQL: &str = "\
-SELECT string_agg(format('ALTER DATABASE %I SET quorate.stale_subscriptions = on; ', datname), '')
- || 'UPDATE pg_subscription SET subenabled = false WHERE subenabled' AS script
-FROM pg_database WHERE oid IN (SELECT subdbid FROM pg_subscription)";
+/// Unlike `ALTER SUBSCRIPTION`, the update reaches all databases at once. Their names stay on the
+/// server, because they may not be UTF-8.
+const DISABLE_SQL: &str = "\
+DO $$DECLARE name name; BEGIN
+ FOR name IN SELECT datname FROM pg_database WHERE oid IN (SELECT subdbid FROM pg_subscription) LOOP
+  EXECUTE format('ALTER DATABASE %I SET quorate.stale_subscriptions = on', name);
+ END LOOP;
+ UPDATE pg_subscription SET subenabled = false WHERE subenabled;
+END$$";
 
 /// Selects the origins of extensions such as pglogical, which only their own commands can stop.
 const OTHER_ORIGINS_SQL: &str = "\
@@ -87,9 +91,8 @@ impl PgDatabase {
 
     /// Disables all subscriptions of the promoted server, and lets new ones start.
     pub(crate) async fn disable_stale_subscriptions(&self, session: &mut SqlSession) -> Result<()> {
-        let row = session.row(DISABLE_SCRIPT_SQL).await.map_err(error::sql)?;
-        if let Some(script) = row.optional("script").map_err(error::sql)? {
-            session.query(script).await.map_err(error::sql)?;
+        if !session.query("SELECT FROM pg_subscription").await.map_err(error::sql)?.is_empty() {
+            session.query(DISABLE_SQL).await.map_err(error::sql)?;
         }
         mark_other_origins(session).await.map_err(error::sql)?;
         let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
@@ -109,7 +112,7 @@ impl PgDatabase {
 
 async fn mark_other_origins(session: &mut SqlSession) -> std::result::Result<(), Error> {
     let origins = session.row(OTHER_ORIGINS_SQL).await?;
-    if origins.optional("names")?.is_some() {
+    if origins.label("names")?.is_some() {
         let database = origins.text("database")?;
         session.query(&format!("ALTER DATABASE {database} SET quorate.stale_origins = on")).await?;
     }
@@ -124,7 +127,7 @@ pub(crate) async fn stale_alarms(
 ) -> std::result::Result<Vec<Alarm>, Error> {
     let mut alarms = Vec::new();
     let origins = session.row(OTHER_ORIGINS_SQL).await?;
-    if let (true, Some(names)) = (origins.flag("is_marked")?, origins.optional("names")?) {
+    if let (true, Some(names)) = (origins.flag("is_marked")?, origins.label("names")?) {
         let text = format!(
             "the cluster has returned to older data, so replication extensions may skip rows; \
              resynchronize them, then run ALTER DATABASE {} RESET quorate.stale_origins; origins: \
@@ -134,15 +137,15 @@ pub(crate) async fn stale_alarms(
         alarms.push(Alarm::new(AlarmCode::StaleSubscriptions, printable(&text)));
     }
     for row in session.query(MARKED_DATABASES_SQL).await? {
-        let database = row.text("database")?;
-        if let Some(names) = row.optional("disabled")? {
+        let database = row.label("database")?.unwrap_or_default();
+        if let Some(names) = row.label("disabled")? {
             let text = format!(
                 "subscriptions in database {database} are disabled, because the cluster has \
                  returned to older data and they may skip rows: {names}"
             );
             let text = printable(&text);
             alarms.push(Alarm::with_subject(AlarmCode::StaleSubscriptions, database, text));
-        } else if is_active {
+        } else if is_active && !row.is_unreadable("database") {
             let reset = format!("ALTER DATABASE {database} RESET quorate.stale_subscriptions");
             session.query(&reset).await?;
         }

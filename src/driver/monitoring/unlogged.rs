@@ -30,11 +30,12 @@ const COST_FACTOR: u32 = 100;
 /// A name is not converted at login, so in other encodings than UTF8 only ASCII names work.
 /// Without `track_counts`, every database may have changed.
 const DATABASES: &str = "\
-SELECT datname, pg_stat_get_db_tuples_inserted(oid) + pg_stat_get_db_tuples_updated(oid)
+SELECT CASE WHEN datallowconn AND (getdatabaseencoding() IN ('UTF8', 'SQL_ASCII') OR datname ~ '^[ -~]*$')
+ THEN datname END AS datname,
+ pg_stat_get_db_tuples_inserted(oid) + pg_stat_get_db_tuples_updated(oid)
  + pg_stat_get_db_tuples_deleted(oid) + CASE WHEN current_setting('track_counts')::boolean THEN 0
   ELSE extract(epoch FROM now())::bigint END AS changes
-FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2
- AND (getdatabaseencoding() IN ('UTF8', 'SQL_ASCII') OR datname ~ '^[ -~]*$')";
+FROM pg_database WHERE NOT datistemplate AND datconnlimit <> -2";
 
 const TABLES: &str = "\
 SELECT format('%I.%s', current_database(), oid::regclass) AS name, count(*) OVER () AS total,
@@ -110,13 +111,16 @@ impl PgDatabase {
         result: &mut MaintenanceResult,
     ) -> Result<()> {
         let mut databases = BTreeMap::new();
-        for row in session.query(DATABASES).await.map_err(error::sql)? {
+        let rows = session.query(DATABASES).await.map_err(error::sql)?;
+        for row in &rows {
+            // A database that we cannot log in to counts as unscanned.
+            let Ok(name) = row.text("datname") else { continue };
             let changes: i64 = row.parse("changes").map_err(error::sql)?;
-            databases.insert(row.text("datname").map_err(error::sql)?.to_owned(), changes);
+            databases.insert(name.to_owned(), changes);
         }
         let mut scans = self.state.lock_unpoisoned().process.unlogged.clone();
         scans.retain(|name, _| databases.contains_key(name));
-        let count = databases.len();
+        let count = rows.len();
         let mut stale: Vec<(String, i64)> = databases.into_iter().collect();
         stale.retain(|(name, changes)| scans.get(name).is_none_or(|scan| scan.is_stale(*changes)));
         stale.sort_by_key(|(name, _)| scans.get(name).map(|scan| scan.at));

@@ -58,7 +58,7 @@ pub(crate) async fn unsupported_build(session: &mut SqlSession) -> Result<Option
 /// Warns long before PostgreSQL stops assigning transaction IDs.
 pub(crate) async fn wraparound(session: &mut SqlSession) -> Result<Option<Alarm>> {
     let alarm = |row: &Row| -> std::result::Result<Alarm, connection::Error> {
-        let (database, kind) = (row.text("datname")?, row.text("kind")?);
+        let (database, kind) = (row.label("datname")?.unwrap_or_default(), row.text("kind")?);
         // Rounded, so that the text does not change with every transaction.
         let millions = row.parse::<u64>("age")? / 10_000_000 * 10;
         let text = format!(
@@ -75,7 +75,8 @@ pub(crate) async fn wraparound(session: &mut SqlSession) -> Result<Option<Alarm>
 /// deliberate, and waiting for standbys slows the apply worker down.
 pub(crate) async fn asynchronous_subscriptions(session: &mut SqlSession) -> Result<Vec<Alarm>> {
     let alarm = |row: &Row| -> std::result::Result<Alarm, connection::Error> {
-        let (name, database) = (row.text("subname")?, row.text("datname")?);
+        let (name, database) =
+            (row.label("subname")?.unwrap_or_default(), row.label("datname")?.unwrap_or_default());
         let text = format!(
             "subscription {name} has synchronous_commit = {}, so a failover can lose rows that the \
              publisher will not send again; run in database {database}: ALTER SUBSCRIPTION {} SET \

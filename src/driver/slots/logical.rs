@@ -139,10 +139,13 @@ impl PgDatabase {
         self.stop_consumers_ahead(session).await?;
         result.alarms.extend(self.unverified_consumers(status));
         let any = status.slots.values().any(|slot| !slot.physical);
-        let own = match duty.spec.failover_slots && any {
-            true => session.slot_listing().await.map_err(error::sql)?.logical,
-            false => BTreeMap::new(),
+        let SlotListing { logical: own, unreachable, .. } = match duty.spec.failover_slots && any {
+            true => session.slot_listing().await.map_err(error::sql)?,
+            false => SlotListing::default(),
         };
+        result.alarms.extend(unreachable.iter().take(ALARMS_MAX).map(|name| {
+            slot_alarm(name, "would be lost in a failover; give its database a name in UTF-8")
+        }));
         let kept = own.values().filter(|slot| slot.is_kept());
         let awaited = self.awaited_consumers(status);
         let record = |name: &String| CopyRecord {
@@ -156,7 +159,7 @@ impl PgDatabase {
             session.query("SELECT pg_log_standby_snapshot()").await.map_err(error::sql)?;
         }
         for slot in &mut result.slots {
-            slot.copied |= records.contains_key(&slot.name);
+            slot.copied |= records.contains_key(&slot.name) && !unreachable.contains(&slot.name);
         }
         let invalidated = own.values().filter(|slot| slot.lost).map(|slot| {
             slot_alarm(&slot.name, "was invalidated; recreate it and resynchronize its consumer")
@@ -243,9 +246,12 @@ impl PgDatabase {
     async fn primary_slots(&self, source: &SlotSource) -> Result<Option<PrimarySlots>> {
         let listing = self.remote(&source.address)?.slot_listing(QUERY_TIMEOUT).await;
         let listing = listing.ok().filter(|found| found.primary_epoch == Some(source.epoch.0));
-        Ok(listing.map(|SlotListing { logical, physical, .. }| PrimarySlots {
+        Ok(listing.map(|SlotListing { logical, physical, unreachable, .. }| PrimarySlots {
             epoch: source.epoch,
-            slots: logical.into_iter().filter(|(_, slot)| slot.is_kept()).collect(),
+            slots: logical
+                .into_iter()
+                .filter(|(name, slot)| slot.is_kept() && !unreachable.contains(name))
+                .collect(),
             feedback: source.feedback_slots.iter().filter_map(|s| *physical.get(s)?).collect(),
         }))
     }

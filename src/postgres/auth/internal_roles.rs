@@ -165,7 +165,7 @@ pub async fn login_database_state(
                WHERE NOT datistemplate AND (datallowconn OR datname = 'postgres') \
                AND datconnlimit <> -2 ORDER BY oid LIMIT 100";
     let (mut state, mut others, mut here) = (LoginDatabaseState::Missing, Vec::new(), false);
-    for row in session.query(sql).await? {
+    for row in session.query(sql).await?.iter().filter(|row| !row.is_unreadable("datname")) {
         let name = row.text("datname")?;
         if name == DEFAULT_DATABASE {
             state = if row.flag("open")? {

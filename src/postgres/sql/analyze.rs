@@ -116,6 +116,9 @@ impl AnalyzeRound<'_> {
     async fn analyze_databases(&self, outcome: &mut RoundOutcome) -> Result<(), Error> {
         let mut watcher = SqlSession::new(self.target.clone(), QUERY_TIMEOUT);
         for row in watcher.query(DATABASES_SQL).await? {
+            if row.is_unreadable("datname") {
+                continue;
+            }
             let (oid, target) =
                 (row.parse("oid")?, self.target.with_database(row.text("datname")?));
             let mut last_table = 0;

@@ -405,6 +405,17 @@ impl Row {
         self.0.try_get(column).map_err(|_| Error::InvalidColumn(column.to_owned()))
     }
 
+    /// Whether a column's bytes are not UTF-8. A shared catalog has each name in the encoding of the
+    /// database in which it was created.
+    pub fn is_unreadable(&self, column: &str) -> bool {
+        self.0.try_get(column).is_err() && self.0.columns().iter().any(|c| c.name() == column)
+    }
+
+    /// Returns a name from a shared catalog, for display only. See [`Self::is_unreadable`].
+    pub fn label(&self, column: &str) -> Result<Option<&str>, Error> {
+        if self.is_unreadable(column) { Ok(Some("(not UTF-8)")) } else { self.optional(column) }
+    }
+
     /// Returns a column's text. NULL is an error.
     pub fn text(&self, column: &str) -> Result<&str, Error> {
         self.optional(column)?.ok_or_else(|| Error::InvalidColumn(column.to_owned()))

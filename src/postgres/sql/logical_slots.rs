@@ -54,6 +54,8 @@ pub struct SlotListing {
     pub logical: BTreeMap<String, LogicalSlot>,
     /// The `catalog_xmin` of each physical slot.
     pub physical: BTreeMap<String, Option<u32>>,
+    /// The logical slots that cannot be copied, because we cannot log in to their databases.
+    pub unreachable: Vec<String>,
 }
 
 fn listing(rows: &[Row]) -> Result<SlotListing, Error> {
@@ -69,7 +71,7 @@ fn listing(rows: &[Row]) -> Result<SlotListing, Error> {
         let slot = LogicalSlot {
             name: name.clone(),
             database_oid: row.parse("datoid")?,
-            database: row.optional("database")?.unwrap_or_default().to_owned(),
+            database: row.label("database")?.unwrap_or_default().to_owned(),
             plugin: row.optional("plugin")?.unwrap_or_default().to_owned(),
             two_phase: row.flag("two_phase")?,
             temporary: row.flag("temporary")?,
@@ -80,6 +82,9 @@ fn listing(rows: &[Row]) -> Result<SlotListing, Error> {
             restart: row.parse_optional("restart_lsn")?.unwrap_or_default(),
             confirmed: row.parse_optional("confirmed_flush_lsn")?.unwrap_or_default(),
         };
+        if slot.is_kept() && row.is_unreadable("database") {
+            listing.unreachable.push(name.clone());
+        }
         listing.logical.insert(name, slot);
     }
     Ok(listing)

@@ -127,7 +127,9 @@ WITH c AS (SELECT usesysid, application_name, client_addr, xact_start
 SELECT n.connections, pg_snapshot_xmax(pg_current_snapshot()) AS next_xid,
  hashtext(concat(split_part(pg_current_snapshot()::text, ':', 3), ' ',
   (SELECT count(*) FROM pg_prepared_xact()))) AS open_digest,
- pg_get_userbyid(o.usesysid)::text AS usename, o.application_name, host(o.client_addr) AS client,
+ CASE WHEN getdatabaseencoding() IN ('UTF8', 'LATIN1') THEN pg_get_userbyid(o.usesysid)::text
+  ELSE encode(replace(pg_get_userbyid(o.usesysid), chr(92), repeat(chr(92), 2))::bytea, 'escape') END AS usename,
+ o.application_name, host(o.client_addr) AS client,
  (extract(epoch FROM o.xact_start) * 1000)::bigint AS began_ms
 FROM (SELECT count(*) AS connections FROM c) n
 LEFT JOIN (SELECT * FROM c WHERE xact_start < clock_timestamp() - interval '1 second'
@@ -267,7 +269,7 @@ fn parse_transaction(row: &Row) -> Result<OpenTransaction, Error> {
         Ok(row.optional(column)?.unwrap_or_default().to_owned())
     };
     Ok(OpenTransaction {
-        user: text("usename")?,
+        user: row.label("usename")?.unwrap_or_default().to_owned(),
         application: text("application_name")?,
         address: text("client")?,
         began: WallMillis(row.parse("began_ms")?),

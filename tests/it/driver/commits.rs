@@ -35,3 +35,17 @@ async fn health_probe_tracks_commits_while_the_status_query_fails() {
     a.db.probe(HealthProbe::Held, TEST_TIMEOUT).await;
     assert_eq!(a.db.commit_evidence().probed_end, None);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_has_the_transaction_of_a_role_with_a_latin1_name() {
+    let env = DriverEnv::new();
+    let (a, ..) = first_primary(&env).await;
+    let mut client = a.session();
+    client.query("SET application_name = shop; CREATE ROLE admin SUPERUSER").await.unwrap();
+    let rename = format!("ALTER ROLE {} RENAME TO rené", a.value("session_user").await);
+    a.db.observe().await.unwrap();
+    a.run_in_latin1(&["SET SESSION AUTHORIZATION admin", &rename]).await;
+    client.query("BEGIN; SELECT pg_sleep(1.1)").await.unwrap();
+    a.db.observe().await.unwrap();
+    assert_eq!(a.db.server().oldest.unwrap().user, "(not UTF-8)");
+}

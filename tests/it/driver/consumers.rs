@@ -4,6 +4,7 @@ use quorate_agent::driver::{Maintenance, MaintenanceInput, Monitoring, ProcessCo
 use quorate_domain::member::logical_slots::WalGap;
 use quorate_domain::state::ClusterSpec;
 use quorate_harness::postgres_program;
+use quorate_postgres::sql::session::SqlSession;
 use quorate_types::{Epoch, Lsn};
 use tokio::process::{Child, Command};
 
@@ -89,4 +90,19 @@ async fn consumer_that_cannot_be_checked_raises_an_alarm() {
     let _consumer = resume_at(&a, &ahead, "-c track_activities=off").await;
     await_alarm(&a, "track_activities = off").await;
     assert_eq!(a.value("(SELECT count(*) FROM pg_replication_slots WHERE active)").await, "1");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slot_in_a_database_with_a_latin1_name_raises_an_alarm() {
+    let env = DriverEnv::new();
+    let a = promoted(&env).await;
+    a.session().query("CREATE DATABASE shop").await.unwrap();
+    let mut shop = SqlSession::new(a.session().target().with_database("shop"), TEST_TIMEOUT);
+    shop.query("SELECT pg_create_logical_replication_slot('sales', 'test_decoding')")
+        .await
+        .unwrap();
+    drop(shop);
+    a.run_in_latin1(&["ALTER DATABASE shop RENAME TO café"]).await;
+    await_alarm(&a, "sales would be lost").await;
+    assert!(a.session().slot_listing().await.unwrap().logical.contains_key("feed"));
 }

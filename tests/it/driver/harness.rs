@@ -374,6 +374,19 @@ impl DriverMember {
         row.optional("v").unwrap().unwrap_or_default().to_owned()
     }
 
+    /// Runs statements in a new LATIN1 database. The shared objects that they create have names
+    /// that are not UTF-8.
+    pub async fn run_in_latin1(&self, statements: &[&str]) -> SqlSession {
+        let create = "CREATE DATABASE legacy TEMPLATE template0 ENCODING LATIN1 LOCALE 'C'";
+        self.session().query(create).await.unwrap();
+        let target = self.session().target().with_database("legacy");
+        let mut session = SqlSession::new(target, TEST_TIMEOUT);
+        for sql in statements {
+            session.query(sql).await.unwrap_or_else(|e| panic!("{sql}: {e}"));
+        }
+        session
+    }
+
     /// Waits until an SQL condition is true.
     pub async fn wait_until(&self, condition: &str) {
         eventually(condition, || async {

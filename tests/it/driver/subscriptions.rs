@@ -6,6 +6,7 @@ use quorate_agent::driver::{Maintenance, MaintenanceInput, PrimaryRole, ProcessC
 use quorate_domain::state::alarm::AlarmCode;
 use quorate_postgres::data_dir::stale_subscriptions;
 use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::sql::session::SqlSession;
 use quorate_types::Epoch;
 
 use super::harness::*;
@@ -112,4 +113,26 @@ async fn older_data_is_not_promoted_with_a_replication_extension() {
     assert!(a.session().standby_status().await.unwrap().in_recovery);
     a.session().query("ALTER SYSTEM RESET shared_preload_libraries").await.unwrap();
     restart(&a, 5).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn latin1_names_stop_neither_promotion_nor_maintenance() {
+    let env = DriverEnv::new();
+    let (a, ..) = first_primary(&env).await;
+    a.session().query("CREATE DATABASE shop").await.unwrap();
+    let mut shop = SqlSession::new(a.session().target().with_database("shop"), TEST_TIMEOUT);
+    shop.query(CREATE).await.unwrap();
+    drop(shop);
+    a.run_in_latin1(&[
+        "ALTER DATABASE shop RENAME TO café",
+        "ALTER DATABASE café SET synchronous_commit = off",
+        "SELECT pg_replication_origin_create('dépôt')",
+        &format!("{CREATE}; {ENABLE}")
+            .replace("feed", "\"réplique\"")
+            .replace("false)", "false, slot_name = s)"),
+    ])
+    .await;
+    assert_eq!(restart(&a, 3).await, (true, false));
+    stale_subscriptions::mark(&a.settings.layout.pgdata, &OsUser::resolve(None).unwrap()).unwrap();
+    assert!(!restart(&a, 4).await.0, "the subscription is disabled");
 }
