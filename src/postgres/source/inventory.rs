@@ -24,6 +24,15 @@ WHERE relpersistence = 'u' AND (relkind = 'r' OR relkind = 'S' AND NOT EXISTS (S
  FROM pg_depend d JOIN pg_class t ON t.oid = refobjid WHERE objid = c.oid AND t.relpersistence = 'u'))
 ORDER BY 1";
 
+/// Finds unlogged relations by their files, in the databases that are not in `open`.
+const HIDDEN_UNLOGGED: &str = "\
+SELECT 'those in the inaccessible database with OID ' || d.oid AS value FROM pg_database d
+WHERE datconnlimit <> -2 AND CASE WHEN datname NOT IN (TABLE open) THEN EXISTS (SELECT FROM (
+  SELECT 'base' UNION ALL SELECT format('pg_tblspc/%s/PG_%s_%s', t.oid,
+   current_setting('server_version_num')::int / 10000, catalog_version_no)
+  FROM pg_tablespace t, pg_control_system()
+ ) r(root), pg_ls_dir(root || '/' || d.oid, true, false) file WHERE file ~ '_init$') END";
+
 const EXTENSIONS: &str =
     "SELECT extname AS value FROM pg_extension JOIN pg_available_extensions() ON name = extname";
 
@@ -64,7 +73,9 @@ impl SourceSession {
     /// Connects to each database in turn.
     pub async fn inventory(&self) -> Result<Inventory, Error> {
         let logical_slots = self.logical_slots().await?;
-        let mut all = Inventory { logical_slots, ..Inventory::default() };
+        let unlogged =
+            self.values(&format!("WITH open AS ({DATABASES}) {HIDDEN_UNLOGGED}")).await?;
+        let mut all = Inventory { logical_slots, unlogged, ..Inventory::default() };
         let collations = Collation::query(self.state().await?.major);
         for row in self.query(DATABASES).await? {
             let database = row.text("datname")?;

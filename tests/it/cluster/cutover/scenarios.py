@@ -424,6 +424,11 @@ def pending_settings():
 def unready_source():
     start_single_server(["n1"])
     run("n1", "hactl cluster follow --from 10.0.0.1")
+    sql("pg1", "CREATE DATABASE closed")
+    run("pg1", "psql postgresql://postgres:secret@10.0.0.1/closed -c 'CREATE UNLOGGED TABLE cache ()'")
+    sql("pg1", "ALTER DATABASE closed ALLOW_CONNECTIONS false")
+    refused("n1", promote_with(STOP), "inaccessible database", "--discard-unlogged")
+    sql("pg1", "DROP DATABASE closed")
     run("n1", promote_with(STOP))
     for line in ("synchronous_standby_names = 'gone'", "recovery_min_apply_delay = '2min'"):
         run("pg1", f'echo "{line}" >>{CONFIG}/postgresql.conf; {PG_CTL} reload')
