@@ -80,7 +80,7 @@ async fn other_collations_stop_reads_and_a_planned_promotion() {
     if first
         .superuser(0)
         .await
-        .must("SELECT count(*) FROM pg_collation WHERE collprovider = 'i'")
+        .must("SELECT count(*) FROM pg_collation WHERE collname = 'sv-x-icu'")
         .await
         == "0"
     {
