@@ -157,6 +157,7 @@ async fn replace_foreign(
         checks::await_archiver(side, primary).await?;
         // The prompt and these waits can take long.
         checks::refuse_any(&checks::losses(&primary.inventory().await?, options.discard_unlogged))?;
+        checks::refuse_any(&primary.fence_problems().await?)?;
         // This one writes only what was changed since the first.
         primary.checkpoint(side.timeout).await?;
     }
@@ -193,6 +194,7 @@ async fn check_source(
     problems.extend(checks::losses(&inventory, options.discard_unlogged));
     problems.extend(checks::members(local, side, &inventory).await?);
     problems.extend(checks::trust_files(local, &primary.session, &member_addresses(side)).await?);
+    problems.extend(primary.session.fence_problems().await?);
     problems.extend(import::verify(side, local, primary, manager.patroni()).await?);
     checks::refuse_any(&problems)
 }

@@ -2,7 +2,7 @@
 
 use super::SourceSession;
 use crate::config::manual_edits::AUTO_CONF_FILE;
-use crate::sql::connection::Error;
+use crate::sql::connection::{Error, Row};
 
 /// Lines for the end of `postgresql.auto.conf`, which overrides a manager's files. The last two stop
 /// the commits of sessions that override the first. `ALTER SYSTEM` drops comments but keeps these
@@ -12,6 +12,11 @@ const FENCE: [&str; 3] = [
     "synchronous_standby_names = 'quorate_fence'\n",
     "synchronous_commit = 'YES'\n",
 ];
+
+/// Apply workers ignore `default_transaction_read_only`, and have their own `synchronous_commit`.
+const UNFENCED_SUBSCRIPTIONS: &str = "SELECT quote_ident(subname) AS name, datname \
+    FROM pg_subscription JOIN pg_database d ON d.oid = subdbid \
+    WHERE subenabled AND lower(subsynccommit) IN ('off', 'false', 'no', '0', 'local') ORDER BY 2, 1";
 
 const STAGED_FILE: &str = "postgresql.auto.conf.fenced";
 
@@ -52,6 +57,18 @@ impl SourceSession {
         let script =
             format!("trap \"\" TERM; mv -f {STAGED_FILE} {AUTO_CONF_FILE} || exit; sync . &");
         self.run_script(&script).await
+    }
+
+    /// Lists the subscriptions that would consume their publisher's changes despite the fence.
+    pub async fn fence_problems(&self) -> Result<Vec<String>, Error> {
+        let describe = |row: &Row| {
+            let (name, database) = (row.text("name")?, row.text("datname")?);
+            Ok(format!(
+                "subscription {name} does not wait for standbys, so the write fence would not stop it; \
+                 run ALTER SUBSCRIPTION {name} SET (synchronous_commit = on) in database {database}"
+            ))
+        };
+        self.query(UNFENCED_SUBSCRIPTIONS).await?.iter().map(describe).collect()
     }
 
     pub async fn has_write_fence(&self) -> Result<bool, Error> {

@@ -429,6 +429,11 @@ def unready_source():
     sql("pg1", "ALTER DATABASE closed ALLOW_CONNECTIONS false")
     refused("n1", promote_with(STOP), "inaccessible database", "--discard-unlogged")
     sql("pg1", "DROP DATABASE closed")
+    sql("pg1", "CREATE SUBSCRIPTION feed CONNECTION 'host=/nonexistent' PUBLICATION feed WITH (connect = false)")
+    sql("pg1", "ALTER SUBSCRIPTION feed ENABLE")
+    fix = "ALTER SUBSCRIPTION feed SET (synchronous_commit = on)"
+    refused("n1", promote_with(STOP), fix)
+    sql("pg1", fix)
     run("n1", promote_with(STOP))
     for line in ("synchronous_standby_names = 'gone'", "recovery_min_apply_delay = '2min'"):
         run("pg1", f'echo "{line}" >>{CONFIG}/postgresql.conf; {PG_CTL} reload')
