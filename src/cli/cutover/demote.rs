@@ -86,14 +86,7 @@ async fn return_to_foreign(
     mut manager: Manager,
     DemoteArgs { common, options, .. }: &DemoteArgs,
 ) -> Result<(), Failure> {
-    check_primary(side, local, options).await?;
-    // Patroni chooses its own candidates and synchronous standbys.
-    if side.stage() == SourceStage::Promoted && manager.patroni().is_none() {
-        let addresses = side.config().addresses;
-        for server in Servers::connect(local, side, &addresses).await?.reached {
-            checks::refuse_any(&server.session.promotion_problems().await?)?;
-        }
-    }
+    check_demotion(side, local, &manager, options).await?;
     let (spec, _) = side.spec().await?;
     let rules = import::rules_checksum(&spec.hba, &spec.ident);
     if side.config().manager.get(import::RULES_KEY).is_some_and(|imported| *imported != rules) {
@@ -122,7 +115,7 @@ async fn return_to_foreign(
     };
     if side.stage() == SourceStage::Promoted {
         // The prompt and the wait can take long.
-        check_primary(side, local, options).await?;
+        check_demotion(side, local, &manager, options).await?;
         side.await_ready(&request(side, options)).await?;
     }
     release(side, options).await?;
@@ -155,12 +148,20 @@ async fn return_to_foreign(
     })
 }
 
-/// Checks that the demotion of the cluster's primary, if any, would lose nothing.
-async fn check_primary(
+/// Checks that the demotion of the cluster's primary, if any, would lose nothing, and that the source
+/// could commit afterward.
+async fn check_demotion(
     side: &CutoverSide,
     local: &LocalMember,
+    manager: &Manager,
     options: &CutoverOptions,
 ) -> Result<(), Failure> {
+    // Patroni chooses its own candidates and synchronous standbys.
+    if side.stage() == SourceStage::Promoted && manager.patroni().is_none() {
+        for server in Servers::connect(local, side, &side.config().addresses).await?.reached {
+            checks::refuse_any(&server.session.promotion_problems().await?)?;
+        }
+    }
     let Some(member) = side.primary().filter(|_| side.stage() == SourceStage::Promoted) else {
         return Ok(());
     };
