@@ -66,7 +66,7 @@ struct AcknowledgedFile {
 /// Returns the end of a WAL record up to which the primary has released its commits.
 fn acknowledged_lsn(status: &PrimaryStatus) -> Option<Lsn> {
     let setting = &status.synchronous_standby_names;
-    let Some(rank) = parse_write_quorum(setting).checked_sub(1) else {
+    let Some(rank) = (parse_write_quorum(setting) as usize).checked_sub(1) else {
         return record_end(status.flush?);
     };
     let is_listed = |w: &&Walsender| {

@@ -69,10 +69,7 @@ pub enum Admission {
 
 fn check_peer(peer: &str) -> Result<(), Error> {
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | ':' | '/' | '-' | '_');
-    let has_valid_mask = peer.split_once('/').is_none_or(|(ip, bits)| {
-        let width = ip.parse().map(|ip: std::net::IpAddr| if ip.is_ipv4() { 32 } else { 128 });
-        matches!((bits.parse::<u8>(), width), (Ok(bits), Ok(width)) if bits <= width)
-    });
+    let has_valid_mask = !peer.contains('/') || peer.parse::<quorate_config::Network>().is_ok();
     if !peer.is_empty() && peer.chars().all(plain) && has_valid_mask {
         return Ok(());
     }

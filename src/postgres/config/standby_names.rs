@@ -95,9 +95,9 @@ pub fn parse_sync_names(setting: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Returns the number of acknowledgments that a `synchronous_standby_names` value requires.
-pub fn parse_write_quorum(setting: &str) -> usize {
-    let number = setting.split([' ', '(']).take(2).find_map(|word| word.parse().ok());
-    number.unwrap_or(usize::from(!setting.is_empty()))
+pub fn parse_write_quorum(setting: &str) -> u32 {
+    let number = setting.split_once('(').and_then(|(head, _)| head.split_whitespace().next_back());
+    number.and_then(|n| n.parse().ok()).unwrap_or(u32::from(!setting.trim().is_empty()))
 }
 
 #[cfg(test)]

@@ -36,7 +36,6 @@ mod start_options;
 use auth_files::AuthFileReader;
 use start_options::StartOptions;
 
-pub(crate) use parameters::standby_count;
 pub use saved_config::{clear_adopted_config, save_original_config};
 
 /// Timeout for reading one WAL page with `pg_waldump`.

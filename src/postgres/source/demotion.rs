@@ -6,8 +6,8 @@ use quorate_domain::spec::settings_catalog::parse_bool;
 use quorate_domain::state::source::source_name;
 
 use super::SourceSession;
+use crate::config::standby_names::parse_write_quorum;
 use crate::data_dir::adopt::remote::StartSettings;
-use crate::data_dir::adopt::standby_count;
 use crate::sql::connection::Error;
 
 /// A cutover restarts only the primary, so a standby keeps the targets that it was started with.
@@ -56,7 +56,7 @@ impl SourceSession {
         let mut connected = self.values(STANDBYS).await?;
         let listed = || names.split([',', '(', ')']).map(|name| name.trim().trim_matches('"'));
         connected.retain(|name| listed().any(|it| it == "*" || it.eq_ignore_ascii_case(name)));
-        if is_leader && standby_count(&names) as usize > connected.len() {
+        if is_leader && parse_write_quorum(&names) as usize > connected.len() {
             problems.push(format!(
                 "{address} has synchronous_standby_names = '{names}' and too few standbys, so its \
                  commits would hang; start them, or remove that line from its file (not with ALTER SYSTEM)"

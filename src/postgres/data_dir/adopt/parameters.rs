@@ -15,6 +15,7 @@ use quorate_domain::state::{ClusterSpec, SynchronousMode};
 use quorate_host::fs;
 
 use super::{AdoptedConfig, MANAGED_SLOTS};
+use crate::config::standby_names::parse_write_quorum;
 use crate::files;
 
 impl AdoptedConfig {
@@ -68,7 +69,8 @@ impl AdoptedConfig {
             .is_none_or(|dirs| dirs.split(',').any(|dir| is_public(dir.trim().trim_matches('"'))));
         self.had_private_sockets = !(has_public_dir && mode.is_ok_and(|mode| mode & 0o002 != 0));
         self.listen_addresses = Some(value("listen_addresses").unwrap_or("localhost").to_owned());
-        self.source.write_quorum = standby_count(value("synchronous_standby_names").unwrap_or(""));
+        self.source.write_quorum =
+            parse_write_quorum(value("synchronous_standby_names").unwrap_or(""));
         self.source.delays_replay = value("recovery_min_apply_delay")
             .is_some_and(|delay| delay.contains(|c| matches!(c, '1'..='9')));
     }
@@ -139,12 +141,6 @@ fn omission_reason(name: &str, value: &str) -> Option<&'static str> {
         }
         _ => managed_setting(name).or_else(|| former_reason(name)).map(|managed| managed.reason),
     }
-}
-
-/// Returns the number of standbys that a value of `synchronous_standby_names` waits for.
-pub(crate) fn standby_count(names: &str) -> u32 {
-    let number = names.split_once('(').and_then(|(head, _)| head.split_whitespace().next_back());
-    number.and_then(|n| n.parse().ok()).unwrap_or(u32::from(!names.trim().is_empty()))
 }
 
 /// Returns the number of standbys that Patroni insists on, if it chose the synchronous standbys.
