@@ -57,7 +57,7 @@ pub(super) async fn connect(
             // `Direct` skips the request, which was already sent.
             config.ssl_mode(SslMode::Require).ssl_negotiation(SslNegotiation::Direct);
             config.channel_binding(ChannelBinding::Require);
-            Ok(Connection::spawn(config.connect_raw(stream, tls).await?))
+            Connection::start(config.connect_raw(stream, tls).await?).await
         }
     }
 }
@@ -70,7 +70,7 @@ async fn log_in(
 ) -> Result<Connection, Error> {
     let (reader, writer) = tokio::io::split(stream);
     let stream = tokio::io::join(MethodFilter { reader, policy, header: Vec::new() }, writer);
-    Ok(Connection::spawn(config.ssl_mode(SslMode::Disable).connect_raw(stream, NoTls).await?))
+    Connection::start(config.ssl_mode(SslMode::Disable).connect_raw(stream, NoTls).await?).await
 }
 
 fn lost(error: impl std::fmt::Display) -> Error {

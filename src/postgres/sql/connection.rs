@@ -70,6 +70,9 @@ pub enum Error {
     /// A result column is missing or cannot be parsed.
     #[error("missing or invalid column {0:?} in a query result")]
     InvalidColumn(String),
+    /// See [`Row::is_unreadable`].
+    #[error("a name in column {0:?} of a catalog query is not UTF-8; rename that object")]
+    NotUtf8(String),
 }
 
 impl Error {
@@ -81,7 +84,10 @@ impl Error {
 
     /// Whether the statement may have been executed despite the error.
     pub fn is_outcome_unknown(&self) -> bool {
-        matches!(self, Self::Timeout(_) | Self::ConnectionLost(_) | Self::InvalidColumn(_))
+        matches!(
+            self,
+            Self::Timeout(_) | Self::ConnectionLost(_) | Self::InvalidColumn(_) | Self::NotUtf8(_)
+        )
     }
 }
 
@@ -302,7 +308,7 @@ impl Connection {
     {
         let opening = async {
             let ([Host::Unix(dir)], [port]) = (config.get_hosts(), config.get_ports()) else {
-                return Ok(Self::spawn(config.connect(tls).await?));
+                return Self::start(config.connect(tls).await?).await;
             };
             let stream =
                 fs::connect_stream(&socket_path(dir, *port)).map_err(|e| match e.kind() {
@@ -310,21 +316,22 @@ impl Connection {
                     std::io::ErrorKind::WouldBlock => Error::QueueFull,
                     _ => Error::ConnectionLost(format!("error connecting to server: {e}")),
                 })?;
-            Ok(Self::spawn(config.connect_raw(stream, NoTls).await?))
+            Self::start(config.connect_raw(stream, NoTls).await?).await
         };
         tokio::time::timeout(timeout, Box::pin(opening))
             .await
             .unwrap_or(Err(Error::Timeout(timeout)))
     }
 
-    /// Starts the task that drives a new connection.
-    pub(crate) fn spawn<S, T>(
+    /// Starts the task that drives a new connection. The caller sets the deadline.
+    pub(crate) async fn start<S, T>(
         (client, mut connection): (Client, tokio_postgres::Connection<S, T>),
-    ) -> Self
+    ) -> Result<Self, Error>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
         T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
+        let has_no_encoding = connection.parameter("server_encoding") == Some("SQL_ASCII");
         let notices = Arc::new(Mutex::new(VecDeque::new()));
         let sink = Arc::clone(&notices);
         // The task ends when the connection does, or when `ConnectionTask` is dropped.
@@ -343,7 +350,11 @@ impl Connection {
             }
         });
         let driver = ConnectionTask { task: Some(task), in_flight: AtomicUsize::new(0) };
-        Self { client, notices, prepared: Mutex::default(), driver }
+        // Such a server converts nothing, but would fail a whole query for one name that is not UTF-8.
+        if has_no_encoding {
+            client.batch_execute("SET client_encoding = SQL_ASCII").await?;
+        }
+        Ok(Self { client, notices, prepared: Mutex::default(), driver })
     }
 
     /// Returns the underlying `tokio_postgres` client and the handle of the task that drives its
@@ -402,7 +413,10 @@ pub struct Row(SimpleQueryRow);
 impl Row {
     /// Returns a column's text, or `None` for NULL.
     pub fn optional(&self, column: &str) -> Result<Option<&str>, Error> {
-        self.0.try_get(column).map_err(|_| Error::InvalidColumn(column.to_owned()))
+        self.0.try_get(column).map_err(|_| match self.is_unreadable(column) {
+            true => Error::NotUtf8(column.to_owned()),
+            false => Error::InvalidColumn(column.to_owned()),
+        })
     }
 
     /// Whether a column's bytes are not UTF-8. A shared catalog has each name in the encoding of the

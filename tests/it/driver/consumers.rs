@@ -104,5 +104,11 @@ async fn slot_in_a_database_with_a_latin1_name_raises_an_alarm() {
     drop(shop);
     a.run_in_latin1(&["ALTER DATABASE shop RENAME TO café"]).await;
     await_alarm(&a, "sales would be lost").await;
-    assert!(a.session().slot_listing().await.unwrap().logical.contains_key("feed"));
+    let create = "CREATE DATABASE raw TEMPLATE template0 ENCODING SQL_ASCII LOCALE 'C'";
+    a.session().query(create).await.unwrap();
+    for database in ["postgres", "raw"] {
+        let mut session =
+            SqlSession::new(a.session().target().with_database(database), TEST_TIMEOUT);
+        assert!(session.slot_listing().await.unwrap().logical.contains_key("feed"));
+    }
 }
