@@ -68,10 +68,12 @@ pub(super) fn handoff(
     batch.messages.reserve(USUAL_BYTES);
     let is_other = previous == PreviousClient::OtherClient;
     // Cached PL/pgSQL plans contain constants that were parsed under the previous client's settings.
-    let discards_plans = is_other
+    backend.has_inherited_plans |= is_other;
+    let discards_plans = backend.has_inherited_plans
         && (std::mem::take(&mut backend.has_mixed_plans)
             || session.parses_differently()
             || backend.parameters.affecting_constants(Some(&session.parameters)).next().is_some());
+    backend.has_inherited_plans &= !discards_plans;
     // A role is set again, because its name may have passed to another role.
     let keeps_settings = backend.library.is_uneventful()
         && backend.has_settings_of(session)
@@ -83,7 +85,9 @@ pub(super) fn handoff(
     if !keeps_settings || !is_primary || backend.library.may_have(flag::TOUCHED_SETTINGS) {
         backend.library.shared.clear();
     }
-    close_statements(&mut batch, session, backend, previous);
+    // `DISCARD PLANS` would have the server parse them again, under the current settings.
+    let keeps_own = previous == PreviousClient::SameClient && !discards_plans;
+    close_statements(&mut batch, session, backend, keeps_own);
     if !keeps_settings {
         restore_state(&mut batch, session, backend, previous, discards_plans);
     }
@@ -99,12 +103,12 @@ fn close_statements(
     batch: &mut InternalBatch,
     session: &SessionState,
     backend: &mut BackendState,
-    previous: PreviousClient,
+    keeps_own: bool,
 ) {
     let shared = &mut backend.library.shared;
     backend.statements.retain(|name, loaded| {
         let is_kept = session.statements.get(name).is_some_and(|own| {
-            previous == PreviousClient::SameClient && *loaded == LoadedStatement::Statement(own.id)
+            keeps_own && *loaded == LoadedStatement::Statement(own.id)
                 || shared.get_mut(name).is_some_and(|copy| copy.pass_to(own, loaded))
         });
         if !is_kept {

@@ -155,6 +155,8 @@ pub(super) struct BackendState {
     /// Whether the client has changed settings that affect how SQL constants are parsed. The
     /// backend's cached function plans may then reflect the old or the new settings.
     pub(super) has_mixed_plans: bool,
+    /// Whether an earlier client may have left cached function plans.
+    pub(super) has_inherited_plans: bool,
     pub(super) placeholders: Placeholders,
     /// Messages that follow the proxy's statements, to show the client's in `pg_stat_activity`.
     pub(super) activity: Vec<u8>,

@@ -30,6 +30,10 @@ const COMMAND_MAX: usize = 1024;
 pub(crate) const AFFECT_PARSING: [&str; 5] =
     ["array_nulls", "lc_monetary", "timezone_abbreviations", "transform_null_equals", "xmloption"];
 
+/// The others. The server reports only the values that they have at the end of a request.
+pub(super) const AFFECT_PARSING_REPORTED: [&str; 4] =
+    ["datestyle", "intervalstyle", "standard_conforming_strings", "timezone"];
+
 /// The custom settings that a session may have.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct SettingNames {
@@ -42,7 +46,7 @@ pub(crate) struct SettingNames {
     /// Whether the client has run `SET` or `RESET` on a built-in setting, as opposed to a custom
     /// one.
     pub(crate) saw_builtin: bool,
-    /// Whether the client's own text has changed one of [`AFFECT_PARSING`].
+    /// Whether the client, or code that it has used, has had [`SettingUse::changes_parsing`].
     pub(crate) changes_parsing: bool,
     /// Whether the client's own text may have changed a setting with a computed name.
     pub(crate) computes_name: bool,

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use quorate_pgwire::sql::{Token, TokenKind, lexers};
 
 use super::function_body::executes_table_data;
-use super::setting_names::{AFFECT_PARSING, custom_name};
+use super::setting_names::{AFFECT_PARSING, AFFECT_PARSING_REPORTED, custom_name};
 
 /// Stands for every setting, as in `RESET ALL`.
 pub(crate) const ALL: &str = "all";
@@ -44,7 +44,7 @@ pub(crate) struct SettingUse {
     /// `resets`, and the settings whose new value is a parameter, which may be NULL.
     pub(crate) may_reset: BTreeSet<String>,
     pub(crate) name_parameters: BTreeSet<NameParameter>,
-    /// It changes one of [`AFFECT_PARSING`], even if only for the transaction.
+    /// It changes how statements are parsed, and the server may not report that.
     pub(crate) changes_parsing: bool,
     /// It changes a setting with a computed name beyond the transaction.
     pub(crate) computes_name: bool,
@@ -146,9 +146,13 @@ impl SettingUse {
         });
         self.computes_name |= name.is_none() && !is_local;
         self.computes_local_name |= name.is_none() && is_local;
-        // `SET XML OPTION` sets `xmloption`.
-        self.changes_parsing |=
-            name.as_deref().is_some_and(|name| name == "xml" || AFFECT_PARSING.contains(&name));
+        // `SET XML OPTION` sets `xmloption`. A second change may undo the first.
+        self.changes_parsing |= name.as_deref().is_some_and(|name| {
+            name == "xml"
+                || AFFECT_PARSING.contains(&name)
+                || (is_local || self.changed.contains(name))
+                    && AFFECT_PARSING_REPORTED.contains(&name)
+        });
         self.changed.extend(name.clone().filter(|_| !is_local));
         name
     }

@@ -80,6 +80,8 @@ pub(crate) enum Effect {
     ComputesLocalName,
     /// May return this setting, or [`ALL`], to its default.
     Resets(String),
+    /// See [`SettingUse::changes_parsing`].
+    ChangesParsing,
     /// See [`keeps_state`].
     KeepsState,
     /// Runs SQL or compiled code that cannot be examined.
@@ -98,7 +100,13 @@ impl Effect {
     }
 
     fn is_lasting(&self) -> bool {
-        !matches!(self, Self::ComputesLocalName | Self::Resets(_) | Self::UsesWatchedDomain)
+        !matches!(
+            self,
+            Self::ChangesParsing
+                | Self::ComputesLocalName
+                | Self::Resets(_)
+                | Self::UsesWatchedDomain
+        )
     }
 }
 
@@ -144,10 +152,11 @@ impl StoredSettings {
                     stored.add_if(locks, Effect::KeepsState, key);
                     scan_tree(&text)
                 }
-                b"clause" => SettingUse {
-                    custom: content.split(|b| *b == b'=').take(1).filter_map(custom_name).collect(),
-                    ..SettingUse::default()
-                },
+                b"clause" => {
+                    let mut found = SettingUse::default();
+                    found.change(content.split(|b| *b == b'=').next(), true);
+                    found
+                }
                 b"library" => {
                     stored.add_if(stateful.contains(&*text), Effect::Unknown, key);
                     let sets_limit = text == "pg_trgm" && key == Key::new(b'f', b"set_limit");
@@ -202,6 +211,7 @@ impl StoredSettings {
             let effect = if is_known { Effect::Changes(name) } else { Effect::ComputesName };
             self.add_if(is_lasting, effect, key);
         }
+        self.add_if(found.changes_parsing, Effect::ChangesParsing, key);
         self.add_if(found.computes_name, Effect::ComputesName, key);
         self.add_if(found.computes_local_name, Effect::ComputesLocalName, key);
         self.add_if(found.runs_any_sql, Effect::Unknown, key);

@@ -343,6 +343,44 @@ async fn unreported_parser_settings_stay_out_of_cached_plans() {
     }
 }
 
+/// Returns the offset of the time zone in which its plan was made, in hours.
+const PLANNED_OFFSET: &str = "CREATE FUNCTION planned_offset() RETURNS int LANGUAGE plpgsql \
+    AS $$BEGIN RETURN -extract(epoch FROM timestamptz '1970-01-01') / 3600; END$$";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_local_time_zone_stays_out_of_cached_plans() {
+    let schema = format!(
+        "{PLANNED_OFFSET}; \
+         CREATE FUNCTION by_clause() RETURNS int LANGUAGE sql SET timezone = 13 AS 'SELECT planned_offset()'; \
+         CREATE FUNCTION by_body() RETURNS int LANGUAGE plpgsql \
+           AS 'BEGIN SET LOCAL timezone = 13; RETURN planned_offset(); END'"
+    );
+    let undone = "SET TIME ZONE 13; SELECT planned_offset(); RESET TIME ZONE";
+    let own = "SET LOCAL TIME ZONE 13; SELECT planned_offset()";
+    let is_current =
+        "SELECT planned_offset() = (-extract(epoch FROM timestamptz '1970-01-01') / 3600)::int";
+    for call in ["SELECT by_clause()", "SELECT by_body()", own, undone] {
+        let pooled = PoolFixture::start(&schema, |_| {}).await;
+        let (eastern, other) = (pooled.client("").await, pooled.client("").await);
+        for _ in 0..3 {
+            assert_eq!(value_or_sqlstate(&eastern, call).await, "13", "{call}");
+            assert_eq!(value_or_sqlstate(&other, is_current).await, "t", "{call}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_time_zone_discards_the_plans_of_earlier_clients() {
+    let pooled = PoolFixture::start(PLANNED_OFFSET, |_| {}).await;
+    let _earlier = pooled.client("SELECT planned_offset()").await;
+    let client =
+        pooled.client("PREPARE p AS SELECT extract(epoch FROM timestamptz '1970-01-01')").await;
+    let prepared = value_or_sqlstate(&client, "EXECUTE p").await;
+    client.batch_execute("BEGIN; SET TIME ZONE 13; COMMIT").await.expect("set the time zone");
+    assert_eq!(value_or_sqlstate(&client, "SELECT planned_offset()").await, "13");
+    assert_eq!(value_or_sqlstate(&client, "EXECUTE p").await, prepared);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replaced_statement_is_noticed_with_few_float_digits() {
     let pooled = PoolFixture::start("", |_| {}).await;

@@ -170,6 +170,12 @@ impl Attachment<'_> {
         self.server.backend.activity.clear();
         self.server.backend.is_uninspected = is_unchanged;
         let session = &mut self.client.session;
+        let names = &mut session.trace.names;
+        if let Some(scan) = self.server.slot.pool.catalog.latest()
+            && scan.settings.had_recently(&Effect::ChangesParsing, &names.mentions)
+        {
+            (names.changes_parsing, self.server.backend.has_mixed_plans) = (true, true);
+        }
         session.trace.mark_captured();
         session.was_inspected = !is_unchanged;
         (session.trace.is_dirty, self.exchange.observed) = (false, Default::default());
@@ -441,8 +447,22 @@ impl Attachment<'_> {
         }
         self.update_mobility().await?;
         self.exchange.observed.insert = observed.insert;
+        if self.needs_new_plans() {
+            return self.release().await;
+        }
         self.linger_or_offer();
         Ok(())
+    }
+
+    /// Whether a handoff should discard the plans that earlier clients made under other settings.
+    pub(super) fn needs_new_plans(&self) -> bool {
+        let (backend, session) = (&self.server.backend, &self.client.session);
+        backend.has_mixed_plans
+            && backend.has_inherited_plans
+            && session.mobility == Mobility::Free
+            // A call of `lastval` may follow.
+            && !self.exchange.observed.insert
+            && !(backend.library.is_active() && backend.library.may_have(flag::USED_SEQUENCE))
     }
 
     /// Returns the server connection to the pool, unless the client's session state pins it.

@@ -172,6 +172,7 @@ impl Attachment<'_> {
             || self.is_inspection_due
             || self.is_held
             || self.exchange.observed.ddl
+            || self.needs_new_plans()
         {
             return Err(ForwardEvent::TransactionEnd);
         }
