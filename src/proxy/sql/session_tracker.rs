@@ -311,6 +311,10 @@ impl SessionTracker {
         if self.names.computes_name {
             self.pin_reason.get_or_insert((PinReason::UnknownSetting, COMPUTED_NAME));
         }
+        if self.names.changes_superuser_only {
+            let reason = "it has changed a setting that only superusers can read";
+            self.pin_reason.get_or_insert((PinReason::PrivilegedSetting, reason));
+        }
         if self.names.overflowed {
             self.pin_reason
                 .get_or_insert((PinReason::UnknownSetting, "it has too many custom settings"));

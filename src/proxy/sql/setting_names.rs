@@ -34,6 +34,9 @@ pub(crate) const AFFECT_PARSING: [&str; 5] =
 pub(super) const AFFECT_PARSING_REPORTED: [&str; 4] =
     ["datestyle", "intervalstyle", "standard_conforming_strings", "timezone"];
 
+/// Settings that a session can change, and that `pg_settings` omits after `SET ROLE` to an ordinary role.
+pub(super) const SUPERUSER_ONLY: [&str; 2] = ["dynamic_library_path", "extension_control_path"];
+
 /// The custom settings that a session may have.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct SettingNames {
@@ -48,6 +51,8 @@ pub(crate) struct SettingNames {
     pub(crate) saw_builtin: bool,
     /// Whether the client, or code that it has used, has had [`SettingUse::changes_parsing`].
     pub(crate) changes_parsing: bool,
+    /// Whether the client's own text has changed one of [`SUPERUSER_ONLY`].
+    pub(crate) changes_superuser_only: bool,
     /// Whether the client's own text may have changed a setting with a computed name.
     pub(crate) computes_name: bool,
     /// The same for a change that ended with its transaction.
@@ -129,6 +134,8 @@ impl SettingNames {
     fn merge(&mut self, found: SettingUse) {
         found.custom.iter().for_each(|name| self.add(name.as_bytes(), true));
         self.saw_builtin |= found.changed.iter().any(|name| !name.contains('.'));
+        self.changes_superuser_only |=
+            SUPERUSER_ONLY.iter().any(|name| found.changed.contains(*name));
         self.changes_parsing |= found.changes_parsing;
         self.computes_name |= found.computes_name || found.runs_any_sql;
         self.computes_local_name |= found.computes_local_name;

@@ -11,7 +11,7 @@ use tokio::task::coop::consume_budget;
 
 use super::function_body::{executes_argument, keeps_state};
 use super::mentions::{Key, Mentions, for_each_key};
-use super::setting_names::custom_name;
+use super::setting_names::{SUPERUSER_ONLY, custom_name};
 use super::setting_use::{ALL, SettingUse, contains};
 use crate::auth::local_catalog::unhex;
 use crate::session::relay::Row;
@@ -207,7 +207,10 @@ impl StoredSettings {
         for name in found.changed {
             let is_lasting = !matches!(&*name, "constraints" | "transaction")
                 && !TRANSACTION_SETTINGS.contains(&&*name);
-            let is_known = !name.contains('.') || self.names.contains(&name);
+            let is_known = match name.contains('.') {
+                true => self.names.contains(&name),
+                false => !SUPERUSER_ONLY.contains(&&*name),
+            };
             let effect = if is_known { Effect::Changes(name) } else { Effect::ComputesName };
             self.add_if(is_lasting, effect, key);
         }

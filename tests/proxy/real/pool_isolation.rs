@@ -394,3 +394,14 @@ async fn a_replaced_statement_is_noticed_with_few_float_digits() {
     }
     assert_eq!(value_or_sqlstate(&client, "EXECUTE p").await, "2");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_setting_that_the_current_role_cannot_read_is_kept() {
+    let pooled = PoolFixture::start("", |_| {}).await;
+    pooled.administer("ALTER ROLE app SUPERUSER; CREATE ROLE ordinary").await;
+    let client =
+        pooled.client("SET dynamic_library_path = '/opt:$libdir'; SET ROLE ordinary").await;
+    pooled.interpose().await;
+    let path = value_or_sqlstate(&client, "RESET ROLE; SHOW dynamic_library_path").await;
+    assert_eq!(path, "/opt:$libdir");
+}
