@@ -21,6 +21,7 @@ mod paused;
 pub(crate) mod promotion;
 pub mod recover;
 pub(crate) mod rehearsal_settings;
+pub(crate) mod replay_end;
 pub(crate) mod replay_state;
 pub mod restore;
 pub mod resume;

@@ -18,8 +18,6 @@ use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::{Command, OsUser, Output};
 use quorate_postgres::scratch_space::ScratchSpace;
 use quorate_postgres::tools::controldata;
-use quorate_postgres::wal::timeline_history;
-use quorate_types::Lsn;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
@@ -29,6 +27,7 @@ use crate::check::{CheckReport, Options};
 use crate::member::BackupMember;
 use crate::member::node_config::SUPERUSER;
 use crate::operations::recover::{self, PORT, RecoveryJob, RecoveryProgress, recover_with};
+use crate::operations::replay_end::{ReplayEnd, find_unreplayed};
 use crate::operations::work_dir;
 use crate::repositories::OpenRepository;
 use crate::restore::{self, RecoveryTarget, select_backup};
@@ -423,22 +422,11 @@ impl TestRestoreEnv {
             }
             Err(error) => return Err(error.to_string()),
         };
-        // PostgreSQL treats an unreadable record as the end of the WAL.
-        let control = controldata::read(&binaries, user, &data).await;
-        let control = control.map_err(|error| error.to_string())?;
-        let (wal, newest) = (data.join("pg_wal"), control.newest_timeline());
-        let history = spawn_blocking(move || timeline_history::read(&wal, newest)).await;
-        let end = history.ok().and_then(Result::ok).flatten().map(|history| history.start());
-        match end {
-            Some(end) if ends_early(end, wal_range.to, control.segment_bytes) => {
-                let reason = format!(
-                    "WAL replay stopped at {end}, but the archived WAL ends at {}",
-                    wal_range.to
-                );
-                Ok(TestRestoreFindings::damaged(reason))
-            }
-            _ => Ok(findings),
-        }
+        let found =
+            find_unreplayed(&recovery, repository, ReplayEnd::Promotion, wal_range.to).await;
+        let found = found.map_err(|error| error.to_string())?;
+        Ok(found
+            .map_or(findings, |unreplayed| TestRestoreFindings::damaged(unreplayed.to_string())))
     }
 
     /// Checks the tables of the restored server, and runs the operator's query.
@@ -560,12 +548,6 @@ fn amcheck_findings(output: &Output) -> TestRestoreFindings {
     }
 }
 
-/// Checks whether PostgreSQL ended replay in the middle of the WAL. The very last record may be
-/// incomplete, so one segment is tolerated.
-fn ends_early(end: Lsn, wal_end: Lsn, segment_bytes: u64) -> bool {
-    end.0.saturating_add(segment_bytes) < wal_end.0
-}
-
 /// Server log messages that indicate a missing resource on this machine.
 const LOCAL_FAILURES: [&str; 5] = [
     "No space left on device",
@@ -616,14 +598,6 @@ fn dir_size(dir: &Path) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn early_end_is_distinguished_from_incomplete_record() {
-        let segment = 16 << 20;
-        assert!(!ends_early(Lsn(100 << 20), Lsn((100 << 20) + 4000), segment));
-        assert!(ends_early(Lsn(100 << 20), Lsn(140 << 20), segment));
-        assert!(!ends_early(Lsn(100 << 20), Lsn(90 << 20), segment));
-    }
 
     #[test]
     fn failure_summary_includes_last_fatal_message() {

@@ -62,7 +62,7 @@ impl DropScan {
     }
 }
 
-async fn fetch_segment(
+pub(super) async fn fetch_segment(
     fetcher: &mut WalFetcher,
     number: u64,
     bytes: u64,

@@ -34,6 +34,7 @@ use tokio::time::sleep;
 use super::invalid_databases::{self, InvalidDatabase};
 use super::limits::ReplayLimits;
 use super::paused::PausedRestore;
+use super::replay_end::{ReplayEnd, find_unreplayed};
 use super::{fetch, spool, work_dir};
 use crate::member::node_config::SUPERUSER;
 use crate::repositories::OpenRepository;
@@ -206,7 +207,8 @@ pub struct RecoveryJob<'a> {
     pub program: &'a Path,
 }
 
-/// Replays WAL to the target, then promotes the server and shuts it down.
+/// Replays WAL to the target, then promotes the server and shuts it down. Without a target, the caller
+/// must check the result with `find_unreplayed`.
 ///
 /// # Errors
 /// The target was not reached. The data directory can be restored again.
@@ -220,7 +222,7 @@ pub async fn recover(
         move |spool| -> BoxFuture<'_, ()> { Box::pin(progress.find_invalid_databases(job, spool)) };
     let run = |job| recover_with(job, repository, progress, None, inspect);
     let first = run(job).await;
-    match job_to_last_record(job, progress, end).filter(|_| first.is_err()) {
+    match job_to_last_record(job, repository, progress, end.filter(|_| first.is_err())).await? {
         Some(retry) => run(&retry).await,
         None => first,
     }
@@ -247,33 +249,34 @@ async fn wal_end_for_time_target(
 /// Returns a follow-up job for a recovery that replayed all WAL up to `end` without reaching its
 /// target time. The job targets the last replayed record instead. PostgreSQL detects a target time
 /// only by the first commit after it, and there may be none.
-fn job_to_last_record<'a>(
+async fn job_to_last_record<'a>(
     job: &RecoveryJob<'a>,
+    repository: &OpenRepository,
     progress: &RecoveryProgress,
     end: Option<Lsn>,
-) -> Option<RecoveryJob<'a>> {
-    let last = progress.last_record.lock_unpoisoned().take()?;
+) -> Result<Option<RecoveryJob<'a>>, Error> {
+    let last = progress.last_record.lock_unpoisoned().take();
+    let Some((last, end)) = last.zip(end) else { return Ok(None) };
     // Damaged WAL may have had commits before that time.
     if progress.is_damaged() && matches!(job.target, RecoveryTarget::Time(_)) {
-        return None;
+        return Ok(None);
     }
-    // The last record may be long, or the rest of its segment unused.
-    if last.0.saturating_add(job.segment_bytes) < end?.0 {
-        return None;
+    if let Some(unreplayed) = find_unreplayed(job, repository, ReplayEnd::After(last), end).await? {
+        let reason = format!("{unreplayed}: use `--lsn {last}` to restore everything before it");
+        return Err(crate::Error::Refused(reason).into());
     }
     progress.finished.store(true, Ordering::Relaxed);
     // Target the last replayed record, not the latest WAL, which may have received a later commit
     // meanwhile.
-    Some(RecoveryJob { target: RecoveryTarget::Lsn(last), inclusive: true, ..job.clone() })
+    Ok(Some(RecoveryJob { target: RecoveryTarget::Lsn(last), inclusive: true, ..job.clone() }))
 }
 
 /// Returns the start LSN of the last record if the server log shows that the WAL ended before the
-/// target, and not because of corruption.
+/// target. An invalid record looks the same.
 fn ended_before_target(log: &str) -> Option<Lsn> {
-    let (before, after) = log.rsplit_once("redo done at ")?;
+    let (_, after) = log.rsplit_once("redo done at ")?;
     let ended = after.contains("recovery ended before configured recovery target was reached");
-    let damaged = before.contains("incorrect resource manager data checksum");
-    after.split_whitespace().next()?.parse().ok().filter(|_| ended && !damaged)
+    after.split_whitespace().next()?.parse().ok().filter(|_| ended)
 }
 
 /// Returns the tablespace directories that other servers of the same cluster have on this machine
@@ -325,7 +328,7 @@ pub async fn recover_and_truncate(
         _ => (job, wal_end_for_time_target(job, repository).await?),
     };
     let first = replay_and_truncate(job, repository, progress).await;
-    match job_to_last_record(job, progress, end).filter(|_| first.is_err()) {
+    match job_to_last_record(job, repository, progress, end.filter(|_| first.is_err())).await? {
         Some(retry) => replay_and_truncate(&retry, repository, progress).await,
         None => first,
     }
@@ -629,7 +632,7 @@ fn explain_replay_failure(
 }
 
 /// Returns a closure for [`Result::map_err`] that adds the path to an I/O error.
-fn file_error(path: &Path) -> impl FnOnce(io::Error) -> Error {
+pub(super) fn file_error(path: &Path) -> impl FnOnce(io::Error) -> Error {
     let path = path.to_owned();
     move |reason| Error::File { path, reason }
 }
@@ -832,12 +835,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_undamaged_wal_ends_before_target() {
+    fn the_last_record_is_read_from_the_log() {
         let done = "LOG:  redo done at 0/3000148 system usage: CPU\n";
         let ended = "FATAL:  recovery ended before configured recovery target was reached\n";
-        let damaged = "LOG:  incorrect resource manager data checksum in record at 0/3000180\n";
         assert_eq!(ended_before_target(&[done, ended].concat()), Some(Lsn(0x300_0148)));
-        for log in [done, ended, &[damaged, done, ended].concat()] {
+        for log in [done, ended] {
             assert_eq!(ended_before_target(log), None, "{log}");
         }
     }

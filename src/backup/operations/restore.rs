@@ -26,6 +26,7 @@ use super::recover::{
     Error as RecoveryError, RecoveryJob, RecoveryProgress, recover, recover_and_pause,
     recover_and_truncate,
 };
+use super::replay_end::{ReplayEnd, find_unreplayed};
 use super::source::refuse_time_near_damaged_upgrade;
 use super::{BackupContext, ProgressReporter, Step};
 use crate::base::Progress;
@@ -474,11 +475,13 @@ pub(super) async fn restore_and_replay(
             return Err(failed(refusal.await));
         }
         (Err(error), None) => return Err(failed(error)),
-        (Ok(()), Some(damage)) if target == RecoveryTarget::Latest => {
+        (Ok(_), Some(damage)) if target == RecoveryTarget::Latest => {
             context.note(&damage.warning())?;
             incomplete = true;
         }
-        (Ok(()), _) => {}
+        (Ok(end), _) => {
+            incomplete |= report_unreplayed(context, &recovery, repository, end, wal_range).await?;
+        }
     }
     if let Some(build) = control.unsupported.as_ref().filter(|_| replay.drop_scan_start.is_some()) {
         // Refusing would withhold the backup of a cluster that an earlier release accepted.
@@ -544,6 +547,25 @@ async fn restore_files(
     Ok(())
 }
 
+/// Warns if a replay without a target has ended early, and returns whether it has.
+pub(super) async fn report_unreplayed(
+    context: &BackupContext,
+    job: &RecoveryJob<'_>,
+    repository: &OpenRepository,
+    end: ReplayEnd,
+    archived: &WalRange,
+) -> Result<bool, Error> {
+    if job.target != RecoveryTarget::Latest {
+        return Ok(false);
+    }
+    let found = find_unreplayed(job, repository, end, archived.to).await.map_err(failed)?;
+    let Some(unreplayed) = found else { return Ok(false) };
+    context.note(&format!(
+        "WARNING: {unreplayed}. This LOSES ALL TRANSACTIONS COMMITTED in between"
+    ))?;
+    Ok(true)
+}
+
 /// Reports a replay that did not end exactly at its target. Returns whether it omitted commits.
 fn report_end_of_replay(
     context: &BackupContext,
@@ -596,11 +618,17 @@ async fn replay_wal(
     end_state: RestoreEndState,
     repository: &OpenRepository,
     progress: &RecoveryProgress,
-) -> Result<(), RecoveryError> {
+) -> Result<ReplayEnd, RecoveryError> {
     match end_state {
-        RestoreEndState::Promoted => recover(job, repository, progress).await,
-        RestoreEndState::Paused => recover_and_pause(job, repository, progress).await.map(drop),
-        RestoreEndState::Member => recover_and_truncate(job, repository, progress).await.map(drop),
+        RestoreEndState::Promoted => {
+            recover(job, repository, progress).await.map(|()| ReplayEnd::Promotion)
+        }
+        RestoreEndState::Paused => {
+            recover_and_pause(job, repository, progress).await.map(ReplayEnd::At)
+        }
+        RestoreEndState::Member => {
+            recover_and_truncate(job, repository, progress).await.map(ReplayEnd::At)
+        }
     }
 }
 

@@ -36,7 +36,8 @@ use super::error::{Error, Refusal, failed};
 use super::local_data::{belongs_to_lineage, restore_over};
 use super::promotion::FollowerPause;
 use super::recover::{RecoveryJob, RecoveryProgress, recover};
-use super::restore::archived_wal_range;
+use super::replay_end::ReplayEnd;
+use super::restore::{archived_wal_range, report_unreplayed};
 use super::spool::{clear_member_lock_file, is_in_use};
 use super::{BackupContext, ProgressReporter, Step};
 use crate::base::BackupList;
@@ -325,6 +326,17 @@ impl<'a> Promotion<'a> {
             let replay = RecoveryProgress::default();
             let replayed = recover(&job, &local.repository, &replay);
             reporter.track(replayed, Step::ReplayToEnd(&replay)).await.map_err(failed)?;
+            // The preflight has replayed up to a token.
+            if options.token.is_none() && newest == archived.timeline() {
+                report_unreplayed(
+                    context,
+                    &job,
+                    &local.repository,
+                    ReplayEnd::Promotion,
+                    &archived,
+                )
+                .await?;
+            }
         } else {
             configuration.install(&local)?;
         }

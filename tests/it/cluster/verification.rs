@@ -116,3 +116,52 @@ async fn repository_damage_is_repaired_or_avoided_by_restore() {
         assert!(shown.code == 0 && shown.stdout.starts_with("main "), "{shown:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wal_that_was_damaged_before_its_upload_is_reported() {
+    let dir = restored::repository_dir();
+    let backup = restored::backup_section(dir.path(), 0);
+    let options = Options { nodes: 1, member: vec![backup.clone()], ..Options::default() };
+    let cluster = &Cluster::start("invalid_wal", &options).await;
+    let (conn, config) = (cluster.superuser(0).await, cluster.nodes[0].config());
+    let config = config.to_str().expect("UTF-8");
+    let taken = cluster.hactl(&["backup", "now", "--fast", "--config", config]).await;
+    assert_eq!(taken.code, 0, "{taken:?}");
+    conn.must("INSERT INTO q_rows (id) VALUES (1)").await;
+    restored::wait_for_archive(cluster).await;
+
+    let [repository, away] = ["site", "away"].map(|name| dir.path().join(name));
+    std::fs::rename(&repository, &away).expect("hide the repository");
+    let end = conn.must("SELECT pg_logical_emit_message(true, 'test', repeat('x', 50000))").await;
+    let place =
+        format!("SELECT file_name || ' ' || file_offset FROM pg_walfile_name_offset('{end}')");
+    let place = conn.must(&place).await;
+    let (name, offset) = place.split_once(' ').expect("two words");
+    let page = offset.parse::<u64>().expect("an offset") / 8192 - 3;
+    let path = cluster.nodes[0].data_dir().join("pg_wal").join(name);
+    let segment = std::fs::File::options().write(true).open(path).expect("open the segment");
+    segment.write_all_at(&[0; 8192], page * 8192).expect("zero a page");
+    conn.must("INSERT INTO q_rows (id) VALUES (2)").await;
+    let time = conn.must("SELECT clock_timestamp()").await;
+    let host = restored::restore_config(cluster, dir.path(), &backup);
+    until("an upload has failed", HEAL_TIMEOUT, || async {
+        let status = cluster.hactl(&["status", "-o", "json"]).await;
+        status.stdout.contains("could not access the directory").then_some(())
+    })
+    .await;
+    std::fs::rename(&away, &repository).expect("return the repository");
+    restored::wait_for_archive(cluster).await;
+
+    let into = dir.path().join("restored");
+    let into = into.to_str().expect("UTF-8");
+    let restore = ["restore", "--into", into, "--config", &host];
+    let timed = restored::isolated_hactl(&[&restore[..], &["--time", &time]].concat()).await;
+    let latest = restored::isolated_hactl(&restore).await;
+    assert_eq!(restored::rows(dir.path(), into), [1].into());
+    let verified = cluster.hactl(&["backup", "verify", "--config", config]).await;
+    let all = [timed, latest, verified];
+    let outcomes = all
+        .each_ref()
+        .map(|it| (it.code, format!("{it:?}").contains("stopped at an invalid record")));
+    assert_eq!(outcomes, [(1, true), (0, true), (1, true)], "{all:#?}");
+}
