@@ -13,10 +13,13 @@ use std::time::Duration;
 
 use quorate_config::Config;
 use quorate_host::fs::{self, File, OpenOptions};
+use quorate_postgres::auth::login_fallback::LoginFallback;
 use quorate_postgres::data_dir::volume;
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::{Command, OsUser, Output};
 use quorate_postgres::scratch_space::ScratchSpace;
+use quorate_postgres::sql::connection;
+use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::controldata;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
@@ -437,6 +440,10 @@ impl TestRestoreEnv {
         user: &OsUser,
         major: u32,
     ) -> TestRestoreFindings {
+        if let Err(error) = roll_back_prepared(socket.clone(), major).await {
+            let reason = format!("could not roll back the prepared transactions: {error}");
+            return TestRestoreFindings::skipped(reason, true);
+        }
         let client = |program: &str| {
             let command = Command::new(&binaries.program(program), user, CHECK_TIMEOUT).isolated();
             let command = command.env("PGOPTIONS", session_options(major));
@@ -444,7 +451,10 @@ impl TestRestoreEnv {
         };
         let mut findings = if binaries.program("pg_amcheck").is_file() {
             // `verify_query` keeps the database's role, on which its `search_path` may depend.
-            let options = format!("{} -c role=none", session_options(major));
+            // Installing the extension must not fire event triggers.
+            let no_triggers =
+                if major >= 17 { "event_triggers=off" } else { "session_replication_role=replica" };
+            let options = format!("{} -c role=none -c {no_triggers}", session_options(major));
             match client("pg_amcheck")
                 .env("PGOPTIONS", options)
                 .args(["--all", "--install-missing"])
@@ -506,6 +516,20 @@ impl TestRestoreFindings {
     fn skipped(reason: String, failed: bool) -> Self {
         Self { skipped: Some(SkippedTableCheck { why: reason, failed }), ..Self::default() }
     }
+}
+
+/// Ends the prepared transactions of the restored server, whose locks would block the checks forever.
+async fn roll_back_prepared(socket: PathBuf, major: u32) -> Result<(), connection::Error> {
+    let mut target = recover::connection_target(socket);
+    target.fallback = LoginFallback::new(major);
+    let sql = "SELECT datname, format('ROLLBACK PREPARED %L', gid) AS command \
+               FROM pg_prepared_xacts JOIN pg_database ON datname = database WHERE datallowconn";
+    for row in SqlSession::new(target.clone(), CHECK_TIMEOUT).query(sql).await? {
+        let mut session =
+            SqlSession::new(target.with_database(row.text("datname")?), CHECK_TIMEOUT);
+        session.query(row.text("command")?).await?;
+    }
+    Ok(())
 }
 
 /// Returns the settings for the sessions that check a test restore's tables. They override `ALTER

@@ -30,14 +30,23 @@ async fn repository_damage_is_repaired_or_avoided_by_restore() {
     let backup = restored::backup_section(dir.path(), 0)
         .replace("[backup]", &format!("[backup]\nverify_dir = {:?}", dir.path()))
         + &format!("\n[[backup.site]]\naddress = {south:?}");
-    let options = Options { nodes: 1, member: vec![backup.clone()], ..Options::default() };
+    let parameters = vec!["max_prepared_transactions = 1".to_owned()];
+    let options =
+        Options { nodes: 1, member: vec![backup.clone()], parameters, ..Options::default() };
     let cluster = &Cluster::start("damage_is_found", &options).await;
     let (conn, config) = (cluster.superuser(0).await, cluster.nodes[0].config());
     let config = config.to_str().expect("UTF-8");
     let on_node = async |arguments: &[&str]| {
         cluster.hactl(&[arguments, &["--config", config]].concat()).await
     };
-    // Production limits that would stop pg_amcheck.
+    // Production objects and limits that would stop pg_amcheck.
+    conn.must("CREATE TABLE locked (); CREATE TABLE ddl_log ()").await;
+    conn.must("BEGIN; LOCK locked; PREPARE TRANSACTION 'open'").await;
+    conn.must(
+        "CREATE FUNCTION audit() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO ddl_log SELECT; END'; \
+         CREATE EVENT TRIGGER audit ON ddl_command_end EXECUTE FUNCTION audit()",
+    )
+    .await;
     conn.must("ALTER DATABASE template1 SET role = pg_monitor").await;
     conn.must("ALTER DATABASE template1 SET statement_timeout = 1").await;
     conn.must("ALTER DATABASE template1 SET default_transaction_read_only = on").await;
