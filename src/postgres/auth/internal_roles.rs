@@ -163,7 +163,7 @@ pub async fn login_database_state(
     let sql = "SELECT datname, datallowconn AND datconnlimit <> 0 AS open, \
                datname = current_database() AS here FROM pg_database \
                WHERE NOT datistemplate AND (datallowconn OR datname = 'postgres') \
-               AND datconnlimit <> -2 ORDER BY oid LIMIT 100";
+               AND datconnlimit <> -2 ORDER BY datname <> 'postgres', oid LIMIT 100";
     let (mut state, mut others, mut here) = (LoginDatabaseState::Missing, Vec::new(), false);
     for row in session.query(sql).await?.iter().filter(|row| !row.is_unreadable("datname")) {
         let name = row.text("datname")?;

@@ -258,3 +258,20 @@ async fn stop_works_without_a_free_connection() {
     primary.start_sealed(3).await;
     assert_eq!(primary.seal(3).await, standby.seal(3).await);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_login_database_is_found_among_many() {
+    use quorate_postgres::auth::internal_roles::{LoginDatabaseState, login_database_state};
+
+    let env = DriverEnv::new();
+    let (a, ..) = super::harness::first_primary(&env).await;
+    let mut session =
+        SqlSession::new(a.session().target().with_database("template1"), TEST_TIMEOUT);
+    session.query("DROP DATABASE postgres WITH (FORCE)").await.unwrap();
+    session.query("CREATE DATABASE postgres TEMPLATE template0").await.unwrap();
+    // Uncommitted catalog rows stand for the older databases, which would take 700 MB.
+    let older = "BEGIN; INSERT INTO pg_database SELECT copy.* FROM pg_database d, generate_series(100, 200) n, \
+        json_populate_record(d, json_build_object('oid', n, 'datname', n)) copy WHERE d.datname = 'postgres'";
+    session.query(older).await.unwrap();
+    assert_eq!(login_database_state(&mut session).await.unwrap().0, LoginDatabaseState::Open);
+}
