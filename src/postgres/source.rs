@@ -14,6 +14,7 @@ use quorate_config::Address;
 use quorate_pgwire::quote;
 use quorate_types::{Lsn, SystemId};
 use tokio_postgres::Config;
+use tokio_postgres::error::SqlState;
 
 use crate::auth::credentials::Login;
 use crate::auth::login_fallback::DEFAULT_DATABASE;
@@ -80,11 +81,23 @@ impl SourceSession {
         policy: LoginPolicy,
         name: &str,
     ) -> Result<Self, Error> {
-        let mut config = Config::new();
-        config.dbname(name).options(format!("{SQL_OPTIONS} {OPTIONS}"));
-        config.user(login.user()).password(login.password().reveal());
-        config.application_name(APPLICATION_NAME);
-        let opening = Box::pin(login::connect(address, config, policy));
+        let connect = |more_options: &str| {
+            let mut config = Config::new();
+            config.dbname(name).options(format!("{SQL_OPTIONS} {OPTIONS} {more_options}"));
+            config.user(login.user()).password(login.password().reveal());
+            config.application_name(APPLICATION_NAME);
+            Box::pin(login::connect(address, config, policy))
+        };
+        let opening = async {
+            let first = connect("").await;
+            match &first {
+                // A login trigger may have failed. Servers before PostgreSQL 17 reject this option.
+                Err(Error::Server { code, .. }) if code != SqlState::INVALID_PASSWORD.code() => {
+                    connect("-c event_triggers=off").await.or(first)
+                }
+                _ => first,
+            }
+        };
         let opened = tokio::time::timeout(CONNECT_TIMEOUT, opening).await;
         let connection = opened.unwrap_or(Err(Error::Timeout(CONNECT_TIMEOUT)))?;
         connection.query(DISABLE_TIMEOUTS, CONNECT_TIMEOUT).await?;

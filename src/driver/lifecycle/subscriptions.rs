@@ -6,6 +6,7 @@
 use quorate_agent::driver::{self, MaintenanceInput};
 use quorate_domain::spec::preload_libraries::{SHARED_SETTING, check_for_older_data};
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
+use quorate_postgres::auth::internal_roles::install_plpgsql_sql;
 use quorate_postgres::data_dir::stale_subscriptions;
 use quorate_postgres::process::start;
 use quorate_postgres::sql::connection::Error;
@@ -92,6 +93,10 @@ impl PgDatabase {
     /// Disables all subscriptions of the promoted server, and lets new ones start.
     pub(crate) async fn disable_stale_subscriptions(&self, session: &mut SqlSession) -> Result<()> {
         if !session.query("SELECT FROM pg_subscription").await.map_err(error::sql)?.is_empty() {
+            let language = "SELECT FROM pg_language WHERE lanname = 'plpgsql'";
+            if session.query(language).await.map_err(error::sql)?.is_empty() {
+                session.query(&install_plpgsql_sql()).await.map_err(error::sql)?;
+            }
             session.query(DISABLE_SQL).await.map_err(error::sql)?;
         }
         mark_other_origins(session).await.map_err(error::sql)?;

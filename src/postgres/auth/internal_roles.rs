@@ -38,6 +38,14 @@ pub(crate) const REWIND_FUNCTIONS: [&str; 18] = [
 /// Number of leading entries in `REWIND_FUNCTIONS` that only a superuser may execute by default.
 pub(crate) const RESTRICTED_FUNCTION_COUNT: usize = 4;
 
+/// Keeps the rest of a query string from firing event triggers, which may fail under our `search_path`.
+pub(crate) const NO_TRIGGERS: &str = "SET LOCAL session_replication_role = replica;";
+
+/// Returns SQL that installs the language of `DO`, which some servers have dropped.
+pub fn install_plpgsql_sql() -> String {
+    format!("{NO_TRIGGERS} CREATE EXTENSION IF NOT EXISTS plpgsql;")
+}
+
 /// The definition of an internal role.
 struct InternalRole<'a> {
     name: &'a str,
@@ -100,7 +108,7 @@ fn evict_agent_impostor_sql() -> String {
 /// Returns idempotent statements that create or repair our roles, one per line. Run them in the
 /// database `postgres`.
 pub fn setup_statements(credentials: &Credentials) -> Vec<String> {
-    let mut all = vec![evict_agent_impostor_sql()];
+    let mut all = vec![install_plpgsql_sql(), evict_agent_impostor_sql()];
     for role in roles(credentials) {
         all.extend([role.create_sql(), role.alter_sql()]);
     }
@@ -116,7 +124,7 @@ pub fn setup_statements(credentials: &Credentials) -> Vec<String> {
 }
 
 fn grant_function(function: &str, user: &str) -> String {
-    format!("GRANT EXECUTE ON FUNCTION pg_catalog.{function} TO \"{user}\";")
+    format!("{NO_TRIGGERS} GRANT EXECUTE ON FUNCTION pg_catalog.{function} TO \"{user}\";")
 }
 
 fn grant_connect(user: &str) -> String {
@@ -218,7 +226,7 @@ SELECT EXISTS (SELECT FROM pg_db_role_setting s, unnest(s.setconfig) AS c(text)
 /// Role settings that override those of the database and the server, so that no library or trigger
 /// can fail a login and no timeout can interrupt a copy or a rewind. Every value must survive
 /// `pg_dumpall`.
-fn role_settings(major: u32, preloads: bool) -> Vec<(&'static str, &'static str)> {
+pub(crate) fn role_settings(major: u32, preloads: bool) -> Vec<(&'static str, &'static str)> {
     let mut all = vec![("role", "none")];
     if preloads {
         // Only a superuser may clear this in its connection options, and an empty list cannot be
@@ -233,6 +241,14 @@ fn role_settings(major: u32, preloads: bool) -> Vec<(&'static str, &'static str)
         all.extend([("event_triggers", "off"), ("transaction_timeout", "0")]);
     }
     all
+}
+
+pub(crate) fn settings_sql(role: &str, settings: &[(&str, &str)]) -> String {
+    let role = quote::identifier(role);
+    settings
+        .iter()
+        .map(|(name, value)| format!(" ALTER ROLE {role} SET {name} = {value};"))
+        .collect()
 }
 
 /// Finds missing privileges and attributes of our roles. `session` must be an internal session in
@@ -279,7 +295,9 @@ pub async fn find_problems(
             role: rewind.to_owned(),
             kind: RoleProblemKind::Privilege,
             description: "has no SELECT privilege on pg_tablespace".to_owned(),
-            fix_sql: format!("GRANT SELECT ON pg_catalog.pg_tablespace TO \"{rewind}\";"),
+            fix_sql: format!(
+                "{NO_TRIGGERS} GRANT SELECT ON pg_catalog.pg_tablespace TO \"{rewind}\";"
+            ),
         });
     }
     let sql = format!(
@@ -336,7 +354,7 @@ fn role_problems(
         return Ok(vec![problem(
             RoleProblemKind::Missing,
             "does not exist",
-            format!("{} {}", role.create_sql(), role.alter_sql()),
+            format!("CREATE ROLE \"{name}\"; {}", role.alter_sql()),
         )]);
     }
     if role.name == AGENT_ROLE && !row.flag("super")? {
@@ -368,9 +386,7 @@ fn role_problems(
     if !row.flag("set")? {
         let mut fix_sql = format!("ALTER ROLE \"{name}\" RESET ALL;");
         fix_sql.push_str(row.optional("within")?.unwrap_or_default());
-        for (setting, value) in settings {
-            fix_sql.push_str(&format!(" ALTER ROLE \"{name}\" SET {setting} = {value};"));
-        }
+        fix_sql.push_str(&settings_sql(name, settings));
         let description = "does not have its required settings";
         found.push(problem(RoleProblemKind::Settings, description, fix_sql));
     }

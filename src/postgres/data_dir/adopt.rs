@@ -577,6 +577,7 @@ fn statements(credentials: &Credentials) -> Vec<String> {
     let name = credentials.superuser.user();
     let verifier = credentials.superuser.password().verifier();
     let mut all = vec![
+        internal_roles::install_plpgsql_sql(),
         format!(
             "DO $$BEGIN IF NOT EXISTS (SELECT FROM pg_catalog.pg_roles WHERE rolname = '{name}') \
              THEN CREATE ROLE \"{name}\"; END IF; END$$;"

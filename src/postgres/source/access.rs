@@ -6,7 +6,7 @@ use quorate_pgwire::quote;
 
 use super::SourceSession;
 use crate::auth::credentials::Credentials;
-use crate::auth::internal_roles;
+use crate::auth::internal_roles::{self, NO_TRIGGERS};
 use crate::sql::connection::Error;
 
 /// Replaces a file with standard input. The rename keeps a crash or a full disk from leaving the
@@ -32,7 +32,15 @@ impl SourceSession {
     /// Creates or repairs the internal roles on a primary. The superuser keeps its password.
     pub async fn create_internal_roles(&self, credentials: &Credentials) -> Result<(), Error> {
         self.hide_statements().await?;
-        self.query(&internal_roles::setup_statements(credentials).concat()).await.map(drop)
+        self.query(&internal_roles::setup_statements(credentials).concat()).await?;
+        self.apply_role_settings(credentials.replication.user()).await?;
+        self.apply_role_settings(credentials.rewind.user()).await
+    }
+
+    /// Exempts a role from the server's login triggers and timeouts.
+    async fn apply_role_settings(&self, role: &str) -> Result<(), Error> {
+        let settings = internal_roles::role_settings(self.state().await?.major, false);
+        self.query(&internal_roles::settings_sql(role, &settings)).await.map(drop)
     }
 
     /// Creates or repairs a role that may stream, clone and rewind.
@@ -40,14 +48,15 @@ impl SourceSession {
         let (role, verifier) = (quote::identifier(name), quote::literal(verifier));
         let verb = if self.password_verifier(name).await?.is_some() { "ALTER" } else { "CREATE" };
         let sql = format!(
-            "{verb} ROLE {role} LOGIN REPLICATION PASSWORD {verifier}; \
+            "{NO_TRIGGERS} {verb} ROLE {role} LOGIN REPLICATION PASSWORD {verifier}; \
              GRANT CONNECT ON DATABASE postgres TO {role}; \
              GRANT EXECUTE ON FUNCTION {} TO {role}",
             internal_roles::REWIND_FUNCTIONS[..internal_roles::RESTRICTED_FUNCTION_COUNT]
                 .join(", ")
         );
         self.hide_statements().await?;
-        self.query(&sql).await.map(drop)
+        self.query(&sql).await?;
+        self.apply_role_settings(name).await
     }
 
     /// Returns the stored password of a role, or `None` if there is no such role.

@@ -43,6 +43,12 @@ fn a_serializable_source_is_replaced_and_restored() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
+fn event_triggers_do_not_stop_a_cutover() {
+    run("audited_source");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
 fn a_source_with_pending_settings_restarts_or_is_refused() {
     run("pending_settings");
 }

@@ -34,7 +34,7 @@ async fn restart(a: &DriverMember, epoch: u64) -> (bool, bool) {
 async fn stale_subscriptions_are_disabled_once_and_keep_their_alarm() {
     let env = DriverEnv::new();
     let (a, ..) = first_primary(&env).await;
-    a.session().query(&format!("{CREATE}; {ENABLE}")).await.unwrap();
+    a.session().query(&format!("{CREATE}; {ENABLE}; DROP EXTENSION plpgsql")).await.unwrap();
     stale_subscriptions::mark(&a.settings.layout.pgdata, &OsUser::resolve(None).unwrap()).unwrap();
     assert_eq!(restart(&a, 3).await, (false, true));
     assert_eq!(restart(&a, 4).await, (false, true));

@@ -407,6 +407,22 @@ def serializable_source():
     assert primaries(["pg1", "n1"]) == ["pg1"]
 
 
+def audited_source():
+    start_single_server(["n1"])
+    # It fails under another search_path, as on a standby.
+    body = "BEGIN IF current_setting('application_name') = 'quorate' THEN INSERT INTO audit_log SELECT; END IF; END"
+    sql("pg1", "CREATE TABLE audit_log ()")
+    sql("pg1", f"CREATE FUNCTION audit() RETURNS event_trigger LANGUAGE plpgsql AS $${body}$$")
+    sql("pg1", "CREATE EVENT TRIGGER ddl ON ddl_command_end EXECUTE FUNCTION audit()")
+    if sql("pg1", "SELECT 1 FROM pg_settings WHERE name = 'event_triggers'"):
+        sql("pg1", "CREATE EVENT TRIGGER login ON login EXECUTE FUNCTION audit()")
+    run("n1", "hactl cluster follow --from 10.0.0.1")
+    run("n1", promote_with(STOP))
+    assert primaries(["pg1", "n1"]) == ["n1"]
+    run("n1", demote_with(PROMOTE))
+    assert primaries(["pg1", "n1"]) == ["pg1"]
+
+
 def pending_settings():
     start_single_server(["n1"])
     run("n1", "hactl cluster follow --from 10.0.0.1")
