@@ -4,6 +4,7 @@
 use quorate_domain::spec::redacted_value;
 use quorate_domain::spec::settings_catalog::parse_bool;
 use quorate_domain::state::source::source_name;
+use quorate_types::shell;
 
 use super::SourceSession;
 use crate::config::standby_names::parse_write_quorum;
@@ -24,6 +25,9 @@ const PENDING_PORT: &str = "SELECT FROM pg_settings s WHERE name = 'port' AND pe
 const UNFENCED_STANDBY_NAMES: &str = "SELECT setting AS value FROM pg_file_settings \
     WHERE lower(name) = 'synchronous_standby_names' AND setting <> 'quorate_fence' ORDER BY seqno";
 const STANDBYS: &str = "SELECT application_name AS value FROM pg_stat_replication";
+
+/// Where PostgreSQL itself has `restore_command` put a history file.
+const FETCHED_FILE: &str = "pg_wal/RECOVERYHISTORY";
 
 impl SourceSession {
     /// Returns the lower of a limit's running value and its value after a restart.
@@ -65,6 +69,22 @@ impl SourceSession {
         Ok(problems)
     }
 
+    /// Returns the history file of the timeline after a primary's own, if it would find one as a
+    /// standby. A restored copy that archives leaves such a file.
+    async fn later_history_file(&self, restore_command: &str) -> Result<Option<String>, Error> {
+        let name = format!("{:08X}.history", self.state().await?.timeline + 1);
+        let expand = |part: &str| {
+            part.replace("%f", &name).replace("%p", FETCHED_FILE).replace("%r", &"0".repeat(24))
+        };
+        let command =
+            shell::quote(&Vec::from_iter(restore_command.split("%%").map(expand)).join("%"));
+        let remove = format!("rm -f {FETCHED_FILE}");
+        self.run_script(&format!("{remove}; sh -c {command} >/dev/null 2>&1 || {remove}")).await?;
+        let fetched = self.read_file(FETCHED_FILE).await?;
+        self.run_script(&remove).await?;
+        Ok(fetched.or(self.read_file(&format!("pg_wal/{name}")).await?).map(|_| name))
+    }
+
     /// Lists what prevents the demotion of a server whose manager, if any, does not write its
     /// recovery parameters. The cutover will raise `limits`.
     pub async fn demotion_problems(&self, limits: &[(&str, u64)]) -> Result<Vec<String>, Error> {
@@ -78,6 +98,13 @@ impl SourceSession {
         if is_primary && !self.query(PENDING_PORT).await?.is_empty() {
             problems
                 .push(format!("{address} would restart on another port; undo the change of port"));
+        }
+        let restore_command = settings.values.get("restore_command").map_or("", String::as_str);
+        if is_primary && let Some(name) = self.later_history_file(restore_command).await? {
+            problems.push(format!(
+                "{address} would not start as a standby, because it would find {name}; move the files \
+                 of that timeline out of its pg_wal and its archive"
+            ));
         }
         for (name, value) in &settings.values {
             let is_off = parse_bool(value) == Some(false);

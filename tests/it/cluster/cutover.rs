@@ -43,6 +43,12 @@ fn a_serializable_source_is_replaced_and_restored() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
+fn a_source_with_a_later_timeline_is_not_demoted() {
+    run("later_timeline");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
 fn event_triggers_do_not_stop_a_cutover() {
     run("audited_source");
 }

@@ -423,6 +423,19 @@ def audited_source():
     assert primaries(["pg1", "n1"]) == ["pg1"]
 
 
+def later_timeline():
+    start_single_server(["n1"])
+    alter_system(f"SET restore_command = 'cp {CONFIG}/%f %p'")
+    run("pg1", f"{PG_CTL} restart")
+    run("n1", "hactl cluster follow --from 10.0.0.1")
+    for path in (f"{CONFIG}/00000002.history", f"{DATA}/pg_wal/00000002.history"):
+        run("pg1", f"echo '1 0/100028 a test restore' >{path}")
+        refused("n1", promote_with(STOP), "would not start as a standby")
+        assert primaries(["pg1", "n1"]) == ["pg1"]
+        run("pg1", f"rm {path}")
+    run("n1", promote_with(STOP))
+
+
 def pending_settings():
     start_single_server(["n1"])
     run("n1", "hactl cluster follow --from 10.0.0.1")
