@@ -142,7 +142,7 @@ enum SessionPurpose {
 /// Options for every connection that runs our SQL. A standby refuses serializable transactions.
 pub(crate) const SQL_OPTIONS: &str = "-c search_path=pg_catalog -c standard_conforming_strings=on \
     -c default_transaction_isolation=read\\ committed -c role=none -c quote_all_identifiers=off \
-    -c array_nulls=on";
+    -c array_nulls=on -c exit_on_error=off";
 
 impl LocalTarget {
     /// Returns a target for `dbname` on the same server, without fallback to other databases.

@@ -165,7 +165,12 @@ impl CatalogScan {
                 None => _ = stateful.insert(name),
             }
         }
-        let block = |checks| format!("DO {}", quote::literal(&format!("BEGIN {checks} END")));
+        let block = |checks| {
+            format!(
+                "DO {}",
+                quote::literal(&format!("BEGIN SET LOCAL exit_on_error = off; {checks} END"))
+            )
+        };
         let connection_check = (!checks.is_empty()).then(|| block(checks));
         Self { settings: Arc::default(), fingerprint: Vec::new(), stateful, connection_check }
     }

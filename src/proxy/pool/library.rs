@@ -194,7 +194,8 @@ impl BackendState {
 /// missing file out of the server log.
 fn load_statement(setup: &str, handler: &str) -> String {
     let block = format!(
-        "BEGIN IF NOT pg_catalog.current_setting('quorate_pool.enabled', true)::pg_catalog.bool \
+        "BEGIN SET LOCAL exit_on_error = off; \
+         IF NOT pg_catalog.current_setting('quorate_pool.enabled', true)::pg_catalog.bool \
          THEN RAISE 'quorate_pool.enabled is off'; END IF; \
          {setup}; LOAD '{FILE}'; EXCEPTION WHEN OTHERS THEN {handler}; END"
     );

@@ -201,3 +201,15 @@ async fn a_reset_setting_is_noticed_with_forced_parallel_queries() {
     let is_null = "SELECT current_setting('app.x', true) IS NULL";
     assert_eq!(value_or_sqlstate(&other, is_null).await, "t");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_pool_works_with_exit_on_error() {
+    let pooled = PoolFixture::start("", |_| {}).await;
+    let setup = "CREATE EXTENSION dblink; ALTER ROLE app SET exit_on_error = on; \
+                 ALTER ROLE app SET quorate_pool.enabled = off";
+    pooled.administer(setup).await;
+    let client = pooled.client("SET work_mem = '9MB'").await;
+    pooled.interpose().await;
+    assert_eq!(value_or_sqlstate(&client, "SHOW work_mem").await, "9MB");
+    assert_eq!(value_or_sqlstate(&client, "SHOW exit_on_error").await, "on");
+}
