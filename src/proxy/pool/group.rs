@@ -1,7 +1,7 @@
 //! State shared by the pooled clients of one user and database, across all members of a cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -39,6 +39,8 @@ pub(super) struct PoolGroup {
     /// Set while a task keeps `min_pool_size` connections open.
     pub(super) latest_login: Mutex<Option<Arc<LatestLogin>>>,
     pub(super) logins: Semaphore,
+    /// Whether the latest login has fired a trigger.
+    pub(super) has_login_trigger: AtomicBool,
     pub(super) tickets: Mutex<Vec<LoginTicket>>,
     /// By standby, because one that lags still has the old definitions.
     pub(super) routing_caches: Mutex<BTreeMap<Arc<str>, RoutingCache>>,
@@ -68,6 +70,7 @@ impl PoolGroup {
             scans,
             latest_login: Mutex::default(),
             logins: Semaphore::new(LOGINS_MAX),
+            has_login_trigger: AtomicBool::new(false),
             tickets: Mutex::default(),
             routing_caches: Mutex::default(),
             varying_settings: Mutex::default(),

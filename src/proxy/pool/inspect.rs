@@ -425,6 +425,7 @@ impl Inspection<'_> {
             session.digests.clear();
         }
         (session.settings, session.custom_settings) = (settings, custom);
+        session.has_login_settings = self.server.class.has_login_trigger;
         self.server.backend.has_mixed_plans |= session.parses_differently();
         // A SECURITY DEFINER function, or another role, can set what the user could not set again.
         let privileged =

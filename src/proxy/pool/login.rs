@@ -5,10 +5,12 @@
 //! changed since an earlier one.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate_pgwire::frames::message;
-use quorate_pgwire::protocol::{backend, transaction_status};
+use quorate_pgwire::error_response::error_field;
+use quorate_pgwire::frames::{HEADER_BYTES, message};
+use quorate_pgwire::protocol::{backend, field, transaction_status};
 use quorate_pgwire::quote;
 use quorate_pgwire::sql::NAME_MAX;
 use quorate_types::lock::MutexExt;
@@ -23,7 +25,7 @@ use super::server::{
     ConnectTarget, ConnectionClass, NewSession, OPEN_TIMEOUT, PooledServer, timed_out,
 };
 use super::session_state::{Isolation, SessionState};
-use super::startup::PooledStartup;
+use super::startup::{PooledStartup, with_application_name};
 use super::unpooled::UnpooledSlot;
 use crate::auth::credentials::{Credentials, SecretScope, Verifier};
 use crate::auth::hba::ProxyRule;
@@ -151,7 +153,7 @@ pub(crate) async fn log_in_pooled(
     let own = keys.without_borrowing();
     let membership = sharing.pools.join(&port.cluster.settings.name, start);
     let admission = tokio::select! {
-        admission = admit(port, &sharing.pools, &membership.0, &startup.start, &own) => admission?,
+        admission = admit_named(port, &sharing.pools, &membership.0, &startup, &own) => admission?,
         () = wire.wait_for_close() => return Err(LoginFailure::ClientClosed),
     };
     let authenticated = [sasl_final, message(backend::AUTHENTICATION, &[0; 4])].concat();
@@ -198,12 +200,15 @@ async fn finish_login(
     ),
     mut messages: Vec<u8>,
 ) -> Result<AdmittedClient, LoginFailure> {
-    let LoginOutcome { class, mut parameters, isolation } = admission;
+    let LoginOutcome { mut class, mut parameters, isolation } = admission;
     let generation = port.cluster.snapshot().generation;
-    let application =
+    let mut application =
         startup.application.map(|name| clean_application_name(&name, parameters.major_version()));
     if let Some(name) = &application {
         Arc::make_mut(&mut parameters).set(APPLICATION_NAME, name);
+    }
+    if let Some(name) = application.take_if(|_| class.has_login_trigger) {
+        class = Arc::new(class.with_start(Arc::new(with_application_name(&startup.start, &name))));
     }
     let identity =
         (startup.start.user.as_str(), &*String::from_utf8_lossy(parameters.get(APPLICATION_NAME)));
@@ -231,6 +236,37 @@ fn clean_application_name(name: &[u8], major_version: u32) -> Vec<u8> {
         _ => vec![b'?'],
     };
     name.iter().flat_map(clean).take(NAME_MAX).collect()
+}
+
+/// Like [`admit`], with the client's `application_name` if a login trigger may depend on it.
+async fn admit_named(
+    port: &ProxyPort,
+    pools: &Arc<Pools>,
+    group: &Arc<PoolGroup>,
+    PooledStartup { start, application, .. }: &PooledStartup,
+    keys: &Credentials,
+) -> Result<LoginOutcome, LoginFailure> {
+    let mut name = application.as_ref().filter(|_| group.has_login_trigger.load(Ordering::Relaxed));
+    // The classes of `RAISE`, and of insufficient privileges.
+    let is_from_trigger = |error: &[u8]| {
+        let code = error_field(error.get(HEADER_BYTES..).unwrap_or_default(), field::CODE);
+        code.is_some_and(|code| code.starts_with("P0") || code == "42501")
+    };
+    loop {
+        let named = name.map(|name| Arc::new(with_application_name(start, name)));
+        match admit(port, pools, group, named.as_ref().unwrap_or(start), keys).await {
+            Ok(outcome) => {
+                group.has_login_trigger.store(outcome.class.has_login_trigger, Ordering::Relaxed);
+                return Ok(outcome);
+            }
+            Err(LoginFailure::ServerError(error))
+                if name != application.as_ref() && is_from_trigger(&error) =>
+            {
+                name = application.as_ref();
+            }
+            Err(failure) => return Err(failure),
+        }
+    }
 }
 
 /// Finds out whether the primary admits the client, and waits for a primary if there is none.

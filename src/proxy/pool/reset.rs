@@ -10,6 +10,7 @@ use super::internal::{InternalBatch, InternalStatement};
 use super::library::{DISCARD_TRACES, flag};
 use super::session_state::{BackendState, SessionState};
 use super::statements::LoadedStatement;
+use crate::session::snapshot::RESET_LOGIN_SETTINGS;
 
 /// Which client last used a pooled backend, which decides how its session must be reset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,6 +61,7 @@ pub(super) fn handoff(
     let mut batch = InternalBatch::default();
     let has_state = !session.settings.is_empty()
         || !session.custom_settings.is_empty()
+        || session.has_login_settings
         || session.role.is_some()
         || !session.channels.is_empty();
     if previous == PreviousClient::Unused && !has_state {
@@ -136,6 +138,8 @@ fn restore_state(
     batch.begin(prepared);
     if previous != PreviousClient::Unused {
         batch.execute(prepared, InternalStatement::ResetAll, "RESET ALL", &[]);
+    } else if session.has_login_settings {
+        batch.execute(prepared, InternalStatement::Once, RESET_LOGIN_SETTINGS, &[]);
     }
     if discards_plans {
         batch.execute(prepared, InternalStatement::DiscardPlans, "DISCARD PLANS", &[]);

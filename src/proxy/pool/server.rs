@@ -48,16 +48,24 @@ pub(super) struct ConnectionClass {
     pub(super) objects: Vec<u8>,
     /// Superuser status, and the settings of the role and the database.
     defaults: Vec<u8>,
+    /// Whether a login event trigger applies. It may have given the session any state, and has to
+    /// fire for every client, with all of its startup parameters.
+    pub(super) has_login_trigger: bool,
 }
 
 impl ConnectionClass {
     pub(super) fn with_start(&self, start: Arc<StartupMessage>) -> Self {
-        Self { start, objects: self.objects.clone(), defaults: self.defaults.clone() }
+        Self { start, objects: self.objects.clone(), defaults: self.defaults.clone(), ..*self }
     }
 
     /// The class of a connection that has not logged in yet.
     pub(super) fn unknown(start: &StartupMessage) -> Self {
-        Self { start: Arc::new(start.clone()), objects: Vec::new(), defaults: Vec::new() }
+        Self {
+            start: Arc::new(start.clone()),
+            objects: Vec::new(),
+            defaults: Vec::new(),
+            has_login_trigger: false,
+        }
     }
 }
 
@@ -69,9 +77,6 @@ pub(super) struct SessionIdentity {
     pub(super) isolation: Isolation,
     role: Vec<u8>,
     is_superuser: bool,
-    /// Whether a login event trigger applies. It may have given the session any state, and has to
-    /// fire for every client.
-    has_login_trigger: bool,
 }
 
 impl SessionIdentity {
@@ -99,13 +104,13 @@ impl SessionIdentity {
             start: start.clone(),
             objects: value(0).unwrap_or_default().to_vec(),
             defaults: value(1).unwrap_or_default().to_vec(),
+            has_login_trigger: value(5) == Some(b"t"),
         };
         Ok(Self {
             class: Arc::new(class),
             isolation: value(3).map_or(Isolation::Other, Isolation::parse),
             role: value(2).unwrap_or(b"none").to_vec(),
             is_superuser: value(4) == Some(b"on"),
-            has_login_trigger: value(5) == Some(b"t"),
         })
     }
 }
@@ -220,7 +225,7 @@ impl PooledServer {
             // A session whose identity is unknown may belong to any role of that name.
             taint: match identity.class.objects.is_empty() {
                 true => Some(DiscardReason::UnknownState),
-                false => identity.has_login_trigger.then_some(DiscardReason::LoginTrigger),
+                false => identity.class.has_login_trigger.then_some(DiscardReason::LoginTrigger),
             },
             class: identity.class,
             epoch: target.epoch,

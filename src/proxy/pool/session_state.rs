@@ -88,6 +88,8 @@ pub(super) struct SessionState {
     pub(super) lost_uninspected: Option<Instant>,
     /// Whether the session's latest use of a backend had to be followed by an inspection.
     pub(super) was_inspected: bool,
+    /// Whether `settings` includes what remains of those of a login trigger.
+    pub(super) has_login_settings: bool,
 }
 
 impl SessionState {

@@ -61,6 +61,13 @@ impl PooledStartup {
     }
 }
 
+/// Adds `application_name` to a [`PooledStartup::start`].
+pub(super) fn with_application_name(start: &StartupMessage, name: &[u8]) -> StartupMessage {
+    let body = [&start.raw[4..start.raw.len() - 1], b"application_name\0", name, b"\0\0"].concat();
+    let raw = [&(body.len() as u32 + 4).to_be_bytes()[..], &body].concat();
+    StartupMessage { raw, ..start.clone() }
+}
+
 /// NegotiateProtocolVersion (PostgreSQL manual, section 55.7).
 fn negotiate(negotiated: u32, options: &[&[u8]]) -> Vec<u8> {
     let count = (options.len() as u32).to_be_bytes();

@@ -186,6 +186,9 @@ impl PooledClient {
     }
 
     fn detach_settings(&mut self) {
+        if self.connector.class.has_login_trigger {
+            return;
+        }
         let (session, group) = (&mut self.session, &self.connector.group);
         let StartupSettings { message: Some(message), detachable, detached, .. } =
             &mut session.startup

@@ -33,6 +33,13 @@ const STATEMENT_NAME: &str = "quorate_proxy";
 pub(crate) const TRANSACTION_SETTINGS: [&str; 3] =
     ["transaction_isolation", "transaction_read_only", "transaction_deferrable"];
 
+/// Undoes the settings of a login trigger on a new connection, because the session may have reset them.
+/// `RESET ALL` would also clear custom settings that were not captured.
+pub(crate) const RESET_LOGIN_SETTINGS: &str = "\
+SELECT pg_catalog.set_config(name, NULL, false) FROM pg_catalog.pg_show_all_settings() \
+  WHERE source OPERATOR(pg_catalog.=) 'session' AND context OPERATOR(pg_catalog.=) 'user' \
+  AND name OPERATOR(pg_catalog.!~) '^transaction_(isolation|read_only|deferrable)$'";
+
 /// Query that captures a session's state for migration. Its first column is a row kind that
 /// [`SessionSnapshot::from_rows`] must understand.
 const STATE_QUERY: &str = "\
@@ -44,6 +51,8 @@ UNION ALL SELECT 'role', pg_catalog.current_setting('role'), \
 UNION ALL SELECT CASE WHEN from_sql THEN 'sql' ELSE 'statement' END, name, statement, \
   pg_catalog.array_to_string(parameter_types::pg_catalog.oid[], ' ') \
   FROM pg_catalog.pg_prepared_statements WHERE name OPERATOR(pg_catalog.<>) 'quorate_proxy' \
+UNION ALL SELECT 'login_trigger', '', '', '' FROM pg_catalog.pg_event_trigger \
+  WHERE evtevent OPERATOR(pg_catalog.=) 'login' \
 UNION ALL SELECT 'channel', c, '', '' FROM pg_catalog.pg_listening_channels() c \
 UNION ALL (SELECT 'pin', 'it has the temporary ' OPERATOR(pg_catalog.||) \
   pg_catalog.pg_describe_object(classid, objid, 0), '', '' FROM pg_catalog.pg_depend \
@@ -89,6 +98,7 @@ pub(crate) fn query_messages(tracker: &SessionTracker, takes_mark: bool) -> Vec<
 pub(crate) struct SessionSnapshot {
     settings: Vec<(String, String)>,
     role: Option<String>,
+    has_login_trigger: bool,
     /// The SQL `PREPARE` statements, each after the name that it defines.
     sql: Vec<(String, String)>,
     statements: Vec<ParsedStatement>,
@@ -146,6 +156,7 @@ impl SessionSnapshot {
                     let types = types.split_whitespace().filter_map(|t| t.parse().ok());
                     state.statements.push((name, sql, types.collect()));
                 }
+                ("login_trigger", _) => state.has_login_trigger = true,
                 ("channel", _) => state.channels.push(name),
                 ("mark", _) => {
                     state.was_asked_for_mark = true;
@@ -218,7 +229,8 @@ impl SessionSnapshot {
             )
         };
         let channels = self.channels.iter().map(|c| format!("LISTEN {}", quote::identifier(c)));
-        let settings = self.settings.iter().map(|(name, value)| set(name, value));
+        let reset = self.has_login_trigger.then(|| RESET_LOGIN_SETTINGS.to_owned()).into_iter();
+        let settings = reset.chain(self.settings.iter().map(|(name, value)| set(name, value)));
         // The role comes after the settings, which it may lack the privilege to set, and before the
         // statements, which may need it.
         settings.chain(channels).chain(self.role.iter().map(|role| set("role", role))).collect()

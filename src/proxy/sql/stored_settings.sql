@@ -20,7 +20,8 @@ part(class, id, key, tree) AS (
     FROM pg_type WHERE oid >= 16384 AND typtype = 'd'
   UNION ALL SELECT classid, objid, '*', NULL FROM pg_depend
     WHERE classid IN ('pg_operator'::regclass, 'pg_cast'::regclass) AND refclassid = 'pg_proc'::regclass
-  UNION ALL SELECT 'pg_event_trigger', oid, unnest('{rcreate,ralter,rdrop,rgrant,rrevoke,rcomment}'::text[]), NULL
+  UNION ALL SELECT 'pg_event_trigger', oid, unnest(CASE evtevent WHEN 'login' THEN '{*}'
+      ELSE '{rcreate,ralter,rdrop,rgrant,rrevoke,rcomment}'::text[] END), NULL
     FROM pg_event_trigger
   OFFSET 0
 ), object(class, id, key, tree) AS (

@@ -9,6 +9,7 @@ mod commits;
 mod drivers;
 mod faults;
 mod hidden_state;
+mod login_triggers;
 mod logins;
 mod major_versions;
 mod pgbouncer;
