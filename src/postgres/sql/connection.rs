@@ -42,6 +42,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of PostgreSQL notices buffered per SQL connection.
 const NOTICES_MAX: usize = 64;
 
+/// The SQLSTATEs for an undefined table, function and type.
+const UNRESOLVED_NAME: [&str; 3] = ["42P01", "42883", "42704"];
+
 /// Errors from connecting or running a query.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
@@ -251,7 +254,17 @@ impl Connection {
     /// Opens a connection with a normal client's startup, including preloaded libraries and login
     /// triggers. If it is rejected, so are clients.
     pub async fn open_as_client(target: &LocalTarget, timeout: Duration) -> Result<Self, Error> {
-        Self::open_with_fallback(target, SessionPurpose::ClientProbe, timeout).await
+        let started = Instant::now();
+        match Self::open_with_fallback(target, SessionPurpose::ClientProbe, timeout).await {
+            // A login trigger may only have failed under our `search_path`. Another one would be
+            // unsafe for a superuser.
+            Err(Error::Server { code, .. })
+                if target.fallback.major() >= 17 && UNRESOLVED_NAME.contains(&code.as_str()) =>
+            {
+                Self::open(target, timeout.saturating_sub(started.elapsed())).await
+            }
+            result => result,
+        }
     }
 
     async fn open_with_fallback(

@@ -225,6 +225,11 @@ async fn login_trigger_does_not_block_switchover() {
         "{clients:?}"
     );
     pair.switch_over().await;
+    let unqualified = "CREATE OR REPLACE FUNCTION public.f() RETURNS event_trigger LANGUAGE plpgsql AS \
+                       'BEGIN PERFORM FROM logins; END'";
+    pair.primary.session().query(unqualified).await.unwrap();
+    let clients = pair.primary.db.probe(HealthProbe::New, TEST_TIMEOUT).await;
+    assert!(!matches!(clients, HealthProbeResult::Refused(_)), "{clients:?}");
 }
 
 /// A server with no free connection slot, even for the agent, is still shut down cleanly.
