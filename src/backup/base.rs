@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use quorate_postgres::data_dir::page;
 use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::wal::database_copy::{UNREPEATABLE_COPY, has_unrepeatable_copy};
 use quorate_types::lock::MutexExt;
 use quorate_types::{Lsn, WallMillis, calendar};
 use tokio::runtime::Handle;
@@ -60,6 +61,8 @@ pub enum Error {
     Server(String),
     #[error("the standby was promoted during the base backup. Hint: run `hactl backup now` again")]
     Promoted,
+    #[error("during the base backup, {UNREPEATABLE_COPY}. Hint: run `hactl backup now` again")]
+    DatabaseCopied,
     #[error(transparent)]
     Unreadable(#[from] ReadError),
     /// A pack (a repository object with data blocks) that this backup shares with earlier ones was
@@ -109,6 +112,28 @@ impl Drop for StopOnDrop {
     }
 }
 
+/// Refuses a backup whose replay would corrupt a database. `before` has the tablespaces at its start.
+async fn check_databases(
+    job: &BackupJob,
+    server: &BackupSession<'_>,
+    before: &std::collections::BTreeMap<u32, u32>,
+    wal: std::ops::Range<Lsn>,
+) -> Result<(), Error> {
+    // The server may have removed that WAL already.
+    let now = server.databases().await?;
+    let has_moved = before.iter().any(|(oid, old)| now.get(oid).is_some_and(|new| new != old));
+    let (dir, major) = (job.data.join("pg_wal"), server.version / 10_000);
+    if has_moved
+        || matches!(
+            has_unrepeatable_copy(dir, server.wal_segment_bytes, major, wal).await,
+            Ok(true)
+        )
+    {
+        return Err(Error::DatabaseCopied);
+    }
+    Ok(())
+}
+
 /// Takes a base backup of the server that `client` is connected to, and closes the connection.
 ///
 /// # Errors
@@ -126,6 +151,7 @@ pub async fn take_backup(
     if job.no_dedup {
         dedup.clear();
     }
+    let databases = server.databases().await?;
     let started = server.start(&job.label, job.fast).await?;
     let (data, tablespace_dir, user) =
         (job.data.clone(), server.tablespace_dir.clone(), job.user.clone());
@@ -174,6 +200,7 @@ pub async fn take_backup(
     let last = tokio::task::spawn_blocking(move || reader.back_up_control_file(&path));
     let (bytes, slot) = last.await.map_err(|_| Error::Stopped)??;
     let ended = server.stop().await?;
+    check_databases(job, &server, &databases, ended.start..ended.stop).await?;
 
     merge_outputs(&mut entries, outputs);
     let kind = EntryKind::File { bytes, parts: vec![Some(slot)], seen: None };

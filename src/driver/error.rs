@@ -86,7 +86,9 @@ pub(super) fn copy(error: basebackup::Error) -> Error {
         basebackup::Error::Run(error @ os_user::Error::Failed { .. }) => {
             Error::CopyFailed(error.to_string())
         }
-        basebackup::Error::Resume(_) => Error::CopyFailed(error.to_string()),
+        basebackup::Error::Resume(_) | basebackup::Error::Outdated(_) => {
+            Error::CopyFailed(error.to_string())
+        }
         basebackup::Error::Run(error) => run(error),
         basebackup::Error::Layout(_) => Error::Host(error.to_string()),
         other => Error::Failed(other.to_string()),

@@ -5,6 +5,7 @@
 //! standby has stopped receiving WAL.
 
 pub mod archive_status;
+pub mod database_copy;
 pub mod decoder;
 pub mod layout;
 pub mod logical_changes;

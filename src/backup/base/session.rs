@@ -1,6 +1,7 @@
 //! The SQL session that holds PostgreSQL in backup mode. PostgreSQL aborts the backup if the
 //! session ends.
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::time::Duration;
 
@@ -31,6 +32,7 @@ pub struct BackupSession<'a> {
     pub checksums: bool,
     /// Number of pages in a relation segment file.
     pub segment_pages: u32,
+    pub wal_segment_bytes: u64,
 }
 
 /// Result of starting a backup.
@@ -97,7 +99,7 @@ impl<'a> BackupSession<'a> {
         with_timeout(QUERY_TIMEOUT, client.batch_execute(set)).await?;
         let sql = "SELECT current_setting('server_version_num'), pg_is_in_recovery()::text, \
                    s.system_identifier::text, s.catalog_version_no::text, i.data_page_checksum_version::text, \
-                   i.database_block_size::text, i.blocks_per_segment::text \
+                   i.database_block_size::text, i.blocks_per_segment::text, i.bytes_per_wal_segment::text \
                    FROM pg_control_system() s, pg_control_init() i";
         let row = with_timeout(QUERY_TIMEOUT, client.query_one(sql, &[])).await?;
         let version: u32 = column(&row, 0)?;
@@ -112,7 +114,15 @@ impl<'a> BackupSession<'a> {
             // No package changes the page size. With a custom size, checksums are not verified.
             checksums: checksums != 0 && page == super::part::BLOCK_BYTES,
             segment_pages: column(&row, 6)?,
+            wal_segment_bytes: column(&row, 7)?,
         })
+    }
+
+    /// Returns the tablespace of each database, by OID.
+    pub async fn databases(&self) -> Result<BTreeMap<u32, u32>, Error> {
+        let sql = "SELECT oid::text, dattablespace::text FROM pg_database";
+        let rows = with_timeout(QUERY_TIMEOUT, self.client.query(sql, &[])).await?;
+        rows.iter().map(|row| Ok((column(row, 0)?, column(row, 1)?))).collect()
     }
 
     /// Starts a backup, with an immediate checkpoint if `fast`.

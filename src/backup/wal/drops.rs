@@ -8,7 +8,7 @@
 pub(crate) mod reader;
 
 use quorate_postgres::wal::layout::{
-    RM_HEAP, RM_LOGICAL_MESSAGE, RM_TBLSPC, RM_XACT, RM_XLOG, field,
+    RM_DBASE, RM_HEAP, RM_LOGICAL_MESSAGE, RM_TBLSPC, RM_XACT, RM_XLOG, field,
 };
 use quorate_postgres::wal::record::{BlockReference, Record};
 use quorate_types::Lsn;
@@ -20,7 +20,6 @@ use super::coverage::record::{
 use super::idle::is_probe;
 use crate::restore::{RecoveryTarget, WallMicros};
 
-const RM_DBASE: u8 = 4;
 const XLOG_RESTORE_POINT: u8 = 0x70;
 const XLOG_XACT_ABORT: u8 = 0x20;
 const XLOG_XACT_ABORT_PREPARED: u8 = 0x40;
@@ -66,11 +65,10 @@ fn effect(record: &Record, major: u32) -> Option<Effect<'_>> {
         let (block, data) = record.contents(major)?;
         Some((block.filter(|block| block.database == 0)?, u16::from_ne_bytes(field(data, offset)?)))
     };
-    let database_drop = if major >= 15 { 0x20 } else { 0x10 };
     Some(match (record.resource_manager, record.info) {
         (RM_HEAP, XLOG_HEAP_INPLACE) => Effect::UpdateInPlace(shared_row(0)?),
         (RM_HEAP, XLOG_HEAP_DELETE) => Effect::Delete(shared_row(4)?),
-        (RM_DBASE, info) if info == database_drop && record.xid != 0 => Effect::RemoveFiles,
+        (RM_DBASE, _) if record.drops_database(major) => Effect::RemoveFiles,
         (RM_TBLSPC, XLOG_TBLSPC_DROP) => Effect::RemoveFiles,
         (RM_XACT, info) => {
             let commits = match info & XLOG_XACT_OPMASK {

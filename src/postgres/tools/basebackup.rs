@@ -28,6 +28,7 @@ use crate::sql::remote::RemoteServer;
 use crate::tools::controldata::{self, ControlData};
 use crate::tools::resume::{self, Resume};
 use crate::tools::writeback::Writeback;
+use crate::wal::database_copy::{UNREPEATABLE_COPY, has_unrepeatable_copy};
 pub use quorate_types::pg_status::COPY_APPLICATION_NAME as APPLICATION_NAME;
 use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 
@@ -42,6 +43,8 @@ pub enum Error {
     /// The base backup was not installed as the data directory.
     #[error("could not install the cloned data directory: {0}")]
     Unfinished(String),
+    #[error("the clone must be compared with its source again: {0}")]
+    Outdated(String),
     #[error("could not resume the clone: {0}")]
     Resume(#[from] resume::Error),
     #[error(transparent)]
@@ -189,7 +192,7 @@ pub async fn copy_then(
     if let Err(error) = &copied {
         let is_resumable = match error {
             Error::Resume(error) => error.is_transient(),
-            other => matches!(other, Error::Run(_)),
+            other => matches!(other, Error::Run(_) | Error::Outdated(_)),
         };
         let (layout, user) = (layout.clone(), user.clone());
         // The next attempt deals with any leftovers.
@@ -227,6 +230,18 @@ async fn copy_new(
     let control = controldata::read(binaries, user, &new).await?;
     if control.system_id != job.system_id {
         return Err(Error::SystemIdMismatch { found: control.system_id, expected: job.system_id });
+    }
+    // The WAL of a restored backup goes on after its files were read.
+    if job.custom_command.is_none() {
+        let found = has_unrepeatable_copy(
+            new.join("pg_wal"),
+            control.segment_bytes,
+            binaries.major(),
+            start..end,
+        );
+        if found.await.map_err(|e| Error::Outdated(e.to_string()))? {
+            return Err(Error::Outdated(UNREPEATABLE_COPY.to_owned()));
+        }
     }
     let (task_layout, owner, job) = (layout.clone(), user.clone(), job.clone());
     let caller_alive = Arc::new(());

@@ -31,6 +31,7 @@ use crate::process::os_user::{self, Command, OsUser, Output};
 use crate::process::start::{self, SignalFile};
 use crate::tools::basebackup::SourceServer;
 use crate::tools::controldata::{self, ControlData};
+use crate::wal::database_copy::{UNREPEATABLE_COPY, has_unrepeatable_copy};
 use crate::wal::{Segment, timeline_history};
 
 /// The reason in the name of a directory with saved WAL.
@@ -241,9 +242,16 @@ pub async fn execute(
     {
         files::rename(&kept, &dir)?;
     }
-    if matches!(outcome, PgRewindOutcome::Rewound { .. }) {
+    if let PgRewindOutcome::Rewound { diverged_at, .. } = outcome {
         remove_foreign_timelines(layout, &job.lineage, segment_bytes)?;
         local_files::restore(&local_files_dir, &layout.pgdata, true, user)?;
+        let copied = diverged_at..Lsn(u64::MAX);
+        let found =
+            has_unrepeatable_copy(layout.wal_dir(), segment_bytes, binaries.major(), copied).await;
+        if !matches!(found, Ok(false)) {
+            let reason = found.map_or_else(|e| e.to_string(), |_| UNREPEATABLE_COPY.to_owned());
+            return Ok(PgRewindOutcome::Failed { reason, modified: true });
+        }
     }
     if !matches!(outcome, PgRewindOutcome::Failed { modified: true, .. }) {
         start::set_signal_file(layout, user, SignalFile::None)?;

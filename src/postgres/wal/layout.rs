@@ -28,6 +28,7 @@ const XL_CRC: usize = 20;
 // Resource managers.
 pub const RM_XLOG: u8 = 0;
 pub const RM_XACT: u8 = 1;
+pub const RM_DBASE: u8 = 4;
 pub const RM_TBLSPC: u8 = 5;
 pub const RM_STANDBY: u8 = 8;
 pub const RM_HEAP2: u8 = 9;

@@ -3,7 +3,7 @@
 use quorate_domain::spec::MAJOR_MAX;
 use quorate_types::Lsn;
 
-use super::layout::{RECORD_HEADER_BYTES, RM_XLOG, field, word};
+use super::layout::{RECORD_HEADER_BYTES, RM_DBASE, RM_XLOG, field, word};
 
 const XLOG_CHECKPOINT_SHUTDOWN: u8 = 0x00;
 const XLOG_SWITCH: u8 = 0x40;
@@ -52,6 +52,12 @@ impl Record {
     /// Whether the rest of the segment is padding.
     pub fn is_segment_switch(&self) -> bool {
         (self.resource_manager, self.info) == (RM_XLOG, XLOG_SWITCH)
+    }
+
+    /// A move to another tablespace writes the same record, but without a transaction ID.
+    pub fn drops_database(&self, major: u32) -> bool {
+        let info = if major >= 15 { 0x20 } else { 0x10 };
+        (self.resource_manager, self.info) == (RM_DBASE, info) && self.xid != 0
     }
 
     /// Returns what was kept of the main data, or `None` if the record refers to a block.

@@ -385,3 +385,34 @@ fn corrupt_page(file: &Path) {
     let file = std::fs::OpenOptions::new().write(true).open(file).unwrap();
     file.write_all_at(b"spoiled", 3 * 8192 + 4000).unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_fails_if_replay_could_not_copy_a_database_again() {
+    let a = Postgres::primary();
+    let space = create_server_dir(a.root.path().join("space"));
+    a.psql(&format!("CREATE TABLESPACE other LOCATION '{}'", space.display()));
+    a.psql("CREATE DATABASE shop");
+    a.psql("SELECT pg_create_physical_replication_slot('keeps_wal', true)");
+    // After a move there and back, only the WAL tells.
+    for tablespaces in [&["other", "pg_default"][..], &["other"]] {
+        let (store, progress) = (TestRepository::new(), Arc::<Progress>::default());
+        let job = base::BackupJob { bytes_per_second: Some(10 << 20), ..backup_job(&a) };
+        let running = base::take_backup(
+            &job,
+            a.client().await,
+            &store.repositories,
+            &store.cipher,
+            &progress,
+        );
+        // While this task blocks, the backup cannot end.
+        let (result, ()) = tokio::join!(running, async {
+            wait_for_progress(&progress, 1).await;
+            for name in tablespaces {
+                tokio::task::block_in_place(|| {
+                    a.psql(&format!("ALTER DATABASE shop SET TABLESPACE {name}"))
+                });
+            }
+        });
+        assert!(result.unwrap_err().to_string().contains("a database was moved"));
+    }
+}

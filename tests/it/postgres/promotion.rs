@@ -328,3 +328,46 @@ async fn measure_seal_and_promotion() {
     let millis = |all: Vec<Duration>| all.iter().map(|d| d.as_millis()).collect::<Vec<_>>();
     println!("seal {:?} ms, promote {:?} ms", millis(seals), millis(promotions));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_rewind_across_the_copy_of_a_template_that_changes() {
+    let cases: [(&[&str], bool); 3] = [
+        (&[], true),
+        (&["VACUUM public.t"], false),
+        (&["DELETE FROM public.t", "DROP DATABASE copied"], true),
+    ];
+    for (changes, is_safe) in cases {
+        let env = PgEnv::new().await;
+        let (mut a, id) = PgMember::bootstrap(&env, "a").await;
+        a.seal(2).await;
+        a.promote(2).await;
+        let mut b = PgMember::copy_of(&env, "b", &mut a, id, 2).await;
+        b.seal(3).await;
+        a.stop(libc::SIGINT).await;
+        b.promote(3).await;
+        b.session.query("CREATE TABLE public.t AS SELECT 1").await.unwrap();
+        let strategy = if env.binaries.major() >= 15 { "STRATEGY FILE_COPY" } else { "" };
+        b.session
+            .query(&format!("CREATE DATABASE copied TEMPLATE postgres {strategy}"))
+            .await
+            .unwrap();
+        for sql in changes {
+            b.session.query(sql).await.unwrap();
+        }
+        b.session.checkpoint(TEST_TIMEOUT).await.unwrap();
+        let job = rewind::RewindJob {
+            superuser: None,
+            source: b.source("rewinder"),
+            system_id: id,
+            diverged_at: None,
+            lineage: Default::default(),
+            foreign: false,
+            has_lost_commits: false,
+            timeout: TEST_TIMEOUT,
+            at: WallMillis(0),
+        };
+        let outcome = rewind::rewind(&env.binaries, &env.user, &a.layout, &job).await.unwrap();
+        assert_eq!(matches!(outcome, PgRewindOutcome::Rewound { .. }), is_safe, "{outcome:?}");
+        assert_eq!(a.layout.incomplete_reason().unwrap().is_none(), is_safe);
+    }
+}
