@@ -94,6 +94,11 @@ fn is_essential(path: &Path) -> bool {
     has_pages(path) || is_in_postgres_dir(path) && path.components().count() > 1
 }
 
+fn is_database_dir(path: &Path) -> bool {
+    let oid = path.strip_prefix("base").ok().and_then(Path::to_str);
+    oid.is_some_and(|oid| oid.parse::<u32>().is_ok())
+}
+
 fn walk(data: &Path, tablespace_dir: &str) -> Result<DataDirListing, ReadError> {
     let metadata = fs::metadata(data).map_err(ReadError::at(data))?;
     let (mode, owner) = (metadata.permissions().mode() & 0o7777, metadata.uid());
@@ -137,8 +142,10 @@ fn walk(data: &Path, tablespace_dir: &str) -> Result<DataDirListing, ReadError> 
                 };
                 match followed {
                     Ok(to) if is_followed(&to) => metadata = to,
-                    // `DROP TABLESPACE` removes the link, never its target.
-                    Err(error) if number.is_some() && at.is_symlink() => {
+                    // `DROP TABLESPACE` removes the link, never its target. A disk may be unmounted.
+                    Err(error)
+                        if (number.is_some() || is_database_dir(&path)) && at.is_symlink() =>
+                    {
                         return Err(ReadError::at(&at)(error));
                     }
                     Err(_) if number.is_some() => continue,
@@ -308,6 +315,9 @@ mod tests {
             .iter()
             .all(|e| !matches!(e.kind, EntryKind::File { seen: Some(_), .. }));
         assert!(new, "recently modified files are not recorded as unchanged");
+        std::os::unix::fs::symlink(disk.join("unmounted"), data.join("base/7")).unwrap();
+        let error = scan(&data, "PG_15_1", &OsUser::current().unwrap()).map(drop).unwrap_err();
+        assert!(error.to_string().contains("base/7"), "{error}");
     }
 
     #[test]
