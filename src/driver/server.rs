@@ -28,6 +28,8 @@ use crate::parameters::conf::{ReplicationRole, synchronous};
 use crate::slots::member::SlotPurpose;
 use crate::{PgDatabase, blocking};
 
+const SUMMARIZER_WAKE_INTERVAL: Duration = Duration::from_millis(50);
+
 /// A session with the server, plus access to its WAL files.
 pub struct PgServer<'a> {
     session: &'a mut SqlSession,
@@ -114,7 +116,15 @@ impl steps::Server for PgServer<'_> {
     }
 
     async fn request_promotion(&mut self) -> Result<()> {
-        self.session.request_promotion().await.map_err(error::sql)
+        let summarizes = self.session.request_promotion().await.map_err(error::sql)?;
+        // PostgreSQL does not wake the summarizer, which can sleep for 30 s. A reload does.
+        let mut pause = SUMMARIZER_WAKE_INTERVAL;
+        while summarizes && self.is_in_recovery().await? {
+            self.session.query("SELECT pg_reload_conf()").await.map_err(error::sql)?;
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(SUMMARIZER_WAKE_INTERVAL * 16);
+        }
+        Ok(())
     }
 
     async fn emit_wal_record(&mut self) -> Result<Lsn> {

@@ -193,14 +193,15 @@ impl SqlSession {
         self.query(sql).await.map(drop)
     }
 
-    /// Requests a promotion without waiting for it.
-    pub async fn request_promotion(&mut self) -> Result<(), Error> {
+    /// Requests a promotion without waiting for it. Returns whether it may wait for the WAL summarizer.
+    pub async fn request_promotion(&mut self) -> Result<bool, Error> {
         // Some minor releases would wait for a slot sync worker that waits for the old primary.
-        let sql = "SELECT pg_promote(false) AS done, count(pg_terminate_backend(pid)) \
+        let sql = "SELECT pg_promote(false) AS done, count(pg_terminate_backend(pid)), \
+                   current_setting('summarize_wal', true)::bool IS TRUE AS summarizes \
                    FROM pg_stat_get_activity(NULL) WHERE backend_type = 'slotsync worker'";
         let row = self.row(sql).await?;
         if row.flag("done")? {
-            Ok(())
+            row.flag("summarizes")
         } else {
             Err(Error::ConnectionLost("pg_promote() returned false".into()))
         }

@@ -371,3 +371,28 @@ async fn no_rewind_across_the_copy_of_a_template_that_changes() {
         assert_eq!(a.layout.incomplete_reason().unwrap().is_none(), is_safe);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_promotion_wakes_the_wal_summarizer() {
+    let env = PgEnv::new().await;
+    if env.binaries.major() < 17 {
+        quorate_testkit::skip_version!("the WAL summarizer needs PostgreSQL 17");
+    }
+    let (mut a, id) = PgMember::bootstrap(&env, "a").await;
+    a.seal(2).await;
+    a.promote(2).await;
+    let mut b = PgMember::copy_of(&env, "b", &mut a, id, 2).await;
+    b.stop(libc::SIGINT).await;
+    for (name, value) in
+        [("summarize_wal", "on"), ("archive_mode", "on"), ("archive_command", "true")]
+    {
+        b.settings.operator.insert(name.into(), value.into());
+    }
+    b.start(b.role_following(&a, 2)).await;
+    // Its sleep doubles while there is little WAL, and then exceeds the agent's timeout.
+    tokio::time::sleep(Duration::from_secs(28)).await;
+    a.session.query("CREATE TABLE public.t ()").await.unwrap();
+    b.await_replay(current_lsn(&mut a).await).await;
+    b.seal(3).await;
+    tokio::time::timeout(Duration::from_secs(5), b.promote(3)).await.expect("promote");
+}
