@@ -33,9 +33,9 @@ struct Copies {
 
 impl Copies {
     fn observe(&mut self, record: &Record, major: u32) -> Option<()> {
-        let (block, data) = record.contents(major)?;
         let changed = match (record.resource_manager, record.info) {
             (RM_DBASE, XLOG_DBASE_CREATE_FILE_COPY) => {
+                let data = record.main_data()?;
                 let (copy, template) = (word(data, 0)?, word(data, 8)?);
                 if copy == template || self.corrupt.contains(&template) {
                     self.corrupt.insert(copy);
@@ -45,14 +45,14 @@ impl Copies {
                 copy
             }
             _ if record.drops_database(major) => {
-                let dropped = word(data, 0)?;
+                let dropped = word(record.main_data()?, 0)?;
                 self.corrupt.remove(&dropped);
                 self.by_template.values_mut().for_each(|copies| _ = copies.remove(&dropped));
                 dropped
             }
             (RM_XLOG, XLOG_FPI_FOR_HINT) => return None,
             // Even a vacuum counts: the copy would get a wrong visibility map.
-            _ => block?.database,
+            _ => record.first_block(major)?.database,
         };
         self.corrupt.extend(self.by_template.remove(&changed)?);
         Some(())

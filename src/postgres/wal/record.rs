@@ -70,13 +70,27 @@ impl Record {
     /// Returns the first block reference, and what was kept of the main data.
     /// `None` if the headers are malformed, or too little of the record was kept.
     pub fn contents(&self, major: u32) -> Option<(Option<BlockReference>, &[u8])> {
+        let (first, main_bytes) = self.headers(major)?;
+        if main_bytes == 0 {
+            return Some((first, &[]));
+        }
+        Some((first, self.bytes.get(self.length.checked_sub(main_bytes)?..)?))
+    }
+
+    /// Returns the first block reference. The page images after the headers need not have been kept.
+    pub fn first_block(&self, major: u32) -> Option<BlockReference> {
+        self.headers(major)?.0
+    }
+
+    /// Returns the first block reference, and the length of the main data.
+    fn headers(&self, major: u32) -> Option<(Option<BlockReference>, usize)> {
         let bytes = &self.bytes;
         let half = |at| field(bytes, at).map(u16::from_ne_bytes).map(usize::from);
         let compression_bits = if major >= 15 { 0x1C } else { 0x02 };
         let (mut at, mut payload, mut first) = (RECORD_HEADER_BYTES, 0, None);
         let main_bytes = loop {
             if at + payload >= self.length {
-                return Some((first, &[]));
+                break 0;
             }
             match *bytes.get(at)? {
                 XLR_BLOCK_ID_DATA_SHORT => break usize::from(*bytes.get(at + 1)?),
@@ -107,6 +121,6 @@ impl Record {
                 }
             }
         };
-        Some((first, bytes.get(self.length.checked_sub(main_bytes)?..)?))
+        Some((first, main_bytes))
     }
 }

@@ -331,8 +331,10 @@ async fn measure_seal_and_promotion() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_rewind_across_the_copy_of_a_template_that_changes() {
-    let cases: [(&[&str], bool); 3] = [
+    let cases: [(&[&str], bool); 4] = [
         (&[], true),
+        // Its only record has a full-page image.
+        (&["DELETE FROM public.t"], false),
         (&["VACUUM public.t"], false),
         (&["DELETE FROM public.t", "DROP DATABASE copied"], true),
     ];
@@ -345,7 +347,9 @@ async fn no_rewind_across_the_copy_of_a_template_that_changes() {
         b.seal(3).await;
         a.stop(libc::SIGINT).await;
         b.promote(3).await;
-        b.session.query("CREATE TABLE public.t AS SELECT 1").await.unwrap();
+        b.session.query("CREATE TABLE public.t AS SELECT repeat('x', 1500)").await.unwrap();
+        // Otherwise a record for the hint bits would carry that image.
+        b.session.query("TABLE public.t").await.unwrap();
         let strategy = if env.binaries.major() >= 15 { "STRATEGY FILE_COPY" } else { "" };
         b.session
             .query(&format!("CREATE DATABASE copied TEMPLATE postgres {strategy}"))
