@@ -7,6 +7,7 @@
 //! Blocks and their lists are stored in packs. The manifest lists the whole backup and is written
 //! last.
 
+mod databases;
 pub(crate) mod dedup;
 mod file_index;
 pub(crate) mod manifest;
@@ -24,17 +25,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use quorate_postgres::data_dir::page;
 use quorate_postgres::process::os_user::OsUser;
-use quorate_postgres::wal::database_copy::{UNREPEATABLE_COPY, has_unrepeatable_copy};
+use quorate_postgres::wal::database_copy::UNREPEATABLE_COPY;
 use quorate_types::lock::MutexExt;
 use quorate_types::{Lsn, WallMillis, calendar};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_postgres::Client;
 
+use self::databases::DatabaseCheck;
 use self::dedup::{DedupIndex, PackTable};
 pub use self::manifest::{BackupList, BackupSummary, find_missing_object, required_objects};
 use self::manifest::{EntryKind, FileList, FilePath, Manifest, ManifestEntry, Pack, PackSlot};
@@ -46,9 +47,6 @@ pub use self::throttle::Progress;
 use self::throttle::RateLimiter;
 use self::worker::{BackupRun, WorkerOutput};
 use crate::{Cipher, Repositories};
-
-/// Interval between checks that the backup session is alive and the server's role is unchanged.
-const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Failure of a base backup.
 #[derive(Debug, thiserror::Error)]
@@ -63,6 +61,12 @@ pub enum Error {
     Promoted,
     #[error("during the base backup, {UNREPEATABLE_COPY}. Hint: run `hactl backup now` again")]
     DatabaseCopied,
+    #[error(
+        "a database was created or altered during the base backup, and the WAL that shows whether \
+         it can be restored could not be read. Hint: run `hactl backup now` again; if this \
+         recurs, raise wal_keep_size"
+    )]
+    DatabaseUnchecked,
     #[error(transparent)]
     Unreadable(#[from] ReadError),
     /// A pack (a repository object with data blocks) that this backup shares with earlier ones was
@@ -112,28 +116,6 @@ impl Drop for StopOnDrop {
     }
 }
 
-/// Refuses a backup whose replay would corrupt a database. `before` has the tablespaces at its start.
-async fn check_databases(
-    job: &BackupJob,
-    server: &BackupSession<'_>,
-    before: &std::collections::BTreeMap<u32, u32>,
-    wal: std::ops::Range<Lsn>,
-) -> Result<(), Error> {
-    // The server may have removed that WAL already.
-    let now = server.databases().await?;
-    let has_moved = before.iter().any(|(oid, old)| now.get(oid).is_some_and(|new| new != old));
-    let (dir, major) = (job.data.join("pg_wal"), server.version / 10_000);
-    if has_moved
-        || matches!(
-            has_unrepeatable_copy(dir, server.wal_segment_bytes, major, wal).await,
-            Ok(true)
-        )
-    {
-        return Err(Error::DatabaseCopied);
-    }
-    Ok(())
-}
-
 /// Takes a base backup of the server that `client` is connected to, and closes the connection.
 ///
 /// # Errors
@@ -153,11 +135,12 @@ pub async fn take_backup(
     }
     let databases = server.databases().await?;
     let started = server.start(&job.label, job.fast).await?;
+    let databases = DatabaseCheck::new(job, &server, databases, started.start);
     let (data, tablespace_dir, user) =
         (job.data.clone(), server.tablespace_dir.clone(), job.user.clone());
     let found = tokio::task::spawn_blocking(move || scan::scan(&data, &tablespace_dir, &user));
-    let DataDirListing { mut entries, tablespaces, mode } =
-        found.await.map_err(|_| Error::Stopped)??;
+    let (found, databases) = databases.follow(&server, found).await?;
+    let DataDirListing { mut entries, tablespaces, mode } = found.map_err(|_| Error::Stopped)??;
 
     let control = FilePath(scan::CONTROL_FILE.into());
     let (mut files, mut todo, mut total) = (Vec::new(), Vec::new(), 0);
@@ -194,13 +177,14 @@ pub async fn take_backup(
         stop: Arc::clone(&stop.0),
         runtime: Handle::current(),
     });
-    let outputs = work(&run, job.threads.max(1), &server).await?;
+    let (outputs, databases) = databases.follow(&server, work(&run, job.threads.max(1))).await?;
+    let outputs = outputs?;
     // The control file is read last, because it holds a standby's consistency point.
     let (reader, path) = (Arc::clone(&run), control.clone());
     let last = tokio::task::spawn_blocking(move || reader.back_up_control_file(&path));
     let (bytes, slot) = last.await.map_err(|_| Error::Stopped)??;
     let ended = server.stop().await?;
-    check_databases(job, &server, &databases, ended.start..ended.stop).await?;
+    databases.finish(&server, ended.stop).await?;
 
     merge_outputs(&mut entries, outputs);
     let kind = EntryKind::File { bytes, parts: vec![Some(slot)], seen: None };
@@ -243,13 +227,8 @@ pub async fn take_backup(
     Ok(manifest.summary)
 }
 
-/// Runs the threads that read and upload the data files, and meanwhile checks that the SQL session
-/// still holds PostgreSQL in backup mode.
-async fn work(
-    run: &Arc<BackupRun>,
-    threads: usize,
-    server: &BackupSession<'_>,
-) -> Result<Vec<WorkerOutput>, Error> {
+/// Runs the threads that read and upload the data files.
+async fn work(run: &Arc<BackupRun>, threads: usize) -> Result<Vec<WorkerOutput>, Error> {
     let (sender, mut results) = mpsc::channel(threads);
     for _ in 0..threads {
         let (shared, sender) = (Arc::clone(run), sender.clone());
@@ -266,16 +245,12 @@ async fn work(
     }
     drop(sender);
     let (mut done, mut failed) = (Vec::new(), None);
-    loop {
-        tokio::select! {
-            results = results.recv() => match results {
-                Some(Ok(some)) => done.push(some),
-                // The other threads stop because of the failed one, so prefer its error.
-                Some(Err(error)) if matches!(failed, None | Some(Error::Stopped)) => failed = Some(error),
-                Some(Err(_)) => {}
-                None => break,
-            },
-            () = tokio::time::sleep(SESSION_CHECK_INTERVAL) => server.check().await?,
+    while let Some(result) = results.recv().await {
+        match result {
+            Ok(some) => done.push(some),
+            // The other threads stop because of the failed one, so prefer its error.
+            Err(error) if matches!(failed, None | Some(Error::Stopped)) => failed = Some(error),
+            Err(_) => {}
         }
     }
     match failed {

@@ -1,7 +1,7 @@
 //! The SQL session that holds PostgreSQL in backup mode. PostgreSQL aborts the backup if the
 //! session ends.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::time::Duration;
 
@@ -34,6 +34,9 @@ pub struct BackupSession<'a> {
     pub segment_pages: u32,
     pub wal_segment_bytes: u64,
 }
+
+/// A version of a row of `pg_database`: its `oid` and `xmin`.
+pub type DatabaseRow = (u32, u32);
 
 /// Result of starting a backup.
 pub struct BackupStart {
@@ -118,9 +121,8 @@ impl<'a> BackupSession<'a> {
         })
     }
 
-    /// Returns the tablespace of each database, by OID.
-    pub async fn databases(&self) -> Result<BTreeMap<u32, u32>, Error> {
-        let sql = "SELECT oid::text, dattablespace::text FROM pg_database";
+    pub async fn databases(&self) -> Result<BTreeSet<DatabaseRow>, Error> {
+        let sql = "SELECT oid::text, xmin::text FROM pg_database";
         let rows = with_timeout(QUERY_TIMEOUT, self.client.query(sql, &[])).await?;
         rows.iter().map(|row| Ok((column(row, 0)?, column(row, 1)?))).collect()
     }
@@ -142,11 +144,13 @@ impl<'a> BackupSession<'a> {
     }
 
     /// Checks that the backup can still complete: the session is alive and a standby has not been
-    /// promoted.
-    pub async fn check(&self) -> Result<(), Error> {
-        let row = self.client.query_one("SELECT pg_is_in_recovery()::text", &[]);
-        match column::<bool>(&with_timeout(QUERY_TIMEOUT, row).await?, 0)? == self.standby {
-            true => Ok(()),
+    /// promoted. Returns the end of the server's WAL.
+    pub async fn check(&self) -> Result<Lsn, Error> {
+        let sql = "SELECT r::text, CASE WHEN r THEN pg_last_wal_replay_lsn() \
+                   ELSE pg_current_wal_flush_lsn() END::text FROM pg_is_in_recovery() r";
+        let row = with_timeout(QUERY_TIMEOUT, self.client.query_one(sql, &[])).await?;
+        match column::<bool>(&row, 0)? == self.standby {
+            true => column(&row, 1),
             false => Err(Error::Promoted),
         }
     }

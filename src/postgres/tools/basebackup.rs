@@ -231,7 +231,7 @@ async fn copy_new(
     if control.system_id != job.system_id {
         return Err(Error::SystemIdMismatch { found: control.system_id, expected: job.system_id });
     }
-    // The WAL of a restored backup goes on after its files were read.
+    // A custom command does not report at which LSN its files were complete.
     if job.custom_command.is_none() {
         let found = has_unrepeatable_copy(
             new.join("pg_wal"),

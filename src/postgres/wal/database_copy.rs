@@ -59,6 +59,45 @@ impl Copies {
     }
 }
 
+/// A scan that can follow a server's WAL, and so read it before it is recycled.
+pub struct DatabaseCopyScan {
+    wal_dir: PathBuf,
+    segment_bytes: u64,
+    major: u32,
+    /// The records that start before this LSN have been scanned.
+    position: Lsn,
+    copies: Copies,
+}
+
+impl DatabaseCopyScan {
+    pub fn new(wal_dir: PathBuf, segment_bytes: u64, major: u32, start: Lsn) -> Self {
+        Self { wal_dir, segment_bytes, major, position: start, copies: Copies::default() }
+    }
+
+    /// Scans the records that end at or before `until`. It blocks, and can be repeated after an error.
+    pub fn advance(&mut self, until: Lsn) -> Result<(), Error> {
+        let decoder = WalDecoder::at_page_of(self.position, KEPT_BYTES);
+        let mut reader = WalReader::in_dir(decoder, self.segment_bytes, &self.wal_dir)?;
+        while let Some(record) = reader.next_before(until)? {
+            if record.lsn >= self.position {
+                self.copies.observe(&record, self.major);
+                self.position = record.end;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a directory was copied, and then changed or removed.
+    pub fn has_unrepeatable_copy(&self) -> bool {
+        !self.copies.corrupt.is_empty()
+    }
+
+    /// Whether a later change of a template would make a copy unrepeatable.
+    pub fn depends_on_template(&self) -> bool {
+        self.copies.by_template.values().any(|copies| !copies.is_empty())
+    }
+}
+
 /// Checks whether a directory is copied and then changed or removed within `range`, as far as
 /// `wal_dir` has that WAL.
 pub async fn has_unrepeatable_copy(
@@ -70,17 +109,11 @@ pub async fn has_unrepeatable_copy(
     let scan = tokio::task::spawn_blocking(move || {
         let segments = super::segments(&wal_dir, segment_bytes)?;
         let oldest = segments.iter().map(|segment| segment.start(segment_bytes)).min();
-        let decoder =
-            WalDecoder::at_page_of(range.start.max(oldest.unwrap_or_default()), KEPT_BYTES);
-        let mut reader = WalReader::in_dir(decoder, segment_bytes, &wal_dir)?;
-        let mut copies = Copies::default();
-        loop {
-            match reader.next_before(range.end) {
-                Ok(Some(record)) if record.lsn < range.start => {}
-                Ok(Some(record)) => _ = copies.observe(&record, major),
-                Ok(None) | Err(Error::Invalid(_)) => return Ok(!copies.corrupt.is_empty()),
-                Err(error) => return Err(error),
-            }
+        let start = range.start.max(oldest.unwrap_or_default());
+        let mut scan = DatabaseCopyScan::new(wal_dir, segment_bytes, major, start);
+        match scan.advance(range.end) {
+            Ok(()) | Err(Error::Invalid(_)) => Ok(scan.has_unrepeatable_copy()),
+            Err(error) => Err(error),
         }
     });
     scan.await.map_err(|error| Error::Read(range.start, io::Error::other(error)))?

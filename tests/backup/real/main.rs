@@ -416,3 +416,49 @@ async fn a_backup_fails_if_replay_could_not_copy_a_database_again() {
         assert!(result.unwrap_err().to_string().contains("a database was moved"));
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_whose_wal_is_recycled_fails_only_if_a_database_is_new() {
+    let a = Postgres::primary();
+    a.psql("ALTER SYSTEM SET wal_keep_size = 0");
+    a.psql("SELECT pg_reload_conf()");
+    for (sql, is_safe) in [("CREATE TABLE later ()", true), ("CREATE DATABASE later", false)] {
+        let (store, progress) = (TestRepository::new(), Arc::<Progress>::default());
+        let job = base::BackupJob { bytes_per_second: Some(10 << 20), ..backup_job(&a) };
+        let client = a.client().await;
+        let running =
+            base::take_backup(&job, client, &store.repositories, &store.cipher, &progress);
+        // While this task blocks, the backup reads no WAL.
+        let (result, ()) = tokio::join!(running, async {
+            wait_for_progress(&progress, 1).await;
+            for sql in [sql, "SELECT pg_switch_wal()", "CHECKPOINT"] {
+                tokio::task::block_in_place(|| a.psql(sql));
+            }
+        });
+        let refusal = result.err().map(|error| error.to_string().contains("created or altered"));
+        assert_eq!(refusal, (!is_safe).then_some(true), "{sql}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_reads_its_wal_before_it_is_recycled() {
+    let a = Postgres::primary();
+    a.psql("ALTER SYSTEM SET wal_keep_size = 0");
+    a.psql("SELECT pg_reload_conf(), pg_create_physical_replication_slot('keeps_wal', true)");
+    let (store, progress) = (TestRepository::new(), Arc::<Progress>::default());
+    let job = base::BackupJob { bytes_per_second: Some(1 << 20), ..backup_job(&a) };
+    let (client, other) = (a.client().await, a.client().await);
+    let running = base::take_backup(&job, client, &store.repositories, &store.cipher, &progress);
+    let (result, ()) = tokio::join!(running, async {
+        wait_for_progress(&progress, 1).await;
+        for sql in ["CREATE DATABASE later TEMPLATE template0", "SELECT pg_switch_wal()"] {
+            other.batch_execute(sql).await.unwrap();
+        }
+        wait_for_progress(&progress, 18 << 20).await;
+        other
+            .batch_execute("SELECT pg_drop_replication_slot('keeps_wal'); CHECKPOINT")
+            .await
+            .unwrap();
+    });
+    result.unwrap();
+}
