@@ -1,14 +1,17 @@
 //! Detects a replay that has ended before the archived WAL does.
 //!
 //! PostgreSQL takes any invalid record for the end of the WAL. The repository's checksums do not
-//! reveal one that was damaged before its upload. Only the last record may be incomplete.
+//! reveal one that was damaged before its upload. Only the last record may be incomplete, and
+//! PostgreSQL flushes such a record only in whole pages.
 
 use std::cell::RefCell;
 use std::io;
+use std::ops::Range;
+use std::path::Path;
 
 use quorate_postgres::tools::controldata;
 use quorate_postgres::wal::decoder::WalDecoder;
-use quorate_postgres::wal::layout::PAGE_BYTES;
+use quorate_postgres::wal::layout::{PAGE_BYTES, may_be_page_start};
 use quorate_postgres::wal::reader::{self, WalReader};
 use quorate_postgres::wal::timeline_history;
 use quorate_types::Lsn;
@@ -37,8 +40,17 @@ pub(crate) enum ReplayEnd {
     "WAL replay stopped at an invalid record near {at}, but the archived WAL ends at {archived}"
 )]
 pub(crate) struct UnreplayedWal {
-    at: Lsn,
-    archived: Lsn,
+    pub(crate) at: Lsn,
+    pub(crate) archived: Lsn,
+}
+
+/// What the archive has after a record.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum NextRecord {
+    /// Nothing, or the beginning of a record.
+    None,
+    Valid,
+    Invalid,
 }
 
 /// Checks a stopped server, whose replay began when the archive ended at `archived`.
@@ -59,35 +71,95 @@ pub(crate) async fn find_unreplayed(
             history.ok_or_else(missing).map_err(file_error(&wal))?.start()
         }
     };
-    let (unreplayed, bytes) = (UnreplayedWal { at, archived }, job.segment_bytes);
     if at >= archived {
         return Ok(None);
     }
+    let (unreplayed, skips_first) =
+        (UnreplayedWal { at, archived }, matches!(end, ReplayEnd::After(_)));
     // The WAL of a nonstandard build cannot be decoded, so only a short last record is accepted.
     if control.unsupported.is_some() {
-        return Ok((archived.0 - at.0 > PAGE_BYTES).then_some(unreplayed));
+        let may_be_last =
+            archived.0 - at.0 <= PAGE_BYTES && (skips_first || may_be_page_start(archived.0));
+        return Ok((!may_be_last).then_some(unreplayed));
     }
     let spool = spool::path_for(job.data);
-    let _lock = spool::acquire(job.user, &spool).await.map_err(file_error(&spool))?;
+    let next = read_next_record(job, repository, &spool, at..archived, skips_first).await?;
+    Ok((next != NextRecord::None).then_some(unreplayed))
+}
+
+/// Reads the first or second record of `rest`, which ends where the archive does.
+pub(crate) async fn read_next_record(
+    job: &RecoveryJob<'_>,
+    repository: &OpenRepository,
+    spool: &Path,
+    rest: Range<Lsn>,
+    skips_first: bool,
+) -> Result<NextRecord, Error> {
+    let bytes = job.segment_bytes;
+    let _lock = spool::acquire(job.user, spool).await.map_err(file_error(spool))?;
     let (repositories, cipher) = (repository.repositories.clone(), repository.cipher.clone());
-    let fetcher = WalFetcher::new(repositories, cipher, job.timeline, bytes, spool.clone()).await?;
-    let fetcher = fetcher.cut_at(Some(archived)).stop_at_damage(&DamageStop::default());
+    let fetcher = WalFetcher::new(repositories, cipher, job.timeline, bytes, spool.into()).await?;
+    let fetcher = fetcher.cut_at(Some(rest.end)).stop_at_damage(&DamageStop::default());
     let (fetcher, runtime) = (RefCell::new(fetcher), Handle::current());
     let next = spawn_blocking(move || {
         let open =
             |number| runtime.block_on(fetch_segment(&mut fetcher.borrow_mut(), number, bytes));
-        let mut reader = WalReader::new(WalDecoder::at_record(at, 0), bytes, open);
-        if matches!(end, ReplayEnd::After(_)) && reader.next_before(archived)?.is_none() {
-            return Ok(None);
-        }
-        reader.next_before(archived)
+        let reader = WalReader::new(WalDecoder::at_record(rest.start, 0), bytes, open);
+        classify(reader, rest, skips_first)
     });
-    let next = next.await.map_err(io::Error::other).map_err(file_error(&spool))?;
+    let next = next.await.map_err(io::Error::other).map_err(file_error(spool))?;
     // A canceled prefetch may still write there. The next recovery empties the directory.
-    _ = work_dir::remove(job.user, &spool);
-    match next {
-        Ok(None) => Ok(None),
-        Ok(Some(_)) | Err(reader::Error::Invalid(_)) => Ok(Some(unreplayed)),
-        Err(error) => Err(file_error(&spool)(io::Error::other(error))),
+    _ = work_dir::remove(job.user, spool);
+    next.map_err(io::Error::other).map_err(file_error(spool))
+}
+
+fn classify(
+    mut reader: WalReader<'_>,
+    rest: Range<Lsn>,
+    skips_first: bool,
+) -> Result<NextRecord, reader::Error> {
+    match reader.next_before(rest.end) {
+        Ok(Some(first)) if skips_first => classify(reader, first.end..rest.end, false),
+        Ok(Some(_)) => Ok(NextRecord::Valid),
+        Ok(None) if skips_first || rest.is_empty() || may_be_page_start(rest.end.0) => {
+            Ok(NextRecord::None)
+        }
+        Ok(None) | Err(reader::Error::Invalid(_)) => Ok(NextRecord::Invalid),
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use quorate_postgres::wal::layout::set_record_type;
+
+    use super::*;
+
+    /// Classifies the second of two records of 32 bytes, after one of its bytes was changed.
+    fn second_record(damaged: Option<usize>, archived: u64) -> NextRecord {
+        let mut page = [0; PAGE_BYTES as usize];
+        for (start, previous) in [(24, 0_u64), (56, 24)] {
+            let record = &mut page[start..];
+            record[..4].copy_from_slice(&32_u32.to_ne_bytes());
+            record[8..16].copy_from_slice(&previous.to_ne_bytes());
+            set_record_type(record, (0, 0x20)).unwrap();
+        }
+        damaged.into_iter().for_each(|offset| page[56 + offset] ^= 0x40);
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(&page).unwrap();
+        let open = |_| file.try_clone().map(Some);
+        let reader = WalReader::new(WalDecoder::at_record(Lsn(24), 0), 1 << 20, open);
+        classify(reader, Lsn(24)..Lsn(archived), true).unwrap()
+    }
+
+    #[test]
+    fn only_a_page_boundary_can_cut_the_last_record() {
+        assert_eq!(second_record(None, 56), NextRecord::None);
+        assert_eq!(second_record(None, 88), NextRecord::Valid);
+        assert_eq!(second_record(Some(30), 88), NextRecord::Invalid, "checksum");
+        assert_eq!(second_record(Some(2), 88), NextRecord::Invalid, "length");
+        assert_eq!(second_record(Some(2), PAGE_BYTES), NextRecord::None);
     }
 }

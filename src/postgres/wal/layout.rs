@@ -53,6 +53,11 @@ pub fn page_offset(lsn: u64) -> usize {
     (lsn % PAGE_BYTES) as usize
 }
 
+/// Whether a page of any size, or its content, can begin at `lsn`.
+pub fn may_be_page_start(lsn: u64) -> bool {
+    [0, PAGE_HEADER_BYTES, FIRST_HEADER_BYTES].contains(&(lsn % u64::from(PAGE_BYTES_MIN)))
+}
+
 /// Returns the first LSN from `lsn` on that is not in a page header.
 pub fn skip_page_header(lsn: u64, segment_bytes: u64) -> u64 {
     WalSizes { page_bytes: PAGE_BYTES, segment_bytes }.skip_page_header(lsn)
