@@ -126,6 +126,30 @@ async fn repository_damage_is_repaired_or_avoided_by_restore() {
     }
 }
 
+/// Zeroes the end of a page in a long record of a single node before its upload, and inserts row 2
+/// after it. Returns a later time.
+pub(super) async fn archive_damaged_wal(cluster: &Cluster, dir: &Path, bytes: usize) -> String {
+    let conn = cluster.superuser(0).await;
+    let [repository, away] = ["site", "away"].map(|name| dir.join(name));
+    std::fs::rename(&repository, &away).expect("hide the repository");
+    conn.must("SELECT pg_switch_wal()").await;
+    let emit = "pg_logical_emit_message(true, 'test', repeat('x', 50000))";
+    let name = conn.must(&format!("SELECT pg_walfile_name({emit})")).await;
+    conn.must("INSERT INTO q_rows (id) VALUES (2)").await;
+    let time = conn.must("SELECT clock_timestamp()").await;
+    until("an upload has failed", HEAL_TIMEOUT, || async {
+        let status = cluster.hactl(&["status", "-o", "json"]).await;
+        status.stdout.contains("could not access the directory").then_some(())
+    })
+    .await;
+    let path = cluster.nodes[0].data_dir().join("pg_wal").join(name);
+    let segment = std::fs::File::options().write(true).open(path).expect("open the segment");
+    segment.write_all_at(&vec![0; bytes], 4 * 8192 - bytes as u64).expect("damage the segment");
+    std::fs::rename(&away, &repository).expect("return the repository");
+    restored::wait_for_archive(cluster).await;
+    time
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn wal_that_was_damaged_before_its_upload_is_reported() {
     let dir = restored::repository_dir();
@@ -139,28 +163,8 @@ async fn wal_that_was_damaged_before_its_upload_is_reported() {
     conn.must("INSERT INTO q_rows (id) VALUES (1)").await;
     restored::wait_for_archive(cluster).await;
 
-    let [repository, away] = ["site", "away"].map(|name| dir.path().join(name));
-    std::fs::rename(&repository, &away).expect("hide the repository");
-    let end = conn.must("SELECT pg_logical_emit_message(true, 'test', repeat('x', 50000))").await;
-    let place =
-        format!("SELECT file_name || ' ' || file_offset FROM pg_walfile_name_offset('{end}')");
-    let place = conn.must(&place).await;
-    let (name, offset) = place.split_once(' ').expect("two words");
-    let page = offset.parse::<u64>().expect("an offset") / 8192 - 3;
-    let path = cluster.nodes[0].data_dir().join("pg_wal").join(name);
-    let segment = std::fs::File::options().write(true).open(path).expect("open the segment");
-    segment.write_all_at(&[0; 8192], page * 8192).expect("zero a page");
-    conn.must("INSERT INTO q_rows (id) VALUES (2)").await;
-    let time = conn.must("SELECT clock_timestamp()").await;
+    let time = archive_damaged_wal(cluster, dir.path(), 8192).await;
     let host = restored::restore_config(cluster, dir.path(), &backup);
-    until("an upload has failed", HEAL_TIMEOUT, || async {
-        let status = cluster.hactl(&["status", "-o", "json"]).await;
-        status.stdout.contains("could not access the directory").then_some(())
-    })
-    .await;
-    std::fs::rename(&away, &repository).expect("return the repository");
-    restored::wait_for_archive(cluster).await;
-
     let into = dir.path().join("restored");
     let into = into.to_str().expect("UTF-8");
     let restore = ["restore", "--into", into, "--config", &host];

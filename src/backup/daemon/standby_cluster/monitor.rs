@@ -29,6 +29,7 @@ use crate::member::node_config::SUPERUSER;
 use crate::operations::configuration::read_newest;
 use crate::operations::promotion::FollowerPause;
 use crate::operations::recover::{self, RecoveryJob, RecoveryProgress};
+use crate::operations::replay_end::{NextRecord, UnreplayedWal, read_next_record};
 use crate::operations::replay_state::{ReplayProgress, ReplaySample};
 use crate::repositories::configuration;
 use crate::wal::{IDLE_UPLOAD_INTERVAL, now, timelines};
@@ -70,6 +71,8 @@ struct MonitorState {
     /// Whether the server is known to be able to replay the repositories' timeline.
     is_on_timeline: bool,
     fetch_error: Option<(String, Instant)>,
+    /// The invalid record in the archive at which replay is stuck.
+    unreplayed: Option<UnreplayedWal>,
     /// Why the member cannot follow a major version upgrade of the primary cluster.
     upgrade_problem: Option<String>,
 }
@@ -109,11 +112,12 @@ impl StandbyMonitor<'_> {
             sample: None,
             is_on_timeline: self.is_inspected,
             fetch_error: None,
+            unreplayed: None,
             upgrade_problem,
         });
         let end = tokio::select! {
             end = self.watch_server(&shared, plan) => end?,
-            end = self.watch_repository(&shared) => end,
+            end = self.watch_repository(&shared, spool) => end,
         };
         if end != ReplayEnd::Reread || !self.follower.is_wanted() {
             // Health checks fail before the server stops.
@@ -226,6 +230,7 @@ impl StandbyMonitor<'_> {
             let advanced = state.progress.record(&sample, at);
             state.polling.record(advanced, sample.source_end.is_some(), at);
             state.fetch_error.take_if(|_| advanced);
+            state.unreplayed.take_if(|stuck| sample.replayed > stuck.at);
             state.sample = Some((sample, at));
             // A receiver that is about to be refused also shows its timeline.
             state.is_on_timeline |= sample.source_timeline >= Some(self.job.timeline)
@@ -259,13 +264,18 @@ impl StandbyMonitor<'_> {
     fn status(&self, state: &MonitorState, plan: &ReplayPlan, at: Instant) -> BackupStatus {
         let mut problems: Vec<_> = state.fetch_error.iter().map(|(text, _)| text.clone()).collect();
         problems.extend(state.upgrade_problem.clone());
+        problems.extend(state.unreplayed.iter().map(|unreplayed| {
+            format!(
+                "{unreplayed}. Hint: run `hactl backup now` in the primary cluster, then stop this \
+                 node, move the member's data directory away, and start the node"
+            )
+        }));
         let mut coverage = self.primary.coverage(&state.owner);
         // One failed sample does not take the member out of a load balancer.
         if let Some((sample, _)) = state.sample.filter(|(_, at)| at.elapsed() < 2 * REQUEST_TIMEOUT)
         {
             let quiet_period = 2 * self.follower.archive_interval + SAMPLE_INTERVAL;
-            let is_exhausted = state.fetch_error.is_none()
-                && state.upgrade_problem.is_none()
+            let is_exhausted = problems.is_empty()
                 && (state.is_on_timeline || state.owner.is_empty())
                 && state.progress.is_exhausted_for(quiet_period, at);
             let end = self.primary.archive_end();
@@ -289,7 +299,7 @@ impl StandbyMonitor<'_> {
         BackupStatus { log_wanted, coverage, problems, ..BackupStatus::default() }
     }
 
-    async fn watch_repository(&self, shared: &Mutex<MonitorState>) -> ReplayEnd {
+    async fn watch_repository(&self, shared: &Mutex<MonitorState>, spool: &Path) -> ReplayEnd {
         let (repository, timeline) = (&self.primary.repository, self.primary.wal_range.timeline());
         let (mut gap_searched_at, mut gap_interval) = (Instant::now(), GAP_INTERVAL_MIN);
         let mut version = None;
@@ -346,13 +356,33 @@ impl StandbyMonitor<'_> {
             {
                 (gap_searched_at, gap_interval) =
                     (Instant::now(), backoff::exponential(gap_interval, GAP_INTERVAL_MAX, 1));
-                let wal_range = repository.latest_wal_range().await.ok().flatten();
-                if wal_range.is_some_and(|wal_range| {
-                    progress.replayed.max(self.control.redo) < wal_range.from
-                }) {
+                let Ok(Some(archived)) = repository.latest_wal_range().await else { continue };
+                if progress.replayed.max(self.control.redo) < archived.from {
                     return ReplayEnd::Inspect;
                 }
+                if archived.timeline() == timeline {
+                    self.find_invalid_record(shared, spool, archived.to).await;
+                }
             }
+        }
+    }
+
+    /// PostgreSQL waits at an invalid record as it does at the end of the WAL.
+    async fn find_invalid_record(&self, shared: &Mutex<MonitorState>, spool: &Path, archived: Lsn) {
+        let MonitorState { progress, is_on_timeline, .. } = *shared.lock_unpoisoned();
+        let (at, spool) = (progress.replayed, spool.join("scan"));
+        if !is_on_timeline
+            || at >= archived
+            || self.control.unsupported.is_some()
+            || !progress.is_exhausted_for(GAP_INTERVAL_MIN, Instant::now())
+        {
+            return;
+        }
+        let next =
+            read_next_record(self.job, &self.primary.repository, &spool, at..archived, false);
+        if let Ok(next) = next.await {
+            shared.lock_unpoisoned().unreplayed =
+                (next == NextRecord::Invalid).then_some(UnreplayedWal { at, archived });
         }
     }
 }

@@ -8,6 +8,7 @@ use super::{
     back_up, demote, files, on_primary, options, prepare_pair, promote, wait_for_first_member,
     wait_for_replay, wait_for_result,
 };
+use crate::cluster::verification::archive_damaged_wal;
 use crate::proxy::collations::OTHER_LIBRARIES;
 
 /// Checks that each operation on a member takes effect, or is refused with its own rule.
@@ -311,4 +312,23 @@ async fn a_repository_that_has_missed_the_promotion_does_not_stop_the_cluster() 
     })
     .await;
     on_primary(&second, "CREATE TABLE later ()").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_reports_the_invalid_record_at_which_it_is_stuck() {
+    let dir = restored::repository_dir();
+    let one_node = Options { nodes: 1, ..options("one", String::new()) };
+    let (first, second) = prepare_pair(dir.path(), one_node, None).await;
+    restored::wait_for_archive(&first).await;
+    archive_damaged_wal(&first, dir.path(), 100).await;
+    second.nodes[0].start();
+    // The member looks for the cause after a minute without progress.
+    until("the member reports the record and its lag", 4 * HEAL_TIMEOUT, || async {
+        let status = second.hactl(&["status", "-o", "json"]).await;
+        let lag = status.json()?["clusters"][0]["members"][0]["following"]["lag_ms"].as_u64()?;
+        (lag > 0 && status.stdout.contains("stopped at an invalid record")).then_some(())
+    })
+    .await;
+    let promoted = promote(&second, &["--accept-data-loss"]).await;
+    assert!(format!("{promoted:?}").contains("stopped at an invalid record"), "{promoted:?}");
 }
