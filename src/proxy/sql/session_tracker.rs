@@ -264,6 +264,7 @@ impl SessionTracker {
     /// Records that the server has answered all requests. Outside a transaction it has no portals.
     pub(crate) fn all_answered(&mut self, in_transaction: bool) {
         (self.may_commit, self.may_roll_back, self.commits_first) = (false, false, false);
+        self.names.is_changing_constants = false;
         self.advanced_sequence &= in_transaction;
         let have_succeeded = !std::mem::take(&mut self.has_failed);
         if std::mem::take(&mut self.unnamed.is_unanswered) && have_succeeded {

@@ -51,6 +51,11 @@ pub(crate) struct SettingNames {
     pub(crate) saw_builtin: bool,
     /// Whether the client, or code that it has used, has had [`SettingUse::changes_parsing`].
     pub(crate) changes_parsing: bool,
+    /// Whether an outstanding request changes one of [`AFFECT_PARSING_REPORTED`]. A reset or a
+    /// rollback may undo that before the server reports it.
+    pub(crate) is_changing_constants: bool,
+    /// The prepared statements that make such a change.
+    changing_constants: BTreeSet<Box<[u8]>>,
     /// Whether the client's own text has changed one of [`SUPERUSER_ONLY`].
     pub(crate) changes_superuser_only: bool,
     /// Whether the client's own text may have changed a setting with a computed name.
@@ -115,6 +120,8 @@ impl SettingNames {
         if let Some(statement) = statement.filter(|_| !parameters.is_empty()) {
             self.parameters.entry(statement.into()).or_default().extend(parameters);
         }
+        self.changing_constants
+            .extend(statement.filter(|_| found.changes_constants()).map(Box::from));
         self.merge(found);
         for string in lexers(text).flatten().filter_map(|token| token.string()) {
             self.guess(&string);
@@ -137,6 +144,7 @@ impl SettingNames {
         self.changes_superuser_only |=
             SUPERUSER_ONLY.iter().any(|name| found.changed.contains(*name));
         self.changes_parsing |= found.changes_parsing;
+        self.is_changing_constants |= found.changes_constants();
         self.computes_name |= found.computes_name || found.runs_any_sql;
         self.computes_local_name |= found.computes_local_name;
         if found.assembles_sql {
@@ -159,10 +167,12 @@ impl SettingNames {
 
     pub(crate) fn retain_statements(&mut self, exists: impl Fn(&[u8]) -> bool) {
         self.parameters.retain(|name, _| exists(name));
+        self.changing_constants.retain(|name| exists(name));
     }
 
     /// Returns whether the unnamed statement took the name of a setting as a parameter.
     pub(super) fn forget_unnamed(&mut self) -> bool {
+        self.changing_constants.remove(&b""[..]);
         self.parameters.remove(&b""[..]).is_some()
     }
 
@@ -182,6 +192,7 @@ impl SettingNames {
         let (statement, rest) = split_cstring(split_cstring(bind).1);
         let (mut values, mut found) = (Vec::new(), SettingUse::default());
         read_parameters(rest, &mut values);
+        self.is_changing_constants |= self.changing_constants.contains(truncate_name(statement));
         let has_null = values.contains(&None);
         for NameParameter { number, is_local } in
             self.parameters.get(truncate_name(statement)).into_iter().flatten()

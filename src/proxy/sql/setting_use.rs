@@ -157,6 +157,11 @@ impl SettingUse {
         name
     }
 
+    /// Whether it changes one of [`AFFECT_PARSING_REPORTED`] beyond the transaction.
+    pub(super) fn changes_constants(&self) -> bool {
+        AFFECT_PARSING_REPORTED.iter().any(|name| self.changed.contains(*name))
+    }
+
     fn reset(&mut self, name: Option<String>) {
         let name = name.unwrap_or_else(|| ALL.to_owned());
         self.may_reset.insert(name.clone());

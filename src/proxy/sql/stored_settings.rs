@@ -203,6 +203,11 @@ impl StoredSettings {
     }
 
     fn add(&mut self, key: Key, found: SettingUse) {
+        self.add_if(
+            found.changes_parsing || found.changes_constants(),
+            Effect::ChangesParsing,
+            key,
+        );
         self.add_names(found.custom);
         for name in found.changed {
             let is_lasting = !matches!(&*name, "constraints" | "transaction")
@@ -214,7 +219,6 @@ impl StoredSettings {
             let effect = if is_known { Effect::Changes(name) } else { Effect::ComputesName };
             self.add_if(is_lasting, effect, key);
         }
-        self.add_if(found.changes_parsing, Effect::ChangesParsing, key);
         self.add_if(found.computes_name, Effect::ComputesName, key);
         self.add_if(found.computes_local_name, Effect::ComputesLocalName, key);
         self.add_if(found.runs_any_sql, Effect::Unknown, key);

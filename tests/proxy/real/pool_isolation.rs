@@ -370,6 +370,29 @@ async fn a_local_time_zone_stays_out_of_cached_plans() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_time_zone_that_its_request_undoes_stays_out_of_cached_plans() {
+    let schema = format!(
+        "{PLANNED_OFFSET}; CREATE FUNCTION failing() RETURNS int LANGUAGE plpgsql \
+           AS 'BEGIN SET timezone = 13; RETURN 1 / (planned_offset() - 13); END'"
+    );
+    let mut leaking = Vec::new();
+    for (call, result) in [
+        ("SET TIME ZONE 13; SELECT planned_offset(); RESET ALL", "13"),
+        ("BEGIN; SET TIME ZONE 13; SELECT planned_offset(); ROLLBACK", "13"),
+        ("SET TIME ZONE 13; SELECT 1 / (planned_offset() - 13)", "22012"),
+        ("SELECT failing()", "22012"),
+    ] {
+        let pooled = PoolFixture::start(&schema, |_| {}).await;
+        let (eastern, other) = (pooled.client("").await, pooled.client("").await);
+        assert_eq!(value_or_sqlstate(&eastern, call).await, result, "{call}");
+        if value_or_sqlstate(&other, "SELECT planned_offset()").await == "13" {
+            leaking.push(call);
+        }
+    }
+    assert!(leaking.is_empty(), "{leaking:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_new_time_zone_discards_the_plans_of_earlier_clients() {
     let pooled = PoolFixture::start(PLANNED_OFFSET, |_| {}).await;
     let _earlier = pooled.client("SELECT planned_offset()").await;

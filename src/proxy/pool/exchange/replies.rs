@@ -83,7 +83,10 @@ impl Exchange {
                     backend.update_parameter(body);
                     false
                 }
-                backend::ERROR_RESPONSE => self.handle_error(body, session, refusals, out)?,
+                backend::ERROR_RESPONSE => {
+                    backend.has_mixed_plans |= session.trace.names.is_changing_constants;
+                    self.handle_error(body, session, refusals, out)?
+                }
                 _ if self.resetting > 0 => {
                     self.resetting -= usize::from(matches!(
                         tag,
@@ -291,6 +294,8 @@ impl Exchange {
         session: &mut SessionState,
         backend: &mut BackendState,
     ) {
+        // Drivers often set the time zone that is already in effect, which should cost no plans.
+        backend.has_mixed_plans |= session.trace.names.is_changing_constants && tag != b"SET";
         match tag {
             [b'S', b'E', b'L', ..] | [b'U', b'P', ..] | b"BEGIN" => {}
             b"COMMIT" => self.observed.has_lasting_change |= session.trace.is_dirty,
