@@ -120,9 +120,9 @@ impl steps::Server for PgServer<'_> {
         // PostgreSQL does not wake the summarizer, which can sleep for 30 s. A reload does.
         let mut pause = SUMMARIZER_WAKE_INTERVAL;
         while summarizes && self.is_in_recovery().await? {
-            self.session.query("SELECT pg_reload_conf()").await.map_err(error::sql)?;
+            self.session.reload().await.map_err(error::sql)?;
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(SUMMARIZER_WAKE_INTERVAL * 16);
+            pause = quorate_types::backoff::exponential(pause, SUMMARIZER_WAKE_INTERVAL * 16, 1);
         }
         Ok(())
     }

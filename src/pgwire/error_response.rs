@@ -153,6 +153,12 @@ pub fn error_field(body: &[u8], wanted: u8) -> Option<&str> {
     fields.find(|(kind, _)| **kind == wanted).and_then(|(_, text)| std::str::from_utf8(text).ok())
 }
 
+/// Returns the SQLSTATE of a whole ErrorResponse message, or an empty string.
+pub fn sqlstate(error: &[u8]) -> &str {
+    let body = error.get(crate::frames::HEADER_BYTES..).unwrap_or_default();
+    error_field(body, field::CODE).unwrap_or_default()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate_pgwire::error_response::error_field;
-use quorate_pgwire::frames::{HEADER_BYTES, message};
-use quorate_pgwire::protocol::{backend, field, transaction_status};
+use quorate_pgwire::error_response::sqlstate;
+use quorate_pgwire::frames::message;
+use quorate_pgwire::protocol::{backend, transaction_status};
 use quorate_pgwire::quote;
 use quorate_pgwire::sql::NAME_MAX;
 use quorate_types::lock::MutexExt;
@@ -248,10 +248,7 @@ async fn admit_named(
 ) -> Result<LoginOutcome, LoginFailure> {
     let mut name = application.as_ref().filter(|_| group.has_login_trigger.load(Ordering::Relaxed));
     // The classes of `RAISE`, and of insufficient privileges.
-    let is_from_trigger = |error: &[u8]| {
-        let code = error_field(error.get(HEADER_BYTES..).unwrap_or_default(), field::CODE);
-        code.is_some_and(|code| code.starts_with("P0") || code == "42501")
-    };
+    let is_from_trigger = |code: &str| code.starts_with("P0") || code == "42501";
     loop {
         let named = name.map(|name| Arc::new(with_application_name(start, name)));
         match admit(port, pools, group, named.as_ref().unwrap_or(start), keys).await {
@@ -260,7 +257,7 @@ async fn admit_named(
                 return Ok(outcome);
             }
             Err(LoginFailure::ServerError(error))
-                if name != application.as_ref() && is_from_trigger(&error) =>
+                if name != application.as_ref() && is_from_trigger(sqlstate(&error)) =>
             {
                 name = application.as_ref();
             }

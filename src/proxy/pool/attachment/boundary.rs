@@ -5,12 +5,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_config::Consistency;
-use quorate_pgwire::error_response::ErrorResponse;
+use quorate_pgwire::error_response::{ErrorResponse, sqlstate};
 use quorate_pgwire::protocol::transaction_status;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
-use super::failure::{NOT_CAPTURED, QUERY_CANCELED, cannot_migrate, sqlstate};
+use super::failure::{NOT_CAPTURED, QUERY_CANCELED, cannot_migrate};
 use super::{Attachment, AttachmentEnd, ClientPhase};
 use crate::auth::login::{LoginFailure, server_lost};
 use crate::frontend::startup::CancelKey;

@@ -1,9 +1,9 @@
 //! Recovery when a pooled server connection is lost or the client's session state cannot be
 //! restored on it.
 
-use quorate_pgwire::error_response::{ErrorResponse, error_field};
+use quorate_pgwire::error_response::{ErrorResponse, sqlstate};
 use quorate_pgwire::frames::{self, HEADER_BYTES};
-use quorate_pgwire::protocol::{field, frontend, transaction_status};
+use quorate_pgwire::protocol::{frontend, transaction_status};
 use quorate_pgwire::sql::{Lexer, split_cstring};
 use tokio::time::Instant;
 use tracing::warn;
@@ -41,10 +41,6 @@ pub(super) fn cannot_migrate(reason: &str) -> AttachmentEnd {
 
 fn client_closed(_: std::io::Error) -> AttachmentEnd {
     AttachmentEnd::Session(LoginFailure::ClientClosed)
-}
-
-pub(super) fn sqlstate(error: &[u8]) -> &str {
-    error.get(HEADER_BYTES..).and_then(|body| error_field(body, field::CODE)).unwrap_or_default()
 }
 
 impl Attachment<'_> {
