@@ -15,6 +15,9 @@ memory_gb=$(awk '$1 == "MemAvailable:" { print int($2 / 1048576) + 1 }' /proc/me
 export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$((slots < memory_gb ? slots : memory_gb))}
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 
+# A killed run leaves its report. That of a concurrent run is moved at once.
+[ ! -d target/nextest ] || find target/nextest -name junit.xml -mmin +1 -delete
+
 status=0
 cargo nextest run --locked --workspace --no-tests fail "$@" || status=$?
 for report in target/nextest/*/junit.xml; do
