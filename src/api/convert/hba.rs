@@ -9,8 +9,8 @@ use quorate_pb::v1;
 /// The `pg_hba.conf` rule for TCP connections that members write if the operator has given none.
 const DEFAULT_RULE: &str = "host all all all scram-sha-256";
 /// The only `pg_hba.conf` authentication options that the API exposes. Others, such as
-/// `ldapbindpasswd` and `ldapurl`, can hold a password.
-const SAFE_OPTIONS: [&str; 2] = ["clientcert=verify-ca", "clientcert=verify-full"];
+/// `ldapbindpasswd` and `ldapurl`, can hold a password. `1` is PostgreSQL 13's `verify-ca`.
+const SAFE_OPTIONS: [&str; 3] = ["clientcert=1", "clientcert=verify-ca", "clientcert=verify-full"];
 
 /// Returns the operator's `pg_hba.conf` rules for TCP connections; `None` if one is malformed,
 /// because members do not apply them then.
@@ -61,6 +61,7 @@ mod tests {
     fn only_clientcert_survives_among_options_and_comments() {
         for (line, expected) in [
             ("host a, b \"x y\" 10.0.0.0/8 md5 # secret", "host a,b \"x y\" 10.0.0.0/8 md5"),
+            ("hostssl all all all md5 clientcert=1", "hostssl all all all md5 clientcert=1"),
             ("host all all all ldap ldapbindpasswd=secret", "host all all all ldap"),
             (
                 "hostssl all all 10.0.0.0 255.0.0.0 radius radiussecrets=secret,clientcert=verify-ca",
