@@ -465,6 +465,7 @@ impl ClusterSpec {
         if self.sets_replication_timeout()
             || !is_default_prewarm_ms(&self.prewarm_ms)
             || !self.analyze_after_promotion
+            || self.hba.iter().any(|line| crate::spec::hba::has_list_option(line))
         {
             return FeatureLevel::FOURTH;
         }

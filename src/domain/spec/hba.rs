@@ -58,13 +58,20 @@ pub fn check_hba_line(line: &str) -> Option<(&'static str, &'static str)> {
             "check the number of fields and the spelling of the method, such as scram-sha-256",
         )),
         Some(_) => {
-            let mut options = fields.iter().skip(method_at + 1).flat_map(|f| f.split(','));
-            options.any(|o| !o.is_empty() && !o.contains('=')).then_some((
+            let mut options = tokenize(line.as_bytes()).into_iter().skip(method_at + 1).flatten();
+            options.any(|option| !option.text.contains(&b'=')).then_some((
                 "has an invalid option after the authentication method",
                 "write options as name=value",
             ))
         }
     }
+}
+
+/// Whether a rule has an option such as `radiusservers="a,b"`, which older versions reject.
+pub fn has_list_option(line: &str) -> bool {
+    let fields = split_fields(line).unwrap_or_default();
+    let options = fields.iter().skip(4).filter(|field| field.contains('='));
+    options.flat_map(|field| field.split(',')).any(|part| !part.is_empty() && !part.contains('='))
 }
 
 /// Returns the problem and a hint if a `pg_ident.conf` line is malformed (PostgreSQL manual,
@@ -202,7 +209,25 @@ pub fn split_fields(line: &str) -> Option<Vec<String>> {
 
 #[cfg(test)]
 mod unit {
-    use super::check_hba_line;
+    use super::*;
+    use crate::state::ClusterSpec;
+    use crate::state::feature_level::FeatureLevel;
+
+    #[test]
+    fn an_option_can_be_a_quoted_list_once_all_nodes_accept_it() {
+        for (line, level) in [
+            (
+                r#"host all all all radius radiusservers="a,b" radiussecrets=x"#,
+                FeatureLevel::FOURTH,
+            ),
+            (r#"local all all ldap ldapbindpasswd="x,y""#, FeatureLevel::FOURTH),
+            (r#"host a,b all all ldap ldapbasedn="dc=a, dc=b""#, FeatureLevel::FIRST),
+        ] {
+            assert_eq!(check_hba_line(line), None, "{line}");
+            let spec = ClusterSpec { hba: vec![line.to_owned()], ..ClusterSpec::new(Vec::new()) };
+            assert_eq!(spec.required_level(), level, "{line}");
+        }
+    }
 
     #[test]
     fn hba_line_syntax_is_checked() {
