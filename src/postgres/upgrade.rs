@@ -4,6 +4,7 @@
 //! Each member unpacks it beside its data directory and links its own relation files into it
 //! ([`stage`]). After the commit, it exchanges the two directories ([`swap`]).
 
+pub mod access_rules;
 pub mod cleanup;
 pub mod convert;
 mod data_entries;

@@ -19,6 +19,7 @@ use quorate_domain::state::upgrade::{MemberCheck, UpgradeOptions};
 use quorate_postgres::data_dir::external_dirs;
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::upgrade::access_rules;
 use quorate_postgres::upgrade::installation::{ExtensionDirs, NEW_PROGRAMS, OLD_PROGRAMS};
 use quorate_postgres::upgrade::inventory::{self, DatabaseContents, RoleSetting, summarize};
 use quorate_postgres::upgrade::package::LogicalSlot;
@@ -111,6 +112,8 @@ impl PgDatabase {
             require(&mut check, "the client sessions", result);
         }
         if is_running && scope.is_primary {
+            let from = self.binaries.major();
+            check.obstacles.extend(access_rules::obstacles(&spec.hba, &spec.ident, from, scope.to));
             let result = self.check_primary(scope, &mut check).await;
             require(&mut check, "the primary", result);
             let result = self.check_indexes_and_extensions(&inventory, options, &mut check).await;

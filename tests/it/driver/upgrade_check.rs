@@ -164,8 +164,10 @@ async fn check_names_every_obstacle_and_passes_once_they_are_fixed() {
     client.query(state).await.unwrap();
     let mut outdated = spec.clone();
     outdated.parameters.insert("old_snapshot_threshold".into(), "-1".into());
-    let found = check(&a, scope(2, to), &outdated).await;
+    let widening = ClusterSpec { ident: vec!["staff alice all".into()], ..outdated.clone() };
+    let found = check(&a, scope(2, to), &widening).await;
     let expected = [
+        "\"all\" in the cluster's ident option",
         "extension \"adminpack\" is not installed",
         "library \"$libdir/adminpack\" is not installed",
         "ALTER ROLE \"odd 'role\" RESET force_parallel_mode",
