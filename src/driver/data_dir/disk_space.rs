@@ -208,6 +208,22 @@ pub(crate) fn free_wal_disk(
     external_dirs::move_wal(old, None, user)
 }
 
+/// Moves the WAL into the data directory if its own directory is shared, and there is space.
+pub(crate) fn leave_shared_wal_dir(
+    layout: &Layout,
+    user: &OsUser,
+) -> std::result::Result<(), files::Error> {
+    let Some(dir) = external_dirs::shared_wal_dir(&layout.pgdata)? else { return Ok(()) };
+    // The rewind also saves a copy.
+    let bytes = 2 * external_dirs::wal_bytes(&dir) + CRITICAL_BYTES_MIN;
+    if (DiskDemand { path: layout.pgdata.clone(), bytes }).shortfall() > 0 {
+        return Ok(());
+    }
+    info!(dir = %dir.display(), "the WAL directory has other files; moving WAL to the data disk");
+    layout.record_wal_disk(&dir, user)?;
+    external_dirs::move_wal(&layout.pgdata, None, user)
+}
+
 /// Returns the external WAL directory of `old`, even if its WAL was moved away for lack of space.
 pub(crate) fn wal_disk(
     layout: &Layout,

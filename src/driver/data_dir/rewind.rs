@@ -124,7 +124,10 @@ impl PgDatabase {
         let task = tokio::spawn(async move {
             let _change_guard = change_guard;
             let (dirs, owner) = (layout.clone(), user.clone());
-            let free = move || disk_space::free_wal_disk(&dirs, &dirs.pgdata, &owner);
+            let free = move || {
+                disk_space::free_wal_disk(&dirs, &dirs.pgdata, &owner)?;
+                disk_space::leave_shared_wal_dir(&dirs, &owner)
+            };
             blocking(free).await?.map_err(error::file)?;
             let ready = rewind::prepare(&binaries, &user, &layout, &wanted, &stop).await;
             if !matches!(ready, Ok(Ok(_))) {

@@ -228,6 +228,18 @@ fn owned_entries(pgdata: &Path, external: &ExternalDir) -> Result<Vec<PathBuf>, 
     Ok(paths)
 }
 
+/// Returns the external WAL directory of `pgdata` if it also has other entries, which `pg_rewind`
+/// would delete.
+pub fn shared_wal_dir(pgdata: &Path) -> Result<Option<PathBuf>, Error> {
+    let wal = find_all(pgdata)?.into_iter().find(|external| external.tablespace.is_none());
+    let Some(ExternalDir { dir, .. }) = wal else { return Ok(None) };
+    // WAL-G recreates its directories.
+    let disposable = [crate::sql::readiness::WRITE_CHECK_FILE, "walg_data", ".wal-g"];
+    let is_known = |name: &OsStr| is_wal_entry(name) || disposable.iter().any(|own| name == *own);
+    let is_own = list(&dir)?.iter().all(|path| path.file_name().is_some_and(is_known));
+    Ok((!is_own).then_some(dir))
+}
+
 /// Checks whether PostgreSQL creates an entry with this name in `pg_wal`. Other entries belong to
 /// other users of the disk, such as an archive or another server's WAL.
 pub(crate) fn is_wal_entry(name: &OsStr) -> bool {

@@ -24,6 +24,7 @@ use tokio::sync::watch;
 use crate::auth::credentials::Login;
 use crate::config::conf;
 use crate::config::local_files;
+use crate::data_dir::external_dirs;
 use crate::data_dir::layout::{self, Layout};
 use crate::files;
 use crate::process::binaries::Binaries;
@@ -343,6 +344,8 @@ fn rewind_blocker(
         Some("the data directory is a base backup that has not reached a consistent state".into())
     } else if !control.can_rewind() {
         Some("pg_rewind requires data checksums or wal_log_hints, and both are off".into())
+    } else if let Some(dir) = external_dirs::shared_wal_dir(&layout.pgdata)? {
+        Some(format!("pg_rewind would delete the files in {} that are not WAL", dir.display()))
     } else {
         None
     })

@@ -211,12 +211,11 @@ async fn relay(address: String, connections: usize, refuses: bool) -> String {
     own
 }
 
-/// The rewind source passes the check but is gone when `pg_rewind` connects. The data is unchanged,
-/// so it is not discarded.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rewind_survives_loss_of_its_source() {
-    let env = DriverEnv::new();
-    let (a, _, lineage): (_, _, Lineage) = first_primary(&env).await;
+/// Returns a primary, and a stopped standby that was promoted manually.
+async fn diverged_pair(
+    env: &DriverEnv,
+) -> (DriverMember, DriverMember, StandbyDuty, quorate_types::SystemId) {
+    let (a, _, lineage): (_, _, Lineage) = first_primary(env).await;
     let b = env.member("b").await;
     let duty = a.follow_duty(2, &lineage);
     b.clone_and_start(&duty).await;
@@ -236,7 +235,33 @@ async fn rewind_survives_loss_of_its_source() {
     record.data = DataMark::Foreign;
     b.db.save_record(&record).await.unwrap();
     a.session().checkpoint(TEST_TIMEOUT).await.unwrap();
+    (a, b, duty, id)
+}
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rewind_spares_other_files_behind_a_linked_wal_directory() {
+    let env = DriverEnv::new();
+    let (_a, b, duty, id) = diverged_pair(&env).await;
+    let wal = b.settings.layout.wal_dir();
+    let shared = wal.ancestors().nth(3).unwrap().join("waldisk/wal");
+    move_behind_link(&wal, &shared);
+    create_dir_owned_like(&shared, &shared.join("archive"));
+    let archived = shared.join("archive/000000010000000000000001");
+    fs::write(&archived, "theirs").unwrap();
+    assert_eq!(b.db.rewind(&duty, &spec()).await.unwrap(), RewindOutcome::Done);
+    assert!(archived.exists());
+    assert!(fs::read_link(&wal).unwrap().starts_with(shared.parent().unwrap()));
+    b.db.save_record(&b.record(id)).await.unwrap();
+    b.start(StartMode::Following(duty)).await;
+    b.wait_for_streaming(2).await;
+}
+
+/// The rewind source passes the check but is gone when `pg_rewind` connects. The data is unchanged,
+/// so it is not discarded.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rewind_survives_loss_of_its_source() {
+    let env = DriverEnv::new();
+    let (a, b, duty, id) = diverged_pair(&env).await;
     let present = DataDirState::Present { system_id: id };
     let gone = StandbyDuty { address: relay(a.address(), 1, true).await, ..duty.clone() };
     let outcome = b.db.rewind(&gone, &spec()).await.unwrap();
