@@ -7,12 +7,11 @@
 use std::time::Duration;
 
 use quorate_pgwire::error_response::ErrorResponse;
-use quorate_pgwire::quote;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::auth::credentials::{Credentials, Secret, SecretScope};
 use crate::auth::hba::ProxyRule;
-use crate::auth::local_catalog::{Unavailable, simple_query};
+use crate::auth::local_catalog::{Unavailable, VISIBLE_LSN, simple_query};
 use crate::auth::login::{self, ClientProof, LoginFailure};
 use crate::frontend::startup::{ReplicationMode, StartupMessage};
 use crate::message_stream::MessageStream;
@@ -21,10 +20,6 @@ use crate::session::{ProxyPort, no_server_error};
 
 /// Maximum wait for the local member to replay a possible password change.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
-const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The LSN up to which a server's catalogs are visible.
-const VISIBLE_LSN: &str = "CASE WHEN pg_catalog.pg_is_in_recovery() \
-    THEN pg_catalog.pg_last_wal_replay_lsn() ELSE pg_catalog.pg_current_wal_flush_lsn() END";
 
 /// Authenticates a client whose server connections need the login certificate. Returns `None`,
 /// having sent nothing, for every other client.
@@ -85,35 +80,12 @@ pub(super) async fn confirm_password(
         LoginFailure::TryNextServer(format!("could not read the server's LSN: {error}"))
     })?;
     let lsn = rows.into_iter().flatten().flatten().next().unwrap_or_default();
-    let replayed = timeout(CATCH_UP_TIMEOUT, wait_for_replay(port, &lsn)).await;
+    let member = port.cluster.verifiers.as_ref().ok_or(Unavailable).map_err(unverifiable)?;
+    let replayed = timeout(CATCH_UP_TIMEOUT, member.wait_for_replay(&lsn)).await;
     replayed.unwrap_or(Err(Unavailable)).map_err(unverifiable)?;
     match login::stored_password(port, start, true).await.map_err(unverifiable)? {
         Some(password) if password.verifier.accepts(&keys.secret) => Ok(()),
         _ => Err(ErrorResponse::invalid_password(&start.user).into()),
-    }
-}
-
-async fn wait_for_replay(port: &ProxyPort, lsn: &[u8]) -> Result<(), Unavailable> {
-    let member = port.cluster.verifiers.as_ref().ok_or(Unavailable)?;
-    let lsn = quote::literal(&String::from_utf8_lossy(lsn));
-    // A flush that ends at a page boundary can cut a record, for whose rest replay then waits.
-    let sql = format!(
-        "SELECT {VISIBLE_LSN} >= lsn, CASE WHEN (lsn - '0/0'::pg_lsn) % 8192 = 0 \
-         AND pg_last_wal_receive_lsn() >= lsn THEN EXISTS (SELECT FROM pg_stat_activity \
-         WHERE backend_type = 'startup' AND wait_event = 'RecoveryWalStream') END \
-         FROM CAST({lsn} AS pg_lsn) lsn"
-    );
-    let mut was_waiting = false;
-    loop {
-        let row = member.query(sql.clone()).await.and_then(|mut rows| rows.pop());
-        let Some([has_replayed, is_waiting]) = row.as_deref() else { return Err(Unavailable) };
-        let is_waiting = is_waiting.as_deref() == Some(b"t");
-        // The first time, replay may not have woken up yet.
-        if has_replayed.as_deref() == Some(b"t") || (is_waiting && was_waiting) {
-            return Ok(());
-        }
-        was_waiting = is_waiting;
-        sleep(CATCH_UP_POLL_INTERVAL).await;
     }
 }
 

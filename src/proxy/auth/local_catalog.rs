@@ -39,6 +39,20 @@ const CACHED_MAX: usize = 10_000;
 const QUEUED_MAX: usize = 1000;
 /// Maximum size in bytes of one row in the result of a catalog query.
 const ROW_BYTES_MAX: usize = 16 << 20;
+/// Maximum wait for a member whose role memberships may be outdated.
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(1);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The LSN up to which a server's catalogs are visible.
+pub(super) const VISIBLE_LSN: &str = "CASE WHEN pg_catalog.pg_is_in_recovery() \
+    THEN pg_catalog.pg_last_wal_replay_lsn() ELSE pg_catalog.pg_current_wal_flush_lsn() END";
+/// Selects the end of the WAL that a standby has received and not replayed, and whether replay is
+/// held on purpose.
+const BACKLOG: &str = "SELECT lsn, EXISTS (SELECT FROM pg_stat_activity \
+    WHERE wait_event IN ('RecoveryPause', 'RecoveryApplyDelay')) FROM pg_last_wal_receive_lsn() lsn \
+    WHERE pg_is_in_recovery() AND lsn > pg_last_wal_replay_lsn()";
+/// Whether a backlog may be more than ordinary lag, which `max_standby_streaming_delay` limits to 30 s.
+const IS_OUTDATED: &str = "CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() \
+    OR (pg_last_xact_replay_timestamp() > now() - interval '1 min') IS NOT TRUE END";
 
 /// Settings of the proxy's superuser connection for catalog queries. They override `ALTER ROLE ...
 /// SET` and `ALTER DATABASE ... SET`.
@@ -198,15 +212,55 @@ impl LocalCatalog {
     }
 
     /// The role itself and all roles of which it is a member, directly or not. Being a superuser
-    /// adds none.
+    /// adds none. `None` if the member is down or far behind.
     pub(crate) async fn memberships(&self, user: &str) -> Option<BTreeSet<Vec<u8>>> {
+        self.await_backlog(format!("{BACKLOG} AND {IS_OUTDATED}")).await?;
         let sql = format!(
             "WITH RECURSIVE roles (oid) AS (SELECT oid FROM pg_authid WHERE rolname = {} \
              UNION SELECT roleid FROM pg_auth_members JOIN roles ON member = roles.oid) \
              SELECT rolname FROM pg_authid JOIN roles USING (oid)",
             quote::literal(user)
         );
-        Some(self.query(sql).await?.into_iter().flatten().flatten().collect())
+        let mut rows = self.query(sql.clone()).await?;
+        if rows.is_empty() {
+            // A new role can log in before this member has it, and a rule may reject its group.
+            self.await_backlog(BACKLOG.to_owned()).await?;
+            rows = self.query(sql).await?;
+        }
+        Some(rows.into_iter().flatten().flatten().collect())
+    }
+
+    /// Waits for the replay of the LSN that `sql` selects, if any.
+    async fn await_backlog(&self, sql: String) -> Option<()> {
+        let row = self.query(sql).await?.pop().unwrap_or_default();
+        let [Some(lsn), is_held] = &row[..] else { return Some(()) };
+        (is_held.as_deref() == Some(b"f")).then_some(())?;
+        timeout(MEMBERSHIP_TIMEOUT, self.wait_for_replay(lsn)).await.ok()?.ok()
+    }
+
+    /// The caller sets the deadline.
+    pub(super) async fn wait_for_replay(&self, lsn: &[u8]) -> Result<(), Unavailable> {
+        let lsn = quote::literal(&String::from_utf8_lossy(lsn));
+        // A flush that ends at a page boundary can cut a record, for whose rest replay then waits.
+        let sql = format!(
+            "SELECT {VISIBLE_LSN} >= lsn, CASE WHEN (lsn - '0/0'::pg_lsn) % 8192 = 0 \
+             AND pg_last_wal_receive_lsn() >= lsn THEN EXISTS (SELECT FROM pg_stat_activity \
+             WHERE backend_type = 'startup' \
+             AND wait_event IN ('RecoveryWalStream', 'RecoveryRetrieveRetryInterval')) END \
+             FROM CAST({lsn} AS pg_lsn) lsn"
+        );
+        let mut was_waiting = false;
+        loop {
+            let row = self.query(sql.clone()).await.and_then(|mut rows| rows.pop());
+            let Some([has_replayed, is_waiting]) = row.as_deref() else { return Err(Unavailable) };
+            let is_waiting = is_waiting.as_deref() == Some(b"t");
+            // The first time, replay may not have woken up yet.
+            if has_replayed.as_deref() == Some(b"t") || (is_waiting && was_waiting) {
+                return Ok(());
+            }
+            was_waiting = is_waiting;
+            sleep(CATCH_UP_POLL_INTERVAL).await;
+        }
     }
 
     /// Reads the first 512 bytes of the local member's `pg_control`, which is the part in use.

@@ -682,6 +682,48 @@ async fn a_role_that_the_local_standby_has_not_replayed_can_log_in() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn outdated_memberships_of_the_local_standby_admit_nobody() {
+    let fixture = Fixture::new("CREATE ROLE staff ROLE app; CREATE ROLE banned").await;
+    let rules = [
+        "host all,replication postgres all trust",
+        "host all +banned 10.1.0.0/16 reject",
+        "host all +staff,late 10.1.0.0/16 scram-sha-256",
+        "host all all 127.0.0.1/32 scram-sha-256",
+    ];
+    fixture.set_rules(&rules.join("\n")).await;
+    let standby = fixture.postgres.standby();
+    let local = standby.superuser().await;
+    let node = fixture.proxy(None, |settings| {
+        settings.clusters[0].verifiers = Some(standby.verifier_source());
+        behind_balancer(settings);
+    });
+    let change = async |sql: &str, step: &str| {
+        fixture.admin.batch_execute(sql).await.expect(sql);
+        let end = query_value(&fixture.admin, "SELECT pg_current_wal_flush_lsn()::text").await;
+        let has_it = format!("SELECT (pg_last_wal_{step}_lsn() >= '{end}' IS TRUE)::text");
+        until("the standby has the change", async || query_value(&local, &has_it).await == "true")
+            .await;
+    };
+    change("CREATE TABLE locked ()", "replay").await;
+    assert_eq!(balanced(REMOTE).result(node.proxy.rw).await, Ok(()));
+
+    local.batch_execute("BEGIN; TABLE locked").await.expect("hold up replay");
+    let create =
+        format!("DROP TABLE locked; CREATE ROLE late LOGIN PASSWORD '{PASSWORD}' IN ROLE banned");
+    change(&create, "receive").await;
+    assert_eq!(balanced(REMOTE).result(node.proxy.rw).await, Ok(()), "ordinary lag");
+    let late = Login { user: "late", ..balanced(REMOTE) };
+    let is_late_admitted = late.result(node.proxy.rw).await.is_ok();
+
+    local.batch_execute("SELECT pg_wal_replay_pause(); END").await.expect("pause replay");
+    change("REVOKE staff FROM app", "receive").await;
+    assert_eq!(
+        (is_late_admitted, balanced(REMOTE).result(node.proxy.rw).await.is_ok()),
+        (false, false)
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_password_need_not_be_utf8() {
     let password = b"gr\xfc\xdfe";
     let verifier = postgres_protocol::password::scram_sha_256(password);

@@ -17,7 +17,7 @@ use crate::frontend::startup::{ReplicationMode, StartupMessage};
 /// Why the proxy cannot tell whether a `pg_hba.conf` rule matches a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Uncertainty {
-    #[error("role membership is unknown without a running member on the proxy's host")]
+    #[error("role membership is unknown without a running, current member on the proxy's host")]
     Membership,
     #[error("a regular expression uses syntax that the proxy does not support")]
     Pattern,
