@@ -222,6 +222,8 @@ struct ProcessCache {
     walsenders: WalsenderState,
     /// Whether the first checkpoint after becoming primary was requested.
     checkpointed: bool,
+    /// Whether the promotion needed no block on subscriptions. Unknown after a reattach.
+    had_no_subscriptions: bool,
     /// The checkpoint that is written ahead of a clean shutdown.
     pre_checkpoint: Option<PreCheckpoint>,
     /// See [`quorate_agent::driver::PrimaryRole::set_has_listeners`].

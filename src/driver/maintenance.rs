@@ -97,6 +97,10 @@ impl PgDatabase {
             self.discard_saved_unlogged_tables();
             self.unmark_stale_subscriptions(duty).await?;
         }
+        if duty.active && !status.in_recovery && !status.read_only {
+            // Opening for writes has lifted the block, unless the path is on the command line.
+            self.unblock_subscriptions().await?;
+        }
         if let Some(files) = self.steady_files(streams) {
             self.reconfigure(&mut session, &files).await?;
             self.state.lock_unpoisoned().process.conf_once_streaming = None;

@@ -18,6 +18,7 @@ pub mod set_aside;
 pub mod slot_image;
 pub mod stale_subscriptions;
 pub mod standalone;
+pub mod subscription_block;
 pub mod tablespace_block;
 mod tablespace_users;
 pub mod unlogged;

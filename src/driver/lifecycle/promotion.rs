@@ -33,7 +33,7 @@ impl PgDatabase {
         let driver = StepDriver { database: self, spec };
         let mut session = self.take_worker_session();
         Box::pin(self.prepare_unlogged_tables(&mut session)).await?;
-        let is_stale = Box::pin(self.block_stale_subscriptions(&mut session)).await?;
+        let is_stale = Box::pin(self.block_subscriptions(&mut session)).await?;
         let has_copies = spec.failover_slots || !self.managed_logical_slots().is_empty();
         if has_copies {
             Box::pin(self.prepare_copies_for_promotion(&mut session)).await;
@@ -111,6 +111,8 @@ impl PgDatabase {
         };
         // A reattached primary gets its settings when its synchronous configuration is confirmed.
         let Some(mut files) = installed else { return Ok(()) };
+        // The barrier has passed, so the block is no longer installed.
+        files.settings.may_have_subscriptions = false;
         let ReplicationRole::Primary { read_only, .. } = &mut files.settings.role else {
             return Ok(());
         };

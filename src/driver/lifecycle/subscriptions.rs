@@ -1,4 +1,5 @@
-//! Disables the subscriptions of data that has gone back in time. See [`stale_subscriptions`].
+//! Holds subscriptions back during a promotion, and disables those of data that has gone back in
+//! time. See [`stale_subscriptions`].
 //!
 //! That happens before the barrier, so every later primary has it. A setting of each affected
 //! database keeps the alarm.
@@ -8,9 +9,11 @@ use quorate_domain::spec::preload_libraries::{SHARED_SETTING, check_for_older_da
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_postgres::auth::internal_roles::install_plpgsql_sql;
 use quorate_postgres::data_dir::stale_subscriptions;
+use quorate_postgres::data_dir::subscription_block::{self, LIBRARY_PATH};
 use quorate_postgres::process::start;
 use quorate_postgres::sql::connection::Error;
 use quorate_postgres::sql::session::SqlSession;
+use quorate_types::lock::MutexExt as _;
 
 use crate::error::{self, Result};
 use crate::upgrade::check::printable;
@@ -18,7 +21,6 @@ use crate::{PgDatabase, blocking};
 
 /// Leaves space for the member's other alarms.
 const ALARMS_MAX: usize = 8;
-const LIBRARY_PATH: &str = "dynamic_library_path";
 
 /// Unlike `ALTER SUBSCRIPTION`, the update reaches all databases at once. Their names stay on the
 /// server, because they may not be UTF-8.
@@ -47,32 +49,57 @@ WHERE setrole = 0 AND datconnlimit <> -2 AND 'quorate.stale_subscriptions=on' = 
 ORDER BY datname";
 
 impl PgDatabase {
-    /// Returns the server arguments that [`Self::block_stale_subscriptions`] needs.
+    /// Returns the server arguments that block stale subscriptions whatever `ALTER SYSTEM` has set.
     pub(crate) async fn stale_subscription_arguments(&self) -> Result<Vec<String>> {
-        let layout = &self.settings.layout;
-        let (pgdata, user) = (layout.pgdata.clone(), self.user.clone());
-        let prepare = move || stale_subscriptions::prepare_start(&pgdata, &user);
-        let Some(dir) = self.settings_writes.write(prepare).await?.map_err(error::file)? else {
+        self.unblock_subscriptions().await?;
+        let (may_have_any, is_stale) = self.inspect_subscriptions().await?;
+        if !(may_have_any && is_stale) {
             return Ok(Vec::new());
-        };
-        let dir = dir.display().to_string();
-        if dir.contains(':') {
+        }
+        let layout = &self.settings.layout;
+        let path = start::configured_value(&self.binaries, &self.user, layout, LIBRARY_PATH);
+        let path = path.await.map_err(error::start)?;
+        let Some(path) = subscription_block::library_path(&layout.pgdata, &path) else {
             return Err(driver::Error::Host(format!(
                 "cannot disable the subscriptions in {}: move it to a `data_dir` without a colon",
                 layout.pgdata.display()
             )));
-        }
-        let path = start::configured_value(&self.binaries, &self.user, layout, LIBRARY_PATH);
-        let setting = format!("{LIBRARY_PATH}={dir}:{}", path.await.map_err(error::start)?);
-        Ok(vec!["-c".to_owned(), setting.trim_end_matches(':').to_owned()])
+        };
+        Ok(vec!["-c".to_owned(), format!("{LIBRARY_PATH}={path}")])
     }
 
-    /// Keeps the subscriptions from starting at the promotion, if the data directory is marked.
-    /// Returns whether it is.
-    pub(crate) async fn block_stale_subscriptions(&self, session: &mut SqlSession) -> Result<bool> {
+    /// Returns whether the data may have subscriptions, and whether it has gone back in time.
+    async fn inspect_subscriptions(&self) -> Result<(bool, bool)> {
+        let pgdata = self.settings.layout.pgdata.clone();
+        let inspect = move || {
+            let may_have_any = subscription_block::may_have_subscriptions(&pgdata);
+            stale_subscriptions::is_marked(&pgdata).map(|is_stale| (may_have_any, is_stale))
+        };
+        blocking(inspect).await?.map_err(error::file)
+    }
+
+    pub(crate) async fn unblock_subscriptions(&self) -> Result<()> {
         let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
         let dir = pgdata.clone();
-        if !blocking(move || stale_subscriptions::is_marked(&dir)).await?.map_err(error::file)? {
+        // A needless write could supersede one of the settings.
+        if !blocking(move || subscription_block::exists(&dir)).await?.map_err(error::file)? {
+            return Ok(());
+        }
+        let unblock = move || subscription_block::remove(&pgdata, &user);
+        self.settings_writes.write(unblock).await?.map_err(error::file)
+    }
+
+    /// Keeps the subscriptions from starting at the promotion. Returns whether they are stale.
+    pub(crate) async fn block_subscriptions(&self, session: &mut SqlSession) -> Result<bool> {
+        let (may_have_any, is_stale) = self.inspect_subscriptions().await?;
+        self.state.lock_unpoisoned().process.had_no_subscriptions = !may_have_any;
+        if may_have_any {
+            let path = session.setting(LIBRARY_PATH).await.map_err(error::sql)?.unwrap_or_default();
+            let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
+            let block = move || subscription_block::install(&pgdata, &path, &user);
+            self.settings_writes.write(block).await?.map_err(error::file)?;
+        }
+        if !is_stale {
             return Ok(false);
         }
         // The commands have checked the cluster configuration, but the data has files of its own.
@@ -85,8 +112,6 @@ impl PgDatabase {
                     problem.without_hint()
                 ))
             })?;
-        let block = move || stale_subscriptions::block_workers(&pgdata, &user);
-        self.settings_writes.write(block).await?.map_err(error::file)?;
         Ok(true)
     }
 
@@ -100,9 +125,7 @@ impl PgDatabase {
             session.query(DISABLE_SQL).await.map_err(error::sql)?;
         }
         mark_other_origins(session).await.map_err(error::sql)?;
-        let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
-        let unblock = move || stale_subscriptions::unblock_workers(&pgdata, &user);
-        self.settings_writes.write(unblock).await?.map_err(error::file)
+        self.unblock_subscriptions().await
     }
 
     /// Removes the marker once a primary has disabled the subscriptions and passed its barrier.

@@ -239,6 +239,7 @@ impl PgDatabase {
         let major = self.binaries.major();
         let encryption = self.state.lock_unpoisoned().encryption.files();
         let has_outdated_nodes = self.state.lock_unpoisoned().has_outdated_nodes;
+        let may_have_subscriptions = !self.state.lock_unpoisoned().process.had_no_subscriptions;
         let xid_bound = self.state.lock_unpoisoned().process.xid_bound.published;
         let waits_for_logical = conf::syncs_slots(major, &operator)
             && self
@@ -279,6 +280,7 @@ impl PgDatabase {
                 logical_pending_restart: waits_for_logical,
                 startup_diagnostics: false,
                 has_outdated_nodes,
+                may_have_subscriptions,
                 xid_bound,
             },
             rules: hba::HbaConfig {
@@ -318,6 +320,10 @@ impl PgDatabase {
         // Reload even if nothing changed: an earlier call may have been canceled between the write
         // and the reload.
         let requested_us = session.reload_with_timestamp().await.map_err(error::sql)?;
+        // A library path on the command line outlasts the reload, and also blocks a WAL receiver.
+        if files.settings.role.receives_wal() {
+            self.unblock_subscriptions().await?;
+        }
         let mut memory = self.state.lock_unpoisoned();
         (memory.process.reloaded_us, memory.process.reload_due) = (requested_us, false);
         Ok(())

@@ -14,6 +14,7 @@ use std::path::PathBuf;
 
 use crate::auth::internal_roles::CONNECTION_OPTIONS;
 use crate::config::tls;
+use crate::data_dir::subscription_block;
 use crate::process::sockets;
 use crate::sql::xid_bound::{self, XidBound};
 pub use quorate_config::former_value;
@@ -255,7 +256,7 @@ impl ReplicationRole {
     }
 
     /// Whether the server may have a `primary_conninfo`.
-    pub(crate) fn receives_wal(&self) -> bool {
+    pub fn receives_wal(&self) -> bool {
         matches!(self, Self::Standby { .. } | Self::StandbyCluster { .. })
     }
 
@@ -312,6 +313,9 @@ pub struct ManagedSettings {
     /// Whether a member may run an earlier release. It does not request its own
     /// `wal_sender_timeout`, so the short one has to apply to every client.
     pub has_outdated_nodes: bool,
+    /// Whether a read-only primary includes the [`subscription_block`]. Every process would log a
+    /// missing file.
+    pub may_have_subscriptions: bool,
     /// Published only by the primary of the bound's epoch.
     pub xid_bound: Option<XidBound>,
 }
@@ -512,6 +516,12 @@ pub fn render(settings: &ManagedSettings) -> Result<String, Error> {
     let mut text = lines(all)?;
     if settings.role.receives_wal() {
         text.push_str(&format!("include_if_exists = '{REPLICATION_FILE}'\n"));
+    }
+    if let ReplicationRole::Primary { read_only: true, .. } = settings.role
+        && settings.may_have_subscriptions
+        && let Some(file) = quote(&path(&settings.pgdata.join(subscription_block::CONF_FILE)))
+    {
+        text.push_str(&format!("include_if_exists = {file}\n"));
     }
     Ok(text)
 }

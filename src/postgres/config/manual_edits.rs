@@ -169,6 +169,7 @@ mod tests {
             logical_pending_restart: false,
             startup_diagnostics: false,
             has_outdated_nodes: false,
+            may_have_subscriptions: false,
             xid_bound: None,
         };
         let rules = hba::HbaConfig {

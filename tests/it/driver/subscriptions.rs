@@ -136,3 +136,36 @@ async fn latin1_names_stop_neither_promotion_nor_maintenance() {
     stale_subscriptions::mark(&a.settings.layout.pgdata, &OsUser::resolve(None).unwrap()).unwrap();
     assert!(!restart(&a, 4).await.0, "the subscription is disabled");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_subscription_reaches_its_publisher_only_after_the_barrier() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    let b = env.member("b").await;
+    let guard = b.clone_and_start(&a.follow_duty(2, &lineage)).await;
+    let publisher = TcpListener::bind("127.0.0.1:0").unwrap();
+    publisher.set_nonblocking(true).unwrap();
+    let address = format!("127.0.0.1 port={}", publisher.local_addr().unwrap().port());
+    let create = format!("{}; {ENABLE}", CREATE.replace("/nonexistent", &address));
+    a.session().query(&create).await.unwrap();
+    eventually("the standby has the subscription", || async {
+        b.session().query("SELECT 1 FROM pg_subscription").await.ok()?.pop()
+    })
+    .await;
+    a.kill_and_prove().await;
+    while publisher.accept().is_ok() {}
+
+    let (sync, spec) = (sync_config(3, &[]), spec());
+    b.seal(3).await;
+    b.arm(&guard).await;
+    retry_until_ready("promote", || b.db.promote(Epoch(3), &sync, &spec)).await;
+    let refusals = "SELECT 1 WHERE pg_read_file(pg_current_logfile()) ~ 'could not load librar[y]'";
+    eventually("a worker has tried to start", || async {
+        assert!(publisher.accept().is_err(), "the subscription has connected");
+        b.session().query(refusals).await.unwrap().pop()
+    })
+    .await;
+    b.promote_and_open(&guard, 3, &sync).await;
+    eventually("the subscription connects", || async { publisher.accept().ok() }).await;
+    assert_eq!(b.session().setting("dynamic_library_path").await.unwrap().unwrap(), "$libdir");
+}

@@ -149,6 +149,7 @@ impl PgMember {
             logical_pending_restart: false,
             startup_diagnostics: false,
             has_outdated_nodes: false,
+            may_have_subscriptions: false,
             xid_bound: None,
         };
         let rules = HbaConfig {

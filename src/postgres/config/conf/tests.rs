@@ -33,6 +33,7 @@ fn settings(role: ReplicationRole) -> ManagedSettings {
         logical_pending_restart: false,
         startup_diagnostics: false,
         has_outdated_nodes: false,
+        may_have_subscriptions: false,
         xid_bound: None,
     }
 }

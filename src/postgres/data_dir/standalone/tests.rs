@@ -57,6 +57,7 @@ fn backup_config_dir(operator_rules: &[&str]) -> tempfile::TempDir {
         logical_pending_restart: false,
         startup_diagnostics: true,
         has_outdated_nodes: false,
+        may_have_subscriptions: false,
         xid_bound: None,
     };
     let rules = hba::HbaConfig {

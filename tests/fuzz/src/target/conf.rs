@@ -121,6 +121,7 @@ fn check_managed_settings(input: &mut FuzzInput<'_>) {
         role,
         startup_diagnostics: input.flag(),
         has_outdated_nodes: false,
+        may_have_subscriptions: false,
         xid_bound: None,
         logical_pending_restart: input.flag(),
     };
