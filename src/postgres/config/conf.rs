@@ -48,6 +48,9 @@ const SEALED_IDLE_RETRY_MS: u32 = 60_000;
 /// promotion by 5 s.
 const STREAMING_RETRY_MS: u32 = 100;
 
+/// `wal_retrieve_retry_interval` of a writable primary, where it paces the restarts of subscriptions.
+const SUBSCRIPTION_RETRY_MS: u32 = 1000;
+
 /// `wal_sender_timeout` of connections between members. A lost standby must release its slot soon,
 /// but a busy logical subscriber needs far longer, so members request it when they connect.
 const MEMBER_SENDER_TIMEOUT: &str = "10s";
@@ -566,6 +569,9 @@ fn add_role_settings(settings: &ManagedSettings, all: &mut BTreeMap<&str, String
         // manually.
         ReplicationRole::Primary { epoch, read_only: wanted } => {
             read_only = *wanted;
+            if !read_only {
+                retry_ms = SUBSCRIPTION_RETRY_MS;
+            }
             if let Some(bound) = settings.xid_bound.filter(|bound| bound.epoch == *epoch) {
                 all.insert(xid_bound::SETTING, bound.to_string());
             }

@@ -42,8 +42,8 @@ async fn new_cluster_has_expected_settings_slots_and_permissions() {
         ] {
             assert_eq!(conn.must(&format!("SHOW {setting}")).await, value, "{setting}");
         }
-        // With the default of 5 s, a promotion could sleep that long.
-        let retry = "SELECT setting::int <= 100 FROM pg_settings \
+        // A standby's promotion could sleep that long. A primary restarts subscriptions that often.
+        let retry = "SELECT (setting::int <= 100) = pg_is_in_recovery() FROM pg_settings \
                      WHERE name = 'wal_retrieve_retry_interval'";
         assert_eq!(conn.must(retry).await, "t", "{}", node.member);
         let names_setting = conn.must("SHOW synchronous_standby_names").await;
