@@ -121,7 +121,7 @@ pub(super) struct CommitFacts<'a> {
     /// The result of `pg_xact_status` on the new primary.
     pub(super) status: &'a str,
     /// Whether the transaction may have had a part on a foreign server, which commits first.
-    pub(super) has_foreign_tables: bool,
+    pub(super) has_foreign_data: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -142,7 +142,7 @@ pub(super) fn decide_commit(facts: CommitFacts<'_>) -> CommitOutcome {
         _ if facts.status == "committed" => return CommitOutcome::Committed,
         _ => facts.status == "aborted",
     };
-    match is_aborted && !facts.has_foreign_tables {
+    match is_aborted && !facts.has_foreign_data {
         true => CommitOutcome::Aborted,
         false => CommitOutcome::Unknown,
     }
@@ -210,19 +210,19 @@ mod tests {
             may_write_at_commit: false,
             bound: Some(700),
             status: "committed",
-            has_foreign_tables: false,
+            has_foreign_data: false,
         };
         let reused = CommitFacts { xid: Some(700), ..replayed };
         for (facts, expected) in [
             (replayed, Committed),
-            (CommitFacts { has_foreign_tables: true, ..replayed }, Committed),
+            (CommitFacts { has_foreign_data: true, ..replayed }, Committed),
             (reused, Aborted),
             (CommitFacts { status: "aborted", ..replayed }, Aborted),
             (CommitFacts { bound: None, status: "aborted", ..replayed }, Unknown),
             (CommitFacts { xid: None, ..replayed }, Aborted),
             (CommitFacts { status: "in progress", ..replayed }, Unknown),
             (CommitFacts { bound: None, ..replayed }, Unknown),
-            (CommitFacts { has_foreign_tables: true, ..reused }, Unknown),
+            (CommitFacts { has_foreign_data: true, ..reused }, Unknown),
             (CommitFacts { xid: None, may_write_at_commit: true, ..replayed }, Unknown),
         ] {
             assert_eq!(decide_commit(facts), expected, "{facts:?}");

@@ -27,9 +27,9 @@ const PROMOTION: &str = "(SELECT current_setting('quorate.promotion', true) WHER
 /// The earlier values of that setting (`postgres/sql/xid_bound.rs`).
 const EARLIER_PROMOTIONS: &str = "shobj_description(1664, 'pg_tablespace')";
 
-const HAS_FOREIGN_TABLES: &str = "EXISTS (SELECT FROM pg_foreign_table \
-    JOIN pg_foreign_server s ON s.oid = ftserver JOIN pg_foreign_data_wrapper w ON w.oid = srvfdw \
-    WHERE fdwname <> 'file_fdw')";
+/// The lost transaction may have created its own foreign server and tables.
+const HAS_FOREIGN_DATA: &str =
+    "EXISTS (SELECT FROM pg_foreign_data_wrapper WHERE fdwname NOT IN ('file_fdw', 'dblink_fdw'))";
 
 /// Whether stored code can notify in a transaction that has written no row, which excludes
 /// `AFTER ... FOR EACH ROW` triggers. 3036 is `pg_notify`.
@@ -144,13 +144,13 @@ impl InterruptedSession<'_> {
             )
         });
         let notifies = if xid.is_none() { HAS_NOTIFYING_CODE } else { "false" };
-        match self.query_next_primary("", [&status, HAS_FOREIGN_TABLES, notifies], deadline).await {
+        match self.query_next_primary("", [&status, HAS_FOREIGN_DATA, notifies], deadline).await {
             Some((bound, [status, foreign, notifies])) => decide_commit(CommitFacts {
                 xid,
                 may_write_at_commit: may_write_at_commit || notifies != "f",
                 bound: bound.map(|bound| bound.xid),
                 status: &status,
-                has_foreign_tables: foreign != "f",
+                has_foreign_data: foreign != "f",
             }),
             None => CommitOutcome::Unknown,
         }

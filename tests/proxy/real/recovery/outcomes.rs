@@ -195,7 +195,8 @@ const UNKNOWN: [Commit; 1] = [(BEGIN, "Q COMMIT", "[08007]")];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_stays_unknown_without_evidence() {
-    let foreign = "CREATE FOREIGN DATA WRAPPER w; CREATE SERVER s FOREIGN DATA WRAPPER w; CREATE FOREIGN TABLE f () SERVER s";
+    // The foreign table may have been lost with the transaction.
+    let foreign = "CREATE FOREIGN DATA WRAPPER w";
     for (key, sql, epoch) in [
         ("1", "", 3),
         ("1", "ALTER ROLE app SET quorate.promotion = '2:1:3'", 2),
