@@ -44,13 +44,16 @@ const HAS_NOTIFYING_CODE: &str = "EXISTS (SELECT FROM ( \
     WHERE body ~* '[[:<:]]((pg_)?notify(stmt)?|funcid 3036)[[:>:]]')";
 
 /// Whether a query can reach a volatile function without naming it: through an operator, a cast,
-/// an aggregate or a domain. Many extensions leave such C functions volatile by default.
+/// an aggregate or a domain. Many extensions leave such C functions volatile by default. Built-in
+/// functions have no row in `pg_depend`.
 const HAS_IMPLICIT_CODE: &str = "EXISTS (SELECT FROM pg_proc p \
     JOIN pg_depend ON refclassid = 'pg_proc'::regclass AND refobjid = p.oid \
     WHERE p.oid >= 16384 AND provolatile = 'v' AND prolang NOT IN (12, 13) \
     AND (classid IN ('pg_operator'::regclass, 'pg_cast'::regclass, 'pg_amproc'::regclass) \
       OR classid = 'pg_proc'::regclass AND objid IN (SELECT aggfnoid::oid FROM pg_aggregate) \
-      OR classid = 'pg_constraint'::regclass AND objid IN (SELECT oid FROM pg_constraint WHERE contypid <> 0)))";
+      OR classid = 'pg_constraint'::regclass AND objid IN (SELECT oid FROM pg_constraint WHERE contypid <> 0)) \
+    UNION ALL SELECT FROM pg_constraint, regexp_matches(conbin::text, ':funcid ([0-9]+)', 'g') m, pg_proc p \
+    WHERE contypid <> 0 AND p.oid = m[1]::oid AND p.oid < 16384 AND provolatile = 'v')";
 
 /// Whether any of the names `$1` leads to stored code. Even an immutable function can call one that
 /// writes.

@@ -164,6 +164,7 @@ async fn a_read_that_may_write_is_not_resent() {
         (secured, "", "TABLE r", "ALTER TABLE r DISABLE ROW LEVEL SECURITY"),
         ("", view, "TABLE v", "DROP VIEW v; VACUUM pg_rewrite, pg_depend"),
         ("CREATE DOMAIN d int", constraint, "SELECT 1::d", "ALTER DOMAIN d DROP CONSTRAINT c"),
+        ("CREATE DOMAIN d int CHECK (pg_notify('c', '')::text = '')", "", "SELECT 1::d", ""),
         ("", foreign, "TABLE t", "DROP FOREIGN TABLE f"),
         ("", function, "SELECT one.f FROM one", "DROP FUNCTION f"),
     ] {
