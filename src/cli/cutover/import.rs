@@ -100,7 +100,17 @@ pub(super) async fn read_primary(
         (data.source.write_quorum, data.source.write_quorum_min) =
             (wanted.min(possible), minimum.min(possible));
     }
+    data.problems.extend(nofailover_problem(side, &data));
     Ok(data)
+}
+
+pub(super) fn nofailover_problem(side: &CutoverSide, data: &AdoptableData) -> Option<String> {
+    let tags = side.status.members.iter().map(|member| member.tags.clone().unwrap_or_default());
+    let tags: Vec<_> = tags
+        .filter(|tags| !tags.nosync && tags.delay_ms == 0)
+        .map(|tags| tags.nofailover)
+        .collect();
+    import::nofailover_problem(&tags, data.source.write_quorum)
 }
 
 /// Lists the reasons why the cluster's configuration cannot replace the primary's current one.

@@ -66,6 +66,12 @@ fn no_demotion_for_a_source_that_could_not_commit() {
 }
 
 #[test]
+#[ignore = "slow: make test-slow"]
+fn a_nofailover_member_must_not_lower_the_quorum() {
+    run("nofailover_member");
+}
+
+#[test]
 fn members_follow_a_failover_of_the_source() {
     run("source_failover");
 }

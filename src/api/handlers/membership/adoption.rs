@@ -70,7 +70,15 @@ impl Operations {
 
         let mut response = describe(&adoption, data, &observed);
         let spec = merge_stored_spec(&state, &cluster, committed, data, &mut response);
-        let imported = import::plan_import(&spec, member_count(committed), state.level, data);
+        let mut imported = import::plan_import(&spec, member_count(committed), state.level, data);
+        if data.source.is_foreign {
+            let members = committed
+                .members
+                .values()
+                .filter(|member| !member.tags.nosync && member.tags.delay_ms == 0);
+            let tags: Vec<_> = members.map(|member| member.tags.nofailover).collect();
+            imported.problems.extend(import::nofailover_problem(&tags, data.source.write_quorum));
+        }
         let lacks_level = imported.needs_higher_level && data.source.is_foreign;
         rejections.extend(added_access(&spec, data).map(|text| problem(&adoption.member, text)));
         rejections

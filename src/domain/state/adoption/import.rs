@@ -116,6 +116,21 @@ pub fn weakened_settings(spec: &ClusterSpec, data: &AdoptableData) -> Vec<String
     weakened(spec, found, (data.source.write_quorum, data.source.write_quorum_min))
 }
 
+/// Returns a problem if commits would wait for fewer standbys than the source's `quorum`, because a
+/// `nofailover` member acknowledges none, unlike in Patroni. `nofailover` has that tag for each member
+/// without `nosync`.
+pub fn nofailover_problem(nofailover: &[bool], quorum: u32) -> Option<String> {
+    let wanted = nofailover.len().saturating_sub(1).min(quorum as usize);
+    let left = nofailover.iter().filter(|is_tagged| !**is_tagged).count().saturating_sub(1);
+    (left < wanted).then(|| {
+        format!(
+            "commits would wait for {left} instead of {wanted} standbys, because a member with \
+             nofailover is never synchronous; remove nofailover from its [[member]] section, or add \
+             nosync = true to accept that, and restart hanode"
+        )
+    })
+}
+
 /// Lists the settings in which a cluster with `spec` would protect the data less than its `source`.
 pub fn weakened_from_cluster(spec: &ClusterSpec, source: &ClusterSpec) -> Vec<String> {
     let mut problems = weakened(spec, |name| parameter(source, name), write_quorum(source));
@@ -409,5 +424,18 @@ mod tests {
         assert!(access_difference(&server(), &standby).unwrap().contains("app all reject"));
         standby.parameters.insert("work_mem".into(), "1GB".into());
         assert_eq!(differing_parameters(&server(), &standby), ["work_mem"]);
+    }
+
+    #[test]
+    fn nofailover_must_not_shrink_the_quorum() {
+        for (tags, quorum, is_refused) in [
+            (&[false, true][..], 0, false),
+            (&[false, true], 1, true),
+            (&[false, false], 2, false),
+            (&[false, false, true], 1, false),
+            (&[false, false, true], 2, true),
+        ] {
+            assert_eq!(nofailover_problem(tags, quorum).is_some(), is_refused, "{tags:?} {quorum}");
+        }
     }
 }

@@ -273,16 +273,18 @@ def patroni_new_hosts():
     assert_imported("n2")
 
 
-def start_quorate(nodes, options):
+def start_quorate(nodes, options, nofailover=()):
     listed = " ".join(f"--node {host}={ADDRESSES[host]}" for host in nodes)
     run(nodes[0], "(umask 077; echo secret >password)")
     run(nodes[0], f"hactl init --superuser-password-file password --proxy {listed} {options}")
     run(nodes[0], f"sed -i '/^listen_addresses/a failover_priority = 9' quorate-nodes/{nodes[-1]}/hanode.toml")
+    for host in nofailover:
+        run(nodes[0], f"sed -i '/^listen_addresses/a nofailover = true' quorate-nodes/{host}/hanode.toml")
     for host in nodes:
         run(nodes[0], f"scp quorate-nodes/{host}/* {host}:/etc/quorate/; ssh {host} systemctl enable --now quorate")
 
 
-def start_single_server(nodes, spare_hosts=()):
+def start_single_server(nodes, spare_hosts=(), nofailover=()):
     hosts.create("pg1", *nodes, *spare_hosts)
     run(
         "pg1",
@@ -294,7 +296,7 @@ def start_single_server(nodes, spare_hosts=()):
     write_config("pg1", {"postgresql.conf": settings, "rules": rules, "blocked": ["leaver"]})
     run("pg1", f"{PG_CTL} start")
     sql("pg1", SCHEMA)
-    start_quorate(nodes, "--follow --closed")
+    start_quorate(nodes, "--follow --closed", nofailover)
 
 
 def alter_system(change):
@@ -421,6 +423,15 @@ def audited_source():
     assert primaries(["pg1", "n1"]) == ["n1"]
     run("n1", demote_with(PROMOTE))
     assert primaries(["pg1", "n1"]) == ["pg1"]
+
+
+def nofailover_member():
+    start_single_server(NEW, nofailover=["n2"])
+    follow = "hactl cluster follow --from 10.0.0.1 --dry-run"
+    alter_system("SET synchronous_standby_names = 'ANY 2 (a, b)'")
+    until("the lower quorum is refused", lambda: "1 instead of 2 standbys" in attempt("n1", follow)[1], 60)
+    alter_system("SET synchronous_standby_names = 'ANY 1 (a, b)'")
+    run("n1", follow)
 
 
 def later_timeline():
