@@ -219,6 +219,8 @@ async fn check_demoted_source(
     problems.extend(checks::losses(&inventory, options.discard_unlogged));
     problems.extend(checks::trust_files(local, &former.session, &member_addresses(side)).await?);
     problems.extend(checks::members(local, side, &inventory).await?);
+    let unfenced = former.session.fence_problems().await?.into_iter();
+    problems.extend(unfenced.map(|text| format!("{text}, after `hactl cluster demote`")));
     let (data, (spec, _)) = (import::read_demoted(side, local, former).await?, side.spec().await?);
     problems.extend(import::changed_rules(side, &spec, &data.hba, &data.ident));
     problems.extend(import::weaker_settings(&spec, &data));

@@ -473,6 +473,10 @@ def unready_source():
     sql("pg1", "ALTER SUBSCRIPTION feed ENABLE")
     fix = "ALTER SUBSCRIPTION feed SET (synchronous_commit = on)"
     refused("n1", promote_with(STOP), fix)
+    run("n1", STOP)
+    refused("n1", promote_with(STOP), fix)
+    run("n1", PROMOTE)
+    until("the cluster follows", lambda: fix in attempt("n1", f"{promote_with(STOP)} --dry-run")[1])
     sql("pg1", fix)
     run("n1", promote_with(STOP))
     for line in ("synchronous_standby_names = 'gone'", "recovery_min_apply_delay = '2min'"):
