@@ -278,6 +278,7 @@ impl Setup {
             preview.problems.extend(standby.problems);
         }
         if let Some(patroni) = &self.patroni {
+            preview.problems.extend(patroni.lag_problem(spec));
             if !patroni.has_dynamic_rules() && primary.session.is_patronis_file("hba_file").await? {
                 let text = "pg_hba is in patroni.yml, so Patroni removes the members' rules when it \
                             restarts PostgreSQL; run this command again after that";

@@ -121,7 +121,9 @@ pub(super) async fn verify(
     patroni: Option<&Patroni>,
 ) -> Result<Vec<String>, Failure> {
     let data = read_primary(side, local, primary, patroni).await?;
-    let mut problems = weaker_settings(&side.spec().await?.0, &data);
+    let (spec, _) = side.spec().await?;
+    let mut problems = weaker_settings(&spec, &data);
+    problems.extend(patroni.and_then(|patroni| patroni.lag_problem(&spec)));
     if side.config().manager.get(CHECKSUM_KEY) != Some(&checksum(&data)) {
         let text = "the source's parameters or access rules have changed since their import; run \
                     `hactl cluster follow` again";

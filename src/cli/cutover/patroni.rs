@@ -8,11 +8,12 @@ use std::path::Path;
 use quorate_config::Address;
 use quorate_domain::spec::settings_catalog::parse_bool;
 use quorate_domain::state::source::source_name;
+use quorate_domain::state::{ClusterSpec, SynchronousMode};
 use quorate_pb::v1;
 use reqwest::Url;
 use serde_json::{Value, json};
 
-use super::patroni_api::{ApiCredentials, PatroniApi, parse_url, read_yaml, text};
+use super::patroni_api::{ApiCredentials, PatroniApi, max_lag_bytes, parse_url, read_yaml, text};
 use super::servers::LocalMember;
 use super::side::{CutoverSide, POLL_INTERVAL, parse_address};
 use crate::failure::Failure;
@@ -46,6 +47,18 @@ pub(super) struct Patroni {
 
 fn is_on(value: &Value) -> bool {
     text(value).is_some_and(|word| word == "quorum" || parse_bool(&word) == Some(true))
+}
+
+/// Returns a problem if an asynchronous failover could lose more with `spec` than under Patroni.
+fn lag_problem(config: &Value, spec: &ClusterSpec) -> Option<String> {
+    let own = spec.max_lag_bytes.filter(|_| spec.synchronous == SynchronousMode::Async)?;
+    let limit = max_lag_bytes(config).unwrap_or(0);
+    (own > limit).then(|| {
+        format!(
+            "max_lag_bytes = {own} lets a failover lose more than Patroni's maximum_lag_on_failover; \
+             run `hactl config set max_lag_bytes={limit} --no-wait`"
+        )
+    })
 }
 
 /// Returns the API URL of the Patroni that runs the server at `address`.
@@ -139,6 +152,10 @@ impl Patroni {
         let is_strict = is_on(&self.config["synchronous_mode_strict"]);
         is_on(&self.config["synchronous_mode"])
             .then_some((wanted.unwrap_or(1).max(1), is_strict.into()))
+    }
+
+    pub fn lag_problem(&self, spec: &ClusterSpec) -> Option<String> {
+        lag_problem(&self.config, spec)
     }
 
     pub fn has_dynamic_rules(&self) -> bool {
@@ -311,6 +328,17 @@ fn version_problem(status: &Value) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failover_may_lose_no_more_than_under_patroni() {
+        let spec = ClusterSpec { max_lag_bytes: Some(1 << 20), ..ClusterSpec::new(Vec::new()) };
+        for (limit, is_refused) in
+            [(json!(null), false), (json!("2097152"), false), (json!(0), true), (json!(-1), true)]
+        {
+            let problem = lag_problem(&json!({"maximum_lag_on_failover": limit}), &spec);
+            assert_eq!(problem.is_some(), is_refused, "{limit}");
+        }
+    }
 
     #[test]
     fn only_versions_that_demote_cleanly_are_accepted() {

@@ -183,6 +183,13 @@ pub(crate) fn text(value: &Value) -> Option<String> {
     }
 }
 
+/// Returns the `maximum_lag_on_failover` of a dynamic configuration; `None` if it is negative.
+pub(crate) fn max_lag_bytes(config: &Value) -> Option<u64> {
+    const DEFAULT: i64 = 1 << 20;
+    let bytes = text(&config["maximum_lag_on_failover"]).and_then(|bytes| bytes.parse().ok());
+    bytes.unwrap_or(DEFAULT).try_into().ok()
+}
+
 /// Formats an error with its causes, and without the URL, which can contain a password.
 fn causes(error: reqwest::Error) -> String {
     let error: &dyn std::error::Error = &error.without_url();

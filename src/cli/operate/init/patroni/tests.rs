@@ -57,6 +57,7 @@ fn every_key_is_translated_or_listed() {
 fn absent_keys_have_patronis_defaults() {
     for (config, expected) in [
         (json!({}), (SynchronousMode::Async, 0, Some(1 << 20))),
+        (json!({"maximum_lag_on_failover": -1}), (SynchronousMode::Async, 0, None)),
         (json!({"synchronous_mode": "quorum"}), (SynchronousMode::Quorum, 0, None)),
     ] {
         let (_, [first, _]) = init(&config, "/data").unwrap();

@@ -15,13 +15,11 @@ use quorate_types::MemberName;
 use serde_json::{Map, Value};
 use toml::Table;
 
-use crate::cutover::patroni_api::{ApiCredentials, text};
+use crate::cutover::patroni_api::{ApiCredentials, max_lag_bytes, text};
 use crate::failure::Failure;
 
 /// Name of the file with the superuser's password, beside `hanode.toml`.
 pub(crate) const PASSWORD_FILE: &str = "superuser.password";
-/// Patroni's default of `maximum_lag_on_failover`.
-const DEFAULT_LAG_BYTES: u64 = 1 << 20;
 const NO_EQUIVALENT: &str = "has no equivalent";
 
 /// A Patroni cluster in Quorate's terms.
@@ -247,7 +245,7 @@ impl PatroniCluster {
                 )
             })?;
             if spec.synchronous == SynchronousMode::Async {
-                spec.max_lag_bytes = Some(DEFAULT_LAG_BYTES);
+                spec.max_lag_bytes = max_lag_bytes(config);
                 let note = "replication stays asynchronous, so a failover can lose commits: see \
                             docs/concepts.md";
                 self.notes.insert(note.to_owned());
@@ -263,6 +261,7 @@ impl PatroniCluster {
                 "maximum_lag_on_failover" if spec.synchronous != SynchronousMode::Async => {
                     self.skip(key, "a failover loses no commits with synchronous replication");
                 }
+                "maximum_lag_on_failover" => {}
                 "postgresql" => self.list_postgresql(value, false),
                 "slots" => {
                     let is_logical = |slot: &Value| !slot["plugin"].is_null();
