@@ -279,6 +279,14 @@ impl Setup {
         }
         if let Some(patroni) = &self.patroni {
             preview.problems.extend(patroni.lag_problem(spec));
+            if data
+                .parameters
+                .get("shared_preload_libraries")
+                .is_some_and(|all| all.contains("citus"))
+            {
+                let text = "unlike Patroni, Quorate does not update Citus's pg_dist_node";
+                preview.warnings.push(text.to_owned());
+            }
             if !patroni.has_dynamic_rules() && primary.session.is_patronis_file("hba_file").await? {
                 let text = "pg_hba is in patroni.yml, so Patroni removes the members' rules when it \
                             restarts PostgreSQL; run this command again after that";

@@ -14,10 +14,11 @@ fn init(config: &Value, data_dir: &str) -> Result<(String, [Config; 2]), Failure
     let cluster = json!({"scope": "15/shop", "members": [
         {"name": "DB1.example", "role": "leader", "host": "10.0.0.1", "port": 5433},
         {"name": "db2", "role": "replica", "host": "db2", "api_url": "http://db2:8009/patroni",
-         "tags": {"failover_priority": 0, "nostream": true, "rack": 7}},
+         "tags": {"failover_priority": 0, "nostream": true, "rack": 7,
+                  "nosync": false, "sync_priority": 0}},
         {"name": "db3", "role": "replica", "host": "10.0.0.3"},
     ]});
-    let file = json!({"name": "DB1.example", "citus": {"group": 0}, "postgresql": {
+    let file = json!({"name": "DB1.example", "plugins": {"group": 0}, "postgresql": {
         "data_dir": data_dir, "listen": "10.0.0.1,127.0.0.1:5433", "callbacks": {"on_stop": "x"},
         "authentication": {"superuser": {"password": "hunter2"}, "rewind": {"password": "hunter2"}},
     }});
@@ -39,7 +40,7 @@ fn every_key_is_translated_or_listed() {
         "postgresql": {"recovery_conf": {"restore_command": "fetch hunter2"}},
     });
     let (report, [first, second]) = init(&config, "/data").unwrap();
-    for key in ["ttl", "new_key", "citus", "nostream", "callbacks", "rewind", "restore_command"] {
+    for key in ["ttl", "new_key", "plugins", "nostream", "callbacks", "rewind", "restore_command"] {
         assert!(report.contains(key), "{key}: {report}");
     }
     assert!(!report.contains("hunter2"), "{report}");
@@ -49,7 +50,7 @@ fn every_key_is_translated_or_listed() {
     assert!(spec.failover_slots && spec.hba.is_empty() && first.starts_closed);
     assert_eq!(first.members[0].address.to_string(), "10.0.0.1:5433");
     let member = &second.members[0];
-    assert!(member.adopt && member.tags.nofailover);
+    assert!(member.adopt && member.tags.nofailover && !member.tags.nosync);
     assert_eq!(member.listen_addresses, "db2,127.0.0.1");
 }
 
@@ -76,4 +77,12 @@ fn guesses_and_weaker_durability_are_refused() {
         let error = format!("{:?}", init(&config, data_dir).map(drop).unwrap_err());
         assert!(error.contains(expected), "{error}");
     }
+}
+
+#[test]
+fn a_citus_group_is_refused() {
+    let cluster = json!({"members": [{"name": "a", "role": "leader", "host": "a"}]});
+    let file = json!({"citus": {"group": 1}, "postgresql": {"data_dir": "/data"}});
+    let error = translate(&cluster, &json!({}), &[file], None).unwrap_err();
+    assert!(error.summary().contains("pg_dist_node"), "{error:?}");
 }

@@ -65,6 +65,13 @@ pub(super) fn translate(
     }
     let scope = text(&cluster["scope"]).unwrap_or_else(|| "main".to_owned());
     for file in files {
+        if !file["citus"].is_null() {
+            return Err(Failure::refused(
+                "citus: Patroni updates pg_dist_node after a failover, and Quorate does not",
+                "point pg_dist_node at addresses that follow each primary, such as a virtual IP, \
+                 and remove the section from patroni.yml",
+            ));
+        }
         let is_member = |name: String| members.iter().any(|member| member["name"] == name);
         if text(&file["scope"]).is_some_and(|own| own != scope)
             || !text(&file["name"]).is_none_or(is_member)
@@ -100,7 +107,9 @@ impl PatroniCluster {
             lines.push(format!("  {name}: host {host}, port {port}, data in {data_dir}"));
         }
         if self.members.is_empty() {
-            lines = vec!["The new nodes get none of the members' paths and tags.".to_owned()];
+            lines = vec![
+                "The new nodes get none of the members' paths, tags and replay delays.".to_owned(),
+            ];
         }
         lines.push("The parameters, pg_hba and pg_ident are imported later.".to_owned());
         lines
@@ -211,6 +220,7 @@ impl PatroniCluster {
                     self.skip(key, "must be a number up to 1000");
                     continue;
                 }
+                ("sync_priority", Ok(..=0)) if !tags["nosync"].is_null() => continue,
                 ("sync_priority", Ok(..=0)) => ("nosync", true.into()),
                 ("replicatefrom", _) => (tag, self.rename(&word).into()),
                 _ => {
@@ -266,7 +276,10 @@ impl PatroniCluster {
                 "slots" => {
                     let is_logical = |slot: &Value| !slot["plugin"].is_null();
                     spec.failover_slots = entries(value).any(|(_, slot)| is_logical(slot));
-                    self.skip(key, "existing slots are kept, but missing ones are not created");
+                    self.skip(
+                        key,
+                        "an adoption keeps existing slots; after a cutover, create them again",
+                    );
                 }
                 _ => match patched(&spec, key, value) {
                     Ok(changed) => spec = changed,
