@@ -94,10 +94,15 @@ async fn return_to_foreign(
             "warning: the cluster's access rules have changed since their import, and the source keeps its own",
         )?;
     }
-    let [quorum, _] = import::imported_quorum(side);
+    let [mut quorum, _] = import::imported_quorum(side);
+    if let Some((wanted, _)) = manager.patroni().and_then(|patroni| patroni.write_quorum()) {
+        // Its standbys may have been taken over or stopped since.
+        let servers = Servers::connect(local, side, &side.config().addresses).await?.reached;
+        quorum = wanted.min(u32::try_from(servers.len().saturating_sub(1)).unwrap_or(u32::MAX));
+    }
     if spec.synchronous != SynchronousMode::Async && quorum < spec.write_quorum {
         output::note(&format!(
-            "warning: commits on the source waited for {quorum} standbys, and the cluster has write_quorum = {}",
+            "warning: commits on the source wait for {quorum} standbys, and the cluster has write_quorum = {}",
             spec.write_quorum
         ))?;
     }
@@ -156,10 +161,15 @@ async fn check_demotion(
     manager: &Manager,
     options: &CutoverOptions,
 ) -> Result<(), Failure> {
-    // Patroni chooses its own candidates and synchronous standbys.
-    if side.stage() == SourceStage::Promoted && manager.patroni().is_none() {
+    // Patroni chooses its own candidates, and in synchronous mode also the synchronous standbys.
+    let patroni = manager.patroni();
+    if side.stage() == SourceStage::Promoted && patroni.is_none_or(|it| it.write_quorum().is_none())
+    {
         for server in Servers::connect(local, side, &side.config().addresses).await?.reached {
-            checks::refuse_any(&server.session.promotion_problems().await?)?;
+            checks::refuse_any(&match patroni {
+                Some(_) => Vec::from_iter(server.session.missing_standbys().await?),
+                None => server.session.promotion_problems().await?,
+            })?;
         }
     }
     let Some(member) = side.primary().filter(|_| side.stage() == SourceStage::Promoted) else {

@@ -54,19 +54,25 @@ impl SourceSession {
                  remove it until the demotion has finished"
             ));
         }
+        problems.extend(self.missing_standbys().await?);
+        Ok(problems)
+    }
+
+    /// Returns a problem if this server's commits would hang after its promotion.
+    pub async fn missing_standbys(&self) -> Result<Option<String>, Error> {
+        let address = &self.address;
         // Only the former primary is promoted.
         let is_leader = self.setting("primary_slot_name").await? == source_name().slot_name();
         let names = self.values(UNFENCED_STANDBY_NAMES).await?.pop().unwrap_or_default();
         let mut connected = self.values(STANDBYS).await?;
         let listed = || names.split([',', '(', ')']).map(|name| name.trim().trim_matches('"'));
         connected.retain(|name| listed().any(|it| it == "*" || it.eq_ignore_ascii_case(name)));
-        if is_leader && parse_write_quorum(&names) as usize > connected.len() {
-            problems.push(format!(
+        Ok((is_leader && parse_write_quorum(&names) as usize > connected.len()).then(|| {
+            format!(
                 "{address} has synchronous_standby_names = '{names}' and too few standbys, so its \
-                 commits would hang; start them, or remove that line from its file (not with ALTER SYSTEM)"
-            ));
-        }
-        Ok(problems)
+                 commits would hang; start them, or remove that line from its configuration (not with ALTER SYSTEM)"
+            )
+        }))
     }
 
     /// Returns the history file of the timeline after a primary's own, if it would find one as a

@@ -213,6 +213,11 @@ def patroni_same_hosts():
     AT_SHUTDOWN.write_text("")
     assert log.read_text().count(started) == starts
     load.verify(OLD)
+    dry_run = f"{demote.strip()} --dry-run 2>&1"
+    until("the way back is known to be asynchronous", lambda: "wait for 0 standbys" in attempt("pg1", dry_run)[1])
+    patronictl("edit-config --force --set synchronous_mode=false --pg synchronous_standby_names=gone")
+    until("the way back is refused", lambda: "commits would hang" in attempt("pg1", dry_run)[1])
+    patronictl("edit-config --force --set synchronous_mode=quorum --pg synchronous_standby_names=null")
     load.measure(lambda: run("pg1", finish))
     assert "quorate_fence" not in run("pg1", "cat /var/lib/quorate/member/*/adopted/postgresql.auto.conf*")
     load.measure(lambda: run("pg1", "hactl switchover --to pg1 --yes"))
