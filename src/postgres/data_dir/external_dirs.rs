@@ -240,6 +240,21 @@ pub fn shared_wal_dir(pgdata: &Path) -> Result<Option<PathBuf>, Error> {
     Ok((!is_own).then_some(dir))
 }
 
+/// Returns an entry in a tablespace location of `pgdata` that is not its own. `pg_rewind` would
+/// delete or overwrite it.
+pub(crate) fn foreign_tablespace_entry(pgdata: &Path) -> Result<Option<PathBuf>, Error> {
+    for external in find_all(pgdata)?.iter().filter(|external| external.tablespace.is_some()) {
+        let own = owned_entries(pgdata, external)?;
+        let is_foreign = |path: &PathBuf| !own.contains(path) && !path.ends_with("lost+found");
+        if files::exists(&external.dir)?
+            && let Some(path) = list(&external.dir)?.into_iter().find(is_foreign)
+        {
+            return Ok(Some(path));
+        }
+    }
+    Ok(None)
+}
+
 /// Checks whether PostgreSQL creates an entry with this name in `pg_wal`. Other entries belong to
 /// other users of the disk, such as an archive or another server's WAL.
 pub(crate) fn is_wal_entry(name: &OsStr) -> bool {

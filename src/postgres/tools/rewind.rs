@@ -347,7 +347,8 @@ fn rewind_blocker(
     } else if let Some(dir) = external_dirs::shared_wal_dir(&layout.pgdata)? {
         Some(format!("pg_rewind would delete the files in {} that are not WAL", dir.display()))
     } else {
-        None
+        external_dirs::foreign_tablespace_entry(&layout.pgdata)?
+            .map(|path| format!("pg_rewind would delete or overwrite {}", path.display()))
     })
 }
 

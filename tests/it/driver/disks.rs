@@ -239,6 +239,22 @@ async fn diverged_pair(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_rewind_over_other_files_in_a_tablespace_location() {
+    let env = DriverEnv::new();
+    let (_a, b, duty, _) = diverged_pair(&env).await;
+    let pgdata = &b.settings.layout.pgdata;
+    let location = pgdata.ancestors().nth(2).unwrap().join("space");
+    create_dir_owned_like(pgdata, &location);
+    symlink(&location, pgdata.join("pg_tblspc/99999")).unwrap();
+    fs::write(location.join("dump.sql"), "theirs").unwrap();
+    let outcome = b.db.rewind(&duty, &spec()).await.unwrap();
+    assert!(location.join("dump.sql").exists());
+    assert!(
+        matches!(&outcome, RewindOutcome::Impossible { reason } if reason.contains("dump.sql"))
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rewind_spares_other_files_behind_a_linked_wal_directory() {
     let env = DriverEnv::new();
     let (_a, b, duty, id) = diverged_pair(&env).await;
