@@ -333,7 +333,8 @@ pub fn prepare(
     let links = external_links(job, manifest);
     let wanted: BTreeMap<&Path, &ManifestEntry> =
         manifest.list.entries.iter().map(|entry| (entry.path.path(), entry)).collect();
-    remove_unknown_entries(data, &wanted, &links)?;
+    let is_upgrade = job.replaces.is_some_and(|old| old != manifest.summary.system);
+    remove_unknown_entries(data, &wanted, &links, is_upgrade)?;
     let mut target_dir =
         TargetDir { data: data.clone(), existing_files: BTreeSet::new(), _lock: lock };
     for (number, entry) in (0..).zip(&manifest.list.entries) {
@@ -366,14 +367,20 @@ pub fn prepare(
 }
 
 /// Removes entries that the backup lacks or has with another type. Only links to this restore's own
-/// directories are followed.
+/// directories are followed. Directly behind them, only WAL is removed, and in an upgrade the
+/// directories of other versions.
 fn remove_unknown_entries(
     data: &Path,
     wanted: &BTreeMap<&Path, &ManifestEntry>,
     links: &BTreeMap<PathBuf, PathBuf>,
+    is_upgrade: bool,
 ) -> Result<(), Error> {
-    let mut todo = vec![PathBuf::new()];
-    while let Some(dir) = todo.pop() {
+    let mut todo = vec![(PathBuf::new(), false)];
+    while let Some((dir, is_linked)) = todo.pop() {
+        let is_own = |name: &Path| match dir.as_os_str() == WAL_DIR {
+            true => external_dirs::is_wal_entry(name.as_os_str()),
+            false => is_upgrade && name.as_os_str().as_encoded_bytes().starts_with(b"PG_"),
+        };
         for name in list_dir(&data.join(&dir))? {
             let (relative, path) = (dir.join(&name), data.join(&dir).join(&name));
             let Some(metadata) = ignore_not_found(&path, fs::symlink_metadata(&path))? else {
@@ -391,6 +398,7 @@ fn remove_unknown_entries(
                 Some(EntryKind::Link(to)) => {
                     fs::read_link(&path).is_ok_and(|old| FilePath::from_path(&old) == *to)
                 }
+                None if is_linked && !is_own(&name) => continue,
                 None => relative.as_os_str() == MARKER_FILE,
             };
             if !same {
@@ -400,7 +408,7 @@ fn remove_unknown_entries(
                 };
                 ignore_not_found(&path, removed)?;
             } else if path.is_dir() && !matches!(wanted[&*relative].kind, EntryKind::Link(_)) {
-                todo.push(relative);
+                todo.push((relative, metadata.is_symlink()));
             }
         }
     }
@@ -482,6 +490,26 @@ fn write(job: &RestoreJob, path: &Path, content: &[u8], mode: u32) -> Result<(),
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn other_files_behind_links_are_kept() {
+        let root = tempfile::tempdir().unwrap();
+        let path = |name: &str| root.path().join(name);
+        let names = ["wal/archive", "space/dumps", "space/PG_14_1", "wal/summaries", "data/stray"];
+        for name in names.into_iter().chain(["data/pg_tblspc"]) {
+            fs::create_dir_all(path(name)).unwrap();
+        }
+        std::os::unix::fs::symlink(path("wal"), path("data/pg_wal")).unwrap();
+        std::os::unix::fs::symlink(path("space"), path("data/pg_tblspc/1")).unwrap();
+        let dir = ManifestEntry { path: FilePath(Vec::new()), mode: 0, kind: EntryKind::Directory };
+        let wanted = ["pg_wal", "pg_tblspc", "pg_tblspc/1"].map(|name| (Path::new(name), &dir));
+        let links = BTreeMap::from([(PathBuf::from("pg_tblspc/1"), path("space"))]);
+        for is_upgrade in [false, true] {
+            remove_unknown_entries(&path("data"), &wanted.into(), &links, is_upgrade).unwrap();
+            let expected = [true, true, !is_upgrade, false, false];
+            assert_eq!(names.map(|name| path(name).exists()), expected);
+        }
+    }
 
     #[test]
     fn symlink_planted_by_owner_is_not_followed() {

@@ -257,7 +257,7 @@ pub(crate) fn foreign_tablespace_entry(pgdata: &Path) -> Result<Option<PathBuf>,
 
 /// Checks whether PostgreSQL creates an entry with this name in `pg_wal`. Other entries belong to
 /// other users of the disk, such as an archive or another server's WAL.
-pub(crate) fn is_wal_entry(name: &OsStr) -> bool {
+pub fn is_wal_entry(name: &OsStr) -> bool {
     const NAMES: [&str; 4] = ["archive_status", "summaries", "RECOVERYXLOG", "RECOVERYHISTORY"];
     let Some((stem, extension)) = split_name(name) else { return false };
     is_segment(name)
