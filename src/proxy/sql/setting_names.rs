@@ -54,6 +54,8 @@ pub(crate) struct SettingNames {
     /// Whether an outstanding request changes one of [`AFFECT_PARSING_REPORTED`]. A reset or a
     /// rollback may undo that before the server reports it.
     pub(crate) is_changing_constants: bool,
+    /// Whether any request has, so that `RESET ALL` or `EXECUTE` may be such a change too.
+    has_changed_constants: bool,
     /// The prepared statements that make such a change.
     changing_constants: BTreeSet<Box<[u8]>>,
     /// Whether the client's own text has changed one of [`SUPERUSER_ONLY`].
@@ -144,7 +146,10 @@ impl SettingNames {
         self.changes_superuser_only |=
             SUPERUSER_ONLY.iter().any(|name| found.changed.contains(*name));
         self.changes_parsing |= found.changes_parsing;
-        self.is_changing_constants |= found.changes_constants();
+        self.has_changed_constants |= found.changes_constants();
+        self.is_changing_constants |= found.changes_constants()
+            || found.computes_name
+            || self.has_changed_constants && found.changed.contains(ALL);
         self.computes_name |= found.computes_name || found.runs_any_sql;
         self.computes_local_name |= found.computes_local_name;
         if found.assembles_sql {
@@ -180,6 +185,8 @@ impl SettingNames {
     /// expressions.
     pub(crate) fn scan_execute(&mut self, text: &[u8]) {
         self.mentions.ran_prepared = true;
+        self.is_changing_constants |=
+            self.has_changed_constants && super::setting_use::contains(text, "execute");
         self.computes_name |= !self.parameters.is_empty()
             && lexers(text).any(|lexer| {
                 let names = lexer.skip_while(|token| !token.is("execute"));

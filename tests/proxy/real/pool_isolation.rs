@@ -393,6 +393,25 @@ async fn a_time_zone_that_its_request_undoes_stays_out_of_cached_plans() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_undone_reset_or_execute_stays_out_of_cached_plans() {
+    let prepare = "PREPARE z AS SELECT set_config('timezone', '5', false)";
+    let mut leaking = Vec::new();
+    for change in ["RESET ALL", "EXECUTE z"] {
+        let pooled = PoolFixture::start(PLANNED_OFFSET, |_| {}).await;
+        let other = pooled.client("SET TIME ZONE 13").await;
+        let client = pooled.client("SET TIME ZONE 13").await;
+        client.batch_execute(prepare).await.expect(prepare);
+        other.batch_execute("SELECT 1").await.expect("take the connection");
+        let call = format!("BEGIN; {change}; SELECT planned_offset(); ROLLBACK");
+        client.batch_execute(&call).await.expect(change);
+        if value_or_sqlstate(&other, "SELECT planned_offset()").await != "13" {
+            leaking.push(change);
+        }
+    }
+    assert!(leaking.is_empty(), "{leaking:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_new_time_zone_discards_the_plans_of_earlier_clients() {
     let pooled = PoolFixture::start(PLANNED_OFFSET, |_| {}).await;
     let _earlier = pooled.client("SELECT planned_offset()").await;
