@@ -714,7 +714,7 @@ pub fn primary_conninfo(settings: &ManagedSettings, options: Option<&str>) -> St
 pub fn strip_managed(auto: &str) -> (String, BTreeSet<String>) {
     let mut kept = String::new();
     let mut removed = BTreeSet::new();
-    for line in auto.lines() {
+    for line in auto.split_terminator('\n') {
         let start = line.trim_start();
         let end = start
             .find(|c: char| c.is_ascii() && !(c.is_ascii_alphanumeric() || "_.$".contains(c)))
