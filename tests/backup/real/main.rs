@@ -417,6 +417,17 @@ async fn a_backup_fails_if_replay_could_not_copy_a_database_again() {
     }
 }
 
+const SWITCH_WAL: &str = "SELECT pg_walfile_name(pg_switch_wal())";
+
+/// A checkpoint recycles a segment only once it is archived.
+fn wait_for_recycling(server: &Postgres, segment: &str) {
+    let started = std::time::Instant::now();
+    while server.data.join("pg_wal").join(segment).exists() {
+        assert!(started.elapsed() < WAIT_TIMEOUT, "{segment} is not recycled");
+        server.psql("CHECKPOINT");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_whose_wal_is_recycled_fails_only_if_a_database_is_new() {
     let a = Postgres::primary();
@@ -431,9 +442,10 @@ async fn a_backup_whose_wal_is_recycled_fails_only_if_a_database_is_new() {
         // While this task blocks, the backup reads no WAL.
         let (result, ()) = tokio::join!(running, async {
             wait_for_progress(&progress, 1).await;
-            for sql in [sql, "SELECT pg_switch_wal()", "CHECKPOINT"] {
-                tokio::task::block_in_place(|| a.psql(sql));
-            }
+            tokio::task::block_in_place(|| {
+                a.psql(sql);
+                wait_for_recycling(&a, &a.psql(SWITCH_WAL));
+            });
         });
         let refusal = result.err().map(|error| error.to_string().contains("created or altered"));
         assert_eq!(refusal, (!is_safe).then_some(true), "{sql}");
@@ -451,14 +463,11 @@ async fn a_backup_reads_its_wal_before_it_is_recycled() {
     let running = base::take_backup(&job, client, &store.repositories, &store.cipher, &progress);
     let (result, ()) = tokio::join!(running, async {
         wait_for_progress(&progress, 1).await;
-        for sql in ["CREATE DATABASE later TEMPLATE template0", "SELECT pg_switch_wal()"] {
-            other.batch_execute(sql).await.unwrap();
-        }
+        other.batch_execute("CREATE DATABASE later TEMPLATE template0").await.unwrap();
+        let segment: String = other.query_one(SWITCH_WAL, &[]).await.unwrap().get(0);
         wait_for_progress(&progress, 18 << 20).await;
-        other
-            .batch_execute("SELECT pg_drop_replication_slot('keeps_wal'); CHECKPOINT")
-            .await
-            .unwrap();
+        other.batch_execute("SELECT pg_drop_replication_slot('keeps_wal')").await.unwrap();
+        tokio::task::block_in_place(|| wait_for_recycling(&a, &segment));
     });
     result.unwrap();
 }
