@@ -44,7 +44,7 @@ pub(crate) struct UnreplayedWal {
     pub(crate) archived: Lsn,
 }
 
-/// What the archive has after a record.
+/// The state of the archived record that follows the last replayed one.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum NextRecord {
     /// Nothing, or the beginning of a record.

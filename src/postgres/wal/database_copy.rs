@@ -76,6 +76,9 @@ impl DatabaseCopyScan {
 
     /// Scans the records that end at or before `until`. It blocks, and can be repeated after an error.
     pub fn advance(&mut self, until: Lsn) -> Result<(), Error> {
+        if until <= self.position {
+            return Ok(());
+        }
         let decoder = WalDecoder::at_page_of(self.position, KEPT_BYTES);
         let mut reader = WalReader::in_dir(decoder, self.segment_bytes, &self.wal_dir)?;
         while let Some(record) = reader.next_before(until)? {
