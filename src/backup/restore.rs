@@ -7,6 +7,7 @@
 mod backup_selection;
 mod catalog;
 pub(crate) mod fetch;
+mod member;
 mod ranges;
 mod recovery;
 mod target_dir;
@@ -18,6 +19,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use quorate_postgres::config::local_files;
+use quorate_postgres::data_dir::layout;
 use quorate_postgres::process::os_user::OsUser;
 
 pub use self::backup_selection::{
@@ -28,6 +31,7 @@ pub(crate) use self::catalog::KnownDamage;
 pub use self::catalog::{
     Catalog, RangeEnd, RestorableRange, RestorePlan, TimelineInfo, UnreachableTarget,
 };
+pub use self::member::restore_member;
 pub use self::recovery::{RecoverySettings, RecoveryTarget, TargetAction, WallMicros};
 pub use self::target_dir::{is_unfinished, server_in};
 use crate::base::manifest::{BackupSummary, Manifest};
@@ -47,6 +51,8 @@ pub enum Error {
     /// A file cannot be written or read.
     #[error("{}: {reason}", path.display())]
     File { path: PathBuf, reason: io::Error },
+    #[error(transparent)]
+    Layout(#[from] layout::Error),
     /// The restore was canceled.
     #[error("the restore was canceled")]
     Canceled,
@@ -86,6 +92,8 @@ pub struct RestoreJob {
     /// that this user plants cannot redirect the restore, and the files belong to the user. If
     /// `owner` is set too, the top directories are created for it first.
     pub user: Option<OsUser>,
+    /// A directory of `user` with saved [`local_files`], which replace those of the backup.
+    pub local_files: Option<PathBuf>,
     /// The recovery settings. Without them the caller must configure recovery before PostgreSQL
     /// starts.
     pub recovery: Option<RecoverySettings>,
@@ -141,10 +149,16 @@ pub async fn restore(
     writer::write_files(job, &target_dir, &manifest, repositories, cipher, progress).await?;
     let (task_manifest, task_job, task_progress) =
         (Arc::clone(&manifest), job.clone(), Arc::clone(progress));
-    let end = move || target_dir::finalize(&task_job, &task_manifest, &target_dir, &task_progress);
-    let (user, data) = (job.user.clone(), job.data.clone());
-    let end = tokio::task::spawn_blocking(move || run_as_user(user.as_ref(), &data, end));
-    end.await.map_err(|_| Error::Canceled)??;
+    let end = move || {
+        let (user, data) = (task_job.user.as_ref(), &task_job.data);
+        if let Some((saved, user)) = task_job.local_files.as_ref().zip(user) {
+            local_files::restore(saved, data, true, user).map_err(layout::Error::from)?;
+        }
+        run_as_user(user, data, || {
+            target_dir::finalize(&task_job, &task_manifest, &target_dir, &task_progress)
+        })
+    };
+    tokio::task::spawn_blocking(end).await.map_err(|_| Error::Canceled)??;
     let summary = manifest.summary.clone();
     // The file list of a large cluster would otherwise stay resident during the WAL replay.
     drop(manifest);

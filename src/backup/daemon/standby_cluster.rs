@@ -34,12 +34,14 @@ use crate::Repositories;
 use crate::base::{BackupList, BackupSummary};
 use crate::member::BackupMember;
 use crate::operations::configuration::CurrentSpec;
-use crate::operations::local_data::{belongs_to_lineage, restore_over};
+use crate::operations::local_data::belongs_to_lineage;
 use crate::operations::promotion::FollowerPause;
 use crate::operations::recover::{self, RecoveryJob, RecoveryProgress};
 use crate::operations::{conversion, fetch, spool, work_dir};
 use crate::repositories::OpenRepository;
-use crate::restore::{RecoveryTarget, select_backup, select_backup_in_ranges, server_in};
+use crate::restore::{
+    RecoveryTarget, RestoreJob, restore_member, select_backup, select_backup_in_ranges, server_in,
+};
 use crate::wal::{WalFetcher, WalRange, now};
 
 /// Interval between checks whether the server has stopped, or the data is available.
@@ -59,6 +61,8 @@ const FAILURES_MAX: u32 = 2;
 pub(super) struct StandbyClusterTask {
     pub(super) member: BackupMember,
     pub(super) settings: quorate_config::MemberConfig,
+    /// The data directories of all members of this node.
+    pub(super) data_dirs: Vec<PathBuf>,
     pub(super) threads: usize,
     pub(super) repositories: Repositories,
     /// File with the exported encryption key. It is read on each attempt, so a new key needs no
@@ -499,10 +503,22 @@ impl StandbyClusterTask {
             &RecoveryTarget::Latest,
             &repository.suspect_backups().await,
         );
-        let backup = &found.map_err(error_text)?.0.backup.id;
-        let (cluster, member) = (&self.member.cluster, &self.member.name);
+        let (choice, _) = found.map_err(error_text)?;
+        let (cluster, member, backup) =
+            (&self.member.cluster, &self.member.name, &choice.backup.id);
         info!(cluster, member, backup, "restoring a base backup for the standby cluster");
-        restore_over(&self.settings.data_dir, user, self.threads, repository, backup, replaces)
+        let job = RestoreJob {
+            data: self.settings.data_dir.clone(),
+            backup: backup.clone(),
+            other_data_dirs: self.data_dirs.clone(),
+            threads: self.threads,
+            replaces,
+            ..RestoreJob::default()
+        };
+        // The settings may be why PostgreSQL does not start, or be unknown to another major version.
+        let keeps_settings = replaces == Some(choice.backup.system)
+            && self.state.failed_starts.load(Ordering::Relaxed) <= FALLBACK_STEPS;
+        restore_member(job, user, keeps_settings, &repository.repositories, &repository.cipher)
             .await
             .map_err(error_text)?;
         self.state.failures.store(0, Ordering::Relaxed);

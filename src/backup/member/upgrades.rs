@@ -122,12 +122,8 @@ impl BackupMember {
 
     /// Returns the paths at which the agent keeps the files of an upgrade.
     pub(crate) async fn upgrade_paths(&self, operation: u64) -> Result<UpgradePaths, Error> {
-        let layout = self.blocking(|member| {
-            // Only the data directory matters here.
-            let other = || member.server.socket_dir.clone();
-            let layout = Layout::new(member.data.clone(), other(), other(), other());
-            layout.and_then(|layout| layout.resolve_symlink()?.for_existing_data())
-        });
+        let layout =
+            self.blocking(|member| Layout::for_data_dir(&member.data)?.for_existing_data());
         let layout = layout.await?.map_err(|error| Error::Refused(error.to_string()))?;
         Ok(UpgradePaths::new(&layout, operation))
     }

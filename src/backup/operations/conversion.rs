@@ -4,7 +4,7 @@
 //! checkpoint, it links its files under the upgrade's package as the members did, and can then
 //! replay the WAL of the new version.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use quorate_domain::member::upgrade::RetainedFiles;
 use quorate_domain::state::upgrade::StopCheckpoint;
@@ -173,10 +173,7 @@ pub(crate) async fn clean_up(data: &Path, operation: u64, user: &OsUser) -> Resu
 }
 
 fn layout_of(data: &Path) -> Result<Layout, Error> {
-    // Only the data directory matters here.
-    let unused = || PathBuf::from("/nonexistent");
-    let layout = Layout::new(data.to_owned(), unused(), unused(), unused());
-    layout.and_then(|layout| layout.resolve_symlink()).map_err(failed)
+    Layout::for_data_dir(data).map_err(failed)
 }
 
 fn remove_upgrade_files(layout: &Layout, operation: u64, user: &OsUser) -> Result<(), Error> {

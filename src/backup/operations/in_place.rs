@@ -177,11 +177,8 @@ fn reverted_upgrade(status: &v1::Cluster, system: &str) -> Result<Option<Upgrade
 
 /// Returns the member's directory layout, as its agent resolves it.
 fn member_layout(member: &MemberConfig) -> Result<Layout, Error> {
-    // The other directories are not used here.
-    let other = || member.socket_dir.clone();
-    let layout = Layout::new(member.data_dir.clone(), other(), other(), other());
-    let layout = layout.and_then(|l| l.resolve_symlink()?.for_existing_data()?.for_new_data());
-    layout.map_err(failed)
+    let layout = Layout::for_data_dir(&member.data_dir);
+    layout.and_then(|layout| layout.for_existing_data()?.for_new_data()).map_err(failed)
 }
 
 /// Refuses the restore if the data would not fit. The check is skipped if an earlier attempt left

@@ -1,18 +1,13 @@
-//! Compares the data directory of a standby cluster's member with the repository, and replaces it.
+//! Compares the data directory of a standby cluster's member with the repository.
 
 use std::path::Path;
-use std::sync::Arc;
 
 use quorate_domain::protocol::lineage::{Lineage, WalRelation};
 use quorate_postgres::data_dir::adopt::end_of_checkpoint;
 use quorate_postgres::process::binaries::Binaries;
-use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::tools::controldata::{ControlData, DbState};
 use quorate_postgres::wal::timeline_history::{self, TimelineHistory};
-use quorate_types::{Epoch, Lsn, SystemId};
-
-use crate::repositories::OpenRepository;
-use crate::restore;
+use quorate_types::{Epoch, Lsn};
 
 /// Checks whether the local WAL, which has the timeline history `local` and ends at `end` on
 /// timeline `epoch`, is a prefix of the history `agreed`. The timeline ID alone cannot tell: after
@@ -43,33 +38,6 @@ pub(crate) fn belongs_to_lineage(
         return false;
     };
     is_prefix_of(lineage, local.as_ref(), timeline.epoch(), end)
-}
-
-/// Restores a backup over a member's data directory, keeping the data that already matches. The
-/// data may have the other system identifier `replaces`.
-///
-/// # Errors
-/// The repositories or the disk fail.
-pub(crate) async fn restore_over(
-    data: &Path,
-    user: &OsUser,
-    threads: usize,
-    repository: &OpenRepository,
-    backup: &str,
-    replaces: Option<SystemId>,
-) -> Result<(), restore::Error> {
-    let job = restore::RestoreJob {
-        data: data.to_owned(),
-        backup: backup.to_owned(),
-        owner: Some((user.uid(), user.gid())),
-        user: Some(user.clone()),
-        threads,
-        replaces,
-        ..restore::RestoreJob::default()
-    };
-    restore::restore(&job, &repository.repositories, &repository.cipher, &Arc::default())
-        .await
-        .map(drop)
 }
 
 #[cfg(test)]

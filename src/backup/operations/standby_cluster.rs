@@ -33,7 +33,7 @@ use self::preflight::PromotionConfig;
 pub use self::token::{DemotionToken, InvalidToken};
 use super::configuration::CurrentSpec;
 use super::error::{Error, Refusal, failed};
-use super::local_data::{belongs_to_lineage, restore_over};
+use super::local_data::belongs_to_lineage;
 use super::promotion::FollowerPause;
 use super::recover::{RecoveryJob, RecoveryProgress, recover};
 use super::replay_end::ReplayEnd;
@@ -476,8 +476,15 @@ async fn restore_newest(
     archived: &WalRange,
 ) -> Result<(), Error> {
     let user = OsUser::resolve(settings.run_as.as_deref()).map_err(failed)?;
-    let backup = newest_backup(repository, archived).await?;
-    restore_over(&settings.data_dir, &user, context.backup.threads, repository, &backup, None)
+    let members = context.node.iter().flat_map(|node| &node.members);
+    let job = restore::RestoreJob {
+        data: settings.data_dir.clone(),
+        backup: newest_backup(repository, archived).await?,
+        other_data_dirs: members.map(|member| member.data_dir.clone()).collect(),
+        threads: context.backup.threads,
+        ..restore::RestoreJob::default()
+    };
+    restore::restore_member(job, &user, true, &repository.repositories, &repository.cipher)
         .await
         .map_err(failed)
 }

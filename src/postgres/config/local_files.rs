@@ -152,7 +152,7 @@ fn copy(
 
 /// Atomically saves the host-specific files in `at`, before the data directory is overwritten. If
 /// `at` exists, it is from an interrupted attempt and is left unchanged.
-pub fn save(pgdata: &Path, at: &Path, user: &OsUser) -> Result<(), Error> {
+pub fn save(pgdata: &Path, at: &Path, with_settings: bool, user: &OsUser) -> Result<(), Error> {
     if files::exists(at)? {
         return Ok(());
     }
@@ -161,7 +161,7 @@ pub fn save(pgdata: &Path, at: &Path, user: &OsUser) -> Result<(), Error> {
     let staging = PathBuf::from(staging);
     external_dirs::remove_any(&staging)?;
     files::ensure_dir(&staging, 0o700, user)?;
-    copy_between(pgdata, &staging, true, user)?;
+    copy_between(pgdata, &staging, with_settings, user)?;
     files::rename(&staging, at)
 }
 
@@ -220,9 +220,9 @@ mod tests {
         put(root.path(), "secret", "s");
         put(&new, "only.crt", "a");
 
-        save(&old, &saved, &user).unwrap();
+        save(&old, &saved, true, &user).unwrap();
         fs::write(old.join("server.key"), "half-done").unwrap();
-        save(&old, &saved, &user).unwrap();
+        save(&old, &saved, true, &user).unwrap();
         let read = |name: &str| fs::read_to_string(new.join(name)).unwrap();
         restore(&saved, &new, false, &user).unwrap();
         assert_eq!(read("postgresql.auto.conf"), "a", "postgresql.auto.conf is preserved");

@@ -92,6 +92,12 @@ impl Layout {
         Ok(Self { pgdata, socket_dir, run_dir, log_dir, mount: None })
     }
 
+    /// Returns a layout for a caller that uses only the data directory and its siblings.
+    pub fn for_data_dir(pgdata: &Path) -> Result<Self, Error> {
+        let unused = || PathBuf::from("/nonexistent");
+        Self::new(pgdata.to_owned(), unused(), unused(), unused())?.resolve_symlink()
+    }
+
     /// Returns a copy of this layout with `pgdata`, the path that the operator configured, as its
     /// data directory.
     pub fn with_pgdata(&self, pgdata: &Path) -> Self {
@@ -254,8 +260,8 @@ impl Layout {
     }
 
     /// Returns the directory in which host-specific files, such as certificates and keys, are saved
-    /// while the data directory is being re-cloned or rewound.
-    pub(crate) fn local_files_dir(&self) -> PathBuf {
+    /// while the data directory is being re-cloned, rewound or restored.
+    pub fn local_files_dir(&self) -> PathBuf {
         self.sibling(".own")
     }
 

@@ -214,7 +214,8 @@ pub async fn execute(
         saved = save_wal(layout, user, job, segment_bytes, &stop)?;
     }
     let local_files_dir = layout.local_files_dir();
-    let marked = local_files::save(&layout.pgdata, &local_files_dir, user).map_err(Error::from);
+    let marked =
+        local_files::save(&layout.pgdata, &local_files_dir, true, user).map_err(Error::from);
     let marked = marked.and_then(|()| Ok(layout.mark_incomplete("pg_rewind was running", user)?));
     match marked {
         Err(e) if clean => return not_started(layout, &e),

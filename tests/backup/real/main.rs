@@ -417,6 +417,34 @@ async fn a_backup_fails_if_replay_could_not_copy_a_database_again() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_member_keeps_its_tablespace_location_and_files() {
+    let (a, store) = (Postgres::primary(), TestRepository::new());
+    let path = |name: &str| a.root.path().join(name);
+    let space = create_server_dir(path("space"));
+    a.psql(&format!("CREATE TABLESPACE other LOCATION '{}'", space.display()));
+    a.psql("CREATE TABLE t TABLESPACE other AS SELECT generate_series(1, 1000)");
+    let backup = store.take_backup(&backup_job(&a), &a).await.unwrap();
+    wait_for_archiver(&a);
+    let job = restore_job(&a, &backup, path("member"));
+    let first = restore::RestoreJob { tablespaces_below: Some(path("disk")), ..job.clone() };
+    let (repositories, cipher) = (&store.repositories, &store.cipher);
+    restore::restore(&first, repositories, cipher, &Arc::default()).await.unwrap();
+
+    let names = ["member/server.key", "member/postgresql.auto.conf"];
+    names.iter().for_each(|name| std::fs::write(path(name), "# own\n").unwrap());
+    let user = quorate_postgres::process::os_user::OsUser::resolve(None).unwrap();
+    for keeps_settings in [true, false] {
+        restore::restore_member(job.clone(), &user, keeps_settings, repositories, cipher)
+            .await
+            .unwrap();
+        let is_kept = |name| std::fs::read_to_string(path(name)).unwrap().contains("# own");
+        assert_eq!(names.map(is_kept), [true, keeps_settings]);
+        assert!(!path("member.own").exists());
+    }
+    assert_eq!(start_and_verify(&a, job.data), table_digests(&a));
+}
+
 const SWITCH_WAL: &str = "SELECT pg_walfile_name(pg_switch_wal())";
 
 /// A checkpoint recycles a segment only once it is archived.

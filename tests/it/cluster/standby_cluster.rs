@@ -578,6 +578,8 @@ async fn promotion_across_a_wal_gap_uses_a_backup_even_if_interrupted() {
     let scheduler = second.nodes[0].backup_scheduler().expect("find the backup process");
     scheduler.freeze().await;
     let cluster_dir = repository_dir(&first, dir.path()).await;
+    write_file(&data.join("site.crt"), "second", 0o644);
+    write_file(&first.nodes[0].data_dir().join("site.crt"), "first", 0o644);
 
     eprintln!("-- archived WAL that the standby lacks is lost, and a later backup exists");
     for table in ["missed", "lost"] {
@@ -618,6 +620,7 @@ async fn promotion_across_a_wal_gap_uses_a_backup_even_if_interrupted() {
     let promoted = promote(&second, &["--accept-data-loss"]).await;
     assert_eq!(promoted.code, 0, "{promoted:?}");
     assert_eq!(on_primary(&second, "SELECT count(*) FROM missed, lost, kept").await, "0");
+    assert_eq!(on_primary(&second, "SELECT pg_read_file('site.crt')").await, "second");
 }
 
 #[tokio::test(flavor = "multi_thread")]
