@@ -324,6 +324,7 @@ pub fn prepare(
     create_directory(job, data, manifest.list.mode)?;
     let lock = lock_directory(job)?;
     sync(data)?;
+    let version_dir = external_dirs::version_dir(data);
     for control in [CONTROL_FILE, STAGED_CONTROL_FILE] {
         ignore_not_found(data, fs::remove_file(data.join(control)))?;
     }
@@ -333,8 +334,7 @@ pub fn prepare(
     let links = external_links(job, manifest);
     let wanted: BTreeMap<&Path, &ManifestEntry> =
         manifest.list.entries.iter().map(|entry| (entry.path.path(), entry)).collect();
-    let is_upgrade = job.replaces.is_some_and(|old| old != manifest.summary.system);
-    remove_unknown_entries(data, &wanted, &links, is_upgrade)?;
+    remove_unknown_entries(data, &wanted, &links, version_dir.as_deref())?;
     let mut target_dir =
         TargetDir { data: data.clone(), existing_files: BTreeSet::new(), _lock: lock };
     for (number, entry) in (0..).zip(&manifest.list.entries) {
@@ -367,19 +367,19 @@ pub fn prepare(
 }
 
 /// Removes entries that the backup lacks or has with another type. Only links to this restore's own
-/// directories are followed. Directly behind them, only WAL is removed, and in an upgrade the
-/// directories of other versions.
+/// directories are followed. Directly behind them, only WAL is removed, and the old data's
+/// `version_dir`.
 fn remove_unknown_entries(
     data: &Path,
     wanted: &BTreeMap<&Path, &ManifestEntry>,
     links: &BTreeMap<PathBuf, PathBuf>,
-    is_upgrade: bool,
+    version_dir: Option<&str>,
 ) -> Result<(), Error> {
     let mut todo = vec![(PathBuf::new(), false)];
     while let Some((dir, is_linked)) = todo.pop() {
         let is_own = |name: &Path| match dir.as_os_str() == WAL_DIR {
             true => external_dirs::is_wal_entry(name.as_os_str()),
-            false => is_upgrade && name.as_os_str().as_encoded_bytes().starts_with(b"PG_"),
+            false => version_dir.is_some_and(|own| name.as_os_str() == own),
         };
         for name in list_dir(&data.join(&dir))? {
             let (relative, path) = (dir.join(&name), data.join(&dir).join(&name));
@@ -495,7 +495,8 @@ mod tests {
     fn other_files_behind_links_are_kept() {
         let root = tempfile::tempdir().unwrap();
         let path = |name: &str| root.path().join(name);
-        let names = ["wal/archive", "space/dumps", "space/PG_14_1", "wal/summaries", "data/stray"];
+        let names =
+            ["wal/archive", "space/PG_13_1", "space/PG_14_1", "wal/summaries", "data/stray"];
         for name in names.into_iter().chain(["data/pg_tblspc"]) {
             fs::create_dir_all(path(name)).unwrap();
         }
@@ -504,9 +505,9 @@ mod tests {
         let dir = ManifestEntry { path: FilePath(Vec::new()), mode: 0, kind: EntryKind::Directory };
         let wanted = ["pg_wal", "pg_tblspc", "pg_tblspc/1"].map(|name| (Path::new(name), &dir));
         let links = BTreeMap::from([(PathBuf::from("pg_tblspc/1"), path("space"))]);
-        for is_upgrade in [false, true] {
-            remove_unknown_entries(&path("data"), &wanted.into(), &links, is_upgrade).unwrap();
-            let expected = [true, true, !is_upgrade, false, false];
+        for own in [None, Some("PG_14_1")] {
+            remove_unknown_entries(&path("data"), &wanted.into(), &links, own).unwrap();
+            let expected = [true, true, own.is_none(), false, false];
             assert_eq!(names.map(|name| path(name).exists()), expected);
         }
     }

@@ -11,6 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use quorate_types::WallMillis;
+use tracing::warn;
 
 use crate::data_dir::external_dirs::{
     allocate, find_all, is_wal_entry, list, remove_any, remove_if_unused,
@@ -116,7 +117,11 @@ impl Layout {
             };
             let mut own = named(is_wal_entry);
             let version_dirs = named(|name| name.as_bytes().starts_with(b"PG_"));
-            if self.release_tablespace(&dir, &version_dirs, &self.new_dir(), user) {
+            let is_unused = self.release_tablespace(&dir, &version_dirs, &self.new_dir(), user);
+            // A clone writes only one, so any of several may belong to another server.
+            if version_dirs.len() > 1 {
+                warn!(?version_dirs, "kept the tablespace of a discarded clone beside another one");
+            } else if is_unused {
                 own.extend(version_dirs);
             }
             files::as_user(user, &dir, || own.iter().try_for_each(|path| remove_any(path)))?;
@@ -146,6 +151,19 @@ mod tests {
     use quorate_host::fs;
 
     use super::*;
+
+    #[test]
+    fn another_version_in_the_location_of_a_clone_is_kept() {
+        let (root, user) = (tempfile::tempdir().unwrap(), OsUser::current().unwrap());
+        let layout = Layout::for_data_dir(&root.path().join("data")).unwrap();
+        let space = root.path().join("space");
+        layout.record_copy_dirs(&[&space], &user).unwrap();
+        for name in ["PG_15_202209061", "PG_17_202406281"] {
+            fs::create_dir_all(space.join(name)).unwrap();
+        }
+        layout.clear_copy_dirs(&BTreeSet::new(), &user).unwrap();
+        assert!(space.join("PG_17_202406281").exists());
+    }
 
     #[test]
     fn interrupted_copy_leftovers_are_removed() {

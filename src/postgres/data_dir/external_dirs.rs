@@ -289,7 +289,7 @@ fn is_hex(text: &str, digits: usize) -> bool {
 
 /// Returns the name of this data directory's version-specific subdirectory in each tablespace, such
 /// as `PG_15_202209061`.
-pub(super) fn version_dir(pgdata: &Path) -> Option<String> {
+pub fn version_dir(pgdata: &Path) -> Option<String> {
     let major = fs::read_to_string(pgdata.join("PG_VERSION")).ok()?;
     let control = controldata::read_raw(pgdata).ok()??;
     let catalog = *control.get(CATALOG_OFFSET..)?.first_chunk()?;
