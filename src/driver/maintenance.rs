@@ -98,7 +98,8 @@ impl PgDatabase {
             self.unmark_stale_subscriptions(duty).await?;
         }
         if duty.active && !status.in_recovery && !status.read_only {
-            // Opening for writes has lifted the block, unless the path is on the command line.
+            // Opening for writes has lifted the block, unless the path is on the command line or
+            // from ALTER SYSTEM.
             self.unblock_subscriptions().await?;
         }
         if let Some(files) = self.steady_files(streams) {

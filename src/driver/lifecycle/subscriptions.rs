@@ -58,13 +58,7 @@ impl PgDatabase {
         }
         let layout = &self.settings.layout;
         let path = start::configured_value(&self.binaries, &self.user, layout, LIBRARY_PATH);
-        let path = path.await.map_err(error::start)?;
-        let Some(path) = subscription_block::library_path(&layout.pgdata, &path) else {
-            return Err(driver::Error::Host(format!(
-                "cannot disable the subscriptions in {}: move it to a `data_dir` without a colon",
-                layout.pgdata.display()
-            )));
-        };
+        let path = subscription_block::library_path(&path.await.map_err(error::start)?);
         Ok(vec!["-c".to_owned(), format!("{LIBRARY_PATH}={path}")])
     }
 

@@ -12,6 +12,7 @@ use quorate_domain::spec::SpecChange;
 use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
 use quorate_postgres::config::conf;
 use quorate_postgres::config::manual_edits::AUTO_CONF_FILE;
+use quorate_postgres::data_dir::subscription_block::{LIBRARY_PATH, library_path};
 use quorate_postgres::files;
 use quorate_postgres::process::exit_reason::FatalError;
 use quorate_types::lock::MutexExt;
@@ -127,7 +128,15 @@ impl PgDatabase {
         }
         let differs = |content: Option<Vec<u8>>| {
             let mut set = parse_parameters(&String::from_utf8_lossy(&content.unwrap_or_default()));
-            set.retain(|name, value| duty.spec.parameters.get(name) != Some(value));
+            set.retain(|name, value| {
+                // A promotion extends the library path.
+                let is_extended = |own: &str| name == LIBRARY_PATH && library_path(own) == *value;
+                !duty
+                    .spec
+                    .parameters
+                    .get(name)
+                    .is_some_and(|own| *own == *value || is_extended(own))
+            });
             set.retain(|name, _| !conf::is_managed(name));
             set
         };

@@ -320,7 +320,8 @@ impl PgDatabase {
         // Reload even if nothing changed: an earlier call may have been canceled between the write
         // and the reload.
         let requested_us = session.reload_with_timestamp().await.map_err(error::sql)?;
-        // A library path on the command line outlasts the reload, and also blocks a WAL receiver.
+        // A library path on the command line or from ALTER SYSTEM outlasts the reload, and also
+        // blocks a WAL receiver.
         if files.settings.role.receives_wal() {
             self.unblock_subscriptions().await?;
         }

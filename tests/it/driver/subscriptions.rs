@@ -139,6 +139,17 @@ async fn latin1_names_stop_neither_promotion_nor_maintenance() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_subscription_reaches_its_publisher_only_after_the_barrier() {
+    assert_eq!(promote_a_subscriber("RESET dynamic_library_path").await, "$libdir");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn alter_system_does_not_start_a_subscription_before_the_barrier() {
+    let path = promote_a_subscriber("SET dynamic_library_path = '/opt:$libdir'").await;
+    assert!(path.ends_with("/opt:$libdir"), "{path}");
+}
+
+/// Checks when the subscription connects. Returns `dynamic_library_path` after that.
+async fn promote_a_subscriber(alter_system: &str) -> String {
     let env = DriverEnv::new();
     let (a, _, lineage) = first_primary(&env).await;
     let b = env.member("b").await;
@@ -152,6 +163,7 @@ async fn a_subscription_reaches_its_publisher_only_after_the_barrier() {
         b.session().query("SELECT 1 FROM pg_subscription").await.ok()?.pop()
     })
     .await;
+    b.session().query(&format!("ALTER SYSTEM {alter_system}")).await.unwrap();
     a.kill_and_prove().await;
     while publisher.accept().is_ok() {}
 
@@ -166,6 +178,10 @@ async fn a_subscription_reaches_its_publisher_only_after_the_barrier() {
     })
     .await;
     b.promote_and_open(&guard, 3, &sync).await;
+    if alter_system.starts_with("SET") {
+        let duty = MaintenanceInput { sync: Some(sync), active: true, ..maintenance_duty(&[]) };
+        retry_until_ready("maintain", || b.db.maintain(&duty)).await;
+    }
     eventually("the subscription connects", || async { publisher.accept().ok() }).await;
-    assert_eq!(b.session().setting("dynamic_library_path").await.unwrap().unwrap(), "$libdir");
+    b.session().setting("dynamic_library_path").await.unwrap().unwrap()
 }
