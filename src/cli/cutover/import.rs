@@ -11,7 +11,7 @@ use quorate_domain::state::adoption::{AdoptableData, LastRole, import};
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_driver::{REPLICATION_USER, REWIND_USER, SUPERUSER};
 use quorate_postgres::data_dir::adopt::remote;
-use quorate_types::Epoch;
+use quorate_types::{Epoch, Tags};
 
 use super::patroni::Patroni;
 use super::servers::{LocalMember, Server};
@@ -100,17 +100,24 @@ pub(super) async fn read_primary(
         (data.source.write_quorum, data.source.write_quorum_min) =
             (wanted.min(possible), minimum.min(possible));
     }
-    data.problems.extend(nofailover_problem(side, &data));
+    data.problems.extend(tag_problem(side, &data));
     Ok(data)
 }
 
-pub(super) fn nofailover_problem(side: &CutoverSide, data: &AdoptableData) -> Option<String> {
-    let tags = side.status.members.iter().map(|member| member.tags.clone().unwrap_or_default());
-    let tags: Vec<_> = tags
-        .filter(|tags| !tags.nosync && tags.delay_ms == 0)
-        .map(|tags| tags.nofailover)
-        .collect();
-    import::nofailover_problem(&tags, data.source.write_quorum)
+pub(super) fn tag_problem(side: &CutoverSide, data: &AdoptableData) -> Option<String> {
+    let with_tags = |member: &quorate_pb::v1::Member| {
+        let listed = member.tags.clone().unwrap_or_default();
+        let tags = Tags {
+            nofailover: listed.nofailover,
+            nosync: listed.nosync,
+            delay_ms: listed.delay_ms,
+            replicatefrom: listed.replicatefrom.parse().ok(),
+            ..Tags::default()
+        };
+        Some((member.name.parse().ok()?, tags))
+    };
+    let members: Vec<_> = side.status.members.iter().filter_map(with_tags).collect();
+    import::tag_problem(&members, data.source.write_quorum)
 }
 
 /// Lists the reasons why the cluster's configuration cannot replace the primary's current one.

@@ -72,12 +72,9 @@ impl Operations {
         let spec = merge_stored_spec(&state, &cluster, committed, data, &mut response);
         let mut imported = import::plan_import(&spec, member_count(committed), state.level, data);
         if data.source.is_foreign {
-            let members = committed
-                .members
-                .values()
-                .filter(|member| !member.tags.nosync && member.tags.delay_ms == 0);
-            let tags: Vec<_> = members.map(|member| member.tags.nofailover).collect();
-            imported.problems.extend(import::nofailover_problem(&tags, data.source.write_quorum));
+            let members = committed.members.iter();
+            let tags: Vec<_> = members.map(|(name, m)| (name.clone(), m.tags.clone())).collect();
+            imported.problems.extend(import::tag_problem(&tags, data.source.write_quorum));
         }
         let lacks_level = imported.needs_higher_level && data.source.is_foreign;
         rejections.extend(added_access(&spec, data).map(|text| problem(&adoption.member, text)));

@@ -5,6 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_types::{MemberName, Tags};
+
 use super::AdoptableData;
 use crate::protocol::zones::CrossZoneCommit;
 use crate::spec::hba_order::{fields, may_weaken};
@@ -12,7 +14,7 @@ use crate::spec::preload_libraries::check_for_older_data;
 use crate::spec::settings_catalog::parse_bool;
 use crate::spec::{ConfigProblem, redacted_value, validate_entries, without_auth_options};
 use crate::state::feature_level::FeatureLevel;
-use crate::state::{ClusterSpec, SynchronousMode};
+use crate::state::{ClusterSpec, SynchronousMode, is_promotable, may_acknowledge};
 
 /// The outcome of fitting a server's configuration into a cluster's.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -116,18 +118,22 @@ pub fn weakened_settings(spec: &ClusterSpec, data: &AdoptableData) -> Vec<String
     weakened(spec, found, (data.source.write_quorum, data.source.write_quorum_min))
 }
 
-/// Returns a problem if commits would wait for fewer standbys than the source's `quorum`, because a
-/// `nofailover` member acknowledges none, unlike in Patroni. `nofailover` has that tag for each member
-/// without `nosync`.
-pub fn nofailover_problem(nofailover: &[bool], quorum: u32) -> Option<String> {
-    let wanted = nofailover.len().saturating_sub(1).min(quorum as usize);
-    let left = nofailover.iter().filter(|is_tagged| !**is_tagged).count().saturating_sub(1);
-    (left < wanted).then(|| {
-        format!(
-            "commits would wait for {left} instead of {wanted} standbys, because a member with \
-             nofailover is never synchronous; remove nofailover from its [[member]] section, or add \
-             nosync = true to accept that, and restart hanode"
-        )
+/// Returns a problem if the tags of `members` would let some primary's commits wait for fewer standbys
+/// than the source's `quorum`. Only `nosync` says that this is intended.
+pub fn tag_problem(members: &[(MemberName, Tags)], quorum: u32) -> Option<String> {
+    let mut primaries = members.iter().filter(|(_, tags)| is_promotable(tags));
+    primaries.find_map(|(primary, _)| {
+        let standbys = members.iter().filter(|(name, tags)| name != primary && !tags.nosync);
+        let wanted = standbys.clone().count().min(quorum as usize);
+        let (able, unable): (Vec<_>, Vec<_>) =
+            standbys.partition(|(_, tags)| may_acknowledge(tags, primary));
+        let (name, _) = unable.first().filter(|_| able.len() < wanted)?;
+        Some(format!(
+            "commits would wait for {} instead of {wanted} standbys, because nofailover, delay_ms or \
+             replicatefrom keeps {name} from being synchronous; remove that from its [[member]] \
+             section, or add nosync = true to accept it, and restart hanode",
+            able.len()
+        ))
     })
 }
 
@@ -427,15 +433,25 @@ mod tests {
     }
 
     #[test]
-    fn nofailover_must_not_shrink_the_quorum() {
-        for (tags, quorum, is_refused) in [
-            (&[false, true][..], 0, false),
-            (&[false, true], 1, true),
-            (&[false, false], 2, false),
-            (&[false, false, true], 1, false),
-            (&[false, false, true], 2, true),
+    fn tags_must_not_shrink_the_quorum() {
+        let name = |name: &str| MemberName::new(name).unwrap();
+        let is_refused = |all: &[&Tags], quorum| {
+            let tags = all.iter().map(|tags| (*tags).clone());
+            let members: Vec<_> = ["a", "b", "c"].map(name).into_iter().zip(tags).collect();
+            tag_problem(&members, quorum).is_some()
+        };
+        let plain = &Tags::default();
+        assert!(!is_refused(&[plain, plain], 2));
+        for (tags, follows_a) in [
+            (Tags { nofailover: true, ..Tags::default() }, false),
+            (Tags { delay_ms: 1, ..Tags::default() }, false),
+            (Tags { replicatefrom: Some(name("a")), ..Tags::default() }, true),
         ] {
-            assert_eq!(nofailover_problem(tags, quorum).is_some(), is_refused, "{tags:?} {quorum}");
+            assert!(!is_refused(&[plain, &tags], 0), "{tags:?}");
+            assert_eq!(is_refused(&[plain, &tags], 1), !follows_a, "{tags:?}");
+            assert!(!is_refused(&[plain, plain, &tags], 1), "{tags:?}");
+            assert!(is_refused(&[plain, plain, &tags], 2), "{tags:?}");
+            assert!(!is_refused(&[plain, plain, &Tags { nosync: true, ..tags }], 2));
         }
     }
 }
