@@ -332,9 +332,13 @@ mod tests {
     #[test]
     fn a_failover_may_lose_no_more_than_under_patroni() {
         let spec = ClusterSpec { max_lag_bytes: Some(1 << 20), ..ClusterSpec::new(Vec::new()) };
-        for (limit, is_refused) in
-            [(json!(null), false), (json!("2097152"), false), (json!(0), true), (json!(-1), true)]
-        {
+        for (limit, is_refused) in [
+            (json!(null), false),
+            (json!("2097152"), false),
+            (json!(0), true),
+            (json!(-1), true),
+            (json!("0x400"), true),
+        ] {
             let problem = lag_problem(&json!({"maximum_lag_on_failover": limit}), &spec);
             assert_eq!(problem.is_some(), is_refused, "{limit}");
         }

@@ -183,11 +183,11 @@ pub(crate) fn text(value: &Value) -> Option<String> {
     }
 }
 
-/// Returns the `maximum_lag_on_failover` of a dynamic configuration; `None` if it is negative.
+/// Returns the `maximum_lag_on_failover` of a dynamic configuration; `None` if it is negative or
+/// not a plain integer.
 pub(crate) fn max_lag_bytes(config: &Value) -> Option<u64> {
-    const DEFAULT: i64 = 1 << 20;
-    let bytes = text(&config["maximum_lag_on_failover"]).and_then(|bytes| bytes.parse().ok());
-    bytes.unwrap_or(DEFAULT).try_into().ok()
+    const DEFAULT: u64 = 1 << 20;
+    text(&config["maximum_lag_on_failover"]).map_or(Some(DEFAULT), |bytes| bytes.parse().ok())
 }
 
 /// Formats an error with its causes, and without the URL, which can contain a password.

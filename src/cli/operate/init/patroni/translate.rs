@@ -271,6 +271,9 @@ impl PatroniCluster {
                 "maximum_lag_on_failover" if spec.synchronous != SynchronousMode::Async => {
                     self.skip(key, "a failover loses no commits with synchronous replication");
                 }
+                "maximum_lag_on_failover" if spec.max_lag_bytes.is_none() => {
+                    self.skip(key, "not a number of bytes; set max_lag_bytes");
+                }
                 "maximum_lag_on_failover" => {}
                 "postgresql" => self.list_postgresql(value, false),
                 "slots" => {
