@@ -122,6 +122,7 @@ async fn return_to_foreign(
         // The prompt and the wait can take long.
         check_demotion(side, local, &manager, options).await?;
         side.await_ready(&request(side, options)).await?;
+        manager.check_again(side).await?;
     }
     release(side, options).await?;
     let round = side.source().round;

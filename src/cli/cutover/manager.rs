@@ -32,6 +32,14 @@ impl Manager {
         Ok(Self::Patroni(patroni))
     }
 
+    /// Repeats the checks of [`Self::open`] after a wait. A paused Patroni would store a change of
+    /// role, and apply it whenever it is resumed.
+    pub async fn check_again(&mut self, side: &CutoverSide) -> Result<(), Failure> {
+        let Self::Patroni(patroni) = self else { return Ok(()) };
+        patroni.refresh().await?;
+        checks::refuse_any(&patroni.problems(side, &side.config()).await)
+    }
+
     pub fn patroni(&self) -> Option<&Patroni> {
         match self {
             Self::Patroni(patroni) => Some(patroni),

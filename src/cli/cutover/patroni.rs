@@ -122,6 +122,8 @@ impl Patroni {
         self.members =
             cluster["members"].as_array().into_iter().flatten().filter_map(member).collect();
         self.config = config;
+        // `/config` comes from the member's cache, and `/cluster` from the DCS.
+        self.config["pause"] = cluster["pause"].clone();
         let mut listed = cluster["members"].as_array().into_iter().flatten();
         self.has_schedule = !cluster["scheduled_switchover"].is_null()
             || listed.any(|member| !member["scheduled_restart"].is_null());

@@ -164,6 +164,7 @@ async fn replace_foreign(
     await_members(side, options, false).await?;
     // A server that has failed meanwhile would abort the cutover after the source's demotion.
     Servers::connect(local, side, &config.addresses).await?.require_all()?;
+    manager.check_again(side).await?;
     // A command may merely stop or restart the primary, so that must prove to be a standby.
     let mut round = hold(side, options, primary.filter(|_| kind == SourceKind::Patroni)).await?;
     let demoted = demote_foreign(side, local, options, &mut manager, &servers, &mut round).await;

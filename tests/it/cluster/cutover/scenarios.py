@@ -238,6 +238,19 @@ def set_replay(servers, is_paused):
             os.kill(int(pid), signal.SIGSTOP if is_paused else signal.SIGCONT)
 
 
+def pause_during_wait(command, lagging):
+    """Requires that the command leaves Patroni's role alone if Patroni is paused while `lagging` catch up."""
+
+    def pause(_):
+        patronictl("pause")
+        set_replay(lagging, is_paused=False)
+
+    was_standby = "standby_cluster" in patronictl("show-config")
+    kill_at("n1", command, "waiting: ", pause)
+    assert ("standby_cluster" in patronictl("show-config")) == was_standby
+    patronictl("resume --wait")
+
+
 def patroni_new_hosts():
     _, follow, _, promote, _ = manual("From Patroni")
     (demote,), (install, finish) = manual("Go back to Patroni"), manual("On new hosts")
@@ -260,7 +273,8 @@ def patroni_new_hosts():
         set_replay(new, is_paused=True)
         sql(*primaries(old), "SELECT pg_logical_emit_message(true, '', repeat('x', 20000000))")
         load.measure(lambda line=command, text=reason: refused("n1", f"{line.strip()} --timeout 15s", text))
-        set_replay(new, is_paused=False)
+        load.measure(lambda line=command, servers=new: pause_during_wait(line, servers))
+        assert len(primaries(old)) == 1
         load.measure(lambda line=command: run("n1", line))
     for command, text, side in [(promote, "last WAL record", NEW), (demote, "primary to stop", OLD)]:
         kill_at("n1", command, text)
