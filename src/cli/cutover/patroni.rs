@@ -13,7 +13,9 @@ use quorate_pb::v1;
 use reqwest::Url;
 use serde_json::{Value, json};
 
-use super::patroni_api::{ApiCredentials, PatroniApi, max_lag_bytes, parse_url, read_yaml, text};
+use super::patroni_api::{
+    ACCESS_HINT, ApiCredentials, PatroniApi, max_lag_bytes, parse_url, read_yaml, text,
+};
 use super::servers::LocalMember;
 use super::side::{CutoverSide, POLL_INTERVAL, parse_address};
 use crate::failure::Failure;
@@ -196,9 +198,20 @@ impl Patroni {
                 ));
             }
             match self.api.get(&member.url, "patroni").await {
-                Ok(status) => {
-                    found.extend(version_problem(&status).map(|p| format!("{address} {p}")))
-                }
+                Ok(status) => match version_problem(&status) {
+                    Some(problem) => found.push(format!("{address} {problem}")),
+                    // Only a write needs permission. Removing an absent key stores nothing.
+                    None if member.is_leader => {
+                        let probe = json!({"quorate_probe": null});
+                        let result = self.api.patch_config(&member.url, &probe).await;
+                        found.extend(
+                            result
+                                .err()
+                                .map(|failure| format!("{}; {ACCESS_HINT}", failure.summary())),
+                        );
+                    }
+                    None => {}
+                },
                 Err(failure) if member.is_leader => found.push(failure.summary()),
                 Err(_) => {}
             }
@@ -231,8 +244,7 @@ impl Patroni {
         }
     }
 
-    /// Keeps Patroni from removing the members' access rules and replication slots. This also
-    /// proves, before any pause, that we may change its configuration.
+    /// Keeps Patroni from removing the members' access rules and replication slots.
     pub async fn admit(
         &mut self,
         side: &CutoverSide,

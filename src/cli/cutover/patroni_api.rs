@@ -16,6 +16,9 @@ pub(crate) const CREDENTIALS_FILE: &str = "patroni-api.json";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
+pub(super) const ACCESS_HINT: &str = "\
+Patroni must run there, and restapi.allowlist must admit this host; give its password and ctl.cacert \
+in the file of --patroni-config";
 
 /// The password and the certificates that `patronictl` would use.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -122,8 +125,7 @@ impl PatroniApi {
                     "could not {verb} {}/{endpoint}: {why}",
                     base.origin().ascii_serialization()
                 ),
-                "Patroni must run there, and restapi.allowlist must admit this host; give its \
-                 password and ctl.cacert in the file of --patroni-config",
+                ACCESS_HINT,
             )
         };
         let url = base.join(endpoint).map_err(|e| failed(e.to_string()))?;

@@ -257,7 +257,11 @@ def patroni_new_hosts():
     hosts.create(*OLD, *NEW)
     start_patroni(rules_in_dcs=False, tls=False, archive=ROOT / "archive")
     sql("pg1", "".join(f"CREATE TABLE t{number} (name varchar(9));" for number in range(1000)))
-    print(run("pg1", install), run("n1", follow))
+    print(run("pg1", install))
+    (ROOT / "anonymous.yml").write_text("postgresql: {}")
+    refused("n1", f"{follow.strip()} --patroni-config {ROOT}/anonymous.yml", "401", "--patroni-config")
+    assert sql("pg1", "SELECT rolname FROM pg_roles WHERE rolname ~ '^quorate'") == []
+    print(run("n1", follow))
     load = Load(["n1", "n2"], OLD + NEW)
     patronictl("switchover --candidate pg2 --force")
     await_quorum("pg2")
