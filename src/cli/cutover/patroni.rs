@@ -14,7 +14,8 @@ use reqwest::Url;
 use serde_json::{Value, json};
 
 use super::patroni_api::{
-    ACCESS_HINT, ApiCredentials, PatroniApi, max_lag_bytes, parse_url, read_yaml, text,
+    ACCESS_HINT, ApiCredentials, PatroniApi, is_nofailover, max_lag_bytes, parse_url, read_yaml,
+    text,
 };
 use super::servers::LocalMember;
 use super::side::{CutoverSide, POLL_INTERVAL, parse_address};
@@ -111,9 +112,7 @@ impl Patroni {
             let port = text(&listed["port"]).and_then(|port| port.parse().ok()).unwrap_or(5432);
             let address = crate::operate::init::host_port(listed["host"].as_str()?, port);
             let is_leader = listed["role"] == "leader" || listed["role"] == "standby_leader";
-            let is_excluded = is_on(&listed["tags"]["nofailover"])
-                || listed["tags"]["failover_priority"].as_i64().is_some_and(|rank| rank <= 0)
-                || listed["state"] == "stopped";
+            let is_excluded = is_nofailover(&listed["tags"]) || listed["state"] == "stopped";
             Some(PatroniMember {
                 address: parse_address(&address).ok()?.to_string(),
                 url: listed["api_url"].as_str()?.parse().ok()?,

@@ -185,6 +185,20 @@ pub(crate) fn text(value: &Value) -> Option<String> {
     }
 }
 
+/// Reads a boolean tag as Patroni does: any text counts as true, even "false".
+pub(crate) fn is_tag_set(value: &Value) -> bool {
+    !value.is_null() && *value != false && *value != 0 && *value != ""
+}
+
+/// Checks whether Patroni never promotes a member. `nofailover` overrides `failover_priority`.
+pub(crate) fn is_nofailover(tags: &Value) -> bool {
+    let priority = text(&tags["failover_priority"]).and_then(|text| text.parse::<i64>().ok());
+    match &tags["nofailover"] {
+        Value::Null => priority.is_some_and(|priority| priority <= 0),
+        explicit => is_tag_set(explicit),
+    }
+}
+
 /// Returns the `maximum_lag_on_failover` of a dynamic configuration; `None` if it is negative or
 /// not a plain integer.
 pub(crate) fn max_lag_bytes(config: &Value) -> Option<u64> {

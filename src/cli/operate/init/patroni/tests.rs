@@ -80,6 +80,22 @@ fn guesses_and_weaker_durability_are_refused() {
 }
 
 #[test]
+fn tags_mean_what_they_mean_to_patroni() {
+    for (tags, nofailover, priority) in [
+        (json!({"nofailover": "false"}), true, 1),
+        (json!({"failover_priority": "0"}), true, 1),
+        (json!({"nofailover": false, "failover_priority": 0}), false, 0),
+    ] {
+        let cluster =
+            json!({"members": [{"name": "a", "role": "leader", "host": "a", "tags": tags}]});
+        let found = translate(&cluster, &json!({}), &[], Some("/data".as_ref())).unwrap();
+        let options = &found.members[0].options;
+        assert_eq!(options["nofailover"].as_bool(), Some(nofailover), "{tags}");
+        assert_eq!(options["failover_priority"].as_integer(), Some(priority), "{tags}");
+    }
+}
+
+#[test]
 fn a_citus_group_is_refused() {
     let cluster = json!({"members": [{"name": "a", "role": "leader", "host": "a"}]});
     let file = json!({"citus": {"group": 1}, "postgresql": {"data_dir": "/data"}});

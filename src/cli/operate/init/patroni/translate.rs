@@ -15,7 +15,7 @@ use quorate_types::MemberName;
 use serde_json::{Map, Value};
 use toml::Table;
 
-use crate::cutover::patroni_api::{ApiCredentials, max_lag_bytes, text};
+use crate::cutover::patroni_api::{ApiCredentials, is_nofailover, is_tag_set, max_lag_bytes, text};
 use crate::failure::Failure;
 
 /// Name of the file with the superuser's password, beside `hanode.toml`.
@@ -210,12 +210,15 @@ impl PatroniCluster {
             let word = text(value).unwrap_or_default();
             let (option, value): (&str, toml::Value) = match (tag, word.parse::<i64>()) {
                 ("nofailover" | "nosync" | "noloadbalance" | "clonefrom", _) => {
-                    (tag, parse_bool(&word).unwrap_or(!word.is_empty()).into())
+                    if is_tag_set(value) && parse_bool(&word) == Some(false) {
+                        self.notes.insert(format!("{key} is text, which Patroni takes for true"));
+                    }
+                    (tag, is_tag_set(value).into())
                 }
-                // An explicit `nofailover` takes precedence.
-                ("failover_priority", Ok(..=0)) if !tags["nofailover"].is_null() => continue,
-                ("failover_priority", Ok(..=0)) => ("nofailover", true.into()),
-                ("failover_priority", Ok(priority @ ..=1000)) => (tag, priority.into()),
+                ("failover_priority", Ok(..=0)) if is_nofailover(tags) => {
+                    ("nofailover", true.into())
+                }
+                ("failover_priority", Ok(priority @ ..=1000)) => (tag, priority.max(0).into()),
                 ("failover_priority", _) => {
                     self.skip(key, "must be a number up to 1000");
                     continue;
