@@ -70,7 +70,7 @@ pub(super) async fn wildcard_standbys(servers: &Servers) -> Result<Vec<String>, 
         if session.setting("synchronous_standby_names").await?.contains('*') {
             found.push(format!(
                 "synchronous_standby_names of {} contains *, so members would acknowledge commits in \
-                 place of its standbys; list those by name",
+                 place of its standbys; list those by name, or under Patroni start a standby",
                 session.address
             ));
         }

@@ -299,6 +299,11 @@ impl Setup {
         }
         let shares_hosts =
             side.status.members.iter().any(|m| self.config.addresses.contains(&m.address));
+        if self.patroni.as_ref().and_then(Patroni::write_quorum).is_some_and(|(_, min)| min > 0) {
+            let text = "with synchronous_mode_strict, members acknowledge commits while Patroni has no \
+                        standby; a manual failover in Patroni would then lose those commits";
+            preview.warnings.push(text.to_owned());
+        }
         if shares_hosts && data.source.write_quorum > 0 {
             let effect =
                 if data.source.write_quorum_min > 0 { "BLOCK" } else { "are asynchronous" };
