@@ -396,7 +396,7 @@ async fn a_time_zone_that_its_request_undoes_stays_out_of_cached_plans() {
 async fn an_undone_reset_or_execute_stays_out_of_cached_plans() {
     let prepare = "PREPARE z AS SELECT set_config('timezone', '5', false)";
     let mut leaking = Vec::new();
-    for change in ["RESET ALL", "EXECUTE z"] {
+    for (prepare, change) in [("SELECT 1", "RESET ALL"), (prepare, "EXECUTE z")] {
         let pooled = PoolFixture::start(PLANNED_OFFSET, |_| {}).await;
         let other = pooled.client("SET TIME ZONE 13").await;
         let client = pooled.client("SET TIME ZONE 13").await;
