@@ -25,6 +25,9 @@ const STAGED_CONTROL_FILE: &str = "global/pg_control.restored";
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 const BACKUP_LABEL: &str = "backup_label";
 const WAL_DIR: &str = "pg_wal";
+/// Added to the modes in the backup, because the restore writes with the owner's permissions.
+const OWNER_FILE_MODE: u32 = 0o600;
+const OWNER_DIR_MODE: u32 = 0o700;
 
 /// A directory that a restore writes to.
 pub struct TargetDir {
@@ -346,11 +349,11 @@ pub fn prepare(
                     create_directory(job, to, 0o700)?;
                     create_link(to, &path)?;
                 }
-                None => create_directory(job, &path, entry.mode)?,
+                None => create_directory(job, &path, entry.mode | OWNER_DIR_MODE)?,
             },
             EntryKind::Link(to) => create_link(to.path(), &path)?,
             EntryKind::File { bytes, parts, .. } => {
-                let file = open(job, &path, entry.mode)?;
+                let file = open(job, &path, entry.mode | OWNER_FILE_MODE)?;
                 // A missing part must read as zeros, regardless of the old content.
                 if parts.contains(&None) {
                     file.set_len(0).map_err(Error::at(&path))?;
@@ -375,6 +378,7 @@ fn remove_unknown_entries(
     links: &BTreeMap<PathBuf, PathBuf>,
     version_dir: Option<&str>,
 ) -> Result<(), Error> {
+    let owner = fs::metadata(data).map_err(Error::at(data))?.uid();
     let mut todo = vec![(PathBuf::new(), false)];
     while let Some((dir, is_linked)) = todo.pop() {
         let is_own = |name: &Path| match dir.as_os_str() == WAL_DIR {
@@ -386,6 +390,7 @@ fn remove_unknown_entries(
             let Some(metadata) = ignore_not_found(&path, fs::symlink_metadata(&path))? else {
                 continue;
             };
+            let allows = |mode| metadata.uid() == owner && metadata.mode() & mode == mode;
             let same = match wanted.get(&*relative).map(|entry| &entry.kind) {
                 Some(EntryKind::Directory) if metadata.is_symlink() => match links.get(&relative) {
                     Some(to) => fs::read_link(&path).is_ok_and(|old| old == *to),
@@ -394,13 +399,19 @@ fn remove_unknown_entries(
                 },
                 Some(EntryKind::Directory) => metadata.is_dir() && !links.contains_key(&relative),
                 // A file with another hard link may belong to another server.
-                Some(EntryKind::File { .. }) => metadata.is_file() && metadata.nlink() == 1,
+                Some(EntryKind::File { .. }) => {
+                    metadata.is_file() && metadata.nlink() == 1 && allows(OWNER_FILE_MODE)
+                }
                 Some(EntryKind::Link(to)) => {
                     fs::read_link(&path).is_ok_and(|old| FilePath::from_path(&old) == *to)
                 }
                 None if is_linked && !is_own(&name) => continue,
                 None => relative.as_os_str() == MARKER_FILE,
             };
+            if metadata.is_dir() && metadata.uid() == owner && !allows(OWNER_DIR_MODE) {
+                let mode = fs::Permissions::from_mode(metadata.mode() | OWNER_DIR_MODE);
+                fs::set_permissions(&path, mode).map_err(Error::at(&path))?;
+            }
             if !same {
                 let removed = match metadata.is_dir() {
                     true => fs::remove_dir_all(&path),

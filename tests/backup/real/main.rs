@@ -445,6 +445,31 @@ async fn a_restored_member_keeps_its_tablespace_location_and_files() {
     assert_eq!(start_and_verify(&a, job.data), table_digests(&a));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn read_only_files_and_those_of_root_do_not_stop_a_restore() {
+    let (a, store) = (Postgres::primary(), TestRepository::new());
+    let chmod = |path: &Path, mode| {
+        let mode = std::os::unix::fs::PermissionsExt::from_mode(mode);
+        std::fs::set_permissions(path, mode).unwrap();
+    };
+    a.psql("COPY (SELECT 'key') TO PROGRAM 'mkdir tls; tee server.key > tls/ca.crt'");
+    chmod(&a.data.join("server.key"), 0o400);
+    chmod(&a.data.join("tls"), 0o500);
+    let backup = store.take_backup(&backup_job(&a), &a).await.unwrap();
+    let user = quorate_postgres::process::os_user::OsUser::resolve(None).unwrap();
+    let job = restore_job(&a, &backup, a.root.path().join("restored"));
+    let job = restore::RestoreJob { user: Some(user), ..job };
+    let [key, dir, ca] = ["server.key", "tls", "tls/ca.crt"].map(|name| job.data.join(name));
+    for _ in ["into an empty directory", "over old data"] {
+        restore::restore(&job, &store.repositories, &store.cipher, &Arc::default()).await.unwrap();
+        assert_eq!([&key, &ca].map(|file| std::fs::read_to_string(file).unwrap()), ["key\n"; 2]);
+        std::fs::remove_file(&ca).unwrap();
+        std::fs::write(&ca, "owned by the user who runs the test").unwrap();
+        chmod(&key, 0o400);
+        chmod(&dir, 0o500);
+    }
+}
+
 const SWITCH_WAL: &str = "SELECT pg_walfile_name(pg_switch_wal())";
 
 /// A checkpoint recycles a segment only once it is archived.
