@@ -151,8 +151,11 @@ pub async fn restore(
         (Arc::clone(&manifest), job.clone(), Arc::clone(progress));
     let end = move || {
         let (user, data) = (task_job.user.as_ref(), &task_job.data);
-        if let Some((saved, user)) = task_job.local_files.as_ref().zip(user) {
-            local_files::restore(saved, data, true, user).map_err(layout::Error::from)?;
+        if let Some(user) = user {
+            if let Some(saved) = &task_job.local_files {
+                local_files::restore(saved, data, true, user).map_err(layout::Error::from)?;
+            }
+            local_files::restrict_keys(data, user).map_err(layout::Error::from)?;
         }
         run_as_user(user, data, || {
             target_dir::finalize(&task_job, &task_manifest, &target_dir, &task_progress)

@@ -127,9 +127,7 @@ fn walk(data: &Path, tablespace_dir: &str) -> Result<DataDirListing, ReadError> 
             let Some(mut metadata) = if_exists(&at, fs::symlink_metadata(&at))? else {
                 continue;
             };
-            // A link's target becomes a file of PostgreSQL's user, and PostgreSQL accepts a private
-            // key only if no one else can read it.
-            let mode_mask = if metadata.is_symlink() { 0o700 } else { 0o7777 };
+            let mode_mask = mode_mask(&metadata, owner);
             if metadata.is_symlink() {
                 let Some(to) = if_exists(&at, fs::read_link(&at))? else { continue };
                 let followed = fs::metadata(&at);
@@ -226,6 +224,13 @@ fn stable_stamp(metadata: &Metadata, now: SystemTime) -> Option<FileStamp> {
 fn is_in_postgres_dir(path: &Path) -> bool {
     let first = path.components().next().map(|c| c.as_os_str().as_bytes());
     first.is_some_and(|name| name == b"base" || name == b"global" || name.starts_with(b"pg_"))
+}
+
+/// A link's target or a file of root is restored as a file of `owner`, and PostgreSQL accepts such a
+/// private key only if no one else can read it.
+fn mode_mask(entry: &Metadata, owner: u32) -> u32 {
+    let may_be_roots_key = entry.is_file() && entry.uid() != owner && entry.mode() & 0o077 == 0o040;
+    if entry.is_symlink() || may_be_roots_key { 0o700 } else { 0o7777 }
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 //! name it.
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Component, Path, PathBuf};
 
 use quorate_host::fs;
@@ -138,15 +139,60 @@ fn copy(
     files::as_user(user, from, || {
         let mut dirs = BTreeSet::new();
         for path in which() {
-            let Some(content) = files::read_if_exists(&from.join(&path))? else { continue };
             let target = to.join(&path);
             let parent_dir = files::parent(&target);
             fs::create_dir_all(parent_dir).map_err(|e| Error::new("create", parent_dir, e))?;
-            // PostgreSQL accepts a key file only if other users cannot read it.
-            files::write_if_changed(&target, &content, 0o600, user)?;
+            if let Some(link) = external_target(from, &path) {
+                replace_with_link(&target, &link)?;
+            } else if let Some(content) = files::read_if_exists(&from.join(&path))? {
+                files::write_if_changed(&target, &content, 0o600, user)?;
+            }
             dirs.insert(parent_dir.to_owned());
         }
         dirs.iter().try_for_each(|dir| files::sync_dir(dir))
+    })
+}
+
+/// Returns the target of a symbolic link that leads out of `dir`. It stays a link, because a copy
+/// would miss the renewals of a certificate.
+fn external_target(dir: &Path, path: &Path) -> Option<PathBuf> {
+    let target = fs::read_link(dir.join(path)).ok()?;
+    let is_internal = target.starts_with(dir) || is_inside(dir, path) == Some(true);
+    (target.is_absolute() && !is_internal).then_some(target)
+}
+
+/// Durably makes `path` a symbolic link to `target`.
+pub(crate) fn replace_with_link(path: &Path, target: &Path) -> Result<(), Error> {
+    if fs::read_link(path).is_ok_and(|old| old == target) {
+        return Ok(());
+    }
+    files::remove_if_exists(path)?;
+    fs::symlink(target, path).map_err(|e| Error::new("create", path, e))?;
+    files::sync_parent(path)
+}
+
+fn is_inside(dir: &Path, path: &Path) -> Option<bool> {
+    Some(fs::canonicalize(dir.join(path)).ok()?.starts_with(fs::canonicalize(dir).ok()?))
+}
+
+/// Removes group access from the keys in a copied data directory. PostgreSQL accepts it only on a
+/// key of root, and a copy belongs to `user`.
+pub fn restrict_keys(pgdata: &Path, user: &OsUser) -> Result<(), Error> {
+    files::as_user(user, pgdata, || {
+        for name in list(pgdata, false) {
+            let path = pgdata.join(&name);
+            let is_shared =
+                |meta: fs::Metadata| meta.uid() == user.uid() && meta.mode() & 0o077 == 0o040;
+            if fs::metadata(&path).is_ok_and(is_shared)
+                && is_inside(pgdata, &name) == Some(true)
+                && fs::read_to_string(&path).is_ok_and(|pem| pem.contains("PRIVATE KEY"))
+            {
+                fs::set_permissions(&path, fs::Permissions::from_mode(0o600))
+                    .and_then(|()| fs::open(&path)?.sync_all())
+                    .map_err(|e| Error::new("change the mode of", &path, e))?;
+            }
+        }
+        Ok(())
     })
 }
 
@@ -179,7 +225,7 @@ pub fn copy_into_new(
     } else if let Some(old) = layout.latest_data_dir()? {
         copy_between(&old, new, with_settings, user)?;
     }
-    Ok(())
+    Ok(restrict_keys(new, user)?)
 }
 
 /// Removes the saved copies of the host-specific files, once they have been restored to the data

@@ -12,6 +12,8 @@
 //! nothing and exits with status 0. The caller must therefore detect divergence itself, from the
 //! primary's timeline history.
 
+mod writable;
+
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -213,6 +215,8 @@ pub async fn execute(
         }
         saved = save_wal(layout, user, job, segment_bytes, &stop)?;
     }
+    // The data is complete, so the copies of an earlier attempt can only be outdated.
+    local_files::remove_saved(layout)?;
     let local_files_dir = layout.local_files_dir();
     let marked =
         local_files::save(&layout.pgdata, &local_files_dir, true, user).map_err(Error::from);
@@ -228,6 +232,7 @@ pub async fn execute(
         files::rename(dir, &kept)?;
         renamed = Some((std::mem::replace(dir, kept.clone()), kept));
     }
+    let links = writable::prepare(layout, user)?;
     let output = run_pg_rewind(binaries, user, layout, job, &stop).await?;
     let outcome = match parse_outcome(&output, saved.clone()) {
         PgRewindOutcome::Failed { reason, modified: false } if clean && is_source_full(&output) => {
@@ -246,7 +251,6 @@ pub async fn execute(
     }
     if let PgRewindOutcome::Rewound { diverged_at, .. } = outcome {
         remove_foreign_timelines(layout, &job.lineage, segment_bytes)?;
-        local_files::restore(&local_files_dir, &layout.pgdata, true, user)?;
         let copied = diverged_at..Lsn(u64::MAX);
         let found =
             has_unrepeatable_copy(layout.wal_dir(), segment_bytes, binaries.major(), copied).await;
@@ -256,6 +260,9 @@ pub async fn execute(
         }
     }
     if !matches!(outcome, PgRewindOutcome::Failed { modified: true, .. }) {
+        links.restore(user)?;
+        local_files::restore(&local_files_dir, &layout.pgdata, true, user)?;
+        local_files::restrict_keys(&layout.pgdata, user)?;
         start::set_signal_file(layout, user, SignalFile::None)?;
         local_files::remove_saved(layout)?;
         layout.clear_incomplete()?;

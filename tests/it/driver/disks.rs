@@ -2,7 +2,7 @@
 //! host-specific files, and of a rewind source that disappears.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, chown, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -270,6 +270,53 @@ async fn rewind_spares_other_files_behind_a_linked_wal_directory() {
     b.db.save_record(&b.record(id)).await.unwrap();
     b.start(StartMode::Following(duty)).await;
     b.wait_for_streaming(2).await;
+}
+
+/// Adds a read-only key, a key of root and linked certificates, which contain `text`.
+fn add_inherited_files(member: &DriverMember, text: &str) {
+    let pgdata = &member.settings.layout.pgdata;
+    let (owner, renewed) = (fs::metadata(pgdata).unwrap(), pgdata.with_file_name("renewed.crt"));
+    for (path, uid, mode) in [
+        (&pgdata.join("own.key"), Some(owner.uid()), 0o400),
+        (&pgdata.join("root.key"), None, 0o640),
+        (&renewed, Some(owner.uid()), 0o644),
+    ] {
+        fs::write(path, text).unwrap();
+        chown(path, uid, Some(owner.gid())).unwrap();
+        fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+    }
+    symlink(renewed, pgdata.join("linked.crt")).unwrap();
+    symlink("../renewed.crt", pgdata.join("relative.crt")).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rewind_keeps_read_only_and_linked_keys() {
+    let env = DriverEnv::new();
+    let (a, b, duty, _) = diverged_pair(&env).await;
+    add_inherited_files(&a, "a");
+    add_inherited_files(&b, "b");
+    let path = |name| b.settings.layout.pgdata.join(name);
+    let gone = StandbyDuty { address: relay(a.address(), 1, true).await, ..duty.clone() };
+    for (duty, succeeds) in [(gone, false), (duty, true)] {
+        let outcome = b.db.rewind(&duty, &spec()).await.unwrap();
+        assert_eq!(outcome == RewindOutcome::Done, succeeds, "{outcome:?}");
+        for name in ["own.key", "root.key", "linked.crt"] {
+            assert_eq!(fs::read_to_string(path(name)).unwrap(), "b", "{name}");
+        }
+        assert!(path("linked.crt").is_symlink() && path("relative.crt").is_symlink());
+    }
+}
+
+/// PostgreSQL accepts group access to a key only if root owns it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cloned_key_of_root_loses_its_group_access() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    add_inherited_files(&a, "PRIVATE KEY");
+    let b = env.member("b").await;
+    b.clone_and_start(&a.follow_duty(2, &lineage)).await;
+    let key = fs::metadata(b.settings.layout.pgdata.join("root.key")).unwrap();
+    assert_eq!(key.mode() & 0o777, 0o600);
 }
 
 /// The rewind source passes the check but is gone when `pg_rewind` connects. The data is unchanged,

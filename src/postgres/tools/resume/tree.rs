@@ -72,8 +72,10 @@ impl Resume {
                     let (name, meta) = (Path::new(dir).join(entry.file_name()), entry.metadata()?);
                     // A file with another hard link may belong to another server.
                     let is_own_file = meta.is_file() && meta.nlink() == 1;
+                    let is_writable = meta.mode() & 0o600 == 0o600;
                     let is_wanted = |name: &str| {
-                        tree.dirs.contains(name) || is_own_file && tree.files.contains_key(name)
+                        tree.dirs.contains(name)
+                            || is_own_file && is_writable && tree.files.contains_key(name)
                     };
                     if !name.to_str().is_some_and(is_wanted) {
                         remove(&entry.path())?;
