@@ -215,7 +215,10 @@ async fn compare_members(
     let mut problems = BTreeMap::new();
     // Members have nothing to stream from a demoted source.
     let is_demoted = !side.has_writable_source();
-    for member in side.own_members().filter(|member| member.streaming || is_demoted) {
+    // A member that has passed before is checked even while it reconnects, because it can be promoted.
+    let withheld = side.source().withheld_members;
+    let is_comparable = |m: &&v1::Member| m.streaming || is_demoted || !withheld.contains(&m.name);
+    for member in side.own_members().filter(is_comparable) {
         let own = match local.connect(&member.address).await {
             Err(_) if !member.streaming => continue,
             server => server?.session.inventory().await?,

@@ -286,13 +286,17 @@ async fn missing_limits(
     local: &LocalMember,
     primary: &SourceSession,
 ) -> Result<Vec<(&'static str, u64)>, Failure> {
+    // A member can have caught up without streaming, as after a failover of the source.
+    let members = Servers::connect(local, side, &member_addresses(side)).await?;
+    if members.reached.is_empty() {
+        members.require_all()?;
+    }
     let mut missing = Vec::new();
-    let Some(member) = side.own_members().find(|member| member.streaming) else {
-        return Ok(missing);
-    };
-    let member = local.connect(&member.address).await?.session;
     for name in STANDBY_LIMITS {
-        let needed = member.setting(name).await?.parse().unwrap_or(0);
+        let mut needed = 0;
+        for Server { session, .. } in &members.reached {
+            needed = session.setting(name).await?.parse().unwrap_or(0).max(needed);
+        }
         let found = primary.lowest_limit(name).await?;
         missing.extend((found < needed).then_some((name, needed)));
     }

@@ -501,6 +501,13 @@ def unready_source():
     run("n1", PROMOTE)
     until("the cluster follows", lambda: fix in attempt("n1", f"{promote_with(STOP)} --dry-run")[1])
     sql("pg1", fix)
+    print("-- the members' limits count even while none of them streams")
+    until("n1 streams", lambda: sql("n1", "SELECT pid FROM pg_stat_wal_receiver"))
+    run("pg1", f"{PG_CTL} restart -o --max-wal-senders=0")
+    until("n1 does not stream", lambda: '"streaming": true' not in run("n1", "hactl status -o json"))
+    dry_run = f"{promote_with(STOP)} --dry-run"
+    until("the limit is refused", lambda: "max_wal_senders" in attempt("n1", dry_run)[1], 30)
+    run("pg1", f"{PG_CTL} restart")
     run("n1", promote_with(STOP))
     for line in ("synchronous_standby_names = 'gone'", "recovery_min_apply_delay = '2min'"):
         run("pg1", f'echo "{line}" >>{CONFIG}/postgresql.conf; {PG_CTL} reload')
