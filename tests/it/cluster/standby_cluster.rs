@@ -586,6 +586,12 @@ async fn promotion_across_a_wal_gap_uses_a_backup_even_if_interrupted() {
         on_primary(&first, &format!("CREATE TABLE {table} ()")).await;
         on_primary(&first, "SELECT pg_switch_wal()").await;
     }
+    // Until their slice is complete, the archiver can upload the lost chunks again as a merged one.
+    let slice = "SELECT div(pg_current_wal_insert_lsn() - '0/0', 16 << 20)";
+    let incomplete = on_primary(&first, slice).await;
+    while on_primary(&first, slice).await == incomplete {
+        on_primary(&first, "SELECT pg_create_restore_point('fill'), pg_switch_wal()").await;
+    }
     restored::wait_for_archive(&first).await;
     let lost = files(&cluster_dir.join("wal"));
     on_primary(&first, "CREATE TABLE kept ()").await;
