@@ -20,7 +20,7 @@ use crate::{Cipher, Repositories};
 /// `keeps_settings`, its configuration files. Calling it again resumes an interrupted restore.
 ///
 /// # Errors
-/// Those of [`restore`].
+/// Those of [`restore`], or `user` cannot write to one of the tablespace locations.
 pub async fn restore_member(
     mut job: RestoreJob,
     user: &OsUser,
@@ -64,12 +64,16 @@ fn tablespace_locations(
     data: &Path,
     user: &OsUser,
 ) -> Result<BTreeMap<u32, PathBuf>, files::Error> {
-    let location = |oid: u32| {
-        let target = fs::read_link(data.join(TABLESPACE_DIR).join(oid.to_string())).ok()?;
-        // The restore gives these directories to the user, who may have made the links.
-        let is_usable = target.is_absolute() && files::check_writable(&target, user).is_ok();
-        is_usable.then_some((oid, target))
-    };
-    let links = external_dirs::find_all(data)?;
-    Ok(links.into_iter().filter_map(|link| location(link.tablespace?)).collect())
+    let mut locations = BTreeMap::new();
+    for link in external_dirs::find_all(data)? {
+        let Some(oid) = link.tablespace else { continue };
+        // The restore recognizes a location by the text of its link.
+        let target = fs::read_link(data.join(TABLESPACE_DIR).join(oid.to_string()));
+        let target = target.ok().filter(|target| target.is_absolute()).unwrap_or(link.dir);
+        // The restore gives these directories to the user, who may have made the links. A missing
+        // one may be on a disk that is not mounted.
+        files::check_writable(&target, user)?;
+        locations.insert(oid, target);
+    }
+    Ok(locations)
 }

@@ -506,8 +506,14 @@ mod tests {
     fn other_files_behind_links_are_kept() {
         let root = tempfile::tempdir().unwrap();
         let path = |name: &str| root.path().join(name);
-        let names =
-            ["wal/archive", "space/PG_13_1", "space/PG_14_1", "wal/summaries", "data/stray"];
+        let names = [
+            "wal/archive",
+            "space/PG_13_1",
+            "space/PG_14_1",
+            "wal/summaries",
+            "data/stray",
+            "space/dumps",
+        ];
         for name in names.into_iter().chain(["data/pg_tblspc"]) {
             fs::create_dir_all(path(name)).unwrap();
         }
@@ -518,7 +524,7 @@ mod tests {
         let links = BTreeMap::from([(PathBuf::from("pg_tblspc/1"), path("space"))]);
         for own in [None, Some("PG_14_1")] {
             remove_unknown_entries(&path("data"), &wanted.into(), &links, own).unwrap();
-            let expected = [true, true, own.is_none(), false, false];
+            let expected = [true, true, own.is_none(), false, false, true];
             assert_eq!(names.map(|name| path(name).exists()), expected);
         }
     }

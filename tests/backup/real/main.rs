@@ -434,6 +434,11 @@ async fn a_restored_member_keeps_its_tablespace_location_and_files() {
     let names = ["member/server.key", "member/postgresql.auto.conf"];
     names.iter().for_each(|name| std::fs::write(path(name), "# own\n").unwrap());
     let user = quorate_postgres::process::os_user::OsUser::resolve(None).unwrap();
+    std::fs::rename(path("disk"), path("unmounted")).unwrap();
+    let refused = restore::restore_member(job.clone(), &user, true, repositories, cipher).await;
+    let message = refused.unwrap_err().to_string();
+    assert!(message.contains("/disk/"), "{message}");
+    std::fs::rename(path("unmounted"), path("disk")).unwrap();
     for keeps_settings in [true, false] {
         restore::restore_member(job.clone(), &user, keeps_settings, repositories, cipher)
             .await
