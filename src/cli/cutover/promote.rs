@@ -323,6 +323,7 @@ pub(super) async fn cut_over(
     options: &CutoverOptions,
     demote: impl AsyncFnOnce(&CutoverSide) -> Result<(String, u64), Failure>,
 ) -> Result<(), Failure> {
+    await_members(side, options, false).await?;
     let round = hold(side, options, None).await?;
     let end = demote(side).await;
     finish(side, round, end).await
@@ -337,7 +338,6 @@ async fn hold(
     options: &CutoverOptions,
     primary: Option<&SourceSession>,
 ) -> Result<u64, Failure> {
-    await_members(side, options, false).await?;
     let mut hold = hold_request(side, options);
     if let Some(primary) = primary {
         let state = primary.state().await?;
