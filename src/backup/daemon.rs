@@ -64,7 +64,7 @@ pub async fn run(config: &Config) -> Result<(), Error> {
             let standby = Arc::new(StandbyClusterTask {
                 member: member.clone(),
                 settings: settings.clone(),
-                data_dirs: config.members.iter().map(|member| member.data_dir.clone()).collect(),
+                data_dirs: config.member_data_dirs(),
                 threads: backup.threads,
                 repositories: repositories.clone(),
                 key_file: backup.key_file.clone(),

@@ -320,6 +320,11 @@ impl Config {
         self.node.data_dir.join("member").join(format!("{}.{}", member.cluster, member.name))
     }
 
+    /// Returns the data directories of this node's members.
+    pub fn member_data_dirs(&self) -> Vec<PathBuf> {
+        self.members.iter().map(|member| member.data_dir.clone()).collect()
+    }
+
     /// Path of the password file, maintained by the agent, with which hanode's OS user logs in to
     /// `member` as the superuser.
     pub fn superuser_passfile(&self, member: &MemberConfig) -> PathBuf {

@@ -196,7 +196,7 @@ async fn copy_from_repository(
     let bytes = controldata::read(&binaries, user, &request.data_dir).await?.segment_bytes;
     let recovery = RecoveryJob {
         data: &request.data_dir,
-        others: &config.members.iter().map(|member| member.data_dir.clone()).collect::<Vec<_>>(),
+        others: &config.member_data_dirs(),
         target: RecoveryTarget::Latest,
         inclusive: true,
         cut: None,

@@ -503,14 +503,13 @@ fn restore_job(
     to: &RestoreDestination,
 ) -> restore::RestoreJob {
     let (backup, user) = (&selection.plan.backup, &to.user);
-    let members = context.node.iter().flat_map(|node| &node.members);
     restore::RestoreJob {
         data: to.data.clone(),
         backup: backup.id.clone(),
         tablespaces: to.external_dirs.tablespaces.clone(),
         tablespaces_below: options.tablespaces.clone(),
         wal: to.external_dirs.wal.clone(),
-        other_data_dirs: members.map(|member| member.data_dir.clone()).collect(),
+        other_data_dirs: context.node.iter().flat_map(|node| node.member_data_dirs()).collect(),
         owner: Some((user.uid(), user.gid())),
         user: Some(user.clone()),
         threads: context.backup.threads,

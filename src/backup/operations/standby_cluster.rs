@@ -476,11 +476,10 @@ async fn restore_newest(
     archived: &WalRange,
 ) -> Result<(), Error> {
     let user = OsUser::resolve(settings.run_as.as_deref()).map_err(failed)?;
-    let members = context.node.iter().flat_map(|node| &node.members);
     let job = restore::RestoreJob {
         data: settings.data_dir.clone(),
         backup: newest_backup(repository, archived).await?,
-        other_data_dirs: members.map(|member| member.data_dir.clone()).collect(),
+        other_data_dirs: context.node.iter().flat_map(|node| node.member_data_dirs()).collect(),
         threads: context.backup.threads,
         ..restore::RestoreJob::default()
     };

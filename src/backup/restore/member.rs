@@ -33,7 +33,6 @@ pub async fn restore_member(
         let layout = Layout::for_data_dir(&job.data)?.for_existing_data()?;
         let saved = layout.local_files_dir();
         if is_complete(&layout)? {
-            local_files::remove_saved(&layout)?;
             local_files::save(&layout.pgdata, &saved, keeps_settings, &user)?;
         }
         job.local_files = files::exists(&saved)?.then_some(saved);

@@ -143,7 +143,7 @@ fn copy(
             let parent_dir = files::parent(&target);
             fs::create_dir_all(parent_dir).map_err(|e| Error::new("create", parent_dir, e))?;
             if let Some(link) = external_target(from, &path) {
-                replace_with_link(&target, &link)?;
+                external_dirs::replace_with_link(&target, &link)?;
             } else if let Some(content) = files::read_if_exists(&from.join(&path))? {
                 files::write_if_changed(&target, &content, 0o600, user)?;
             }
@@ -159,16 +159,6 @@ fn external_target(dir: &Path, path: &Path) -> Option<PathBuf> {
     let target = fs::read_link(dir.join(path)).ok()?;
     let is_internal = target.starts_with(dir) || is_inside(dir, path) == Some(true);
     (target.is_absolute() && !is_internal).then_some(target)
-}
-
-/// Durably makes `path` a symbolic link to `target`.
-pub(crate) fn replace_with_link(path: &Path, target: &Path) -> Result<(), Error> {
-    if fs::read_link(path).is_ok_and(|old| old == target) {
-        return Ok(());
-    }
-    files::remove_if_exists(path)?;
-    fs::symlink(target, path).map_err(|e| Error::new("create", path, e))?;
-    files::sync_parent(path)
 }
 
 fn is_inside(dir: &Path, path: &Path) -> Option<bool> {
@@ -196,12 +186,10 @@ pub fn restrict_keys(pgdata: &Path, user: &OsUser) -> Result<(), Error> {
     })
 }
 
-/// Atomically saves the host-specific files in `at`, before the data directory is overwritten. If
-/// `at` exists, it is from an interrupted attempt and is left unchanged.
+/// Atomically saves the host-specific files in `at`, before the data directory is overwritten. The
+/// data must be complete, because they replace the copies of an earlier attempt.
 pub fn save(pgdata: &Path, at: &Path, with_settings: bool, user: &OsUser) -> Result<(), Error> {
-    if files::exists(at)? {
-        return Ok(());
-    }
+    external_dirs::remove_any(at)?;
     let mut staging = at.as_os_str().to_owned();
     staging.push("-tmp");
     let staging = PathBuf::from(staging);
@@ -266,8 +254,7 @@ mod tests {
         put(root.path(), "secret", "s");
         put(&new, "only.crt", "a");
 
-        save(&old, &saved, true, &user).unwrap();
-        fs::write(old.join("server.key"), "half-done").unwrap();
+        put(&saved, "server.key", "outdated");
         save(&old, &saved, true, &user).unwrap();
         let read = |name: &str| fs::read_to_string(new.join(name)).unwrap();
         restore(&saved, &new, false, &user).unwrap();

@@ -364,6 +364,16 @@ pub fn remove_any(path: &Path) -> Result<(), Error> {
     }
 }
 
+/// Durably makes `path` a symbolic link to `target`, replacing anything else of its name.
+pub(crate) fn replace_with_link(path: &Path, target: &Path) -> Result<(), Error> {
+    if fs::read_link(path).is_ok_and(|old| old == target) {
+        return Ok(());
+    }
+    remove_any(path)?;
+    fs::symlink(target, path).map_err(|e| Error::new("create", path, e))?;
+    files::sync_parent(path)
+}
+
 /// Moves a stopped server's WAL: from its external directory into the data directory if `to` is
 /// `None`, or otherwise to the empty directory `to`. `pg_wal` is complete at all times.
 pub fn move_wal(pgdata: &Path, to: Option<&Path>, user: &OsUser) -> Result<(), Error> {

@@ -215,8 +215,6 @@ pub async fn execute(
         }
         saved = save_wal(layout, user, job, segment_bytes, &stop)?;
     }
-    // The data is complete, so the copies of an earlier attempt can only be outdated.
-    local_files::remove_saved(layout)?;
     let local_files_dir = layout.local_files_dir();
     let marked =
         local_files::save(&layout.pgdata, &local_files_dir, true, user).map_err(Error::from);

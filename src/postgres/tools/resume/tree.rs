@@ -11,7 +11,7 @@ use super::source::Tree;
 use super::wal::WAL_DIR;
 use super::{Error, Resume};
 use crate::data_dir::backup_files::TABLESPACE_DIR;
-use crate::data_dir::external_dirs::remove_any;
+use crate::data_dir::external_dirs::{remove_any, replace_with_link};
 
 pub(super) fn remove(path: &Path) -> io::Result<()> {
     remove_any(path).map_err(|error| error.source)
@@ -33,20 +33,16 @@ pub(super) fn create(path: &Path) -> io::Result<fs::File> {
     options.custom_flags(libc::O_NOFOLLOW).open(path)
 }
 
-fn replace_by_link(path: &Path, to: &Path) -> io::Result<()> {
-    remove(path)?;
-    fs::symlink(to, path)
-}
-
 impl Resume {
     /// Creates the links to the clone's external directories. `pg_basebackup` does so late.
     pub(super) fn prepare_links(&self) -> Result<(), Error> {
+        let link = |path: &Path, to: &Path| replace_with_link(path, to).map_err(|e| e.source);
         self.with_path(TABLESPACE_DIR, ensure_dir)?;
         for (oid, to) in &self.partial.tablespaces {
-            self.with_path(format!("{TABLESPACE_DIR}/{oid}"), |path| replace_by_link(path, to))?;
+            self.with_path(format!("{TABLESPACE_DIR}/{oid}"), |path| link(path, to))?;
         }
         self.with_path(WAL_DIR, |path| match &self.partial.wal {
-            Some(to) => replace_by_link(path, to),
+            Some(to) => link(path, to),
             None => ensure_dir(path),
         })
     }

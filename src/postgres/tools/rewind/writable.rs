@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use quorate_host::fs;
 use tracing::warn;
 
-use crate::config::local_files::replace_with_link;
 use crate::data_dir::backup_files::{EMPTY_DIRS, has_pages};
+use crate::data_dir::external_dirs::replace_with_link;
 use crate::data_dir::layout::Layout;
 use crate::files;
 use crate::process::os_user::OsUser;
