@@ -580,26 +580,15 @@ pub struct Member {
 }
 
 impl Member {
-    /// Checks whether the member may be promoted. A delayed standby would hold up a failover.
+    /// See [`Tags::is_promotable`].
     pub fn is_promotable(&self) -> bool {
-        is_promotable(&self.tags)
+        self.tags.is_promotable()
     }
 
-    /// Checks whether commits of `primary` may wait for this member. It must be promotable, because
-    /// members of the write quorum are also failover candidates. It must stream directly from the
-    /// primary, which has to see its acknowledgments.
+    /// See [`Tags::may_acknowledge`].
     pub fn may_acknowledge(&self, primary: &MemberName) -> bool {
-        may_acknowledge(&self.tags, primary)
+        self.tags.may_acknowledge(primary)
     }
-}
-
-fn is_promotable(tags: &Tags) -> bool {
-    !tags.nofailover && tags.delay_ms == 0
-}
-
-fn may_acknowledge(tags: &Tags, primary: &MemberName) -> bool {
-    let follows = tags.replicatefrom.as_ref().is_none_or(|from| from == primary);
-    is_promotable(tags) && !tags.nosync && follows
 }
 
 /// The right of one member to be primary in one epoch, tied to one run of its guard.

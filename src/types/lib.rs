@@ -178,6 +178,21 @@ pub struct Tags {
     pub custom: custom_tags::CustomTags,
 }
 
+impl Tags {
+    /// Checks whether the member may be promoted. A delayed standby would hold up a failover.
+    pub fn is_promotable(&self) -> bool {
+        !self.nofailover && self.delay_ms == 0
+    }
+
+    /// Checks whether commits of `primary` may wait for this member. It must be promotable, because
+    /// members of the write quorum are also failover candidates. It must stream directly from the
+    /// primary, which has to see its acknowledgments.
+    pub fn may_acknowledge(&self, primary: &MemberName) -> bool {
+        let follows = self.replicatefrom.as_ref().is_none_or(|from| from == primary);
+        self.is_promotable() && !self.nosync && follows
+    }
+}
+
 /// ID of a controller in the Raft group. Never reused for another store.
 pub type NodeId = u64;
 

@@ -14,7 +14,7 @@ use crate::spec::preload_libraries::check_for_older_data;
 use crate::spec::settings_catalog::parse_bool;
 use crate::spec::{ConfigProblem, redacted_value, validate_entries, without_auth_options};
 use crate::state::feature_level::FeatureLevel;
-use crate::state::{ClusterSpec, SynchronousMode, is_promotable, may_acknowledge};
+use crate::state::{ClusterSpec, SynchronousMode};
 
 /// The outcome of fitting a server's configuration into a cluster's.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -121,12 +121,12 @@ pub fn weakened_settings(spec: &ClusterSpec, data: &AdoptableData) -> Vec<String
 /// Returns a problem if the tags of `members` would let some primary's commits wait for fewer standbys
 /// than the source's `quorum`. Only `nosync` says that this is intended.
 pub fn tag_problem(members: &[(MemberName, Tags)], quorum: u32) -> Option<String> {
-    let mut primaries = members.iter().filter(|(_, tags)| is_promotable(tags));
+    let mut primaries = members.iter().filter(|(_, tags)| tags.is_promotable());
     primaries.find_map(|(primary, _)| {
         let standbys = members.iter().filter(|(name, tags)| name != primary && !tags.nosync);
         let wanted = standbys.clone().count().min(quorum as usize);
         let (able, unable): (Vec<_>, Vec<_>) =
-            standbys.partition(|(_, tags)| may_acknowledge(tags, primary));
+            standbys.partition(|(_, tags)| tags.may_acknowledge(primary));
         let (name, _) = unable.first().filter(|_| able.len() < wanted)?;
         Some(format!(
             "commits would wait for {} instead of {wanted} standbys, because nofailover, delay_ms or \
