@@ -148,7 +148,8 @@ impl<'a> LiveStatus<'a> {
         }
     }
 
-    /// Checks that enough members have caught up with `target` for a short pause.
+    /// Checks that enough members have caught up with `target` for a short pause, and that one of
+    /// them could commit with the others.
     fn check_hold(&self, target: Option<DurableLsn>) -> Result<(), SourceRefusal> {
         let (state, evidence) = (self.state, self.source_evidence());
         let ready = evidence.iter().filter(|(name, report)| {
@@ -163,12 +164,25 @@ impl<'a> LiveStatus<'a> {
             SynchronousMode::Async => 0,
             _ => state.spec.write_quorum_min as usize,
         };
-        let (ready, needed) = (ready.count(), (standbys + 1).min(state.members.len()));
+        let names: Vec<_> = ready.map(|(name, _)| name).collect();
+        let group_size = |primary: &&MemberName| {
+            names
+                .iter()
+                .filter(|name| *name == primary || state.may_acknowledge(name, primary))
+                .count()
+        };
+        let ready = names.iter().map(group_size).max().unwrap_or(0);
+        let needed = (standbys + 1).min(state.members.len());
         if ready >= needed {
             return Ok(());
         }
-        let why =
+        let mut why =
             format!("members that have caught up with the source: {ready}, required: {needed}");
+        if names.len() > ready {
+            why.push_str(
+                "; those that a tag or their zone keeps from being synchronous do not count",
+            );
+        }
         Err(SourceRefusal::Lagging { why })
     }
 

@@ -5,6 +5,7 @@ use quorate_types::{Epoch, Lsn};
 use crate::fixture::*;
 use crate::member::data_identity::DurableLsn;
 use crate::protocol::lineage::Lineage;
+use crate::protocol::zones::CrossZoneCommit;
 use crate::state::archive::ArchiveProgress;
 use crate::state::backup::BackupCoverage;
 use crate::state::command::Change;
@@ -282,5 +283,30 @@ fn demotion_needs_the_lsn_of_the_primary() {
         let (state, observations) = (bench.state(), &leader.observed);
         let live = LiveStatus { state, observations, lease_age: None, now: leader.now };
         assert_eq!(live.check_source_step(&demote(&bench), false).is_ok(), is_allowed);
+    }
+}
+
+#[test]
+fn hold_needs_members_that_could_commit() {
+    let bench = following();
+    let mut leader = TestLeader::new();
+    for name in ["a", "b"] {
+        let source = Some(source_report(&bench, &[true]));
+        leader.receive(name, MemberReport { source, ..standby(name, 1, END.lsn.0) });
+    }
+    let hold = SourceStep::Hold { after: None, timeout_ms: TIMEOUT_MS };
+    for (zones, nosync, is_allowed) in
+        [(["x", "y"], false, true), (["x", "y"], true, false), (["x", "x"], false, false)]
+    {
+        let mut state = bench.state().clone();
+        state.spec.write_quorum_min = 1;
+        state.spec.cross_zone_commit = CrossZoneCommit::Required;
+        for ((name, member), zone) in state.members.iter_mut().zip(zones) {
+            member.tags.nosync = nosync;
+            state.zones.insert(name.clone(), zone.parse().unwrap());
+        }
+        let (state, observations) = (&state, &leader.observed);
+        let live = LiveStatus { state, observations, lease_age: None, now: leader.now };
+        assert_eq!(live.check_source_step(&hold, false).is_ok(), is_allowed, "{zones:?} {nosync}");
     }
 }
