@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use quorate_config::Address;
+use quorate_domain::state::ClusterSpec;
+use quorate_domain::state::adoption::import::falls_short_of;
 use quorate_pb::v1;
 use quorate_postgres::config::libraries;
 use quorate_postgres::process::binaries::Binaries;
@@ -118,6 +120,31 @@ pub(super) async fn trust_files(
                 "{name} of {address} differs from that of {}; {fix} there",
                 primary.address
             ));
+        }
+    }
+    Ok(problems)
+}
+
+/// Finds members that lack a setting of both `spec` and `primary`. A promotion does not restart them.
+pub(super) async fn outdated_settings(
+    local: &LocalMember,
+    side: &CutoverSide,
+    spec: &ClusterSpec,
+    primary: &SourceSession,
+) -> Result<Vec<String>, Failure> {
+    let (expected, mut problems) = (primary.fixed_settings().await?, Vec::new());
+    for v1::Member { name: member, address, streaming, .. } in side.own_members() {
+        let found = match local.connect(address).await {
+            Err(_) if !streaming => continue,
+            server => server?.session.fixed_settings().await?,
+        };
+        for (name, value) in found {
+            if falls_short_of(spec, &name, &value, expected.get(&name).map_or("", String::as_str)) {
+                problems.push(format!(
+                    "{member} still runs with {name} = '{value}'; reset any ALTER SYSTEM value \
+                     there, and run `hactl restart {member}`"
+                ));
+            }
         }
     }
     Ok(problems)

@@ -13,6 +13,7 @@ use quorate_driver::{REPLICATION_USER, REWIND_USER, SUPERUSER};
 use quorate_postgres::data_dir::adopt::remote;
 use quorate_types::{Epoch, Tags};
 
+use super::checks;
 use super::patroni::Patroni;
 use super::servers::{LocalMember, Server};
 use super::side::CutoverSide;
@@ -100,11 +101,11 @@ pub(super) async fn read_primary(
         (data.source.write_quorum, data.source.write_quorum_min) =
             (wanted.min(possible), minimum.min(possible));
     }
-    data.problems.extend(tag_problem(side, &data));
+    data.problems.extend(tag_problem(side, data.source.write_quorum));
     Ok(data)
 }
 
-pub(super) fn tag_problem(side: &CutoverSide, data: &AdoptableData) -> Option<String> {
+pub(super) fn tag_problem(side: &CutoverSide, quorum: u32) -> Option<String> {
     let with_tags = |member: &quorate_pb::v1::Member| {
         let listed = member.tags.clone().unwrap_or_default();
         let tags = Tags {
@@ -117,7 +118,7 @@ pub(super) fn tag_problem(side: &CutoverSide, data: &AdoptableData) -> Option<St
         Some((member.name.parse().ok()?, tags))
     };
     let members: Vec<_> = side.status.members.iter().filter_map(with_tags).collect();
-    import::tag_problem(&members, data.source.write_quorum)
+    import::tag_problem(&members, quorum)
 }
 
 /// Lists the reasons why the cluster's configuration cannot replace the primary's current one.
@@ -130,6 +131,7 @@ pub(super) async fn verify(
     let data = read_primary(side, local, primary, patroni).await?;
     let (spec, _) = side.spec().await?;
     let mut problems = weaker_settings(&spec, &data);
+    problems.extend(checks::outdated_settings(local, side, &spec, &primary.session).await?);
     problems.extend(patroni.and_then(|patroni| patroni.lag_problem(&spec)));
     if side.config().manager.get(CHECKSUM_KEY) != Some(&checksum(&data)) {
         let text = "the source's parameters or access rules have changed since their import; run \

@@ -225,7 +225,8 @@ async fn check_demoted_source(
     let (data, (spec, _)) = (import::read_demoted(side, local, former).await?, side.spec().await?);
     problems.extend(import::changed_rules(side, &spec, &data.hba, &data.ident));
     problems.extend(import::weaker_settings(&spec, &data));
-    problems.extend(import::tag_problem(side, &data));
+    problems.extend(checks::outdated_settings(local, side, &spec, &former.session).await?);
+    problems.extend(import::tag_problem(side, data.source.write_quorum));
     match problems.is_empty() {
         true => Ok(()),
         false => Err(Failure::refused(problems.join("\nerror: "), RESUME_HINT)),

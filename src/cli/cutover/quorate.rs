@@ -1,11 +1,12 @@
 //! A source that is a cluster of another Quorate control plane. Its demotion states where its WAL ends.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use quorate_backup::operations::standby_cluster::switchover;
 use quorate_domain::spec::hba::SITE_ROLE_PREFIX;
-use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::adoption::import::weakened_from_cluster;
+use quorate_domain::state::{ClusterSpec, SynchronousMode};
 use quorate_driver::REPLICATION_USER;
 use quorate_pb::v1::{self, SourceAction, SourceStage};
 use quorate_postgres::source::{SourceSession, access};
@@ -98,6 +99,20 @@ pub(super) enum Direction {
     Demote,
 }
 
+impl Direction {
+    /// Returns the `problems` of site `new` that refuse the command, and warns of the others. The
+    /// way back stays open.
+    fn refusals(self, new: &CutoverSide, problems: Vec<String>) -> Result<Vec<String>, Failure> {
+        if matches!(self, Self::Promote) {
+            return Ok(problems);
+        }
+        for problem in problems {
+            output::note(&format!("warning: in {}: {problem}", new.control_plane))?;
+        }
+        Ok(Vec::new())
+    }
+}
+
 /// Moves the primary role between two sites. `consent` is `None` for a dry run.
 pub(super) async fn switch_over(
     [old, new]: [&mut CutoverSide; 2],
@@ -129,6 +144,12 @@ pub(super) async fn switch_over(
     }
     let reviewed =
         if is_running { Some(successor_spec(old, new, direction, local).await?) } else { None };
+    if let Some((primary, SuccessorSpec { merged: (spec, _), .. })) =
+        primary.as_ref().zip(reviewed.as_ref())
+    {
+        let outdated = checks::outdated_settings(local, new, spec, primary).await?;
+        checks::refuse_any(&direction.refusals(new, outdated)?)?;
+    }
     promote::await_members(new, options, consent.is_none()).await?;
     let Some(consent) = consent else { return Ok(()) };
     let (from, to) = (&old.control_plane, &new.control_plane);
@@ -184,14 +205,17 @@ async fn successor_spec(
     }
     let (mut own, revision) = new.spec().await?;
     let mut problems = Vec::from_iter(import::changed_rules(new, &own, &spec.hba, &spec.ident));
-    for problem in weakened_from_cluster(&own, &spec) {
-        match direction {
-            Direction::Promote => problems.push(problem),
-            // The way back stays open.
-            Direction::Demote => {
-                output::note(&format!("warning: in {}: {problem}", new.control_plane))?
-            }
-        }
+    let mut weakened = weakened_from_cluster(&own, &spec);
+    if spec.synchronous != SynchronousMode::Async {
+        weakened.extend(import::tag_problem(new, spec.write_quorum));
+    }
+    problems.extend(direction.refusals(new, weakened)?);
+    let names = spec.parameters.keys().chain(own.parameters.keys()).map(String::as_str);
+    let different: BTreeSet<_> =
+        names.filter(|name| spec.parameters.get(*name) != own.parameters.get(*name)).collect();
+    if !different.is_empty() {
+        let (site, names) = (&new.control_plane, Vec::from_iter(different).join(", "));
+        output::note(&format!("warning: these parameters have other values in {site}: {names}"))?;
     }
     if spec.encryption_required && !own.encryption_required {
         problems

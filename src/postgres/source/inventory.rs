@@ -70,6 +70,17 @@ impl SourceSession {
         rows.iter().map(|row| Ok((row.parse("name")?, row.parse("digests")?))).collect()
     }
 
+    /// Returns the running values that a reload of the cluster configuration does not replace, of
+    /// the parameters that a new primary must not lose.
+    pub async fn fixed_settings(&self) -> Result<BTreeMap<String, String>, Error> {
+        const SQL: &str = "SELECT name, setting FROM pg_settings \
+            WHERE name IN ('archive_mode', 'shared_preload_libraries', 'ssl_min_protocol_version', \
+              'track_commit_timestamp', 'wal_level') \
+            AND (context = 'postmaster' OR sourcefile LIKE '%/postgresql.auto.conf')";
+        let rows = self.query(SQL).await?;
+        rows.iter().map(|row| Ok((row.parse("name")?, row.parse("setting")?))).collect()
+    }
+
     /// Connects to each database in turn.
     pub async fn inventory(&self) -> Result<Inventory, Error> {
         let logical_slots = self.logical_slots().await?;

@@ -10,11 +10,15 @@ use quorate_types::{MemberName, Tags};
 use super::AdoptableData;
 use crate::protocol::zones::CrossZoneCommit;
 use crate::spec::hba_order::{fields, may_weaken};
-use crate::spec::preload_libraries::check_for_older_data;
+use crate::spec::preload_libraries::{
+    STATISTICS_LIBRARY, check_for_older_data, split_library_list,
+};
 use crate::spec::settings_catalog::parse_bool;
 use crate::spec::{ConfigProblem, redacted_value, validate_entries, without_auth_options};
 use crate::state::feature_level::FeatureLevel;
 use crate::state::{ClusterSpec, SynchronousMode};
+
+const PRELOAD: &str = "shared_preload_libraries";
 
 /// The outcome of fitting a server's configuration into a cluster's.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -142,6 +146,11 @@ pub fn weakened_from_cluster(spec: &ClusterSpec, source: &ClusterSpec) -> Vec<St
     let mut problems = weakened(spec, |name| parameter(source, name), write_quorum(source));
     problems.extend(missing_protections(spec, &source.parameters).map(describe_missing));
     let fix = "change it on either side with `hactl config set --no-wait`";
+    let own = parameter(spec, PRELOAD).map_or("", String::as_str);
+    problems.extend(
+        missing_libraries(source, own)
+            .map(|library| format!("{PRELOAD}: the cluster configuration lacks {library}; {fix}")),
+    );
     let requires_zones = |spec: &ClusterSpec| spec.cross_zone_commit == CrossZoneCommit::Required;
     if requires_zones(source) && !requires_zones(spec) {
         problems.push(format!(
@@ -156,6 +165,29 @@ pub fn weakened_from_cluster(spec: &ClusterSpec, source: &ClusterSpec) -> Vec<St
         ));
     }
     problems
+}
+
+/// Returns the libraries that `spec` preloads and `list` does not name, except for the optional
+/// [`STATISTICS_LIBRARY`].
+fn missing_libraries(spec: &ClusterSpec, list: &str) -> impl Iterator<Item = String> {
+    let loaded = split_library_list(list);
+    let wanted = split_library_list(parameter(spec, PRELOAD).map_or("", String::as_str));
+    wanted
+        .into_iter()
+        .filter(move |library| library != STATISTICS_LIBRARY && !loaded.contains(library))
+}
+
+/// Checks whether a standby that runs with `value` would lack a protection or a library of `spec`
+/// once it is promoted. What the current primary lacks too does not count.
+pub fn falls_short_of(spec: &ClusterSpec, name: &str, value: &str, on_primary: &str) -> bool {
+    match (name, value) {
+        _ if value == on_primary => false,
+        (PRELOAD, list) => missing_libraries(spec, list)
+            .any(|library| split_library_list(on_primary).contains(&library)),
+        // On a primary, `always` means the same.
+        ("archive_mode", "on") => false,
+        _ => is_weaker_than(spec, name, value),
+    }
 }
 
 /// Returns those of `imported` that `spec` leaves to a weaker default.
@@ -221,7 +253,7 @@ pub fn is_weaker_than(spec: &ClusterSpec, name: &str, value: &str) -> bool {
 fn strength(name: &str, value: &str) -> usize {
     let order: &[&str] = match name {
         "synchronous_commit" => &["off", "local", "remote_write", "on", "remote_apply"],
-        "archive_mode" | "ssl" => &["off", "on", "always"],
+        "archive_mode" | "ssl" | "track_commit_timestamp" => &["off", "on", "always"],
         "wal_level" => &["replica", "logical"],
         "ssl_min_protocol_version" => &["TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3"],
         "archive_command" | "archive_library" | "ssl_crl_file" | "ssl_crl_dir" => {

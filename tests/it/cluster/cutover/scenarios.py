@@ -683,7 +683,13 @@ def quorate_source():
     refused("n1", f"{promote} --dry-run", "access rules have changed")
     run("pg1", "hactl config set --yes ssl_min_protocol_version=TLSv1.3")
     refused("n1", f"{promote} --dry-run", "ssl_min_protocol_version")
+    names = ["track_commit_timestamp", "shared_preload_libraries"]
+    run("pg1", "hactl config set --yes {}=on {}=auto_explain timezone=CET".format(*names))
+    run("pg1", "hactl restart --rolling --yes")
+    refused("n1", f"{promote} --dry-run", *names, "lacks auto_explain", "timezone")
     run("n1", follow)
+    refused("n1", f"{promote} --dry-run", *(f"still runs with {name}" for name in names))
+    run("n1", "hactl restart n1 --yes")
     load = Load(["pg1", "n1"], ["pg1", "n1"])
     round_trips(load, "n1", promote, demote, 10)
     run("pg1", "hactl config set --yes synchronous_commit=remote_apply")
