@@ -181,6 +181,11 @@ async fn documented_pitr_from_archive_works() {
     store.take_base_backup(cluster).await;
     let conn = cluster.superuser(cluster.primary().await.index).await;
     conn.must("CREATE TABLE goods AS SELECT generate_series(1, 1000) AS id").await;
+    conn.must(
+        "CREATE SUBSCRIPTION feed CONNECTION 'host=/nonexistent' PUBLICATION feed \
+         WITH (connect = false, synchronous_commit = on); ALTER SUBSCRIPTION feed ENABLE",
+    )
+    .await;
     let time = conn.must("SELECT clock_timestamp()").await;
     let sums = restored::checksums(&conn).await;
     conn.must("DELETE FROM goods WHERE id > 10").await;
@@ -202,6 +207,10 @@ async fn documented_pitr_from_archive_works() {
     for node in &cluster.nodes {
         wait_for_checksums(cluster, node, &sums).await;
     }
+    let log = std::fs::read_to_string(store.run_dir().join("restored.log")).expect("read the log");
+    assert!(!log.contains("subscription \"feed\""), "{log}");
+    let conn = cluster.superuser(cluster.node_of("a").index).await;
+    assert_eq!(conn.must("SELECT subenabled FROM pg_subscription").await, "f");
 }
 
 #[tokio::test(flavor = "multi_thread")]
