@@ -311,13 +311,21 @@ async fn logical_slots(
         return Ok(None);
     }
     let copied = syncs_slots(major, &duty.spec.parameters);
-    let mut names = Vec::new();
+    let (mut lost, mut synchronized) = (Vec::new(), Vec::new());
     for row in session.query(LOGICAL_SLOTS_QUERY).await.map_err(error::sql)? {
-        if !(copied && row.flag("failover").map_err(error::sql)?) {
-            names.push(row.text("slot_name").map_err(error::sql)?.to_owned());
-        }
+        let is_synchronized = copied && row.flag("failover").map_err(error::sql)?;
+        let names = if is_synchronized { &mut synchronized } else { &mut lost };
+        names.push(row.text("slot_name").map_err(error::sql)?.to_owned());
     }
-    Ok(logical_alarm(&names, major, copied))
+    if lost.is_empty() && !synchronized.is_empty() && status.synchronous_standby_names.is_empty() {
+        let text = format!(
+            "without a synchronous standby, the consumers of these logical replication slots can \
+             miss rows after a failover: {}; run `hactl config set failover_slots=true`",
+            join_names(&synchronized)
+        );
+        return Ok(Some(Alarm::new(AlarmCode::LogicalSlots, text)));
+    }
+    Ok(logical_alarm(&lost, major, copied))
 }
 
 /// Builds the alarm for logical slots that a failover would lose. `copied` is whether standbys

@@ -57,11 +57,12 @@ pub struct LogicalSlot {
 impl LogicalSlot {
     /// Whether Quorate keeps this slot of a primary across failovers.
     pub fn is_kept(&self) -> bool {
-        !self.temporary
-            && !self.lost
-            && !self.native
-            && self.confirmed > Lsn(0)
-            && !is_table_sync_slot(&self.name)
+        self.is_resumable() && !self.native && !is_table_sync_slot(&self.name)
+    }
+
+    /// Whether a consumer of the previous primary can resume from this slot, whoever has copied it.
+    pub fn is_resumable(&self) -> bool {
+        !self.temporary && !self.lost && self.confirmed > Lsn(0)
     }
 
     /// Whether both slots decode the same changes in the same way.

@@ -146,8 +146,10 @@ impl PgDatabase {
         result.alarms.extend(unreachable.iter().take(ALARMS_MAX).map(|name| {
             slot_alarm(name, "would be lost in a failover; give its database a name in UTF-8")
         }));
-        let kept = own.values().filter(|slot| slot.is_kept());
         let awaited = self.awaited_consumers(status);
+        let kept = own.values().filter(|slot| {
+            slot.is_kept() || slot.is_resumable() && awaited.contains_key(&slot.name)
+        });
         let record = |name: &String| CopyRecord {
             opened_at: awaited.get(name).copied(),
             ..CopyRecord::original()
@@ -180,8 +182,18 @@ impl PgDatabase {
     ) -> Result<()> {
         self.stop_copying();
         self.release_reserved_wal(session, status).await?;
-        for name in self.load_records().await?.keys() {
-            self.drop_copy(session, name, "this member keeps no logical slots any more").await?;
+        self.drop_recorded_copies(session, "this member keeps no logical slots any more").await
+    }
+
+    async fn drop_recorded_copies(&self, session: &mut SqlSession, reason: &str) -> Result<()> {
+        let mut records = self.load_records().await?;
+        if !records.is_empty() {
+            // A standby cannot drop a slot that PostgreSQL synchronizes.
+            let own = session.slot_listing().await.map_err(error::sql)?.logical;
+            records.retain(|name, _| own.get(name).is_none_or(|slot| !slot.native));
+        }
+        for name in records.keys() {
+            self.drop_copy(session, name, reason).await?;
         }
         self.save_records(&Records::new()).await
     }
@@ -222,12 +234,8 @@ impl PgDatabase {
             result.problems.extend(self.run_slot_jobs(round.jobs).await);
         } else if duty.out_of_space && wal.upstream_us().is_some() {
             // The primary refuses queries, so the copies cannot advance and retain ever more WAL.
-            let reason = Obstacle::DiskFull.to_string();
-            for name in records.keys() {
-                self.drop_copy(session, name, &reason).await?;
-            }
+            self.drop_recorded_copies(session, &Obstacle::DiskFull.to_string()).await?;
             records.clear();
-            self.save_records(&records).await?;
         } else if let Some(now) = wal.upstream_us()
             && receiver == self.state.lock_unpoisoned().logical_slots.receiver
         {

@@ -2,6 +2,7 @@
 
 use quorate_agent::driver::{Maintenance, MaintenanceInput, Monitoring, ProcessControl, StartMode};
 use quorate_domain::member::logical_slots::WalGap;
+use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::state::ClusterSpec;
 use quorate_harness::postgres_program;
 use quorate_postgres::sql::session::SqlSession;
@@ -21,17 +22,22 @@ fn logical_spec() -> ClusterSpec {
 
 /// Returns a new primary with the slot `feed`, and one commit that its consumer needs.
 async fn promoted(env: &DriverEnv) -> DriverMember {
+    promoted_with(env, "").await.0
+}
+
+async fn promoted_with(env: &DriverEnv, slot_options: &str) -> (DriverMember, Lineage) {
     let (a, ..) = first_primary(env).await;
     a.db.stop().await.unwrap();
     a.prove_stopped().await;
     let sealed = StartMode::Sealed { promise: Epoch(3) };
     let guard = a.db.start(&sealed, &logical_spec()).await.unwrap().guard;
     a.seal(3).await;
-    a.promote_and_open(&guard, 3, &sync_config(3, &[])).await;
-    a.value("pg_create_logical_replication_slot('feed', 'test_decoding')").await;
+    let lineage = a.promote_and_open(&guard, 3, &sync_config(3, &[])).await;
+    a.value(&format!("pg_create_logical_replication_slot('feed', 'test_decoding'{slot_options})"))
+        .await;
     a.db.skip_wal(NO_GAP).await.unwrap();
     a.session().query(INSERT).await.unwrap();
-    a
+    (a, lineage)
 }
 
 /// Starts a consumer, and gives it a commit to confirm.
@@ -55,9 +61,13 @@ async fn await_alarm(a: &DriverMember, text: &str) {
     let sync = Some(sync_config(3, &[]));
     let duty =
         MaintenanceInput { sync, spec: logical_spec(), active: true, ..maintenance_duty(&[]) };
+    await_alarm_with(a, &duty, text).await;
+}
+
+async fn await_alarm_with(a: &DriverMember, duty: &MaintenanceInput, text: &str) {
     eventually(text, || async {
         a.db.observe().await.unwrap();
-        let alarms = retry_until_ready("maintain", || a.db.maintain(&duty)).await.alarms;
+        let alarms = retry_until_ready("maintain", || a.db.maintain(duty)).await.alarms;
         alarms.iter().any(|alarm| alarm.text.contains(text)).then_some(())
     })
     .await;
@@ -111,4 +121,34 @@ async fn slot_in_a_database_with_a_latin1_name_raises_an_alarm() {
             SqlSession::new(a.session().target().with_database(database), TEST_TIMEOUT);
         assert!(session.slot_listing().await.unwrap().logical.contains_key("feed"));
     }
+}
+
+/// Like [`promoted`], with a slot that PostgreSQL synchronizes. Returns `None` before version 17.
+async fn promoted_with_native_slot(env: &DriverEnv) -> Option<(DriverMember, Lineage)> {
+    let version = Command::new(postgres_program("postgres")).arg("-V").output().await.unwrap();
+    if version.stdout.as_slice() < b"postgres (PostgreSQL) 17".as_slice() {
+        return None;
+    }
+    Some(promoted_with(env, ", failover => true").await)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumer_of_a_native_slot_is_protected_too() {
+    let env = DriverEnv::new();
+    let Some((a, _)) = promoted_with_native_slot(&env).await else { return };
+    let until = a.value("pg_current_wal_lsn() + 1000000").await;
+    a.db.skip_wal(WalGap { until: until.parse().unwrap(), ..NO_GAP }).await.unwrap();
+    assert_eq!(a.value(&format!("pg_current_wal_insert_lsn() >= '{until}'")).await, "t");
+    let _consumer = resume_at(&a, &until, "").await;
+    await_alarm(&a, "feed was dropped").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn native_slot_that_nothing_holds_back_raises_an_alarm() {
+    let env = DriverEnv::new();
+    let Some((a, _)) = promoted_with_native_slot(&env).await else { return };
+    let (sync, spec) =
+        (Some(sync_config(3, &[])), ClusterSpec { failover_slots: false, ..logical_spec() });
+    let duty = MaintenanceInput { sync, spec, active: true, ..maintenance_duty(&["b"]) };
+    await_alarm_with(&a, &duty, "can miss rows after a failover: feed").await;
 }

@@ -82,7 +82,7 @@ impl PgDatabase {
         let mut session = self.take_worker_session();
         self.discard_unusable_copies(&mut session).await?;
         let own = session.slot_listing().await.map_err(error::sql)?;
-        if own.logical.values().any(|slot| slot.is_kept()) {
+        if own.logical.values().any(|slot| slot.is_resumable()) {
             let shortfall = loop {
                 if self.is_wal_space_short().await? {
                     break Some("the disk is almost full".to_owned());

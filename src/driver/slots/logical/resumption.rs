@@ -21,7 +21,7 @@ use crate::error::{self, Result};
 impl LogicalSlotState {
     fn open_at(&mut self, own: &SlotListing, epoch: Epoch, wal_end: Lsn, is_open: bool) {
         let Some(file) = &mut self.file else { return };
-        for name in own.logical.values().filter(|slot| slot.is_kept()).map(|slot| &slot.name) {
+        for name in own.logical.values().filter(|slot| slot.is_resumable()).map(|slot| &slot.name) {
             // Clients may have committed since an earlier attempt to enable writes.
             let earlier = file.slots.get(name).and_then(|record| record.opened_at);
             let earlier = earlier
