@@ -324,10 +324,13 @@ impl PgDatabase {
         }
         self.save_managed_slots(&managed).await?;
         let mut uncopied = uncopied(&own, &primary);
-        if !uncopied.is_empty() {
+        if !uncopied.is_empty() || own.iter().any(|slot| slot.synced) {
             // PostgreSQL does not synchronize slots from a standby.
             let from = self.remote(&address)?.upstream_info(QUERY_TIMEOUT).await;
             uncopied.retain(|_| from.as_ref().is_ok_and(|from| !from.in_recovery));
+            if from.is_ok_and(|from| from.in_recovery) {
+                alarms.extend(own.iter().filter(|slot| slot.synced).map(|s| frozen_alarm(&s.name)));
+            }
             // A new slot is synchronized within half a minute.
             let before = &self.state.lock_unpoisoned().process.external_slots.unsynced;
             alarms.extend(uncopied.intersection(before).map(|name| unsynced_alarm(name)));
@@ -450,6 +453,14 @@ fn unsynced_alarm(name: &str) -> Alarm {
         "logical replication slot {name} is not synchronized to this standby yet, so a failover \
          to this standby would lose it; it is synchronized once its consumer advances; drop the \
          slot if it no longer has a consumer"
+    );
+    Alarm::with_subject(AlarmCode::LogicalSlots, name, text)
+}
+
+fn frozen_alarm(name: &str) -> Alarm {
+    let text = format!(
+        "logical replication slot {name} no longer advances on this cascading standby, and retains \
+         WAL; run `hactl restart MEMBER` to remove this copy"
     );
     Alarm::with_subject(AlarmCode::LogicalSlots, name, text)
 }

@@ -26,6 +26,8 @@ const DATABASE_AT: usize = 80;
 const PERSISTENCY_AT: usize = 84;
 const RESTART_AT: usize = 96;
 const CONFIRMED_AT: usize = 112;
+/// From version 17.
+const SYNCED_AT: usize = 193;
 
 /// Returns the path, within the data directory, of the decoding snapshot at `lsn`.
 pub(crate) fn snapshot_path(lsn: Lsn) -> String {
@@ -108,6 +110,16 @@ impl SlotImage {
 /// invalidated.
 pub fn read_logical_slots(pgdata: &Path) -> Result<Vec<(String, Option<SlotImage>)>, files::Error> {
     read_slots(pgdata, false)
+}
+
+/// Lists the logical slots that a stopped server, of version 17 or later, has synchronized from a primary.
+pub fn list_synced_slots(pgdata: &Path) -> Result<Vec<String>, files::Error> {
+    let mut names = Vec::new();
+    for (name, _) in read_logical_slots(pgdata)? {
+        let state = files::read_if_exists(&pgdata.join(SLOTS_DIR).join(&name).join("state"))?;
+        names.extend(state.is_some_and(|state| state.get(SYNCED_AT) == Some(&1)).then_some(name));
+    }
+    Ok(names)
 }
 
 /// Lists the physical slots of a stopped server.

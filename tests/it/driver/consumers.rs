@@ -1,6 +1,7 @@
 //! Tests the check of where a logical consumer resumes after a failover.
 
 use quorate_agent::driver::{Maintenance, MaintenanceInput, Monitoring, ProcessControl, StartMode};
+use quorate_domain::member::desired::{StandbyDuty, Upstream};
 use quorate_domain::member::logical_slots::WalGap;
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::state::ClusterSpec;
@@ -151,4 +152,39 @@ async fn native_slot_that_nothing_holds_back_raises_an_alarm() {
         (Some(sync_config(3, &[])), ClusterSpec { failover_slots: false, ..logical_spec() });
     let duty = MaintenanceInput { sync, spec, active: true, ..maintenance_duty(&["b"]) };
     await_alarm_with(&a, &duty, "can miss rows after a failover: feed").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn native_slot_that_would_not_advance_is_removed_at_startup() {
+    let env = DriverEnv::new();
+    let Some((a, lineage)) = promoted_with_native_slot(&env).await else { return };
+    let (b, duty) = (env.member("b").await, a.follow_duty(3, &lineage));
+    b.clone_and_start(&duty).await;
+    let restart = async |duty: &StandbyDuty, spec: ClusterSpec| {
+        b.db.stop().await.unwrap();
+        b.prove_stopped().await;
+        b.db.start(&StartMode::Following(duty.clone()), &spec).await.unwrap();
+        b.wait_for_streaming(3).await;
+    };
+    let upstream = Some(Upstream { member: member("c"), address: a.address() });
+    let cascading = StandbyDuty { upstream, ..duty.clone() };
+    let copy = b.settings.layout.pgdata.join("pg_replslot/feed");
+    b.wait_for_streaming(3).await;
+    for (next, spec) in [(&duty, spec()), (&cascading, logical_spec())] {
+        restart(&duty, logical_spec()).await;
+        eventually("the slot is synchronized", || async {
+            a.value("txid_current()").await;
+            a.value("pg_log_standby_snapshot()").await;
+            a.value("pg_replication_slot_advance('feed', pg_current_wal_flush_lsn())").await;
+            let sql = "EXISTS (SELECT FROM pg_replication_slots WHERE synced AND NOT temporary)";
+            (b.value(sql).await == "t").then_some(())
+        })
+        .await;
+        // This tells the copy from one that is synchronized again.
+        std::fs::write(copy.join("old"), "").unwrap();
+        restart(&duty, logical_spec()).await;
+        assert!(copy.join("old").exists());
+        restart(next, spec).await;
+        assert!(!copy.join("old").exists());
+    }
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use quorate_agent::driver::StartMode;
 use quorate_agent::steps::slots::{ARCHIVE_SLOT, LOGICAL_RESERVE_SLOT};
 use quorate_domain::member::logical_slots::{CopyRecord, LogicalSlot};
-use quorate_postgres::config::conf::ManagedSettings;
+use quorate_postgres::config::conf::{ManagedSettings, SLOT_SYNC_MAJOR};
 use quorate_postgres::data_dir::slot_image::{self, SlotImage};
 use quorate_postgres::sql::logical_slots::SlotListing;
 use quorate_postgres::sql::session::SqlSession;
@@ -246,6 +246,18 @@ impl PgDatabase {
         settings: &ManagedSettings,
     ) -> Result<()> {
         let (pgdata, user) = (&self.settings.layout.pgdata, &self.user);
+        // PostgreSQL would no longer advance its own copies, and SQL cannot drop them.
+        if let StartMode::Following(duty) = mode
+            && (duty.upstream.is_some() || !has_logical_wal(&settings.operator))
+            && self.binaries.major() >= SLOT_SYNC_MAJOR
+        {
+            let (pgdata, user) = (pgdata.clone(), user.clone());
+            let remove = move || {
+                let names = slot_image::list_synced_slots(&pgdata)?;
+                names.iter().try_for_each(|name| slot_image::remove_slot(&pgdata, &user, name))
+            };
+            blocking(remove).await?.map_err(error::file)?;
+        }
         let mut records = self.load_records().await?;
         if !has_logical_wal(&settings.operator) {
             for (name, _) in records.into_iter().filter(|(_, record)| !record.original) {
