@@ -74,7 +74,7 @@ impl LogicalSlot {
 
 /// Whether a subscription made the slot for the initial copy of one table:
 /// `pg_OID_sync_OID_SYSTEMID`. Such slots come and go too fast to restart standbys for them.
-fn is_table_sync_slot(name: &str) -> bool {
+pub(crate) fn is_table_sync_slot(name: &str) -> bool {
     let parts: Vec<&str> = name.split('_').collect();
     matches!(parts[..], ["pg", a, "sync", b, c] if [a, b, c].iter().all(|n| n.parse::<u64>().is_ok()))
 }

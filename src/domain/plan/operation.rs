@@ -15,6 +15,7 @@ use super::{
     FAILOVER_DEADLINE, Finding, PlanPass, SWITCHOVER_DEADLINE, SWITCHOVER_LAG_BYTES_MAX,
     fresh_report,
 };
+use crate::member::logical_slots::is_table_sync_slot;
 use crate::member::replay::ReplayStatus;
 use crate::member::standby_cluster::is_standby_cluster;
 use crate::protocol::candidate::CandidateRefusal;
@@ -189,6 +190,10 @@ pub enum OperationProblem {
     #[error("the primary has not listed its replication slots yet")]
     SlotsUnlisted,
     #[error(
+        "a subscriber has not finished its initial copy of a table, and needs these slots: {slots}"
+    )]
+    TableSync { slots: String },
+    #[error(
         "the primary has at least {CLIENT_SLOTS_MAX} replication slots of clients, too many to verify"
     )]
     TooManySlots,
@@ -237,7 +242,13 @@ pub enum OperationProblem {
 
 impl OperationProblem {
     pub(super) fn concerns_slots(&self) -> bool {
-        matches!(self, Self::SlotsMissing { .. } | Self::SlotsUnlisted | Self::TooManySlots)
+        matches!(
+            self,
+            Self::SlotsMissing { .. }
+                | Self::SlotsUnlisted
+                | Self::TooManySlots
+                | Self::TableSync { .. }
+        )
     }
 
     /// Returns the rule (stable name, code and hint) that prevents the operation from starting.
@@ -265,6 +276,7 @@ impl OperationProblem {
             OperationProblem::ReplayLag { .. } => rule!("operation.replay-lag"),
             OperationProblem::SlotsMissing { .. }
             | OperationProblem::SlotsUnlisted
+            | OperationProblem::TableSync { .. }
             | OperationProblem::TooManySlots => rule!("switchover.target-slots"),
             OperationProblem::NoQuorum(_) => rule!("switchover.read-quorum"),
             OperationProblem::NoTarget => rule!("switchover.target"),
@@ -300,7 +312,28 @@ pub fn check_switchover_with(
     now: BootTime,
 ) -> Result<MemberName, Vec<OperationProblem>> {
     ensure_idle(state)?;
-    best_target(state, observed, target, slots, now)
+    let target = best_target(state, observed, target, slots, now)?;
+    match table_sync_problem(state, observed, now) {
+        Some(problem) if slots == SlotPolicy::Required => Err(vec![problem]),
+        _ => Ok(target),
+    }
+}
+
+/// Returns a problem while a subscriber copies a table. No standby has that slot, and the table may
+/// never finish without it. A shutdown loses it anyway.
+fn table_sync_problem(
+    state: &ClusterState,
+    observed: &Observations,
+    now: BootTime,
+) -> Option<OperationProblem> {
+    let primary = state.active_primary()?;
+    if !state.spec.failover_slots || shutdown_age(observed, primary, now).is_some() {
+        return None;
+    }
+    let slots = fresh_report(observed, primary, now)?.report.slots.iter();
+    let slots =
+        format_slot_names(slots.filter(|slot| !slot.copied && is_table_sync_slot(&slot.name)));
+    (!slots.is_empty()).then_some(OperationProblem::TableSync { slots })
 }
 
 /// How a switchover treats client slots that are not yet synchronized to the target.

@@ -304,6 +304,21 @@ fn switchover_waits_for_client_slots() {
 }
 
 #[test]
+fn switchover_waits_for_the_initial_copy_of_a_table() {
+    let (bench, mut leader) = healthy_cluster("a b", 1);
+    let (mut state, name) = (bench.state().clone(), "pg_1_sync_2_3".to_owned());
+    let slots = vec![ClientSlot { name, logical: true, copied: false, needs_restart: false }];
+    leader.receive("a", MemberReport { slots, ..primary("a", 2, "b", Some(&state.syncs)) });
+    for failover_slots in [false, true] {
+        state.spec.failover_slots = failover_slots;
+        let check =
+            |slots| check_switchover_with(&state, &leader.observed, None, slots, leader.now);
+        assert_eq!(check(SlotPolicy::Required).is_err(), failover_slots);
+        assert_eq!(check(SlotPolicy::AllowLoss), Ok(m("b")));
+    }
+}
+
+#[test]
 fn switchover_does_not_take_unlisted_slots_for_synchronized() {
     let (bench, mut leader) = healthy_cluster("a b", 1);
     let slot =
