@@ -110,12 +110,34 @@ pub fn split_cstring(bytes: &[u8]) -> (&[u8], &[u8]) {
     (&bytes[..end], bytes.get(end + 1..).unwrap_or_default())
 }
 
+/// The bytes that begin a character whose second byte can have the value of a backslash.
+#[derive(Clone, Copy)]
+enum LeadBytes {
+    /// UTF-8 and all other server encodings.
+    None,
+    ShiftJis,
+    /// BIG5, GBK, GB18030 and JOHAB.
+    NonAscii,
+}
+
+impl LeadBytes {
+    /// Returns the number of bytes at the start of `text` that must not be read separately.
+    fn unit_len(self, text: &[u8]) -> usize {
+        match (self, text) {
+            (Self::None, _) | (Self::ShiftJis, [0xa1..=0xdf, ..]) => 1,
+            (_, [0x80..=0xff, 0x40..=0xff, ..]) => 2,
+            _ => 1,
+        }
+    }
+}
+
 /// An iterator over the tokens of a SQL text.
 pub struct Lexer<'a> {
     text: &'a [u8],
     offset: usize,
     /// Whether backslashes escape in plain strings, as with `standard_conforming_strings = off`.
     escapes: bool,
+    lead_bytes: LeadBytes,
     /// Whether the lexer is in an `E'...'` string, whose backslash escapes also apply to a
     /// continuation on the next line.
     in_escape_string: bool,
@@ -125,7 +147,14 @@ pub struct Lexer<'a> {
 
 impl<'a> Lexer<'a> {
     pub fn new(text: &'a [u8], escapes: bool) -> Self {
-        Self { text, offset: 0, escapes, in_escape_string: false, is_unterminated: false }
+        Self {
+            text,
+            offset: 0,
+            escapes,
+            lead_bytes: LeadBytes::None,
+            in_escape_string: false,
+            is_unterminated: false,
+        }
     }
 
     /// Scans the next SQL token. Returns `None` for an unterminated quote or comment, and
@@ -134,6 +163,7 @@ impl<'a> Lexer<'a> {
         self.offset += whitespace_len(&self.text[self.offset..])?;
         let rest = &self.text[self.offset..];
         let is_escaped = matches!(rest, [b'e' | b'E', b'\'', ..]);
+        let quoted_len = |text, escapes| quoted_len(text, escapes, self.lead_bytes);
         let (kind, length) = match rest {
             [] | [0, ..] => return Some(None),
             _ if is_escaped => (TokenKind::String, 1 + quoted_len(&rest[1..], true)?),
@@ -170,15 +200,36 @@ impl<'a> Iterator for Lexer<'a> {
     }
 }
 
-/// Returns a lexer for `text` with `standard_conforming_strings` on and, if the text contains a
-/// backslash, a second one with it off.
+/// Returns a lexer for `text` with `standard_conforming_strings` on, and one for each other value
+/// and each client encoding with which its strings could end elsewhere.
 pub fn lexers(text: &[u8]) -> impl Iterator<Item = Lexer<'_>> {
-    let count = if text.contains(&b'\\') { 2 } else { 1 };
-    [false, true].into_iter().take(count).map(|escapes| Lexer::new(text, escapes))
+    let count = match text.contains(&b'\\') {
+        false => 1,
+        true if depends_on_encoding(text) => usize::MAX,
+        true => 2,
+    };
+    let both = move |lead_bytes| {
+        [false, true]
+            .into_iter()
+            .map(move |escapes| Lexer { lead_bytes, ..Lexer::new(text, escapes) })
+    };
+    [LeadBytes::None, LeadBytes::ShiftJis, LeadBytes::NonAscii]
+        .into_iter()
+        .flat_map(both)
+        .take(count)
 }
 
-/// Tokenizes SQL `text` under each value of `standard_conforming_strings` that could make a
-/// difference, and returns the token lists that leave no quote or comment open.
+/// Whether the first of the backslashes before some quote may be part of a character.
+fn depends_on_encoding(text: &[u8]) -> bool {
+    !text.is_ascii()
+        && text.split(|b| *b == b'\'').any(|part| {
+            part.ends_with(b"\\")
+                && part.iter().rfind(|b| **b != b'\\').is_some_and(|b| !b.is_ascii())
+        })
+}
+
+/// Tokenizes SQL `text` with all of its [`lexers`], and returns the token lists that leave no quote
+/// or comment open.
 pub fn valid_tokenizations(text: &[u8]) -> impl Iterator<Item = Vec<Token<'_>>> {
     lexers(text).filter_map(|mut lexer| {
         let tokens = lexer.by_ref().collect();
@@ -208,11 +259,12 @@ pub fn whitespace_len(text: &[u8]) -> Option<usize> {
 }
 
 /// Length of the quoted string or identifier at the start of a text.
-fn quoted_len(text: &[u8], escapes: bool) -> Option<usize> {
+fn quoted_len(text: &[u8], escapes: bool, lead_bytes: LeadBytes) -> Option<usize> {
     let (quote, mut at) = (*text.first()?, 1);
     loop {
         at += match *text.get(at)? {
-            b'\\' if escapes => 2,
+            b'\\' if escapes => 1 + lead_bytes.unit_len(&text[at + 1..]),
+            0x80..=0xff => lead_bytes.unit_len(&text[at..]),
             b if b != quote => 1,
             _ if text.get(at + 1) == Some(&quote) => 2,
             _ => return Some(at + 1),
@@ -244,6 +296,17 @@ mod tests {
         let strings: Vec<_> = tokens.iter().filter_map(Token::string).collect();
         assert_eq!(names, [&b"ab"[..], b"A\"b"]);
         assert_eq!(strings, [&b"it's"[..], b"a$b", b"c"]);
+    }
+
+    #[test]
+    fn second_byte_of_a_character_escapes_nothing() {
+        // Shift JIS, also after a single-byte kana or before an escaped quote, and BIG5.
+        for content in [&b"\x95\\"[..], b"\xb1\x95\\", b"\x95\\\\'", b"\xb3\\"] {
+            let text = [b"SELECT E'", content, b"' FROM claim -- it's"].concat();
+            let mut all = valid_tokenizations(&text);
+            assert!(all.any(|tokens| tokens.last().unwrap().is("claim")), "{content:?}");
+        }
+        assert_eq!(lexers(r"SELECT E'é\n'".as_bytes()).count(), 2);
     }
 
     #[test]

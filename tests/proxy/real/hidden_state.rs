@@ -251,7 +251,11 @@ async fn stored_code_is_found_by_a_name_in_shift_jis() {
     let schema = format!("{}; CREATE VIEW 顧客 AS SELECT 表示()", ENTER.replace("enter", "表示"));
     run(&direct(&pooled).await, &schema).await;
     // The second bytes of these characters include `q` and a backslash.
-    let statements: [&[u8]; 2] = [b"TABLE \x8c\xda\x8b\x71\0", b"SELECT \x95\x5c\x8e\xa6()\0"];
+    let statements: [&[u8]; 3] = [
+        b"TABLE \x8c\xda\x8b\x71\0",
+        b"SELECT \x95\x5c\x8e\xa6()\0",
+        b"SELECT E'\x95\x5c' || \x95\x5c\x8e\xa6()\0",
+    ];
     for (epoch, sql) in (1..).zip(statements) {
         let mut client = RawClient::connect(pooled.proxy.rw).await;
         let mut query = async |sql: &[u8]| {
