@@ -23,7 +23,7 @@ use super::statements::{
     LoadedStatement, Statement, StatementDescription, StatementSource, result_columns,
 };
 use crate::reasons::{DiscardReason, PinReason};
-use crate::session::snapshot::TRANSACTION_SETTINGS;
+use crate::session::snapshot::{ALTERED_REASON, IS_ALTERED, TRANSACTION_SETTINGS};
 use crate::sql::prepared;
 use crate::sql::stored_settings::{Effect, TRIGRAM_LIMIT};
 
@@ -211,9 +211,34 @@ impl Inspection<'_> {
         self.session.role = (role != self.server.initial_role).then(|| role.to_vec());
 
         let pin = self.fetch_details(&results, first, custom).await?;
+        let pin = pin.or(self.find_altered_setting().await?);
         let is_stateful = catalog.is_some_and(|catalog| !catalog.stateful.is_empty());
         self.decide_mobility((&results, first), pin, has_lock, is_stateful);
         Ok(())
+    }
+
+    /// Returns a pin if a saved value is not the server's, because of the client's encoding.
+    async fn find_altered_setting(&mut self) -> Result<Option<(PinReason, String)>, Error> {
+        let backend = &mut self.server.backend;
+        // No conversion yields other ASCII characters than these.
+        let is_suspect = |b: &u8| !b.is_ascii() || b"\\~".contains(b);
+        let settings = self.session.settings.iter().chain(&self.session.custom_settings);
+        let settings = settings.filter(|_| backend.parameters.converts_text());
+        let suspects: Vec<_> = settings.filter(|(_, value)| value.iter().any(is_suspect)).collect();
+        if suspects.is_empty() {
+            return Ok(None);
+        }
+        let sql =
+            format!("SELECT 1 FROM pg_catalog.current_setting($1, true) v WHERE {IS_ALTERED}");
+        let (mut batch, prepared) = (InternalBatch::default(), &mut backend.internal);
+        batch.begin(prepared);
+        let checks: Vec<_> = suspects
+            .into_iter()
+            .map(|(name, _)| batch.execute(prepared, InternalStatement::Once, &sql, &[name]))
+            .collect();
+        let results = self.commit(batch).await?;
+        let is_altered = checks.into_iter().any(|check| !results.rows(check).is_empty());
+        Ok(is_altered.then(|| (PinReason::UnknownState, ALTERED_REASON.to_owned())))
     }
 
     /// Records what stored code may have done to the session's settings. Returns whether it may have

@@ -40,6 +40,13 @@ SELECT pg_catalog.set_config(name, NULL, false) FROM pg_catalog.pg_show_all_sett
   WHERE source OPERATOR(pg_catalog.=) 'session' AND context OPERATOR(pg_catalog.=) 'user' \
   AND name OPERATOR(pg_catalog.!~) '^transaction_(isolation|read_only|deferrable)$'";
 
+/// SQL condition: the text `v` would differ after a trip to the client and back. Shift JIS, for
+/// example, turns a yen sign into a backslash.
+pub(crate) const IS_ALTERED: &str = "v OPERATOR(pg_catalog.<>) pg_catalog.convert_from(\
+    pg_catalog.convert_to(v, pg_catalog.current_setting('client_encoding')), \
+    pg_catalog.current_setting('client_encoding'))";
+pub(crate) const ALTERED_REASON: &str = "its client_encoding would alter its session state";
+
 /// Query that captures a session's state for migration. Its first column is a row kind that
 /// [`SessionSnapshot::from_rows`] must understand.
 const STATE_QUERY: &str = "\
@@ -67,12 +74,15 @@ UNION ALL SELECT 'pin', 'it holds an advisory lock', '', '' FROM pg_catalog.pg_l
 /// Builds the protocol messages that query a session's state, including its custom settings.
 pub(crate) fn query_messages(tracker: &SessionTracker, takes_mark: bool) -> Vec<u8> {
     let mut sql = STATE_QUERY.to_owned();
-    if takes_mark {
-        sql.push_str(&format!(" UNION ALL SELECT 'mark', {}, '', ''", DeliveryMark::EXPRESSION));
-    }
     for name in tracker.names.iter().map(|name| quote::literal(name)) {
         let value = format!("pg_catalog.current_setting({name}, true)");
         sql.push_str(&format!(" UNION ALL SELECT 'setting', {name}, {value}, ''"));
+    }
+    sql = format!(
+        "SELECT CASE WHEN {IS_ALTERED} THEN 'altered' ELSE k END, n, v, t FROM ({sql}) s(k, n, v, t)"
+    );
+    if takes_mark {
+        sql.push_str(&format!(" UNION ALL SELECT 'mark', {}, '', ''", DeliveryMark::EXPRESSION));
     }
     let parse = [STATEMENT_NAME.as_bytes(), b"\0", sql.as_bytes(), b"\0\0\0"].concat();
     // Portal and statement names, with no formats or parameters.
@@ -162,6 +172,7 @@ impl SessionSnapshot {
                     state.was_asked_for_mark = true;
                     state.delivery_mark = DeliveryMark::parse(name.as_bytes());
                 }
+                ("altered", _) => state.pin_reason = Some(ALTERED_REASON.to_owned()),
                 ("pin", _) => state.pin_reason = Some(name),
                 _ => {}
             }

@@ -294,3 +294,18 @@ async fn a_setting_with_a_name_in_latin1_is_not_lost() {
     switch_over(&pooled, 1).await;
     assert_ends(&dedicated, "the dedicated session ends").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_value_is_not_altered_by_the_client_encoding() {
+    let pooled = PoolFixture::start("", |_| {}).await;
+    run(&direct(&pooled).await, &ENTER.replace("'1'", "'¥'")).await;
+    let (client, dedicated) = (connect_app(pooled.port).await, connect_app(pooled.proxy.rw).await);
+    for sql in ["SET client_encoding = SJIS", "SELECT enter()"] {
+        run(&client, sql).await;
+        run(&dedicated, sql).await;
+    }
+    pooled.interpose().await;
+    assert_eq!(value_or_sqlstate(&client, "SELECT ascii(current_setting('app.k'))").await, "165");
+    switch_over(&pooled, 1).await;
+    assert_ends(&dedicated, "the dedicated session ends").await;
+}
