@@ -87,6 +87,8 @@ const STATEMENTS: &str = "SELECT name, CASE WHEN from_sql THEN statement END, \
 const CATALOG_SETTINGS: &str = "SELECT pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true), \
     pg_catalog.set_config('jit', 'off', true), pg_catalog.set_config('statement_timeout', '0', true), \
     pg_catalog.set_config('lock_timeout', '1s', true), \
+    CASE WHEN pg_catalog.current_setting('transaction_timeout', true) IS NOT NULL \
+      THEN pg_catalog.set_config('transaction_timeout', '0', true) END, \
     pg_catalog.set_config('standard_conforming_strings', 'on', true), \
     pg_catalog.set_config('quote_all_identifiers', 'off', true)";
 

@@ -293,7 +293,9 @@ async fn a_failure_of_the_proxys_statements_does_not_end_the_session() {
     .await;
 
     pooled.administer("BEGIN; LOCK pg_catalog.pg_policy").await;
-    let client = pooled.client("DO 'BEGIN END'").await;
+    let timeout =
+        "DO $$BEGIN SET transaction_timeout = 900; EXCEPTION WHEN undefined_object THEN END$$";
+    let client = pooled.client(timeout).await;
     assert_eq!(
         value_or_sqlstate(&client, "SELECT 1").await,
         "1",
