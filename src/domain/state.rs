@@ -324,6 +324,16 @@ impl ClusterState {
             && self.zone_may_acknowledge(member, primary)
     }
 
+    /// Checks whether `primary` could commit with only the standbys that are up. Tags and zones make
+    /// this differ between members.
+    pub fn can_commit(&self, primary: &MemberName, is_up: impl Fn(&MemberName) -> bool) -> bool {
+        let others = self.members.keys().filter(|name| *name != primary);
+        let standbys = others.filter(|name| is_up(name) && self.may_acknowledge(name, primary));
+        self.spec.synchronous == SynchronousMode::Async
+            || self.members.len() == 1
+            || standbys.count() >= self.spec.write_quorum_min as usize
+    }
+
     /// Returns the newest synchronous configuration, which the primary must run with.
     pub fn current_sync(&self) -> Option<&SyncConfig> {
         self.syncs.last()

@@ -16,6 +16,7 @@ mod replay_lag;
 mod source;
 pub(crate) mod spec;
 pub(crate) mod sync_property;
+mod tags;
 mod upgrade;
 pub(crate) mod version;
 pub(crate) mod witnesses;

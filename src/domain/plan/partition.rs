@@ -61,10 +61,10 @@ impl PlanPass<'_> {
         let quorum: Vec<SealedState> =
             seals.iter().filter(|s| standbys.contains(&s.member)).cloned().collect();
         // One of them becomes the primary, and needs others to acknowledge its commits.
-        let meets_zone_rule =
-            |next: &MemberName| self.state.zone_rule_is_met(next, |name| standbys.contains(name));
+        let can_commit =
+            |next: &MemberName| self.state.can_commit(next, |name| standbys.contains(name));
         if quorum.len() <= needed as usize
-            || (needed > 0 && !standbys.iter().any(meets_zone_rule))
+            || (needed > 0 && !standbys.iter().any(can_commit))
             || candidate::choose(self.state, &quorum, None, GrantProof::Quorum).is_err()
         {
             return None;

@@ -44,8 +44,7 @@ enum Handicap {
     Departing,
     /// One of the candidate's failover readiness checks fails.
     Unready,
-    /// No other standby can connect to the candidate, or too few are outside its zone, so its
-    /// commits would not be acknowledged.
+    /// No other standby can connect to the candidate, or too few may acknowledge its commits.
     Unreachable,
     /// The member's promotion failed at this time. If all members fail, they are retried in turn.
     Failed(BootTime),
@@ -118,7 +117,7 @@ impl PlanPass<'_> {
         if candidate::preferred_candidate(self.state, self.wall).as_ref() == Some(member) {
             return Handicap::None;
         }
-        if self.was_unreachable(member) || self.lacks_outside_standbys(member) {
+        if self.was_unreachable(member) || self.lacks_standbys(member) {
             return Handicap::Unreachable;
         }
         if is_unreachable(self.state, self.observed, member, self.now) {
@@ -139,18 +138,41 @@ impl PlanPass<'_> {
         }
     }
 
-    /// Whether too few sealed members are outside the zone of `member` for it to commit, although
-    /// another candidate has enough. If none has, the other handicaps decide.
-    fn lacks_outside_standbys(&self, member: &MemberName) -> bool {
+    /// Whether too few sealed members may acknowledge the commits of `member`, although another
+    /// candidate has enough. If none has, the other handicaps decide.
+    fn lacks_standbys(&self, member: &MemberName) -> bool {
         let state = self.state;
         let is_sealed = |name: &MemberName| self.current_seal(name).is_some();
-        !state.zone_rule_is_met(member, is_sealed)
-            && state.members.iter().any(|(name, other)| {
-                other.is_promotable()
-                    && is_sealed(name)
-                    && state.has_zone_rule(name)
-                    && state.zone_rule_is_met(name, is_sealed)
-            })
+        // Its unlogged rows are worth the wait for a standby.
+        if self.unlogged_holder() == Some(member)
+            && state.zone_rule_is_met(member, is_sealed)
+            && state.can_commit(member, |_| true)
+        {
+            return false;
+        }
+        let is_candidate = |name: &&MemberName| {
+            state.members[*name].is_promotable()
+                && !state.leaving.contains_key(*name)
+                && !state.is_kept_back(name)
+                // An outage must not turn the zone rule off.
+                && (state.has_zone_rule(name) || !state.has_zone_rule(member))
+                && (is_sealed(name) || self.is_sealing(name))
+        };
+        state.members.keys().filter(is_candidate).any(|other| {
+            !state.can_commit(member, |name| is_sealed(name) || name == other)
+                && state.can_commit(other, is_sealed)
+        })
+    }
+
+    /// Whether the member is about to report a seal for this failover.
+    fn is_sealing(&self, name: &MemberName) -> bool {
+        self.fresh_report(name).is_some_and(|o| match &o.report.condition {
+            MemberCondition::Standby(view) => {
+                view.counts && view.sealed.as_ref().is_none_or(|s| s.promised <= self.state.epoch)
+            }
+            MemberCondition::Starting => !super::replay::is_slow(&o.report),
+            _ => false,
+        })
     }
 
     /// Returns the failover candidates, setting `no_room` (the disk-full flag) on each that is less
@@ -256,20 +278,10 @@ impl PlanPass<'_> {
         {
             return None;
         }
-        let is_sealing = |name: &MemberName| {
-            self.fresh_report(name).is_some_and(|o| match &o.report.condition {
-                MemberCondition::Standby(view) => {
-                    view.counts
-                        && view.sealed.as_ref().is_none_or(|s| s.promised <= self.state.epoch)
-                }
-                MemberCondition::Starting => !super::replay::is_slow(&o.report),
-                _ => false,
-            })
-        };
         let eligible = self.state.members.iter().filter(|(_, member)| member.is_promotable());
         let mut names = eligible.map(|(name, _)| name);
         let fitter = names
-            .find(|name| is_sealing(name) && (awaits_all || self.handicap(name) < handicap))?;
+            .find(|name| self.is_sealing(name) && (awaits_all || self.handicap(name) < handicap))?;
         Some(Finding::AwaitingTarget { member: fitter.clone() })
     }
 }

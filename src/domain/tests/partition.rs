@@ -80,6 +80,15 @@ fn an_unreachable_primary_is_replaced_only_if_a_successor_could_commit() {
     assert!(!replaced("a b", 12_000, &[("b", "")]), "b would have no standby");
 }
 
+#[test]
+fn an_unreachable_primary_is_kept_if_its_standbys_may_not_acknowledge_for_each_other() {
+    let (mut bench, mut leader) = cluster("a b c", 1);
+    for name in ["b", "c"] {
+        bench.ok(super::tags::retag(name, |tags| tags.replicatefrom = Some(m("a"))));
+    }
+    assert!(!closes(&plan_blocked(&bench, &mut leader, 12_000, BOTH)));
+}
+
 /// The report of primary `a` at `lsn`, whose connected standbys have acknowledged LSN 500.
 fn primary_at(lsn: u64, connected: &str) -> MemberReport {
     let mut report = primary("a", 2, connected, None);

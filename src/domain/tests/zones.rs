@@ -348,3 +348,8 @@ fn doctor_names_the_zones_that_the_control_plane_depends_on() {
     assert!(found.len() == 1 && found[0].contains("loss of zone x: 1 of 3"), "{found:?}");
     assert_eq!(findings("xy-").len(), 3, "a controller without a zone may be in either");
 }
+
+#[test]
+fn member_without_a_zone_is_not_promoted_to_escape_the_zone_rule() {
+    assert_eq!(grantee(Zoned::new("xy-").fail_over(&[("b", 500), ("c", 500)])), "b");
+}

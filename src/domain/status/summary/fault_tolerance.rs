@@ -72,8 +72,7 @@ fn survives(input: &DoctorInput<'_>, lost: &[&str]) -> bool {
         }
         // Any N - W + 1 synchronous standbys include one with every acknowledged commit.
         w => {
-            let can_commit =
-                |m: &MemberName| streams(m) && input.state.zone_rule_is_met(m, streams);
+            let can_commit = |m: &MemberName| streams(m) && input.state.can_commit(m, streams);
             remaining > 0
                 && remaining + w > sync.members.len()
                 && input.state.members.keys().any(can_commit)
