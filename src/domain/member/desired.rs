@@ -244,7 +244,11 @@ fn expendable(state: &ClusterState, member: &MemberName) -> bool {
 
 /// Returns the cascading upstream of `member`. Returns `None` if that is the primary or if the
 /// `replicatefrom` chain has a cycle.
-fn upstream(state: &ClusterState, member: &MemberName, primary: &MemberName) -> Option<Upstream> {
+pub(crate) fn upstream(
+    state: &ClusterState,
+    member: &MemberName,
+    primary: &MemberName,
+) -> Option<Upstream> {
     let next = |m: &MemberName| state.members.get(m)?.tags.replicatefrom.clone();
     let wanted = next(member).filter(|m| m != primary)?;
     let mut visited = std::collections::BTreeSet::from([member.clone()]);

@@ -405,7 +405,17 @@ pub(super) fn best_target(
     eligible.sort_by(|a, b| {
         (priority(b), progress(b)).cmp(&(priority(a), progress(a))).then_with(|| a.cmp(b))
     });
-    eligible.sort_by_cached_key(|m| (missing(m).is_some(), !lag(m).is_empty(), state.zone_fit(m)));
+    let stays = |m: &MemberName| {
+        fresh_report(observed, m, now).is_some()
+            && !state.is_drained(m)
+            && shutdown_age(observed, m, now).is_none()
+    };
+    eligible.sort_by_cached_key(|m| {
+        let keeps_zone_rule = state.has_zone_rule(m) || !state.has_zone_rule(primary);
+        let commits =
+            keeps_zone_rule && !state.leaving.contains_key(*m) && state.can_commit(m, stays);
+        (missing(m).is_some(), !lag(m).is_empty(), !commits, state.zone_fit(m))
+    });
     let best = *eligible.first().ok_or_else(|| vec![OperationProblem::NoTarget])?;
     let problems = missing(best).map_or_else(|| lag(best), |problem| vec![problem]);
     if problems.is_empty() { Ok(best.clone()) } else { Err(problems) }
@@ -512,12 +522,10 @@ pub(super) fn target_problems(
             || fresh_report(observed, name, now)
                 .is_some_and(|o| matches!(o.report.condition, MemberCondition::Standby(_)))
     };
-    if state.zones.contains_key(target)
-        && state.zone_rule_is_met(primary, is_up)
-        && !state.zone_rule_is_met(target, is_up)
-    {
-        let error = "too few standbys outside its zone are up for write_quorum_min".to_owned();
-        problems.push(OperationProblem::NotReady { member: target.clone(), error });
+    // If commits wait already, the target only must be able to commit once its standbys return.
+    let is_blocked = !state.can_commit(primary, is_up);
+    if state.zones.contains_key(target) || !state.has_zone_rule(target) {
+        problems.extend(commit_problem(state, target, |name| is_blocked || is_up(name)));
     }
     match view.standbys.get(target) {
         Some(progress) if progress.streaming => {
@@ -533,6 +541,23 @@ pub(super) fn target_problems(
         _ => problems.push(OperationProblem::NotStreaming(target.clone())),
     }
     problems
+}
+
+/// Returns a problem if `member` could not commit as the primary of a new epoch.
+pub(super) fn commit_problem(
+    state: &ClusterState,
+    member: &MemberName,
+    is_up: impl Fn(&MemberName) -> bool,
+) -> Option<OperationProblem> {
+    let error = match state.has_zone_rule(member) {
+        _ if state.can_commit(member, is_up) => return None,
+        true => "too few standbys outside its zone are up for write_quorum_min",
+        false => {
+            "too few standbys without nosync, nofailover, delay_ms or replicatefrom are up for \
+             write_quorum_min"
+        }
+    };
+    Some(OperationProblem::NotReady { member: member.clone(), error: error.to_owned() })
 }
 
 /// Checks whether a manual failover can start now.

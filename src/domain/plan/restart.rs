@@ -5,9 +5,12 @@ use std::collections::BTreeMap;
 use quorate_types::{BootTime, GuardId, MemberName};
 
 use super::jobs::running_guard;
-use super::operation::{SlotPolicy, best_target, ensure_idle, missing_primary, standby_problems};
+use super::operation::{
+    SlotPolicy, best_target, commit_problem, ensure_idle, missing_primary, standby_problems,
+};
 use super::replay::{handover_problems, is_only_replay_lag, standby_restart_problem};
 use super::{Finding, OperationProblem, PlanPass, SLOT_SYNC_TIMEOUT, fresh_report};
+use crate::member::desired::upstream;
 use crate::member::readiness::has_replaced_binaries;
 use crate::state::alarm::AlarmCode;
 use crate::state::command::Change;
@@ -70,9 +73,13 @@ impl PlanPass<'_> {
             return finish(OperationOutcome::Completed);
         }
         // The primary cannot change while this operation runs.
-        let others = self.state.members.iter().filter(|(m, _)| **m != tenure.member);
-        let alone =
-            !others.clone().any(|(name, m)| m.is_promotable() && !self.state.is_drained(name));
+        let alone = !self.state.members.iter().any(|(name, member)| {
+            *name != tenure.member
+                && member.is_promotable()
+                && !self.state.is_drained(name)
+                && upstream(self.state, name, &tenure.member).is_none()
+                && self.state.can_commit(name, |_| true)
+        });
         // A slot may never be synchronized and no operator is there to decide, so the wait is
         // bounded.
         let slots = match self.operation_age(op)? < SLOT_SYNC_TIMEOUT {
@@ -82,7 +89,10 @@ impl PlanPass<'_> {
         match best_target(self.state, self.observed, None, slots, self.now) {
             Ok(target) => step(OperationStep::HandOver(target)),
             Err(_) if alone && !self.state.jobs.contains_key(&tenure.member) => {
-                step(OperationStep::HandOver(tenure.member.clone()))
+                match commit_problem(self.state, &tenure.member, |_| true) {
+                    Some(problem) => finish(OperationOutcome::Failed { why: problem.to_string() }),
+                    None => step(OperationStep::HandOver(tenure.member.clone())),
+                }
             }
             Err(problems) if is_only_replay_lag(&problems) => {
                 findings.extend(problems.iter().map(|lag| rolling(lag.to_string())));
@@ -166,10 +176,11 @@ pub fn check_restart(
         if !in_place {
             return Err(vec![OperationProblem::IsPrimary(member.clone())]);
         }
-        let lag = handover_problems(state, observed, member, member, now);
+        let mut problems = handover_problems(state, observed, member, member, now);
+        problems.extend(commit_problem(state, member, |_| true));
         return match state.members.get(member) {
             Some(m) if !m.is_promotable() => Err(vec![OperationProblem::Tagged(member.clone())]),
-            _ if !lag.is_empty() => Err(lag),
+            _ if !problems.is_empty() => Err(problems),
             _ => Ok(Restart::Primary { member: member.clone() }),
         };
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_types::{BootTime, MemberName};
 
-use super::operation::{ensure_idle, primary_that_may_run};
+use super::operation::{commit_problem, ensure_idle, primary_that_may_run};
 use super::version::is_outdated;
 use super::{Finding, OperationProblem, PlanPass, fresh_report};
 use crate::protocol::candidate;
@@ -123,6 +123,8 @@ pub fn check_restore(
             if is_outdated(observed, member) {
                 problems.push(OperationProblem::Outdated(member.clone()));
             }
+            // Its grant waives `write_quorum_min`, so it would commit without standbys.
+            problems.extend(commit_problem(state, member, |_| true));
         }
     }
     if let Some(job) = state.jobs.values().next() {

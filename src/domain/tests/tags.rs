@@ -1,15 +1,19 @@
 //! Tests of clusters in which tags let only some members commit as the primary.
 
-use quorate_types::Tags;
+use quorate_types::{Epoch, Tags};
 
-use crate::fixture::{Bench, TestLeader, m, register, sealed, sealed_report};
+use crate::fixture::{Bench, TestLeader, m, primary, register, sealed, sealed_report};
 use crate::plan::tests::{ended_report, grantee, healthy_cluster, report_healthy};
-use crate::state::CloseReason;
+use crate::plan::{check_restart, check_restore, check_switchover};
 use crate::state::command::Change;
+use crate::state::feature_level::FeatureLevel;
+use crate::state::operation::{OperationStep, Restart};
+use crate::state::{CloseReason, OperationOutcome};
 
 type SetTag = fn(&mut Tags);
 
 const NOSYNC: SetTag = |tags| tags.nosync = true;
+const NOFAILOVER: SetTag = |tags| tags.nofailover = true;
 
 pub(super) fn retag(name: &str, set: SetTag) -> Change {
     let mut change = register(name, &format!("node-{name}"), None);
@@ -44,4 +48,58 @@ fn failover_waits_for_the_member_that_could_commit() {
         leader.receive("c", sealed_report(&sealed("c", 3, 2, 500)));
         assert_eq!(grantee(leader.plan(&bench).proposal), "c");
     }
+}
+
+#[test]
+fn member_that_could_not_commit_is_no_target() {
+    let (bench, leader) = tagged_cluster(&[("a", NOSYNC), ("c", NOFAILOVER)]);
+    let (state, observed, now) = (bench.state(), &leader.observed, leader.now);
+    let restore = |name| check_restore(state, observed, &m(name), FeatureLevel::THIRD, now);
+    for result in [check_switchover(state, observed, Some(&m("b")), now).map(drop), restore("b")] {
+        assert!(result.unwrap_err()[0].to_string().contains("write_quorum_min"));
+    }
+    assert_eq!(restore("a"), Ok(()));
+}
+
+#[test]
+fn departing_primary_does_not_count_as_its_successors_standby() {
+    let (bench, mut leader) = tagged_cluster(&[("c", NOSYNC)]);
+    for (shutdown_ms, target) in [(None, "b"), (Some(600), "c")] {
+        let mut report = primary("a", 2, "b c", Some(&bench.state().syncs));
+        report.service.shutdown_ms = shutdown_ms;
+        leader.receive("a", report);
+        assert_eq!(
+            check_switchover(bench.state(), &leader.observed, None, leader.now),
+            Ok(m(target))
+        );
+    }
+}
+
+/// Starts a rolling restart of only the primary, and returns its first step.
+fn restart_primary(bench: &mut Bench, leader: &mut TestLeader) -> Change {
+    let guard = bench.state().open_tenure().unwrap().guard.clone();
+    let (restart, by) = (Restart::Rolling { guards: [(m("a"), guard)].into() }, String::new());
+    bench.ok(Change::StartRestart { expect_epoch: Epoch(2), restart, deadline_ms: 0, by });
+    leader.plan(bench).proposal.unwrap()
+}
+
+#[test]
+fn primary_without_a_possible_successor_restarts_in_place() {
+    let (mut bench, mut leader) = tagged_cluster(&[("a", NOSYNC), ("c", NOFAILOVER)]);
+    let Change::StepOperation { step, .. } = restart_primary(&mut bench, &mut leader) else {
+        panic!()
+    };
+    assert_eq!(step, OperationStep::HandOver(m("a")));
+}
+
+#[test]
+fn primary_that_could_not_be_promoted_again_is_not_restarted() {
+    let (mut bench, mut leader) = tagged_cluster(&[("c", NOFAILOVER), ("b", NOFAILOVER)]);
+    let checked =
+        check_restart(bench.state(), &leader.observed, Some(&m("a")), false, true, leader.now);
+    assert!(checked.unwrap_err()[0].to_string().contains("write_quorum_min"));
+    assert!(matches!(
+        restart_primary(&mut bench, &mut leader),
+        Change::FinishOperation { outcome: OperationOutcome::Failed { .. }, .. }
+    ));
 }
