@@ -242,13 +242,16 @@ fn expendable(state: &ClusterState, member: &MemberName) -> bool {
         && state.syncs.iter().all(|config| !config.members.contains(member))
 }
 
-/// Returns the cascading upstream of `member`. Returns `None` if that is the primary or if the
-/// `replicatefrom` chain has a cycle.
+/// Returns the cascading upstream of `member`. Returns `None` if that is the primary, if the
+/// `replicatefrom` chain has a cycle, or while the primary's commits may still wait for `member`.
 pub(crate) fn upstream(
     state: &ClusterState,
     member: &MemberName,
     primary: &MemberName,
 ) -> Option<Upstream> {
+    if state.syncs.iter().any(|sync| sync.epoch == state.epoch && sync.members.contains(member)) {
+        return None;
+    }
     let next = |m: &MemberName| state.members.get(m)?.tags.replicatefrom.clone();
     let wanted = next(member).filter(|m| m != primary)?;
     let mut visited = std::collections::BTreeSet::from([member.clone()]);

@@ -3,6 +3,7 @@
 use quorate_types::{Epoch, Tags};
 
 use crate::fixture::{Bench, TestLeader, m, primary, register, sealed, sealed_report};
+use crate::member::desired::{DesiredState, desired};
 use crate::plan::tests::{ended_report, grantee, healthy_cluster, report_healthy};
 use crate::plan::{check_restart, check_restore, check_switchover};
 use crate::state::command::Change;
@@ -102,4 +103,15 @@ fn primary_that_could_not_be_promoted_again_is_not_restarted() {
         restart_primary(&mut bench, &mut leader),
         Change::FinishOperation { outcome: OperationOutcome::Failed { .. }, .. }
     ));
+}
+
+#[test]
+fn standby_cascades_only_once_commits_can_do_without_it() {
+    let cases: [(SetTag, bool); 2] = [(|tags| tags.clonefrom = true, true), (NOFAILOVER, false)];
+    for (set, cascades) in cases {
+        let (bench, _) =
+            tagged_cluster(&[("c", set), ("b", |tags| tags.replicatefrom = Some(m("c")))]);
+        let DesiredState::Follow(duty) = desired(bench.state(), &m("b")) else { panic!() };
+        assert_eq!(duty.upstream.is_some(), cascades);
+    }
 }

@@ -92,6 +92,7 @@ fn tags_select_upstream_and_clone_sources() {
     ];
     for (tags, want) in table {
         let mut state = Bench::active("a b c d", 1).state().clone();
+        state.syncs.clear();
         for (name, upstream) in tags {
             state.members.get_mut(&m(name)).unwrap().tags.replicatefrom = Some(m(upstream));
         }
