@@ -58,6 +58,11 @@ pub fn split_library_list(list: &str) -> Vec<String> {
     found.iter().map(|n| n.trim().to_owned()).filter(|n| !n.is_empty()).collect()
 }
 
+/// Returns a library's name without its directory and suffix.
+pub fn base_name(library: &str) -> &str {
+    library.rsplit('/').next().unwrap_or_default().trim_end_matches(".so")
+}
+
 /// Returns `shared_preload_libraries` without [`STATISTICS_LIBRARY`], or `None` unless these
 /// parameters preload it from the default directory.
 pub fn without_statistics(parameters: &BTreeMap<String, String>) -> Option<String> {
@@ -85,10 +90,7 @@ pub fn preload_settings(
 /// # Errors
 /// A replication extension is preloaded.
 pub fn check_for_older_data(parameters: &BTreeMap<String, String>) -> Result<(), ConfigProblem> {
-    let replicates = |library: &String| {
-        let file = library.rsplit('/').next().unwrap_or_default();
-        REPLICATION_EXTENSIONS.contains(&file.trim_end_matches(".so"))
-    };
+    let replicates = |library: &String| REPLICATION_EXTENSIONS.contains(&base_name(library));
     for (_, list) in parameters.iter().filter(|(name, _)| name.eq_ignore_ascii_case(SHARED_SETTING))
     {
         let (found, others): (Vec<_>, Vec<_>) =

@@ -101,6 +101,9 @@ pub struct SourceServer {
     pub write_quorum_min: u32,
     /// Whether `recovery_min_apply_delay` is set.
     pub delays_replay: bool,
+    /// Whether an extension, which is not imported, copied its logical slots to its standbys.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub copies_logical_slots: bool,
     /// Whether the data was restored, so that its subscriptions are behind their publishers' slots.
     pub is_restored: bool,
     /// Data that an adoption loses, and behavior that it changes.

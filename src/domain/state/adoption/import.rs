@@ -119,7 +119,16 @@ pub fn plan_import(
 pub fn weakened_settings(spec: &ClusterSpec, data: &AdoptableData) -> Vec<String> {
     let found =
         |name: &str| data.parameters.get(name).or(data.source.conditional_parameters.get(name));
-    weakened(spec, found, (data.source.write_quorum, data.source.write_quorum_min))
+    let mut problems =
+        weakened(spec, found, (data.source.write_quorum, data.source.write_quorum_min));
+    if data.source.copies_logical_slots && !spec.failover_slots {
+        problems.push(
+            "pg_failover_slots is not imported, so a failover would lose logical replication slots; \
+             run `hactl config set wal_level=logical failover_slots=true --no-wait --no-validate`"
+                .to_owned(),
+        );
+    }
+    problems
 }
 
 /// Returns a problem if the tags of `members` would let some primary's commits wait for fewer standbys

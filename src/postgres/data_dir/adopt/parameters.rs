@@ -7,7 +7,7 @@ use std::path::Path;
 
 use quorate_config::{former_reason, managed_setting};
 use quorate_domain::spec::hba_order::rule_parts;
-use quorate_domain::spec::preload_libraries;
+use quorate_domain::spec::preload_libraries::{SHARED_SETTING, base_name, split_library_list};
 use quorate_domain::spec::settings_catalog::parse_bool;
 use quorate_domain::state::adoption::import::{check_parameter, has_safe_default};
 use quorate_domain::state::feature_level::FeatureLevel;
@@ -18,17 +18,16 @@ use super::{AdoptedConfig, MANAGED_SLOTS};
 use crate::config::standby_names::parse_write_quorum;
 use crate::files;
 
+/// Would hold logical consumers back until the slots of the former standbys advance, which they never do.
+const SLOT_LIBRARY: &str = "pg_failover_slots";
+/// Libraries whose work Quorate takes over. New hosts need not have them.
+const REPLACED_LIBRARIES: [&str; 2] = [SLOT_LIBRARY, "repmgr"];
+
 impl AdoptedConfig {
     pub(super) fn add_parameter(&mut self, name: String, mut value: String) {
-        if name == "shared_preload_libraries"
-            && let Some(others) = without_repmgr(&value)
-        {
-            let reason = "Quorate replaces repmgr, so new members do not need its library";
-            self.skipped.push(format!("{name}: {reason}"));
-            if others.is_empty() {
-                return;
-            }
-            value = others;
+        if self.source.is_foreign {
+            let Some(kept) = self.without_old_topology(&name, value) else { return };
+            value = kept;
         }
         if has_safe_default(&name) {
             value.make_ascii_lowercase();
@@ -50,6 +49,30 @@ impl AdoptedConfig {
             }
             Err(problem) => self.problems.push(format!("cannot import {problem}")),
         }
+    }
+
+    /// Returns what remains of a value without the parts that served the server's former cluster.
+    fn without_old_topology(&mut self, name: &str, value: String) -> Option<String> {
+        let replaces = |library: &str| format!("{name}: Quorate replaces {library}");
+        let prefix = name.split_once('.').map_or("", |(prefix, _)| prefix);
+        if REPLACED_LIBRARIES.contains(&prefix) {
+            self.skipped.push(replaces(prefix));
+            return None;
+        }
+        if name != SHARED_SETTING {
+            return Some(value);
+        }
+        let (replaced, kept): (Vec<_>, Vec<_>) = split_library_list(&value)
+            .into_iter()
+            .partition(|library| REPLACED_LIBRARIES.contains(&base_name(library)));
+        if replaced.is_empty() {
+            return Some(value);
+        }
+        for library in replaced.iter().map(|library| base_name(library)) {
+            self.source.copies_logical_slots |= library == SLOT_LIBRARY;
+            self.skipped.push(replaces(library));
+        }
+        (!kept.is_empty()).then(|| kept.join(","))
     }
 
     /// Finds the protections among the parameters that Quorate manages.
@@ -154,16 +177,4 @@ pub(super) fn patroni_quorum_min(pgdata: &Path, main: &Path) -> Option<u32> {
     };
     let is_patronis = String::from_utf8_lossy(&text).contains("overwritten by Patroni");
     (is_patronis && is_on("synchronous_mode")).then(|| is_on("synchronous_mode_strict").into())
-}
-
-/// Removes repmgr from a library list. Returns `None` if it is not in the list. PostgreSQL would
-/// fail to start on a host without the repmgr package.
-fn without_repmgr(list: &str) -> Option<String> {
-    let names = preload_libraries::split_library_list(list);
-    let others: Vec<&str> = names
-        .iter()
-        .map(String::as_str)
-        .filter(|name| !["repmgr", "$libdir/repmgr"].contains(name))
-        .collect();
-    (others.len() < names.len()).then(|| others.join(","))
 }

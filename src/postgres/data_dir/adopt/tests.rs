@@ -188,7 +188,7 @@ fn undo_script_restores_configuration() {
 }
 
 #[test]
-fn repmgr_library_is_not_imported() {
+fn replaced_libraries_are_not_imported() {
     let dir = tempfile::tempdir().unwrap();
     let put = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
     put("pg_hba.conf", "local all all trust\n");
@@ -197,6 +197,7 @@ fn repmgr_library_is_not_imported() {
         ("'pg_stat_statements, repmgr'", Some("pg_stat_statements")),
         ("'$libdir/repmgr,auto_explain,pg_cron'", Some("auto_explain,pg_cron")),
         ("'pg_cron'", Some("pg_cron")),
+        ("'pg_cron,repmgr.so,pg_failover_slots'", Some("pg_cron")),
     ] {
         put("postgresql.conf", &format!("shared_preload_libraries = {list}\n"));
         let found = read(dir.path(), &locate_config(dir.path(), &HostServices::default())).unwrap();

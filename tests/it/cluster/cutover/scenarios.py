@@ -523,8 +523,16 @@ def inherited_settings():
     run("pg1", f"cd {DATA}; {AS_POSTGRES} {certify}; cp -p server.crt root.crl")
     for change in ("ssl = on", "ssl_crl_file = 'root.crl'"):
         sql("pg1", f"ALTER SYSTEM SET {change}")
+    # The import goes by a library's name, so any library will do.
+    library = f"{CONFIG}/pg_failover_slots.so"
+    run("pg1", f"cp $(pg_config --pkglibdir)/auto_explain.so {library}")
+    sql("pg1", f"ALTER SYSTEM SET shared_preload_libraries = '{library}'")
+    run("pg1", f"echo pg_failover_slots.standby_slot_names = pg2 >>{CONFIG}/postgresql.conf")
     run("pg1", f"{PG_CTL} -o '-c synchronous_commit=remote_apply -c shop.tier=gold' restart")
-    run("n1", "hactl cluster follow --from 10.0.0.1")
+    keep_slots = "hactl config set wal_level=logical failover_slots=true --no-wait"
+    refused("n1", "hactl cluster follow --from 10.0.0.1", keep_slots)
+    run("n1", f"{keep_slots} --no-validate --yes; hactl cluster follow --from 10.0.0.1")
+    assert "pg_failover_slots" not in run("n1", "hactl config show")
     imported = "SELECT current_setting('synchronous_commit') || current_setting('shop.tier', true)"
     assert sql("n1", imported) == ["remote_applygold"]
 
