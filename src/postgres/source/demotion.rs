@@ -138,6 +138,9 @@ impl SourceSession {
                 {
                     ("the way back would pause writes for as long", remove)
                 }
+                "archive_cleanup_command" if is_primary && !value.is_empty() => {
+                    ("as a standby it would delete archived WAL", remove)
+                }
                 "promote_trigger_file"
                     if !value.is_empty() && self.read_file(value).await?.is_some() =>
                 {

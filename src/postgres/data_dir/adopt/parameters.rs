@@ -59,6 +59,14 @@ impl AdoptedConfig {
             self.skipped.push(replaces(prefix));
             return None;
         }
+        // A primary ignores it, so it may be left over from the server's time as a standby.
+        if name == "archive_cleanup_command" && !value.is_empty() {
+            self.skipped.push(format!(
+                "{name}: every standby would delete archived WAL, which backups may need; set it \
+                 with `hactl config set` if that is intended"
+            ));
+            return None;
+        }
         if name != SHARED_SETTING {
             return Some(value);
         }

@@ -209,6 +209,17 @@ fn replaced_libraries_are_not_imported() {
 }
 
 #[test]
+fn archive_cleanup_command_is_not_imported() {
+    let dir = tempfile::tempdir().unwrap();
+    let put = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
+    put("pg_hba.conf", "local all all trust\n");
+    put("postgresql.conf", "archive_cleanup_command = 'pg_archivecleanup /wal %r'\n");
+    let found = read(dir.path(), &locate_config(dir.path(), &HostServices::default())).unwrap();
+    assert!(found.parameters.is_empty() && found.source.conditional_parameters.is_empty());
+    assert!(found.skipped[0].contains("delete archived WAL"), "{:?}", found.skipped);
+}
+
+#[test]
 fn generated_rules_are_skipped_and_reported() {
     let rule = |line: &str| line.to_owned();
     let ours = "host replication \"r\" 10.9.9.9/32 scram-sha-256";

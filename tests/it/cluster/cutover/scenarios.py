@@ -528,6 +528,7 @@ def inherited_settings():
     run("pg1", f"cp $(pg_config --pkglibdir)/auto_explain.so {library}")
     sql("pg1", f"ALTER SYSTEM SET shared_preload_libraries = '{library}'")
     run("pg1", f"echo pg_failover_slots.standby_slot_names = pg2 >>{CONFIG}/postgresql.conf")
+    sql("pg1", "ALTER SYSTEM SET archive_cleanup_command = 'pg_archivecleanup archive %r'")
     run("pg1", f"{PG_CTL} -o '-c synchronous_commit=remote_apply -c shop.tier=gold' restart")
     keep_slots = "hactl config set wal_level=logical failover_slots=true --no-wait"
     refused("n1", "hactl cluster follow --from 10.0.0.1", keep_slots)
@@ -535,11 +536,13 @@ def inherited_settings():
     assert "pg_failover_slots" not in run("n1", "hactl config show")
     imported = "SELECT current_setting('synchronous_commit') || current_setting('shop.tier', true)"
     assert sql("n1", imported) == ["remote_applygold"]
+    assert sql("n1", "SELECT current_setting('archive_cleanup_command') = ''") == ["t"]
 
     print("-- the leftovers of a point-in-time recovery, and a revocation since the clone")
     alter_system("SET recovery_target_time = '2020-01-01'")
     run("pg1", f"echo >>{DATA}/root.crl")
-    refused("n1", promote_with(STOP), "has recovery_target_time", "ssl_crl_file of")
+    refused("n1", promote_with(STOP), "has recovery_target_time", "has archive_cleanup_command", "ssl_crl_file of")
+    alter_system("RESET archive_cleanup_command")
     alter_system("RESET recovery_target_time")
     copy = sql("n1", "SHOW data_directory")[0] + "/root.crl"
     run("n1", f"echo >>{copy}")
