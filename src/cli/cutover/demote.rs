@@ -164,14 +164,17 @@ async fn check_demotion(
 ) -> Result<(), Failure> {
     // Patroni chooses its own candidates, and in synchronous mode also the synchronous standbys.
     let patroni = manager.patroni();
-    if side.stage() == SourceStage::Promoted && patroni.is_none_or(|it| it.write_quorum().is_none())
-    {
+    if side.stage() == SourceStage::Promoted {
+        let mut problems = Vec::new();
         for server in Servers::connect(local, side, &side.config().addresses).await?.reached {
-            checks::refuse_any(&match patroni {
-                Some(_) => Vec::from_iter(server.session.missing_standbys().await?),
-                None => server.session.promotion_problems().await?,
-            })?;
+            if patroni.is_none_or(|it| it.is_candidate(&server.session.address.to_string())) {
+                problems.extend(server.session.replay_delay().await?);
+            }
+            if patroni.is_none_or(|it| it.write_quorum().is_none()) {
+                problems.extend(server.session.missing_standbys().await?);
+            }
         }
+        checks::refuse_any(&problems)?;
     }
     let Some(member) = side.primary().filter(|_| side.stage() == SourceStage::Promoted) else {
         return Ok(());
@@ -208,8 +211,7 @@ async fn await_candidates(
         let mut is_promoted = servers.primary().is_some() || side.has_writable_source();
         if let Manager::Patroni(patroni) = manager {
             patroni.refresh().await?;
-            candidates
-                .retain(|at| patroni.members.iter().any(|m| m.address == *at && m.is_candidate));
+            candidates.retain(|at| patroni.is_candidate(at));
             if is_promoted || !patroni.has_leader() || candidates.is_empty() {
                 obstacle = Some("Patroni has no standby leader".to_owned());
             }

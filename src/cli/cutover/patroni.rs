@@ -17,7 +17,7 @@ use super::patroni_api::{
     ACCESS_HINT, ApiCredentials, PatroniApi, is_nofailover, max_lag_bytes, parse_url, read_yaml,
     text,
 };
-use super::servers::LocalMember;
+use super::servers::{LocalMember, Servers};
 use super::side::{CutoverSide, POLL_INTERVAL, parse_address};
 use crate::failure::Failure;
 
@@ -34,8 +34,7 @@ pub(super) struct PatroniMember {
     pub address: String,
     url: Url,
     is_leader: bool,
-    /// Whether it runs and may become the leader.
-    pub is_candidate: bool,
+    is_candidate: bool,
 }
 
 /// A Patroni cluster as of the last [`Patroni::refresh`].
@@ -159,6 +158,23 @@ impl Patroni {
 
     pub fn lag_problem(&self, spec: &ClusterSpec) -> Option<String> {
         lag_problem(&self.config, spec)
+    }
+
+    /// Whether the server at `address` runs and may become the leader.
+    pub fn is_candidate(&self, address: &str) -> bool {
+        self.members.iter().any(|member| member.address == address && member.is_candidate)
+    }
+
+    /// Returns the `restore_command` that Patroni gives its standbys. One from `patroni.yml` shows
+    /// only on them.
+    pub async fn restore_command(&self, servers: &Servers) -> Result<Option<String>, Failure> {
+        for server in servers.reached.iter().filter(|server| !server.state.is_primary) {
+            let command = server.session.setting("restore_command").await?;
+            if !command.is_empty() {
+                return Ok(Some(command));
+            }
+        }
+        Ok(text(&self.config["postgresql"]["recovery_conf"]["restore_command"]))
     }
 
     pub fn has_dynamic_rules(&self) -> bool {

@@ -182,8 +182,13 @@ async fn check_source(
     options: &CutoverOptions,
 ) -> Result<(), Failure> {
     let (mut problems, mut limits) = (Vec::new(), Vec::new());
-    if let Some(primary) = servers.primary() {
-        limits = missing_limits(side, local, &primary.session).await?;
+    if let Some(Server { session, .. }) = servers.primary() {
+        let mut restore_command = None;
+        match manager.patroni() {
+            Some(patroni) => restore_command = patroni.restore_command(servers).await?,
+            None => limits = missing_limits(side, local, session).await?,
+        }
+        problems.extend(session.standby_problems(restore_command.as_deref()).await?);
     }
     for server in servers.reached.iter().filter(|_| manager.patroni().is_none()) {
         problems.extend(server.session.demotion_problems(&limits).await?);

@@ -44,18 +44,15 @@ impl SourceSession {
         Ok(running.min(next))
     }
 
-    /// Lists what would pause writes if the cluster were demoted for this server's source.
-    pub async fn promotion_problems(&self) -> Result<Vec<String>, Error> {
-        let (mut problems, address) = (Vec::new(), &self.address);
-        let delay = self.setting("recovery_min_apply_delay").await?;
-        if delay != "0" {
-            problems.push(format!(
+    /// Returns a problem if a demotion of the cluster would have to wait out this server's replay delay.
+    pub async fn replay_delay(&self) -> Result<Option<String>, Error> {
+        let (delay, address) = (self.setting("recovery_min_apply_delay").await?, &self.address);
+        Ok((delay != "0").then(|| {
+            format!(
                 "{address} has recovery_min_apply_delay = '{delay}': writes would pause for as long; \
                  remove it until the demotion has finished"
-            ));
-        }
-        problems.extend(self.missing_standbys().await?);
-        Ok(problems)
+            )
+        }))
     }
 
     /// Returns a problem if this server's commits would hang after its promotion.
@@ -91,7 +88,50 @@ impl SourceSession {
         Ok(fetched.or(self.read_file(&format!("pg_wal/{name}")).await?).map(|_| name))
     }
 
-    /// Lists what prevents the demotion of a server whose manager, if any, does not write its
+    fn setting_problem(&self, name: &str, value: &str, why: &str, fix: &str) -> String {
+        format!("{} has {name} = '{}': {why}; {fix}", self.address, redacted_value(name, value))
+    }
+
+    /// Lists the problems that a primary would have as a standby, under any manager. That may give it
+    /// another `restore_command`.
+    pub async fn standby_problems(
+        &self,
+        restore_command: Option<&str>,
+    ) -> Result<Vec<String>, Error> {
+        let (values, mut problems) = (StartSettings::read(self).await?.values, Vec::new());
+        let own_command = values.get("restore_command").map_or("", String::as_str);
+        let mut found = self.later_history_file(own_command).await?;
+        if let Some(other) =
+            restore_command.filter(|other| found.is_none() && *other != own_command)
+        {
+            found = self.later_history_file(other).await?;
+        }
+        if let Some(name) = found {
+            problems.push(format!(
+                "{} would not start as a standby, because it would find {name}; move the files of \
+                 that timeline out of its pg_wal and its archive",
+                self.address
+            ));
+        }
+        for (name, value) in values.iter().filter(|(_, value)| !value.is_empty()) {
+            let (why, fix) = match name.as_str() {
+                "recovery_min_apply_delay" if value.contains(|c| matches!(c, '1'..='9')) => {
+                    ("the way back would pause writes for as long", "remove it")
+                }
+                "archive_cleanup_command" => {
+                    ("as a standby it would delete archived WAL", "remove it")
+                }
+                "promote_trigger_file" if self.read_file(value).await?.is_some() => {
+                    ("as a standby it would promote itself", "remove that file")
+                }
+                _ => continue,
+            };
+            problems.push(self.setting_problem(name, value, why, fix));
+        }
+        Ok(problems)
+    }
+
+    /// Lists what else prevents the demotion of a server whose manager, if any, does not write its
     /// recovery parameters. The cutover will raise `limits`.
     pub async fn demotion_problems(&self, limits: &[(&str, u64)]) -> Result<Vec<String>, Error> {
         let (mut settings, address) = (StartSettings::read(self).await?, &self.address);
@@ -104,13 +144,6 @@ impl SourceSession {
         if is_primary && !self.query(PENDING_PORT).await?.is_empty() {
             problems
                 .push(format!("{address} would restart on another port; undo the change of port"));
-        }
-        let restore_command = settings.values.get("restore_command").map_or("", String::as_str);
-        if is_primary && let Some(name) = self.later_history_file(restore_command).await? {
-            problems.push(format!(
-                "{address} would not start as a standby, because it would find {name}; move the files \
-                 of that timeline out of its pg_wal and its archive"
-            ));
         }
         for (name, value) in &settings.values {
             let is_off = parse_bool(value) == Some(false);
@@ -133,18 +166,12 @@ impl SourceSession {
                 "recovery_target_timeline" if value != "latest" => {
                     ("it would not follow the cluster", remove)
                 }
-                "recovery_min_apply_delay"
-                    if is_primary && value.contains(|c| matches!(c, '1'..='9')) =>
-                {
-                    ("the way back would pause writes for as long", remove)
-                }
-                "archive_cleanup_command" if is_primary && !value.is_empty() => {
-                    ("as a standby it would delete archived WAL", remove)
-                }
                 "promote_trigger_file"
-                    if !value.is_empty() && self.read_file(value).await?.is_some() =>
+                    if !is_primary
+                        && !value.is_empty()
+                        && self.read_file(value).await?.is_some() =>
                 {
-                    ("as a standby it would promote itself", "remove that file")
+                    ("it would promote itself at the next reload", "remove that file")
                 }
                 "hot_standby" | "allow_alter_system" if is_off => {
                     ("a cutover cannot configure it", "turn it on")
@@ -154,10 +181,7 @@ impl SourceSession {
                 }
                 _ => continue,
             };
-            problems.push(format!(
-                "{address} has {name} = '{}': {why}; {fix}",
-                redacted_value(name, value)
-            ));
+            problems.push(self.setting_problem(name, value, why, fix));
         }
         Ok(problems)
     }

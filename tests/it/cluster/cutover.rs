@@ -90,6 +90,12 @@ fn the_manual_migrates_patroni_to_new_hosts() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
+fn recovery_settings_of_patroni_are_checked() {
+    run("patroni_recovery_settings");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
 fn another_control_plane_is_followed_without_a_repository() {
     run("quorate_source");
 }

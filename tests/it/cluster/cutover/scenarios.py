@@ -296,6 +296,34 @@ def patroni_new_hosts():
     assert_imported("n2")
 
 
+def patroni_recovery_settings():
+    _, follow, _, promote, _ = manual("From Patroni")
+    (demote,), (install, _) = manual("Go back to Patroni"), manual("On new hosts")
+    hosts.create(*OLD, *NEW)
+    start_patroni(rules_in_dcs=True, tls=False)
+    run("pg1", install)
+    run("n1", follow)
+
+    def set_for_standbys(name, value, shown):
+        patronictl(f"edit-config --force --set 'postgresql.recovery_conf.{name}={value}'")
+        for host in set(OLD) - set(primaries(OLD)):
+            until(f"{host} has {name}", lambda host=host: try_sql(host, f"SHOW {name}") == [shown])
+
+    restore = f"cp {CONFIG}/%f %p"
+    set_for_standbys("restore_command", restore, restore)
+    run("pg1", f"echo '1 0/100028 a test restore' >{CONFIG}/00000002.history")
+    alter_system("SET archive_cleanup_command = 'pg_archivecleanup archive %r'")
+    refused("n1", promote, "would not start as a standby", "has archive_cleanup_command")
+    run("pg1", f"rm {CONFIG}/00000002.history")
+    alter_system("RESET archive_cleanup_command")
+    run("n1", promote)
+    set_for_standbys("recovery_min_apply_delay", "5s", "5s")
+    refused("n1", demote, "has recovery_min_apply_delay")
+    set_for_standbys("recovery_min_apply_delay", "null", "0")
+    run("n1", demote)
+    assert len(primaries(OLD + NEW)) == len(primaries(OLD)) == 1
+
+
 def start_quorate(nodes, options, nofailover=()):
     listed = " ".join(f"--node {host}={ADDRESSES[host]}" for host in nodes)
     run(nodes[0], "(umask 077; echo secret >password)")
