@@ -155,7 +155,7 @@ impl PgDatabase {
         }
         result.alarms.extend(self.settings_alarms(&result.settings, duty));
         result.alarms.extend(self.alter_system_alarms(duty).await?);
-        result.alarms.extend(self.unreadable_file().await?);
+        result.alarms.extend(self.uncopyable_file().await?);
         result.alarms.extend(self.listen_address_alarm());
         result.alarms.extend(self.virtual_ip_alarm());
         result.alarms.extend(self.restart_alarm(&mut session).await?);

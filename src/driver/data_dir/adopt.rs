@@ -21,6 +21,7 @@ use quorate_types::{Epoch, Lsn, SystemId};
 use tracing::info;
 
 use crate::error::{self, Result};
+use crate::parameters::hazards::copy_obstacle;
 use crate::{PgDatabase, blocking};
 
 mod source_config;
@@ -47,6 +48,9 @@ impl PgDatabase {
         found.source.is_running = pid.is_some();
         found.source.is_restored =
             self.inspect_files(stale_subscriptions::is_marked).await?.map_err(error::file)?;
+        let reader = self.user.clone();
+        let obstacle = self.inspect_files(move |pgdata| copy_obstacle(pgdata, &reader)).await?;
+        found.source.warnings.extend(obstacle);
         let mark = self.begin_inspection()?;
         let (checked, major) = (control.clone(), self.binaries.major());
         let ((mut problems, steps), timelines, listed) = blocking(move || {

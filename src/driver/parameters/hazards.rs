@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_host::fs;
+use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::sql::connection::{self, Row};
 use quorate_postgres::sql::session::SqlSession;
 
@@ -94,18 +95,32 @@ pub(crate) async fn asynchronous_subscriptions(session: &mut SqlSession) -> Resu
 impl PgDatabase {
     /// Warns of a file at the top of the data directory that `pg_basebackup` and `pg_rewind` would
     /// fail on.
-    pub(crate) async fn unreadable_file(&self) -> Result<Option<Alarm>> {
+    pub(crate) async fn uncopyable_file(&self) -> Result<Option<Alarm>> {
         let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
-        let found = blocking(move || first_unreadable(&pgdata, user.uid())).await?;
-        Ok(found.map(|path| {
-            let user = self.user.name();
-            let text = format!(
-                "user {user} cannot read {path}, so this member can be neither rewound nor copied; \
-                 move it out of the data directory, or chown it to {user}"
-            );
-            Alarm::with_subject(AlarmCode::CopyFailing, "unreadable file", text)
-        }))
+        let found = blocking(move || copy_obstacle(&pgdata, &user)).await?;
+        Ok(found.map(|text| Alarm::with_subject(AlarmCode::CopyFailing, "unreadable file", text)))
     }
+}
+
+/// Describes the first entry of `pgdata` that would fail a copy, with its fix.
+pub(crate) fn copy_obstacle(pgdata: &Path, user: &OsUser) -> Option<String> {
+    let name = user.name();
+    if let Some(path) = first_unreadable(pgdata, user.uid()) {
+        return Some(format!(
+            "user {name} cannot read {path}, so this member can be neither rewound nor copied; \
+             move it out of the data directory, or chown it to {name}"
+        ));
+    }
+    // `pg_basebackup` gives a directory its mode before it fills it.
+    let is_read_only = |file: fs::Metadata| file.is_dir() && file.mode() & 0o200 == 0;
+    let entries = fs::read_dir(pgdata).ok()?.flatten();
+    let dirs = entries.filter(|entry| entry.metadata().is_ok_and(is_read_only)).map(|e| e.path());
+    let dir =
+        dirs.filter(|dir| fs::read_dir(dir).is_ok_and(|mut all| all.next().is_some())).min()?;
+    Some(format!(
+        "the directory {} is read-only, so this member cannot be copied; run chmod u+w on it",
+        dir.display()
+    ))
 }
 
 fn first_unreadable(dir: &Path, uid: u32) -> Option<String> {

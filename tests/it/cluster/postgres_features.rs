@@ -184,6 +184,12 @@ async fn failing_clone_changes_source_and_keeps_the_old_data() {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o000)).expect("chmod");
         path
     };
+    let keys = primary.data_dir().join("keys");
+    std::fs::create_dir_all(keys.join("old")).expect("create the directory");
+    let set_mode = |mode| std::fs::set_permissions(&keys, std::fs::Permissions::from_mode(mode));
+    set_mode(0o555).expect("chmod");
+    await_output(&cluster, &["doctor"], &["copy-failing", "keys is read-only"]).await;
+    set_mode(0o755).and_then(|()| std::fs::remove_dir_all(&keys)).expect("remove the directory");
     add_unreadable_file(primary);
     let on_other = add_unreadable_file(other);
     await_output(&cluster, &["doctor"], &["copy-failing", "unreadable.bak"]).await;
