@@ -60,7 +60,8 @@ impl LogicalSlot {
         self.is_resumable() && !self.native && !is_table_sync_slot(&self.name)
     }
 
-    /// Whether a consumer of the previous primary can resume from this slot, whoever has copied it.
+    /// Whether a consumer of the previous primary can resume from this slot. It may have been
+    /// copied by Quorate or synchronized by PostgreSQL.
     pub fn is_resumable(&self) -> bool {
         !self.temporary && !self.lost && self.confirmed > Lsn(0)
     }

@@ -109,31 +109,36 @@ impl SlotImage {
 /// Reads the state of the logical slots of a stopped server. A slot has no image if it is damaged or
 /// invalidated.
 pub fn read_logical_slots(pgdata: &Path) -> Result<Vec<(String, Option<SlotImage>)>, files::Error> {
-    read_slots(pgdata, false)
+    let with_image = |(name, state): (String, Vec<u8>)| {
+        let image = SlotImage::new(&name, state, BTreeMap::new());
+        (name, image)
+    };
+    Ok(read_states(pgdata, |state| !is_physical(state))?.into_iter().map(with_image).collect())
 }
 
 /// Lists the logical slots that a stopped server, of version 17 or later, has synchronized from a primary.
 pub fn list_synced_slots(pgdata: &Path) -> Result<Vec<String>, files::Error> {
-    let mut names = Vec::new();
-    for (name, _) in read_logical_slots(pgdata)? {
-        let state = files::read_if_exists(&pgdata.join(SLOTS_DIR).join(&name).join("state"))?;
-        names.extend(state.is_some_and(|state| state.get(SYNCED_AT) == Some(&1)).then_some(name));
-    }
-    Ok(names)
+    let is_synced = |state: &[u8]| !is_physical(state) && state.get(SYNCED_AT) == Some(&1);
+    Ok(read_states(pgdata, is_synced)?.into_keys().collect())
 }
 
 /// Lists the physical slots of a stopped server.
 pub fn list_physical_slots(pgdata: &Path) -> Result<Vec<String>, files::Error> {
-    Ok(read_slots(pgdata, true)?.into_iter().map(|(name, _)| name).collect())
+    Ok(read_states(pgdata, is_physical)?.into_keys().collect())
 }
 
-fn read_slots(
+fn is_physical(state: &[u8]) -> bool {
+    state.get(DATABASE_AT..PERSISTENCY_AT).is_some_and(|oid| oid == [0; 4])
+}
+
+/// Returns the wanted state files by the name of their slot.
+fn read_states(
     pgdata: &Path,
-    physical: bool,
-) -> Result<Vec<(String, Option<SlotImage>)>, files::Error> {
+    is_wanted: fn(&[u8]) -> bool,
+) -> Result<BTreeMap<String, Vec<u8>>, files::Error> {
     let dir = pgdata.join(SLOTS_DIR);
     let failed = |error| files::Error::new("list", &dir, error);
-    let mut slots = Vec::new();
+    let mut slots = BTreeMap::new();
     for entry in fs::read_dir(&dir).map_err(failed)? {
         let path = entry.map_err(failed)?.path();
         // PostgreSQL ignores or removes other entries at startup.
@@ -142,13 +147,10 @@ fn read_slots(
         }
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let state = files::read_if_exists(&path.join("state"))?.unwrap_or_default();
-        let is_physical = state.get(DATABASE_AT..PERSISTENCY_AT).is_some_and(|oid| oid == [0; 4]);
-        if is_physical == physical {
-            let image = SlotImage::new(&name, state, BTreeMap::new());
-            slots.push((name, image));
+        if is_wanted(&state) {
+            slots.insert(name, state);
         }
     }
-    slots.sort_by(|a, b| a.0.cmp(&b.0));
     Ok(slots)
 }
 
