@@ -317,7 +317,9 @@ async fn logical_slots(
         let names = if is_synchronized { &mut synchronized } else { &mut lost };
         names.push(row.text("slot_name").map_err(error::sql)?.to_owned());
     }
-    if lost.is_empty() && !synchronized.is_empty() && status.synchronous_standby_names.is_empty() {
+    // The fix for these slots also keeps the lost ones, but not the other way around.
+    if !synchronized.is_empty() && status.synchronous_standby_names.is_empty() {
+        synchronized.append(&mut lost);
         let text = format!(
             "without a synchronous standby, the consumers of these logical replication slots can \
              miss rows after a failover: {}; run `hactl config set failover_slots=true`",

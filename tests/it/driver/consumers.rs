@@ -152,6 +152,8 @@ async fn native_slot_that_nothing_holds_back_raises_an_alarm() {
         (Some(sync_config(3, &[])), ClusterSpec { failover_slots: false, ..logical_spec() });
     let duty = MaintenanceInput { sync, spec, active: true, ..maintenance_duty(&["b"]) };
     await_alarm_with(&a, &duty, "can miss rows after a failover: feed").await;
+    a.value("pg_create_logical_replication_slot('plain', 'test_decoding')").await;
+    await_alarm_with(&a, &duty, "can miss rows after a failover: feed, plain").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
