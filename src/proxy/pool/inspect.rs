@@ -225,7 +225,7 @@ impl Inspection<'_> {
         // No conversion yields other ASCII characters than these.
         let is_suspect = |b: &u8| !b.is_ascii() || b"\\~".contains(b);
         let settings = self.session.settings.iter().chain(&self.session.custom_settings);
-        let settings = settings.filter(|_| backend.parameters.converts_text());
+        let settings = settings.filter(|_| !self.is_final && backend.parameters.converts_text());
         let suspects: Vec<_> = settings.filter(|(_, value)| value.iter().any(is_suspect)).collect();
         if suspects.is_empty() {
             return Ok(None);
