@@ -125,6 +125,17 @@ pub(super) async fn trust_files(
     Ok(problems)
 }
 
+/// Connects to a member. Only one that does not stream may fail to respond.
+async fn connect_if_running(
+    local: &LocalMember,
+    member: &v1::Member,
+) -> Result<Option<Server>, Failure> {
+    match local.connect(&member.address).await {
+        Err(_) if !member.streaming => Ok(None),
+        server => server.map(Some),
+    }
+}
+
 /// Finds members that lack a setting of both `spec` and `primary`. A promotion does not restart them.
 pub(super) async fn outdated_settings(
     local: &LocalMember,
@@ -133,12 +144,9 @@ pub(super) async fn outdated_settings(
     primary: &SourceSession,
 ) -> Result<Vec<String>, Failure> {
     let (expected, mut problems) = (primary.fixed_settings().await?, Vec::new());
-    for v1::Member { name: member, address, streaming, .. } in side.own_members() {
-        let found = match local.connect(address).await {
-            Err(_) if !streaming => continue,
-            server => server?.session.fixed_settings().await?,
-        };
-        for (name, value) in found {
+    for listed @ v1::Member { name: member, .. } in side.own_members() {
+        let Some(server) = connect_if_running(local, listed).await? else { continue };
+        for (name, value) in server.session.fixed_settings().await? {
             if falls_short_of(spec, &name, &value, expected.get(&name).map_or("", String::as_str)) {
                 problems.push(format!(
                     "{member} still runs with {name} = '{value}'; reset any ALTER SYSTEM value \
@@ -246,10 +254,8 @@ async fn compare_members(
     let withheld = side.source().withheld_members;
     let is_comparable = |m: &&v1::Member| m.streaming || is_demoted || !withheld.contains(&m.name);
     for member in side.own_members().filter(is_comparable) {
-        let own = match local.connect(&member.address).await {
-            Err(_) if !member.streaming => continue,
-            server => server?.session.inventory().await?,
-        };
+        let Some(server) = connect_if_running(local, member).await? else { continue };
+        let own = server.session.inventory().await?;
         let found = source.problems_of(&own).into_iter().map(|p| format!("{}: {p}", member.name));
         problems.insert(member.address.clone(), found.collect());
     }
