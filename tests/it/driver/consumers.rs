@@ -1,6 +1,8 @@
 //! Tests the check of where a logical consumer resumes after a failover.
 
-use quorate_agent::driver::{Maintenance, MaintenanceInput, Monitoring, ProcessControl, StartMode};
+use quorate_agent::driver::{
+    Maintenance, MaintenanceInput, Monitoring, ProcessControl, StandbyRole, StartMode,
+};
 use quorate_domain::member::desired::{StandbyDuty, Upstream};
 use quorate_domain::member::logical_slots::WalGap;
 use quorate_domain::protocol::lineage::Lineage;
@@ -174,14 +176,7 @@ async fn native_slot_that_would_not_advance_is_removed_at_startup() {
     b.wait_for_streaming(3).await;
     for (next, spec) in [(&duty, spec()), (&cascading, logical_spec())] {
         restart(&duty, logical_spec()).await;
-        eventually("the slot is synchronized", || async {
-            a.value("txid_current()").await;
-            a.value("pg_log_standby_snapshot()").await;
-            a.value("pg_replication_slot_advance('feed', pg_current_wal_flush_lsn())").await;
-            let sql = "EXISTS (SELECT FROM pg_replication_slots WHERE synced AND NOT temporary)";
-            (b.value(sql).await == "t").then_some(())
-        })
-        .await;
+        await_synchronized(&a, &b).await;
         // This tells the copy from one that is synchronized again.
         std::fs::write(copy.join("old"), "").unwrap();
         restart(&duty, logical_spec()).await;
@@ -189,4 +184,35 @@ async fn native_slot_that_would_not_advance_is_removed_at_startup() {
         restart(next, spec).await;
         assert!(!copy.join("old").exists());
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn native_slot_of_a_standby_that_begins_to_cascade_raises_an_alarm() {
+    let env = DriverEnv::new();
+    let Some((a, lineage)) = promoted_with_native_slot(&env).await else { return };
+    let (b, c, duty) = (env.member("b").await, env.member("c").await, a.follow_duty(3, &lineage));
+    for standby in [&b, &c] {
+        standby.clone_and_start(&duty).await;
+        standby.wait_for_streaming(3).await;
+    }
+    b.db.stop().await.unwrap();
+    b.prove_stopped().await;
+    b.db.start(&StartMode::Following(duty.clone()), &logical_spec()).await.unwrap();
+    b.wait_for_streaming(3).await;
+    await_synchronized(&a, &b).await;
+    let upstream = Some(Upstream { member: member("c"), address: c.address() });
+    b.db.follow(&StandbyDuty { upstream, ..duty }, &logical_spec()).await.unwrap();
+    let input = MaintenanceInput { spec: logical_spec(), ..maintenance_duty(&["a", "c"]) };
+    await_alarm_with(&b, &input, "feed no longer advances").await;
+}
+
+async fn await_synchronized(primary: &DriverMember, standby: &DriverMember) {
+    eventually("the slot is synchronized", || async {
+        primary.value("txid_current()").await;
+        primary.value("pg_log_standby_snapshot()").await;
+        primary.value("pg_replication_slot_advance('feed', pg_current_wal_flush_lsn())").await;
+        let sql = "EXISTS (SELECT FROM pg_replication_slots WHERE synced AND NOT temporary)";
+        (standby.value(sql).await == "t").then_some(())
+    })
+    .await;
 }
