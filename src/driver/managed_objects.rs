@@ -297,6 +297,7 @@ mod tests {
             peers: vec![PeerStatus {
                 member: member("b"),
                 lsn: None,
+                rejoin: None,
                 has_reported: true,
                 since_last_report: Duration::ZERO,
                 preloaded: Vec::new(),

@@ -11,6 +11,7 @@ use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
 use quorate_domain::state::archive::ArchiveProgress;
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::observation::ClientSlot;
+use quorate_domain::status::view::RejoinProgress;
 use quorate_types::{Epoch, Lsn, MemberName};
 
 use super::Result;
@@ -21,6 +22,7 @@ pub struct PeerStatus {
     pub member: MemberName,
     /// The LSN that the peer last reported.
     pub lsn: Option<Lsn>,
+    pub rejoin: Option<RejoinProgress>,
     /// Whether the peer has reported to the leader since the leader's election.
     pub has_reported: bool,
     /// Time since the peer's last report to the leader, or since the leader's election if there was

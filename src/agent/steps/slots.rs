@@ -11,6 +11,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use quorate_domain::state::alarm::NoticeCode;
+use quorate_domain::status::view::RejoinProgress;
 use quorate_types::Lsn;
 use quorate_types::pg_status::ReplicationSlot;
 
@@ -77,8 +78,8 @@ pub struct SlotState {
     /// Time since which each slot has been unused, as an [`MonotonicTime`] value.
     idle_since: BTreeMap<String, MonotonicTime>,
     /// Time since which each slot has been unused while its member is not known to stream from any
-    /// source. The member may still be reporting.
-    abandoned_since: BTreeMap<String, MonotonicTime>,
+    /// source or to get closer to that, and its best progress. The member may still be reporting.
+    abandoned_since: BTreeMap<String, (MonotonicTime, RejoinProgress)>,
     /// Replication slots that have existed at some time in this run of PostgreSQL.
     seen: BTreeSet<String>,
     /// Slots that were dropped because their member was unreachable.
@@ -97,7 +98,9 @@ impl SlotState {
         let abandoned = |s: &&ReplicationSlot| s.active_pid.is_none() && !streams(&s.name);
         self.abandoned_since.retain(|name, _| slots.get(name).is_some_and(|s| abandoned(&s)));
         for slot in slots.values().filter(abandoned) {
-            self.abandoned_since.entry(slot.name.clone()).or_insert(now);
+            self.abandoned_since
+                .entry(slot.name.clone())
+                .or_insert((now, RejoinProgress::default()));
         }
         self.idle_since.retain(|name, _| slots.get(name).is_some_and(|s| s.active_pid.is_none()));
         for slot in slots.values().filter(|s| s.active_pid.is_none()) {
@@ -105,8 +108,22 @@ impl SlotState {
         }
     }
 
+    /// Restarts the TTL of a slot whose member is on its way to streaming. Only a new best counts, so
+    /// that a clone that keeps failing does not retain WAL forever.
+    fn record_progress(&mut self, name: &str, progress: RejoinProgress, now: MonotonicTime) {
+        let Some((since, best)) = self.abandoned_since.get_mut(name) else { return };
+        let before = *best;
+        best.cloned_bytes = best.cloned_bytes.max(progress.cloned_bytes);
+        best.replayed = best.replayed.max(progress.replayed);
+        if *best != before || progress.awaits_replay_delay {
+            *since = now;
+        }
+    }
+
     fn abandoned_for(&self, name: &str, now: MonotonicTime) -> Duration {
-        self.abandoned_since.get(name).map_or(Duration::ZERO, |since| now.saturating_sub(*since))
+        self.abandoned_since
+            .get(name)
+            .map_or(Duration::ZERO, |(since, _)| now.saturating_sub(*since))
     }
 
     /// Returns how long a slot has been unused.
@@ -200,6 +217,9 @@ pub async fn maintain<S: SlotOps>(
     slots.with_state(|state| state.observe(existing, &peers, now));
     for peer in &peers {
         let name = peer.member.slot_name();
+        if let Some(progress) = peer.rejoin.filter(|_| !duty.out_of_space) {
+            slots.with_state(|state| state.record_progress(&name, progress, now));
+        }
         let (idle, abandoned) =
             slots.with_state(|w| (w.idle_for(&name, now), w.abandoned_for(&name, now)));
         let action = choose_action(existing.get(&name), peer, duty, idle, abandoned, replay);
@@ -378,6 +398,7 @@ mod tests {
             let peer = PeerStatus {
                 member: MemberName::new("b").unwrap(),
                 lsn: None,
+                rejoin: None,
                 has_reported,
                 since_last_report: Duration::from_secs(since_report),
                 preloaded: Vec::new(),
@@ -411,6 +432,7 @@ mod tests {
         let peer = PeerStatus {
             member: MemberName::new("b").unwrap(),
             lsn: None,
+            rejoin: None,
             has_reported: true,
             since_last_report: Duration::ZERO,
             preloaded: Vec::new(),
@@ -437,6 +459,28 @@ mod tests {
             let since = Duration::from_secs(abandoned);
             let done = choose_action(Some(&slot()), &peer, &duty, since, since, None);
             assert_eq!(done, expected, "{abandoned} {out_of_space}");
+        }
+    }
+
+    #[test]
+    fn only_new_progress_restarts_the_ttl() {
+        let (mut state, name) = (SlotState::default(), slot().name);
+        state.observe(&[(name.clone(), slot())].into(), &[], Duration::ZERO);
+        // A clone fails, is repeated, and is replayed until the delay holds it.
+        let steps = [
+            (5, 0, false, 0),
+            (2, 0, false, 1),
+            (5, 0, false, 2),
+            (6, 0, false, 0),
+            (0, 9, false, 0),
+            (0, 9, false, 1),
+            (0, 9, true, 0),
+        ];
+        for (second, (cloned_bytes, lsn, awaits_replay_delay, expected)) in (1..).zip(steps) {
+            let now = Duration::from_secs(second);
+            let progress = RejoinProgress { cloned_bytes, replayed: Lsn(lsn), awaits_replay_delay };
+            state.record_progress(&name, progress, now);
+            assert_eq!(state.abandoned_for(&name, now).as_secs(), expected, "{second}");
         }
     }
 

@@ -176,6 +176,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             PeerStatus {
                 member: member.clone(),
                 lsn: peer.and_then(|p| p.position),
+                rejoin: peer.and_then(|p| p.rejoin),
                 has_reported: peer.is_some_and(|p| p.heard),
                 since_last_report: peer
                     .map_or(Duration::ZERO, |p| Duration::from_millis(p.silent_ms)),

@@ -152,6 +152,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Some(PeerStatus {
             member: source_name(),
             lsn,
+            rejoin: None,
             has_reported: lsn.is_some(),
             since_last_report: Duration::ZERO,
             preloaded: Vec::new(),

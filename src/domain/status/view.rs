@@ -213,4 +213,15 @@ pub struct MemberPresence {
     /// Whether the member's node is waiting to shut down.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shutting_down: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rejoin: Option<RejoinProgress>,
+}
+
+/// The progress of a member that does not stream yet, and will need the WAL that its slots retain.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RejoinProgress {
+    pub cloned_bytes: u64,
+    pub replayed: Lsn,
+    pub awaits_replay_delay: bool,
 }

@@ -325,3 +325,47 @@ async fn delayed_standby_stalls_no_operation() {
     })
     .await;
 }
+
+/// Starts a cluster whose standbys are both delayed, and then appends `section` to every node's file.
+async fn start_with_delayed_standbys(name: &str, section: &str) -> Cluster {
+    let settings = ["write_quorum_min = 0", "slot_ttl_ms = 10000"].map(str::to_owned).to_vec();
+    let cluster = Cluster::start(name, &Options { cluster: settings, ..Options::default() }).await;
+    make_primary(&cluster, "a").await;
+    let append = async |node: &Node, text: &str| {
+        let mut file = fs::File::options().append(true).open(node.config()).unwrap();
+        writeln!(file, "{text}").unwrap();
+        node.terminate_daemon().await;
+        node.start();
+    };
+    for standby in &cluster.nodes[1..] {
+        append(standby, "delay_ms = \"1h\"").await;
+        cluster.wait_for_result(standby, "SHOW recovery_min_apply_delay", "1h").await;
+    }
+    for node in cluster.nodes.iter().filter(|_| !section.is_empty()) {
+        append(node, section).await;
+        cluster.wait_healthy().await;
+    }
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn delayed_standby_keeps_its_wal_but_no_dead_rows() {
+    let cluster = start_with_delayed_standbys("delayed_slot", "").await;
+    let [a, b, c] = cluster.nodes.as_slice() else { panic!("three nodes") };
+    let slot = |member: &str, value: &str| {
+        format!("SELECT {value} FROM pg_replication_slots WHERE slot_name = 'quorate_{member}'")
+    };
+    let conn = cluster.superuser(a.index).await;
+    conn.must("CREATE TABLE late (n int)").await;
+    let is_waiting =
+        "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'RecoveryApplyDelay'";
+    cluster.wait_for_result(c, is_waiting, "1").await;
+    conn.must(&slot("c", "pg_terminate_backend(active_pid)")).await;
+    cluster.wait_for_result(a, &slot("c", "active"), "f").await;
+    let retained = conn.must(&slot("c", "restart_lsn")).await;
+    conn.must("CHECKPOINT").await;
+    // The slot of a member that is lost later shows that the TTL has passed.
+    b.kill_everything().await;
+    cluster.wait_for_result(a, &slot("b", "count(*)"), "0").await;
+    assert_eq!(conn.must(&slot("c", "max(restart_lsn)")).await, retained);
+}

@@ -447,6 +447,7 @@ pub fn maintenance_duty_for(others: &[(&str, bool, u64)]) -> MaintenanceInput {
     let other = |(name, heard, silent): &(&str, bool, u64)| PeerStatus {
         member: member(name),
         lsn: None,
+        rejoin: None,
         has_reported: *heard,
         since_last_report: Duration::from_secs(*silent),
         preloaded: Vec::new(),
