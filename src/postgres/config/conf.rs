@@ -533,6 +533,13 @@ fn on(is_on: bool) -> String {
     if is_on { "on" } else { "off" }.to_owned()
 }
 
+/// Whether the operator has chosen `hot_standby_feedback`, or a standby can have logical slots that
+/// would be invalidated without it.
+fn needs_feedback(ManagedSettings { major, operator, .. }: &ManagedSettings) -> bool {
+    operator.keys().any(|name| name.eq_ignore_ascii_case(HOT_STANDBY_FEEDBACK))
+        || *major >= 16 && operator.get("wal_level").is_some_and(|level| level == "logical")
+}
+
 fn add_role_settings(settings: &ManagedSettings, all: &mut BTreeMap<&str, String>) {
     let mut retry_ms = STREAMING_RETRY_MS;
     let mut read_only = true;
@@ -558,6 +565,10 @@ fn add_role_settings(settings: &ManagedSettings, all: &mut BTreeMap<&str, String
             }
             if *delay_ms > 0 {
                 all.insert("recovery_min_apply_delay", format!("{delay_ms}ms"));
+                // Even without a query, feedback holds back the primary's vacuum for the whole delay.
+                if !needs_feedback(settings) {
+                    all.insert(HOT_STANDBY_FEEDBACK, on(false));
+                }
             }
         }
         ReplicationRole::StandbyCluster { restore_command, retry_ms: wanted, .. } => {

@@ -364,6 +364,7 @@ async fn delayed_standby_keeps_its_wal_but_no_dead_rows() {
     cluster.wait_for_result(a, &slot("c", "active"), "f").await;
     let retained = conn.must(&slot("c", "restart_lsn")).await;
     conn.must("CHECKPOINT").await;
+    cluster.wait_for_result(a, &slot("b", "active AND xmin IS NULL"), "t").await;
     // The slot of a member that is lost later shows that the TTL has passed.
     b.kill_everything().await;
     cluster.wait_for_result(a, &slot("b", "count(*)"), "0").await;
