@@ -179,12 +179,13 @@ struct CommandStatus {
 
 impl CommandStatus {
     /// Extracts the backup command's state from the cluster status. Returns `None` unless `member`
-    /// is the primary or a streaming standby.
+    /// is the primary or a streaming standby without a replay delay.
     fn from_cluster(cluster: &v1::Cluster, member: &str) -> Option<Self> {
         let local = cluster.members.iter().find(|one| one.name == member)?;
+        let is_delayed = local.tags.as_ref().is_some_and(|tags| tags.delay_ms > 0);
         let turn = match local.role() {
             MemberRole::Primary => WorkerRole::Primary,
-            MemberRole::Standby if local.streaming => WorkerRole::Standby,
+            MemberRole::Standby if local.streaming && !is_delayed => WorkerRole::Standby,
             _ => return None,
         };
         let backups = cluster.backups.as_ref();

@@ -277,6 +277,7 @@ impl BackupScheduler {
         let delay = turns::upgrade_delay(role, &self.member.name, survey.reused_member.as_deref());
         let wait = delay.saturating_sub(turns::until(input.now, input.needed_since));
         let mut next = match for_upgrade && !wait.is_zero() {
+            _ if wal_status.is_replay_held => self.policy.intervals.survey,
             true => wait,
             false => {
                 let immediately = for_tablespace || for_upgrade;

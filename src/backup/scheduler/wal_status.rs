@@ -18,6 +18,8 @@ pub(super) struct WalStatus {
     pub(super) primary_lsn: Option<TimelineLsn>,
     /// A streaming standby's timeline, and the LSN up to which its WAL files are complete.
     pub(super) standby_lsn: Option<TimelineLsn>,
+    /// Whether replay is delayed or paused, so that a backup would be older than its time says.
+    pub(super) is_replay_held: bool,
     /// The next transaction ID, read after the LSNs.
     pub(super) next_xid: u32,
 }
@@ -33,6 +35,7 @@ impl BackupScheduler {
         let query = "SELECT r AS standby, \
                    CASE WHEN NOT r THEN substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8) END AS timeline, \
                    CASE WHEN NOT r THEN pg_current_wal_flush_lsn() END AS flushed, age('3'::xid) AS xid_age, \
+                   CASE WHEN r THEN pg_is_wal_replay_paused() OR current_setting('recovery_min_apply_delay') <> '0' END AS held, \
                    w.received_tli AS streams, least(pg_last_wal_replay_lsn(), w.flushed_lsn) AS whole, \
                    (SELECT string_agg(oid::text, ' ') FROM pg_tablespace WHERE oid >= 16384) AS tablespaces, \
              (SELECT system_identifier::text FROM pg_control_system()) AS system \
@@ -53,7 +56,8 @@ impl BackupScheduler {
         let has_more = self.tablespaces.as_ref().is_some_and(|known| !oids.is_subset(known));
         self.tablespaces = Some(oids);
         if row.flag("standby")? {
-            return Ok(WalStatus { at, primary_lsn: None, standby_lsn, next_xid });
+            let is_replay_held = row.flag("held")?;
+            return Ok(WalStatus { at, primary_lsn: None, standby_lsn, is_replay_held, next_xid });
         }
         if has_more {
             self.has_new_tablespace = true;
@@ -66,6 +70,7 @@ impl BackupScheduler {
             at,
             primary_lsn: Some((Timeline(timeline), row.lsn("flushed")?)),
             standby_lsn,
+            is_replay_held: false,
             next_xid,
         })
     }

@@ -5,7 +5,9 @@ use std::fs;
 use std::io::Write;
 use std::time::Instant;
 
-use quorate_harness::{Cluster, HEAL_TIMEOUT, Mode, Node, Options, STEP_TIMEOUT, Status, until};
+use quorate_harness::{
+    Cluster, HEAL_TIMEOUT, Mode, Node, Options, STEP_TIMEOUT, Status, restored, until,
+};
 
 use super::failovers::{LogWatch, log_size};
 
@@ -369,4 +371,24 @@ async fn delayed_standby_keeps_its_wal_but_no_dead_rows() {
     b.kill_everything().await;
     cluster.wait_for_result(a, &slot("b", "count(*)"), "0").await;
     assert_eq!(conn.must(&slot("c", "max(restart_lsn)")).await, retained);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: make test-slow"]
+async fn delayed_standby_takes_no_scheduled_backup() {
+    let dir = restored::repository_dir();
+    let roles = dir.path().join("roles");
+    fs::write(&roles, "").unwrap();
+    fs::set_permissions(&roles, std::os::unix::fs::PermissionsExt::from_mode(0o666)).unwrap();
+    let command = format!("[backup]\ncommand = \"echo $QUORATE_ROLE >>{}\"", roles.display());
+    let section = restored::backup_section(dir.path(), 1).replace("[backup]", &command);
+    let cluster = start_with_delayed_standbys("delayed_backup", &section).await;
+    let config = cluster.nodes[0].config();
+    let list = ["backup", "list", "--config", config.to_str().unwrap(), "-o", "json"];
+    let taken = until("both kinds of backup are taken", 2 * HEAL_TIMEOUT, || async {
+        let from_standby =
+            cluster.hactl(&list).await.json()?[0]["backups"][0]["standby"].as_bool()?;
+        Some((from_standby, fs::read_to_string(&roles).ok()?.lines().next()?.to_owned()))
+    });
+    assert_eq!(taken.await, (false, "primary".to_owned()));
 }
