@@ -19,9 +19,9 @@ use crate::driver::Error;
 
 /// Timeout of one query to another member's PostgreSQL.
 pub const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum wait for the primary before a rewind or a base backup.
-const PRIMARY_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
-const PRIMARY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum wait for the source of a rewind or a base backup.
+const SOURCE_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+const SOURCE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Queries to the servers of other members and to the local data directory, one call each.
 pub trait RemoteQuery: Sync {
@@ -96,13 +96,43 @@ pub async fn check_standby(
 /// Checks that another standby streams in the epoch that this member must follow (in `duty`), and
 /// has promised never to accept WAL of an older epoch again. Its WAL then belongs to the primary's
 /// timeline history. Returns the end LSN of its WAL.
-pub async fn check_promise(
+async fn check_promise(
     querier: &impl RemoteQuery,
     duty: &StandbyDuty,
     standby: &Upstream,
 ) -> Result<Lsn> {
     let info =
         querier.query_upstream_info(&querier.remote(&standby.address)?, QUERY_TIMEOUT).await?;
+    check_epoch(querier, duty, standby, &info).await?;
+    match info.receives {
+        true => Ok(info.end.unwrap_or_default()),
+        false => Err(unusable(standby, "it is not streaming")),
+    }
+}
+
+/// Checks that the source of a finished clone has not moved on to another primary, whose WAL it
+/// might have sent. A brief outage or a lost replication connection must not discard the clone.
+pub async fn check_clone_source<RT: Runtime>(
+    querier: &impl RemoteQuery,
+    duty: &StandbyDuty,
+    standby: &Upstream,
+) -> Result<()> {
+    let (remote, started) = (querier.remote(&standby.address)?, querier.now());
+    loop {
+        match querier.query_upstream_info(&remote, QUERY_TIMEOUT).await {
+            Err(_) if querier.now().saturating_sub(started) < SOURCE_WAIT_TIMEOUT => {}
+            info => return check_epoch(querier, duty, standby, &info?).await,
+        }
+        RT::sleep(SOURCE_POLL_INTERVAL).await;
+    }
+}
+
+async fn check_epoch(
+    querier: &impl RemoteQuery,
+    duty: &StandbyDuty,
+    standby: &Upstream,
+    info: &UpstreamInfo,
+) -> Result<()> {
     check_system_id(querier, info.system_id).await?;
     let role = info.role.as_deref().unwrap_or("none");
     let epoch = info.epoch.unwrap_or(0);
@@ -113,12 +143,14 @@ pub async fn check_promise(
             "it has role {role} on timeline {epoch}, expected standby on timeline {}",
             duty.epoch
         )
-    } else if !info.receives {
-        "it is not streaming".to_owned()
     } else {
-        return Ok(info.end.unwrap_or_default());
+        return Ok(());
     };
-    Err(Error::NotReady(format!("cannot use {} as a source: {reason}", standby.member)))
+    Err(unusable(standby, &reason))
+}
+
+fn unusable(standby: &Upstream, reason: &str) -> Error {
+    Error::NotReady(format!("cannot use {} as a source: {reason}", standby.member))
 }
 
 /// Queries the primary for its current epoch and end of WAL. See
@@ -165,13 +197,13 @@ pub async fn await_primary<RT: Runtime>(
             },
             Err(e) => e.to_string(),
         };
-        if querier.now().saturating_sub(started) >= PRIMARY_WAIT_TIMEOUT {
+        if querier.now().saturating_sub(started) >= SOURCE_WAIT_TIMEOUT {
             let primary = &duty.primary;
             return Err(Error::NotReady(format!(
                 "cannot clone or rewind from {primary} yet: {reason}"
             )));
         }
-        RT::sleep(PRIMARY_POLL_INTERVAL).await;
+        RT::sleep(SOURCE_POLL_INTERVAL).await;
     }
 }
 

@@ -256,9 +256,8 @@ impl PgDatabase {
             self.reset_data_cache();
         }
         self.binaries.match_data_version(&self.settings.layout.pgdata, &self.user).await;
-        if let Some(standby) = standby {
-            // A standby that now follows another primary may have sent that primary's WAL.
-            self.check_promise(duty, standby).await?;
+        if let Some(standby) = standby.filter(|_| !from_backups) {
+            self.check_clone_source(duty, standby).await?;
         }
         if copied.timeline > duty.epoch.timeline() {
             let found = copied.timeline;

@@ -241,12 +241,12 @@ impl PgDatabase {
         source::check_standby(self, duty, standby, spec).await
     }
 
-    pub(crate) async fn check_promise(
+    pub(crate) async fn check_clone_source(
         &self,
         duty: &StandbyDuty,
         standby: &Upstream,
-    ) -> Result<Lsn> {
-        source::check_promise(self, duty, standby).await
+    ) -> Result<()> {
+        source::check_clone_source::<BootRuntime>(self, duty, standby).await
     }
 
     pub(crate) async fn source(&self, address: &str, user: &str) -> Result<SourceServer> {

@@ -342,8 +342,7 @@ impl SimDatabase {
         self.install(copy);
         self.machine.step(TriggerEvent::CopyDone, format!("cloned from {address}"));
         if let Some(standby) = standby {
-            // A source standby that now follows another primary may have sent that primary's WAL.
-            source::check_promise(self, duty, standby).await?;
+            source::check_clone_source::<Rt>(self, duty, standby).await?;
         }
         if timeline > duty.epoch.timeline() {
             return Err(Error::Failed(format!("the copy is of timeline {timeline}")));
