@@ -113,7 +113,10 @@ impl PlanPass<'_> {
         let sync = self.initial_sync_config(&chosen.member, &evidence);
         let floor = self.state.spec.write_quorum_min;
         let synchronous = self.state.spec.synchronous != SynchronousMode::Async;
-        if synchronous && sync.w < floor && self.state.members.len() > 1 && accepted.is_none() {
+        // A restore was checked before it replaced the data. Accepting the loss of earlier commits
+        // does not cover later ones.
+        let is_exempt = self.state.members.len() == 1 || self.state.pending_restore().is_some();
+        if synchronous && sync.w < floor && !is_exempt {
             findings.push(Finding::BelowFloor { config: sync, floor });
             return self.fail_overdue_operation(findings);
         }

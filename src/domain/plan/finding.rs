@@ -511,7 +511,7 @@ impl fmt::Display for Finding {
                 f,
                 "no standby can be promoted: the new primary would start with {config}, but \
                  write_quorum_min is {floor}; remove the nosync, nofailover, delay_ms or \
-                 replicatefrom tag from enough members"
+                 replicatefrom tag from enough members, or lower write_quorum_min"
             ),
             Finding::AwaitingOtherZone { member, zone } => write!(
                 f,

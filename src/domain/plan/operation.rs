@@ -570,20 +570,17 @@ pub fn check_failover(
     now: BootTime,
 ) -> Result<(), Vec<OperationProblem>> {
     let mut problems = ensure_idle(state).err().unwrap_or_default();
-    if let Some(target) = target
-        && !state.members.contains_key(target)
-    {
-        problems.push(OperationProblem::UnknownMember(target.clone()));
-    }
-    if let Some(target) = target
-        && state.members.get(target).is_some_and(|m| !m.is_promotable())
-    {
-        problems.push(OperationProblem::Tagged(target.clone()));
-    }
-    if let Some(target) = target
-        && is_outdated(observed, target)
-    {
-        problems.push(OperationProblem::Outdated(target.clone()));
+    if let Some(target) = target {
+        problems.extend(match state.members.get(target) {
+            None => Some(OperationProblem::UnknownMember(target.clone())),
+            Some(member) if !member.is_promotable() => {
+                Some(OperationProblem::Tagged(target.clone()))
+            }
+            Some(_) => commit_problem(state, target, |_| true),
+        });
+        if is_outdated(observed, target) {
+            problems.push(OperationProblem::Outdated(target.clone()));
+        }
     }
     if state.tenure.is_none() && state.followed_source().is_none() {
         problems.push(missing_primary(state, observed));
