@@ -319,9 +319,14 @@ pub fn register(name: &str, node: &str, system_id: Option<SystemId>) -> Change {
 
 /// Builds a registration with the `nofailover` tag, which keeps a member out of every quorum.
 pub fn tagged(name: &str) -> Change {
+    retag(name, |tags| tags.nofailover = true)
+}
+
+/// Builds the command that registers a member again, with the tags that `set` gives it.
+pub fn retag(name: &str, set: fn(&mut quorate_types::Tags)) -> Change {
     let mut change = register(name, &format!("node-{name}"), None);
     if let Change::RegisterMember { tags, .. } = &mut change {
-        tags.nofailover = true;
+        set(tags);
     }
     change
 }

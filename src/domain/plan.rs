@@ -6,6 +6,7 @@
 
 mod adoption;
 mod auto_restart;
+mod blocked_commits;
 mod bootstrap;
 mod disagreements;
 mod disk_space;

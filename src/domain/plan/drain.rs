@@ -71,9 +71,8 @@ impl DrainStatus<'_> {
         format!("quorate ({cause} of node {node})")
     }
 
-    /// Returns why the last switchover away from `primary` failed, while it is too early to retry.
-    fn recent_failure(&self, primary: &MemberName) -> Option<String> {
-        let by = self.requester(primary);
+    /// Returns why the last switchover of the requester `by` failed, while it is too early to retry.
+    pub(super) fn recent_failure(&self, by: &str) -> Option<String> {
         let attempts = self.state.finished.iter().rev().filter(|done| done.operation.by == by);
         let mut failures = attempts.map_while(|done| match &done.outcome {
             OperationOutcome::Failed { why } => Some((done.at, why)),
@@ -116,7 +115,7 @@ impl DrainStatus<'_> {
 
     /// Like [`Self::target`], but backs off after a failed switchover.
     fn next_target(&self, primary: &MemberName) -> Result<MemberName, String> {
-        self.recent_failure(primary).map_or_else(|| self.target(primary), Err)
+        self.recent_failure(&self.requester(primary)).map_or_else(|| self.target(primary), Err)
     }
 
     /// Counts the standbys that could acknowledge commits once the members on `node` and those that
@@ -164,7 +163,7 @@ impl DrainStatus<'_> {
             let waits = counts && age < SHUTDOWN_SYNC_TIMEOUT && self.should_leave_sync(member);
             return waits.then(|| "its removal from the synchronous standbys".to_owned());
         }
-        if self.state.paused.is_some() || self.recent_failure(member).is_some() {
+        if self.state.paused.is_some() || self.recent_failure(&self.requester(member)).is_some() {
             return None;
         }
         if let Ok(target) = self.target(member) {

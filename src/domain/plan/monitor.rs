@@ -80,6 +80,7 @@ impl PlanPass<'_> {
                 .or(sync_change)
                 .or_else(|| self.plan_drain(tenure, findings))
                 .or_else(|| self.plan_removals(tenure, findings))
+                .or_else(|| self.move_blocked_primary(tenure, view, findings))
                 .or_else(|| self.close_if_replication_blocked(tenure, view, findings)),
         }
     }

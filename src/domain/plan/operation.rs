@@ -411,9 +411,9 @@ pub(super) fn best_target(
             && shutdown_age(observed, m, now).is_none()
     };
     eligible.sort_by_cached_key(|m| {
-        let keeps_zone_rule = state.has_zone_rule(m) || !state.has_zone_rule(primary);
-        let commits =
-            keeps_zone_rule && !state.leaving.contains_key(*m) && state.can_commit(m, stays);
+        let commits = state.keeps_zone_rule(m, primary)
+            && !state.leaving.contains_key(*m)
+            && state.can_commit(m, stays);
         (missing(m).is_some(), !lag(m).is_empty(), !commits, state.zone_fit(m))
     });
     let best = *eligible.first().ok_or_else(|| vec![OperationProblem::NoTarget])?;

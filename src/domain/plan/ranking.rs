@@ -154,8 +154,7 @@ impl PlanPass<'_> {
             state.members[*name].is_promotable()
                 && !state.leaving.contains_key(*name)
                 && !state.is_kept_back(name)
-                // An outage must not turn the zone rule off.
-                && (state.has_zone_rule(name) || !state.has_zone_rule(member))
+                && state.keeps_zone_rule(name, member)
                 && (is_sealed(name) || self.is_sealing(name))
         };
         state.members.keys().filter(is_candidate).any(|other| {

@@ -184,7 +184,15 @@ impl PlanPass<'_> {
         report.connectivity.unacknowledged_ms.get(name).copied().map(Duration::from_millis)
     }
 
-    fn has_stopped_acknowledging(&self, name: &MemberName) -> bool {
+    /// Whether commits have waited long enough for a standby that is down or lags.
+    pub(super) fn has_timed_out(&self, name: &MemberName) -> bool {
+        let since = self.clamp_to_election(self.observed.epoch_seen.map(|(_, at)| at));
+        let last = self.observed.last_streaming.get(name).copied().unwrap_or(since);
+        self.now.since(last.max(since)) >= self.shrink_delay(name)
+            || self.has_stopped_acknowledging(name)
+    }
+
+    pub(super) fn has_stopped_acknowledging(&self, name: &MemberName) -> bool {
         self.unacknowledged_for(name) >= Some(ack_timeout(&self.state.spec))
     }
 
@@ -205,16 +213,10 @@ impl PlanPass<'_> {
         if spec.synchronous == SynchronousMode::Async {
             return Some(self.async_config(tenure.epoch));
         }
-        let since = self.clamp_to_election(self.observed.epoch_seen.map(|(_, at)| at));
-        let timed_out = |name: &MemberName| {
-            let last = self.observed.last_streaming.get(name).copied().unwrap_or(since);
-            self.now.since(last.max(since)) >= self.shrink_delay(name)
-                || self.has_stopped_acknowledging(name)
-        };
         let allowed = |name: &MemberName| {
             self.may_acknowledge(&tenure.member, name) && !self.is_impersonated(name)
         };
-        let retained = current.members.iter().filter(|m| allowed(m) && !timed_out(m));
+        let retained = current.members.iter().filter(|m| allowed(m) && !self.has_timed_out(m));
         let mut members: BTreeSet<MemberName> = retained.chain(streaming).cloned().collect();
         members.remove(&tenure.member);
         let floor = spec.write_quorum_min as usize;

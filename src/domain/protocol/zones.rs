@@ -154,6 +154,12 @@ impl ClusterState {
                 || self.spans_zones() && self.standbys_outside_zone(primary).count() >= needed)
     }
 
+    /// Whether the zone rule would still apply if `next` replaced `primary`. An outage must not turn
+    /// it off.
+    pub fn keeps_zone_rule(&self, next: &MemberName, primary: &MemberName) -> bool {
+        self.has_zone_rule(next) || !self.has_zone_rule(primary)
+    }
+
     /// Whether the zone rule lets `member` acknowledge the commits of `primary`.
     pub fn zone_may_acknowledge(&self, member: &MemberName, primary: &MemberName) -> bool {
         self.is_outside_zone_of(member, primary)

@@ -84,7 +84,7 @@ fn an_unreachable_primary_is_replaced_only_if_a_successor_could_commit() {
 fn an_unreachable_primary_is_kept_if_its_standbys_may_not_acknowledge_for_each_other() {
     let (mut bench, mut leader) = cluster("a b c", 1);
     for name in ["b", "c"] {
-        bench.ok(super::tags::retag(name, |tags| tags.replicatefrom = Some(m("a"))));
+        bench.ok(crate::fixture::retag(name, |tags| tags.replicatefrom = Some(m("a"))));
     }
     assert!(!closes(&plan_blocked(&bench, &mut leader, 12_000, BOTH)));
 }

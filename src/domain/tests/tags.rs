@@ -2,12 +2,13 @@
 
 use quorate_types::{Epoch, Tags};
 
-use crate::fixture::{Bench, TestLeader, m, primary, register, sealed, sealed_report};
+use crate::fixture::{Bench, TestLeader, m, primary, retag, sealed, sealed_report, standby};
 use crate::member::desired::{DesiredState, desired};
 use crate::plan::tests::{ended_report, grantee, healthy_cluster, report_healthy};
-use crate::plan::{check_restart, check_restore, check_switchover};
+use crate::plan::{check_failover, check_restart, check_restore, check_switchover};
 use crate::state::command::Change;
 use crate::state::feature_level::FeatureLevel;
+use crate::state::observation::MemberCondition;
 use crate::state::operation::{OperationStep, Restart};
 use crate::state::{CloseReason, OperationOutcome};
 
@@ -15,14 +16,6 @@ type SetTag = fn(&mut Tags);
 
 const NOSYNC: SetTag = |tags| tags.nosync = true;
 const NOFAILOVER: SetTag = |tags| tags.nofailover = true;
-
-pub(super) fn retag(name: &str, set: SetTag) -> Change {
-    let mut change = register(name, &format!("node-{name}"), None);
-    if let Change::RegisterMember { tags, .. } = &mut change {
-        set(tags);
-    }
-    change
-}
 
 /// Builds a healthy cluster with the primary `a`, whose members have got their tags in turn.
 fn tagged_cluster(tags: &[(&str, SetTag)]) -> (Bench, TestLeader) {
@@ -56,7 +49,9 @@ fn member_that_could_not_commit_is_no_target() {
     let (bench, leader) = tagged_cluster(&[("a", NOSYNC), ("c", NOFAILOVER)]);
     let (state, observed, now) = (bench.state(), &leader.observed, leader.now);
     let restore = |name| check_restore(state, observed, &m(name), FeatureLevel::THIRD, now);
-    for result in [check_switchover(state, observed, Some(&m("b")), now).map(drop), restore("b")] {
+    let switchover = check_switchover(state, observed, Some(&m("b")), now).map(drop);
+    let failover = check_failover(state, observed, None, Some(&m("b")), true, now);
+    for result in [switchover, failover, restore("b")] {
         assert!(result.unwrap_err()[0].to_string().contains("write_quorum_min"));
     }
     assert_eq!(restore("a"), Ok(()));
@@ -113,5 +108,48 @@ fn standby_cascades_only_once_commits_can_do_without_it() {
             tagged_cluster(&[("c", set), ("b", |tags| tags.replicatefrom = Some(m("c")))]);
         let DesiredState::Follow(duty) = desired(bench.state(), &m("b")) else { panic!() };
         assert_eq!(duty.upstream.is_some(), cascades);
+    }
+}
+
+#[test]
+fn forced_failover_keeps_the_minimum_write_quorum() {
+    let (mut bench, mut leader) = tagged_cluster(&[("a", NOSYNC), ("c", NOFAILOVER)]);
+    bench.close(CloseReason::Crashed, true);
+    bench.ok(Change::StartFailover {
+        expect_epoch: Epoch(2),
+        target: None,
+        accept_data_loss: true,
+        primary_is_down: false,
+        by: "test".into(),
+    });
+    leader.plan(&bench);
+    leader.advance_ms(10_000);
+    let mut report = sealed_report(&sealed("b", 3, 2, 500));
+    if let MemberCondition::Standby(view) = &mut report.condition {
+        view.counts = false;
+    }
+    report.about.level = FeatureLevel::KNOWN;
+    leader.observed.level = FeatureLevel::SECOND;
+    leader.receive("b", report);
+    let plan = leader.plan(&bench);
+    assert_eq!(plan.proposal, None);
+    assert_eq!(plan.findings.last().unwrap().rule().name, "sync.floor");
+}
+
+#[test]
+fn primary_moves_to_its_only_standby_if_that_may_not_acknowledge() {
+    for (set, moves) in [(NOSYNC, true), (NOFAILOVER, false)] {
+        let (bench, mut leader) = tagged_cluster(&[("c", set)]);
+        for (wait_ms, is_due) in [(5000, false), (6000, moves)] {
+            leader.advance_ms(wait_ms);
+            leader.renewed(2);
+            leader.receive("a", primary("a", 2, "c", Some(&bench.state().syncs)));
+            leader.receive("c", standby("c", 2, 500));
+            let target = match leader.plan(&bench).proposal {
+                Some(Change::StartSwitchover { target, .. }) => Some(target),
+                _ => None,
+            };
+            assert_eq!(target, is_due.then(|| m("c")));
+        }
     }
 }

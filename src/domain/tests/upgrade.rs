@@ -438,12 +438,13 @@ fn a_primary_with_unlogged_tables_is_awaited_after_the_commit_and_after_an_abort
         assert_eq!(later.state().promotion_deadline(), crate::plan::PROMOTION_DEADLINE);
         leader.receive("a", sealed_report(&seal("a")));
         assert_eq!(grantee(leader.plan(&bench).proposal), "a");
-        bench.ok(super::tags::retag("c", |tags| tags.nosync = true));
+
+        let mut tagged = bench.clone();
+        tagged.ok(crate::fixture::retag("c", |tags| tags.nosync = true));
         leader.receive("b", ended_report("b", 2, false));
-        assert_ne!(
-            leader.plan(&bench).proposal.map(|grant| grantee(Some(grant))),
-            Some("c".into())
-        );
+        let chosen = leader.plan(&tagged).proposal.map(|grant| grantee(Some(grant)));
+        assert_ne!(chosen, Some("c".into()));
+        leader.receive("b", sealed_report(&seal("b")));
 
         let mut drained = bench.clone();
         let node = drained.state().members[&m("a")].node.clone();
