@@ -119,18 +119,21 @@ impl MemberRuntime {
         self.findings.consistent |= self.postmaster.was_ready;
         match &status {
             ServerStatus::Starting => {}
-            ServerStatus::Standby { primary_end, streaming, lacks_wal, .. } => {
+            ServerStatus::Standby { flushed, primary_end, streaming, lacks_wal, .. } => {
                 // A timeline that was never granted says nothing about any primary.
                 if let (Some(end), Some(timeline), ProcessState::Following { epoch, .. }) =
                     (primary_end, streaming, &self.process)
                     && *epoch == timeline.epoch()
                 {
-                    self.epoch_memory.primary_end =
-                        self.epoch_memory.primary_end.max(Some((*epoch, *end)));
+                    let memory = &mut self.epoch_memory;
+                    memory.primary_end = memory.primary_end.max(Some((*epoch, *end)));
+                    let first = *memory.first_primary_end.get_or_insert((*epoch, *end));
+                    memory.has_caught_up |= (*epoch, *flushed) >= first;
                 }
                 self.findings.source_lacks_wal |= lacks_wal.is_some() && !self.is_cascaded();
             }
             ServerStatus::Primary { drift, .. } => {
+                self.epoch_memory.has_caught_up |= self.primary_epoch().is_some();
                 if was_standby && is_standby(&self.process) {
                     let reason = "PostgreSQL was promoted manually".to_owned();
                     self.findings.distrusted = Some((Some(NoticeCode::PromotedByHand), reason));

@@ -13,7 +13,7 @@ use quorate_domain::state::observation::{
     ClientAvailability, ClientSlot, Fencing, ReloadResult, RestoredData, SealedState,
 };
 use quorate_domain::state::upgrade::{LossRecord, UpgradeProgress};
-use quorate_types::{BootTime, Epoch, GuardId, Lsn};
+use quorate_types::{BootTime, Epoch, GuardId, Lsn, WallMillis};
 
 use crate::driver::ServerStatus;
 use crate::hooks::HookRole;
@@ -43,6 +43,8 @@ pub(super) struct PostmasterState {
     pub replay: ReplayTracker,
     /// The end of the flushed WAL, while a standby that is being sealed replays it.
     pub early_seal: Option<SealedState>,
+    /// [`crate::driver::SealedWalEnd::wal_time`] of the last seal.
+    pub wal_time: Option<WallMillis>,
     /// Whether and how the server accepts clients.
     pub service: ClientAvailability,
     /// `None` before the first comparison.
@@ -139,6 +141,11 @@ pub(super) struct EpochMemory {
     pub promotion_hook_epoch: Option<Epoch>,
     /// Epoch and end of WAL last reported by a primary.
     pub primary_end: Option<(Epoch, Lsn)>,
+    /// The first such position in this run of the agent. It is past everything that the member
+    /// acknowledged in earlier runs.
+    pub first_primary_end: Option<(Epoch, Lsn)>,
+    /// Whether the member has flushed that position, or has been primary, in this run of the agent.
+    pub has_caught_up: bool,
     /// Result of the last reload that the operator requested.
     pub reloaded: Option<ReloadResult>,
     /// Status of the data that was restored from a backup to replace the member's data directory,

@@ -21,8 +21,8 @@ use quorate_domain::state::cause::CauseKind;
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::generation::Generation;
 use quorate_domain::state::observation::{
-    ClientAvailability, DataDirState, MemberCondition, MemberReport, NodeInfo, PrimaryView,
-    PromotionProgress, ReportSequence, RestoredData, SealedState, StandbyView,
+    ClientAvailability, DataContinuity, DataDirState, MemberCondition, MemberReport, NodeInfo,
+    PrimaryView, PromotionProgress, ReportSequence, RestoredData, SealedState, StandbyView,
 };
 use quorate_domain::state::source::SourceReport;
 use quorate_domain::state::{ClusterPhase, ClusterState};
@@ -469,6 +469,9 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             archived: self.database.archived(),
             backups,
             early_seal: inner.early_seal().filter(|_| participates).cloned(),
+            continuity: inner.continuity(),
+            wal_time: (inner.postmaster.wal_time)
+                .filter(|_| matches!(inner.process, ProcessState::Sealed { .. })),
             replay: inner.replay_status(),
             service,
         }
@@ -483,6 +486,15 @@ impl MemberRuntime {
             (DataMark::Intact | DataMark::Copied { .. } | DataMark::Foreign, data) => data.clone(),
             (DataMark::Initialising, DataDirState::Empty) => DataDirState::Empty,
             (DataMark::Initialising | DataMark::Replacing, _) => DataDirState::Incomplete,
+        }
+    }
+
+    fn continuity(&self) -> DataContinuity {
+        let has_caught_up = self.epoch_memory.has_caught_up || self.primary_epoch().is_some();
+        match (self.record.data, has_caught_up) {
+            (DataMark::Intact, true) => DataContinuity::Continuous,
+            (DataMark::Intact, false) => DataContinuity::Restarted,
+            _ => DataContinuity::Incomplete,
         }
     }
 

@@ -6,13 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_domain::ControlState;
-use quorate_domain::protocol::flushed::FlushRecord;
+use quorate_domain::protocol::flushed::{FlushRecord, is_bare_majority};
 use quorate_domain::state::command::{Change, Command};
+use quorate_domain::{ClusterState, ControlState};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime as _;
 use quorate_types::{BootTime, ClusterName};
-use tracing::debug;
+use tracing::{debug, info};
 
 use crate::{Consensus, LeaderMemory};
 
@@ -22,28 +22,85 @@ const CLUSTERS_PER_ENTRY: usize = 100;
 /// decision waits while an entry is synced.
 const ENTRY_INTERVAL: Duration = Duration::from_millis(100);
 const PAUSE_FACTOR: u32 = 4;
-/// Latency of the leader's disk above which nothing is recorded.
+/// Latency of the leader's disk above which entries are written only every [`SLOW_DISK_INTERVAL`].
 const DISK_TIMEOUT: Duration = Duration::from_millis(500);
+const SLOW_DISK_INTERVAL: Duration = Duration::from_secs(10);
+/// Latency above which nothing is recorded, because an append that hangs ends the leadership.
+const SLOW_DISK_TIMEOUT: Duration = Duration::from_secs(4);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time without a response after which a controller is not asked whether it is up.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time on a bare majority after which a gap is recorded. A restart of a daemon takes less, and so
+/// does the failure of a whole site, after which any majority may fail over.
+const GAP_DELAY: Duration = Duration::from_secs(10);
+
+/// The voters of the Raft group, as the leader sees them.
+struct Voters {
+    nodes: BTreeSet<String>,
+    followers: Vec<u64>,
+    /// Number of followers that do not respond or lack entries.
+    absent: usize,
+}
+
+impl Voters {
+    fn of(raft: &impl Consensus) -> Self {
+        let metrics = raft.metrics();
+        let followers: Vec<u64> =
+            metrics.voters.keys().copied().filter(|id| *id != raft.node_id()).collect();
+        let is_current = |id: &&u64| {
+            metrics.lag_entries.get(id) == Some(&Some(0))
+                && metrics.contacts.get(id).is_some_and(|age| *age <= CONTACT_TIMEOUT)
+        };
+        let absent = followers.len() - followers.iter().filter(is_current).count();
+        let nodes = metrics.voters.values().map(|peer| peer.name.clone()).collect();
+        Self { nodes, followers, absent }
+    }
+
+    /// Counts the cluster's members that share a machine, and so a snapshot, with a voter.
+    fn hosted_members(&self, cluster: &ClusterState) -> usize {
+        cluster.members.values().filter(|member| self.nodes.contains(member.node.as_str())).count()
+    }
+}
+
+/// The contents of one Raft entry.
+#[derive(Default)]
+struct Batch {
+    clusters: BTreeMap<ClusterName, FlushRecord>,
+    has_impostor: bool,
+}
 
 /// Runs until the future is dropped.
 pub(super) async fn run<R: Consensus>(raft: &R, memory: &LeaderMemory, clock: &impl Clock) {
+    let (mut slow_since, mut bare_since) = (None, None);
     loop {
         R::Runtime::sleep(clock.until_tick(ROUND_INTERVAL)).await;
-        let names: Vec<ClusterName> =
-            memory.lock().iter().flat_map(|l| &l.unrecorded).cloned().collect();
+        let gaps = wanted_gaps(raft, &mut bare_since, clock.now());
+        let mut names: BTreeSet<ClusterName> = gaps.keys().cloned().collect();
+        names.extend(memory.lock().iter().flat_map(|l| &l.unrecorded).cloned());
+        let names = Vec::from_iter(names);
         for names in names.chunks(CLUSTERS_PER_ENTRY) {
-            let (clusters, has_impostor) =
-                collect_records(memory, &raft.applied().get().state, names, clock.now());
-            let Some(cluster) = clusters.keys().next().cloned() else { continue };
+            let batch = collect(memory, &raft.applied().get().state, names, &gaps, clock.now());
+            let Some(cluster) = batch.clusters.keys().next().cloned() else { continue };
+            let opened = batch.clusters.values().filter(|record| record.gap == Some(true)).count();
             let mut pause = ENTRY_INTERVAL;
-            if has_impostor || can_record(raft, &clusters).await {
-                let (started, change) = (clock.now(), Change::RecordFlushed { clusters });
-                let command = Command { cluster, at: clock.wall(), change };
-                if let Err(error) = raft.propose(command, COMMIT_TIMEOUT).await {
-                    debug!(%error, "could not record the flush LSNs");
+            if batch.has_impostor
+                || (is_disk_ready(raft, &mut slow_since, clock.now()).await
+                    && (opened > 0 || is_worth_recording(raft, &batch).await))
+            {
+                let (started, clusters) = (clock.now(), batch.clusters);
+                let command = Command {
+                    cluster,
+                    at: clock.wall(),
+                    change: Change::RecordFlushed { clusters },
+                };
+                match raft.propose(command, COMMIT_TIMEOUT).await {
+                    Ok(_) if opened > 0 => info!(
+                        clusters = opened,
+                        "too few controllers are up to detect a reverted member; a failover will \
+                         not rely on a restarted member alone"
+                    ),
+                    Ok(_) => {}
+                    Err(error) => debug!(%error, "could not record the flush LSNs"),
                 }
                 pause = pause.max(PAUSE_FACTOR * clock.now().since(started).min(COMMIT_TIMEOUT));
             }
@@ -52,53 +109,83 @@ pub(super) async fn run<R: Consensus>(raft: &R, memory: &LeaderMemory, clock: &i
     }
 }
 
-/// Whether an entry for `clusters` is worth its cost. It is not if it would reach only two voters
-/// that also host the surviving members: the loss of one and a revert of the other would erase it,
-/// and leave the first with a forked Raft log.
-async fn can_record<R: Consensus>(raft: &R, clusters: &BTreeMap<ClusterName, FlushRecord>) -> bool {
-    if !raft.probe_disk(DISK_TIMEOUT).await {
-        return false;
+/// Returns the clusters whose gap may have to change, each with whether it should have one.
+/// `bare_since` is the time since which only a bare majority has kept up with the Raft log.
+fn wanted_gaps(
+    raft: &impl Consensus,
+    bare_since: &mut Option<BootTime>,
+    now: BootTime,
+) -> BTreeMap<ClusterName, bool> {
+    let (voters, applied) = (Voters::of(raft), raft.applied().get());
+    let is_bare = is_bare_majority(voters.followers.len() + 1, voters.absent);
+    *bare_since = is_bare.then(|| bare_since.unwrap_or(now));
+    let state = &applied.state;
+    match *bare_since {
+        None => state.flush_gaps.keys().map(|name| (name.clone(), false)).collect(),
+        Some(since) if now.since(since) < GAP_DELAY => BTreeMap::new(),
+        Some(_) => (state.clusters.iter())
+            .filter(|(name, _)| !state.flush_gaps.contains_key(name))
+            .filter(|(_, cluster)| voters.hosted_members(cluster) > 0)
+            .map(|(name, _)| (name.clone(), true))
+            .collect(),
     }
-    let (metrics, applied) = (raft.metrics(), raft.applied().get());
-    let voters: BTreeSet<&str> = metrics.voters.values().map(|peer| peer.name.as_str()).collect();
-    let mut members = (clusters.keys().filter_map(|name| applied.state.cluster(name)))
-        .flat_map(|cluster| cluster.members.values());
-    if voters.len() != 3 || members.any(|member| !voters.contains(member.node.as_str())) {
+}
+
+/// Whether the leader's disk can take an entry now. `slow_since` is the time of the first refusal
+/// since the last entry.
+async fn is_disk_ready(
+    raft: &impl Consensus,
+    slow_since: &mut Option<BootTime>,
+    now: BootTime,
+) -> bool {
+    let is_overdue = slow_since.is_some_and(|since| now.since(since) >= SLOW_DISK_INTERVAL);
+    let is_ready = raft.probe_disk(if is_overdue { SLOW_DISK_TIMEOUT } else { DISK_TIMEOUT }).await;
+    *slow_since = (!is_ready).then(|| slow_since.unwrap_or(now));
+    is_ready
+}
+
+/// Whether an entry is worth its cost. It is not if it would reach only two voters that also host
+/// the surviving members: the loss of one and a revert of the other would erase it, and leave the
+/// first with a forked Raft log.
+async fn is_worth_recording(raft: &impl Consensus, batch: &Batch) -> bool {
+    let (voters, applied) = (Voters::of(raft), raft.applied().get());
+    let mut clusters = batch.clusters.keys().filter_map(|name| applied.state.cluster(name));
+    if voters.followers.len() != 2
+        || clusters.any(|cluster| voters.hosted_members(cluster) < cluster.members.len())
+    {
         return true;
     }
-    let followers = || metrics.voters.keys().filter(|id| **id != raft.node_id());
-    let is_current = |id: &u64| {
-        metrics.lag_entries.get(id) == Some(&Some(0))
-            && metrics.contacts.get(id).is_some_and(|age| *age <= CONTACT_TIMEOUT)
-    };
-    if !followers().all(is_current) {
+    if voters.absent > 0 {
         return false;
     }
     // One of them may have failed since its last heartbeat.
     let responding = raft.peer_levels(None).await;
-    followers().all(|id| responding.contains_key(id))
+    voters.followers.iter().all(|id| responding.contains_key(id))
 }
 
-/// Returns what these clusters have to record, and whether an impostor is the reason. A cluster
-/// stays listed until it has nothing to record, so a failed proposal is repeated.
-fn collect_records(
+/// Returns what these clusters have to record. A cluster stays listed until it has nothing to
+/// record, so a failed proposal is repeated.
+fn collect(
     memory: &LeaderMemory,
     state: &ControlState,
     names: &[ClusterName],
+    gaps: &BTreeMap<ClusterName, bool>,
     now: BootTime,
-) -> (BTreeMap<ClusterName, FlushRecord>, bool) {
-    let (mut records, mut has_impostor) = (BTreeMap::new(), false);
+) -> Batch {
+    let mut batch = Batch::default();
     let mut inner = memory.lock();
-    let Some(leadership) = &mut *inner else { return (records, false) };
+    let Some(leadership) = &mut *inner else { return batch };
     for name in names {
         leadership.confirm(name);
         let observed = leadership.observations.get(name);
-        has_impostor |=
+        batch.has_impostor |=
             observed.is_some_and(|o| o.has_unrecorded_impostor(state.flushed_lsns(name)));
-        match observed.and_then(|o| o.unrecorded_flushes(state, name, now)) {
-            Some(record) => _ = records.insert(name.clone(), record),
+        let gap =
+            observed.zip(gaps.get(name)).and_then(|(o, gap)| o.gap_record(state, name, *gap, now));
+        match gap.or_else(|| observed?.unrecorded_flushes(state, name, now)) {
+            Some(record) => _ = batch.clusters.insert(name.clone(), record),
             None => _ = leadership.unrecorded.remove(name),
         }
     }
-    (records, has_impostor)
+    batch
 }

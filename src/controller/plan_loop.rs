@@ -266,7 +266,7 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
         let observed = leadership.observations.entry(name.clone()).or_default();
         observed.level = state.level;
         observed.recovery_period = leadership.ledger.recovery_period;
-        observed.flushed.note_recorded(state.flushed_lsns(name));
+        observed.flushed.note_recorded(state, name);
         observed.observe_state(cluster, now);
         leadership.confirm(name);
         let observed = leadership.observations.get(name)?;

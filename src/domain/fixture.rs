@@ -135,6 +135,8 @@ pub fn report(name: &str, condition: MemberCondition) -> MemberReport {
         service: Default::default(),
         slots: Vec::new(),
         has_unlisted_slots: false,
+        continuity: Default::default(),
+        wal_time: None,
         reloaded: None,
         restored: None,
         about: NodeInfo { level: FeatureLevel::KNOWN, ..NodeInfo::default() },
@@ -443,6 +445,20 @@ impl TestLeader {
         self.observed.observe_state(bench.state(), self.now);
         plan(&cluster(), bench.state(), &self.observed, &self.ledger, self.now, bench.wall)
     }
+}
+
+/// Builds the command that begins a change of the synchronous configuration in epoch 2.
+pub fn change_sync(bench: &Bench, w: u32, list: &str) -> Change {
+    Change::BeginSyncChange {
+        expect_epoch: Epoch(2),
+        expect_syncs: bench.state().syncs.clone(),
+        to: numbered(bench, any(2, w, list)),
+    }
+}
+
+pub fn finish_sync(bench: &Bench) -> Change {
+    let expect_syncs = bench.state().syncs.clone();
+    Change::FinishSyncChange { expect_epoch: Epoch(2), expect_syncs }
 }
 
 /// Returns the rule names of the planner's findings in `plan`, in order.

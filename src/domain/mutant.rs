@@ -291,6 +291,9 @@ pub enum Mutant {
     RegressedCounts,
     /// Injected fault: the members' flush LSNs are kept only in the Raft leader's memory.
     FlushNotRecorded,
+    /// Injected fault: a restarted member completes a read quorum although no recorded LSN could
+    /// show that it was reverted.
+    RestartedCounts,
     /// Injected fault: a cluster grants an epoch while it follows a source.
     GrantWhileFollowing,
     /// Injected fault: the first primary after a cutover need not have the source's last record.

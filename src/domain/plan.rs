@@ -26,6 +26,7 @@ mod recovery;
 mod removal;
 mod replay;
 mod restart;
+mod restarted;
 mod restore;
 mod slots;
 mod source;

@@ -95,6 +95,9 @@ pub struct ControlState {
     /// [`crate::protocol::flushed`].
     #[serde(default, skip_serializing_if = "ClusterMap::is_empty")]
     pub flushed: ClusterMap<FlushedLsns>,
+    /// The clusters whose recorded flush LSNs have a gap.
+    #[serde(default, skip_serializing_if = "ClusterMap::is_empty")]
+    pub flush_gaps: ClusterMap<()>,
 }
 
 impl ControlState {

@@ -47,6 +47,8 @@ pub struct StandbyStatus {
     /// Commit time of the last replayed transaction, in Unix microseconds on the clock of the
     /// primary that committed it.
     pub last_replayed_commit_us: Option<i64>,
+    /// Time at which the primary began the checkpoint of the last restartpoint, likewise.
+    pub checkpoint_us: Option<i64>,
     /// Timeline of the last checkpoint or restartpoint.
     pub checkpoint_timeline: Timeline,
     /// Newest timeline in `pg_control`.

@@ -234,6 +234,8 @@ fn report(condition: MemberCondition) -> MemberReport {
         service: Default::default(),
         slots: Vec::new(),
         has_unlisted_slots: false,
+        continuity: Default::default(),
+        wal_time: None,
         reloaded: None,
         restored: None,
         about: Default::default(),

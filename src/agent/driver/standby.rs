@@ -6,7 +6,7 @@ use std::sync::Arc;
 use quorate_domain::member::desired::{StandbyDuty, Upstream};
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::state::ClusterSpec;
-use quorate_types::{Epoch, Lsn, SystemId};
+use quorate_types::{Epoch, Lsn, SystemId, WallMillis};
 
 use super::{Error, Result, StartedTree};
 
@@ -38,6 +38,8 @@ pub struct SealedWalEnd {
     pub unreadable: Option<String>,
     /// Whether the standby has received WAL beyond `lsn`, such as the start of a record.
     pub has_tail: bool,
+    /// Time of the last commit or checkpoint that the standby has replayed, by its primary's clock.
+    pub wal_time: Option<WallMillis>,
 }
 
 /// Outcome of a rewind.

@@ -48,7 +48,8 @@ pub async fn seal_early<RT: Runtime, D: Driver>(
     let lineage = server.lineage(timeline).await?.unwrap_or_else(|| Lineage::root(wal_epoch));
     let lsn = driver.last_record_end(timeline, replayed, received).await?;
     let lsn = if without(Mutant::EarlySealAtReplayLsn) { replayed } else { lsn };
-    Ok(Some(SealedWalEnd { wal_epoch, lsn, lineage, unreadable: None, has_tail: received > lsn }))
+    let (has_tail, wal_time) = (received > lsn, None);
+    Ok(Some(SealedWalEnd { wal_epoch, lsn, lineage, unreadable: None, has_tail, wal_time }))
 }
 
 /// Returns the replay and flush LSNs, if received WAL is waiting for replay.

@@ -15,7 +15,7 @@ use quorate_domain::protocol::lineage::Lineage;
 use quorate_host::runtime::Runtime;
 use quorate_types::backoff;
 use quorate_types::pg_status::StandbyStatus;
-use quorate_types::{BootTime, Epoch, Lsn};
+use quorate_types::{BootTime, Epoch, Lsn, WallMillis};
 
 use super::{Driver, Result, Server, timed_out};
 use crate::driver::{Error, SealedWalEnd};
@@ -86,7 +86,10 @@ pub async fn seal<RT: Runtime, D: Driver>(
         false => timeline.epoch(),
     };
     let lineage = lineage.unwrap_or_else(|| Lineage::root(timeline.epoch()));
-    let received = last.and_then(|status| status.receive);
+    let received = last.as_ref().and_then(|status| status.receive);
+    let written_us =
+        last.and_then(|status| status.last_replayed_commit_us.max(status.checkpoint_us));
+    let wal_time = written_us.and_then(|us| u64::try_from(us / 1000).ok()).map(WallMillis);
     let unreadable = match without(Mutant::UnreadableWalCounts) {
         true => None,
         false => driver.unreadable_wal(timeline, lsn, received).await?,
@@ -98,7 +101,8 @@ pub async fn seal<RT: Runtime, D: Driver>(
             return Err(Error::NotReady(format!("replay has continued past LSN {lsn}")));
         }
     }
-    Ok(SealedWalEnd { wal_epoch, lsn, lineage, unreadable, has_tail: received > Some(lsn) })
+    let has_tail = received > Some(lsn);
+    Ok(SealedWalEnd { wal_epoch, lsn, lineage, unreadable, has_tail, wal_time })
 }
 
 /// Waits until the standby accepts connections, so that its replication can be stopped (sealed).

@@ -235,6 +235,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         {
             let inner = &mut *self.shared.lock();
             inner.postmaster.early_seal = None;
+            inner.postmaster.wal_time = position.wal_time;
             (inner.postmaster.was_ready, inner.findings.consistent) = (true, true);
             (inner.findings.start_failures, inner.findings.unstartable) = (0, false);
         }

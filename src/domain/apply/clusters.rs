@@ -109,6 +109,7 @@ fn remove_cluster(
     };
     state.clusters.remove(name);
     state.flushed.remove(name);
+    state.flush_gaps.remove(name);
     state.removed_clusters.push_back(removed);
     while state.removed_clusters.len() > REMOVED_CLUSTERS_MAX {
         let free = state.removed_clusters.iter().position(|r| r.lifted).unwrap_or(0);

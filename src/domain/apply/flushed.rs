@@ -10,7 +10,8 @@ use crate::protocol::flushed::{FlushRecord, has_regressed, is_binding};
 use crate::state::ControlState;
 use crate::state::command::{Change, Command, CommandReply, Rejection};
 
-/// Raises the recorded LSNs. An outdated record is skipped, so that it does not fail the others.
+/// Raises the recorded LSNs, and opens or closes gaps. An outdated record is skipped, so that it does
+/// not fail the others.
 pub(super) fn record(
     state: &mut ControlState,
     clusters: &BTreeMap<ClusterName, FlushRecord>,
@@ -28,6 +29,14 @@ pub(super) fn record(
         if !raised.is_empty() {
             lsns.extend(raised);
             state.flushed.insert(name.clone(), lsns.into());
+            reply = APPLIED;
+        }
+        let has_changed = match record.gap {
+            Some(true) => state.flush_gaps.insert(name.clone(), ().into()).is_none(),
+            Some(false) => state.flush_gaps.remove(name).is_some(),
+            None => false,
+        };
+        if has_changed {
             reply = APPLIED;
         }
     }

@@ -197,6 +197,7 @@ impl PlanPass<'_> {
     ) -> Result<CandidateSelection, CandidateRefusal> {
         let preferred = candidate::preferred_candidate(self.state, self.wall);
         let grant = |evidence: &[SealedState]| {
+            self.check_restarted(evidence)?;
             let evidence = self.ranked(evidence);
             let chosen =
                 candidate::choose(self.state, &evidence, preferred.as_ref(), proof)?.clone();
@@ -204,6 +205,7 @@ impl PlanPass<'_> {
         };
         let ranked_seals = self.ranked(sealed);
         let longest = candidate::choose(self.state, &ranked_seals, preferred.as_ref(), proof)?;
+        self.check_restarted(sealed)?;
         let mut candidates: Vec<&SealedState> = sealed.iter().filter(|s| !s.no_room).collect();
         candidates.sort_by_key(|s| (self.handicap(&s.member), Reverse(s.wal_end())));
         // Without the read quorum, leaving WAL behind loses commits. Only a member that cannot be

@@ -49,6 +49,13 @@ pub enum CandidateRefusal {
         /// the failover.
         missing: Vec<MemberName>,
     },
+    /// The read quorum needs a member that has restarted, and nothing shows that it was not reverted.
+    #[error(
+        "acknowledged commits could be lost: {member} has restarted, and only {} can show that its \
+         data is not from an earlier snapshot",
+        MemberName::list(missing)
+    )]
+    MayBeReverted { member: MemberName, missing: Vec<MemberName> },
     /// The members' final WAL reports that justify the failover are invalid: for example, they name
     /// a member twice, an unknown member, or one that has not stopped streaming for this epoch.
     #[error("the WAL report of {member} cannot be used for the failover: {why}")]
@@ -72,7 +79,9 @@ fn describe_uncovered(uncovered: &[UncoveredConfig]) -> String {
 impl CandidateRefusal {
     pub fn rule(&self) -> Rule {
         match self {
-            CandidateRefusal::NotCovered { .. } => rule!("takeover.read-quorum"),
+            CandidateRefusal::NotCovered { .. } | CandidateRefusal::MayBeReverted { .. } => {
+                rule!("takeover.read-quorum")
+            }
             CandidateRefusal::NoCandidate { .. } => rule!("takeover.candidate"),
             CandidateRefusal::NotTheBest { .. } => rule!("takeover.best-candidate"),
             CandidateRefusal::TooFarBehind { .. } => rule!("takeover.max-lag"),

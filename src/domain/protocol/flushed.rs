@@ -8,6 +8,10 @@
 //! While clients write, the leader also records these LSNs in the Raft log, for its successors. They
 //! are stored beside the cluster's state, so that recording them wakes no agent or proxy.
 //!
+//! A record is worthless on a bare majority of the controllers: one that is reverted together with
+//! its member can elect a leader with those that were down. The leader then records a *gap*, which
+//! every later snapshot contains. During a gap, a failover does not rely on a restarted member alone.
+//!
 //! Positions are compared by (epoch, LSN). A rewind or a new copy needs no exception: it counts
 //! only after it has caught up with the primary, and is then past every earlier position.
 
@@ -20,7 +24,9 @@ use crate::member::data_identity::DurableLsn;
 use crate::mutant::{self, Mutant};
 use crate::protocol::lineage::LineageEntry;
 use crate::state::feature_level::FeatureLevel;
-use crate::state::observation::{MemberCondition, Observations, REPORT_TTL, SealedState};
+use crate::state::observation::{
+    DataContinuity, MemberCondition, Observations, REPORT_TTL, SealedState,
+};
 use crate::state::{ClusterPhase, ClusterState, ControlState};
 
 /// Size of a WAL page in bytes (PostgreSQL's `XLOG_BLCKSZ`).
@@ -57,6 +63,15 @@ pub struct FlushRecord {
     /// The record is ignored in any other epoch, because a grant may have voided its LSNs.
     pub expect_epoch: Epoch,
     pub members: FlushedLsns,
+    /// Whether the cluster has a gap from now on; `None` for no change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gap: Option<bool>,
+}
+
+/// Whether one reverted controller could elect a leader together with the `absent` ones. A single
+/// controller has no other to be checked against.
+pub fn is_bare_majority(voters: usize, absent: usize) -> bool {
+    absent > 0 && 2 * (absent + 1) > voters
 }
 
 /// Whether `member` must still have the WAL up to `mark`.
@@ -110,8 +125,38 @@ impl Observations {
         let members: FlushedLsns = due.map(|(member, mark)| (member.clone(), *mark)).collect();
         // The records would hide the absence of the rules that cover the time between two of them.
         let mutants = [Mutant::FlushNotRecorded, Mutant::CloneCounts, Mutant::UnreadableWalCounts];
-        (!members.is_empty() && !mutants.into_iter().any(mutant::without))
-            .then_some(FlushRecord { expect_epoch: epoch, members })
+        (!members.is_empty() && !mutants.into_iter().any(mutant::without)).then_some(FlushRecord {
+            expect_epoch: epoch,
+            members,
+            gap: None,
+        })
+    }
+
+    /// Returns the record that opens or closes the cluster's gap, if that is due. It closes only once
+    /// the members that a failover needs have shown that they were not reverted in the meantime.
+    pub fn gap_record(
+        &self,
+        control: &ControlState,
+        name: &ClusterName,
+        has_gap: bool,
+        now: BootTime,
+    ) -> Option<FlushRecord> {
+        let state = control.cluster(name).filter(|_| control.level >= FeatureLevel::FOURTH)?;
+        let is_continuous = |member: &MemberName| {
+            self.members.get(member).is_some_and(|o| {
+                now.since(o.at) <= REPORT_TTL && o.report.continuity == DataContinuity::Continuous
+            })
+        };
+        let mut standbys = state.syncs.iter().flat_map(|config| &config.members);
+        // Without a running primary nothing is acknowledged, so the recorded LSNs stay as they are.
+        let is_due = state.active_primary().is_some_and(is_continuous)
+            && (has_gap || standbys.all(is_continuous));
+        let members = self.flushed.marks.clone();
+        (is_due && has_gap != control.flush_gaps.contains_key(name)).then_some(FlushRecord {
+            expect_epoch: state.epoch,
+            members,
+            gap: Some(has_gap),
+        })
     }
 }
 
@@ -122,9 +167,15 @@ pub struct FlushMarks {
     /// ignored.
     current: Option<LineageEntry>,
     marks: FlushedLsns,
+    has_gap: bool,
 }
 
 impl FlushMarks {
+    /// Whether a member may have flushed much more than its recorded LSN.
+    pub fn has_gap(&self) -> bool {
+        self.has_gap
+    }
+
     /// Returns the highest LSN that `member` is known to have flushed.
     pub fn mark_for(&self, member: &MemberName) -> Option<DurableLsn> {
         self.marks.get(member).copied()
@@ -147,8 +198,9 @@ impl FlushMarks {
     }
 
     /// Raises the members' highest known flush LSNs to those that are recorded in Raft.
-    pub fn note_recorded(&mut self, recorded: Option<&FlushedLsns>) {
-        for (member, mark) in recorded.into_iter().flatten() {
+    pub fn note_recorded(&mut self, control: &ControlState, name: &ClusterName) {
+        self.has_gap = control.flush_gaps.contains_key(name);
+        for (member, mark) in control.flushed_lsns(name).into_iter().flatten() {
             self.raise_to(member, *mark);
         }
     }

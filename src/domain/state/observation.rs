@@ -159,6 +159,13 @@ pub struct MemberReport {
     /// The seal of a standby that receives no more WAL, but has not replayed all of it yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub early_seal: Option<SealedState>,
+    /// Whether the data can have been reverted without the agent noticing.
+    #[serde(default, skip_serializing_if = "DataContinuity::is_continuous")]
+    pub continuity: DataContinuity,
+    /// On a sealed standby: the time of the last commit or checkpoint in its WAL, by the clock of the
+    /// primary that wrote it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wal_time: Option<WallMillis>,
     /// On a standby: its replay backlog. `None` if replay keeps up, and from older versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replay: Option<ReplayStatus>,
@@ -198,6 +205,27 @@ pub struct MemberReport {
     /// Backup coverage known to this member; `None` if the cluster has no backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backups: Option<BackupCoverage>,
+}
+
+/// Whether a member's agent can vouch that its data has all WAL that the member has acknowledged.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DataContinuity {
+    /// The agent has run ever since the member was primary or had caught up with one. Also assumed
+    /// for older versions.
+    #[default]
+    Continuous,
+    /// The agent has only its record, which a snapshot or a copy of the machine includes.
+    Restarted,
+    /// The data counts in no quorum until it has caught up with a primary.
+    Incomplete,
+}
+
+impl DataContinuity {
+    #[allow(clippy::trivially_copy_pass_by_ref)] // signature required by serde
+    fn is_continuous(&self) -> bool {
+        *self == Self::Continuous
+    }
 }
 
 /// Maximum number of client slots in a report.

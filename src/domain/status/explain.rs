@@ -119,13 +119,14 @@ fn is_about_decision(finding: &Finding) -> bool {
 
 /// Returns the members whose failure would explain a finding of the planner.
 fn awaited_by(finding: &Finding) -> Vec<&MemberName> {
-    use CandidateRefusal::NotCovered;
+    use CandidateRefusal::{MayBeReverted, NotCovered};
     match finding {
         Finding::AwaitingCandidates { refusal: NotCovered { uncovered }, .. }
         | Finding::FailoverWouldFail { refusal: NotCovered { uncovered } } => {
             uncovered.iter().flat_map(|config| &config.missing).collect()
         }
-        Finding::AwaitingSpace { members } => members.iter().collect(),
+        Finding::AwaitingCandidates { refusal: MayBeReverted { missing: members, .. }, .. }
+        | Finding::AwaitingSpace { members } => members.iter().collect(),
         Finding::HolderStopped { member, .. } | Finding::HolderUnreachable { member, .. } => {
             vec![member]
         }
@@ -205,7 +206,8 @@ fn finding_hint(input: &DoctorInput<'_>, finding: &Finding) -> String {
         CandidateRefusal::NotCovered { uncovered } => {
             uncovered.iter().flat_map(|u| &u.missing).collect()
         }
-        CandidateRefusal::Unverified { missing } => missing.iter().collect(),
+        CandidateRefusal::Unverified { missing }
+        | CandidateRefusal::MayBeReverted { missing, .. } => missing.iter().collect(),
         CandidateRefusal::NoCandidate { .. } => input
             .state
             .members

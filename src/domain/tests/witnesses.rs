@@ -1,19 +1,19 @@
 //! Tests of how the leader compares the primary's report about a standby with the standby's own
 //! report.
 
-use quorate_types::{Epoch, Lsn};
+use quorate_types::{Epoch, Lsn, WallMillis};
 
 use crate::fixture::{
-    Bench, TestLeader, any, cluster, grant, holder, m, names, primary, report, sealed,
-    sealed_report, standby, without_status,
+    Bench, TestLeader, any, change_sync, cluster, finish_sync, grant, holder, m, names, primary,
+    report, sealed, sealed_report, standby, without_status,
 };
 use crate::member::commits::CommitEvidence;
 use crate::plan::tests::{grantee, healthy_cluster};
-use crate::protocol::flushed::record_end;
+use crate::protocol::flushed::{is_bare_majority, record_end};
 use crate::state::CloseReason;
 use crate::state::command::{Change, CommandReply};
 use crate::state::feature_level::FeatureLevel;
-use crate::state::observation::{MemberCondition, MemberReport};
+use crate::state::observation::{DataContinuity, MemberCondition, MemberReport, SealedState};
 
 fn send_report(leader: &mut TestLeader, name: &str, mut report: MemberReport) {
     report.about.level = FeatureLevel::KNOWN;
@@ -182,7 +182,7 @@ fn ordinary_lsn_mismatches_are_not_impersonation() {
 fn next_leader(bench: &Bench) -> TestLeader {
     let mut leader = TestLeader::new();
     leader.observed.level = FeatureLevel::FOURTH;
-    leader.observed.flushed.note_recorded(bench.control.flushed_lsns(&cluster()));
+    leader.observed.flushed.note_recorded(&bench.control, &cluster());
     leader.observed.observe_state(bench.state(), leader.now);
     leader
 }
@@ -235,6 +235,7 @@ fn recorded_lsn_binds_the_next_leader() {
 #[test]
 fn forced_failover_voids_the_recorded_lsn() {
     let (mut bench, mut leader, record) = failed_with_leader();
+    bench.control.level = FeatureLevel::FOURTH;
     bench.ok(Change::StartFailover {
         expect_epoch: Epoch(2),
         target: Some(m("b")),

@@ -26,7 +26,7 @@ pub fn copy_directory(from: &Path, to: &Path) -> bool {
 }
 
 /// Replaces `directory` with `snapshot`, which may be on another file system.
-pub(super) fn revert_directory(snapshot: &Path, directory: &Path) {
+pub fn revert_directory(snapshot: &Path, directory: &Path) {
     std::fs::remove_dir_all(directory).expect("remove the directory to revert");
     assert!(copy_directory(snapshot, directory));
     std::fs::remove_dir_all(snapshot).expect("remove the snapshot");

@@ -1,9 +1,9 @@
 //! A member counts in a quorum only if it still has the WAL that was acknowledged in its name.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use quorate_harness::nemesis::witnesses::{
-    copy_directory, damage_wal, freeze_other_receivers, postgres_on_copy,
+    copy_directory, damage_wal, freeze_other_receivers, postgres_on_copy, revert_directory,
 };
 use quorate_harness::{Cluster, Conn, HEAL_TIMEOUT, Node, Options, until};
 
@@ -201,4 +201,70 @@ async fn a_failover_waits_when_a_member_was_reverted() {
         std::fs::remove_dir_all(kept.path()).expect("remove the kept WAL");
     }
     cluster.wait_for_alarm(&primary.member, "lost-commits", false).await;
+}
+
+/// Copies the data directory and the record of a member while its node is frozen.
+async fn snapshot_member(cluster: &Cluster, node: &Node) -> [(PathBuf, PathBuf); 2] {
+    node.freeze_everything().await;
+    let copies = [("data", node.data_dir()), ("record", node.member_dir())].map(|(name, dir)| {
+        let snapshot = cluster.dir().join(format!("snapshot-{name}"));
+        assert!(copy_directory(&dir, &snapshot));
+        (snapshot, dir)
+    });
+    node.thaw_everything();
+    copies
+}
+
+/// Commits a row that only `reverted` acknowledges, and takes it from that member while all nodes
+/// are down. The failover must wait for the primary.
+async fn lose_row_by_revert(
+    cluster: &Cluster,
+    [primary, reverted, third]: [&Node; 3],
+    snapshot: [(PathBuf, PathBuf); 2],
+) {
+    cluster.superuser(primary.index).await.must("INSERT INTO t VALUES ('x')").await;
+    primary.kill_everything().await;
+    reverted.kill_everything().await;
+    snapshot.iter().for_each(|(snapshot, dir)| revert_directory(snapshot, dir));
+    reverted.start();
+    third.start();
+    let (member, missing) = (&reverted.member, &primary.member);
+    await_explanation(cluster, &format!("{member} has restarted, and only {missing} can")).await;
+    primary.start();
+    cluster.wait_healthy().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failover_waits_when_no_recorded_lsn_could_show_a_revert() {
+    let cluster = Cluster::start("unrecorded_revert", &Options::default()).await;
+    cluster.wait_for_feature_level().await;
+    let primary = cluster.primary().await;
+    let [reverted, third] = cluster.standbys().await[..] else { panic!("two standbys") };
+    let conn = cluster.superuser(primary.index).await;
+    conn.must("CREATE TABLE t (v text)").await;
+
+    eprintln!("-- the cluster is idle from the snapshot until the third node fails");
+    await_idle_raft_log(third, &conn, 0).await;
+    let snapshot = snapshot_member(&cluster, reverted).await;
+    let taken = conn.must("SELECT now()").await;
+    let is_later =
+        format!("SELECT pg_last_xact_replay_timestamp() > '{taken}'::timestamptz + '16 s'");
+    cluster.wait_for_result(third, &is_later, "t").await;
+    third.kill_everything().await;
+    lose_row_by_revert(&cluster, [primary, reverted, third], snapshot).await;
+    assert_eq!(count_rows(&cluster).await, "1");
+
+    eprintln!("-- the snapshot is taken while the third node is down");
+    let primary = cluster.primary().await;
+    let [reverted, third] = cluster.standbys().await[..] else { panic!("two standbys") };
+    let gaps = || {
+        let count = |node: &Node| node.daemon_log().matches("too few controllers are up").count();
+        count(primary) + count(reverted)
+    };
+    let before = gaps();
+    third.kill_everything().await;
+    until("the gap is recorded", HEAL_TIMEOUT, || async { (gaps() > before).then_some(()) }).await;
+    let snapshot = snapshot_member(&cluster, reverted).await;
+    lose_row_by_revert(&cluster, [primary, reverted, third], snapshot).await;
+    assert_eq!(count_rows(&cluster).await, "2");
 }

@@ -291,7 +291,9 @@ impl DriverMember {
 
     pub async fn seal(&self, promise: u64) -> SealedWalEnd {
         let spec = spec();
-        retry_until_ready("seal", || self.db.seal(Epoch(promise), &spec)).await
+        let end = retry_until_ready("seal", || self.db.seal(Epoch(promise), &spec)).await;
+        // Tests compare seals, and this depends on where replay began.
+        SealedWalEnd { wal_time: None, ..end }
     }
 
     /// Arms the guard with a distant deadline, because these tests are not about leases.

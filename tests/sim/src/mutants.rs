@@ -734,6 +734,14 @@ pub const CASES: &[MutantCase] = &[
     )
     .with(Precondition::Witnesses),
     case(
+        Mutant::RestartedCounts,
+        ExpectedChecker::Kept,
+        RunKind::Fast,
+        "One of three nodes is down. The standby's node is reverted to a snapshot as the primary \
+         fails, and the third node returns with no LSN that the standby has lost.",
+    )
+    .with(Precondition::Directed),
+    case(
         Mutant::CloneCounts,
         ExpectedChecker::Kept,
         RunKind::Fast,

@@ -178,6 +178,7 @@ impl Harness {
             lineage: Lineage::root(Epoch(1)),
             unreadable: None,
             has_tail: false,
+            wal_time: None,
         };
         let state = MockState {
             sealed: Ok(position),

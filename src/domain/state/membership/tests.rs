@@ -5,8 +5,9 @@ use quorate_types::Epoch;
 
 use super::{MembershipChange, REMOVED_MAX};
 use crate::fixture::{
-    Bench, SYSTEM, TestLeader, activation, any, at_ms, cluster, grant, guard, holder, m, names,
-    numbered, primary, promotion, register, rules, sealed, spec, standby, without_seq,
+    Bench, SYSTEM, TestLeader, activation, any, at_ms, change_sync, cluster, finish_sync, grant,
+    guard, holder, m, names, primary, promotion, register, rules, sealed, spec, standby,
+    without_seq,
 };
 use crate::member::desired::{DesiredState, desired};
 use crate::member::member_record::MemberRecord;
@@ -37,19 +38,6 @@ fn finish(member: &str) -> Change {
 
 fn permit(member: &str) -> Change {
     Change::Membership(MembershipChange::Permit { member: m(member), by: by() })
-}
-
-fn change_sync(bench: &Bench, w: u32, list: &str) -> Change {
-    Change::BeginSyncChange {
-        expect_epoch: Epoch(2),
-        expect_syncs: bench.state().syncs.clone(),
-        to: numbered(bench, any(2, w, list)),
-    }
-}
-
-fn finish_sync(bench: &Bench) -> Change {
-    let expect_syncs = bench.state().syncs.clone();
-    Change::FinishSyncChange { expect_epoch: Epoch(2), expect_syncs }
 }
 
 /// Builds a cluster of three from which `c` was removed, leaving `b` as the synchronous standby.

@@ -87,6 +87,8 @@ pub fn report(
         service: Default::default(),
         slots: Vec::new(),
         has_unlisted_slots: false,
+        continuity: Default::default(),
+        wal_time: None,
         reloaded: None,
         restored: None,
         about: Default::default(),

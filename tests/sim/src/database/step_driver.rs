@@ -85,6 +85,7 @@ fn to_standby_status(status: SimStatus, dir: &DataDir) -> StandbyStatus {
         primary_end: status.primary_end,
         postmaster_start_us: status.started_us,
         last_replayed_commit_us: None,
+        checkpoint_us: None,
         checkpoint_timeline: dir.control.timeline,
         control_timeline: dir.control.newest_timeline(),
         role: Some(status.role),

@@ -82,6 +82,7 @@ mod mutant {
         record_not_synced: 1,
         regressed_counts: 1,
         reopens_after_crash: 29,
+        restarted_counts: 1,
         reverted_not_resent: 4,
         reverted_votes: 5,
         same_zone_acknowledges: 1,
