@@ -107,8 +107,7 @@ fn apply_scan<D: Database, C: Clock>(
     };
     let lost_commits = aside.iter().rfind(|dir| dir.reason == LOST_COMMITS).map(|dir| {
         let text = format!(
-            "a failover lost commits that this member may have acknowledged as primary; they are \
-             kept in {}",
+            "a failover lost commits that this member may have acknowledged; they are kept in {}",
             dir.path
         );
         Alarm::with_subject(AlarmCode::LostCommits, &dir.path, text)

@@ -680,6 +680,9 @@ fn apply_grant(
             || crate::protocol::source::candidate_problem(state, chosen).is_some()
             || in_doubt
             || grant.evidence.iter().any(has_more_wal));
+    if level >= FeatureLevel::FOURTH {
+        crate::member::commits::note_unwitnessed_epochs(state, &proven, loss);
+    }
     if loss {
         drop_uncovered_syncs(state, &proven, &uncovered);
         if let Some(source) = &mut state.source {

@@ -352,6 +352,7 @@ pub fn standby_duty(epoch: u64) -> StandbyDuty {
         expendable: false,
         external: false,
         last_replaced_epoch: Epoch(0),
+        unwitnessed_epochs: Vec::new(),
     }
 }
 

@@ -193,6 +193,10 @@ pub struct ClusterState {
     /// Start LSN of each epoch in the WAL of the last promoted member.
     #[serde(default)]
     pub lineage: Lineage,
+    /// The latest epochs that ended without a read quorum of their standbys: with accepted data loss,
+    /// or on the word of their primary. Any WAL past the end of one may have been acknowledged.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unwitnessed_epochs: BTreeSet<Epoch>,
     /// The last epoch before the most recent in-place restore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_after: Option<Epoch>,
@@ -281,6 +285,7 @@ impl ClusterState {
             tenure: None,
             syncs: Vec::new(),
             lineage: Lineage::default(),
+            unwitnessed_epochs: BTreeSet::new(),
             restored_after: None,
             restore_operation: None,
             promoted_after: None,

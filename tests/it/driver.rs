@@ -14,6 +14,7 @@ mod harness;
 mod lifecycle;
 mod links;
 mod logins;
+mod lost_commits;
 mod maintenance;
 mod pre_checkpoint;
 mod prewarm;

@@ -1,7 +1,7 @@
 //! Evidence of client commits, collected by the primary's agent.
 //!
 //! The Raft leader uses it to keep a failover from losing them. If one has lost them nevertheless,
-//! the former primary finds out when it returns, and keeps its WAL.
+//! the former primary or its standby finds out when it returns, and keeps its WAL.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +10,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::member::data_identity::DurableLsn;
 use crate::member::desired::StandbyDuty;
+use crate::member::member_record::{DataMark, MemberRecord};
 use crate::protocol::lineage::WalRelation;
+use crate::protocol::sync_config::still_able_to_commit;
 use crate::state::ClusterState;
+use crate::state::observation::SealedState;
 
 /// The reason in the name of an old data or WAL directory that may hold acknowledged commits which
 /// the cluster lacks. Only the operator removes such a directory.
 pub const LOST_COMMITS: &str = "lost_commits";
+
+/// Maximum number of [`ClusterState::unwitnessed_epochs`]. Most switchovers add one.
+const UNWITNESSED_EPOCHS_MAX: usize = 64;
 
 /// The part of a primary's report that tells which WAL a failover must preserve.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,7 +91,30 @@ pub(crate) fn last_replaced_epoch(state: &ClusterState) -> Epoch {
     state.restored_after.max(state.adopted.as_ref().map(|data| data.base)).unwrap_or_default()
 }
 
-/// Whether the primary of `duty` lacks WAL that this member saw `acknowledged` as primary.
+/// Adds the epochs that a grant on this `evidence` ends to [`ClusterState::unwitnessed_epochs`].
+pub(crate) fn note_unwitnessed_epochs(
+    state: &mut ClusterState,
+    evidence: &[SealedState],
+    accepts_loss: bool,
+) {
+    let witnesses: Vec<&SealedState> = evidence.iter().filter(|_| !accepts_loss).collect();
+    let unwitnessed = still_able_to_commit(&state.syncs, &witnesses);
+    state.unwitnessed_epochs.extend(unwitnessed.iter().map(|uncovered| uncovered.config.epoch));
+    while state.unwitnessed_epochs.len() > UNWITNESSED_EPOCHS_MAX {
+        state.unwitnessed_epochs.pop_first();
+    }
+}
+
+/// Whether a member that has diverged in `epoch` as a standby may have acknowledged the WAL that its
+/// new primary lacks. The primary of that epoch knows better, from the LSN that it has saved.
+pub fn may_have_acknowledged(record: &MemberRecord, epoch: Epoch, duty: &StandbyDuty) -> bool {
+    // A rewind that has begun has reset `held`.
+    record.data != DataMark::Replacing
+        && record.held < epoch
+        && duty.unwitnessed_epochs.contains(&epoch)
+}
+
+/// Whether the primary of `duty` lacks WAL that was `acknowledged` to clients.
 pub fn are_commits_lost(acknowledged: DurableLsn, duty: &StandbyDuty) -> bool {
     acknowledged.epoch > duty.last_replaced_epoch
         && duty.lineage.relation(acknowledged.epoch, acknowledged.lsn) != WalRelation::Prefix

@@ -100,6 +100,8 @@ pub struct StandbyDuty {
     pub expendable: bool,
     /// The last epoch whose commits the operator has deliberately replaced; 0 for none.
     pub last_replaced_epoch: Epoch,
+    /// See [`ClusterState::unwitnessed_epochs`].
+    pub unwitnessed_epochs: Vec<Epoch>,
 }
 
 impl StandbyDuty {
@@ -227,6 +229,7 @@ pub fn desired(state: &ClusterState, member: &MemberName) -> DesiredState {
                     expendable: expendable(state, member),
                     external: false,
                     last_replaced_epoch: super::commits::last_replaced_epoch(state),
+                    unwitnessed_epochs: state.unwitnessed_epochs.iter().copied().collect(),
                 }),
                 None => DesiredState::Wait { reason: "the primary is no longer a member" },
             }

@@ -37,6 +37,7 @@ pub(super) fn desired(state: &ClusterState, member: &MemberName) -> DesiredState
         reinitialize: state.reinit_operation_id(member),
         expendable: state.is_data_discarded(member),
         last_replaced_epoch: super::commits::last_replaced_epoch(state),
+        unwitnessed_epochs: state.unwitnessed_epochs.iter().copied().collect(),
     })
 }
 

@@ -74,6 +74,7 @@ pub fn duty(state: &ClusterState, own: &SealedState) -> Option<StandbyDuty> {
         expendable: false,
         external: false,
         last_replaced_epoch: Epoch(0),
+        unwitnessed_epochs: Vec::new(),
     })
 }
 

@@ -246,6 +246,7 @@ fn forced_failover_voids_the_recorded_lsn() {
     bench.ok(leader.plan(&bench).proposal.unwrap());
     assert_eq!(bench.run(record), CommandReply::Nothing, "a late record is ignored");
     assert!(bench.control.flushed_lsns(&cluster()).unwrap().keys().eq(&names("a c")));
+    assert!(bench.state().unwitnessed_epochs.contains(&Epoch(2)));
 }
 
 #[test]
@@ -269,4 +270,162 @@ fn lsns_are_recorded_only_for_client_writes_and_change_no_cluster() {
     leader.observed.level = FeatureLevel::THIRD;
     assert_eq!(due_record(&bench, &leader), None);
     assert!(bench.control.changed_since(&before).is_empty(), "agents would be woken");
+}
+
+/// Returns the command that opens or closes the gap, if it is due.
+fn gap_change(bench: &Bench, leader: &TestLeader, has_gap: bool) -> Option<Change> {
+    let record = leader.observed.gap_record(&bench.control, &cluster(), has_gap, leader.now)?;
+    Some(Change::RecordFlushed { clusters: [(cluster(), record)].into() })
+}
+
+fn restarted(sealed: &SealedState) -> MemberReport {
+    MemberReport { continuity: DataContinuity::Restarted, ..sealed_report(sealed) }
+}
+
+/// Loses the primary `a` during a gap, in which only `b` acknowledged commits.
+fn failed_during_gap() -> (Bench, TestLeader) {
+    let mut bench = Bench::active("a b c", 1);
+    bench.control.level = FeatureLevel::FOURTH;
+    bench.ok(change_sync(&bench, 1, "b"));
+    bench.ok(finish_sync(&bench));
+    let mut leader = next_leader(&bench);
+    report_commits(&bench, &mut leader, 300, CommitEvidence::default());
+    bench.ok(gap_change(&bench, &leader, true).unwrap());
+    bench.control = serde_json::from_str(&serde_json::to_string(&bench.control).unwrap()).unwrap();
+    bench.close(CloseReason::Crashed, true);
+    let mut leader = next_leader(&bench);
+    leader.advance_ms(10_000);
+    send_report(&mut leader, "c", restarted(&sealed("c", 3, 2, 550)));
+    (bench, leader)
+}
+
+#[test]
+fn majority_is_bare_if_one_revert_can_undo_it() {
+    let cases = [(1, 0), (3, 0), (3, 1), (4, 1), (5, 1), (5, 2)];
+    let bare = cases.into_iter().filter(|(voters, absent)| is_bare_majority(*voters, *absent));
+    assert_eq!(Vec::from_iter(bare), [(3, 1), (5, 2)]);
+}
+
+#[test]
+fn restarted_member_is_not_the_only_witness_during_a_gap() {
+    let (a, b) = (holder("a", 3, 2, 900, 2), sealed("b", 3, 2, 600));
+    for (first, second) in [(&a, &b), (&b, &a)] {
+        let (bench, mut leader) = failed_during_gap();
+        send_report(&mut leader, first.member.as_str(), sealed_report(first));
+        assert_eq!(grantee(leader.plan(&bench).proposal), first.member.as_str(), "it kept running");
+        send_report(&mut leader, first.member.as_str(), restarted(first));
+        let plan = leader.plan(&bench);
+        assert_eq!(plan.proposal, None);
+        let text = format!("{} has restarted, and only {} can", first.member, second.member);
+        assert!(plan.findings.iter().any(|f| f.to_string().contains(&text)), "{:?}", plan.findings);
+        send_report(&mut leader, second.member.as_str(), restarted(second));
+        assert_eq!(grantee(leader.plan(&bench).proposal), "a");
+    }
+}
+
+#[test]
+fn fitter_restarted_member_is_not_promoted_without_the_old_primarys_wal() {
+    let (bench, mut leader) = failed_during_gap();
+    leader.observed.failed_promotions.insert(m("a"), leader.now);
+    send_report(&mut leader, "a", restarted(&holder("a", 3, 2, 900, 2)));
+    send_report(&mut leader, "b", restarted(&sealed("b", 3, 2, 600)));
+    assert_eq!(grantee(leader.plan(&bench).proposal), "a");
+}
+
+#[test]
+fn restarted_member_counts_if_nobody_can_know_better_or_the_operator_says_so() {
+    let (mut bench, mut leader) = failed_during_gap();
+    send_report(&mut leader, "b", restarted(&sealed("b", 3, 2, 600)));
+    let starting = report("a", MemberCondition::Starting);
+    send_report(&mut leader, "a", starting.clone());
+    assert_eq!(leader.plan(&bench).proposal, None);
+    let rewound = MemberReport { continuity: DataContinuity::Incomplete, ..starting.clone() };
+    send_report(&mut leader, "a", rewound);
+    assert_eq!(grantee(leader.plan(&bench).proposal), "b");
+    send_report(&mut leader, "a", starting);
+    bench.ok(Change::StartFailover {
+        expect_epoch: Epoch(2),
+        target: None,
+        accept_data_loss: true,
+        primary_is_down: false,
+        by: "test".into(),
+    });
+    assert_eq!(grantee(leader.plan(&bench).proposal), "b");
+}
+
+#[test]
+fn gap_changes_only_under_a_running_primary_and_outlasts_a_restarted_standby() {
+    let mut bench = Bench::active("a b c", 1);
+    let mut leader = next_leader(&bench);
+    report_commits(&bench, &mut leader, 300, CommitEvidence::default());
+    assert_eq!(gap_change(&bench, &leader, true), None, "an older controller would ignore it");
+    bench.control.level = FeatureLevel::FOURTH;
+    assert_eq!(gap_change(&bench, &next_leader(&bench), true), None, "the primary may be down");
+    bench.ok(gap_change(&bench, &leader, true).unwrap());
+    assert_eq!(gap_change(&bench, &leader, true), None);
+    send_report(&mut leader, "c", standby("c", 2, 300));
+    let behind = MemberReport { continuity: DataContinuity::Restarted, ..standby("b", 2, 200) };
+    send_report(&mut leader, "b", behind);
+    assert_eq!(gap_change(&bench, &leader, false), None);
+    send_report(&mut leader, "b", standby("b", 2, 300));
+    bench.ok(gap_change(&bench, &leader, false).unwrap());
+    assert!(!next_leader(&bench).observed.flushed.has_gap());
+}
+
+#[test]
+fn restarted_member_that_is_long_behind_another_is_not_trusted() {
+    for (own_ms, is_trusted) in [(99_000, true), (60_000, false)] {
+        let mut bench = Bench::active("a b c", 1);
+        bench.close(CloseReason::Crashed, true);
+        let mut leader = next_leader(&bench);
+        leader.advance_ms(10_000);
+        for (name, lsn, written_ms) in [("b", 500, own_ms), ("c", 600, 100_000)] {
+            let wal_time = Some(WallMillis(written_ms));
+            let report = MemberReport { wal_time, ..restarted(&sealed(name, 3, 2, lsn)) };
+            send_report(&mut leader, name, report);
+        }
+        assert_eq!(leader.plan(&bench).proposal.is_some(), is_trusted, "{own_ms:?}");
+    }
+}
+
+#[test]
+fn epoch_is_unwitnessed_unless_its_standbys_formed_the_read_quorum() {
+    let (a, b, c) = (holder("a", 3, 2, 600, 2), sealed("b", 3, 2, 600), sealed("c", 3, 2, 500));
+    for (level, evidence, is_unwitnessed) in [
+        (FeatureLevel::FOURTH, vec![b, c.clone()], false),
+        (FeatureLevel::FOURTH, vec![a.clone(), c.clone()], true),
+        (FeatureLevel::THIRD, vec![a, c], false),
+    ] {
+        let mut bench = Bench::active("a b c", 1);
+        bench.control.level = level;
+        bench.close(CloseReason::Crashed, true);
+        let chosen = evidence[0].member.clone();
+        bench.ok(grant(&bench, chosen.as_str(), evidence, any(3, 1, "c")));
+        assert_eq!(bench.state().unwitnessed_epochs.contains(&Epoch(2)), is_unwitnessed);
+    }
+}
+
+/// The Raft log may have been reverted with `b`, so `a` may not be the last primary.
+#[test]
+fn restarted_primary_waits_to_be_compared_and_is_in_doubt_after_any_revert() {
+    for (b_ms, is_granted) in [(100_000, true), (60_000, false)] {
+        let mut bench = Bench::active("a b c", 1);
+        bench.close(CloseReason::Crashed, true);
+        let mut leader = next_leader(&bench);
+        let written =
+            |sealed, ms| MemberReport { wal_time: Some(WallMillis(ms)), ..restarted(&sealed) };
+        send_report(&mut leader, "a", written(holder("a", 3, 2, 600, 2), 100_000));
+        assert_eq!(leader.plan(&bench).proposal, None, "b has not reported yet");
+        leader.advance_ms(3000);
+        send_report(&mut leader, "a", written(holder("a", 3, 2, 600, 2), 100_000));
+        send_report(&mut leader, "b", report("b", MemberCondition::Starting));
+        assert_eq!(leader.plan(&bench).proposal, None, "b is starting");
+        let mut later = leader.clone();
+        later.advance_ms(8000);
+        send_report(&mut later, "a", written(holder("a", 3, 2, 600, 2), 100_000));
+        send_report(&mut later, "b", report("b", MemberCondition::Starting));
+        assert_eq!(grantee(later.plan(&bench).proposal), "a", "b takes too long");
+        send_report(&mut leader, "b", written(sealed("b", 3, 2, 500), b_ms));
+        assert_eq!(leader.plan(&bench).proposal.is_some(), is_granted);
+    }
 }

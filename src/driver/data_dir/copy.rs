@@ -270,7 +270,7 @@ impl PgDatabase {
         self.state.lock_unpoisoned().segment_bytes = 0;
         self.prune_set_aside();
         if has_lost_commits && aside.is_none() {
-            let text = "a failover lost commits that this member had acknowledged as primary, and \
+            let text = "a failover lost commits that this member had acknowledged, and \
                         its old data directory is gone";
             self.queue_notice(NoticeCode::Copied, text.to_owned());
         }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_agent::driver::{Error, RewindOutcome};
+use quorate_domain::member::commits::may_have_acknowledged;
 use quorate_domain::member::desired::StandbyDuty;
 use quorate_domain::member::member_record::DataMark;
 use quorate_domain::protocol::lineage::WalRelation;
@@ -92,7 +93,10 @@ impl PgDatabase {
         let own = control.newest_timeline().epoch();
         let record = self.load_record().await?;
         let foreign = self.state.lock_unpoisoned().foreign
-            || record.is_some_and(|r| r.data == DataMark::Foreign);
+            || record.as_ref().is_some_and(|r| r.data == DataMark::Foreign);
+        if !foreign && record.is_some_and(|r| may_have_acknowledged(&r, own, duty)) {
+            self.assume_acknowledged(own).await?;
+        }
         if foreign && let Some(cause) = self.foreign_timeline_problem(duty, own).await? {
             return Ok(Some(cause));
         }

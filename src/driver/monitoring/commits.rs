@@ -141,7 +141,25 @@ impl PgDatabase {
     }
 
     fn save_acknowledged(&self, latest: (DurableLsn, bool)) -> JoinHandle<()> {
-        let (acknowledged, is_asynchronous) = latest;
+        let (state, written) = (self.state.clone(), self.write_acknowledged(latest));
+        tokio::spawn(async move {
+            match written.await {
+                Ok(()) => state.lock_unpoisoned().process.commits.saved = Some(latest),
+                Err(error) => debug!(%error, "could not record the acknowledged LSN"),
+            }
+        })
+    }
+
+    /// Records that all WAL of `epoch` may have been acknowledged, so that it is also kept if a
+    /// re-clone takes the place of the rewind.
+    pub(crate) async fn assume_acknowledged(&self, epoch: Epoch) -> Result<()> {
+        self.write_acknowledged((DurableLsn { epoch, lsn: Lsn(u64::MAX) }, false)).await
+    }
+
+    fn write_acknowledged(
+        &self,
+        (acknowledged, is_asynchronous): (DurableLsn, bool),
+    ) -> impl Future<Output = Result<()>> + use<> {
         let (path, record_path) = (self.acknowledged_file(), self.settings.record_file());
         let (owner, writes) = (self.owner.clone(), self.acknowledged_writes.clone());
         let write = move || {
@@ -155,13 +173,7 @@ impl PgDatabase {
             let bytes = serde_json::to_vec(&file).unwrap_or_default();
             disk_reserve::write_preallocated(&path, &bytes, true, &owner)
         };
-        let state = self.state.clone();
-        tokio::spawn(async move {
-            match writes.write(write).await.and_then(|written| written.map_err(error::file)) {
-                Ok(()) => state.lock_unpoisoned().process.commits.saved = Some(latest),
-                Err(error) => debug!(%error, "could not record the acknowledged LSN"),
-            }
-        })
+        async move { writes.write(write).await?.map_err(error::file) }
     }
 
     /// Whether this member acknowledged WAL of the system `system_id` that its new primary lacks.

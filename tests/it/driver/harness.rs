@@ -239,6 +239,7 @@ impl DriverMember {
             expendable: false,
             external: false,
             last_replaced_epoch: Epoch(0),
+            unwitnessed_epochs: Vec::new(),
         }
     }
 
