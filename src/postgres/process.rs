@@ -16,3 +16,4 @@ pub mod start;
 mod supervisor;
 pub mod titles;
 pub mod wal_receiver;
+pub mod watchdog;

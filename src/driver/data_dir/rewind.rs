@@ -27,8 +27,9 @@ use crate::data_dir::disk_space;
 use crate::error::{self, Result, timed_out};
 use crate::{PgDatabase, blocking};
 
-/// Timeout for crash recovery and for the rewind, each.
-const REWIND_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Maximum time for which crash recovery or `pg_rewind` may do no work. It is long because the
+/// alternative is a clone, and because `pg_rewind` waits while its source lists all files.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Timeout for a canceled rewind to finish.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -116,7 +117,7 @@ impl PgDatabase {
             lineage: duty.lineage.0.iter().map(|e| e.epoch.timeline()).collect(),
             foreign,
             has_lost_commits: self.has_lost_commits(duty, primary.system_id, Some(own)).await?,
-            timeout: REWIND_TIMEOUT,
+            timeout: STALL_TIMEOUT,
             at: BootClock.wall(),
         };
         // Dropping this future drops the sender, which stops the running program.

@@ -14,6 +14,8 @@ use std::time::Duration;
 use quorate_host::fs::AssumedUser;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
+use super::watchdog::{ProgressSign, Watchdog};
+
 /// Maximum amount of a command's output to keep. The end is kept, because that is where the error
 /// is.
 const OUTPUT_BYTES_MAX: usize = 256 << 10;
@@ -220,6 +222,7 @@ pub struct Command {
     env: BTreeMap<OsString, OsString>,
     user: OsUser,
     timeout: Duration,
+    progress: Option<ProgressSign>,
     stdin: Vec<u8>,
     isolated: bool,
     hidden_dirs: Vec<std::ffi::CString>,
@@ -249,12 +252,20 @@ impl Command {
             env: user.environment(),
             user: user.clone(),
             timeout,
+            progress: None,
             stdin: Vec::new(),
             isolated: false,
             hidden_dirs: Vec::new(),
             supervised: false,
             dir: PathBuf::from("/"),
         }
+    }
+
+    /// Counts the timeout from the last sign of progress, instead of from the start.
+    #[must_use]
+    pub fn restart_timeout_on(mut self, sign: ProgressSign) -> Self {
+        self.progress = Some(sign);
+        self
     }
 
     /// Also kills the descendants that leave the program's process group, such as servers that it
@@ -334,39 +345,38 @@ impl Command {
 
     /// Like [`Command::run`], and passes each chunk of stderr to `on_stderr` as it arrives.
     pub async fn run_with(self, on_stderr: impl FnMut(&[u8])) -> Result<Output, Error> {
-        let program = self.name();
-        let deadline = self.timeout;
-        let mut out = TailBuffer::default();
-        let mut err = TailBuffer::default();
-        let run =
-            Box::pin(self.spawn_and_wait(&mut out, &mut err, on_stderr, std::future::pending()));
-        match tokio::time::timeout(deadline, run).await {
-            Ok(Ok(status)) => Ok(Output {
-                success: status.success(),
-                status: status.to_string(),
-                stdout: out.text(),
-                stderr: err.text(),
-            }),
-            Ok(Err(e)) => Err(e),
-            Err(_) => Err(Error::Timeout { program, deadline, excerpt: excerpt(&err.text()) }),
-        }
+        self.run_watched(on_stderr, std::future::pending()).await
     }
 
     /// Like [`Command::run`], but kills the program when `stop` completes. Its output is still read
     /// to the end, so the caller can tell how far it got.
     pub async fn run_until(self, stop: impl Future<Output = ()>) -> Result<Output, Error> {
+        self.run_watched(|_| {}, stop).await
+    }
+
+    async fn run_watched(
+        self,
+        on_stderr: impl FnMut(&[u8]),
+        stop: impl Future<Output = ()>,
+    ) -> Result<Output, Error> {
         let (program, deadline) = (self.name(), self.timeout);
+        let watchdog = Watchdog::new(deadline, self.progress);
         let (mut out, mut err) = (TailBuffer::default(), TailBuffer::default());
-        let run = Box::pin(self.spawn_and_wait(&mut out, &mut err, |_| {}, stop));
-        match tokio::time::timeout(deadline, run).await {
-            Ok(status) => status.map(|status| Output {
-                success: status.success(),
-                status: status.to_string(),
-                stdout: out.text(),
-                stderr: err.text(),
-            }),
-            Err(_) => Err(Error::Timeout { program, deadline, excerpt: excerpt(&err.text()) }),
-        }
+        let run = Box::pin(self.spawn_and_wait(&mut out, &mut err, &watchdog, on_stderr, stop));
+        let status = tokio::select! {
+            biased;
+            status = run => Some(status?),
+            () = watchdog.expired() => None,
+        };
+        let Some(status) = status else {
+            return Err(Error::Timeout { program, deadline, excerpt: excerpt(&err.text()) });
+        };
+        Ok(Output {
+            success: status.success(),
+            status: status.to_string(),
+            stdout: out.text(),
+            stderr: err.text(),
+        })
     }
 
     fn name(&self) -> String {
@@ -377,6 +387,7 @@ impl Command {
         self,
         out: &mut TailBuffer,
         err: &mut TailBuffer,
+        watchdog: &Watchdog,
         mut on_stderr: impl FnMut(&[u8]),
         stop: impl Future<Output = ()>,
     ) -> Result<std::process::ExitStatus, Error> {
@@ -406,8 +417,14 @@ impl Command {
             Ok(())
         };
         let read_out = out.fill(stdout, |_| {});
-        let read_err = err.fill(stderr, &mut on_stderr);
+        let read_err = err.fill(stderr, |chunk| {
+            watchdog.record_output();
+            on_stderr(chunk);
+        });
         let leader = group.0;
+        if let Some(pid) = leader {
+            watchdog.record_start(pid);
+        }
         let stop = async {
             stop.await;
             if let Some(leader) = leader {
@@ -645,6 +662,15 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         panic!("process {pid} is still there");
+    }
+
+    #[tokio::test]
+    async fn blocked_program_makes_no_progress() {
+        for sign in [ProgressSign::Activity, ProgressSign::Output] {
+            let blocked = shell("echo begun >&2; sleep 1000", Duration::from_millis(200));
+            let run = tokio::time::timeout(LONG, blocked.restart_timeout_on(sign).run());
+            assert!(matches!(run.await, Ok(Err(Error::Timeout { .. }))), "{sign:?}");
+        }
     }
 
     #[test]

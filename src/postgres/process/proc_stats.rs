@@ -84,6 +84,15 @@ pub fn children(pid: i32) -> io::Result<Vec<i32>> {
     Ok(text.split_ascii_whitespace().filter_map(|pid| pid.parse().ok()).collect())
 }
 
+/// Sums the [`ProcessSample::activity`] of any program and its descendants. The sum changes whenever
+/// one of them runs. A process that cannot be inspected adds nothing.
+pub fn tree_activity(pid: i32) -> u64 {
+    let file = |name| read(pid, name).ok().flatten();
+    let own = file("stat").zip(file("status")).and_then(|(stat, status)| parse(&stat, &status));
+    let descendants = children(pid).unwrap_or_default().into_iter().map(tree_activity);
+    descendants.fold(own.map_or(0, |(process, _)| process.activity), u64::wrapping_add)
+}
+
 /// The PostgreSQL processes on this machine, each with the link to its working directory, which is
 /// its data directory.
 pub fn postgres_processes() -> impl Iterator<Item = (u32, PathBuf)> {

@@ -24,6 +24,7 @@ use crate::data_dir::partial_copy::{PartialCopy, StagingLock};
 use crate::files;
 use crate::process::binaries::Binaries;
 use crate::process::os_user::{self, Command, OsUser};
+use crate::process::watchdog::ProgressSign;
 use crate::sql::remote::RemoteServer;
 use crate::tools::controldata::{self, ControlData};
 use crate::tools::resume::{self, Resume};
@@ -132,6 +133,7 @@ pub struct CopyJob {
     pub partial: Option<PartialCopy>,
     /// The source with the rewind user's login, if the files of an earlier attempt are to be used.
     pub resume_from: Option<RemoteServer>,
+    /// Maximum time without progress.
     pub timeout: Duration,
     /// Timestamp for the name under which the replaced data directory is set aside.
     pub at: WallMillis,
@@ -287,7 +289,9 @@ async fn run_program(
             command.inherit_env().args(&custom.arguments)
         }
     };
+    // Activity would prove nothing: the process that streams WAL runs even if the copy hangs.
     let mut output = command
+        .restart_timeout_on(ProgressSign::Output)
         .run_with(|chunk| {
             for byte in chunk {
                 if !matches!(byte, b'\r' | b'\n') {

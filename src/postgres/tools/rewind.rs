@@ -32,6 +32,7 @@ use crate::files;
 use crate::process::binaries::Binaries;
 use crate::process::os_user::{self, Command, OsUser, Output};
 use crate::process::start::{self, SignalFile};
+use crate::process::watchdog::ProgressSign;
 use crate::tools::basebackup::SourceServer;
 use crate::tools::controldata::{self, ControlData};
 use crate::wal::database_copy::{UNREPEATABLE_COPY, has_unrepeatable_copy};
@@ -83,7 +84,7 @@ pub struct RewindJob {
     pub foreign: bool,
     /// Whether the diverged WAL may hold acknowledged commits, which exempts it from retention.
     pub has_lost_commits: bool,
-    /// Timeout for crash recovery and for the rewind, each.
+    /// Maximum time for which crash recovery or `pg_rewind` may do no work.
     pub timeout: Duration,
     /// Timestamp for the name of the directory in which WAL is saved before the rewind.
     pub at: WallMillis,
@@ -284,6 +285,7 @@ async fn run_pg_rewind(
     let options = conf::conninfo([("options", options.as_str())]);
     let command = |source: &SourceServer| {
         Command::new(&binaries.program("pg_rewind"), user, job.timeout)
+            .restart_timeout_on(ProgressSign::Activity)
             .args(["--no-ensure-shutdown", "--target-pgdata"])
             .arg(&layout.pgdata)
             .arg("--source-server")
@@ -369,6 +371,7 @@ async fn crash_recovery(
 ) -> Result<Output, Error> {
     let program = binaries.program("postgres");
     Ok(Command::new(&program, user, timeout)
+        .restart_timeout_on(ProgressSign::Activity)
         .arg("--single")
         .args(start::path_arguments(layout))
         // Log to our stderr pipe, wait for no standby, and archive nothing.

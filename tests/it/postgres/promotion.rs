@@ -12,11 +12,37 @@ use quorate_postgres::tools::rewind::{self, PgRewindOutcome};
 use quorate_postgres::tools::{basebackup, initdb};
 use quorate_postgres::wal::{self, timeline_history};
 use quorate_types::{Epoch, Lsn, Timeline, WallMillis};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
 
 use super::server::{PgEnv, PgMember, SEGMENT_BYTES, TEST_TIMEOUT};
 
 async fn current_lsn(member: &mut PgMember) -> Lsn {
     member.session.emit_barrier_locally().await.unwrap()
+}
+
+/// Relays one connection to `port`, and returns its own port. After the login, the server's bytes
+/// arrive one at a time for at least `slow_for`.
+async fn slow_relay(port: u16, slow_for: Duration) -> u16 {
+    const LOGIN_BYTES: u64 = 8192;
+    const BYTE_INTERVAL: Duration = Duration::from_millis(50);
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let own_port = listener.local_addr().unwrap().port();
+    tokio::spawn(async move {
+        let (client, server) =
+            (listener.accept().await?.0, TcpStream::connect(("127.0.0.1", port)).await?);
+        client.set_nodelay(true)?;
+        let ((mut requests, mut client), (mut replies, mut server)) =
+            (client.into_split(), server.into_split());
+        tokio::spawn(async move { tokio::io::copy(&mut requests, &mut server).await });
+        tokio::io::copy(&mut (&mut replies).take(LOGIN_BYTES), &mut client).await?;
+        for _ in 0..slow_for.as_millis() / BYTE_INTERVAL.as_millis() {
+            client.write_u8(replies.read_u8().await?).await?;
+            tokio::time::sleep(BYTE_INTERVAL).await;
+        }
+        tokio::io::copy(&mut replies, &mut client).await
+    });
+    own_port
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -137,7 +163,9 @@ async fn a_failover_skips_epochs_and_the_old_primary_returns() {
     assert!(matches!(outcome, PgRewindOutcome::Failed { modified: false, .. }), "{outcome:?}");
     assert_eq!(a.layout.incomplete_reason().unwrap(), None);
     job.foreign = false;
-    job.source.port = b.settings.port;
+    // A rewind that makes progress may take longer than its timeout.
+    job.timeout = Duration::from_secs(8);
+    job.source.port = slow_relay(b.settings.port, job.timeout + Duration::from_secs(1)).await;
     b.session.checkpoint(TEST_TIMEOUT).await.unwrap();
     let outcome = run(job.clone(), a.layout.clone()).await;
     let PgRewindOutcome::Rewound { diverged_at, timeline, saved } = outcome else {
@@ -146,6 +174,7 @@ async fn a_failover_skips_epochs_and_the_old_primary_returns() {
     assert_eq!((diverged_at, timeline), (promoted.start, Timeline(2)));
     let saved: Vec<_> = std::fs::read_dir(saved.unwrap()).unwrap().collect();
     assert!(!saved.is_empty());
+    (job.source.port, job.timeout) = (b.settings.port, TEST_TIMEOUT);
     a.start(a.role_following(&b, 5)).await;
     let lsn = current_lsn(&mut b).await;
     a.await_replay(lsn).await;

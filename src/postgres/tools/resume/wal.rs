@@ -12,6 +12,7 @@ use super::tree::{create, ensure_dir, remove};
 use super::{Error, Resume};
 use crate::data_dir::external_dirs::is_wal_entry;
 use crate::process::os_user::{Command, check_exit_status};
+use crate::process::watchdog::ProgressSign;
 use crate::tools::basebackup::APPLICATION_NAME;
 use crate::wal::Segment;
 
@@ -53,8 +54,8 @@ impl<'a> WalStream<'a> {
     ) -> Result<T, Error> {
         let (job, stop) = (&self.clone.job, Notify::new());
         let slot = job.slot.iter().flat_map(|slot| ["--slot", slot]);
-        let mut receiving =
-            Box::pin(self.command(job.timeout).args(slot).run_until(stop.notified()));
+        let command = self.command(job.timeout).restart_timeout_on(ProgressSign::Activity);
+        let mut receiving = Box::pin(command.args(slot).run_until(stop.notified()));
         let done = tokio::select! {
             biased;
             output = &mut receiving => {

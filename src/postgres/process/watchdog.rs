@@ -1,0 +1,89 @@
+//! The timeout of a running program. Work that grows with the data gets no fixed limit: its timeout
+//! restarts at every sign of progress.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::proc_stats;
+
+/// Number of times that progress is sampled within one timeout.
+const SAMPLES: u32 = 8;
+
+/// What restarts the timeout of a program.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProgressSign {
+    /// The program or a descendant runs. That suits a program that blocks, rather than polls, while
+    /// its disk or server hangs.
+    Activity,
+    /// The program writes to stderr.
+    Output,
+}
+
+pub(super) struct Watchdog {
+    timeout: Duration,
+    sign: Option<ProgressSign>,
+    pid: OnceLock<i32>,
+    outputs: AtomicU64,
+}
+
+impl Watchdog {
+    pub(super) fn new(timeout: Duration, sign: Option<ProgressSign>) -> Self {
+        Self { timeout, sign, pid: OnceLock::new(), outputs: AtomicU64::new(0) }
+    }
+
+    pub(super) fn record_start(&self, pid: i32) {
+        self.pid.get_or_init(|| pid);
+    }
+
+    pub(super) fn record_output(&self) {
+        self.outputs.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Completes when the program has timed out.
+    pub(super) async fn expired(&self) {
+        let Some(sign) = self.sign else { return sleep(self.timeout).await };
+        let (mut before, mut idle_samples) = (0, 0);
+        while idle_samples < SAMPLES {
+            sleep(self.timeout / SAMPLES).await;
+            let now = match sign {
+                ProgressSign::Activity => {
+                    self.pid.get().map_or(0, |p| proc_stats::tree_activity(*p))
+                }
+                ProgressSign::Output => self.outputs.load(Ordering::Relaxed),
+            };
+            idle_samples = if now == before { idle_samples + 1 } else { 0 };
+            before = now;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    #[tokio::test(start_paused = true)]
+    async fn output_restarts_the_timeout_only_on_request() {
+        for (sign, survives) in [(None, false), (Some(ProgressSign::Output), true)] {
+            let watchdog = Watchdog::new(HOUR, sign);
+            let work = async {
+                for _ in 0..10 {
+                    sleep(HOUR / 2).await;
+                    watchdog.record_output();
+                }
+            };
+            let mut expired = std::pin::pin!(watchdog.expired());
+            tokio::select! {
+                () = work => {
+                    assert!(survives);
+                    tokio::time::timeout(2 * HOUR, expired).await.unwrap();
+                }
+                () = &mut expired => assert!(!survives),
+            }
+        }
+    }
+}
