@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use quorate_agent::driver::{Error, ProgressCallback};
 use quorate_domain::member::commits::LOST_COMMITS;
 use quorate_domain::member::desired::StandbyDuty;
+use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::state::alarm::NoticeCode;
 use quorate_host::clock::{BootClock, Clock};
 use quorate_postgres::data_dir::copy_cleanup::CopyDirsGuard;
@@ -21,22 +22,24 @@ use quorate_postgres::data_dir::partial_copy::PartialCopy;
 use quorate_postgres::process::binaries::data_major_version;
 use quorate_postgres::sql::remote::{RemoteServer, RemoteSlot};
 use quorate_postgres::tools::basebackup::{self, CustomCommand};
-use quorate_types::SystemId;
+use quorate_postgres::wal::timeline_history;
 use quorate_types::lock::MutexExt;
+use quorate_types::{Epoch, SystemId, Timeline};
 use tracing::{info, warn};
 
 use crate::data_dir::disk_space;
 use crate::data_dir::replica::QUERY_TIMEOUT;
 use crate::error::{self, Result};
+use crate::lifecycle::seal::lineage;
 use crate::{PgDatabase, blocking};
 
 /// Interval between liveness checks of the source while the clone makes no progress, and the
 /// maximum number of consecutive failed checks.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 const STALLS_MAX: u32 = 3;
-/// Timeout for cloning another member's data directory. Losing the source aborts the clone within
-/// seconds.
-const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// Maximum time without progress of a clone whose source responds. Losing the source aborts the
+/// clone within seconds.
+const COPY_IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Time after a clone from the backups during which the next clone uses a member instead.
 const BACKUP_COPY_BACKOFF: Duration = Duration::from_secs(600);
@@ -222,7 +225,7 @@ impl PgDatabase {
             partial: Some(PartialCopy { from_backups, ..dirs.own }),
             resume_from: dirs.is_resumed.then(|| remote.clone()),
             keep_settings: !self.state.lock_unpoisoned().never_answered,
-            timeout: COPY_TIMEOUT,
+            timeout: COPY_IDLE_TIMEOUT,
             at: BootClock.wall(),
             reason: if has_lost_commits { LOST_COMMITS } else { "replaced" }.to_owned(),
         };
@@ -256,7 +259,9 @@ impl PgDatabase {
             self.reset_data_cache();
         }
         self.binaries.match_data_version(&self.settings.layout.pgdata, &self.user).await;
-        if let Some(standby) = standby.filter(|_| !from_backups) {
+        if let Some(standby) = standby.filter(|_| !from_backups)
+            && !self.clone_ends_in_epoch(duty, copied.control.newest_timeline()).await?
+        {
             self.check_clone_source(duty, standby).await?;
         }
         if copied.timeline > duty.epoch.timeline() {
@@ -276,6 +281,16 @@ impl PgDatabase {
         }
         self.forget_acknowledged().await;
         Ok(copied.control.system_id)
+    }
+
+    /// Checks whether the clone's own files prove that it is a prefix of the primary's WAL. It then
+    /// does not matter what has become of its source, which may be sealed or down.
+    async fn clone_ends_in_epoch(&self, duty: &StandbyDuty, in_control: Timeline) -> Result<bool> {
+        let (wal, user) = (self.settings.layout.wal_dir(), self.user.clone());
+        let lineage = duty.lineage.clone();
+        let epoch = duty.epoch;
+        let check = move || user.run_as(|| ends_in_epoch(&wal, in_control, epoch, &lineage));
+        Ok(blocking(check).await?.unwrap_or(false))
     }
 
     /// Chooses the clone's data directory and creates its directories on other disks, unless an
@@ -346,6 +361,17 @@ impl PgDatabase {
     }
 }
 
+/// Checks that a clone has reached the timeline of `epoch`, and no later one. Its `pg_control` is
+/// copied last, so the timeline in it (`in_control`) covers all pages. Its `pg_wal` has the history
+/// file of every timeline from which it received WAL.
+fn ends_in_epoch(wal: &Path, in_control: Timeline, epoch: Epoch, primary: &Lineage) -> bool {
+    let Ok(history) = timeline_history::newest(wal) else { return false };
+    let own = lineage(in_control, history.as_ref());
+    in_control <= epoch.timeline()
+        && own.last().is_some_and(|last| last.epoch == epoch)
+        && !own.contradicts(primary)
+}
+
 /// Completes when the cloning of a data directory has made no progress for a while.
 async fn await_idle(progress_count: &AtomicU64) {
     let mut before = u64::MAX;
@@ -375,6 +401,38 @@ async fn await_stall(remote: &RemoteServer, progress_count: &AtomicU64) -> Strin
             if unanswered >= STALLS_MAX {
                 return format!("cloning has stalled, and {} is not responding", remote.host);
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_types::Lsn;
+
+    use super::*;
+
+    #[test]
+    fn a_clone_proves_only_the_timeline_of_its_primary() {
+        let primary = Lineage::root(Epoch(1)).with(Epoch(3), Lsn(0x30));
+        let ours = (3, "1\t0/30\tx\n");
+        // The history files, the timeline in `pg_control`, and the verdict.
+        let cases: [(&[(u32, &str)], u32, bool); 7] = [
+            (&[ours], 3, true),
+            (&[ours], 1, true),
+            (&[], 1, false),
+            (&[ours], 4, false),
+            (&[ours, (4, "1\t0/30\tx\n3\t0/40\tx\n")], 3, false),
+            (&[(3, "1\t0/38\tx\n")], 3, false),
+            (&[(3, "damaged\n")], 3, false),
+        ];
+        for (files, in_control, expected) in cases {
+            let wal = tempfile::tempdir().unwrap();
+            for (timeline, text) in files {
+                let name = timeline_history::file_name(Timeline(*timeline));
+                std::fs::write(wal.path().join(name), text).unwrap();
+            }
+            let found = ends_in_epoch(wal.path(), Timeline(in_control), Epoch(3), &primary);
+            assert_eq!(found, expected, "{files:?} {in_control}");
         }
     }
 }

@@ -42,18 +42,10 @@ async fn cascading_standby_clones_and_streams() {
     // Clone from the standby, which already has a slot for the new member.
     let from = StandbyDuty { clone_sources: vec![upstream(&b)], ..duty.clone() };
     retry_until_ready("the source", || c.db.check_standby(&duty, &from_b, &spec)).await;
-    // The clone is kept although its source has lost its connection since that check.
-    b.value("pg_wal_replay_pause()").await;
-    eventually("the source has stopped streaming", || async {
-        a.value("txid_current()").await;
-        let is_paused = "EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'RecoveryPause')";
-        (b.value(is_paused).await == "t").then_some(())?;
-        a.value("(SELECT count(pg_terminate_backend(pid)) FROM pg_stat_replication)").await;
-        (b.value("EXISTS (TABLE pg_stat_wal_receiver)").await == "f").then_some(())
-    })
-    .await;
+    // The clone is kept although its source has been sealed since that check, as by a restart.
+    b.seal(2).await;
     let id = c.db.clone_from(&from, &spec, Arc::new(|_, _| {})).await.unwrap();
-    b.value("pg_wal_replay_resume()").await;
+    b.follow(&duty).await;
     b.wait_for_streaming(2).await;
     assert!(
         !c.db.control_info().await.unwrap().self_contained,
