@@ -116,9 +116,9 @@ impl PgDatabase {
             let stale = Box::pin(subscriptions::stale_alarms(&mut session, duty.active)).await;
             result.alarms.extend(stale.map_err(error::sql)?);
             result.alarms.extend(hazards::wraparound(&mut session).await?);
-            result
-                .alarms
-                .extend(Box::pin(self.stale_object_alarms(&mut session, duty.active)).await?);
+            result.alarms.extend(hazards::harmful_parameters(&duty.spec.parameters));
+            let stale = Box::pin(self.stale_object_alarms(&mut session, duty.active)).await?;
+            result.alarms.extend(stale);
             let major = self.binaries.major();
             result.alarms.extend(logical_slots(&mut session, &status, major, duty).await?);
             result.alarms.extend(self.impostor_alarms());

@@ -1,12 +1,16 @@
 //! Early warnings: conditions that do no harm yet, but will stop writes, lose rows or fail a copy
 //! later.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
+use quorate_domain::spec::preload_libraries::{SHARED_SETTING, base_name, split_library_list};
+use quorate_domain::spec::settings_catalog::parse_bool;
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_host::fs;
+use quorate_postgres::data_dir::adopt::SLOT_LIBRARY;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::sql::connection::{self, Row};
 use quorate_postgres::sql::session::SqlSession;
@@ -92,6 +96,31 @@ pub(crate) async fn asynchronous_subscriptions(session: &mut SqlSession) -> Resu
     rows.iter().map(alarm).collect::<std::result::Result<_, _>>().map_err(error::sql)
 }
 
+/// Reports parameters that an adoption leaves out, but that earlier releases imported. They stay in
+/// effect, because the operator may have set them deliberately.
+pub(crate) fn harmful_parameters(parameters: &BTreeMap<String, String>) -> Vec<Alarm> {
+    let value = |name: &str| {
+        let found = parameters.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
+        found.map(|(_, value)| value.as_str()).filter(|value| !value.is_empty())
+    };
+    let mut alarms = Vec::new();
+    let archives = value("archive_mode").is_some_and(|mode| parse_bool(mode) != Some(false));
+    if archives && value("archive_cleanup_command").is_some() {
+        let text = "archive_cleanup_command is set, so every standby deletes archived WAL that \
+                    backups may need; run `hactl config set --unset archive_cleanup_command`";
+        alarms.push(Alarm::with_subject(AlarmCode::SettingsChanged, "archive cleanup", text));
+    }
+    let preloaded = split_library_list(value(SHARED_SETTING).unwrap_or_default());
+    if preloaded.iter().any(|library| base_name(library) == SLOT_LIBRARY) {
+        let text = format!(
+            "{SLOT_LIBRARY} is preloaded, and can hold logical consumers back for standbys that no \
+             longer exist; remove it from {SHARED_SETTING}, and turn on failover_slots"
+        );
+        alarms.push(Alarm::with_subject(AlarmCode::SettingsChanged, SLOT_LIBRARY, text));
+    }
+    alarms
+}
+
 impl PgDatabase {
     /// Warns of a file at the top of the data directory that `pg_basebackup` and `pg_rewind` would
     /// fail on.
@@ -104,33 +133,30 @@ impl PgDatabase {
 
 /// Describes the first entry of `pgdata` that would fail a copy, with its fix.
 pub(crate) fn copy_obstacle(pgdata: &Path, user: &OsUser) -> Option<String> {
-    let name = user.name();
-    if let Some(path) = first_unreadable(pgdata, user.uid()) {
+    let entries = fs::read_dir(pgdata).ok()?.flatten();
+    let entries: BTreeMap<_, _> =
+        entries.filter_map(|entry| Some((entry.path(), entry.metadata().ok()?))).collect();
+    if let Some((path, _)) = entries.iter().find(|(_, file)| is_unreadable(file, user.uid())) {
+        let (name, path) = (user.name(), path.display());
         return Some(format!(
             "user {name} cannot read {path}, so this member can be neither rewound nor copied; \
              move it out of the data directory, or chown it to {name}"
         ));
     }
     // `pg_basebackup` gives a directory its mode before it fills it.
-    let is_read_only = |file: fs::Metadata| file.is_dir() && file.mode() & 0o200 == 0;
-    let entries = fs::read_dir(pgdata).ok()?.flatten();
-    let dirs = entries.filter(|entry| entry.metadata().is_ok_and(is_read_only)).map(|e| e.path());
-    let dir =
-        dirs.filter(|dir| fs::read_dir(dir).is_ok_and(|mut all| all.next().is_some())).min()?;
+    let (dir, _) = entries.iter().find(|(path, file)| {
+        let is_read_only = file.is_dir() && file.mode() & 0o200 == 0;
+        is_read_only && fs::read_dir(path).is_ok_and(|mut all| all.next().is_some())
+    })?;
     Some(format!(
         "the directory {} is read-only, so this member cannot be copied; run chmod u+w on it",
         dir.display()
     ))
 }
 
-fn first_unreadable(dir: &Path, uid: u32) -> Option<String> {
-    let is_unreadable = |file: fs::Metadata| {
-        // Group bits count as readable: they also stand for ACL entries.
-        let read_bits = if file.uid() == uid { 0o400 } else { 0o044 };
-        let age = file.modified().ok().and_then(|at| at.elapsed().ok());
-        file.mode() & read_bits == 0 && age.is_none_or(|age| age >= FILE_AGE_MIN)
-    };
-    let entries = fs::read_dir(dir).ok()?.flatten();
-    let unreadable = entries.filter(|entry| entry.metadata().is_ok_and(is_unreadable));
-    unreadable.map(|entry| entry.path().display().to_string()).min()
+fn is_unreadable(file: &fs::Metadata, uid: u32) -> bool {
+    // Group bits count as readable: they also stand for ACL entries.
+    let read_bits = if file.uid() == uid { 0o400 } else { 0o044 };
+    let age = file.modified().ok().and_then(|at| at.elapsed().ok());
+    file.mode() & read_bits == 0 && age.is_none_or(|age| age >= FILE_AGE_MIN)
 }

@@ -36,6 +36,7 @@ mod start_options;
 use auth_files::AuthFileReader;
 use start_options::StartOptions;
 
+pub use parameters::SLOT_LIBRARY;
 pub use saved_config::{clear_adopted_config, save_original_config};
 
 /// Timeout for reading one WAL page with `pg_waldump`.

@@ -13,6 +13,7 @@ use quorate_agent::driver::{
 use quorate_domain::member::desired::StandbyDuty;
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::alarm::{AlarmCode, NoticeCode};
+use quorate_postgres::data_dir::adopt::SLOT_LIBRARY;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::sql::slot_xmin;
 use quorate_postgres::sql::status::{ReplicationSlot, Walsender};
@@ -459,6 +460,24 @@ async fn weakened_guarantees_raise_alarms() {
         alarms.into_iter().find(|alarm| alarm.code == AlarmCode::UnsupportedBuild)
     })
     .await;
+
+    // What earlier releases imported. Without archiving, a cleanup deletes none of the cluster's WAL.
+    let steps: [(&str, &str, &[&str]); 3] = [
+        ("archive_cleanup_command", "true", &[]),
+        ("archive_mode", "on", &["archive cleanup"]),
+        (
+            "shared_preload_libraries",
+            "$libdir/pg_failover_slots",
+            &["archive cleanup", SLOT_LIBRARY],
+        ),
+    ];
+    for (name, value, expected) in steps {
+        alone.spec.parameters.insert(name.to_owned(), value.to_owned());
+        let alarms = run_maintenance(&a, &alone).await.alarms;
+        let mut found = vec!["archive cleanup", SLOT_LIBRARY];
+        found.retain(|subject| alarms.iter().any(|alarm| alarm.subject == *subject));
+        assert_eq!(found, expected, "{alarms:?}");
+    }
 }
 
 /// A `pg_receivewal` process that is killed on drop.

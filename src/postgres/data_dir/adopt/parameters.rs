@@ -19,7 +19,7 @@ use crate::config::standby_names::parse_write_quorum;
 use crate::files;
 
 /// Would hold logical consumers back until the slots of the former standbys advance, which they never do.
-const SLOT_LIBRARY: &str = "pg_failover_slots";
+pub const SLOT_LIBRARY: &str = "pg_failover_slots";
 /// Libraries whose work Quorate takes over. New hosts need not have them.
 const REPLACED_LIBRARIES: [&str; 2] = [SLOT_LIBRARY, "repmgr"];
 
