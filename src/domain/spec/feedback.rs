@@ -19,10 +19,15 @@ pub fn sends_feedback(parameters: &BTreeMap<String, String>) -> bool {
     value(parameters, HOT_STANDBY_FEEDBACK).and_then(parse_bool).unwrap_or(true)
 }
 
+/// Whether the operator has chosen a value for `hot_standby_feedback`.
+pub fn sets_feedback(parameters: &BTreeMap<String, String>) -> bool {
+    value(parameters, HOT_STANDBY_FEEDBACK).is_some()
+}
+
 impl ClusterSpec {
     /// Whether `hot_standby_feedback` is among the parameters, which earlier releases reject.
     pub(crate) fn sets_feedback(&self) -> bool {
-        value(&self.parameters, HOT_STANDBY_FEEDBACK).is_some()
+        sets_feedback(&self.parameters)
     }
 }
 

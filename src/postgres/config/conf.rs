@@ -19,7 +19,7 @@ use crate::process::sockets;
 use crate::sql::xid_bound::{self, XidBound};
 pub use quorate_config::former_value;
 use quorate_config::{FORMERLY_CONFIGURABLE, is_setting_name, managed_setting};
-use quorate_domain::spec::feedback::{HOT_STANDBY_FEEDBACK, sends_feedback};
+use quorate_domain::spec::feedback::{HOT_STANDBY_FEEDBACK, sends_feedback, sets_feedback};
 use quorate_types::{ClusterName, Epoch, MemberName};
 
 /// First line of every file that we write.
@@ -101,11 +101,17 @@ const IDLE_SLOT_MAJOR: u32 = 18;
 
 /// The first major version whose standbys synchronize logical slots from the primary.
 pub const SLOT_SYNC_MAJOR: u32 = 17;
+/// The first major version that can create a logical slot on a standby.
+pub const STANDBY_DECODING_MAJOR: u32 = 16;
 
 /// Checks whether standbys synchronize logical slots from the primary. This needs version 17 or
 /// later and `wal_level = logical`.
 pub fn syncs_slots(major: u32, operator: &BTreeMap<String, String>) -> bool {
-    major >= SLOT_SYNC_MAJOR && operator.get("wal_level").is_some_and(|v| v == "logical")
+    major >= SLOT_SYNC_MAJOR && is_logical(operator)
+}
+
+fn is_logical(operator: &BTreeMap<String, String>) -> bool {
+    operator.get("wal_level").is_some_and(|level| level == "logical")
 }
 
 /// Checks whether Quorate manages a setting: the operator cannot set it, or we write it anyway.
@@ -536,8 +542,7 @@ fn on(is_on: bool) -> String {
 /// Whether the operator has chosen `hot_standby_feedback`, or a standby can have logical slots that
 /// would be invalidated without it.
 fn needs_feedback(ManagedSettings { major, operator, .. }: &ManagedSettings) -> bool {
-    operator.keys().any(|name| name.eq_ignore_ascii_case(HOT_STANDBY_FEEDBACK))
-        || *major >= 16 && operator.get("wal_level").is_some_and(|level| level == "logical")
+    sets_feedback(operator) || *major >= STANDBY_DECODING_MAJOR && is_logical(operator)
 }
 
 fn add_role_settings(settings: &ManagedSettings, all: &mut BTreeMap<&str, String>) {
