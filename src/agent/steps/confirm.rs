@@ -14,7 +14,7 @@ use tracing::info;
 
 use super::barrier::{self, BarrierStandby};
 use super::settings::apply_primary_settings;
-use super::walsender_reload::refresh_walsenders;
+use super::walsender_reload::{find_failed_reloads, refresh_walsenders};
 use super::walsenders::{NAMES_CHANGED, WalsenderConfig, WalsenderRefresh};
 use super::{Driver, Result, Server, validate_sync_config};
 use crate::driver::Error;
@@ -66,7 +66,7 @@ pub async fn confirm<RT: Runtime, D: Driver>(
             driver.walsenders(|known| known.reset());
         }
         apply_primary_settings::<RT, D>(driver, server, epoch, sync, !writes_open).await?;
-        let terminated = {
+        let mut terminated = {
             let mut refreshing = WalsenderRefresh::resume(driver, &refreshed);
             refresh_walsenders::<RT, _>(
                 server,
@@ -77,6 +77,19 @@ pub async fn confirm<RT: Runtime, D: Driver>(
             )
             .await?
         };
+        let failed = find_failed_reloads::<RT, D>(driver, server, epoch, sync, !writes_open);
+        if let Some(mut failed) = Box::pin(failed).await? {
+            terminated.extend(
+                refresh_walsenders::<RT, _>(
+                    server,
+                    wanted,
+                    &standbys,
+                    &mut failed,
+                    BARRIER_TIMEOUT,
+                )
+                .await?,
+            );
+        }
         info!(
             %sync, ended = terminated.len(),
             "all walsenders use the new synchronous_standby_names"

@@ -2,27 +2,41 @@
 //!
 //! The number of acknowledgments that a walsender requires is not visible anywhere. But its main
 //! loop handles a pending reload between any two sends. One whose sent LSN advances twice after it
-//! was signaled therefore has the new setting.
+//! was signaled has therefore tried to load the new setting.
+//!
+//! That attempt can fail silently, for example for lack of file descriptors. Only the priority that
+//! a walsender publishes shows success, so [`find_failed_reloads`] makes every priority change.
 //!
 //! Terminating it would prove the same, but a standby reconnects only after it has replayed all
 //! local WAL, and commits would wait for that.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_host::runtime::Runtime;
 use quorate_types::pg_status::Walsender;
-use quorate_types::{BootTime, Lsn};
+use quorate_types::{BootTime, Epoch, Lsn};
 use tracing::warn;
 
-use super::Server;
 use super::barrier::{BarrierStandby, Error};
+use super::settings::apply_primary_settings;
 use super::slots::SLOT_PREFIX;
+use super::{Driver, Server};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Time after which a walsender without that proof is terminated, unless commits depend on it.
 const PROOF_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for walsenders to publish a new priority. Commits may wait for a slow standby meanwhile.
+const PRIORITY_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// A walsender's PID and start time, because PIDs are reused.
+type ProcessKey = (i32, i64);
+
+fn process_key(walsender: &Walsender) -> ProcessKey {
+    (walsender.pid, walsender.backend_start_us)
+}
 
 /// Counts the advances of an LSN that a process updates once per iteration of its main loop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,15 +69,16 @@ impl LoopProgress {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StaleWalsenders {
     listed_at: Option<BootTime>,
-    /// By PID and start time, because PIDs are reused.
-    progress: BTreeMap<(i32, i64), LoopProgress>,
+    progress: BTreeMap<ProcessKey, LoopProgress>,
+    /// Those that ignore reloads, however much they send.
+    failed: BTreeSet<ProcessKey>,
 }
 
 impl StaleWalsenders {
     /// Takes a sample, and returns the time since the first one.
     fn record(&mut self, walsenders: &[Walsender], now: BootTime) -> Duration {
         for walsender in walsenders {
-            let key = (walsender.pid, walsender.backend_start_us);
+            let key = process_key(walsender);
             if self.listed_at.is_none() {
                 self.progress.insert(key, LoopProgress::starting_at(walsender.sent));
             } else if let Some(progress) = self.progress.get_mut(&key) {
@@ -73,17 +88,23 @@ impl StaleWalsenders {
         now.since(*self.listed_at.get_or_insert(now))
     }
 
+    fn has_handled_signals(&self, walsender: &Walsender) -> bool {
+        self.progress.get(&process_key(walsender)).is_some_and(LoopProgress::has_handled_signals)
+    }
+
     /// Checks whether the walsender may release a commit under an earlier setting.
     fn contains(&self, walsender: &Walsender, standbys: &[BarrierStandby]) -> bool {
-        let Some(progress) = self.progress.get(&(walsender.pid, walsender.backend_start_us)) else {
-            return false;
-        };
+        let key = process_key(walsender);
+        let Some(progress) = self.progress.get(&key) else { return false };
         let counts = walsender.sync_priority > 0;
-        // A member's walsender may be about to publish a priority from an earlier reload.
-        let serves_member = walsender.slot.as_ref().is_some_and(|s| s.starts_with(SLOT_PREFIX));
+        // A member's walsender may be about to publish a priority from an earlier reload. It holds
+        // no slot until it streams.
+        let serves_member = is_listed(walsender, standbys)
+            || walsender.slot.as_ref().is_some_and(|s| s.starts_with(SLOT_PREFIX));
         // A priority that contradicts the setting shows that the reload has failed.
-        let has_reloaded =
-            progress.has_handled_signals() && counts == is_listed(walsender, standbys);
+        let has_reloaded = progress.has_handled_signals()
+            && counts == is_listed(walsender, standbys)
+            && !self.failed.contains(&key);
         (counts || serves_member && walsender.can_acknowledge()) && !has_reloaded
     }
 }
@@ -92,9 +113,10 @@ fn is_listed(walsender: &Walsender, standbys: &[BarrierStandby]) -> bool {
     standbys.iter().any(|standby| standby.name == walsender.application_name)
 }
 
-/// Waits until every walsender that can release a commit requires `wanted` of `standbys`. A new
-/// session must have seen that setting, which shows that the postmaster has signaled all its
-/// children. Returns the PIDs of the walsenders that had to be terminated.
+/// Waits until every walsender that can release a commit has handled the reload that requires
+/// `wanted` of `standbys`. A new session must have seen that setting, which shows that the
+/// postmaster has signaled all its children. Returns the PIDs of the walsenders that had to be
+/// terminated.
 ///
 /// The caller keeps `stale` across attempts for the same setting and server run.
 pub async fn refresh_walsenders<RT: Runtime, S: Server>(
@@ -133,13 +155,83 @@ pub async fn refresh_walsenders<RT: Runtime, S: Server>(
                     terminated.push(walsender.pid);
                 }
             }
-            if pending.iter().any(|walsender| walsender.sent >= emitted) {
+            // More records would prove nothing about a failed reload, and keep `is_alive` false.
+            let needs_record = |w: &&Walsender| w.sent >= emitted && !stale.has_handled_signals(w);
+            if emitted.is_none() || pending.iter().any(needs_record) {
                 emitted = Some(server.emit_wal_record().await?);
             }
             RT::sleep(POLL_INTERVAL).await;
         }
     };
     RT::timeout(deadline, work).await.unwrap_or(Err(Error::Walsenders(deadline)))
+}
+
+/// Returns the walsenders that may require fewer acknowledgments than `sync`, if there are any.
+///
+/// It briefly lists the same standbys, with the same number of acknowledgments, under `FIRST` and in
+/// other orders. After [`refresh_walsenders`], no walsender is still loading an earlier file, so any
+/// change of its priority proves that it has that number.
+pub(super) async fn find_failed_reloads<RT: Runtime, D: Driver>(
+    driver: &D,
+    server: &mut D::Server,
+    epoch: Epoch,
+    sync: &SyncConfig,
+    held: bool,
+) -> super::Result<Option<StaleWalsenders>> {
+    // A walsender that has a priority requires at least one acknowledgment.
+    if sync.w < 2 || without(Mutant::WalsendersNotRefreshed) {
+        return Ok(None);
+    }
+    let mut unproven = server.primary_status().await?.walsenders;
+    unproven.retain(|walsender| walsender.sync_priority > 0);
+    if unproven.is_empty() {
+        return Ok(None);
+    }
+    let mut outcome = Ok(());
+    // Under `ANY`, every priority is 1, so the first standby of one order needs another.
+    for shift in [1, 0] {
+        if outcome.is_err() || unproven.is_empty() {
+            break;
+        }
+        let mut order: Vec<_> = sync.in_order().cloned().collect();
+        order.rotate_left(shift);
+        let names: Vec<_> = order.iter().map(|m| driver.standby_name(m, sync.private)).collect();
+        let reordered = SyncConfig { order, ..sync.clone() };
+        outcome = apply_primary_settings::<RT, D>(driver, server, epoch, &reordered, held).await;
+        if outcome.is_ok() {
+            outcome = await_priorities::<RT, _>(server, &names, &mut unproven).await;
+        }
+    }
+    apply_primary_settings::<RT, D>(driver, server, epoch, sync, held).await?;
+    outcome?;
+    let failed: BTreeSet<_> = unproven.iter().map(process_key).collect();
+    Ok((!failed.is_empty()).then(|| StaleWalsenders { failed, ..StaleWalsenders::default() }))
+}
+
+/// Removes the walsenders that exit or change their priority from `unproven`, until the others have
+/// the priority that their place in `names` gives them.
+async fn await_priorities<RT: Runtime, S: Server>(
+    server: &mut S,
+    names: &[String],
+    unproven: &mut Vec<Walsender>,
+) -> super::Result<()> {
+    let started = server.now();
+    let is_in_place = |walsender: &Walsender| {
+        let mut places = (1..).zip(names);
+        places.any(|place| place == (walsender.sync_priority, &walsender.application_name))
+    };
+    loop {
+        let is_last_sample = server.now().since(started) >= PRIORITY_TIMEOUT;
+        let current = server.primary_status().await?.walsenders;
+        unproven.retain(|old| {
+            let is_same = |w: &&Walsender| process_key(w) == process_key(old);
+            current.iter().find(is_same).is_some_and(|w| w.sync_priority == old.sync_priority)
+        });
+        if is_last_sample || unproven.iter().all(is_in_place) {
+            return Ok(());
+        }
+        RT::sleep(POLL_INTERVAL).await;
+    }
 }
 
 #[cfg(test)]
@@ -183,5 +275,10 @@ mod tests {
     fn other_clients_need_proof_only_if_they_count() {
         assert_eq!(staleness(&walsender("orders", "orders", 0), [10]), [false]);
         assert_eq!(staleness(&walsender("b", "orders", 1), [10]), [true]);
+    }
+
+    #[test]
+    fn listed_standby_needs_proof_before_it_streams() {
+        assert_eq!(staleness(&Walsender { slot: None, ..walsender("b", "", 0) }, [0]), [true]);
     }
 }

@@ -181,6 +181,38 @@ async fn barrier_terminates_only_a_hung_walsender_that_commits_do_not_need() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn higher_write_quorum_is_not_confirmed_while_a_walsender_fails_to_reload() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    let (b, c) = (env.member("b").await, env.member("c").await);
+    for standby in [&b, &c] {
+        standby.clone_and_start(&a.follow_duty(2, &lineage)).await;
+        standby.wait_for_streaming(2).await;
+    }
+    let (mut config, spec) = (sync_config(2, &["b", "c"]), spec());
+    retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
+    let walsenders = "SELECT string_agg(pid::text, ' ' ORDER BY pid) FROM pg_stat_replication";
+    let before = a.value(walsenders).await;
+    // The walsender keeps sending from the WAL segment that it has open.
+    let pid = a.value("SELECT pid FROM pg_stat_replication WHERE application_name = 'b'").await;
+    let limit_files = async |count: u32| {
+        let program = format!("prlimit --pid {pid} --nofile={count}:");
+        let sql = format!("COPY (SELECT WHERE false) TO PROGRAM '{program}'");
+        a.session().query(&sql).await.unwrap();
+    };
+    limit_files(0).await;
+    config.w = 2;
+    let late = a.db.confirm_sync(Epoch(2), &config, true, &spec).await.unwrap_err();
+    assert!(matches!(late, Error::TimedOut { .. }), "{late}");
+
+    limit_files(1024).await;
+    retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
+    let names = a.value("current_setting('synchronous_standby_names')").await;
+    assert_eq!(names, config.standby_names_setting());
+    assert_eq!(a.value(walsenders).await, before, "a standby that commits need was disconnected");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn manual_changes_cannot_start_a_primary() {
     let env = DriverEnv::new();
     let (a, _, _) = first_primary(&env).await;

@@ -110,6 +110,11 @@ impl Machine {
                         |name: &str| member.is_none() || member == member_for_standby_name(name);
                     server.set_senders_stuck(now, true, is_target);
                 }
+                FaultKind::FailingReload { to, .. } => {
+                    let member = target_member(Some(*to));
+                    let is_target = |name: &str| member == member_for_standby_name(name);
+                    server.set_reloads_failing(now, true, is_target);
+                }
                 FaultKind::FailingPromotion { permanent: true, .. } => {
                     inner.faults.never_promotes = true
                 }
@@ -146,6 +151,11 @@ impl Machine {
             let ended = inner.faults.kinds.remove(&number);
             if let Some(FaultKind::LongQuery { .. }) = ended {
                 inner.host.server.set_long_query(now, false);
+            }
+            if let Some(FaultKind::FailingReload { to, .. }) = ended {
+                let member = target_member(Some(to));
+                let is_target = |name: &str| member == member_for_standby_name(name);
+                inner.host.server.set_reloads_failing(now, false, is_target);
             }
             if let Some(FaultKind::StuckWalsender { to, .. }) = ended {
                 let member = target_member(to);

@@ -99,6 +99,7 @@ fn selectors_mut(kind: &mut FaultKind) -> Vec<&mut NodeSelector> {
         FaultKind::Split { left, right } => left.iter_mut().chain(right).collect(),
         FaultKind::Ring | FaultKind::Overload { .. } => Vec::new(),
         FaultKind::CloneStandby { node, of } => vec![node, of],
+        FaultKind::FailingReload { node, to } => vec![node, to],
         FaultKind::StuckWalsender { node, to } => {
             [Some(node), to.as_mut()].into_iter().flatten().collect()
         }

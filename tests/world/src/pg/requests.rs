@@ -286,6 +286,21 @@ impl Server {
         });
     }
 
+    /// Sets whether the running walsenders whose `application_name` matches `wanted` fail to read
+    /// the configuration files.
+    pub fn set_reloads_failing(
+        &mut self,
+        now: BootTime,
+        fail: bool,
+        wanted: impl Fn(&str) -> bool,
+    ) {
+        self.with_running(now, |live| {
+            for sender in live.run.senders.values_mut().filter(|s| wanted(&s.name)) {
+                sender.fails_reloads = fail;
+            }
+        });
+    }
+
     /// Suspends (like SIGSTOP) or resumes one walsender or backend.
     pub fn freeze(&mut self, now: BootTime, pid: Pid, frozen: bool) {
         self.with_running(now, |live| {

@@ -53,6 +53,8 @@ pub struct WalSenderProcess {
     /// it resumes (`WalSndLoop`).
     pub(super) stuck_mid_loop: bool,
     pub(super) reload_at: Option<BootTime>,
+    /// Whether it cannot read the configuration files. It then keeps its settings.
+    pub(super) fails_reloads: bool,
     pub(super) orphan_exit_at: Option<BootTime>,
     timeline: Timeline,
     /// Switch point and next timeline, if the timeline being sent is historic.
@@ -138,6 +140,7 @@ impl RunningServer<'_> {
             stuck: false,
             stuck_mid_loop: false,
             reload_at: None,
+            fails_reloads: false,
             orphan_exit_at: None,
             timeline: hello.timeline,
             historic: None,
@@ -223,7 +226,9 @@ impl RunningServer<'_> {
         // An idle process may be slow to wake up, but `WalSndLoop` reloads before it sends.
         if checks_signals && sender.reload_at.is_some_and(|at| at <= now || sender.sent < flushed) {
             sender.reload_at = None;
-            sender.conf = self.run.postmaster.conf.clone();
+            if !sender.fails_reloads {
+                sender.conf = self.run.postmaster.conf.clone();
+            }
             let names = sender.conf.synchronous.as_ref().filter(|_| !sender.cascading);
             sender.priority = names.map_or(0, |n| n.priority(&sender.name));
             return true;

@@ -172,6 +172,9 @@ impl fmt::Display for FaultKind {
             FaultKind::StuckWalsender { node, to: Some(to) } => {
                 write!(f, "the walsender of {node} to {to} is stuck")
             }
+            FaultKind::FailingReload { node, to } => {
+                write!(f, "the walsender of {node} to {to} fails to reload")
+            }
             FaultKind::FailingSettings { node } => {
                 write!(f, "settings of {node} cannot be changed")
             }

@@ -167,6 +167,13 @@ pub enum FaultKind {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         to: Option<NodeSelector>,
     },
+    /// A running walsender cannot read the configuration files, and keeps its settings. Lasting.
+    FailingReload {
+        /// The node that runs the walsender.
+        node: NodeSelector,
+        /// Its standby.
+        to: NodeSelector,
+    },
     /// PostgreSQL's settings cannot be changed, as with unwritable configuration files or a changed
     /// password. The server keeps running, and standbys can still connect and disconnect. Lasting.
     FailingSettings { node: NodeSelector },
