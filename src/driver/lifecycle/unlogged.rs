@@ -2,6 +2,7 @@
 //! [`unlogged`]. A lack of resources fails the start, so that a later one can keep the tables.
 //! A permanent error empties them, as a crash would; the server could never start otherwise.
 
+use quorate_postgres::config::libraries;
 use quorate_postgres::data_dir::unlogged;
 use quorate_postgres::files;
 use quorate_postgres::sql::session::SqlSession;
@@ -11,11 +12,46 @@ use tracing::warn;
 
 use crate::error::{self, Result};
 use crate::upgrade::failed;
-use crate::{PgDatabase, blocking};
+use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking};
+
+const RUNNING_LIBRARIES_SQL: &str = "\
+SELECT current_setting('shared_preload_libraries') AS list,
+ current_setting('dynamic_library_path') AS path";
+
+/// A restart in place is the usual way to load a new library. The last value in the files wins.
+pub(crate) const NEXT_LIBRARIES_SQL: &str = "\
+SELECT coalesce((SELECT setting FROM pg_show_all_file_settings()
+  WHERE lower(name) = 'shared_preload_libraries' ORDER BY seqno DESC LIMIT 1), '') AS list,
+ current_setting('dynamic_library_path') AS path";
 
 impl PgDatabase {
-    /// See [`unlogged::check_saving`].
+    /// Returns why the preloaded libraries that `sql` lists rule out keeping unlogged tables.
+    pub(crate) async fn unlogged_library_conflict(
+        &self,
+        session: &mut SqlSession,
+        sql: &str,
+    ) -> Result<Option<unlogged::Error>> {
+        let row = session.row(sql).await.map_err(error::sql)?;
+        let column = |name| row.text(name).map(str::to_owned).map_err(error::sql);
+        let (list, path) = (column("list")?, column("path")?);
+        let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
+        let binaries = self.binaries.clone();
+        let check = move || {
+            let libdir = libraries::find_libdir(&binaries);
+            let check = || unlogged::check_libraries(&list, &path, libdir.as_deref(), &pgdata);
+            files::as_user(&user, &pgdata, check).err()
+        };
+        blocking(check).await
+    }
+
+    /// See [`unlogged::check_saving`] and [`unlogged::check_libraries`].
     pub(crate) async fn check_unlogged_saving(&self) -> Result<()> {
+        let mut session = SqlSession::new(self.target(), STATEMENT_TIMEOUT);
+        if let Some(error) =
+            self.unlogged_library_conflict(&mut session, NEXT_LIBRARIES_SQL).await?
+        {
+            return Err(failed(error));
+        }
         let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
         blocking(move || unlogged::check_saving(&pgdata, &user)).await?.map_err(failed)
     }
@@ -49,6 +85,10 @@ impl PgDatabase {
         }
         let status = session.standby_status().await.map_err(error::sql)?;
         let Some(replayed) = status.replay.filter(|_| status.in_recovery) else { return Ok(()) };
+        if let Some(error) = self.unlogged_library_conflict(session, RUNNING_LIBRARIES_SQL).await? {
+            warn!(%error, "unlogged tables will be emptied");
+            return Ok(());
+        }
         let timeline = status.control_timeline;
         match blocking(move || unlogged::prepare_promotion(&pgdata, timeline, replayed, &user))
             .await?

@@ -12,6 +12,7 @@ use quorate_postgres::sql::session::SqlSession;
 use quorate_types::lock::MutexExt;
 
 use crate::error::{self, Result};
+use crate::lifecycle::unlogged::NEXT_LIBRARIES_SQL;
 use crate::{PgDatabase, blocking};
 
 /// Maximum number of unlogged table names that are reported.
@@ -148,7 +149,9 @@ impl PgDatabase {
             is_emptied |= found == UnloggedRelations::Emptied;
             names.push(format!("any in unscanned databases ({unscanned} of {count})"));
         }
-        result.keeps_unlogged = !names.is_empty() && !is_emptied;
+        result.keeps_unlogged = !names.is_empty()
+            && !is_emptied
+            && self.unlogged_library_conflict(session, NEXT_LIBRARIES_SQL).await?.is_none();
         result.unlogged_tables = names;
         Ok(())
     }

@@ -7,7 +7,8 @@
 //! 2. [`prepare_promotion`] enables a script that moves them back, unless WAL has followed.
 //! 3. PostgreSQL runs that script as its `recovery_end_command`: after it has recreated the
 //!    relations, and before recovery ends. `COPY` can open the empty files meanwhile, so the
-//!    promotion must terminate all sessions that began during recovery.
+//!    promotion must terminate all sessions that began during recovery. A background worker could
+//!    keep them open or cache their pages, so [`check_libraries`] must rule those out.
 //!
 //! The init forks are never touched. A crash at any later point therefore empties the relations as
 //! usual, and every copy of the data directory is complete.
@@ -17,9 +18,11 @@ use std::io::{self, BufRead, BufReader, BufWriter, Seek, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use quorate_domain::spec::preload_libraries::{STATISTICS_LIBRARY, base_name, split_library_list};
 use quorate_host::fs;
 use quorate_types::{Lsn, Timeline};
 
+use crate::config::libraries;
 use crate::files;
 use crate::process::os_user::OsUser;
 use crate::tools::controldata::{ControlData, DbState};
@@ -46,6 +49,13 @@ const CHECKPOINT_RECORD_BYTES_MAX: u64 = 176;
 const GIST_PAGE_ID: u16 = 0xFF81;
 /// List of the blocks that `pg_prewarm` loads after a start.
 const PREWARM_FILE: &str = "autoprewarm.blocks";
+/// Libraries that read no unlogged relation during recovery. The workers of `pg_prewarm` are kept
+/// from them, and the others have none or start theirs after recovery.
+const HARMLESS_LIBRARIES: [&str; 5] =
+    [STATISTICS_LIBRARY, "pg_cron", "pg_partman_bgw", "pg_prewarm", "timescaledb"];
+/// The functions with which a library starts background workers.
+const WORKER_SYMBOLS: [&[u8]; 2] =
+    [b"RegisterBackgroundWorker", b"RegisterDynamicBackgroundWorker"];
 
 /// Reason why unlogged relations cannot be kept.
 #[derive(Debug, thiserror::Error)]
@@ -54,6 +64,8 @@ pub enum Error {
     /// insert would loop forever.
     #[error("{} belongs to an unlogged GiST index, which cannot be kept", .0.display())]
     GistIndex(PathBuf),
+    #[error("the preloaded library {0} may run a background worker that would corrupt them")]
+    BackgroundWorker(String),
     #[error("they have {0} files, and the limit is {PROMISED_FILES_MAX}")]
     TooManyFiles(usize),
     #[error(transparent)]
@@ -124,6 +136,26 @@ pub fn check_saving(pgdata: &Path, user: &OsUser) -> Result<(), Error> {
         }
         if count > PROMISED_FILES_MAX { Err(Error::TooManyFiles(count)) } else { Ok(()) }
     })
+}
+
+/// Checks that no library of the `shared_preload_libraries` value `list` can run a background worker
+/// while the relations are restored. `path` is `dynamic_library_path`.
+pub fn check_libraries(
+    list: &str,
+    path: &str,
+    libdir: Option<&Path>,
+    pgdata: &Path,
+) -> Result<(), Error> {
+    let may_have_worker = |library: &String| {
+        let file = libdir.and_then(|libdir| libraries::find(library, path, libdir, pgdata));
+        // A linker may store a symbol's name as the end of a longer one.
+        let is_symbol = |text: &[u8]| WORKER_SYMBOLS.iter().any(|symbol| text.ends_with(symbol));
+        let content = file.and_then(|file| fs::read(file).ok());
+        content.is_none_or(|content| content.split(|byte| *byte == 0).any(is_symbol))
+    };
+    let mut all = split_library_list(list);
+    all.retain(|library| !HARMLESS_LIBRARIES.contains(&base_name(library)));
+    all.into_iter().find(may_have_worker).map_or(Ok(()), |name| Err(Error::BackgroundWorker(name)))
 }
 
 /// Links one unlogged file of a database to `link`. Returns the number of its unlogged files.

@@ -116,6 +116,30 @@ async fn only_a_clean_restart_keeps_unlogged_tables() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn library_with_an_unknown_background_worker_empties_unlogged_tables() {
+    let env = DriverEnv::new();
+    let (a, ..) = first_primary(&env).await;
+    run(&a, &format!("{CREATE}; {INSERT}")).await;
+    let unknown = a.settings.layout.pgdata.join("worker.so");
+    let libdir = value(&a, "(SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR')").await;
+    fs::copy(format!("{libdir}/pg_prewarm.so"), &unknown).unwrap();
+    let unknown = format!("'{}'", unknown.display());
+    for (epoch, list, rows) in [(3, "auto_explain, pg_prewarm", 1000), (4, &unknown, 0)] {
+        run(&a, &format!("ALTER SYSTEM SET shared_preload_libraries = {list}")).await;
+        if rows == 0 {
+            // The copy's worker would fail, because it loads the original too.
+            run(&a, "ALTER SYSTEM SET pg_prewarm.autoprewarm = off").await;
+        }
+        let duty = MaintenanceInput { active: true, ..maintenance_duty(&[]) };
+        let found = retry_until_ready("maintain", || a.db.maintain(&duty)).await;
+        assert_eq!(found.keeps_unlogged, rows > 0, "the dry run with {list}");
+        stop(&a).await;
+        start_as_primary(&a, epoch).await;
+        assert_rows(&a, rows).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unlogged_rows_do_not_return_after_another_primary() {
     let env = DriverEnv::new();
     let (a, _, lineage) = first_primary(&env).await;

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use quorate_agent::driver::Error;
+use quorate_domain::spec::preload_libraries::SHARED_SETTING;
 use quorate_host::fs;
 use quorate_postgres::config::libraries;
 use quorate_postgres::data_dir::adopt::running_server::{self, FileTimes, LoadedConfig};
@@ -165,8 +166,10 @@ impl PgDatabase {
         let (scanner, binaries) = (self.disk_scanner.clone(), self.binaries.clone());
         self.inspect_files(move |pgdata| {
             let path = config.parameters.get("dynamic_library_path").map_or("$libdir", |p| &**p);
-            let missing = libraries::find_libdir(&binaries)
-                .and_then(|dir| libraries::first_missing(&config.parameters, path, &dir, pgdata));
+            let libdir = libraries::find_libdir(&binaries);
+            let missing = libdir
+                .as_ref()
+                .and_then(|dir| libraries::first_missing(&config.parameters, path, dir, pgdata));
             config.problems.extend(missing.map(|missing| {
                 format!("{} lists {}, which is not installed", missing.setting, missing.library)
             }));
@@ -176,7 +179,9 @@ impl PgDatabase {
             let scanned = cache.lock_unpoisoned().scanned;
             if scanned.is_none_or(|(at, ran)| at.elapsed() > RECHECK_INTERVAL || ran != is_running)
             {
-                let warning = unlogged_warning(pgdata);
+                let list = config.parameters.get(SHARED_SETTING).map_or("", |list| &**list);
+                let check = || unlogged::check_libraries(list, path, libdir.as_deref(), pgdata);
+                let warning = unlogged_warning(pgdata, check);
                 let mut checks = cache.lock_unpoisoned();
                 checks.unlogged_warning = warning;
                 checks.scanned = Some((Instant::now(), is_running));
@@ -208,15 +213,22 @@ impl PgDatabase {
     }
 }
 
-fn unlogged_warning(pgdata: &Path) -> Option<String> {
-    let loss = match unlogged::has_relations(pgdata) {
+fn unlogged_warning(
+    pgdata: &Path,
+    check_libraries: impl FnOnce() -> std::result::Result<(), unlogged::Error>,
+) -> Option<String> {
+    let found = match unlogged::has_relations(pgdata) {
+        Ok(true) => check_libraries().map(|()| true),
+        other => other,
+    };
+    let loss = match found {
         Ok(false) => return None,
         Ok(true) => {
             "unlogged tables keep their rows only if the primary is shut down cleanly, and \
                      every later switchover or failover empties them"
                 .to_owned()
         }
-        Err(error @ unlogged::Error::GistIndex(_)) => {
+        Err(error @ (unlogged::Error::GistIndex(_) | unlogged::Error::BackgroundWorker(_))) => {
             format!("the adoption EMPTIES all unlogged tables: {error}")
         }
         Err(error) => format!("the adoption may empty unlogged tables: {error}"),
