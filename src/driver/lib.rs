@@ -63,7 +63,7 @@ use quorate_domain::member::desired::{StandbyDuty, Upstream};
 use quorate_domain::member::health::{
     HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot,
 };
-use quorate_domain::member::logical_slots::WalGap;
+use quorate_domain::member::logical_slots::{ConsumerCheck, WalGap};
 use quorate_domain::member::member_record::MemberRecord;
 use quorate_domain::member::readiness::{CheckResult, ReadinessCheck};
 use quorate_domain::plan::ReplayQuorum;
@@ -872,6 +872,10 @@ impl Maintenance for PgDatabase {
 
     async fn skip_wal(&self, gap: WalGap) -> Result<()> {
         Box::pin(self.skip_wal(gap)).await
+    }
+
+    async fn await_consumers(&self, check: &ConsumerCheck) -> Result<()> {
+        Box::pin(self.await_consumers(check)).await
     }
 
     async fn maintain_archive(

@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::time::Duration;
 
-use quorate_domain::member::logical_slots::{SlotSource, WalGap};
+use quorate_domain::member::logical_slots::{ConsumerCheck, SlotSource, WalGap};
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::spec::SettingsReport;
 use quorate_domain::state::ClusterSpec;
@@ -130,6 +130,13 @@ pub trait Maintenance: Send + Sync + 'static {
     /// interrupted and called again.
     fn skip_wal(&self, gap: WalGap) -> impl Future<Output = Result<()>> + Send {
         let _ = gap;
+        async { Ok(()) }
+    }
+
+    /// On a new primary, just before it enables writes: starts to check where the consumers of its
+    /// logical slots resume. May be called again.
+    fn await_consumers(&self, check: &ConsumerCheck) -> impl Future<Output = Result<()>> + Send {
+        let _ = check;
         async { Ok(()) }
     }
 

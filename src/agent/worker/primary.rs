@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
-use quorate_domain::member::logical_slots::wal_gap;
+use quorate_domain::member::logical_slots::{consumer_check, wal_gap};
 use quorate_domain::member::promotion::{announced_lineage, can_restart_later};
 use quorate_domain::member::reconcile::ProcessState;
 use quorate_domain::protocol::sync_config::SyncConfig;
@@ -179,6 +179,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     ) -> Result<(), Error> {
         self.restore_upgraded_slots(epoch, state).await?;
         self.skip_lost_wal(state).await?;
+        if let Some(check) = consumer_check(state) {
+            let work = self.shared.database.await_consumers(&check);
+            self.interruptible("saving the check of logical consumers", SHORT_OP_TIMEOUT, work)
+                .await?;
+        }
         let lease = self.shared.lock().postmaster.lease;
         if !lease.is_some_and(|l| l.may_write(epoch, self.shared.clock.now())) {
             return Err(Error::Failed("the lease expired before writes were enabled".to_owned()));

@@ -32,6 +32,8 @@ const FEEDBACK_TTL_US: i64 = 25_000_000;
 const GAP_MARGIN_BYTES: u64 = 64 << 20;
 /// Maximum WAL that a new primary skips, because clients wait meanwhile.
 const GAP_BYTES_MAX: u64 = 1 << 30;
+/// Maximum number of events about past promotions that agents get.
+const PROMOTION_EVENTS_MAX: usize = 4;
 
 /// A logical replication slot, as a server shows it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -103,6 +105,9 @@ pub struct CopyRecord {
     /// commit, with the primary's epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub opened_at: Option<(Epoch, Lsn)>,
+    /// Along with `opened_at`: see [`ConsumerCheck::unpassed_fork`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unpassed_fork: Option<Lsn>,
 }
 
 impl CopyRecord {
@@ -295,11 +300,22 @@ pub struct WalGap {
     pub is_truncated: bool,
 }
 
-/// Returns the event that ended the last epoch, if [`wal_gap`] needs it. Agents get no other part
-/// of the history.
-pub fn last_closure(state: &ClusterState) -> Option<&Event> {
-    let is_closure = |event: &&Event| matches!(event.kind, EventKind::EpochClosed { .. });
-    state.spec.failover_slots.then(|| state.history.iter().rfind(is_closure)).flatten()
+/// Returns the latest events that [`wal_gap`] and [`consumer_check`] need, oldest first. Agents get
+/// no other part of the history.
+pub fn last_closure(state: &ClusterState) -> impl DoubleEndedIterator<Item = &Event> {
+    let is_needed = |event: &&Event| match event.kind {
+        EventKind::EpochClosed { .. } => state.spec.failover_slots,
+        EventKind::Granted { data_loss_accepted, .. } => {
+            data_loss_accepted && !state.spec.failover_slots
+        }
+        _ => false,
+    };
+    let latest = state.history.iter().rev().filter(is_needed).take(PROMOTION_EVENTS_MAX);
+    latest.collect::<Vec<_>>().into_iter().rev()
+}
+
+fn is_clean_stop(reason: CloseReason) -> bool {
+    matches!(reason, CloseReason::Switchover | CloseReason::Initial)
 }
 
 /// Returns the WAL that the holder of the current epoch must skip, if any. `last_report` gives the
@@ -309,13 +325,13 @@ pub fn wal_gap(
     last_report: impl Fn(&MemberName) -> Option<Lsn>,
 ) -> Option<WalGap> {
     let start = state.lineage.last().filter(|_| state.spec.failover_slots)?.start;
-    let closure = last_closure(state).and_then(|event| match &event.kind {
+    let closure = last_closure(state).next_back().and_then(|event| match &event.kind {
         EventKind::EpochClosed { member, reason, .. } => Some((member, *reason)),
         _ => None,
     });
     let recorded = state.primary_end.filter(|(epoch, _)| *epoch < state.epoch).map(|(_, lsn)| lsn);
     let known = recorded.max(closure.and_then(|(member, _)| last_report(member)));
-    let is_clean = matches!(closure, Some((_, CloseReason::Switchover | CloseReason::Initial)));
+    let is_clean = closure.is_some_and(|(_, reason)| is_clean_stop(reason));
     // A primary that died during a switchover's shutdown may not have sent all its WAL. Its last
     // report proves nothing, because it may already be streaming from the new primary.
     let has_lost_wal = recorded.is_some_and(|lsn| lsn > start);
@@ -335,13 +351,56 @@ fn gap_after(start: Lsn, known: Option<Lsn>) -> WalGap {
     WalGap { until: Lsn(wanted.min(limit)), is_truncated: wanted > limit }
 }
 
+/// The promotions in which logical consumers may have kept an LSN of lost WAL.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ConsumerCheck {
+    /// Whether the current primary's own promotion is one.
+    pub may_have_lost_wal: bool,
+    /// The start LSNs of the timelines of the earlier ones, in order.
+    pub earlier_forks: Vec<Lsn>,
+    /// Whether only the slots that PostgreSQL synchronizes have survived them.
+    pub is_native_only: bool,
+}
+
+impl ConsumerCheck {
+    /// Returns the first earlier fork that a slot at `confirmed` has not passed. Nothing shows that
+    /// its consumer has resumed since then, so an earlier primary's check may still be pending.
+    pub fn unpassed_fork(&self, confirmed: Lsn) -> Option<Lsn> {
+        self.earlier_forks.iter().copied().find(|fork| confirmed <= *fork)
+    }
+}
+
+/// Returns what the holder of the current epoch must check before it trusts a consumer, if anything.
+pub fn consumer_check(state: &ClusterState) -> Option<ConsumerCheck> {
+    let is_native_only = !state.spec.failover_slots;
+    let events: Vec<&Event> = last_closure(state).collect();
+    let may_have_lost_wal = |parent: Epoch, epoch: Epoch| match is_native_only {
+        // PostgreSQL holds these slots back, so only a loss of acknowledged commits affects them.
+        true => events.iter().any(|grant| parent < grant.epoch && grant.epoch <= epoch),
+        // A stop that the history no longer shows is not known to have been clean.
+        false => !events.iter().any(|event| {
+            matches!(event.kind, EventKind::EpochClosed { closed, reason, .. }
+                if closed.next() == epoch && is_clean_stop(reason))
+        }),
+    };
+    let mut check = ConsumerCheck { is_native_only, ..ConsumerCheck::default() };
+    for (parent, entry) in state.lineage.0.iter().zip(state.lineage.0.iter().skip(1)) {
+        let is_risky = may_have_lost_wal(parent.epoch, entry.epoch);
+        match entry.epoch == state.epoch {
+            true => check.may_have_lost_wal = is_risky,
+            false => check.earlier_forks.extend(is_risky.then_some(entry.start)),
+        }
+    }
+    check.may_have_lost_wal |= wal_gap(state, |_| None).is_some();
+    (check.may_have_lost_wal || !check.earlier_forks.is_empty()).then_some(check)
+}
+
 /// How far a slot's consumer claims to be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConsumerLsns {
-    /// The LSN of its `START_REPLICATION` command, while it is connected.
+    /// The LSN of its `START_REPLICATION` command, while it is connected and `track_activities` is
+    /// on.
     pub requested: Option<Lsn>,
-    /// Whether it is connected, and `track_activities = off` hides its command.
-    pub is_request_hidden: bool,
     pub confirmed: Lsn,
     /// The end of the primary's WAL.
     pub wal_end: Lsn,
@@ -350,26 +409,35 @@ pub struct ConsumerLsns {
 /// Where a consumer has resumed after a failover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resumption {
-    /// Nothing shows that it skips a commit.
+    /// It has asked for an LSN that precedes every commit since the failover.
     Complete,
     /// It has this LSN from the old primary, and skips the new primary's commits before it.
     Ahead(Lsn),
-    /// The LSN that it asked for is hidden.
+    /// It is past such commits, and nothing shows whether it has received them.
     Unknown,
 }
 
 /// Judges a consumer's first connection to a primary that opened for writes at `opened_at`, because
 /// the [`WalGap`] is only an estimate. Returns `None` while the consumer has not resumed.
-pub fn judge_resumption(opened_at: Lsn, consumer: ConsumerLsns) -> Option<Resumption> {
-    let ConsumerLsns { requested, is_request_hidden, confirmed, wal_end } = consumer;
+///
+/// `is_watched` is whether the previous observation of the primary checked its consumers too.
+pub fn judge_resumption(
+    opened_at: Lsn,
+    unpassed_fork: Option<Lsn>,
+    is_watched: bool,
+    consumer: ConsumerLsns,
+) -> Option<Resumption> {
+    let ConsumerLsns { requested, confirmed, wal_end } = consumer;
+    let safe_until = unpassed_fork.unwrap_or(opened_at);
+    // Otherwise the consumer may have its LSN from an earlier connection to this primary.
+    let is_first = is_watched || confirmed <= opened_at;
     match requested {
-        Some(lsn) if lsn > opened_at => Some(Resumption::Ahead(lsn)),
+        Some(lsn) if lsn > wal_end || lsn > opened_at && is_first => Some(Resumption::Ahead(lsn)),
         _ if confirmed > wal_end => Some(Resumption::Ahead(confirmed)),
-        Some(_) => Some(Resumption::Complete),
-        // Its first confirmation may still show that it is ahead.
-        None if is_request_hidden => (confirmed > opened_at).then_some(Resumption::Unknown),
-        // It reads with SQL functions, or has come and gone. Its next request proves nothing.
-        None => (confirmed > opened_at).then_some(Resumption::Complete),
+        Some(lsn) if lsn <= safe_until => Some(Resumption::Complete),
+        Some(_) => Some(Resumption::Unknown),
+        // It has come and gone, its command is hidden, or it advances the slot with SQL functions.
+        None => (confirmed > safe_until).then_some(Resumption::Unknown),
     }
 }
 

@@ -50,6 +50,8 @@ impl PgDatabase {
             Box::pin(self.terminate_impostors(&mut session, status)).await;
             self.track_commits(status, clients);
             Box::pin(self.check_resumed_consumers(&mut session, status)).await;
+        } else {
+            self.note_consumers_unwatched();
         }
         let role_status = match result {
             Ok(role_status) => role_status,

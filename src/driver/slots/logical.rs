@@ -25,7 +25,7 @@ use quorate_postgres::sql::logical_slots::SlotListing;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::sql::status::PrimaryStatus;
 use quorate_types::lock::MutexExt;
-use quorate_types::{Lsn, SystemId};
+use quorate_types::{Lsn, SystemId, WallMillis};
 use serde::{Deserialize, Serialize};
 
 use crate::PgDatabase;
@@ -50,6 +50,9 @@ type Records = BTreeMap<String, CopyRecord>;
 struct RecordFile {
     system_id: Option<SystemId>,
     slots: Records,
+    /// When each consumer with [`Resumption::Unknown`] was found.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    unverified: BTreeMap<String, WallMillis>,
 }
 
 /// The state of logical slot copies that outlasts a restart of PostgreSQL.
@@ -67,8 +70,10 @@ pub(crate) struct LogicalSlotState {
     lost: BTreeMap<String, (Instant, SlotLoss)>,
     /// Where the consumers have resumed since this member's promotion.
     resumed: BTreeMap<String, Resumption>,
-    /// When each consumer with [`Resumption::Unknown`] was found.
-    unverified: BTreeMap<String, Instant>,
+    /// The confirmed LSN of each slot just before this member's promotion.
+    promoted_at: BTreeMap<String, Lsn>,
+    /// Whether a consumer that resumes is seen at the next observation.
+    is_watched: bool,
 }
 
 /// Why a new primary lacks a slot.
@@ -146,22 +151,17 @@ impl PgDatabase {
         result.alarms.extend(unreachable.iter().take(ALARMS_MAX).map(|name| {
             slot_alarm(name, "would be lost in a failover; give its database a name in UTF-8")
         }));
-        let awaited = self.awaited_consumers(status);
-        let kept = own.values().filter(|slot| {
-            slot.is_kept() || slot.is_resumable() && awaited.contains_key(&slot.name)
-        });
-        let record = |name: &String| CopyRecord {
-            opened_at: awaited.get(name).copied(),
-            ..CopyRecord::original()
-        };
-        let records: Records = kept.map(|s| (s.name.clone(), record(&s.name))).collect();
-        self.save_records(&records).await?;
-        if !records.is_empty() && self.binaries.major() >= STANDBY_DECODING_MAJOR {
-            // A standby that is creating a slot waits for such a record.
-            session.query("SELECT pg_log_standby_snapshot()").await.map_err(error::sql)?;
-        }
+        let kept = own.values().filter(|slot| slot.is_kept());
+        let mut records: Records = kept.map(|s| (s.name.clone(), CopyRecord::original())).collect();
         for slot in &mut result.slots {
             slot.copied |= records.contains_key(&slot.name) && !unreachable.contains(&slot.name);
+        }
+        let is_copied = !records.is_empty();
+        records.extend(self.awaited_consumers(status));
+        self.save_records(&records).await?;
+        if is_copied && self.binaries.major() >= STANDBY_DECODING_MAJOR {
+            // A standby that is creating a slot waits for such a record.
+            session.query("SELECT pg_log_standby_snapshot()").await.map_err(error::sql)?;
         }
         let invalidated = own.values().filter(|slot| slot.lost).map(|slot| {
             slot_alarm(&slot.name, "was invalidated; recreate it and resynchronize its consumer")
@@ -223,7 +223,6 @@ impl PgDatabase {
                 state.receiver = receiver;
                 state.lost.clear();
                 state.resumed.clear();
-                state.unverified.clear();
             }
             let mut round =
                 Round { source, duty, primary: &primary, wal, records, jobs: Vec::new() };
@@ -362,9 +361,9 @@ impl PgDatabase {
         let system_id_of = |file: &RecordFile| file.system_id;
         let (file, system_id) =
             self.read_state_file(self.logical_slots_file(), system_id_of).await?;
-        let slots = file.map(|file| file.slots).unwrap_or_default();
-        self.state.lock_unpoisoned().logical_slots.file =
-            Some(RecordFile { system_id, slots: slots.clone() });
+        let file = RecordFile { system_id, ..file.unwrap_or_default() };
+        let slots = file.slots.clone();
+        self.state.lock_unpoisoned().logical_slots.file = Some(file);
         Ok(slots)
     }
 
@@ -376,7 +375,8 @@ impl PgDatabase {
         // The write may complete although this call is canceled.
         self.state.lock_unpoisoned().logical_slots.is_unsaved = true;
         let system_id = self.load_record().await?.and_then(|record| record.system_id);
-        let file = RecordFile { system_id, slots: slots.clone() };
+        let last = self.state.lock_unpoisoned().logical_slots.file.clone().unwrap_or_default();
+        let file = RecordFile { system_id, slots: slots.clone(), ..last };
         let (path, owner) = (self.logical_slots_file(), self.owner.clone());
         let bytes = serde_json::to_vec_pretty(&file).unwrap_or_default();
         let write = move || files::write_atomic(&path, &bytes, 0o600, &owner);

@@ -40,8 +40,7 @@ FROM (SELECT) AS one LEFT JOIN pg_stat_get_wal_receiver() r ON r.status = 'strea
 const CONSUMERS_SQL: &str = "\
 SELECT s.slot_name, s.confirmed_flush_lsn, pg_current_wal_insert_lsn() AS wal_end,
  substring(upper(a.query COLLATE \"C\") FROM
-  '[[:space:]]LOGICAL[[:space:]]+([0-9A-F]{1,8}/[0-9A-F]{1,8})')::pg_lsn AS requested,
- coalesce(a.state = 'disabled', false) AS hidden
+  '[[:space:]]LOGICAL[[:space:]]+([0-9A-F]{1,8}/[0-9A-F]{1,8})')::pg_lsn AS requested
 FROM pg_get_replication_slots() s
 LEFT JOIN pg_stat_get_activity(NULL) a ON a.pid = s.active_pid AND a.backend_type = 'walsender'
 WHERE s.confirmed_flush_lsn IS NOT NULL";
@@ -119,7 +118,6 @@ impl SqlSession {
         let entry = |row: &Row| {
             let lsns = ConsumerLsns {
                 requested: row.parse_optional("requested")?,
-                is_request_hidden: row.flag("hidden")?,
                 confirmed: row.lsn("confirmed_flush_lsn")?,
                 wal_end: row.lsn("wal_end")?,
             };

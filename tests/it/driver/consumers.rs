@@ -4,17 +4,19 @@ use quorate_agent::driver::{
     Maintenance, MaintenanceInput, Monitoring, ProcessControl, StandbyRole, StartMode,
 };
 use quorate_domain::member::desired::{StandbyDuty, Upstream};
-use quorate_domain::member::logical_slots::WalGap;
+use quorate_domain::member::logical_slots::{ConsumerCheck, WalGap};
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::state::ClusterSpec;
 use quorate_harness::postgres_program;
 use quorate_postgres::sql::session::SqlSession;
-use quorate_types::{Epoch, Lsn};
+use quorate_types::Epoch;
 use tokio::process::{Child, Command};
 
 use super::harness::*;
 
-const NO_GAP: WalGap = WalGap { until: Lsn(1), is_truncated: false };
+const FAILOVER: ConsumerCheck =
+    ConsumerCheck { may_have_lost_wal: true, earlier_forks: Vec::new(), is_native_only: false };
+const UNVERIFIED: &str = "feed has a consumer that may have missed rows";
 const INSERT: &str = "INSERT INTO public.t VALUES (2)";
 
 fn logical_spec() -> ClusterSpec {
@@ -38,7 +40,8 @@ async fn promoted_with(env: &DriverEnv, slot_options: &str) -> (DriverMember, Li
     let lineage = a.promote_and_open(&guard, 3, &sync_config(3, &[])).await;
     a.value(&format!("pg_create_logical_replication_slot('feed', 'test_decoding'{slot_options})"))
         .await;
-    a.db.skip_wal(NO_GAP).await.unwrap();
+    let is_native_only = !slot_options.is_empty();
+    a.db.await_consumers(&ConsumerCheck { is_native_only, ..FAILOVER }).await.unwrap();
     a.session().query(INSERT).await.unwrap();
     (a, lineage)
 }
@@ -60,11 +63,21 @@ async fn resume_at(a: &DriverMember, lsn: &str, options: &str) -> Child {
     consumer
 }
 
-async fn await_alarm(a: &DriverMember, text: &str) {
+fn duty() -> MaintenanceInput {
     let sync = Some(sync_config(3, &[]));
-    let duty =
-        MaintenanceInput { sync, spec: logical_spec(), active: true, ..maintenance_duty(&[]) };
-    await_alarm_with(a, &duty, text).await;
+    MaintenanceInput { sync, spec: logical_spec(), active: true, ..maintenance_duty(&[]) }
+}
+
+async fn await_alarm(a: &DriverMember, text: &str) {
+    await_alarm_with(a, &duty(), text).await;
+}
+
+async fn crash_daemon(a: DriverMember) -> DriverMember {
+    let settings = a.settings.clone();
+    drop(a);
+    let a = DriverMember::new(settings).await;
+    a.db.reattach().await.unwrap().expect("the server is running");
+    a
 }
 
 async fn await_alarm_with(a: &DriverMember, duty: &MaintenanceInput, text: &str) {
@@ -80,17 +93,11 @@ async fn await_alarm_with(a: &DriverMember, duty: &MaintenanceInput, text: &str)
 async fn consumer_that_is_ahead_is_stopped_after_a_daemon_crash() {
     let env = DriverEnv::new();
     let a = promoted(&env).await;
-    let (settings, ahead) = (a.settings.clone(), a.value("pg_current_wal_flush_lsn()").await);
-    eventually("the check is on disk", || async {
-        let file = std::fs::read_to_string(settings.state_dir.join("logical-slots.json")).ok()?;
-        file.contains("opened_at").then_some(())
-    })
-    .await;
-    drop(a);
-    let a = DriverMember::new(settings).await;
-    a.db.reattach().await.unwrap().expect("the server is running");
+    let ahead = a.value("pg_current_wal_flush_lsn()").await;
+    let a = crash_daemon(a).await;
     // The new daemon does not know that writes are enabled already.
-    a.db.skip_wal(NO_GAP).await.unwrap();
+    a.db.await_consumers(&FAILOVER).await.unwrap();
+    a.db.observe().await.unwrap();
     let _consumer = resume_at(&a, &ahead, "").await;
     await_alarm(&a, "feed was dropped").await;
 }
@@ -101,8 +108,39 @@ async fn consumer_that_cannot_be_checked_raises_an_alarm() {
     let a = promoted(&env).await;
     let ahead = a.value("pg_current_wal_flush_lsn()").await;
     let _consumer = resume_at(&a, &ahead, "-c track_activities=off").await;
-    await_alarm(&a, "track_activities = off").await;
+    await_alarm(&a, UNVERIFIED).await;
+    let a = crash_daemon(a).await;
+    await_alarm(&a, UNVERIFIED).await;
     assert_eq!(a.value("(SELECT count(*) FROM pg_replication_slots WHERE active)").await, "1");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumer_that_resumed_unobserved_raises_an_alarm_and_keeps_its_slot() {
+    let env = DriverEnv::new();
+    let a = promoted(&env).await;
+    let a = crash_daemon(a).await;
+    // This may be its second connection.
+    let lsn = a.value("(pg_replication_slot_advance('feed', pg_current_wal_flush_lsn())).end_lsn");
+    let _consumer = resume_at(&a, &lsn.await, "").await;
+    await_alarm(&a, UNVERIFIED).await;
+    assert_eq!(a.value("(SELECT count(*) FROM pg_replication_slots WHERE active)").await, "1");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumer_that_resumes_at_its_slot_raises_no_alarm() {
+    let env = DriverEnv::new();
+    let a = promoted(&env).await;
+    let slot = "FROM pg_replication_slots WHERE slot_name = 'feed'";
+    let own = a.value(&format!("SELECT confirmed_flush_lsn {slot}")).await;
+    let _consumer = resume_at(&a, &own, "").await;
+    let end = a.value("pg_current_wal_flush_lsn()").await;
+    a.wait_until(&format!("SELECT confirmed_flush_lsn >= '{end}' {slot}")).await;
+    a.db.observe().await.unwrap();
+    let duty = duty();
+    let alarms = retry_until_ready("maintain", || a.db.maintain(&duty)).await.alarms;
+    assert!(alarms.iter().all(|alarm| !alarm.text.contains("feed")), "{alarms:?}");
+    let file = std::fs::read_to_string(a.settings.state_dir.join("logical-slots.json")).unwrap();
+    assert!(!file.contains("opened_at"), "the check is still pending: {file}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -140,10 +178,17 @@ async fn consumer_of_a_native_slot_is_protected_too() {
     let env = DriverEnv::new();
     let Some((a, _)) = promoted_with_native_slot(&env).await else { return };
     let until = a.value("pg_current_wal_lsn() + 1000000").await;
-    a.db.skip_wal(WalGap { until: until.parse().unwrap(), ..NO_GAP }).await.unwrap();
+    a.db.skip_wal(WalGap { until: until.parse().unwrap(), is_truncated: false }).await.unwrap();
     assert_eq!(a.value(&format!("pg_current_wal_insert_lsn() >= '{until}'")).await, "t");
+    // The check is needed without `failover_slots` too.
+    let duty = MaintenanceInput {
+        spec: ClusterSpec { failover_slots: false, ..logical_spec() },
+        ..duty()
+    };
+    retry_until_ready("maintain", || a.db.maintain(&duty)).await;
+    a.db.observe().await.unwrap();
     let _consumer = resume_at(&a, &until, "").await;
-    await_alarm(&a, "feed was dropped").await;
+    await_alarm_with(&a, &duty, "feed was dropped").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

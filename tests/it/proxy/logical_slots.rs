@@ -12,7 +12,7 @@ use quorate_harness::{
 
 use super::{RW, port};
 
-const SLOTS: [&str; 4] = ["direct", "proxied", "idle", "late"];
+const SLOTS: [&str; 5] = ["direct", "proxied", "idle", "late", "absent"];
 /// The IDs of rows that only a lost primary had. The writers' IDs are positive.
 const LOST_ROWS: std::ops::RangeInclusive<i64> = -100..=-1;
 
@@ -118,11 +118,12 @@ fn logical_consumers_miss_no_row() {
         }
         conn.must(&create("idle", two_phase)).await;
         conn.must(&create("late", "")).await;
+        conn.must(&create("absent", "")).await;
         conn.must(&create("gone", "")).await;
         let since = Instant::now();
         let writers = vec![cluster.writer(Mode::Fresh)];
         cluster.wait_for_rows(10).await;
-        wait_for_copies(cluster, &["direct", "proxied", "idle", "late", "gone"]).await;
+        wait_for_copies(cluster, &["direct", "proxied", "idle", "late", "absent", "gone"]).await;
 
         eprintln!("-- a slot is dropped, and catalog rows that the idle slot needs become dead");
         conn.must("SELECT pg_drop_replication_slot('gone')").await;
@@ -161,6 +162,10 @@ fn logical_consumers_miss_no_row() {
         wait_for_copies(cluster, &SLOTS).await;
         let third = cluster.primary().await;
         wait_for(third, "the consumers resume", &format!("count(*) = 2 {slots} AND active")).await;
+        let between = cluster.superuser(third.index).await;
+        let between = between.must("SELECT pg_current_wal_flush_lsn()").await;
+        let passed = format!("count(*) = 2 {slots} AND confirmed_flush_lsn >= '{between}'");
+        wait_for(second, "the copies show that the consumers have resumed", &passed).await;
         let other = 3 - third.index - second.index;
         cluster.network().cut(other, third.index);
         cluster.wait_for_rows(10).await;
@@ -208,6 +213,14 @@ fn logical_consumers_miss_no_row() {
         let is_dropped = format!("count(*) = 0 {slots} AND slot_name = 'late'");
         wait_for(second, "its slot is dropped", &is_dropped).await;
         cluster.wait_for_alarm(&second.member, "logical-slots", true).await;
-        assert_eq!(conn.must(&format!("SELECT count(*) {slots}")).await, "3");
+
+        eprintln!("-- one that first resumes past commits of the primary in between is reported");
+        let _absent = Consumer::start(cluster, "absent", &between, &cluster.endpoints());
+        cluster.wait_for_event(&["slot absent has a consumer that may have missed rows"]).await;
+        assert_eq!(conn.must(&format!("SELECT count(*) {slots}")).await, "4");
+        for event in cluster.history().await.iter().map(ToString::to_string) {
+            let is_doubted = |name| event.contains(&format!("slot {name} has a consumer"));
+            assert!(!is_doubted("direct") && !is_doubted("proxied"), "{event}");
+        }
     });
 }

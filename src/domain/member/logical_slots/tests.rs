@@ -268,21 +268,78 @@ fn the_option_needs_feedback_and_upgraded_nodes() {
     assert!(is_refused(&spec));
 }
 
+fn judge(
+    fork: Option<u64>,
+    watched: bool,
+    asked: Option<u64>,
+    confirmed: u64,
+) -> Option<Resumption> {
+    let consumer =
+        ConsumerLsns { requested: asked.map(Lsn), confirmed: Lsn(confirmed), wal_end: Lsn(900) };
+    judge_resumption(Lsn(500), fork.map(Lsn), watched, consumer)
+}
+
 #[test]
 fn consumer_that_resumes_past_the_skipped_wal_is_ahead() {
-    let judge = |requested: Option<u64>, confirmed| {
-        let (requested, confirmed) = (requested.map(Lsn), Lsn(confirmed));
-        judge_resumption(
-            Lsn(500),
-            ConsumerLsns { requested, is_request_hidden: false, confirmed, wal_end: Lsn(900) },
-        )
-    };
-    assert_eq!(judge(None, 500), None);
-    for (requested, confirmed) in [(Some(0), 100), (Some(500), 900), (None, 900)] {
-        assert_eq!(judge(requested, confirmed), Some(Resumption::Complete));
+    for watched in [true, false] {
+        let judge = |requested, confirmed| judge(None, watched, requested, confirmed);
+        assert_eq!(judge(None, 500), None);
+        assert_eq!(judge(Some(0), 100), Some(Resumption::Complete));
+        assert_eq!(judge(Some(500), 900), Some(Resumption::Complete));
+        assert_eq!(judge(Some(501), 100), Some(Resumption::Ahead(Lsn(501))));
+        assert_eq!(judge(Some(901), 600), Some(Resumption::Ahead(Lsn(901))));
+        assert_eq!(judge(None, 901), Some(Resumption::Ahead(Lsn(901))));
     }
-    assert_eq!(judge(Some(501), 100), Some(Resumption::Ahead(Lsn(501))));
-    assert_eq!(judge(None, 901), Some(Resumption::Ahead(Lsn(901))));
+    assert_eq!(judge(None, true, Some(600), 600), Some(Resumption::Ahead(Lsn(600))));
+}
+
+#[test]
+fn consumer_whose_first_request_may_have_been_missed_is_unknown() {
+    assert_eq!(judge(None, true, None, 501), Some(Resumption::Unknown));
+    assert_eq!(judge(None, false, Some(600), 600), Some(Resumption::Unknown));
+    let after_fork = |requested, confirmed| judge(Some(200), true, requested, confirmed);
+    assert_eq!(after_fork(None, 200), None);
+    assert_eq!(after_fork(Some(200), 600), Some(Resumption::Complete));
+    assert_eq!(after_fork(Some(201), 100), Some(Resumption::Unknown));
+    assert_eq!(after_fork(None, 201), Some(Resumption::Unknown));
+}
+
+/// Appends a promotion at `start` to the history, after an epoch that ended for `reason`.
+fn promote(state: &mut ClusterState, reason: CloseReason, data_loss_accepted: bool, start: u64) {
+    let (closed, epoch, lsn) = (state.epoch, state.epoch.next(), Lsn(start));
+    let is_grant = |event: &&Event| matches!(event.kind, EventKind::Granted { .. });
+    let mut grant = Event { epoch, ..state.history.iter().find(is_grant).unwrap().clone() };
+    let kind = EventKind::EpochClosed { closed, member: m("a"), reason, stopped: true };
+    state.history.push_back(Event::new(grant.id, grant.at, closed, kind));
+    if let EventKind::Granted { data_loss_accepted: accepted, .. } = &mut grant.kind {
+        *accepted = data_loss_accepted;
+    }
+    state.history.push_back(grant);
+    (state.epoch, state.lineage) = (epoch, state.lineage.with(epoch, lsn));
+}
+
+#[test]
+fn check_outlasts_later_promotions() {
+    const START: u64 = 1 << 40;
+    let check = |state: &ClusterState| {
+        let check = consumer_check(state).unwrap_or_default();
+        (check.may_have_lost_wal, check.unpassed_fork(Lsn(START)).map(|fork| fork.0 - START))
+    };
+    for failover_slots in [true, false] {
+        let mut state = cluster("a b c").0.state().clone();
+        (state.spec.failover_slots, state.primary_end) = (failover_slots, None);
+        promote(&mut state, CloseReason::Switchover, false, START + 1);
+        promote(&mut state, CloseReason::Switchover, false, START + 2);
+        assert_eq!(check(&state), (false, None));
+        promote(&mut state, CloseReason::Crashed, false, START + 3);
+        assert_eq!(check(&state), (failover_slots, None));
+        promote(&mut state, CloseReason::Failover, true, START + 4);
+        assert_eq!(check(&state), (true, failover_slots.then_some(3)));
+        promote(&mut state, CloseReason::Switchover, false, START + 5);
+        // The oldest switchover is no longer among the events.
+        assert_eq!(check(&state), (false, Some(if failover_slots { 1 } else { 4 })));
+        assert_eq!(consumer_check(&state).unwrap().unpassed_fork(Lsn(START + 5)), None);
+    }
 }
 
 #[test]

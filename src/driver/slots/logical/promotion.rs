@@ -23,7 +23,11 @@ impl PgDatabase {
     /// Drops the unusable copies before a promotion. If that fails, the promotion continues, and the
     /// check is repeated before writes are enabled.
     pub(crate) async fn prepare_copies_for_promotion(&self, session: &mut SqlSession) {
-        match tokio::time::timeout(CHECK_TIMEOUT, self.discard_unusable_copies(session)).await {
+        let work = async {
+            self.discard_unusable_copies(session).await?;
+            self.note_confirmed_lsns(session).await
+        };
+        match tokio::time::timeout(CHECK_TIMEOUT, work).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => warn!(%error, "could not check the logical slots before promotion"),
             Err(_) => warn!("timed out checking the logical slots before promotion"),
@@ -96,7 +100,6 @@ impl PgDatabase {
                     Err(error) => return Err(error::sql(error)),
                 }
             };
-            self.await_consumers(&mut session, &own).await?;
             info!(until = %gap.until, "skipped the WAL that logical consumers may have received");
             if let Some(reason) = shortfall {
                 let text = format!(
