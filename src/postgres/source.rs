@@ -20,6 +20,7 @@ use crate::auth::credentials::Login;
 use crate::auth::login_fallback::DEFAULT_DATABASE;
 use crate::sql::connection::{APPLICATION_NAME, Connection, Error, Row, SQL_OPTIONS};
 use crate::sql::session::single_row;
+pub use demotion::Demoter;
 pub use login::LoginPolicy;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

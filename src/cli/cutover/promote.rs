@@ -2,7 +2,7 @@
 
 use clap::Args;
 use quorate_pb::v1::{self, SourceAction, SourceStage};
-use quorate_postgres::source::SourceSession;
+use quorate_postgres::source::{Demoter, SourceSession};
 
 use super::manager::Manager;
 use super::patroni::Patroni;
@@ -181,17 +181,19 @@ async fn check_source(
     servers: &Servers,
     options: &CutoverOptions,
 ) -> Result<(), Failure> {
-    let (mut problems, mut limits) = (Vec::new(), Vec::new());
+    let (mut problems, mut limits, mut restore_command) = (Vec::new(), Vec::new(), None);
     if let Some(Server { session, .. }) = servers.primary() {
-        let mut restore_command = None;
         match manager.patroni() {
             Some(patroni) => restore_command = patroni.restore_command(servers).await?,
             None => limits = missing_limits(side, local, session).await?,
         }
-        problems.extend(session.standby_problems(restore_command.as_deref()).await?);
     }
-    for server in servers.reached.iter().filter(|_| manager.patroni().is_none()) {
-        problems.extend(server.session.demotion_problems(&limits).await?);
+    let demoter = match manager.patroni() {
+        Some(_) => Demoter::Manager { restore_command: restore_command.as_deref() },
+        None => Demoter::Cutover { limits: &limits },
+    };
+    for server in &servers.reached {
+        problems.extend(server.session.demotion_problems(demoter).await?);
     }
     let Some(primary) = servers.primary() else {
         return check_demoted_source(side, local, servers, options, problems).await;

@@ -1,6 +1,8 @@
 //! Finds the parameters with which a server would not be a fenced standby of the cluster, or could
 //! not be promoted again.
 
+use std::collections::BTreeMap;
+
 use quorate_domain::spec::redacted_value;
 use quorate_domain::spec::settings_catalog::parse_bool;
 use quorate_domain::state::source::source_name;
@@ -28,6 +30,16 @@ const STANDBYS: &str = "SELECT application_name AS value FROM pg_stat_replicatio
 
 /// Where PostgreSQL itself has `restore_command` put a history file.
 const FETCHED_FILE: &str = "pg_wal/RECOVERYHISTORY";
+const TRIGGER_FILE: &str = "promote_trigger_file";
+
+/// Who gives the servers of a source their recovery parameters.
+#[derive(Debug, Clone, Copy)]
+pub enum Demoter<'a> {
+    /// The source's manager, which may add this `restore_command`.
+    Manager { restore_command: Option<&'a str> },
+    /// The cutover itself, which will raise these limits.
+    Cutover { limits: &'a [(&'a str, u64)] },
+}
 
 impl SourceSession {
     /// Returns the lower of a limit's running value and its value after a restart.
@@ -92,13 +104,38 @@ impl SourceSession {
         format!("{} has {name} = '{}': {why}; {fix}", self.address, redacted_value(name, value))
     }
 
+    /// Lists what would keep this server from being a standby of the cluster.
+    pub async fn demotion_problems(&self, demoter: Demoter<'_>) -> Result<Vec<String>, Error> {
+        let is_primary = self.state().await?.is_primary;
+        let restore_command = match demoter {
+            Demoter::Manager { .. } if !is_primary => return Ok(Vec::new()),
+            Demoter::Manager { restore_command } => restore_command,
+            Demoter::Cutover { .. } => None,
+        };
+        let (settings, mut problems) = (StartSettings::read(self).await?, Vec::new());
+        if is_primary {
+            problems = self.standby_problems(&settings.values, restore_command).await?;
+        }
+        if let Some(file) = settings.values.get(TRIGGER_FILE).filter(|file| !file.is_empty())
+            && self.read_file(file).await?.is_some()
+        {
+            let why = "as a standby it would promote itself";
+            problems.push(self.setting_problem(TRIGGER_FILE, file, why, "remove that file"));
+        }
+        if let Demoter::Cutover { limits } = demoter {
+            problems.extend(self.configuration_problems(settings, is_primary, limits).await?);
+        }
+        Ok(problems)
+    }
+
     /// Lists the problems that a primary would have as a standby, under any manager. That may give it
     /// another `restore_command`.
-    pub async fn standby_problems(
+    async fn standby_problems(
         &self,
+        values: &BTreeMap<String, String>,
         restore_command: Option<&str>,
     ) -> Result<Vec<String>, Error> {
-        let (values, mut problems) = (StartSettings::read(self).await?.values, Vec::new());
+        let mut problems = Vec::new();
         let own_command = values.get("restore_command").map_or("", String::as_str);
         let mut found = self.later_history_file(own_command).await?;
         if let Some(other) =
@@ -121,9 +158,6 @@ impl SourceSession {
                 "archive_cleanup_command" => {
                     ("as a standby it would delete archived WAL", "remove it")
                 }
-                "promote_trigger_file" if self.read_file(value).await?.is_some() => {
-                    ("as a standby it would promote itself", "remove that file")
-                }
                 _ => continue,
             };
             problems.push(self.setting_problem(name, value, why, fix));
@@ -131,14 +165,17 @@ impl SourceSession {
         Ok(problems)
     }
 
-    /// Lists what else prevents the demotion of a server whose manager, if any, does not write its
-    /// recovery parameters. The cutover will raise `limits`.
-    pub async fn demotion_problems(&self, limits: &[(&str, u64)]) -> Result<Vec<String>, Error> {
-        let (mut settings, address) = (StartSettings::read(self).await?, &self.address);
+    /// Lists what keeps the cutover from configuring this server as a standby.
+    async fn configuration_problems(
+        &self,
+        mut settings: StartSettings,
+        is_primary: bool,
+        limits: &[(&str, u64)],
+    ) -> Result<Vec<String>, Error> {
+        let address = &self.address;
         for row in self.query(RUNNING_TARGETS).await? {
             settings.values.insert(row.parse("name")?, row.parse("setting")?);
         }
-        let is_primary = self.state().await?.is_primary;
         let remove = if is_primary { "remove it" } else { "remove it, and restart the server" };
         let mut problems = Vec::from_iter(settings.problem.map(|why| format!("{address}: {why}")));
         if is_primary && !self.query(PENDING_PORT).await?.is_empty() {
@@ -165,13 +202,6 @@ impl SourceSession {
                 }
                 "recovery_target_timeline" if value != "latest" => {
                     ("it would not follow the cluster", remove)
-                }
-                "promote_trigger_file"
-                    if !is_primary
-                        && !value.is_empty()
-                        && self.read_file(value).await?.is_some() =>
-                {
-                    ("it would promote itself at the next reload", "remove that file")
                 }
                 "hot_standby" | "allow_alter_system" if is_off => {
                     ("a cutover cannot configure it", "turn it on")

@@ -495,6 +495,12 @@ def later_timeline():
         refused("n1", promote_with(STOP), "would not start as a standby")
         assert primaries(["pg1", "n1"]) == ["pg1"]
         run("pg1", f"rm {path}")
+    if sql("pg1", "SELECT 1 FROM pg_settings WHERE name = 'promote_trigger_file'"):
+        alter_system(f"SET promote_trigger_file = '{CONFIG}/promote'")
+        run("pg1", f"touch {CONFIG}/promote")
+        refused("n1", promote_with(STOP), "would promote itself")
+        alter_system("RESET promote_trigger_file")
+        run("n1", "hactl cluster follow")
     run("n1", promote_with(STOP))
 
 
