@@ -16,7 +16,7 @@ use quorate_pb::v1::{self, MemberRole};
 use quorate_postgres::process::os_user::{Command, OsUser};
 use quorate_types::WallMillis;
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use crate::scheduler::turns::{self, ScheduleInput, WorkerRole};
@@ -90,6 +90,21 @@ impl CommandJob {
         })
     }
 
+    /// Tells the other members that the command is running, for as long as `run` takes.
+    async fn announce_during<T>(
+        &self,
+        result: &BackupCommandStatus,
+        run: impl Future<Output = T>,
+    ) -> T {
+        let mut run = std::pin::pin!(run);
+        loop {
+            self.write_status(&BackupCommandStatus { since: Some(now()), ..result.clone() }).await;
+            if let Ok(done) = timeout(turns::BUSY_RENEW_INTERVAL, &mut run).await {
+                return done;
+            }
+        }
+    }
+
     async fn write_status(&self, result: &BackupCommandStatus) {
         let (path, text) =
             (self.status_file.clone(), serde_json::to_string(result).unwrap_or_default());
@@ -152,9 +167,8 @@ pub async fn run_scheduler(job: CommandJob) {
             continue;
         }
         info!(cluster = job.cluster, command = job.command, "running the external backup command");
-        (result.since, result.problem) = (Some(now()), None);
-        job.write_status(&result).await;
-        match job.run(remote.turn).await {
+        result.problem = None;
+        match job.announce_during(&result, job.run(remote.turn)).await {
             Ok(()) => result.ended = Some(now()),
             Err(reason) => {
                 warn!(cluster = job.cluster, reason, "the external backup command failed");
@@ -162,7 +176,6 @@ pub async fn run_scheduler(job: CommandJob) {
                 delay = RETRY_BACKOFF;
             }
         }
-        result.since = None;
         job.write_status(&result).await;
     }
 }
@@ -173,19 +186,20 @@ struct CommandStatus {
     turn: WorkerRole,
     /// When the external backup command last succeeded on any member.
     last_success: Option<WallMillis>,
-    /// When another member started the external backup command, if it is still running.
+    /// When another member last announced that it runs the external backup command.
     running_since: Option<WallMillis>,
 }
 
 impl CommandStatus {
     /// Extracts the backup command's state from the cluster status. Returns `None` unless `member`
-    /// is the primary or a streaming standby without a replay delay.
+    /// is the primary or a streaming standby.
     fn from_cluster(cluster: &v1::Cluster, member: &str) -> Option<Self> {
         let local = cluster.members.iter().find(|one| one.name == member)?;
         let is_delayed = local.tags.as_ref().is_some_and(|tags| tags.delay_ms > 0);
         let turn = match local.role() {
             MemberRole::Primary => WorkerRole::Primary,
-            MemberRole::Standby if local.streaming && !is_delayed => WorkerRole::Standby,
+            MemberRole::Standby if local.streaming && is_delayed => WorkerRole::DelayedStandby,
+            MemberRole::Standby if local.streaming => WorkerRole::Standby,
             _ => return None,
         };
         let backups = cluster.backups.as_ref();
@@ -205,11 +219,12 @@ mod tests {
 
     #[test]
     fn only_primary_or_streaming_standby_runs_command() {
-        let status_for = |role: MemberRole, streaming| {
+        let status_for = |role: MemberRole, streaming, delay_ms| {
             let member = v1::Member {
                 name: "b".to_owned(),
                 role: role.into(),
                 streaming,
+                tags: Some(v1::Tags { delay_ms, ..Default::default() }),
                 ..Default::default()
             };
             let backups = v1::Backups { command_ended_unix_ms: Some(5), ..Default::default() };
@@ -219,9 +234,39 @@ mod tests {
                 .map(|status_for| (status_for.turn, status_for.last_success))
         };
         let ended = Some(WallMillis(5));
-        assert_eq!(status_for(MemberRole::Primary, false), Some((WorkerRole::Primary, ended)));
-        assert_eq!(status_for(MemberRole::Standby, true), Some((WorkerRole::Standby, ended)));
-        assert_eq!(status_for(MemberRole::Standby, false), None);
-        assert_eq!(status_for(MemberRole::Rewinding, false), None);
+        assert_eq!(status_for(MemberRole::Primary, false, 0), Some((WorkerRole::Primary, ended)));
+        assert_eq!(status_for(MemberRole::Standby, true, 0), Some((WorkerRole::Standby, ended)));
+        assert_eq!(status_for(MemberRole::Standby, false, 0), None);
+        assert_eq!(status_for(MemberRole::Rewinding, false, 0), None);
+        let delayed = Some((WorkerRole::DelayedStandby, ended));
+        assert_eq!(status_for(MemberRole::Standby, true, 1), delayed);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_run_is_announced_again_within_a_day() {
+        let dir = tempfile::tempdir().unwrap();
+        let job = CommandJob {
+            command: String::new(),
+            timeout: Duration::MAX,
+            interval: Duration::MAX,
+            cluster: String::new(),
+            member: String::new(),
+            socket_dir: PathBuf::new(),
+            port: 0,
+            run_as: None,
+            status_file: dir.path().join("status"),
+            endpoints: Vec::new(),
+        };
+        let run = async {
+            for _day in 0..3 {
+                // The wall clock is not simulated, so only a new file shows a new announcement.
+                std::fs::remove_file(&job.status_file).unwrap();
+                sleep(Duration::from_secs(24 * 3600 - 60)).await;
+                let text = std::fs::read_to_string(&job.status_file).unwrap();
+                let status: BackupCommandStatus = serde_json::from_str(&text).unwrap();
+                assert!(status.since.is_some());
+            }
+        };
+        job.announce_during(&BackupCommandStatus::default(), run).await;
     }
 }

@@ -274,14 +274,15 @@ impl BackupScheduler {
             role == WorkerRole::Primary && (self.has_new_tablespace || survey.lacks_tablespace);
         // A restore after an upgrade is slow or impossible until the first backup.
         let for_upgrade = self.is_upgraded && backups.newest().is_none();
-        let delay = turns::upgrade_delay(role, &self.member.name, survey.reused_member.as_deref());
+        // A test restore does not use the member's own data, so it keeps `role`.
+        let turn = if wal_status.is_replay_held { WorkerRole::DelayedStandby } else { role };
+        let delay = turns::upgrade_delay(turn, &self.member.name, survey.reused_member.as_deref());
         let wait = delay.saturating_sub(turns::until(input.now, input.needed_since));
         let mut next = match for_upgrade && !wait.is_zero() {
-            _ if wal_status.is_replay_held => self.policy.intervals.survey,
             true => wait,
             false => {
                 let immediately = for_tablespace || for_upgrade;
-                self.plan_backup(repository, &input, role, immediately, for_upgrade)
+                self.plan_backup(repository, &input, turn, immediately, for_upgrade)
             }
         };
         let mut is_urgent = newest.is_none();

@@ -4,9 +4,12 @@ use std::time::Duration;
 
 use quorate_types::{WallMillis, millis};
 
-/// Age at which the repository marker of a running backup or test restore is considered left behind
-/// by a killed process.
+/// Age at which a member's announcement of running work is considered left behind by a killed
+/// process or a lost node.
 const BUSY_TTL: Duration = Duration::from_secs(24 * 3600);
+/// Interval at which a running backup command is announced again. It allows for an hour of clock
+/// skew, and is no shorter because the API shows the announcement as the command's start.
+pub(crate) const BUSY_RENEW_INTERVAL: Duration = Duration::from_secs(BUSY_TTL.as_secs() - 3600);
 /// Time that the primary waits for a standby to start a due backup or test restore. A standby that
 /// polls does so every ten minutes.
 const PRIMARY_DELAY: Duration = Duration::from_secs(15 * 60);
@@ -36,6 +39,9 @@ pub struct ScheduleInput {
 pub enum WorkerRole {
     Primary,
     Standby,
+    /// A standby whose replay is delayed or paused. Its backup is older than its time says, so it
+    /// comes after the primary. It may be the only member that is configured to take backups.
+    DelayedStandby,
 }
 
 /// Whether this member is to take a backup now.
@@ -61,8 +67,13 @@ pub(super) fn backup_start_time(
 /// Returns how long this member leaves the first backup after an upgrade to others. `previous` took
 /// the last backup before it, and has the least to upload: hint bits differ between members.
 pub(super) fn upgrade_delay(role: WorkerRole, member: &str, previous: Option<&str>) -> Duration {
-    let ahead = u32::from(previous.is_some()) + u32::from(role == WorkerRole::Standby);
-    match previous == Some(member) {
+    let roles_ahead = match role {
+        WorkerRole::Primary => 0,
+        WorkerRole::Standby => 1,
+        WorkerRole::DelayedStandby => 2,
+    };
+    let ahead = u32::from(previous.is_some()) + roles_ahead;
+    match previous == Some(member) && role != WorkerRole::DelayedStandby {
         true => Duration::ZERO,
         false => UPGRADE_DELAY * ahead + start_delay(role, member, Duration::ZERO),
     }
@@ -89,9 +100,11 @@ pub fn is_overdue(due: WallMillis, now: WallMillis, interval: Duration) -> bool 
 
 fn start_delay(role: WorkerRole, member: &str, primary_delay: Duration) -> Duration {
     let slot = member.bytes().map(u64::from).sum::<u64>() % STAGGER_SLOTS;
+    let stagger = STAGGER_DELAY * u32::try_from(slot).unwrap_or_default();
     match role {
-        WorkerRole::Standby => STAGGER_DELAY * u32::try_from(slot).unwrap_or_default(),
+        WorkerRole::Standby => stagger,
         WorkerRole::Primary => primary_delay,
+        WorkerRole::DelayedStandby => 2 * primary_delay + stagger,
     }
 }
 
@@ -125,6 +138,7 @@ mod tests {
         let [c, a, b] = members.map(|(role, name)| upgrade_delay(role, name, Some("c")));
         assert!(c.is_zero() && c < a && a < b);
         assert!(upgrade_delay(WorkerRole::Primary, "a", None).is_zero());
+        assert!(upgrade_delay(WorkerRole::DelayedStandby, "d", Some("d")) > b);
     }
 
     #[test]
@@ -145,6 +159,9 @@ mod tests {
         );
         assert!(!is_due(&input(Some(9 * day - 800_000), None), DAY, WorkerRole::Primary, "d"));
         assert!(is_due(&input(Some(9 * day - 900_000), None), DAY, WorkerRole::Primary, "d"));
+        let delayed = WorkerRole::DelayedStandby;
+        assert!(!is_due(&input(Some(9 * day - 1_700_000), None), DAY, delayed, "d"));
+        assert!(is_due(&input(Some(9 * day - 1_800_000), None), DAY, delayed, "d"));
         // Another member's recent marker blocks the backup; one that is days old does not.
         assert!(!is_due(&input(None, Some(10 * day - 1)), DAY, WorkerRole::Standby, "d"));
         assert!(is_due(&input(None, Some(8 * day)), DAY, WorkerRole::Standby, "d"));

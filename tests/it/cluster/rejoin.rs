@@ -375,12 +375,13 @@ async fn delayed_standby_keeps_its_wal_but_no_dead_rows() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow: make test-slow"]
-async fn delayed_standby_takes_no_scheduled_backup() {
+async fn delayed_standby_takes_only_the_backups_that_others_miss() {
     let dir = restored::repository_dir();
     let roles = dir.path().join("roles");
     fs::write(&roles, "").unwrap();
     fs::set_permissions(&roles, std::os::unix::fs::PermissionsExt::from_mode(0o666)).unwrap();
-    let command = format!("[backup]\ncommand = \"echo $QUORATE_ROLE >>{}\"", roles.display());
+    let script = format!("echo $QUORATE_ROLE >>{}; [ $QUORATE_ROLE = standby ]", roles.display());
+    let command = format!("[backup]\ncommand = \"{script}\"");
     let section = restored::backup_section(dir.path(), 1).replace("[backup]", &command);
     let cluster = start_with_delayed_standbys("delayed_backup", &section).await;
     let config = cluster.nodes[0].config();
@@ -391,4 +392,10 @@ async fn delayed_standby_takes_no_scheduled_backup() {
         Some((from_standby, fs::read_to_string(&roles).ok()?.lines().next()?.to_owned()))
     });
     assert_eq!(taken.await, (false, "primary".to_owned()));
+    until(
+        "a delayed standby runs the command that the primary cannot",
+        2 * HEAL_TIMEOUT,
+        || async { fs::read_to_string(&roles).ok()?.contains("standby").then_some(()) },
+    )
+    .await;
 }
