@@ -3,8 +3,10 @@
 //! One command restores the files and another fetches WAL. A member has no `restore_command`, so
 //! all WAL that the tool has is fetched here. The rest comes from the primary.
 
+use std::convert::Infallible;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -14,19 +16,22 @@ use quorate_postgres::data_dir::standalone;
 use quorate_postgres::files;
 use quorate_postgres::process::binaries::{Binaries, data_major_version};
 use quorate_postgres::process::os_user::{Command, OsUser};
+use quorate_postgres::process::watchdog::ProgressSign;
 use quorate_postgres::tools::controldata;
 use quorate_postgres::wal::Segment;
 use quorate_postgres::wal::timeline_history::{self, TimelineHistory};
 use quorate_types::{Lsn, Timeline};
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::copy::{CopyJob, Error, print_progress, unusable};
 use crate::base::Progress;
 
-/// Timeout for one command of the external backup tool. The agent terminates a command that writes
-/// nothing much sooner.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// Maximum time for which a command may do no work. The agent terminates a command of the external
+/// backup tool that writes nothing much sooner.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Time without growth of the clone after which a slow measurement no longer counts as progress.
+const NO_GROWTH_MAX: Duration = Duration::from_secs(30);
 /// Interval between measurements of how much data the external restore command has written.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -55,16 +60,38 @@ pub(super) async fn copy(
         return unusable("restore_files_command is not used for a cluster with tablespaces");
     }
     let tool = ExternalRestore { commands, user, job };
-    tokio::select! {
-        copied = tool.copy(settings) => copied,
-        () = report_progress(job, user) => Ok(()),
+    let progress = Arc::new(Progress::default());
+    let measure = || measure_clone(tool.dirs(), user.clone(), progress.clone());
+    let (start, timeline, stop) = tokio::select! {
+        restored = tool.restore(settings) => restored?,
+        never = report_growth(&progress, measure, || print_progress(&progress)) => match never {},
+    };
+    // A sync adds no bytes, and has its own timeout.
+    let mut synced = std::pin::pin!(tool.sync());
+    loop {
+        print_progress(&progress);
+        if let Ok(synced) = timeout(PROGRESS_INTERVAL, &mut synced).await {
+            break synced?;
+        }
     }
+    eprintln!("write-ahead log start point: {start} on timeline {timeline}");
+    eprintln!("write-ahead log end point: {stop}");
+    Ok(())
 }
 
 impl ExternalRestore<'_> {
+    fn dirs(&self) -> Vec<PathBuf> {
+        self.job.wal.iter().chain([&self.job.data_dir]).cloned().collect()
+    }
+
+    fn command(&self, program: &str) -> Command {
+        Command::new(Path::new(program), self.user, STALL_TIMEOUT)
+            .restart_timeout_on(ProgressSign::Activity)
+    }
+
     /// Returns a shell command that runs as PostgreSQL's OS user.
     fn shell(&self, line: &str) -> Command {
-        Command::new(Path::new("/bin/sh"), self.user, COMMAND_TIMEOUT)
+        self.command("/bin/sh")
             .args(["-c", line])
             .env("QUORATE_CLUSTER", &self.job.cluster)
             .env("QUORATE_MEMBER", &self.job.member)
@@ -94,13 +121,22 @@ impl ExternalRestore<'_> {
         Ok(done.map_err(|error| files::Error::new("use", path, error))?)
     }
 
-    async fn copy(&self, own: &MemberConfig) -> Result<(), Error> {
-        let (data, wal) = (&self.job.data_dir, self.job.data_dir.join("pg_wal"));
-        // The tool expects empty directories, not those of an interrupted clone.
-        for dir in self.job.wal.iter().chain([data]) {
-            super::work_dir::clear(self.user, dir, None)
-                .map_err(|error| files::Error::new("empty", dir, error))?;
+    /// Removes the files of an interrupted clone, because the tool expects empty directories. That
+    /// can take minutes, and must not block the progress reports.
+    async fn clear(&self) -> Result<(), Error> {
+        for dir in self.dirs() {
+            let (user, path) = (self.user.clone(), dir.clone());
+            let cleared = spawn_blocking(move || super::work_dir::clear(&user, &path, None)).await;
+            let cleared = cleared.map_err(io::Error::other).flatten();
+            cleared.map_err(|error| files::Error::new("empty", &dir, error))?;
         }
+        Ok(())
+    }
+
+    /// Restores the files and the WAL. Returns the backup's start LSN, timeline and end LSN.
+    async fn restore(&self, own: &MemberConfig) -> Result<(Lsn, Timeline, Lsn), Error> {
+        let (data, wal) = (&self.job.data_dir, self.job.data_dir.join("pg_wal"));
+        self.clear().await?;
         let files = format!("{KILL_GROUP_ON_EXIT}\n{}", self.commands.files);
         if let Err(error) = self.shell(&files).run_ok().await {
             return unusable(format!("restore_files_command failed: {error}"));
@@ -165,14 +201,15 @@ impl ExternalRestore<'_> {
         if end <= start || end < stop {
             return unusable(format!("restore_wal_command could not fetch the WAL at {end}"));
         }
-        // Not every tool syncs what it writes.
-        for dir in [data, &wal] {
-            let sync =
-                Command::new(Path::new("/bin/sync"), self.user, COMMAND_TIMEOUT).arg("-f").arg(dir);
-            sync.run_ok().await.map_err(|error| Error::Host(error.to_string()))?;
+        Ok((start, from, stop))
+    }
+
+    /// Syncs the clone, because not every tool syncs what it writes.
+    async fn sync(&self) -> Result<(), Error> {
+        for dir in self.dirs() {
+            let synced = self.command("/bin/sync").arg("-f").arg(dir).run_ok().await;
+            synced.map_err(|error| Error::Host(error.to_string()))?;
         }
-        eprintln!("write-ahead log start point: {start} on timeline {from}");
-        eprintln!("write-ahead log end point: {stop}");
         Ok(())
     }
 
@@ -216,37 +253,76 @@ fn backup_start(label: &str) -> Option<(Lsn, Timeline)> {
     Some((label_lsn(label, "START WAL LOCATION")?, Timeline(timeline)))
 }
 
-/// Prints the number of bytes written whenever it changes, until dropped.
-async fn report_progress(job: &CopyJob, user: &OsUser) {
-    let progress = Progress::default();
+/// Calls `report` whenever the size of the clone changes, until dropped. The agent aborts a clone
+/// that reports nothing, and with many files one measurement can take minutes. So a measurement that
+/// advances is reported too, unless earlier ones have shown that the clone no longer grows.
+async fn report_growth<F: Future<Output = u64>>(
+    progress: &Progress,
+    measure: impl Fn() -> F,
+    report: impl Fn(),
+) -> Infallible {
+    let (mut changed_at, mut is_growing) = (Instant::now(), true);
     loop {
-        let dirs: Vec<_> = job.wal.iter().chain([&job.data_dir]).cloned().collect();
-        let user = user.clone();
-        let bytes =
-            spawn_blocking(move || user.run_as(|| dirs.iter().map(|dir| disk_usage(dir)).sum()))
-                .await;
-        let bytes: u64 = bytes.ok().and_then(Result::ok).unwrap_or_default();
+        let (started, mut measured) = (Instant::now(), std::pin::pin!(measure()));
+        let bytes = loop {
+            let steps = progress.steps.load(Ordering::Relaxed);
+            match timeout(PROGRESS_INTERVAL, &mut measured).await {
+                Ok(bytes) => break bytes,
+                Err(_) if is_growing && progress.steps.load(Ordering::Relaxed) != steps => report(),
+                Err(_) => {}
+            }
+        };
         if progress.done.swap(bytes, Ordering::Relaxed) != bytes {
             progress.total.store(bytes, Ordering::Relaxed);
-            print_progress(&progress);
+            changed_at = Instant::now();
+            report();
         }
+        is_growing = started.saturating_duration_since(changed_at) < NO_GROWTH_MAX;
         sleep(PROGRESS_INTERVAL).await;
     }
 }
 
-/// Returns the disk usage of the files under a directory, in bytes.
-fn disk_usage(dir: &Path) -> u64 {
+async fn measure_clone(dirs: Vec<PathBuf>, user: OsUser, progress: Arc<Progress>) -> u64 {
+    let measure = move || user.run_as(|| dirs.iter().map(|dir| disk_usage(dir, &progress)).sum());
+    spawn_blocking(measure).await.ok().and_then(Result::ok).unwrap_or_default()
+}
+
+/// Returns the disk usage of the files under a directory, in bytes. Each file is a step of `progress`.
+fn disk_usage(dir: &Path, progress: &Progress) -> u64 {
     use std::os::unix::fs::MetadataExt as _;
     let bytes = |entry: fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => disk_usage(&entry.path()),
+        Ok(metadata) if metadata.is_dir() => disk_usage(&entry.path(), progress),
         metadata => metadata.map_or(0, |metadata| metadata.blocks() * 512),
     };
-    fs::read_dir(dir).into_iter().flatten().flatten().map(bytes).sum()
+    fs::read_dir(dir).into_iter().flatten().flatten().inspect(|_| progress.step()).map(bytes).sum()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_measurement_is_progress_only_while_the_clone_grows() {
+        // Growth per measurement, whether the measurement hangs, whether the agent would abort.
+        for (growth, hangs, expected) in [(1, false, false), (0, false, true), (1, true, true)] {
+            let (progress, reported) = (&Progress::default(), tokio::sync::Notify::new());
+            let measure = || async move {
+                for _file in 0..300 {
+                    sleep(Duration::from_secs(if hangs { 3600 } else { 1 })).await;
+                    progress.step();
+                }
+                (progress.done.load(Ordering::Relaxed) + growth).max(1)
+            };
+            let abort = async {
+                while timeout(Duration::from_secs(30), reported.notified()).await.is_ok() {}
+            };
+            let is_aborted = tokio::select! {
+                never = report_growth(progress, measure, || reported.notify_one()) => match never {},
+                aborted = timeout(Duration::from_secs(3000), abort) => aborted.is_ok(),
+            };
+            assert_eq!(is_aborted, expected, "{growth} {hangs}");
+        }
+    }
 
     #[test]
     fn backup_label_gives_start_lsn_and_timeline() {
