@@ -681,7 +681,7 @@ fn apply_grant(
             || in_doubt
             || grant.evidence.iter().any(has_more_wal));
     if level >= FeatureLevel::FOURTH {
-        crate::member::commits::note_unwitnessed_epochs(state, &proven, loss);
+        crate::member::commits::note_unwitnessed_epochs(state, &proven, wal_epoch, loss);
     }
     if loss {
         drop_uncovered_syncs(state, &proven, &uncovered);

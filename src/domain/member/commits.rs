@@ -91,15 +91,18 @@ pub(crate) fn last_replaced_epoch(state: &ClusterState) -> Epoch {
     state.restored_after.max(state.adopted.as_ref().map(|data| data.base)).unwrap_or_default()
 }
 
-/// Adds the epochs that a grant on this `evidence` ends to [`ClusterState::unwitnessed_epochs`].
+/// Adds the epochs that a grant on this `evidence` ends to [`ClusterState::unwitnessed_epochs`]. An
+/// earlier grant has ended those before `wal_epoch`, which is that of the new primary's last record.
 pub(crate) fn note_unwitnessed_epochs(
     state: &mut ClusterState,
     evidence: &[SealedState],
+    wal_epoch: Epoch,
     accepts_loss: bool,
 ) {
     let witnesses: Vec<&SealedState> = evidence.iter().filter(|_| !accepts_loss).collect();
     let unwitnessed = still_able_to_commit(&state.syncs, &witnesses);
-    state.unwitnessed_epochs.extend(unwitnessed.iter().map(|uncovered| uncovered.config.epoch));
+    let epochs = unwitnessed.iter().map(|uncovered| uncovered.config.epoch);
+    state.unwitnessed_epochs.extend(epochs.filter(|epoch| *epoch >= wal_epoch));
     while state.unwitnessed_epochs.len() > UNWITNESSED_EPOCHS_MAX {
         state.unwitnessed_epochs.pop_first();
     }

@@ -402,6 +402,11 @@ fn epoch_is_unwitnessed_unless_its_standbys_formed_the_read_quorum() {
         let chosen = evidence[0].member.clone();
         bench.ok(grant(&bench, chosen.as_str(), evidence, any(3, 1, "c")));
         assert_eq!(bench.state().unwitnessed_epochs.contains(&Epoch(2)), is_unwitnessed);
+        bench.ok(crate::fixture::promotion(&bench, 600));
+        bench.close(CloseReason::Crashed, true);
+        bench.ok(grant(&bench, "c", vec![sealed("c", 4, 3, 700)], any(4, 1, "b")));
+        let is_listed = bench.state().unwitnessed_epochs.contains(&Epoch(2));
+        assert_eq!(is_listed, is_unwitnessed, "a later grant does not judge it again");
     }
 }
 
