@@ -183,7 +183,7 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
 fn without_history(cluster: &ClusterState) -> ClusterState {
     let mut copy = cluster.clone();
     copy.history.clear();
-    copy.history.extend(logical_slots::last_closure(cluster).cloned());
+    copy.history.extend(logical_slots::promotion_events(cluster).cloned());
     copy.spec_history.clear();
     copy.finished.clear();
     copy.alarms.clear();

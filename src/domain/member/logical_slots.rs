@@ -20,6 +20,7 @@ use quorate_types::{Epoch, Lsn, MemberName};
 use serde::{Deserialize, Serialize};
 
 use crate::state::event::{Event, EventKind};
+use crate::state::upgrade::UpgradeEvent;
 use crate::state::{CloseReason, ClusterState};
 
 /// Requester name recorded for the restarts with which standbys load their copies.
@@ -302,9 +303,11 @@ pub struct WalGap {
 
 /// Returns the latest events that [`wal_gap`] and [`consumer_check`] need, oldest first. Agents get
 /// no other part of the history.
-pub fn last_closure(state: &ClusterState) -> impl DoubleEndedIterator<Item = &Event> {
+pub fn promotion_events(state: &ClusterState) -> impl DoubleEndedIterator<Item = &Event> {
     let is_needed = |event: &&Event| match event.kind {
-        EventKind::EpochClosed { .. } => state.spec.failover_slots,
+        EventKind::EpochClosed { .. } | EventKind::Upgrade(UpgradeEvent::Committed { .. }) => {
+            state.spec.failover_slots
+        }
         EventKind::Granted { data_loss_accepted, .. } => {
             data_loss_accepted && !state.spec.failover_slots
         }
@@ -325,7 +328,7 @@ pub fn wal_gap(
     last_report: impl Fn(&MemberName) -> Option<Lsn>,
 ) -> Option<WalGap> {
     let start = state.lineage.last().filter(|_| state.spec.failover_slots)?.start;
-    let closure = last_closure(state).next_back().and_then(|event| match &event.kind {
+    let closure = promotion_events(state).rev().find_map(|event| match &event.kind {
         EventKind::EpochClosed { member, reason, .. } => Some((member, *reason)),
         _ => None,
     });
@@ -373,14 +376,17 @@ impl ConsumerCheck {
 /// Returns what the holder of the current epoch must check before it trusts a consumer, if anything.
 pub fn consumer_check(state: &ClusterState) -> Option<ConsumerCheck> {
     let is_native_only = !state.spec.failover_slots;
-    let events: Vec<&Event> = last_closure(state).collect();
+    let events: Vec<&Event> = promotion_events(state).collect();
     let may_have_lost_wal = |parent: Epoch, epoch: Epoch| match is_native_only {
         // PostgreSQL holds these slots back, so only a loss of acknowledged commits affects them.
         true => events.iter().any(|grant| parent < grant.epoch && grant.epoch <= epoch),
         // A stop that the history no longer shows is not known to have been clean.
-        false => !events.iter().any(|event| {
-            matches!(event.kind, EventKind::EpochClosed { closed, reason, .. }
-                if closed.next() == epoch && is_clean_stop(reason))
+        false => !events.iter().any(|event| match event.kind {
+            EventKind::EpochClosed { closed, reason, .. } => {
+                closed.next() == epoch && is_clean_stop(reason)
+            }
+            // The epoch that an upgrade adds has no primary.
+            _ => event.epoch.next() == epoch,
         }),
     };
     let mut check = ConsumerCheck { is_native_only, ..ConsumerCheck::default() };

@@ -8,6 +8,7 @@ use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterSpec;
 use quorate_host::runtime::BootRuntime;
+use quorate_postgres::config::conf::syncs_slots;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_types::Epoch;
 use quorate_types::lock::MutexExt;
@@ -35,7 +36,7 @@ impl PgDatabase {
         Box::pin(self.prepare_unlogged_tables(&mut session)).await?;
         let is_stale = Box::pin(self.block_subscriptions(&mut session)).await?;
         let has_copies = spec.failover_slots || !self.managed_logical_slots().is_empty();
-        if has_copies {
+        if has_copies || syncs_slots(self.binaries.major(), &spec.parameters) {
             Box::pin(self.prepare_copies_for_promotion(&mut session)).await;
         }
         Box::pin(self.read_xid_bound(&driver, &mut session, epoch)).await;

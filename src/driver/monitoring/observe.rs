@@ -40,6 +40,7 @@ impl PgDatabase {
         self.running()?;
         let last = self.state.lock_unpoisoned().process.known_status;
         self.state.lock_unpoisoned().process.commits.begin_status_query();
+        let was_watched = self.suspend_consumer_watch();
         let mut session = self.observer_session.take(|| self.target());
         let mut result = query_status(&mut session, last.primary).await;
         if matches!(result, Err(connection::Error::ConnectionLost(_))) && last.answered {
@@ -49,9 +50,7 @@ impl PgDatabase {
         if let Ok(RoleStatus::Primary(status, clients)) = &result {
             Box::pin(self.terminate_impostors(&mut session, status)).await;
             self.track_commits(status, clients);
-            Box::pin(self.check_resumed_consumers(&mut session, status)).await;
-        } else {
-            self.note_consumers_unwatched();
+            Box::pin(self.check_resumed_consumers(&mut session, status, was_watched)).await;
         }
         let role_status = match result {
             Ok(role_status) => role_status,

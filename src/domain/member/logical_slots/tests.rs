@@ -319,6 +319,22 @@ fn promote(state: &mut ClusterState, reason: CloseReason, data_loss_accepted: bo
 }
 
 #[test]
+fn major_upgrade_needs_no_check() {
+    const START: u64 = 1 << 40;
+    let mut state = cluster("a b c").0.state().clone();
+    state.primary_end = None;
+    promote(&mut state, CloseReason::Switchover, false, START);
+    let (system_id, ready) = (crate::fixture::SYSTEM, Vec::new());
+    let kind = EventKind::Upgrade(UpgradeEvent::Committed { from: 15, to: 18, system_id, ready });
+    *state.history.back_mut().unwrap() = Event::new(0, Default::default(), state.epoch, kind);
+    state.epoch = state.epoch.next();
+    state.lineage = state.lineage.with(state.epoch, Lsn(START + 1));
+    let check = consumer_check(&state).unwrap_or_default();
+    assert!(state.spec.failover_slots);
+    assert_eq!((check.may_have_lost_wal, check.unpassed_fork(Lsn(START))), (false, None));
+}
+
+#[test]
 fn check_outlasts_later_promotions() {
     const START: u64 = 1 << 40;
     let check = |state: &ClusterState| {

@@ -114,9 +114,10 @@ impl PgDatabase {
             .collect()
     }
 
-    /// Notes an observation that could not check the consumers.
-    pub(crate) fn note_consumers_unwatched(&self) {
-        self.state.lock_unpoisoned().logical_slots.is_watched = false;
+    /// Returns whether the last observation checked the consumers. The current one counts only once
+    /// it has too, because it may fail or be canceled.
+    pub(crate) fn suspend_consumer_watch(&self) -> bool {
+        std::mem::take(&mut self.state.lock_unpoisoned().logical_slots.is_watched)
     }
 
     /// Judges the consumers that have just resumed. A failure is retried at the next observation.
@@ -124,16 +125,15 @@ impl PgDatabase {
         &self,
         session: &mut SqlSession,
         status: &PrimaryStatus,
+        was_watched: bool,
     ) {
         let awaited = self.awaited_consumers(status);
         if awaited.is_empty() {
             return;
         }
-        let Ok(consumers) = session.consumer_lsns().await else {
-            return self.note_consumers_unwatched();
-        };
+        let Ok(consumers) = session.consumer_lsns().await else { return };
         let state = &mut self.state.lock_unpoisoned().logical_slots;
-        let is_watched = std::mem::replace(&mut state.is_watched, true);
+        let is_watched = std::mem::replace(&mut state.is_watched, true) || was_watched;
         for (name, record) in awaited {
             let resumption = match consumers.get(&name).zip(record.opened_at) {
                 Some((consumer, (_, opened_at))) => {
