@@ -10,6 +10,7 @@
 //! Terminating it would prove the same, but a standby reconnects only after it has replayed all
 //! local WAL, and commits would wait for that.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_host::runtime::Runtime;
 use quorate_types::pg_status::Walsender;
-use quorate_types::{BootTime, Epoch, Lsn};
+use quorate_types::{BootTime, Epoch, Lsn, MemberName};
 use tracing::warn;
 
 use super::barrier::{BarrierStandby, Error};
@@ -188,13 +189,14 @@ pub(super) async fn find_failed_reloads<RT: Runtime, D: Driver>(
         return Ok(None);
     }
     let mut outcome = Ok(());
-    // Under `ANY`, every priority is 1, so the first standby of one order needs another.
-    for shift in [1, 0] {
+    let flushed = |member: &MemberName| {
+        let name = driver.standby_name(member, sync.private);
+        unproven.iter().find(|walsender| walsender.application_name == name)?.flush
+    };
+    for order in probe_orders(sync, flushed) {
         if outcome.is_err() || unproven.is_empty() {
             break;
         }
-        let mut order: Vec<_> = sync.in_order().cloned().collect();
-        order.rotate_left(shift);
         let names: Vec<_> = order.iter().map(|m| driver.standby_name(m, sync.private)).collect();
         let reordered = SyncConfig { order, ..sync.clone() };
         outcome = apply_primary_settings::<RT, D>(driver, server, epoch, &reordered, held).await;
@@ -206,6 +208,24 @@ pub(super) async fn find_failed_reloads<RT: Runtime, D: Driver>(
     outcome?;
     let failed: BTreeSet<_> = unproven.iter().map(process_key).collect();
     Ok((!failed.is_empty()).then(|| StaleWalsenders { failed, ..StaleWalsenders::default() }))
+}
+
+/// Returns two orders in which every standby of `sync`, which has at least two, changes its priority.
+fn probe_orders(
+    sync: &SyncConfig,
+    flushed: impl Fn(&MemberName) -> Option<Lsn>,
+) -> [Vec<MemberName>; 2] {
+    let mut order: Vec<_> = sync.in_order().cloned().collect();
+    if !sync.order.is_empty() {
+        let mut rotated = order.clone();
+        rotated.rotate_left(1);
+        return [rotated, order];
+    }
+    // Under `ANY`, every priority is 1. Commits wait for the first standbys, so those are the fastest.
+    order.sort_by_cached_key(|member| Reverse(flushed(member)));
+    let mut swapped = order.clone();
+    swapped.swap(0, 1);
+    [swapped, order]
 }
 
 /// Removes the walsenders that exit or change their priority from `unproven`, until the others have
@@ -236,8 +256,6 @@ async fn await_priorities<RT: Runtime, S: Server>(
 
 #[cfg(test)]
 mod tests {
-    use quorate_types::MemberName;
-
     use super::*;
 
     fn walsender(name: &str, slot: &str, sync_priority: i32) -> Walsender {
@@ -275,6 +293,14 @@ mod tests {
     fn other_clients_need_proof_only_if_they_count() {
         assert_eq!(staleness(&walsender("orders", "orders", 0), [10]), [false]);
         assert_eq!(staleness(&walsender("b", "orders", 1), [10]), [true]);
+    }
+
+    #[test]
+    fn probe_makes_no_commit_wait_for_the_slowest_standby() {
+        let sync = quorate_domain::fixture::any(2, 2, "b c d");
+        let flushed = |member: &MemberName| Some(Lsn(u64::from(member.as_str() != "b")));
+        let orders = probe_orders(&sync, flushed).map(|order| MemberName::list(&order));
+        assert_eq!(orders, ["d, c, b", "c, d, b"]);
     }
 
     #[test]
