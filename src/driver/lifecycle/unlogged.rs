@@ -5,6 +5,7 @@
 use quorate_postgres::config::libraries;
 use quorate_postgres::data_dir::unlogged;
 use quorate_postgres::files;
+use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::controldata::ControlData;
 use quorate_types::lock::MutexExt;
@@ -31,11 +32,15 @@ impl PgDatabase {
         session: &mut SqlSession,
         sql: &str,
     ) -> Result<Option<unlogged::Error>> {
-        let row = session.row(sql).await.map_err(error::sql)?;
-        let column = |name| row.text(name).map(str::to_owned).map_err(error::sql);
-        let (list, path) = (column("list")?, column("path")?);
+        self.library_conflict(self.binaries.clone(), preloaded(session, sql).await?).await
+    }
+
+    async fn library_conflict(
+        &self,
+        binaries: Binaries,
+        (list, path): (String, String),
+    ) -> Result<Option<unlogged::Error>> {
         let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
-        let binaries = self.binaries.clone();
         let check = move || {
             let libdir = libraries::find_libdir(&binaries);
             let check = || unlogged::check_libraries(&list, &path, libdir.as_deref(), &pgdata);
@@ -44,13 +49,22 @@ impl PgDatabase {
         blocking(check).await
     }
 
-    /// See [`unlogged::check_saving`] and [`unlogged::check_libraries`].
-    pub(crate) async fn check_unlogged_saving(&self) -> Result<()> {
+    /// Checks that both an upgrade to the major version `to` and its abort can keep unlogged tables.
+    /// `new_list` is the configured `shared_preload_libraries` of the new version, if known.
+    pub(crate) async fn check_unlogged_saving(
+        &self,
+        to: u32,
+        new_list: Option<&String>,
+    ) -> Result<()> {
         let mut session = SqlSession::new(self.target(), STATEMENT_TIMEOUT);
-        if let Some(error) =
-            self.unlogged_library_conflict(&mut session, NEXT_LIBRARIES_SQL).await?
+        let old = preloaded(&mut session, NEXT_LIBRARIES_SQL).await?;
+        let new = (new_list.unwrap_or(&old.0).clone(), old.1.clone());
+        for (binaries, libraries) in
+            [(self.binaries.clone(), old), (self.binaries_for(to).await?, new)]
         {
-            return Err(failed(error));
+            if let Some(error) = self.library_conflict(binaries, libraries).await? {
+                return Err(failed(error));
+            }
         }
         let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
         blocking(move || unlogged::check_saving(&pgdata, &user)).await?.map_err(failed)
@@ -114,6 +128,13 @@ impl PgDatabase {
             }
         });
     }
+}
+
+/// Returns the list of preloaded libraries and the `dynamic_library_path` that `sql` selects.
+async fn preloaded(session: &mut SqlSession, sql: &str) -> Result<(String, String)> {
+    let row = session.row(sql).await.map_err(error::sql)?;
+    let column = |name| row.text(name).map(str::to_owned).map_err(error::sql);
+    Ok((column("list")?, column("path")?))
 }
 
 fn lacks_resources(error: &files::Error) -> bool {

@@ -3,6 +3,7 @@
 
 use quorate_agent::driver::CheckScope;
 use quorate_agent::steps::slots::SLOT_PREFIX;
+use quorate_domain::spec::preload_libraries::SHARED_SETTING;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::upgrade::MemberCheck;
 use quorate_domain::status::upgrade_losses::UpgradeLosses;
@@ -46,7 +47,7 @@ impl PgDatabase {
     /// See [`quorate_agent::driver::MajorUpgrade::recheck_losses`].
     pub(crate) async fn recheck_losses(&self, scope: CheckScope) -> error::Result<UpgradeLosses> {
         let mut check = MemberCheck::default();
-        self.check_database_losses(&scope, &mut check).await.map_err(error::sql)?;
+        self.check_database_losses(&scope, None, &mut check).await.map_err(error::sql)?;
         self.check_new_objects(&mut check).await.map_err(error::sql)?;
         self.state.lock_unpoisoned().process.upgrades_unlogged =
             check.at_risk.unlogged && !scope.accept_unlogged_loss;
@@ -83,7 +84,7 @@ impl PgDatabase {
             ));
         }
         self.check_replication_limits(scope.to, spec, check).await?;
-        self.check_database_losses(scope, check).await
+        self.check_database_losses(scope, spec.parameters.get(SHARED_SETTING), check).await
     }
 
     /// Checks that the new version, with the configuration `spec`, has room for all slots and origins.
@@ -122,6 +123,7 @@ impl PgDatabase {
     async fn check_database_losses(
         &self,
         scope: &CheckScope,
+        new_libraries: Option<&String>,
         check: &mut MemberCheck,
     ) -> Result<(), Error> {
         for row in self.check_session(None).query(CLIENT_SLOTS_SQL).await? {
@@ -153,7 +155,7 @@ impl PgDatabase {
             report_loss(check, scope.accept_unlogged_loss, loss, &gist, remedy);
         } else if !unlogged.is_empty() {
             check.at_risk.unlogged = true;
-            if let Err(cause) = self.check_unlogged_saving().await {
+            if let Err(cause) = self.check_unlogged_saving(scope.to, new_libraries).await {
                 let loss = "unlogged tables and sequences may be reset";
                 let remedy = "run ALTER TABLE with SET LOGGED, or use --accept-unlogged-loss";
                 report_loss(check, scope.accept_unlogged_loss, loss, &[cause.to_string()], remedy);
