@@ -416,8 +416,8 @@ mod tests {
         let primary = Lineage::root(Epoch(1)).with(Epoch(3), Lsn(0x30));
         let ours = (3, "1\t0/30\tx\n");
         // The history files, the timeline in `pg_control`, and the verdict.
-        let cases: [(&[(u32, &str)], u32, bool); 7] = [
-            (&[ours], 3, true),
+        let cases = [
+            (&[ours][..], 3, true),
             (&[ours], 1, true),
             (&[], 1, false),
             (&[ours], 4, false),

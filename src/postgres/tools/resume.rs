@@ -20,6 +20,7 @@ use std::sync::Arc;
 
 use quorate_types::{Lsn, Timeline};
 use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
 
 use self::source::Source;
 use self::wal::WalStream;
@@ -85,6 +86,8 @@ impl Resume {
         const PROGRESS_INTERVAL: std::time::Duration = std::time::Duration::from_millis(500);
         let (progress, mut reported) = watch::channel(CopyProgress::default());
         let (mut done, mut result) = oneshot::channel();
+        // The WAL stream stays active while a disk of the copy hangs, so it cannot time the clone.
+        let (timeout, mut advanced) = (self.job.timeout, Instant::now());
         tokio::task::spawn_blocking(move || {
             let _lock = lock;
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -101,9 +104,13 @@ impl Resume {
             if reported.has_changed().unwrap_or(true) {
                 let now = *reported.borrow_and_update();
                 on_progress(now);
+                advanced = Instant::now();
             }
             if let Ok(result) = result {
                 return result.unwrap_or(Err(Error::Interrupted("the copy thread exited")));
+            }
+            if advanced.elapsed() >= timeout {
+                return Err(Error::Interrupted("the copy has stopped making progress"));
             }
         }
     }
