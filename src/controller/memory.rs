@@ -20,7 +20,7 @@ use quorate_domain::{ClusterState, ControlState};
 use quorate_host::clock::Clock;
 use quorate_raft::Role;
 use quorate_types::lock::MutexExt;
-use quorate_types::{BootTime, ClusterName, Epoch, Lsn, MemberName, NodeName};
+use quorate_types::{BootTime, ClusterName, Epoch, MemberName, NodeName};
 use rustc_hash::FxHashMap;
 use tokio::sync::Notify;
 
@@ -449,15 +449,6 @@ impl LeaderMemory {
             }
             _ => false,
         };
-        let rejoin = |report: &MemberReport| {
-            let (cloned_bytes, replayed) = match &report.condition {
-                MemberCondition::Cloning { done_bytes, .. } => (*done_bytes, Lsn(0)),
-                MemberCondition::Standby(view) if view.streaming.is_none() => (0, view.replay),
-                _ => return None,
-            };
-            let awaits_replay_delay = report.awaits_replay_delay();
-            Some(RejoinProgress { cloned_bytes, replayed, awaits_replay_delay })
-        };
         let presence_of = |name: &MemberName| {
             let observed = observations.and_then(|o| o.members.get(name));
             let since = observed.map_or(leadership.ledger.elected(), |o| o.at);
@@ -467,7 +458,7 @@ impl LeaderMemory {
                     MemberCondition::Standby(view) => view.streaming.map(|_| view.flushed),
                     _ => None,
                 }),
-                rejoin: observed.and_then(|o| rejoin(&o.report)),
+                rejoin: observed.and_then(|o| RejoinProgress::from_report(&o.report)),
                 heard: observed.is_some(),
                 flushed: observations.and_then(|o| o.flushed.mark_for(name)),
                 impersonated: observations.is_some_and(|o| o.impostors.impersonates(name)),

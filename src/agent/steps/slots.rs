@@ -37,6 +37,11 @@ const XMIN_TTL: Duration = Duration::from_secs(30);
 /// Minimum idle time before a slot is dropped. A briefly unused slot belongs to a reconnecting
 /// walreceiver, and a member that streams without reporting would not get a new one.
 const DROP_IDLE_MIN: Duration = Duration::from_secs(5);
+/// Minimum duration of a rewind or a start that restarts the TTL. Shorter ones may be a loop of failed
+/// attempts, or a stalled start that is not reported yet.
+const RECOVERY_MIN: Duration = Duration::from_secs(60);
+/// Age at which a member's report no longer shows that it is on its way to streaming.
+const PROGRESS_TTL: Duration = Duration::from_secs(30);
 
 /// Single operations on the replication slots of a running server.
 pub trait SlotOps: Send {
@@ -72,14 +77,26 @@ pub trait SlotOps: Send {
     fn release_xmin(&mut self, name: &str) -> impl Future<Output = Result<(), Self::Error>> + Send;
 }
 
+/// An unused slot whose member is not known to stream from any source. It may still be reporting.
+#[derive(Debug)]
+struct AbandonedSlot {
+    /// Time since which the member has not got closer to streaming.
+    since: MonotonicTime,
+    best: RejoinProgress,
+    recovering_since: Option<MonotonicTime>,
+}
+
+/// Returns a member's progress, unless its node has failed since. The Raft leader keeps the last report.
+fn current_progress(peer: &PeerStatus) -> Option<RejoinProgress> {
+    peer.rejoin.filter(|_| peer.since_last_report <= PROGRESS_TTL)
+}
+
 /// Earlier observations of the replication slots since PostgreSQL started.
 #[derive(Debug, Default)]
 pub struct SlotState {
     /// Time since which each slot has been unused, as an [`MonotonicTime`] value.
     idle_since: BTreeMap<String, MonotonicTime>,
-    /// Time since which each slot has been unused while its member is not known to stream from any
-    /// source or to get closer to that, and its best progress. The member may still be reporting.
-    abandoned_since: BTreeMap<String, (MonotonicTime, RejoinProgress)>,
+    abandoned: BTreeMap<String, AbandonedSlot>,
     /// Replication slots that have existed at some time in this run of PostgreSQL.
     seen: BTreeSet<String>,
     /// Slots that were dropped because their member was unreachable.
@@ -96,11 +113,14 @@ impl SlotState {
         let streams =
             |name: &str| peers.iter().any(|o| o.lsn.is_some() && o.member.slot_name() == name);
         let abandoned = |s: &&ReplicationSlot| s.active_pid.is_none() && !streams(&s.name);
-        self.abandoned_since.retain(|name, _| slots.get(name).is_some_and(|s| abandoned(&s)));
+        self.abandoned.retain(|name, _| slots.get(name).is_some_and(|s| abandoned(&s)));
         for slot in slots.values().filter(abandoned) {
-            self.abandoned_since
-                .entry(slot.name.clone())
-                .or_insert((now, RejoinProgress::default()));
+            let new = AbandonedSlot {
+                since: now,
+                best: RejoinProgress::default(),
+                recovering_since: None,
+            };
+            self.abandoned.entry(slot.name.clone()).or_insert(new);
         }
         self.idle_since.retain(|name, _| slots.get(name).is_some_and(|s| s.active_pid.is_none()));
         for slot in slots.values().filter(|s| s.active_pid.is_none()) {
@@ -111,19 +131,23 @@ impl SlotState {
     /// Restarts the TTL of a slot whose member is on its way to streaming. Only a new best counts, so
     /// that a clone that keeps failing does not retain WAL forever.
     fn record_progress(&mut self, name: &str, progress: RejoinProgress, now: MonotonicTime) {
-        let Some((since, best)) = self.abandoned_since.get_mut(name) else { return };
+        let Some(AbandonedSlot { since, best, recovering_since }) = self.abandoned.get_mut(name)
+        else {
+            return;
+        };
         let before = *best;
         best.cloned_bytes = best.cloned_bytes.max(progress.cloned_bytes);
         best.replayed = best.replayed.max(progress.replayed);
-        if *best != before || progress.awaits_replay_delay {
+        *recovering_since = progress.is_recovering.then(|| recovering_since.unwrap_or(now));
+        let is_recovering =
+            recovering_since.is_some_and(|at| now.saturating_sub(at) >= RECOVERY_MIN);
+        if *best != before || progress.awaits_replay_delay || is_recovering {
             *since = now;
         }
     }
 
     fn abandoned_for(&self, name: &str, now: MonotonicTime) -> Duration {
-        self.abandoned_since
-            .get(name)
-            .map_or(Duration::ZERO, |(since, _)| now.saturating_sub(*since))
+        self.abandoned.get(name).map_or(Duration::ZERO, |slot| now.saturating_sub(slot.since))
     }
 
     /// Returns how long a slot has been unused.
@@ -217,9 +241,8 @@ pub async fn maintain<S: SlotOps>(
     slots.with_state(|state| state.observe(existing, &peers, now));
     for peer in &peers {
         let name = peer.member.slot_name();
-        if let Some(progress) = peer.rejoin.filter(|_| !duty.out_of_space) {
-            slots.with_state(|state| state.record_progress(&name, progress, now));
-        }
+        let progress = current_progress(peer).filter(|_| !duty.out_of_space).unwrap_or_default();
+        slots.with_state(|state| state.record_progress(&name, progress, now));
         let (idle, abandoned) =
             slots.with_state(|w| (w.idle_for(&name, now), w.abandoned_for(&name, now)));
         let action = choose_action(existing.get(&name), peer, duty, idle, abandoned, replay);
@@ -478,9 +501,52 @@ mod tests {
         ];
         for (second, (cloned_bytes, lsn, awaits_replay_delay, expected)) in (1..).zip(steps) {
             let now = Duration::from_secs(second);
-            let progress = RejoinProgress { cloned_bytes, replayed: Lsn(lsn), awaits_replay_delay };
+            let progress = RejoinProgress {
+                cloned_bytes,
+                replayed: Lsn(lsn),
+                awaits_replay_delay,
+                is_recovering: false,
+            };
             state.record_progress(&name, progress, now);
             assert_eq!(state.abandoned_for(&name, now).as_secs(), expected, "{second}");
+        }
+    }
+
+    #[test]
+    fn a_long_rewind_or_start_restarts_the_ttl() {
+        let (mut state, name) = (SlotState::default(), slot().name);
+        state.observe(&[(name.clone(), slot())].into(), &[], Duration::ZERO);
+        // Two attempts fail at once. The third works for a while, and then stalls.
+        let steps = [
+            (true, 1),
+            (false, 2),
+            (true, 3),
+            (false, 4),
+            (true, 5),
+            (true, 0),
+            (true, 0),
+            (false, 1),
+        ];
+        for (minute, (is_recovering, expected)) in (1..).zip(steps) {
+            let progress = RejoinProgress { is_recovering, ..RejoinProgress::default() };
+            state.record_progress(&name, progress, RECOVERY_MIN * minute);
+            assert_eq!(state.abandoned_for(&name, RECOVERY_MIN * minute), RECOVERY_MIN * expected);
+        }
+    }
+
+    #[test]
+    fn last_report_of_a_failed_node_is_no_progress() {
+        let rejoin = Some(RejoinProgress { is_recovering: true, ..RejoinProgress::default() });
+        for (age_s, expected) in [(1, rejoin), (60, None)] {
+            let peer = PeerStatus {
+                member: "b".parse().unwrap(),
+                lsn: None,
+                rejoin,
+                has_reported: true,
+                since_last_report: Duration::from_secs(age_s),
+                preloaded: Vec::new(),
+            };
+            assert_eq!(current_progress(&peer), expected);
         }
     }
 

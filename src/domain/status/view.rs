@@ -19,11 +19,12 @@ use crate::protocol::machine::RefusedMachine;
 use crate::spec::settings_catalog::SettingsCatalog;
 use crate::state::ClusterState;
 use crate::state::access::AccessState;
+use crate::state::alarm::AlarmCode;
 use crate::state::archive::ArchiveProgress;
 use crate::state::feature_level::FeatureLevel;
 use crate::state::generation::Generation;
 use crate::state::nodes::RaftGroupView;
-use crate::state::observation::Observations;
+use crate::state::observation::{MemberCondition, MemberReport, Observations};
 use crate::status::api_access::LocalAccess;
 use crate::status::cluster_views::ClusterViews;
 use crate::status::local_member::LocalMember;
@@ -224,4 +225,25 @@ pub struct RejoinProgress {
     pub cloned_bytes: u64,
     pub replayed: Lsn,
     pub awaits_replay_delay: bool,
+    /// Whether the member is being rewound, or replays WAL before it accepts connections. Neither has
+    /// a measure of progress, but its agent detects a stall.
+    pub is_recovering: bool,
+}
+
+impl RejoinProgress {
+    pub fn from_report(report: &MemberReport) -> Option<Self> {
+        let is_stuck = || report.alarms.iter().any(|alarm| alarm.code == AlarmCode::StartStuck);
+        let mut progress =
+            Self { awaits_replay_delay: report.awaits_replay_delay(), ..Self::default() };
+        match &report.condition {
+            MemberCondition::Cloning { done_bytes, .. } => progress.cloned_bytes = *done_bytes,
+            MemberCondition::Standby(view) if view.streaming.is_none() => {
+                progress.replayed = view.replay
+            }
+            MemberCondition::Rewinding => progress.is_recovering = true,
+            MemberCondition::Starting if !is_stuck() => progress.is_recovering = true,
+            _ => return None,
+        }
+        Some(progress)
+    }
 }
