@@ -20,6 +20,7 @@ use quorate_domain::member::logical_slots::{
 };
 use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
 use quorate_domain::state::observation::{CLIENT_SLOTS_MAX, ClientSlot};
+use quorate_postgres::config::conf::STANDBY_DECODING_MAJOR;
 use quorate_postgres::files;
 use quorate_postgres::sql::logical_slots::SlotListing;
 use quorate_postgres::sql::session::SqlSession;
@@ -40,8 +41,6 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const LOST_ALARM_DURATION: Duration = Duration::from_secs(3600);
 /// Maximum number of slots that get an alarm of their own on one member.
 const ALARMS_MAX: usize = 12;
-/// The first major version that can create a logical slot on a standby.
-const STANDBY_DECODING_MAJOR: u32 = 16;
 
 type Records = BTreeMap<String, CopyRecord>;
 
