@@ -50,6 +50,11 @@ async fn switchover_and_back_under_load() {
         eprintln!("-- switch over to {target}");
         let before = cluster.wait_healthy().await;
         let old = cluster.primary().await;
+        // pgbench connects again after each switchover, which takes seconds on a busy machine.
+        let history = "FROM pgbench_history";
+        let conn = cluster.superuser(old.index).await;
+        let count = conn.must(&format!("SELECT count(*) {history}")).await;
+        cluster.wait_for_result(old, &format!("SELECT count(*) > {count} {history}"), "t").await;
         let log_offset =
             std::fs::read_to_string(old.log_path()).expect("read the daemon log").len();
         let answer = cluster.switchover(&target).await;
