@@ -5,7 +5,7 @@
 //! was signaled has therefore tried to load the new setting.
 //!
 //! That attempt can fail silently, for example for lack of file descriptors. Only the priority that
-//! a walsender publishes shows success, so [`find_failed_reloads`] makes every priority change.
+//! a walsender publishes shows success, so `find_failed_reloads` makes every priority change.
 //!
 //! Terminating it would prove the same, but a standby reconnects only after it has replayed all
 //! local WAL, and commits would wait for that.
