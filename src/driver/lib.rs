@@ -270,6 +270,8 @@ struct ProcessCache {
     external_slots: slots::external::ExternalSlotState,
     /// Background work on the copies of logical replication slots.
     slot_jobs: slots::logical::SlotJobs,
+    /// The check of where logical consumers resume.
+    consumers: slots::logical::ConsumerState,
     /// State of the check whether PostgreSQL would restart successfully.
     restart_check: parameters::restart_check::RestartCheck,
     /// Detection of replication clients that use a member's name.
@@ -874,8 +876,8 @@ impl Maintenance for PgDatabase {
         Box::pin(self.skip_wal(gap)).await
     }
 
-    async fn await_consumers(&self, check: &ConsumerCheck) -> Result<()> {
-        Box::pin(self.await_consumers(check)).await
+    async fn await_consumers(&self, check: &ConsumerCheck, is_open: bool) -> Result<()> {
+        Box::pin(self.await_consumers(check, is_open)).await
     }
 
     async fn maintain_archive(

@@ -133,10 +133,14 @@ pub trait Maintenance: Send + Sync + 'static {
         async { Ok(()) }
     }
 
-    /// On a new primary, just before it enables writes: starts to check where the consumers of its
-    /// logical slots resume. May be called again.
-    fn await_consumers(&self, check: &ConsumerCheck) -> impl Future<Output = Result<()>> + Send {
-        let _ = check;
+    /// On a primary: starts to check where the consumers of its logical slots resume. It is called
+    /// just before writes are enabled, and with `is_open` before each later maintenance round.
+    fn await_consumers(
+        &self,
+        check: &ConsumerCheck,
+        is_open: bool,
+    ) -> impl Future<Output = Result<()>> + Send {
+        let _ = (check, is_open);
         async { Ok(()) }
     }
 

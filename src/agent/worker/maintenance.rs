@@ -125,6 +125,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let database = self.shared.database.clone();
         if primary {
             self.advance_cascaded_slots(state, &maintenance_duty.peers).await;
+            self.resume_consumer_check(state, &process).await;
         }
         match self
             .interruptible(
@@ -184,6 +185,15 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
         };
         others.iter().map(other).collect()
+    }
+
+    /// Continues the check of logical consumers after a restart of the daemon.
+    async fn resume_consumer_check(&mut self, state: &ClusterState, process: &ProcessState) {
+        if matches!(process, ProcessState::Primary { writes_open: true, .. })
+            && let Err(error) = self.await_consumers(state, true).await
+        {
+            tracing::debug!(%error, "could not load the check of logical consumers");
+        }
     }
 
     async fn advance_cascaded_slots(&mut self, state: &ClusterState, peers: &[PeerStatus]) {

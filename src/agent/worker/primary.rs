@@ -169,6 +169,16 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.interruptible("skipping WAL for logical consumers", LONG_OP_TIMEOUT, work).await
     }
 
+    pub(super) async fn await_consumers(
+        &mut self,
+        state: &ClusterState,
+        is_open: bool,
+    ) -> Result<(), Error> {
+        let check = consumer_check(state);
+        let work = self.shared.database.await_consumers(&check, is_open);
+        self.interruptible("saving the check of logical consumers", SHORT_OP_TIMEOUT, work).await
+    }
+
     /// Enables writes on the primary with the synchronous replication configuration `sync`, under
     /// which the standbys have already acknowledged a WAL record (the barrier).
     pub(super) async fn open_writes(
@@ -179,11 +189,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     ) -> Result<(), Error> {
         self.restore_upgraded_slots(epoch, state).await?;
         self.skip_lost_wal(state).await?;
-        if let Some(check) = consumer_check(state) {
-            let work = self.shared.database.await_consumers(&check);
-            self.interruptible("saving the check of logical consumers", SHORT_OP_TIMEOUT, work)
-                .await?;
-        }
+        self.await_consumers(state, false).await?;
         let lease = self.shared.lock().postmaster.lease;
         if !lease.is_some_and(|l| l.may_write(epoch, self.shared.clock.now())) {
             return Err(Error::Failed("the lease expired before writes were enabled".to_owned()));

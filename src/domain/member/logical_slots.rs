@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 use quorate_types::{Epoch, Lsn, MemberName};
 use serde::{Deserialize, Serialize};
 
+use crate::protocol::lineage::LineageEntry;
 use crate::state::event::{Event, EventKind};
 use crate::state::upgrade::UpgradeEvent;
 use crate::state::{CloseReason, ClusterState};
@@ -102,13 +103,6 @@ pub struct CopyRecord {
     pub is_held: bool,
     /// When the feedback was last known to be in effect, by the upstream's clock, in microseconds.
     pub protected_us: i64,
-    /// On a new primary, until the slot's consumer has resumed: the LSN from which clients could
-    /// commit, with the primary's epoch.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub opened_at: Option<(Epoch, Lsn)>,
-    /// Along with `opened_at`: see [`ConsumerCheck::unpassed_fork`].
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub unpassed_fork: Option<Lsn>,
 }
 
 impl CopyRecord {
@@ -357,48 +351,46 @@ fn gap_after(start: Lsn, known: Option<Lsn>) -> WalGap {
 /// The promotions in which logical consumers may have kept an LSN of lost WAL.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ConsumerCheck {
-    /// Whether the current primary's own promotion is one.
-    pub may_have_lost_wal: bool,
-    /// The start LSNs of the timelines of the earlier ones, in order.
-    pub earlier_forks: Vec<Lsn>,
+    /// The timelines that they began, oldest first.
+    pub lossy_forks: Vec<LineageEntry>,
+    /// The current timeline, if a switchover began it. The old primary may have died in its
+    /// shutdown, so this is one too unless it follows a shutdown checkpoint.
+    pub switchover: Option<LineageEntry>,
     /// Whether only the slots that PostgreSQL synchronizes have survived them.
     pub is_native_only: bool,
 }
 
-impl ConsumerCheck {
-    /// Returns the first earlier fork that a slot at `confirmed` has not passed. Nothing shows that
-    /// its consumer has resumed since then, so an earlier primary's check may still be pending.
-    pub fn unpassed_fork(&self, confirmed: Lsn) -> Option<Lsn> {
-        self.earlier_forks.iter().copied().find(|fork| confirmed <= *fork)
-    }
-}
-
-/// Returns what the holder of the current epoch must check before it trusts a consumer, if anything.
-pub fn consumer_check(state: &ClusterState) -> Option<ConsumerCheck> {
+/// Returns the promotions up to the current epoch after which consumers need a check.
+pub fn consumer_check(state: &ClusterState) -> ConsumerCheck {
     let is_native_only = !state.spec.failover_slots;
     let events: Vec<&Event> = promotion_events(state).collect();
-    let may_have_lost_wal = |parent: Epoch, epoch: Epoch| match is_native_only {
-        // PostgreSQL holds these slots back, so only a loss of acknowledged commits affects them.
-        true => events.iter().any(|grant| parent < grant.epoch && grant.epoch <= epoch),
-        // A stop that the history no longer shows is not known to have been clean.
-        false => !events.iter().any(|event| match event.kind {
-            EventKind::EpochClosed { closed, reason, .. } => {
-                closed.next() == epoch && is_clean_stop(reason)
-            }
-            // The epoch that an upgrade adds has no primary.
-            _ => event.epoch.next() == epoch,
-        }),
+    let is_switchover = |epoch: Epoch| {
+        events.iter().any(|event| {
+            matches!(event.kind, EventKind::EpochClosed { closed, reason, .. }
+                if closed.next() == epoch && is_clean_stop(reason))
+        })
     };
+    // The epoch that an upgrade adds has no primary.
+    let is_upgrade = |epoch: Epoch| {
+        events.iter().any(|e| matches!(e.kind, EventKind::Upgrade(_)) && e.epoch.next() == epoch)
+    };
+    let has_gap = wal_gap(state, |_| None).is_some();
     let mut check = ConsumerCheck { is_native_only, ..ConsumerCheck::default() };
-    for (parent, entry) in state.lineage.0.iter().zip(state.lineage.0.iter().skip(1)) {
-        let is_risky = may_have_lost_wal(parent.epoch, entry.epoch);
-        match entry.epoch == state.epoch {
-            true => check.may_have_lost_wal = is_risky,
-            false => check.earlier_forks.extend(is_risky.then_some(entry.start)),
+    for (parent, fork) in state.lineage.0.iter().zip(state.lineage.0.iter().skip(1)) {
+        let is_current = fork.epoch == state.epoch;
+        let is_lossy = match is_native_only {
+            // PostgreSQL holds these slots back, so only a loss of acknowledged commits affects them.
+            true => events.iter().any(|e| parent.epoch < e.epoch && e.epoch <= fork.epoch),
+            // A stop that the history no longer shows is not known to have been clean.
+            false => is_current && has_gap || !is_switchover(fork.epoch) && !is_upgrade(fork.epoch),
+        };
+        if is_lossy {
+            check.lossy_forks.push(*fork);
+        } else if is_current && is_switchover(fork.epoch) {
+            check.switchover = Some(*fork);
         }
     }
-    check.may_have_lost_wal |= wal_gap(state, |_| None).is_some();
-    (check.may_have_lost_wal || !check.earlier_forks.is_empty()).then_some(check)
+    check
 }
 
 /// How far a slot's consumer claims to be.
@@ -426,15 +418,15 @@ pub enum Resumption {
 /// Judges a consumer's first connection to a primary that opened for writes at `opened_at`, because
 /// the [`WalGap`] is only an estimate. Returns `None` while the consumer has not resumed.
 ///
+/// `safe_until` is lower than `opened_at` if an earlier primary has left the check unfinished.
 /// `is_watched` is whether the previous observation of the primary checked its consumers too.
 pub fn judge_resumption(
     opened_at: Lsn,
-    unpassed_fork: Option<Lsn>,
+    safe_until: Lsn,
     is_watched: bool,
     consumer: ConsumerLsns,
 ) -> Option<Resumption> {
     let ConsumerLsns { requested, confirmed, wal_end } = consumer;
-    let safe_until = unpassed_fork.unwrap_or(opened_at);
     // Otherwise the consumer may have its LSN from an earlier connection to this primary.
     let is_first = is_watched || confirmed <= opened_at;
     match requested {

@@ -84,6 +84,7 @@ impl PgDatabase {
         self.running()?;
         Box::pin(self.await_logical_consumers()).await;
         let mut session = self.take_worker_session();
+        Box::pin(self.hand_over_consumers(&mut session)).await;
         let mut server = PgServer::for_database(&mut session, self);
         let stopped = stop::stop_for_switchover::<BootRuntime, _, _>(
             self,

@@ -40,8 +40,9 @@ impl PgDatabase {
         self.running()?;
         let last = self.state.lock_unpoisoned().process.known_status;
         self.state.lock_unpoisoned().process.commits.begin_status_query();
-        let was_watched = self.suspend_consumer_watch();
         let mut session = self.observer_session.take(|| self.target());
+        // This comes first, because the status query may hang.
+        let is_checked = Box::pin(self.check_resumed_consumers(&mut session)).await;
         let mut result = query_status(&mut session, last.primary).await;
         if matches!(result, Err(connection::Error::ConnectionLost(_))) && last.answered {
             // A terminated connection says nothing about the server.
@@ -50,7 +51,9 @@ impl PgDatabase {
         if let Ok(RoleStatus::Primary(status, clients)) = &result {
             Box::pin(self.terminate_impostors(&mut session, status)).await;
             self.track_commits(status, clients);
-            Box::pin(self.check_resumed_consumers(&mut session, status, was_watched)).await;
+            if is_checked {
+                self.resume_consumer_watch();
+            }
         }
         let role_status = match result {
             Ok(role_status) => role_status,

@@ -2,9 +2,11 @@
 //!
 //! `quorate_domain::member::logical_slots` has the rules. This module runs them in each maintenance
 //! round, `acquire` gets new copies, `jobs` decodes WAL in the background, and `promotion` keeps a
-//! new primary from offering an unusable copy. `resumption` stops consumers that would miss rows.
+//! new primary from offering an unusable copy. `resumption` stops consumers that would miss rows,
+//! and `consumer_record` passes that check on to later primaries.
 
 mod acquire;
+mod consumer_record;
 mod jobs;
 mod promotion;
 mod resumption;
@@ -15,8 +17,7 @@ use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{MaintenanceInput, MaintenanceResult};
 use quorate_domain::member::logical_slots::{
-    CopyAction, CopyRecord, PrimarySlots, Resumption, SlotSource, StandbyWal, copy_defect,
-    review_copy,
+    CopyAction, CopyRecord, PrimarySlots, SlotSource, StandbyWal, copy_defect, review_copy,
 };
 use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
 use quorate_domain::state::observation::{CLIENT_SLOTS_MAX, ClientSlot};
@@ -25,8 +26,8 @@ use quorate_postgres::files;
 use quorate_postgres::sql::logical_slots::SlotListing;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::sql::status::PrimaryStatus;
+use quorate_types::SystemId;
 use quorate_types::lock::MutexExt;
-use quorate_types::{Lsn, SystemId, WallMillis};
 use serde::{Deserialize, Serialize};
 
 use crate::PgDatabase;
@@ -34,6 +35,7 @@ use crate::error::{self, Result};
 use acquire::{Acquisition, Obstacle};
 use jobs::{Job, JobKind};
 pub(crate) use jobs::{SlotJobs, force_drop};
+pub(crate) use resumption::ConsumerState;
 
 /// Timeout of each query to the primary.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -49,9 +51,6 @@ type Records = BTreeMap<String, CopyRecord>;
 struct RecordFile {
     system_id: Option<SystemId>,
     slots: Records,
-    /// When each consumer with [`Resumption::Unknown`] was found.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    unverified: BTreeMap<String, WallMillis>,
 }
 
 /// The state of logical slot copies that outlasts a restart of PostgreSQL.
@@ -65,36 +64,8 @@ pub(crate) struct LogicalSlotState {
     /// The WAL receiver's PID at the last comparison.
     receiver: Option<i32>,
     acquisitions: BTreeMap<String, Acquisition>,
-    /// The slots that did not survive this member's promotion, with the time and the cause.
-    lost: BTreeMap<String, (Instant, SlotLoss)>,
-    /// Where the consumers have resumed since this member's promotion.
-    resumed: BTreeMap<String, Resumption>,
-    /// The confirmed LSN of each slot just before this member's promotion.
-    promoted_at: BTreeMap<String, Lsn>,
-    /// Whether a consumer that resumes is seen at the next observation.
-    is_watched: bool,
-}
-
-/// Why a new primary lacks a slot.
-#[derive(Debug, Clone, Copy)]
-enum SlotLoss {
-    NoCopy,
-    ConsumerAhead(Lsn),
-}
-
-impl SlotLoss {
-    fn alarm(self, name: &str) -> Alarm {
-        let cause = match self {
-            Self::NoCopy => {
-                "was lost, because this member had no usable copy when it was promoted".to_owned()
-            }
-            Self::ConsumerAhead(lsn) => format!(
-                "was dropped, because its consumer resumed at LSN {lsn} of the previous primary \
-                 and misses the commits before that LSN"
-            ),
-        };
-        slot_alarm(name, &format!("{cause}; recreate it and resynchronize its consumer"))
-    }
+    /// The slots that did not survive this member's promotion, with the time.
+    lost: BTreeMap<String, Instant>,
 }
 
 impl PgDatabase {
@@ -136,12 +107,10 @@ impl PgDatabase {
         // In case this failed before the promotion.
         self.discard_unusable_copies(session).await?;
         self.release_reserved_wal(session, status).await?;
-        // `status` predates the slots that are dropped below.
-        self.state.lock_unpoisoned().logical_slots.lost.retain(|name, (at, _)| {
+        self.state.lock_unpoisoned().logical_slots.lost.retain(|name, at| {
             at.elapsed() < LOST_ALARM_DURATION && !status.slots.contains_key(name)
         });
-        self.stop_consumers_ahead(session).await?;
-        result.alarms.extend(self.unverified_consumers(status));
+        Box::pin(self.enforce_consumer_verdicts(session, status, duty, result)).await?;
         let any = status.slots.values().any(|slot| !slot.physical);
         let SlotListing { logical: own, unreachable, .. } = match duty.spec.failover_slots && any {
             true => session.slot_listing().await.map_err(error::sql)?,
@@ -151,14 +120,12 @@ impl PgDatabase {
             slot_alarm(name, "would be lost in a failover; give its database a name in UTF-8")
         }));
         let kept = own.values().filter(|slot| slot.is_kept());
-        let mut records: Records = kept.map(|s| (s.name.clone(), CopyRecord::original())).collect();
+        let records: Records = kept.map(|s| (s.name.clone(), CopyRecord::original())).collect();
         for slot in &mut result.slots {
             slot.copied |= records.contains_key(&slot.name) && !unreachable.contains(&slot.name);
         }
-        let is_copied = !records.is_empty();
-        records.extend(self.awaited_consumers(status));
         self.save_records(&records).await?;
-        if is_copied && self.binaries.major() >= STANDBY_DECODING_MAJOR {
+        if !records.is_empty() && self.binaries.major() >= STANDBY_DECODING_MAJOR {
             // A standby that is creating a slot waits for such a record.
             session.query("SELECT pg_log_standby_snapshot()").await.map_err(error::sql)?;
         }
@@ -167,9 +134,9 @@ impl PgDatabase {
         });
         result.alarms.extend(invalidated.take(ALARMS_MAX));
         let lost = &self.state.lock_unpoisoned().logical_slots.lost;
-        result
-            .alarms
-            .extend(lost.iter().take(ALARMS_MAX).map(|(name, (_, loss))| loss.alarm(name)));
+        let text = "was lost, because this member had no usable copy when it was promoted; \
+                    recreate it and resynchronize its consumer";
+        result.alarms.extend(lost.keys().take(ALARMS_MAX).map(|name| slot_alarm(name, text)));
         Ok(())
     }
 
@@ -221,7 +188,6 @@ impl PgDatabase {
                 state.wanted = primary.slots.keys().cloned().collect();
                 state.receiver = receiver;
                 state.lost.clear();
-                state.resumed.clear();
             }
             let mut round =
                 Round { source, duty, primary: &primary, wal, records, jobs: Vec::new() };
@@ -374,8 +340,7 @@ impl PgDatabase {
         // The write may complete although this call is canceled.
         self.state.lock_unpoisoned().logical_slots.is_unsaved = true;
         let system_id = self.load_record().await?.and_then(|record| record.system_id);
-        let last = self.state.lock_unpoisoned().logical_slots.file.clone().unwrap_or_default();
-        let file = RecordFile { system_id, slots: slots.clone(), ..last };
+        let file = RecordFile { system_id, slots: slots.clone() };
         let (path, owner) = (self.logical_slots_file(), self.owner.clone());
         let bytes = serde_json::to_vec_pretty(&file).unwrap_or_default();
         let write = move || files::write_atomic(&path, &bytes, 0o600, &owner);

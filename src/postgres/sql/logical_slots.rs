@@ -11,6 +11,7 @@ use crate::data_dir::slot_image::{self, SlotImage};
 use crate::sql::connection::{Error, Row};
 use crate::sql::remote::RemoteServer;
 use crate::sql::session::SqlSession;
+use crate::sql::xid_bound::DECLARE_OWN_XID;
 use crate::wal::Segment;
 
 /// Maximum total size of the files that a copy of a slot needs.
@@ -44,6 +45,10 @@ SELECT s.slot_name, s.confirmed_flush_lsn, pg_current_wal_insert_lsn() AS wal_en
 FROM pg_get_replication_slots() s
 LEFT JOIN pg_stat_get_activity(NULL) a ON a.pid = s.active_pid AND a.backend_type = 'walsender'
 WHERE s.confirmed_flush_lsn IS NOT NULL";
+
+/// The record of consumers follows this text in the comment on the tablespace `pg_default`. A
+/// comment is replicated with the WAL, needs no table, and is not part of any dump.
+const CONSUMER_RECORD_PREFIX: &str = "quorate.consumers ";
 
 /// The replication slots of one server.
 #[derive(Debug, Clone, Default)]
@@ -124,6 +129,30 @@ impl SqlSession {
             Ok((row.text("slot_name")?.to_owned(), lsns))
         };
         self.query(CONSUMERS_SQL).await?.iter().map(entry).collect()
+    }
+
+    /// Returns the record of the consumers that need a check, if a primary has stored one.
+    pub async fn consumer_record(&mut self) -> Result<Option<String>, Error> {
+        let comment = self.default_tablespace_comment().await?;
+        Ok(comment.split_once(CONSUMER_RECORD_PREFIX).map(|(_, record)| record.to_owned()))
+    }
+
+    /// Replaces that record, and keeps an administrator's own comment before it.
+    pub async fn set_consumer_record(&mut self, record: &str) -> Result<(), Error> {
+        let comment = self.default_tablespace_comment().await?;
+        let own = comment.split(CONSUMER_RECORD_PREFIX).next().unwrap_or_default();
+        let comment = format!("{} {CONSUMER_RECORD_PREFIX}{record}", own.trim_end());
+        let sql = format!(
+            "SET LOCAL lock_timeout = 100; COMMENT ON TABLESPACE pg_default IS {}; \
+             SELECT {DECLARE_OWN_XID}",
+            quote::literal(comment.trim_start())
+        );
+        self.query(&sql).await.map(drop)
+    }
+
+    async fn default_tablespace_comment(&mut self) -> Result<String, Error> {
+        let row = self.row("SELECT shobj_description(1663, 'pg_tablespace') AS text").await?;
+        Ok(row.label("text")?.unwrap_or_default().to_owned())
     }
 
     /// Returns the state of a standby's WAL, and the PID of its WAL receiver if that is streaming.

@@ -1,11 +1,14 @@
 //! Tests the check of where a logical consumer resumes after a failover.
 
+use std::future::poll_fn;
+use std::task::Poll;
+
 use quorate_agent::driver::{
-    Maintenance, MaintenanceInput, Monitoring, ProcessControl, StandbyRole, StartMode,
+    Maintenance, MaintenanceInput, Monitoring, PrimaryRole, ProcessControl, StandbyRole, StartMode,
 };
 use quorate_domain::member::desired::{StandbyDuty, Upstream};
 use quorate_domain::member::logical_slots::{ConsumerCheck, WalGap};
-use quorate_domain::protocol::lineage::Lineage;
+use quorate_domain::protocol::lineage::{Lineage, LineageEntry};
 use quorate_domain::state::ClusterSpec;
 use quorate_harness::postgres_program;
 use quorate_postgres::sql::session::SqlSession;
@@ -14,8 +17,6 @@ use tokio::process::{Child, Command};
 
 use super::harness::*;
 
-const FAILOVER: ConsumerCheck =
-    ConsumerCheck { may_have_lost_wal: true, earlier_forks: Vec::new(), is_native_only: false };
 const UNVERIFIED: &str = "feed has a consumer that may have missed rows";
 const INSERT: &str = "INSERT INTO public.t VALUES (2)";
 
@@ -23,6 +24,51 @@ fn logical_spec() -> ClusterSpec {
     let mut spec = ClusterSpec { failover_slots: true, ..spec() };
     spec.parameters.insert("wal_level".into(), "logical".into());
     spec
+}
+
+/// Returns the check for a history in which epoch 3 began with a failover, and later ones with a
+/// switchover.
+fn check(lineage: &Lineage) -> ConsumerCheck {
+    let is_failover = |fork: &LineageEntry| fork.epoch == Epoch(3);
+    ConsumerCheck {
+        lossy_forks: lineage.0.iter().copied().filter(is_failover).collect(),
+        switchover: lineage.last().filter(|fork| !is_failover(fork)),
+        is_native_only: false,
+    }
+}
+
+/// Starts the stopped server and promotes it, but does not enable writes.
+async fn promote(a: &DriverMember, epoch: u64) -> Lineage {
+    a.prove_stopped().await;
+    let (sync, spec) = (sync_config(epoch, &[]), logical_spec());
+    let sealed = StartMode::Sealed { promise: Epoch(epoch) };
+    let guard = a.db.start(&sealed, &spec).await.unwrap().guard;
+    a.seal(epoch).await;
+    a.arm(&guard).await;
+    retry_until_ready("promote", || a.db.promote(Epoch(epoch), &sync, &spec)).await
+}
+
+/// Enables writes, and makes one commit that the consumer needs.
+async fn open(a: &DriverMember, epoch: u64, check: &ConsumerCheck) {
+    let (sync, spec) = (sync_config(epoch, &[]), logical_spec());
+    retry_until_ready("confirm", || a.db.confirm_sync(Epoch(epoch), &sync, false, &spec)).await;
+    a.db.await_consumers(check, false).await.unwrap();
+    retry_until_ready("open", || a.db.open_writes(Epoch(epoch), &sync, &spec)).await;
+    a.session().query(INSERT).await.unwrap();
+}
+
+/// Promotes the stopped server again, without the files and the memory of its daemon.
+async fn succeed(a: DriverMember, epoch: u64) -> (DriverMember, Lineage) {
+    let lineage = promote(&a, epoch).await;
+    _ = std::fs::remove_file(a.settings.state_dir.join("logical-slots.json"));
+    (crash_daemon(a).await, lineage)
+}
+
+async fn switch_over(a: DriverMember, epoch: u64) -> DriverMember {
+    a.db.stop().await.unwrap();
+    let (a, lineage) = succeed(a, epoch).await;
+    open(&a, epoch, &check(&lineage)).await;
+    a
 }
 
 /// Returns a new primary with the slot `feed`, and one commit that its consumer needs.
@@ -33,17 +79,17 @@ async fn promoted(env: &DriverEnv) -> DriverMember {
 async fn promoted_with(env: &DriverEnv, slot_options: &str) -> (DriverMember, Lineage) {
     let (a, ..) = first_primary(env).await;
     a.db.stop().await.unwrap();
-    a.prove_stopped().await;
-    let sealed = StartMode::Sealed { promise: Epoch(3) };
-    let guard = a.db.start(&sealed, &logical_spec()).await.unwrap().guard;
-    a.seal(3).await;
-    let lineage = a.promote_and_open(&guard, 3, &sync_config(3, &[])).await;
+    let lineage = promote(&a, 3).await;
     a.value(&format!("pg_create_logical_replication_slot('feed', 'test_decoding'{slot_options})"))
         .await;
     let is_native_only = !slot_options.is_empty();
-    a.db.await_consumers(&ConsumerCheck { is_native_only, ..FAILOVER }).await.unwrap();
-    a.session().query(INSERT).await.unwrap();
+    open(&a, 3, &ConsumerCheck { is_native_only, ..check(&lineage) }).await;
     (a, lineage)
+}
+
+/// Consumes all changes with an SQL function, which shows no requested LSN.
+async fn advance(a: &DriverMember) -> String {
+    a.value("(pg_replication_slot_advance('feed', pg_current_wal_flush_lsn())).end_lsn").await
 }
 
 /// Starts a consumer, and gives it a commit to confirm.
@@ -64,8 +110,7 @@ async fn resume_at(a: &DriverMember, lsn: &str, options: &str) -> Child {
 }
 
 fn duty() -> MaintenanceInput {
-    let sync = Some(sync_config(3, &[]));
-    MaintenanceInput { sync, spec: logical_spec(), active: true, ..maintenance_duty(&[]) }
+    MaintenanceInput { spec: logical_spec(), active: true, ..maintenance_duty(&[]) }
 }
 
 async fn await_alarm(a: &DriverMember, text: &str) {
@@ -80,6 +125,13 @@ async fn crash_daemon(a: DriverMember) -> DriverMember {
     a
 }
 
+/// Restarts the daemon of a primary that accepts writes.
+async fn restart_daemon(a: DriverMember, lineage: &Lineage) -> DriverMember {
+    let a = crash_daemon(a).await;
+    a.db.await_consumers(&check(lineage), true).await.unwrap();
+    a
+}
+
 async fn await_alarm_with(a: &DriverMember, duty: &MaintenanceInput, text: &str) {
     eventually(text, || async {
         a.db.observe().await.unwrap();
@@ -89,14 +141,21 @@ async fn await_alarm_with(a: &DriverMember, duty: &MaintenanceInput, text: &str)
     .await;
 }
 
+async fn assert_no_alarm(a: &DriverMember) {
+    a.db.observe().await.unwrap();
+    let duty = duty();
+    let alarms = retry_until_ready("maintain", || a.db.maintain(&duty)).await.alarms;
+    assert!(alarms.iter().all(|alarm| !alarm.text.contains("feed")), "{alarms:?}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consumer_that_is_ahead_is_stopped_after_a_daemon_crash() {
     let env = DriverEnv::new();
-    let a = promoted(&env).await;
+    let (a, lineage) = promoted_with(&env, "").await;
     let ahead = a.value("pg_current_wal_flush_lsn()").await;
     let a = crash_daemon(a).await;
     // The new daemon does not know that writes are enabled already.
-    a.db.await_consumers(&FAILOVER).await.unwrap();
+    a.db.await_consumers(&check(&lineage), false).await.unwrap();
     a.db.observe().await.unwrap();
     let _consumer = resume_at(&a, &ahead, "").await;
     await_alarm(&a, "feed was dropped").await;
@@ -105,11 +164,11 @@ async fn consumer_that_is_ahead_is_stopped_after_a_daemon_crash() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consumer_that_cannot_be_checked_raises_an_alarm() {
     let env = DriverEnv::new();
-    let a = promoted(&env).await;
+    let (a, lineage) = promoted_with(&env, "").await;
     let ahead = a.value("pg_current_wal_flush_lsn()").await;
     let _consumer = resume_at(&a, &ahead, "-c track_activities=off").await;
     await_alarm(&a, UNVERIFIED).await;
-    let a = crash_daemon(a).await;
+    let a = restart_daemon(a, &lineage).await;
     await_alarm(&a, UNVERIFIED).await;
     assert_eq!(a.value("(SELECT count(*) FROM pg_replication_slots WHERE active)").await, "1");
 }
@@ -117,11 +176,10 @@ async fn consumer_that_cannot_be_checked_raises_an_alarm() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consumer_that_resumed_unobserved_raises_an_alarm_and_keeps_its_slot() {
     let env = DriverEnv::new();
-    let a = promoted(&env).await;
-    let a = crash_daemon(a).await;
+    let (a, lineage) = promoted_with(&env, "").await;
+    let a = restart_daemon(a, &lineage).await;
     // This may be its second connection.
-    let lsn = a.value("(pg_replication_slot_advance('feed', pg_current_wal_flush_lsn())).end_lsn");
-    let _consumer = resume_at(&a, &lsn.await, "").await;
+    let _consumer = resume_at(&a, &advance(&a).await, "").await;
     await_alarm(&a, UNVERIFIED).await;
     assert_eq!(a.value("(SELECT count(*) FROM pg_replication_slots WHERE active)").await, "1");
 }
@@ -132,15 +190,83 @@ async fn consumer_that_resumes_at_its_slot_raises_no_alarm() {
     let a = promoted(&env).await;
     let slot = "FROM pg_replication_slots WHERE slot_name = 'feed'";
     let own = a.value(&format!("SELECT confirmed_flush_lsn {slot}")).await;
-    let _consumer = resume_at(&a, &own, "").await;
+    let mut consumer = resume_at(&a, &own, "").await;
     let end = a.value("pg_current_wal_flush_lsn()").await;
     a.wait_until(&format!("SELECT confirmed_flush_lsn >= '{end}' {slot}")).await;
+    assert_no_alarm(&a).await;
+    consumer.kill().await.unwrap();
+    // A switchover needs no check, so it does not matter that this request is not seen.
+    let a = switch_over(a, 4).await;
+    advance(&a).await;
+    assert_no_alarm(&a).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumer_that_resumed_during_a_canceled_check_keeps_its_slot() {
+    let env = DriverEnv::new();
+    let a = promoted(&env).await;
     a.db.observe().await.unwrap();
-    let duty = duty();
-    let alarms = retry_until_ready("maintain", || a.db.maintain(&duty)).await.alarms;
-    assert!(alarms.iter().all(|alarm| !alarm.text.contains("feed")), "{alarms:?}");
-    let file = std::fs::read_to_string(a.settings.state_dir.join("logical-slots.json")).unwrap();
-    assert!(!file.contains("opened_at"), "the check is still pending: {file}");
+    let mut canceled = Box::pin(a.db.observe());
+    assert!(poll_fn(|context| Poll::Ready(canceled.as_mut().poll(context).is_pending())).await);
+    drop(canceled);
+    let _consumer = resume_at(&a, &advance(&a).await, "").await;
+    await_alarm(&a, UNVERIFIED).await;
+    assert_eq!(a.value("(SELECT count(*) FROM pg_replication_slots WHERE active)").await, "1");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumer_is_checked_although_its_check_could_not_be_saved() {
+    let env = DriverEnv::new();
+    let (a, ..) = first_primary(&env).await;
+    a.db.stop().await.unwrap();
+    let lineage = promote(&a, 3).await;
+    a.session().query("COMMENT ON TABLESPACE pg_default IS 'ours'").await.unwrap();
+    open(&a, 3, &check(&lineage)).await;
+    a.value("pg_create_logical_replication_slot('feed', 'test_decoding')").await;
+    assert_no_alarm(&a).await;
+    a.db.stop().await.unwrap();
+    let lineage = promote(&a, 4).await;
+    let failover = ConsumerCheck { lossy_forks: lineage.0[1..].to_vec(), ..Default::default() };
+    let mut blocker = a.session();
+    blocker.query("BEGIN; COMMENT ON TABLESPACE pg_default IS NULL").await.unwrap();
+    open(&a, 4, &failover).await;
+    let a = crash_daemon(a).await;
+    blocker.query("ROLLBACK").await.unwrap();
+    let _consumer = resume_at(&a, &advance(&a).await, "").await;
+    a.db.await_consumers(&failover, true).await.unwrap();
+    await_alarm(&a, UNVERIFIED).await;
+    assert!(a.value("shobj_description(1663, 'pg_tablespace')").await.starts_with("ours quorate"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumer_check_and_its_alarm_pass_to_later_primaries() {
+    let env = DriverEnv::new();
+    let a = promoted(&env).await;
+    let lsn = advance(&a).await;
+    let a = switch_over(a, 4).await;
+    let mut consumer = resume_at(&a, &lsn, "").await;
+    await_alarm(&a, UNVERIFIED).await;
+    consumer.kill().await.unwrap();
+    await_alarm(&switch_over(a, 5).await, UNVERIFIED).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumer_is_checked_after_a_switchover_without_a_shutdown_checkpoint() {
+    let env = DriverEnv::new();
+    let a = promoted(&env).await;
+    let mut consumer = resume_at(&a, "0/0", "").await;
+    assert_no_alarm(&a).await;
+    consumer.kill().await.unwrap();
+    a.wait_until("(SELECT NOT active FROM pg_replication_slots WHERE slot_name = 'feed')").await;
+    advance(&a).await;
+    a.session().query(INSERT).await.unwrap();
+    a.session().query("CHECKPOINT").await.unwrap();
+    a.db.kill().await.unwrap();
+    let (a, lineage) = succeed(a, 4).await;
+    open(&a, 4, &check(&lineage)).await;
+    let ahead = a.value("pg_current_wal_flush_lsn()").await;
+    let _consumer = resume_at(&a, &ahead, "").await;
+    await_alarm(&a, "feed was dropped").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -276,7 +276,7 @@ fn judge(
 ) -> Option<Resumption> {
     let consumer =
         ConsumerLsns { requested: asked.map(Lsn), confirmed: Lsn(confirmed), wal_end: Lsn(900) };
-    judge_resumption(Lsn(500), fork.map(Lsn), watched, consumer)
+    judge_resumption(Lsn(500), Lsn(fork.unwrap_or(500)), watched, consumer)
 }
 
 #[test]
@@ -329,32 +329,29 @@ fn major_upgrade_needs_no_check() {
     *state.history.back_mut().unwrap() = Event::new(0, Default::default(), state.epoch, kind);
     state.epoch = state.epoch.next();
     state.lineage = state.lineage.with(state.epoch, Lsn(START + 1));
-    let check = consumer_check(&state).unwrap_or_default();
-    assert!(state.spec.failover_slots);
-    assert_eq!((check.may_have_lost_wal, check.unpassed_fork(Lsn(START))), (false, None));
+    let check = consumer_check(&state);
+    assert!(state.spec.failover_slots && check.switchover.is_none());
+    assert!(check.lossy_forks.iter().all(|fork| fork.start < Lsn(START)));
 }
 
 #[test]
-fn check_outlasts_later_promotions() {
+fn check_names_the_promotions_that_may_have_lost_wal() {
     const START: u64 = 1 << 40;
-    let check = |state: &ClusterState| {
-        let check = consumer_check(state).unwrap_or_default();
-        (check.may_have_lost_wal, check.unpassed_fork(Lsn(START)).map(|fork| fork.0 - START))
-    };
     for failover_slots in [true, false] {
         let mut state = cluster("a b c").0.state().clone();
         (state.spec.failover_slots, state.primary_end) = (failover_slots, None);
         promote(&mut state, CloseReason::Switchover, false, START + 1);
         promote(&mut state, CloseReason::Switchover, false, START + 2);
-        assert_eq!(check(&state), (false, None));
         promote(&mut state, CloseReason::Crashed, false, START + 3);
-        assert_eq!(check(&state), (failover_slots, None));
         promote(&mut state, CloseReason::Failover, true, START + 4);
-        assert_eq!(check(&state), (true, failover_slots.then_some(3)));
+        assert_eq!(consumer_check(&state).switchover, None);
         promote(&mut state, CloseReason::Switchover, false, START + 5);
+        let check = consumer_check(&state);
+        let forks = check.lossy_forks.iter().filter_map(|fork| fork.start.0.checked_sub(START));
         // The oldest switchover is no longer among the events.
-        assert_eq!(check(&state), (false, Some(if failover_slots { 1 } else { 4 })));
-        assert_eq!(consumer_check(&state).unwrap().unpassed_fork(Lsn(START + 5)), None);
+        let expected = if failover_slots { vec![1, 3, 4] } else { vec![4] };
+        assert_eq!(forks.collect::<Vec<_>>(), expected);
+        assert_eq!(check.switchover, state.lineage.last().filter(|_| failover_slots));
     }
 }
 

@@ -9,7 +9,7 @@ use quorate_postgres::sql::session::SqlSession;
 use quorate_types::lock::MutexExt;
 use tracing::{info, warn};
 
-use super::{Records, SlotLoss};
+use super::Records;
 use crate::PgDatabase;
 use crate::error::{self, Result};
 
@@ -23,11 +23,7 @@ impl PgDatabase {
     /// Drops the unusable copies before a promotion. If that fails, the promotion continues, and the
     /// check is repeated before writes are enabled.
     pub(crate) async fn prepare_copies_for_promotion(&self, session: &mut SqlSession) {
-        let work = async {
-            self.discard_unusable_copies(session).await?;
-            self.note_confirmed_lsns(session).await
-        };
-        match tokio::time::timeout(CHECK_TIMEOUT, work).await {
+        match tokio::time::timeout(CHECK_TIMEOUT, self.discard_unusable_copies(session)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => warn!(%error, "could not check the logical slots before promotion"),
             Err(_) => warn!("timed out checking the logical slots before promotion"),
@@ -77,7 +73,7 @@ impl PgDatabase {
 
     fn note_lost_slots(&self, names: impl IntoIterator<Item = String>) {
         let lost = &mut self.state.lock_unpoisoned().logical_slots.lost;
-        lost.extend(names.into_iter().map(|name| (name, (Instant::now(), SlotLoss::NoCopy))));
+        lost.extend(names.into_iter().map(|name| (name, Instant::now())));
     }
 
     /// See [`quorate_agent::driver::Maintenance::skip_wal`].

@@ -1,97 +1,72 @@
 //! Checks where logical consumers resume after a failover, and stops those that would miss rows.
 //!
 //! Only a consumer's first connection shows that, so the check runs with every observation of the
-//! primary. Dropping a slot can block, and is left to the maintenance round.
+//! primary. Saving a verdict and dropping a slot can block, and are left to the maintenance round.
 
-use std::time::{Duration, Instant};
-
-use quorate_domain::member::logical_slots::{
-    ConsumerCheck, CopyRecord, Resumption, judge_resumption,
-};
+use quorate_agent::driver::{MaintenanceInput, MaintenanceResult};
+use quorate_domain::member::logical_slots::ConsumerCheck;
 use quorate_domain::state::alarm::{Alarm, NoticeCode};
 use quorate_host::clock::{BootClock, Clock};
 use quorate_postgres::sql::logical_slots::SlotListing;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::sql::status::PrimaryStatus;
+use quorate_postgres::wal::reader;
 use quorate_types::lock::MutexExt;
 use quorate_types::{Epoch, Lsn};
+use tracing::warn;
 
-use super::{
-    ALARMS_MAX, LOST_ALARM_DURATION, LogicalSlotState, Records, SlotLoss, force_drop, slot_alarm,
-};
-use crate::PgDatabase;
+use super::consumer_record::{ConsumerRecord, Promotion};
+use super::{ALARMS_MAX, force_drop, slot_alarm};
 use crate::error::{self, Result};
+use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking};
 
-const UNVERIFIED: &str = "has a consumer that may have missed rows in a failover, because the LSN \
-                          at which it resumed is unknown; compare its data with the primary";
+/// The check of consumers on a running primary.
+#[derive(Default)]
+pub(crate) struct ConsumerState {
+    /// `None` until this primary has taken over the record.
+    record: Option<ConsumerRecord>,
+    /// The record in the database, if it is known to have one.
+    saved: Option<ConsumerRecord>,
+    /// Whether a consumer that resumes is seen at the next observation.
+    is_watched: bool,
+}
 
-impl LogicalSlotState {
-    /// Returns the slots that need a check, each with the earlier fork that it has not passed.
-    fn slots_at_risk(
-        &self,
-        own: &SlotListing,
-        check: &ConsumerCheck,
-    ) -> Vec<(String, Option<Lsn>)> {
-        let slots = own.logical.values();
-        slots
-            .filter(|slot| slot.is_resumable() && (slot.native || !check.is_native_only))
-            .map(|slot| {
-                let confirmed = self.promoted_at.get(&slot.name).unwrap_or(&slot.confirmed);
-                (slot.name.clone(), check.unpassed_fork(slot.confirmed.min(*confirmed)))
-            })
-            .filter(|(_, fork)| check.may_have_lost_wal || fork.is_some())
-            .collect()
-    }
-
-    fn open_at(&mut self, slots: Vec<(String, Option<Lsn>)>, at: (Epoch, Lsn), is_open: bool) {
-        let Some(file) = &mut self.file else { return };
-        for (name, unpassed_fork) in slots {
-            // Clients may have committed since an earlier attempt to enable writes.
-            let earlier = file.slots.get(&name).and_then(|record| record.opened_at);
-            let is_awaited = earlier.is_some_and(|(epoch, _)| epoch == at.0);
-            if is_open && is_awaited && !self.resumed.contains_key(&name) {
-                continue;
-            }
-            if self.resumed.get(&name) == Some(&Resumption::Complete) {
-                self.resumed.remove(&name);
-            }
-            let record =
-                CopyRecord { opened_at: Some(at), unpassed_fork, ..CopyRecord::original() };
-            file.slots.insert(name, record);
-        }
-        self.is_watched |= !is_open;
-        self.is_unsaved = true;
-    }
+fn consumer_alarm(name: &str, ahead: Option<Lsn>) -> Alarm {
+    let text = match ahead {
+        Some(lsn) => format!(
+            "was dropped, because its consumer resumed at LSN {lsn} of the previous primary and \
+             misses the commits before that LSN; recreate it and resynchronize its consumer"
+        ),
+        None => "has a consumer that may have missed rows in a failover, because the LSN at which \
+                 it resumed is unknown; compare its data with the primary"
+            .to_owned(),
+    };
+    slot_alarm(name, &text)
 }
 
 impl PgDatabase {
-    /// Notes how far the slots are before a promotion, because a consumer can advance them before
-    /// writes are enabled.
-    pub(super) async fn note_confirmed_lsns(&self, session: &mut SqlSession) -> Result<()> {
-        let own = session.slot_listing().await.map_err(error::sql)?;
-        if own.primary_epoch.is_none() {
-            let lsns = own.logical.into_iter().map(|(name, slot)| (name, slot.confirmed));
-            self.state.lock_unpoisoned().logical_slots.promoted_at = lsns.collect();
-        }
-        Ok(())
+    fn consumers<T>(&self, f: impl FnOnce(&mut ConsumerState) -> T) -> T {
+        f(&mut self.state.lock_unpoisoned().process.consumers)
     }
 
-    /// Saves the end of the WAL before writes are enabled. No consumer may resume past it.
-    pub(crate) async fn await_consumers(&self, check: &ConsumerCheck) -> Result<()> {
+    /// See [`quorate_agent::driver::Maintenance::await_consumers`].
+    pub(crate) async fn await_consumers(&self, check: &ConsumerCheck, is_open: bool) -> Result<()> {
         self.running()?;
+        let is_loaded = self.consumers(|state| state.record.is_some());
+        if is_loaded && is_open {
+            return Ok(());
+        }
         let mut session = self.take_worker_session();
-        self.discard_unusable_copies(&mut session).await?;
-        let own = session.slot_listing().await.map_err(error::sql)?;
-        let slots = self.state.lock_unpoisoned().logical_slots.slots_at_risk(&own, check);
-        if let Some(epoch) = own.primary_epoch.filter(|_| !slots.is_empty()) {
-            let at = (Epoch(epoch), session.next_record_lsn().await.map_err(error::sql)?);
-            let is_open = !session.primary_status().await.map_err(error::sql)?.read_only;
-            self.state.lock_unpoisoned().logical_slots.open_at(slots, at, is_open);
-            // Writes wait for a slow disk, but a full one must not keep the cluster down.
-            if let Err(error) = self.save_records(&self.load_records().await?).await {
+        if !is_loaded {
+            self.load_consumer_record(&mut session, check, is_open).await?;
+        }
+        // Writes wait for a slow disk, but a full one must not keep the cluster down.
+        let saved = self.save_consumer_record(&mut session).await;
+        if self.has_pending_consumers() {
+            _ = self.save_records(&self.load_records().await?).await;
+            if let Err(error) = saved {
                 let text = format!(
-                    "could not save the check of logical consumers ({error}); if hanode restarts \
-                     before they resume, compare their data with the primary"
+                    "could not save the check of logical consumers ({error}); it is saved later"
                 );
                 self.queue_notice(NoticeCode::SlotDropped, text);
             }
@@ -100,95 +75,160 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// Returns the records of the slots whose consumers have not resumed yet. That includes a
-    /// verdict that has not been acted on, because a crash of the daemon would lose it.
-    pub(super) fn awaited_consumers(&self, status: &PrimaryStatus) -> Records {
-        let state = &self.state.lock_unpoisoned().logical_slots;
-        let records = state.file.iter().flat_map(|file| &file.slots);
-        records
-            .filter(|(name, _)| state.resumed.get(*name) != Some(&Resumption::Complete))
-            .filter(|(_, record)| {
-                record.opened_at.is_some_and(|(of, _)| status.epoch == Some(of.0))
-            })
-            .map(|(name, record)| (name.clone(), record.clone()))
-            .collect()
+    async fn load_consumer_record(
+        &self,
+        session: &mut SqlSession,
+        check: &ConsumerCheck,
+        is_open: bool,
+    ) -> Result<()> {
+        self.discard_unusable_copies(session).await?;
+        let own = session.slot_listing().await.map_err(error::sql)?;
+        let Some(epoch) = own.primary_epoch.map(Epoch) else { return Ok(()) };
+        let text = session.consumer_record().await.map_err(error::sql)?;
+        // An unreadable record covers no promotion. A later epoch is from before a restore.
+        let saved = text.map(|text| {
+            let record = serde_json::from_str::<ConsumerRecord>(&text).ok();
+            record.filter(|record| record.epoch <= epoch).unwrap_or_default()
+        });
+        let (record, is_watched) = match saved.clone() {
+            Some(record) if record.epoch == epoch => (record, false),
+            earlier => {
+                let promotion = self.promotion(session, epoch, &own, check, is_open).await?;
+                (ConsumerRecord::inherit(earlier, &promotion), !promotion.is_open)
+            }
+        };
+        self.consumers(|state| *state = ConsumerState { record: Some(record), saved, is_watched });
+        Ok(())
     }
 
-    /// Returns whether the last observation checked the consumers. The current one counts only once
-    /// it has too, because it may fail or be canceled.
-    pub(crate) fn suspend_consumer_watch(&self) -> bool {
-        std::mem::take(&mut self.state.lock_unpoisoned().logical_slots.is_watched)
+    async fn promotion(
+        &self,
+        session: &mut SqlSession,
+        epoch: Epoch,
+        own: &SlotListing,
+        check: &ConsumerCheck,
+        is_open: bool,
+    ) -> Result<Promotion> {
+        let slots = own.logical.values();
+        let slots =
+            slots.filter(|slot| slot.is_resumable() && (slot.native || !check.is_native_only));
+        let mut promotion = Promotion {
+            epoch,
+            wal_end: session.next_record_lsn().await.map_err(error::sql)?,
+            is_open,
+            lossy_forks: check.lossy_forks.clone(),
+            slots: slots.map(|slot| (slot.name.clone(), slot.confirmed)).collect(),
+        };
+        if !promotion.slots.is_empty() {
+            // The daemon may have crashed just after it enabled writes.
+            promotion.is_open |= !session.primary_status().await.map_err(error::sql)?.read_only;
+            if let Some(fork) = check.switchover
+                && !self.follows_shutdown(fork.start).await?
+            {
+                promotion.lossy_forks.push(fork);
+            }
+        }
+        Ok(promotion)
     }
 
-    /// Judges the consumers that have just resumed. A failure is retried at the next observation.
-    pub(crate) async fn check_resumed_consumers(
+    /// Whether the WAL before `lsn` is known to end with a shutdown checkpoint, after which a
+    /// primary sends nothing.
+    async fn follows_shutdown(&self, lsn: Lsn) -> Result<bool> {
+        let (dir, segment_bytes) = (self.settings.layout.wal_dir(), self.segment_bytes().await?);
+        let read = blocking(move || reader::ends_with_shutdown(&dir, segment_bytes, lsn));
+        tokio::time::timeout(STATEMENT_TIMEOUT, read).await.unwrap_or(Ok(false))
+    }
+
+    fn has_pending_consumers(&self) -> bool {
+        self.consumers(|state| state.record.as_ref().is_some_and(|r| !r.pending.is_empty()))
+    }
+
+    /// Saves the record if it has changed. A cluster that has never had logical slots gets none.
+    async fn save_consumer_record(&self, session: &mut SqlSession) -> Result<()> {
+        let changed = self.consumers(|state| {
+            let record = state.record.as_ref()?;
+            let is_needed = state.saved.is_some() || !record.pending.is_empty();
+            (is_needed && state.saved.as_ref() != Some(record)).then(|| record.clone())
+        });
+        let Some(record) = changed else { return Ok(()) };
+        // The commit may complete although this call is canceled.
+        self.consumers(|state| state.saved = Some(ConsumerRecord::default()));
+        let text = serde_json::to_string(&record).unwrap_or_default();
+        session.set_consumer_record(&text).await.map_err(error::sql)?;
+        self.consumers(|state| state.saved = Some(record));
+        Ok(())
+    }
+
+    /// Saves the latest verdicts before a switchover. The next primary could not repeat them.
+    pub(crate) async fn hand_over_consumers(&self, session: &mut SqlSession) {
+        if let Err(error) = self.save_consumer_record(session).await {
+            warn!(%error, "could not save the check of logical consumers");
+        }
+    }
+
+    /// Judges the consumers that have just resumed. Returns whether it could query them.
+    pub(crate) async fn check_resumed_consumers(&self, session: &mut SqlSession) -> bool {
+        if !self.has_pending_consumers() {
+            return false;
+        }
+        // This observation counts only once it has completed, because it may fail or be canceled.
+        let was_watched = self.consumers(|state| std::mem::take(&mut state.is_watched));
+        let Ok(lsns) = session.consumer_lsns().await else { return false };
+        let now = BootClock.wall();
+        let judge = |record: &mut ConsumerRecord| record.judge(&lsns, was_watched, now);
+        // They keep their slots, because most have missed nothing.
+        for name in self.consumers(|state| state.record.as_mut().map(judge)).unwrap_or_default() {
+            self.queue_notice(NoticeCode::SlotDropped, consumer_alarm(&name, None).text);
+        }
+        true
+    }
+
+    /// Notes that an observation which checked the consumers has completed.
+    pub(crate) fn resume_consumer_watch(&self) {
+        self.consumers(|state| state.is_watched = true);
+    }
+
+    /// Saves the verdicts, drops the slots of the consumers that are ahead, and reports the alarms.
+    /// A consumer that is only disconnected would reconnect and continue with its gap.
+    pub(super) async fn enforce_consumer_verdicts(
         &self,
         session: &mut SqlSession,
         status: &PrimaryStatus,
-        was_watched: bool,
-    ) {
-        let awaited = self.awaited_consumers(status);
-        if awaited.is_empty() {
-            return;
-        }
-        let Ok(consumers) = session.consumer_lsns().await else { return };
-        let state = &mut self.state.lock_unpoisoned().logical_slots;
-        let is_watched = std::mem::replace(&mut state.is_watched, true) || was_watched;
-        for (name, record) in awaited {
-            let resumption = match consumers.get(&name).zip(record.opened_at) {
-                Some((consumer, (_, opened_at))) => {
-                    judge_resumption(opened_at, record.unpassed_fork, is_watched, *consumer)
-                }
-                // A new slot of this name has nothing to do with the old primary.
-                None => Some(Resumption::Complete),
-            };
-            if let Some(resumption) = resumption {
-                state.resumed.entry(name).or_insert(resumption);
+        duty: &MaintenanceInput,
+        result: &mut MaintenanceResult,
+    ) -> Result<()> {
+        let ahead = self.consumers(|state| {
+            let record = state.record.as_mut()?;
+            record.has_outdated_nodes = duty.has_outdated_nodes;
+            record.expire_alarms(|name| status.slots.contains_key(name), BootClock.wall());
+            if status.slots.values().any(|slot| !slot.physical && !slot.temporary) {
+                // The record also shows which promotions precede these slots.
+                state.saved.get_or_insert_default();
             }
-        }
-    }
-
-    /// Returns alarms for the consumers that could not be judged. They keep their slots, because
-    /// most have missed nothing. The history has a notice of each, which outlasts this primary.
-    pub(super) fn unverified_consumers(&self, status: &PrimaryStatus) -> Vec<Alarm> {
-        let (now, mut notices) = (BootClock.wall(), Vec::new());
-        let memory = &mut *self.state.lock_unpoisoned();
-        let state = &mut memory.logical_slots;
-        let Some(file) = &mut state.file else { return Vec::new() };
-        let before = file.unverified.clone();
-        for (name, resumption) in &mut state.resumed {
-            if *resumption == Resumption::Unknown {
-                *resumption = Resumption::Complete;
-                file.unverified.insert(name.clone(), now);
-                notices.push(slot_alarm(name, UNVERIFIED).text);
-            }
-        }
-        file.unverified.retain(|name, at| {
-            let age = Duration::from_millis(now.0.saturating_sub(at.0));
-            age < LOST_ALARM_DURATION && status.slots.contains_key(name)
+            Some(record.slots_to_drop())
         });
-        state.is_unsaved |= file.unverified != before;
-        let names = file.unverified.keys().take(ALARMS_MAX);
-        let alarms = names.map(|name| slot_alarm(name, UNVERIFIED)).collect();
-        for text in notices {
-            memory.queue_notice(NoticeCode::SlotDropped, text);
+        let Some(ahead) = ahead else { return Ok(()) };
+        let mut saved = self.save_consumer_record(session).await;
+        for (name, lsn) in &ahead {
+            force_drop(session, name).await.map_err(error::sql)?;
+            self.queue_notice(NoticeCode::SlotDropped, consumer_alarm(name, Some(*lsn)).text);
+            self.consumers(|state| state.record.as_mut().map(|r| r.pending.remove(name)));
         }
-        alarms
-    }
-
-    /// Drops the slots of the consumers that are ahead. A consumer that is only disconnected would
-    /// reconnect and continue with its gap.
-    pub(super) async fn stop_consumers_ahead(&self, session: &mut SqlSession) -> Result<()> {
-        let resumed = self.state.lock_unpoisoned().logical_slots.resumed.clone();
-        for (name, resumption) in resumed {
-            let Resumption::Ahead(lsn) = resumption else { continue };
-            force_drop(session, &name).await.map_err(error::sql)?;
-            let loss = SlotLoss::ConsumerAhead(lsn);
-            self.queue_notice(NoticeCode::SlotDropped, loss.alarm(&name).text);
-            let state = &mut self.state.lock_unpoisoned().logical_slots;
-            state.resumed.insert(name.clone(), Resumption::Complete);
-            state.lost.insert(name, (Instant::now(), loss));
+        if !ahead.is_empty() {
+            saved = self.save_consumer_record(session).await;
         }
+        if let Err(error) = saved {
+            result.problems.push(format!("could not save the check of logical consumers: {error}"));
+        }
+        self.consumers(|state| {
+            let Some(record) = &state.record else { return };
+            let is_due = |name: &str, ahead: Option<Lsn>| {
+                ahead.is_none() || !record.pending.contains_key(name)
+            };
+            let alarms = record.alarms.iter().filter(|(name, alarm)| is_due(name, alarm.ahead));
+            let alarms = alarms.map(|(name, alarm)| consumer_alarm(name, alarm.ahead));
+            result.alarms.extend(alarms.take(ALARMS_MAX));
+        });
         Ok(())
     }
 }

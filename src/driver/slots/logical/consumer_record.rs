@@ -1,0 +1,195 @@
+//! The record of the logical consumers that a failover may have left ahead of the cluster.
+//!
+//! A promotion that may have lost WAL marks every slot as pending. A slot stays pending until its
+//! consumer has been judged and the verdict is saved. The record is kept in the WAL, so a later
+//! primary that has a commit which a consumer could miss also has the record.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_domain::member::logical_slots::{ConsumerLsns, Resumption, judge_resumption};
+use quorate_domain::protocol::lineage::LineageEntry;
+use quorate_types::{Epoch, Lsn, WallMillis};
+use serde::{Deserialize, Serialize};
+
+use super::LOST_ALARM_DURATION;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct ConsumerRecord {
+    /// The primary that wrote the record, which covers all promotions up to its own.
+    pub epoch: Epoch,
+    /// The LSN from which that primary's clients could commit.
+    pub opened_at: Lsn,
+    /// Whether the next primary may run a release that does not keep the record.
+    pub has_outdated_nodes: bool,
+    /// The highest LSN at which each pending slot's consumer can resume without missing a commit.
+    pub pending: BTreeMap<String, Lsn>,
+    pub alarms: BTreeMap<String, ConsumerAlarm>,
+}
+
+/// A consumer that has missed rows, or may have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ConsumerAlarm {
+    pub at: WallMillis,
+    /// The LSN at which it resumed, if that proves a gap. Its slot is pending until it is dropped.
+    pub ahead: Option<Lsn>,
+}
+
+/// What a primary knows when it takes over the record.
+pub(super) struct Promotion {
+    pub epoch: Epoch,
+    pub wal_end: Lsn,
+    /// Whether clients may have committed already.
+    pub is_open: bool,
+    /// The timelines whose parents may have had more WAL, oldest first.
+    pub lossy_forks: Vec<LineageEntry>,
+    /// The confirmed LSN of each slot that can have survived them.
+    pub slots: BTreeMap<String, Lsn>,
+}
+
+impl ConsumerRecord {
+    /// Extends an earlier primary's record to the promotions since.
+    pub fn inherit(earlier: Option<Self>, promotion: &Promotion) -> Self {
+        let Promotion { epoch, wal_end, is_open, lossy_forks, slots } = promotion;
+        let covered = earlier.as_ref().filter(|r| !r.has_outdated_nodes).map(|r| r.epoch);
+        let mut record = Self { epoch: *epoch, opened_at: *wal_end, ..earlier.unwrap_or_default() };
+        for (name, confirmed) in slots {
+            // The copy of a dropped slot can outlive it, and its consumer would keep the gap.
+            if let Some(alarm) = record.alarms.get_mut(name)
+                && !record.pending.contains_key(name)
+            {
+                alarm.ahead = None;
+            }
+            let limit = lossy_forks.iter().find_map(|fork| {
+                if fork.epoch == *epoch && !is_open {
+                    return Some(*wal_end);
+                }
+                // Without a record, a slot that is past the fork may have been created after it.
+                let is_unchecked = covered.map_or(*confirmed <= fork.start, |e| fork.epoch > e);
+                is_unchecked.then_some(fork.start)
+            });
+            if let Some(limit) = limit {
+                record.pending.entry(name.clone()).or_insert(limit);
+            }
+        }
+        record
+    }
+
+    /// Judges the pending consumers that have resumed, and returns those whose LSN proves nothing.
+    pub fn judge(
+        &mut self,
+        consumers: &BTreeMap<String, ConsumerLsns>,
+        is_watched: bool,
+        now: WallMillis,
+    ) -> Vec<String> {
+        let mut unverified = Vec::new();
+        self.pending.retain(|name, limit| {
+            if self.alarms.get(name).is_some_and(|alarm| alarm.ahead.is_some()) {
+                return true;
+            }
+            // A new slot of this name has nothing to do with the old primary.
+            let Some(consumer) = consumers.get(name) else { return false };
+            let ahead = match judge_resumption(self.opened_at, *limit, is_watched, *consumer) {
+                None => return true,
+                Some(Resumption::Complete) => return false,
+                Some(Resumption::Ahead(lsn)) => Some(lsn),
+                Some(Resumption::Unknown) => None,
+            };
+            self.alarms.insert(name.clone(), ConsumerAlarm { at: now, ahead });
+            unverified.extend(ahead.is_none().then(|| name.clone()));
+            ahead.is_some()
+        });
+        unverified
+    }
+
+    /// Returns the slots that must be dropped, each with the LSN at which its consumer resumed.
+    pub fn slots_to_drop(&self) -> Vec<(String, Lsn)> {
+        let pending = self.alarms.iter().filter(|(name, _)| self.pending.contains_key(*name));
+        pending.filter_map(|(name, alarm)| Some((name.clone(), alarm.ahead?))).collect()
+    }
+
+    /// Removes the alarms that are old, or whose slots the operator has dropped or recreated.
+    pub fn expire_alarms(&mut self, exists: impl Fn(&str) -> bool, now: WallMillis) {
+        self.alarms.retain(|name, alarm| {
+            let age = Duration::from_millis(now.0.saturating_sub(alarm.at.0));
+            let is_ahead = alarm.ahead.is_some();
+            is_ahead && self.pending.contains_key(name)
+                || age < LOST_ALARM_DURATION && exists(name) != is_ahead
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: WallMillis = WallMillis(1);
+
+    /// Timeline N starts at LSN N * 100, and its primary opens for writes 50 bytes later.
+    fn promotion(epoch: u64, lossy: &[u64], confirmed: u64) -> Promotion {
+        let fork = |epoch: &u64| LineageEntry { epoch: Epoch(*epoch), start: Lsn(epoch * 100) };
+        Promotion {
+            epoch: Epoch(epoch),
+            wal_end: Lsn(epoch * 100 + 50),
+            is_open: false,
+            lossy_forks: lossy.iter().map(fork).collect(),
+            slots: [("feed".to_owned(), Lsn(confirmed))].into(),
+        }
+    }
+
+    fn limit(earlier: Option<&ConsumerRecord>, promotion: &Promotion) -> Option<u64> {
+        ConsumerRecord::inherit(earlier.cloned(), promotion).pending.get("feed").map(|lsn| lsn.0)
+    }
+
+    fn resume(record: &mut ConsumerRecord, lsn: u64) -> Vec<String> {
+        let lsns = ConsumerLsns { requested: Some(Lsn(lsn)), confirmed: Lsn(1), wal_end: Lsn(999) };
+        record.judge(&[("feed".to_owned(), lsns)].into(), true, NOW)
+    }
+
+    #[test]
+    fn slot_is_pending_until_its_consumer_resumes() {
+        let mut record = ConsumerRecord::inherit(None, &promotion(3, &[3], 10));
+        // Neither the slot's LSN nor the cluster's history matters any more.
+        assert_eq!(limit(Some(&record), &promotion(4, &[], 390)), Some(350));
+        assert_eq!(limit(Some(&record), &promotion(4, &[3, 4], 390)), Some(350));
+        assert!(resume(&mut record, 350).is_empty() && record.alarms.is_empty());
+        assert_eq!(limit(Some(&record), &promotion(4, &[3], 10)), None);
+        assert_eq!(limit(Some(&record), &promotion(4, &[3, 4], 10)), Some(450));
+    }
+
+    #[test]
+    fn failover_that_was_not_recorded_is_checked_from_its_fork() {
+        let mut record = ConsumerRecord::inherit(None, &promotion(2, &[], 10));
+        let reattached = Promotion { is_open: true, ..promotion(3, &[3], 340) };
+        for late in [reattached, promotion(4, &[3], 390)] {
+            record.has_outdated_nodes = false;
+            assert_eq!(limit(Some(&record), &late), Some(300));
+            record.has_outdated_nodes = true;
+            assert_eq!((limit(Some(&record), &late), limit(None, &late)), (None, None));
+        }
+        assert_eq!(limit(None, &promotion(4, &[3], 300)), Some(300));
+    }
+
+    #[test]
+    fn verdict_outlasts_the_primary() {
+        let mut record = ConsumerRecord::inherit(None, &promotion(3, &[3], 10));
+        resume(&mut record, 351);
+        let mut next = ConsumerRecord::inherit(Some(record.clone()), &promotion(4, &[3, 4], 390));
+        resume(&mut next, 0);
+        next.expire_alarms(|_| true, WallMillis(u64::MAX));
+        assert_eq!(next.slots_to_drop(), [("feed".to_owned(), Lsn(351))]);
+
+        // The slot was dropped, but a standby still had its copy.
+        record.pending.clear();
+        let mut next = ConsumerRecord::inherit(Some(record.clone()), &promotion(4, &[3, 4], 390));
+        resume(&mut next, 400);
+        next.expire_alarms(|_| true, NOW);
+        assert_eq!(next.alarms["feed"].ahead, None);
+
+        record.expire_alarms(|_| false, NOW);
+        assert_eq!(record.alarms.len(), 1);
+        record.expire_alarms(|_| true, NOW);
+        assert!(record.alarms.is_empty(), "the slot was recreated");
+    }
+}
