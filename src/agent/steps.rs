@@ -106,6 +106,18 @@ pub trait Server: Send {
         before_us: Option<i64>,
     ) -> impl Future<Output = Result<u64>> + Send;
 
+    /// Waits until [`Self::primary_status`] lists every replication connection that is open now.
+    /// One that takes too long to log in is terminated.
+    fn await_replication_logins(&mut self) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
+    }
+
+    /// Ensures that no client has or can get a session, if the coming promotion restores unlogged
+    /// tables. The primary's settings must be in effect.
+    fn exclude_clients(&mut self) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
+    }
+
     /// Terminates one walsender, if it exists.
     fn terminate_walsender(&mut self, pid: i32) -> impl Future<Output = Result<()>> + Send;
 

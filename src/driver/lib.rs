@@ -292,6 +292,8 @@ struct ProcessCache {
     unlogged_discarded: bool,
     /// The epoch whose unlogged rows the promotion has kept.
     unlogged_from: Option<Epoch>,
+    /// The users that are admitted while a promotion restores unlogged tables.
+    unlogged_admission: Option<quorate_postgres::config::hba::Admission>,
     /// Whether the check just before an upgrade found unlogged tables whose loss is not accepted.
     upgrades_unlogged: bool,
 }

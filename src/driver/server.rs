@@ -13,6 +13,7 @@ use quorate_host::clock::boot_now;
 use quorate_postgres::config::conf::SEALED_RETRY_MS;
 use quorate_postgres::data_dir::layout::Layout;
 use quorate_postgres::process::os_user::OsUser;
+use quorate_postgres::process::pending_logins::LoginScope;
 use quorate_postgres::process::wal_receiver;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::sql::{connection, ping};
@@ -28,6 +29,8 @@ use crate::parameters::conf::{ReplicationRole, synchronous};
 use crate::slots::member::SlotPurpose;
 use crate::{PgDatabase, blocking};
 
+/// Timeout of one wait for unfinished replication logins.
+const LOGINS_TIMEOUT: Duration = Duration::from_secs(3);
 const SUMMARIZER_WAKE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A session with the server, plus access to its WAL files.
@@ -109,6 +112,16 @@ impl steps::Server for PgServer<'_> {
 
     async fn terminate_clients(&mut self, before_us: Option<i64>) -> Result<u64> {
         self.session.terminate_clients(before_us).await.map_err(error::sql)
+    }
+
+    async fn await_replication_logins(&mut self) -> Result<()> {
+        let Some(database) = self.database else { return Ok(()) };
+        Box::pin(database.await_logins(self.session, LoginScope::Replication, LOGINS_TIMEOUT)).await
+    }
+
+    async fn exclude_clients(&mut self) -> Result<()> {
+        let Some(database) = self.database else { return Ok(()) };
+        Box::pin(database.exclude_clients(self.session)).await
     }
 
     async fn terminate_walsender(&mut self, pid: i32) -> Result<()> {

@@ -7,6 +7,7 @@ pub mod distribution;
 pub mod exit_reason;
 pub mod log_links;
 pub mod os_user;
+pub mod pending_logins;
 pub mod proc_stats;
 pub mod replaced_binaries;
 pub mod server_log;

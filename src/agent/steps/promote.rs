@@ -86,6 +86,7 @@ pub async fn promote<RT: Runtime, D: Driver>(
     let asynchronous = late.then(|| SyncConfig::asynchronous(sync.epoch, sync.seq));
     let before = asynchronous.as_ref().unwrap_or(sync);
     apply_primary_settings::<RT, D>(driver, server, epoch, before, true).await?;
+    server.exclude_clients().await?;
     let (exit_timeout, timeout) = match driver.restores_unlogged() {
         // PostgreSQL syncs each of the tables. The caller's deadline may be shorter.
         true => (UNLOGGED_HOLDER_TIMEOUT, UNLOGGED_HOLDER_TIMEOUT),
@@ -171,9 +172,8 @@ pub async fn promote_to_timeline<RT: Runtime, S: Server>(
             false => Error::AlreadyPrimary { found },
         });
     }
-    // Terminate the sessions that connected between the first pass and the end of recovery. One may
-    // have opened the file of an unlogged table that has since been replaced. An earlier call may
-    // have been interrupted just before this step.
+    // Terminate the sessions that connected between the first pass and the end of recovery. An
+    // earlier call may have been interrupted just before this step.
     let now = server.clock_us().await?;
     while server.terminate_clients(Some(now)).await? > 0 {
         RT::sleep(PROMOTE_POLL_INTERVAL).await;

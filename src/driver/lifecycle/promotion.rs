@@ -42,7 +42,8 @@ impl PgDatabase {
         Box::pin(self.read_xid_bound(&driver, &mut session, epoch)).await;
         let mut server = PgServer::for_database(&mut session, self);
         let lineage = promote::promote::<BootRuntime, _>(&driver, &mut server, epoch, sync).await?;
-        if self.discard_early_xid_bound(&lineage) {
+        let were_clients_rejected = self.readmit_clients();
+        if self.discard_early_xid_bound(&lineage) || were_clients_rejected {
             Box::pin(driver.write_primary(&mut server, epoch, sync, true)).await?;
         }
         Box::pin(self.record_xid_bound(&mut session)).await;

@@ -2,18 +2,30 @@
 //! [`unlogged`]. A lack of resources fails the start, so that a later one can keep the tables.
 //! A permanent error empties them, as a crash would; the server could never start otherwise.
 
+use std::time::Duration;
+
+use quorate_domain::plan::UNLOGGED_HOLDER_TIMEOUT;
+use quorate_postgres::auth::login_fallback::{AGENT_ROLE, DEFAULT_DATABASE, LoginFallback};
+use quorate_postgres::config::hba::Admission;
 use quorate_postgres::config::libraries;
 use quorate_postgres::data_dir::unlogged;
 use quorate_postgres::files;
 use quorate_postgres::process::binaries::Binaries;
+use quorate_postgres::process::pending_logins::LoginScope;
+use quorate_postgres::sql::connection::{self, Connection, LocalTarget};
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::controldata::ControlData;
 use quorate_types::lock::MutexExt;
 use tracing::warn;
 
-use crate::error::{self, Result};
+use crate::error::{self, Result, timed_out};
 use crate::upgrade::failed;
 use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const RELOAD_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// SQLSTATE of a login that `pg_hba.conf` rejects.
+const INVALID_AUTHORIZATION: &str = "28000";
 
 const RUNNING_LIBRARIES_SQL: &str = "\
 SELECT current_setting('shared_preload_libraries') AS list,
@@ -91,7 +103,65 @@ impl PgDatabase {
     }
 
     /// Lets the promotion of the sealed standby restore its unlogged tables, if they are current.
+    /// The primary's configuration files then reject clients, until [`Self::readmit_clients`].
     pub(crate) async fn prepare_unlogged_tables(&self, session: &mut SqlSession) -> Result<()> {
+        self.enable_unlogged_restore(session).await?;
+        // An earlier attempt may have enabled it, even before a restart of the agent.
+        let pgdata = self.settings.layout.pgdata.clone();
+        let mut admission = None;
+        if !matches!(blocking(move || unlogged::is_enabled(&pgdata)).await?, Ok(false)) {
+            let sql = "SELECT pg_is_in_recovery() AS standby, session_user AS role";
+            let row = session.row(sql).await.map_err(error::sql)?;
+            let needs_superuser = row.text("role").map_err(error::sql)? != AGENT_ROLE;
+            let is_standby = row.flag("standby").map_err(error::sql)?;
+            admission = is_standby.then_some(Admission::Agent { needs_superuser });
+        }
+        self.state.lock_unpoisoned().process.unlogged_admission = admission;
+        Ok(())
+    }
+
+    /// See [`quorate_agent::steps::Server::exclude_clients`]. A page that a client reads from an
+    /// empty index would stay in shared buffers after the file is replaced.
+    pub(crate) async fn exclude_clients(&self, session: &mut SqlSession) -> Result<()> {
+        if self.state.lock_unpoisoned().process.unlogged_admission.is_none() {
+            return Ok(());
+        }
+        // A failed promotion would lose the rows. The caller's deadline may be shorter.
+        let timeout = UNLOGGED_HOLDER_TIMEOUT;
+        let work = async {
+            while !self.has_loaded_rejection().await {
+                session.reload().await.map_err(error::sql)?;
+                tokio::time::sleep(RELOAD_RETRY_INTERVAL).await;
+            }
+            self.await_logins(session, LoginScope::All, timeout).await?;
+            let now = session.server_time_us().await.map_err(error::sql)?;
+            while session.terminate_clients(Some(now)).await.map_err(error::sql)? > 0 {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            Ok(())
+        };
+        let outcome = tokio::time::timeout(timeout, work).await;
+        outcome.unwrap_or_else(|_| Err(timed_out("disconnecting clients", timeout)))
+    }
+
+    /// Checks that [`Admission::Agent`] is in effect. A failed reload keeps the old rules.
+    async fn has_loaded_rejection(&self) -> bool {
+        let target = LocalTarget {
+            login: self.settings.keyring.logins.active().rewind.clone(),
+            dbname: DEFAULT_DATABASE.to_owned(),
+            fallback: LoginFallback::default(),
+            ..self.target()
+        };
+        let login = Connection::open(&target, STATEMENT_TIMEOUT).await;
+        matches!(login, Err(connection::Error::Server { code, .. }) if code == INVALID_AUTHORIZATION)
+    }
+
+    /// Returns whether clients were rejected, so that the configuration files must be written again.
+    pub(crate) fn readmit_clients(&self) -> bool {
+        self.state.lock_unpoisoned().process.unlogged_admission.take().is_some()
+    }
+
+    async fn enable_unlogged_restore(&self, session: &mut SqlSession) -> Result<()> {
         let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
         let dir = pgdata.clone();
         if matches!(blocking(move || unlogged::is_saved(&dir)).await?, Ok(false)) {

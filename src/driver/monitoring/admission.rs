@@ -121,7 +121,9 @@ impl PgDatabase {
     /// Returns the users whom the server may admit in `role`.
     pub(crate) fn admission(&self, role: &ReplicationRole) -> Admission {
         let follows = match role {
-            ReplicationRole::Primary { .. } => false,
+            ReplicationRole::Primary { .. } => {
+                return self.state.lock_unpoisoned().process.unlogged_admission.unwrap_or_default();
+            }
             ReplicationRole::StandbyCluster { .. } => true,
             _ => self.follows_source(),
         };

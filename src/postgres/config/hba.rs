@@ -57,7 +57,7 @@ pub struct HbaConfig {
 }
 
 /// The users to whom the operator's rules apply. The others are rejected, because their queries could
-/// return wrong rows.
+/// return wrong rows or corrupt an index.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Admission {
     #[default]
@@ -65,6 +65,11 @@ pub enum Admission {
     /// `hactl` needs this login to compare the member with its source.
     Superuser,
     Nobody,
+    /// Like `Nobody`, and without the rewind user's local rule, whose absence shows that the file is
+    /// loaded. The superuser keeps its local rule only if the agent depends on it.
+    Agent {
+        needs_superuser: bool,
+    },
 }
 
 fn check_peer(peer: &str) -> Result<(), Error> {
@@ -85,13 +90,16 @@ pub fn render(rules: &HbaConfig) -> Result<String, Error> {
     // Use peer authentication, so that no password change through SQL can lock us out.
     text.push_str(&format!("{}\n", agent_rule()));
     match rules.superuser_peers.is_empty() {
+        _ if rules.admits == (Admission::Agent { needs_superuser: false }) => {}
         true => text.push_str(&format!("local all \"{}\" scram-sha-256\n", rules.superuser)),
         false => text.push_str(&(superuser_peer_rules(&rules.superuser).join("\n") + "\n")),
     }
     // `all` does not match replication. See `super::feedback`.
     text.push_str(&format!("local replication \"{}\" scram-sha-256\n", rules.replication));
     // Used to test locally whether other members could log in.
-    text.push_str(&format!("local postgres \"{}\" scram-sha-256\n", rules.rewind));
+    if !matches!(rules.admits, Admission::Agent { .. }) {
+        text.push_str(&format!("local postgres \"{}\" scram-sha-256\n", rules.rewind));
+    }
     for peer in peers {
         check_peer(peer)?;
         // A bare address needs its mask.
@@ -113,7 +121,7 @@ pub fn render(rules: &HbaConfig) -> Result<String, Error> {
         text.extend(operator.iter().filter_map(|rule| for_superuser(rule, &rules.superuser)));
     }
     if rules.admits != Admission::All {
-        text.push_str(&(collation_rules().join("\n") + "\n"));
+        text.push_str(&(reject_rules().join("\n") + "\n"));
     }
     for (i, rule) in operator.iter().enumerate() {
         if let Some((why, _)) = hba::check_hba_line(rule) {
@@ -132,7 +140,8 @@ fn superuser_peer_rules(superuser: &str) -> [String; 2] {
     ]
 }
 
-fn collation_rules() -> [String; 2] {
+/// Returns the rules that reject all clients, marked so that proxies skip them.
+fn reject_rules() -> [String; 2] {
     [
         format!("local all,{COLLATION_MISMATCH_DATABASE} all reject"),
         format!("host all,{COLLATION_MISMATCH_DATABASE} all all reject"),
@@ -305,6 +314,17 @@ mod tests {
         assert!(ident.contains("\"quorate_superuser\" \"pg\" \"admin\"\n"), "{ident}");
         let theirs = ident.lines().skip(1).filter(|line| !is_generated_map(line));
         assert_eq!(theirs.collect::<Vec<_>>(), ["m root postgres"]);
+    }
+
+    #[test]
+    fn superuser_is_rejected_unless_the_agent_needs_it() {
+        for needs_superuser in [false, true] {
+            let admits = Admission::Agent { needs_superuser };
+            let text = render(&HbaConfig { admits, ..rules(&["local all all trust"]) }).unwrap();
+            let (admitted, _) = text.split_once(&reject_rules()[0]).unwrap();
+            assert_eq!(admitted.contains("\"admin\""), needs_superuser, "{text}");
+            assert!(!admitted.contains("trust") && !admitted.contains("local postgres"), "{text}");
+        }
     }
 
     #[test]

@@ -6,9 +6,9 @@
 //! 1. [`prepare_start`] saves hard links to the files of a cleanly stopped primary.
 //! 2. [`prepare_promotion`] enables a script that moves them back, unless WAL has followed.
 //! 3. PostgreSQL runs that script as its `recovery_end_command`: after it has recreated the
-//!    relations, and before recovery ends. `COPY` can open the empty files meanwhile, so the
-//!    promotion must terminate all sessions that began during recovery. A background worker could
-//!    keep them open or cache their pages, so [`check_libraries`] must rule those out.
+//!    relations, and before recovery ends. A session could open the empty files meanwhile, or cache
+//!    their pages, so the promotion must admit no client. So could a background worker, which
+//!    [`check_libraries`] must rule out.
 //!
 //! The init forks are never touched. A crash at any later point therefore empties the relations as
 //! usual, and every copy of the data directory is complete.
@@ -211,6 +211,11 @@ pub fn prepare_promotion(
         }
         Ok(false)
     })
+}
+
+/// Checks whether [`prepare_promotion`] has enabled the script in this run of the server.
+pub fn is_enabled(pgdata: &Path) -> Result<bool, files::Error> {
+    files::exists(&state_dir(pgdata).join(ENABLED_SCRIPT))
 }
 
 /// Frees the disk space of the saved relations.

@@ -41,7 +41,7 @@ pub fn sample_process(pid: i32) -> io::Result<Option<ProcessSample>> {
     Ok(is_postgres.then_some(process))
 }
 
-fn read(pid: i32, file: &str) -> io::Result<Option<String>> {
+pub(super) fn read(pid: i32, file: &str) -> io::Result<Option<String>> {
     match fs::read_to_string(format!("/proc/{pid}/{file}")) {
         Ok(text) => Ok(Some(text)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),

@@ -3,6 +3,7 @@
 //!
 //! Read-only queries are in [`super::status`].
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use quorate_pgwire::quote;
@@ -226,6 +227,14 @@ impl SqlSession {
             connection.query("RESET statement_timeout", self.timeout).await?;
         }
         done.map(drop)
+    }
+
+    /// Returns the PIDs of the processes that have logged in, or need no login.
+    pub async fn logged_in_pids(&mut self) -> Result<BTreeSet<i32>, Error> {
+        let sql = "SELECT pid FROM pg_stat_get_activity(NULL) \
+                   WHERE backend_type <> 'walsender' AND state IS DISTINCT FROM 'starting' \
+                   UNION SELECT pid FROM pg_stat_get_wal_senders()";
+        self.query(sql).await?.iter().map(|row| row.parse("pid")).collect()
     }
 
     /// Terminates client sessions other than ours: those started before `before_us` (Unix

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::future::Future;
+use std::io::{ErrorKind, Read, Write};
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -259,6 +261,17 @@ impl DriverMember {
         SqlSession::new(target, Duration::from_secs(10))
     }
 
+    /// Opens a connection that has a server process, but has not sent its startup packet.
+    pub async fn begin_login(&self) -> TcpStream {
+        const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
+        let mut stream = TcpStream::connect(self.address()).unwrap();
+        stream.write_all(&SSL_REQUEST).unwrap();
+        stream.set_nonblocking(true).unwrap();
+        let reply = || async { (&stream).read_exact(&mut [0]).ok() };
+        eventually("the server answers the SSLRequest", reply).await;
+        stream
+    }
+
     /// Takes every connection slot that is not reserved for superusers.
     pub async fn fill_connection_slots(&self) -> Vec<SqlSession> {
         let sql = "SELECT current_setting('max_connections')::int - count(*) \
@@ -403,6 +416,11 @@ impl DriverMember {
         let rows = self.session().query(&format!("SELECT count(*) AS n FROM public.{table}")).await;
         rows.ok()?.first()?.parse("n").ok()
     }
+}
+
+/// Checks whether the server still waits for the login that [`DriverMember::begin_login`] began.
+pub fn is_connected(stream: &TcpStream) -> bool {
+    stream.peek(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
 }
 
 /// Creates a member with new data that is the asynchronous primary of epoch 2.

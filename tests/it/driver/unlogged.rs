@@ -8,6 +8,8 @@ use quorate_agent::driver::{
     Maintenance, MaintenanceInput, Monitoring, PrimaryRole, ProcessControl,
 };
 use quorate_domain::protocol::lineage::Lineage;
+use quorate_postgres::sql::connection::LocalTarget;
+use quorate_postgres::sql::session::SqlSession;
 use quorate_types::Epoch;
 
 use super::harness::*;
@@ -113,6 +115,37 @@ async fn only_a_clean_restart_keeps_unlogged_tables() {
     start_as_primary(&a, 8).await;
     run(&a, INSERT).await;
     assert_rows(&a, 1000).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_client_reads_an_unlogged_index_while_its_file_is_moved_back() {
+    let env = DriverEnv::new();
+    let (a, ..) = first_primary(&env).await;
+    run(&a, &format!("CREATE EXTENSION pg_prewarm SCHEMA public; {CREATE}; {INSERT}")).await;
+    stop(&a).await;
+    let guard = a.start_sealed(3).await;
+    a.seal(3).await;
+    let script = saved_dir(&a).join("restore.pending");
+    let pause = ": >restoring; while test -e restoring; do sleep 0.05; done";
+    fs::write(&script, format!("{pause}\n{}", fs::read_to_string(&script).unwrap())).unwrap();
+    let marker = a.settings.layout.pgdata.join("restoring");
+    let superuser = LocalTarget { fallback: Default::default(), ..a.session().target().clone() };
+    let prewarm = async || {
+        let mut session = SqlSession::new(superuser.clone(), TEST_TIMEOUT);
+        session.query("SELECT public.pg_prewarm('public.u_pkey')").await.is_ok()
+    };
+    let slow_login = a.begin_login().await;
+    let client = async {
+        eventually("the script runs", || async { marker.exists().then_some(()) }).await;
+        let outcome = (prewarm().await, is_connected(&slow_login));
+        fs::remove_file(&marker).unwrap();
+        outcome
+    };
+    let config = sync_config(3, &[]);
+    let (_, (has_read, may_log_in)) = tokio::join!(a.promote_and_open(&guard, 3, &config), client);
+    assert_rows(&a, 1000).await;
+    assert!(!has_read && !may_log_in, "read: {has_read}, may log in: {may_log_in}");
+    assert!(prewarm().await, "clients are not admitted again");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
