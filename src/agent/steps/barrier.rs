@@ -24,6 +24,12 @@ pub enum Error {
     Standby,
     #[error("walsenders did not load the new synchronous_standby_names within {0:?}")]
     Walsenders(Duration),
+    #[error(
+        "walsender {0} could not load the new synchronous_standby_names, and commits depend on it; \
+         fix the error in the server log, or run SELECT pg_terminate_backend({0}), after which \
+         commits wait until its standby has reconnected"
+    )]
+    FailedReload(i32),
     /// Too few standbys acknowledged the barrier's LSN in time.
     #[error(
         "waiting for synchronous standbys: {} of {wanted} acknowledged LSN {lsn} within \

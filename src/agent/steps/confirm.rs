@@ -65,31 +65,16 @@ pub async fn confirm<RT: Runtime, D: Driver>(
             // is canceled.
             driver.walsenders(|known| known.reset());
         }
-        apply_primary_settings::<RT, D>(driver, server, epoch, sync, !writes_open).await?;
-        let mut terminated = {
-            let mut refreshing = WalsenderRefresh::resume(driver, &refreshed);
-            refresh_walsenders::<RT, _>(
-                server,
-                wanted,
-                &standbys,
-                &mut refreshing.old,
-                BARRIER_TIMEOUT,
-            )
-            .await?
-        };
-        let failed = find_failed_reloads::<RT, D>(driver, server, epoch, sync, !writes_open);
-        if let Some(mut failed) = Box::pin(failed).await? {
-            terminated.extend(
-                refresh_walsenders::<RT, _>(
-                    server,
-                    wanted,
-                    &standbys,
-                    &mut failed,
-                    BARRIER_TIMEOUT,
-                )
-                .await?,
-            );
-        }
+        let reload = reload_walsenders::<RT, D>(
+            driver,
+            server,
+            &refreshed,
+            epoch,
+            sync,
+            !writes_open,
+            &standbys,
+        );
+        let terminated = Box::pin(reload).await?;
         info!(
             %sync, ended = terminated.len(),
             "all walsenders use the new synchronous_standby_names"
@@ -117,4 +102,40 @@ pub async fn confirm<RT: Runtime, D: Driver>(
         return Err(Error::NotReady(NAMES_CHANGED.to_owned()));
     }
     Ok(status.postmaster_start_us)
+}
+
+/// Applies `sync`, and waits until all walsenders have it. Returns the PIDs of the terminated ones.
+async fn reload_walsenders<RT: Runtime, D: Driver>(
+    driver: &D,
+    server: &mut D::Server,
+    config: &WalsenderConfig,
+    epoch: Epoch,
+    sync: &SyncConfig,
+    held: bool,
+    standbys: &[BarrierStandby],
+) -> Result<Vec<i32>> {
+    let (wanted, mut terminated, mut failed) = (sync.w as usize, Vec::new(), None);
+    let due = WalsenderRefresh::resume(driver, config).old.begin_probe(server.now());
+    if let Some(failed_probes) = due {
+        apply_primary_settings::<RT, D>(driver, server, epoch, sync, held).await?;
+        let mut refresh = WalsenderRefresh::resume(driver, config);
+        let stale = &mut refresh.old;
+        terminated =
+            refresh_walsenders::<RT, _>(server, wanted, standbys, stale, BARRIER_TIMEOUT).await?;
+        drop(refresh);
+        failed =
+            find_failed_reloads::<RT, D>(driver, server, epoch, sync, held, failed_probes).await?;
+        if failed.is_none() {
+            return Ok(terminated);
+        }
+    }
+    let mut refresh = WalsenderRefresh::resume(driver, config);
+    let stale = &mut refresh.old;
+    if let Some(failed) = failed {
+        *stale = failed;
+    }
+    terminated.extend(
+        refresh_walsenders::<RT, _>(server, wanted, standbys, stale, BARRIER_TIMEOUT).await?,
+    );
+    Ok(terminated)
 }

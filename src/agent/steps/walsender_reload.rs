@@ -8,7 +8,8 @@
 //! a walsender publishes shows success, so `find_failed_reloads` makes every priority change.
 //!
 //! Terminating it would prove the same, but a standby reconnects only after it has replayed all
-//! local WAL, and commits would wait for that.
+//! local WAL, and commits would wait for that. A member's connection that does not stream can prove
+//! nothing, and no commit depends on it, so it is terminated.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,8 +18,8 @@ use std::time::Duration;
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_host::runtime::Runtime;
-use quorate_types::pg_status::Walsender;
-use quorate_types::{BootTime, Epoch, Lsn, MemberName};
+use quorate_types::pg_status::{ReplicationSlot, Walsender};
+use quorate_types::{BootTime, Epoch, Lsn, MemberName, backoff};
 use tracing::warn;
 
 use super::barrier::{BarrierStandby, Error};
@@ -31,6 +32,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const PROOF_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for walsenders to publish a new priority. Commits may wait for a slow standby meanwhile.
 const PRIORITY_TIMEOUT: Duration = Duration::from_millis(250);
+/// Backoff between the probes of a walsender that keeps failing. Each probe reloads all processes.
+const PROBE_BACKOFF_MIN: Duration = Duration::from_secs(2);
+const PROBE_BACKOFF_MAX: Duration = Duration::from_secs(600);
+
+type Slots = BTreeMap<String, ReplicationSlot>;
 
 /// A walsender's PID and start time, because PIDs are reused.
 type ProcessKey = (i32, i64);
@@ -65,17 +71,33 @@ impl LoopProgress {
 }
 
 /// The walsenders that ran when a new `synchronous_standby_names` took effect.
-///
-/// One that was too young to be listed handles the reload before its first replication command.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StaleWalsenders {
     listed_at: Option<BootTime>,
     progress: BTreeMap<ProcessKey, LoopProgress>,
     /// Those that ignore reloads, however much they send.
     failed: BTreeSet<ProcessKey>,
+    /// The number of consecutive probes that found failures, and when the next one is due.
+    failed_probes: Option<(u32, BootTime)>,
 }
 
 impl StaleWalsenders {
+    /// Returns the state after a probe that found `failed`, and followed `earlier` such probes.
+    fn after_probe(failed: BTreeSet<ProcessKey>, earlier: u32, now: BootTime) -> Self {
+        let due = now.plus(backoff::exponential(PROBE_BACKOFF_MIN, PROBE_BACKOFF_MAX, earlier));
+        Self { failed, failed_probes: Some((earlier.saturating_add(1), due)), ..Self::default() }
+    }
+
+    /// Returns `None` during the backoff after a probe. Otherwise forgets that probe's result, and
+    /// returns the number of probes that have failed.
+    pub(super) fn begin_probe(&mut self, now: BootTime) -> Option<u32> {
+        let Some((count, due)) = self.failed_probes else { return Some(0) };
+        (now >= due).then(|| {
+            *self = Self::default();
+            count
+        })
+    }
+
     /// Takes a sample, and returns the time since the first one.
     fn record(&mut self, walsenders: &[Walsender], now: BootTime) -> Duration {
         for walsender in walsenders {
@@ -94,14 +116,17 @@ impl StaleWalsenders {
     }
 
     /// Checks whether the walsender may release a commit under an earlier setting.
-    fn contains(&self, walsender: &Walsender, standbys: &[BarrierStandby]) -> bool {
+    fn contains(&self, walsender: &Walsender, standbys: &[BarrierStandby], slots: &Slots) -> bool {
         let key = process_key(walsender);
         let Some(progress) = self.progress.get(&key) else { return false };
         let counts = walsender.sync_priority > 0;
-        // A member's walsender may be about to publish a priority from an earlier reload. It holds
-        // no slot until it streams.
+        // A member's walsender may be about to publish a priority from an earlier setting, even one
+        // that no longer lists it. It holds no slot until it streams.
         let serves_member = is_listed(walsender, standbys)
-            || walsender.slot.as_ref().is_some_and(|s| s.starts_with(SLOT_PREFIX));
+            || match &walsender.slot {
+                Some(slot) => slot.starts_with(SLOT_PREFIX),
+                None => has_member_name(walsender, slots),
+            };
         // A priority that contradicts the setting shows that the reload has failed.
         let has_reloaded = progress.has_handled_signals()
             && counts == is_listed(walsender, standbys)
@@ -112,6 +137,12 @@ impl StaleWalsenders {
 
 fn is_listed(walsender: &Walsender, standbys: &[BarrierStandby]) -> bool {
     standbys.iter().any(|standby| standby.name == walsender.application_name)
+}
+
+/// Checks for the public or private name of a member that has a slot to stream from.
+fn has_member_name(walsender: &Walsender, slots: &Slots) -> bool {
+    let member = walsender.application_name.split('.').next().unwrap_or_default();
+    MemberName::new(member).is_ok_and(|member| slots.contains_key(&member.slot_name()))
 }
 
 /// Waits until every walsender that can release a commit has handled the reload that requires
@@ -127,6 +158,10 @@ pub async fn refresh_walsenders<RT: Runtime, S: Server>(
     stale: &mut StaleWalsenders,
     deadline: Duration,
 ) -> Result<Vec<i32>, Error> {
+    if stale.listed_at.is_none() {
+        // A connection that is still logging in has the old setting too.
+        server.await_replication_logins().await?;
+    }
     let work = async {
         let (mut terminated, mut emitted) = (Vec::new(), None);
         loop {
@@ -137,11 +172,17 @@ pub async fn refresh_walsenders<RT: Runtime, S: Server>(
             let waited = stale.record(&status.walsenders, server.now());
             // A terminated walsender stays pending, because it can release a commit until it exits.
             let (pending, current): (Vec<&Walsender>, Vec<_>) =
-                status.walsenders.iter().partition(|w| stale.contains(w, standbys));
+                status.walsenders.iter().partition(|w| stale.contains(w, standbys, &status.slots));
             if pending.is_empty() || without(Mutant::WalsendersNotRefreshed) {
                 return Ok(terminated);
             }
             let counts = |w: &Walsender| w.sync_priority > 0 && is_listed(w, standbys);
+            // Waiting cannot help if the others are too few even when all of them are alive.
+            if current.iter().filter(|w| counts(w)).count() < wanted
+                && pending.iter().all(|w| counts(w) && stale.failed.contains(&process_key(w)))
+            {
+                return Err(Error::FailedReload(pending[0].pid));
+            }
             let is_alive =
                 |w: &Walsender| w.state == "streaming" && emitted.is_some() && w.flush >= emitted;
             let others = current.iter().filter(|w| counts(w) && is_alive(w)).count();
@@ -178,6 +219,7 @@ pub(super) async fn find_failed_reloads<RT: Runtime, D: Driver>(
     epoch: Epoch,
     sync: &SyncConfig,
     held: bool,
+    failed_probes: u32,
 ) -> super::Result<Option<StaleWalsenders>> {
     // A walsender that has a priority requires at least one acknowledgment.
     if sync.w < 2 || without(Mutant::WalsendersNotRefreshed) {
@@ -207,7 +249,8 @@ pub(super) async fn find_failed_reloads<RT: Runtime, D: Driver>(
     apply_primary_settings::<RT, D>(driver, server, epoch, sync, held).await?;
     outcome?;
     let failed: BTreeSet<_> = unproven.iter().map(process_key).collect();
-    Ok((!failed.is_empty()).then(|| StaleWalsenders { failed, ..StaleWalsenders::default() }))
+    Ok((!failed.is_empty())
+        .then(|| StaleWalsenders::after_probe(failed, failed_probes, server.now())))
 }
 
 /// Returns two orders in which every standby of `sync`, which has at least two, changes its priority.
@@ -267,11 +310,21 @@ mod tests {
     fn staleness<const N: usize>(walsender: &Walsender, sent: [u64; N]) -> [bool; N] {
         let member: MemberName = "b".parse().unwrap();
         let standbys = [BarrierStandby { slot: member.slot_name(), name: "b".to_owned(), member }];
+        let slot = ReplicationSlot {
+            name: "quorate_db_3".to_owned(),
+            physical: true,
+            temporary: false,
+            active_pid: None,
+            restart_lsn: None,
+            wal_status: None,
+            holds_xmin: false,
+        };
+        let slots = Slots::from([(slot.name.clone(), slot)]);
         let mut stale = StaleWalsenders::default();
         sent.map(|lsn| {
             let sample = [Walsender { sent: Some(Lsn(lsn)), ..walsender.clone() }];
             stale.record(&sample, BootTime::default());
-            stale.contains(&sample[0], &standbys)
+            stale.contains(&sample[0], &standbys, &slots)
         })
     }
 
@@ -304,7 +357,28 @@ mod tests {
     }
 
     #[test]
-    fn listed_standby_needs_proof_before_it_streams() {
-        assert_eq!(staleness(&Walsender { slot: None, ..walsender("b", "", 0) }, [0]), [true]);
+    fn member_needs_proof_before_it_streams() {
+        let starting = |name| Walsender { slot: None, ..walsender(name, "", 0) };
+        let names = ["b", "db-3", "db-3.5f1c", "pg_basebackup", "orders"];
+        let stale = names.map(|name| staleness(&starting(name), [0])[0]);
+        assert_eq!(stale, [true, true, true, false, false]);
+        assert_eq!(
+            staleness(&Walsender { state: "backup".into(), ..starting("db-3") }, [0]),
+            [false]
+        );
+    }
+
+    #[test]
+    fn probes_of_a_failing_walsender_back_off() {
+        let (mut stale, mut probed) = (StaleWalsenders::default(), Vec::new());
+        for second in 0..2000 {
+            let now = BootTime::default().plus(Duration::from_secs(second));
+            if let Some(earlier) = stale.begin_probe(now) {
+                assert!(stale.failed.is_empty());
+                stale = StaleWalsenders::after_probe([(7, 0)].into(), earlier, now);
+                probed.push(second);
+            }
+        }
+        assert_eq!(probed, [0, 2, 6, 14, 30, 62, 126, 254, 510, 1022, 1622]);
     }
 }

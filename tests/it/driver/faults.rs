@@ -2,6 +2,7 @@
 //! foreign clusters and manual changes.
 
 use std::os::unix::fs::PermissionsExt;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,6 +14,7 @@ use quorate_domain::member::member_record::MemberRecord;
 use quorate_domain::state::alarm::AlarmCode;
 use quorate_domain::state::observation::DataDirState;
 use quorate_driver::PgDatabase;
+use quorate_testkit::ChildGuard;
 use quorate_types::{Epoch, SystemId};
 
 use super::harness::*;
@@ -202,14 +204,47 @@ async fn higher_write_quorum_is_not_confirmed_while_a_walsender_fails_to_reload(
     };
     limit_files(0).await;
     config.w = 2;
-    let late = a.db.confirm_sync(Epoch(2), &config, true, &spec).await.unwrap_err();
-    assert!(matches!(late, Error::TimedOut { .. }), "{late}");
+    let confirm = || a.db.confirm_sync(Epoch(2), &config, true, &spec);
+    let hint = format!("pg_terminate_backend({pid})");
+    eventually("the error names the walsender", || async {
+        confirm().await.unwrap_err().to_string().contains(&hint).then_some(())
+    })
+    .await;
 
     limit_files(1024).await;
-    retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
+    eventually("a later probe succeeds", || async { confirm().await.ok() }).await;
     let names = a.value("current_setting('synchronous_standby_names')").await;
     assert_eq!(names, config.standby_names_setting());
     assert_eq!(a.value(walsenders).await, before, "a standby that commits need was disconnected");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn change_of_the_standbys_terminates_member_connections_that_do_not_stream() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    let c = env.member("c").await;
+    c.clone_and_start(&a.follow_duty(2, &lineage)).await;
+    c.wait_for_streaming(2).await;
+    a.value("SELECT slot_name FROM pg_create_physical_replication_slot('quorate_b', true)").await;
+    let login = a.settings.keyring.logins.active().replication.clone();
+    let _idle = ["b", "backup"].map(|name| {
+        let (port, user) = (a.settings.port, login.user());
+        let mut psql = Command::new(quorate_harness::postgres_program("psql"));
+        psql.arg(format!(
+            "host=127.0.0.1 port={port} user={user} replication=true application_name={name}"
+        ));
+        ChildGuard::start(psql.env("PGPASSWORD", login.password().reveal()).stdin(Stdio::piped()))
+    });
+    let names = "SELECT string_agg(application_name, ' ' ORDER BY application_name) \
+                 FROM pg_stat_replication";
+    a.wait_until(&format!("({names}) = 'b backup c'")).await;
+    let standby = "SELECT pid FROM pg_stat_replication WHERE application_name = 'c'";
+    let (before, slow_login) = (a.value(standby).await, a.begin_login().await);
+
+    let (config, spec) = (sync_config(2, &["c"]), spec());
+    retry_until_ready("sync", || a.db.confirm_sync(Epoch(2), &config, true, &spec)).await;
+    assert_eq!((a.value(names).await.as_str(), is_connected(&slow_login)), ("backup c", false));
+    assert_eq!(a.value(standby).await, before, "a standby that commits need was disconnected");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
