@@ -5,6 +5,7 @@ pub(crate) mod copy;
 pub(crate) mod directories;
 pub(crate) mod disk_space;
 pub(crate) mod disk_usage;
+pub(crate) mod divergence;
 pub(crate) mod record;
 pub(crate) mod replica;
 pub(crate) mod restored;

@@ -190,7 +190,8 @@ impl PgDatabase {
         let settings = &self.settings;
         let primary = self.await_primary(duty, false).await?;
         self.check_system_id(primary.system_id).await?;
-        let has_lost_commits = self.has_lost_commits(duty, primary.system_id, None).await?;
+        let has_lost_commits =
+            Box::pin(self.replaces_lost_commits(duty, primary.system_id)).await?;
         let standby = duty.clone_sources.first();
         let address = standby.map_or(&duty.address, |s| &s.address);
         let remote = self.remote_for_rejoin(address)?;
@@ -275,7 +276,7 @@ impl PgDatabase {
         self.state.lock_unpoisoned().segment_bytes = 0;
         self.prune_set_aside();
         if has_lost_commits && aside.is_none() {
-            let text = "a failover lost commits that this member had acknowledged, and \
+            let text = "a failover lost commits that this member may have acknowledged, and \
                         its old data directory is gone";
             self.queue_notice(NoticeCode::Copied, text.to_owned());
         }

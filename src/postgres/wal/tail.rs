@@ -178,6 +178,45 @@ pub fn last_record_end(
     Ok(received)
 }
 
+/// Checks whether the files of `timeline` have a record at or after `fork`, which may be incomplete.
+///
+/// # Errors
+/// `wal_dir` cannot be listed, or a segment cannot be read.
+pub fn has_record_after(
+    wal_dir: &Path,
+    segment_bytes: u64,
+    timeline: Timeline,
+    fork: Lsn,
+) -> Result<bool, files::Error> {
+    let mut reader = TailReader::new(wal_dir, segment_bytes, timeline, fork)?;
+    reader.segments.retain(|&number, paths| {
+        let name = wal::Segment { timeline, number }.file_name(segment_bytes);
+        paths.retain(|path| path.ends_with(&name));
+        !paths.is_empty()
+    });
+    let sizes = reader.sizes;
+    let start = sizes.skip_page_header(fork.0);
+    let page = reader.page(sizes.page_start(start))?.unwrap_or_default();
+    let header = RecordHeader(page.get(sizes.page_offset(start)..).unwrap_or_default());
+    // Leftovers in a recycled segment point to a record that is at least one segment older. So does
+    // the successor of a record that long, but no other record precedes it in its page.
+    let is_first = !page.is_empty() && {
+        let first = sizes.skip_page_header(sizes.page_start(start));
+        (first + PageHeader(&page).continued_bytes()).next_multiple_of(8) == start
+    };
+    let is_linked = |previous: u64| {
+        (1..start).contains(&previous) && (is_first || start - previous < segment_bytes)
+    };
+    // A header can continue in the next page.
+    let has_header =
+        header.total_bytes().is_some_and(|length| length >= RECORD_HEADER_BYTES as u64)
+            && match header.previous() {
+                Some(previous) => is_linked(previous),
+                None => reader.page(sizes.page_start(start) + sizes.page_bytes)?.is_some(),
+            };
+    Ok(has_header || reader.find_record(start, start + 8, |_| false)?.is_some())
+}
+
 /// Returns the start of the record at `fork`, if that is incomplete and fills the rest of its segment.
 pub(super) fn incomplete_record_at_segment_end(
     wal_dir: &Path,

@@ -9,19 +9,35 @@ use quorate_types::Epoch;
 
 use super::harness::*;
 
-/// Returns a new primary, a stopped standby with a row that the primary lacks, and its duty.
-async fn diverged_standby(env: &DriverEnv) -> (DriverMember, DriverMember, StandbyDuty) {
+/// Returns a new primary, a stopped standby, and its duty. With `is_ahead`, the standby has received
+/// a row that the primary lacks. It has replayed that row unless `is_paused`.
+async fn standby_after_failover(
+    env: &DriverEnv,
+    is_ahead: bool,
+    is_paused: bool,
+) -> (DriverMember, DriverMember, StandbyDuty) {
     let (a, _, lineage) = first_primary(env).await;
     let (b, c, duty) = (env.member("b").await, env.member("c").await, a.follow_duty(2, &lineage));
     b.clone_and_start(&duty).await;
     b.wait_for_streaming(2).await;
+    if is_paused {
+        b.value("pg_wal_replay_pause()").await;
+    }
     let guard = c.clone_and_start(&duty).await;
     c.wait_for_streaming(2).await;
-    c.seal(3).await;
-    a.session().query("INSERT INTO public.t VALUES (2)").await.unwrap();
-    eventually("b has the row", || async { (b.row_count("t").await == Some(2)).then_some(()) })
-        .await;
-    a.kill_and_prove().await;
+    if is_ahead {
+        c.seal(3).await;
+        a.session().query("INSERT INTO public.t VALUES (2)").await.unwrap();
+    }
+    let end = a.value("pg_current_wal_flush_lsn()").await;
+    let reached = if is_paused { "receive" } else { "replay" };
+    b.wait_until(&format!("pg_last_wal_{reached}_lsn() >= '{end}'")).await;
+    if is_ahead {
+        a.kill_and_prove().await;
+    } else {
+        a.stop_for_switchover(&c.name).await;
+        c.seal(3).await;
+    }
     b.db.stop().await.unwrap();
     b.prove_stopped().await;
     let lineage = c.promote_and_open(&guard, 3, &sync_config(3, &[])).await;
@@ -29,11 +45,19 @@ async fn diverged_standby(env: &DriverEnv) -> (DriverMember, DriverMember, Stand
     (c, b, duty)
 }
 
+/// Checks for a kept data directory, or for one that has only WAL.
+fn has_kept(member: &DriverMember, has_data: bool) -> bool {
+    let siblings = std::fs::read_dir(member.settings.layout.pgdata.parent().unwrap()).unwrap();
+    siblings.flatten().map(|dir| dir.path()).any(|dir| {
+        dir.to_string_lossy().ends_with(LOST_COMMITS) && dir.join("base").exists() == has_data
+    })
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn diverged_standby_keeps_the_wal_of_an_unwitnessed_epoch() {
     for (epoch, is_recloned, is_kept) in [(1, false, false), (2, false, true), (2, true, true)] {
         let env = DriverEnv::new();
-        let (_primary, b, duty) = diverged_standby(&env).await;
+        let (_primary, b, duty) = standby_after_failover(&env, true, false).await;
         let duty = StandbyDuty { unwitnessed_epochs: vec![Epoch(epoch)], ..duty };
         assert_eq!(retry_until_ready("prepare", || b.db.prepare_rewind(&duty)).await, None);
         if is_recloned {
@@ -41,11 +65,17 @@ async fn diverged_standby_keeps_the_wal_of_an_unwitnessed_epoch() {
         } else {
             assert_eq!(b.db.rewind(&duty, &spec()).await.unwrap(), RewindOutcome::Done);
         }
-        let siblings = std::fs::read_dir(b.settings.layout.pgdata.parent().unwrap()).unwrap();
-        let kept = siblings.flatten().map(|dir| dir.path()).find(|dir| {
-            dir.to_string_lossy().ends_with(LOST_COMMITS)
-                && dir.join("base").exists() == is_recloned
-        });
-        assert_eq!(kept.is_some(), is_kept, "epoch {epoch}, re-cloned: {is_recloned}");
+        assert_eq!(has_kept(&b, is_recloned), is_kept, "epoch {epoch}, re-cloned: {is_recloned}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn standby_that_is_recloned_without_a_start_keeps_wal_beyond_the_fork() {
+    for is_ahead in [false, true] {
+        let env = DriverEnv::new();
+        let (_primary, b, duty) = standby_after_failover(&env, is_ahead, is_ahead).await;
+        let duty = StandbyDuty { unwitnessed_epochs: vec![Epoch(2)], ..duty };
+        b.db.clone_from(&duty, &spec(), Arc::new(|_, _| {})).await.unwrap();
+        assert_eq!(has_kept(&b, true), is_ahead);
     }
 }

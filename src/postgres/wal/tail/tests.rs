@@ -123,6 +123,28 @@ fn an_incomplete_last_record_is_not_damage() {
 }
 
 #[test]
+fn one_record_after_the_fork_is_found() {
+    let has_record = |wal: &WalBuilder, timeline, fork| {
+        has_record_after(wal.write().path(), SEGMENT_BYTES, Timeline(timeline), Lsn(fork)).unwrap()
+    };
+    let (start, end) = WalBuilder::replayed();
+    let to_next_page = PAGE_BYTES as usize - page_offset(end);
+    for last in [40, to_next_page - 8, to_next_page, 2 * SEGMENT_BYTES as usize] {
+        let mut wal = start.clone();
+        let fork = wal.append(last);
+        assert!(!has_record(&wal, 1, fork), "{last}");
+        wal.append(40);
+        assert!(has_record(&wal, 1, fork), "{last}");
+        assert!(!has_record(&wal, 0, fork), "a later timeline counts");
+    }
+    let mut recycled = WalBuilder::default();
+    while recycled.append(64) < SEGMENT_BYTES + 1_000 {}
+    let fork = recycled.bytes.len();
+    recycled.bytes.extend_from_within(fork - SEGMENT_BYTES as usize..SEGMENT_BYTES as usize);
+    assert!(!has_record(&recycled, 1, fork as u64));
+}
+
+#[test]
 fn leftovers_in_a_recycled_segment_are_not_damage() {
     let mut wal = WalBuilder::default();
     while wal.append(64) < SEGMENT_BYTES + 1_000 {}
