@@ -1,4 +1,4 @@
-//! The timeout of a running program. Work that grows with the data gets no fixed limit: its timeout
+//! The timeout of a program or a task. Work that grows with the data gets no fixed limit: its timeout
 //! restarts at every sign of progress.
 
 use std::sync::OnceLock;
@@ -12,17 +12,17 @@ use super::proc_stats;
 /// Number of times that progress is sampled within one timeout.
 const SAMPLES: u32 = 8;
 
-/// What restarts the timeout of a program.
+/// A sign of progress, which restarts the timeout of a program or a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProgressSign {
     /// The program or a descendant runs. That suits a program that blocks, rather than polls, while
     /// its disk or server hangs.
     Activity,
-    /// The program writes to stderr.
+    /// The program writes to stderr, or the task reports progress.
     Output,
 }
 
-pub(super) struct Watchdog {
+pub(crate) struct Watchdog {
     timeout: Duration,
     sign: Option<ProgressSign>,
     pid: OnceLock<i32>,
@@ -30,7 +30,7 @@ pub(super) struct Watchdog {
 }
 
 impl Watchdog {
-    pub(super) fn new(timeout: Duration, sign: Option<ProgressSign>) -> Self {
+    pub(crate) fn new(timeout: Duration, sign: Option<ProgressSign>) -> Self {
         Self { timeout, sign, pid: OnceLock::new(), outputs: AtomicU64::new(0) }
     }
 
@@ -38,12 +38,12 @@ impl Watchdog {
         self.pid.get_or_init(|| pid);
     }
 
-    pub(super) fn record_output(&self) {
+    pub(crate) fn record_output(&self) {
         self.outputs.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Completes when the program has timed out.
-    pub(super) async fn expired(&self) {
+    /// Completes when the work has timed out.
+    pub(crate) async fn expired(&self) {
         let Some(sign) = self.sign else { return sleep(self.timeout).await };
         let (mut before, mut idle_samples) = (0, 0);
         while idle_samples < SAMPLES {

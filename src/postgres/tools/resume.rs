@@ -20,7 +20,6 @@ use std::sync::Arc;
 
 use quorate_types::{Lsn, Timeline};
 use tokio::sync::{oneshot, watch};
-use tokio::time::Instant;
 
 use self::source::Source;
 use self::wal::WalStream;
@@ -29,6 +28,7 @@ use crate::data_dir::partial_copy::{PartialCopy, StagingLock};
 use crate::files;
 use crate::process::binaries::Binaries;
 use crate::process::os_user::{self, OsUser};
+use crate::process::watchdog::{ProgressSign, Watchdog};
 use crate::sql::connection;
 use crate::sql::remote::RemoteServer;
 
@@ -87,7 +87,7 @@ impl Resume {
         let (progress, mut reported) = watch::channel(CopyProgress::default());
         let (mut done, mut result) = oneshot::channel();
         // The WAL stream stays active while a disk of the copy hangs, so it cannot time the clone.
-        let (timeout, mut advanced) = (self.job.timeout, Instant::now());
+        let watchdog = Watchdog::new(self.job.timeout, Some(ProgressSign::Output));
         tokio::task::spawn_blocking(move || {
             let _lock = lock;
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -99,19 +99,23 @@ impl Resume {
                 }
             });
         });
-        loop {
-            let result = tokio::time::timeout(PROGRESS_INTERVAL, &mut result).await;
-            if reported.has_changed().unwrap_or(true) {
-                let now = *reported.borrow_and_update();
-                on_progress(now);
-                advanced = Instant::now();
+        let report = async {
+            loop {
+                let result = tokio::time::timeout(PROGRESS_INTERVAL, &mut result).await;
+                if reported.has_changed().unwrap_or(true) {
+                    let now = *reported.borrow_and_update();
+                    on_progress(now);
+                    watchdog.record_output();
+                }
+                if let Ok(result) = result {
+                    return result.unwrap_or(Err(Error::Interrupted("the copy thread exited")));
+                }
             }
-            if let Ok(result) = result {
-                return result.unwrap_or(Err(Error::Interrupted("the copy thread exited")));
-            }
-            if advanced.elapsed() >= timeout {
-                return Err(Error::Interrupted("the copy has stopped making progress"));
-            }
+        };
+        tokio::select! {
+            biased;
+            result = report => result,
+            () = watchdog.expired() => Err(Error::Interrupted("the copy has stopped making progress")),
         }
     }
 
