@@ -92,4 +92,6 @@ pub async fn replace_controller(cluster: &Cluster, node: &Node) {
     std::fs::remove_file(node.config()).unwrap();
     std::fs::remove_dir_all(node.state_dir().join("raft")).unwrap();
     must_join(cluster, node, &file, &["--with", sections.to_str().unwrap()]).await;
+    // `hactl node add` would not overwrite it when the node is replaced again.
+    std::fs::remove_file(file).unwrap();
 }
