@@ -41,6 +41,16 @@ pub(super) fn shutdown_age(
     fresh_report(observed, member, now)?.report.service.shutdown_ms.map(Duration::from_millis)
 }
 
+/// Checks whether the member's node is drained or shutting down.
+pub(super) fn is_departing(
+    state: &ClusterState,
+    observed: &Observations,
+    member: &MemberName,
+    now: BootTime,
+) -> bool {
+    state.is_drained(member) || shutdown_age(observed, member, now).is_some()
+}
+
 /// One cluster as the Raft leader sees it, for questions about drains and shutdowns.
 #[derive(Debug, Clone, Copy)]
 pub struct DrainStatus<'a> {
@@ -55,9 +65,8 @@ impl DrainStatus<'_> {
         shutdown_age(self.observed, member, self.now)
     }
 
-    /// Checks whether the member's node is drained or shutting down.
     pub(super) fn is_departing(&self, member: &MemberName) -> bool {
-        self.state.is_drained(member) || self.shutdown_age(member).is_some()
+        is_departing(self.state, self.observed, member, self.now)
     }
 
     fn condition(&self, member: &MemberName) -> Option<&MemberCondition> {

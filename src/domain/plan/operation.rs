@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_types::disk_space::SpaceLevel;
 use quorate_types::{BootTime, MemberName, NodeName};
 
-use super::drain::shutdown_age;
+use super::drain::{is_departing, shutdown_age};
 use super::ranking::{is_unreachable, readiness_failures};
 use super::replay::handover_problems;
 use super::slots::{format_slot_names, slots_missing_on};
@@ -406,9 +406,7 @@ pub(super) fn best_target(
         (priority(b), progress(b)).cmp(&(priority(a), progress(a))).then_with(|| a.cmp(b))
     });
     let stays = |m: &MemberName| {
-        fresh_report(observed, m, now).is_some()
-            && !state.is_drained(m)
-            && shutdown_age(observed, m, now).is_none()
+        fresh_report(observed, m, now).is_some() && !is_departing(state, observed, m, now)
     };
     eligible.sort_by_cached_key(|m| {
         let commits = state.keeps_zone_rule(m, primary)

@@ -10,7 +10,6 @@ use quorate_types::{MemberName, ZoneName};
 use super::{Diagnosis, DoctorInput, Voter};
 use crate::protocol::zones::{check_preferred_zone, check_zone_change};
 use crate::state::feature_level::FeatureLevel;
-use crate::state::{ClusterState, SynchronousMode};
 
 const SET_ZONE: &str =
     "set zone at the top of hanode.toml there, and run `systemctl restart quorate`";
@@ -112,7 +111,7 @@ fn outcome_of_loss(
             && input.live_status().is_streaming_or_reconnecting(name)
     };
     if state.zones.get(primary)? != zone {
-        return (!can_commit(state, primary, &survives))
+        return (!state.can_commit(primary, survives))
             .then_some("commits would wait, because too few synchronous standbys would remain");
     }
     if !state.commits_leave_zone(sync, primary) {
@@ -123,20 +122,8 @@ fn outcome_of_loss(
     }
     let mut candidates =
         state.members.iter().filter(|(name, m)| m.is_promotable() && survives(name));
-    (!candidates.any(|(name, _)| can_commit(state, name, &survives))).then_some(
+    (!candidates.any(|(name, _)| state.can_commit(name, survives))).then_some(
         "no commit would be lost, but the new primary would have too few synchronous standbys to \
          accept writes",
     )
-}
-
-fn can_commit(
-    state: &ClusterState,
-    primary: &MemberName,
-    is_up: &impl Fn(&MemberName) -> bool,
-) -> bool {
-    let acknowledges = |name: &&MemberName| {
-        *name != primary && is_up(name) && state.may_acknowledge(name, primary)
-    };
-    state.spec.synchronous == SynchronousMode::Async
-        || state.members.keys().filter(acknowledges).count() >= state.spec.write_quorum_min as usize
 }
