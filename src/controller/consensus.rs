@@ -60,6 +60,8 @@ pub trait Consensus: Clone + Send + Sync + 'static {
         &self,
         extra_peer: Option<(u64, Peer)>,
     ) -> impl Future<Output = BTreeMap<u64, FeatureLevel>> + Send;
+    fn contact_rounds(&self) -> impl Future<Output = BTreeMap<u64, Option<u64>>> + Send;
+    fn announce_contact_round(&self, round: u64) -> impl Future<Output = ()> + Send;
     fn successors(&self, lag_max: u64) -> Vec<(u64, Peer)>;
     fn is_slow_to_elect(&self, to: u64) -> bool;
     fn transfer_leadership(
@@ -169,6 +171,14 @@ impl<RT: Runtime> Consensus for RaftHandle<RT> {
         extra_peer: Option<(u64, Peer)>,
     ) -> impl Future<Output = BTreeMap<u64, FeatureLevel>> + Send {
         RaftHandle::peer_levels(self, extra_peer)
+    }
+
+    fn contact_rounds(&self) -> impl Future<Output = BTreeMap<u64, Option<u64>>> + Send {
+        RaftHandle::contact_rounds(self)
+    }
+
+    fn announce_contact_round(&self, round: u64) -> impl Future<Output = ()> + Send {
+        RaftHandle::announce_contact_round(self, round)
     }
 
     fn successors(&self, lag_max: u64) -> Vec<(u64, Peer)> {

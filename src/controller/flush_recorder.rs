@@ -17,7 +17,7 @@ use tracing::{debug, info};
 use crate::{Consensus, LeaderMemory};
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-const CLUSTERS_PER_ENTRY: usize = 100;
+pub(super) const CLUSTERS_PER_ENTRY: usize = 100;
 /// Minimum time between two entries, and its minimum ratio to the time that the first took. A
 /// decision waits while an entry is synced.
 const ENTRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -55,10 +55,63 @@ impl Voters {
         let nodes = metrics.voters.values().map(|peer| peer.name.clone()).collect();
         Self { nodes, followers, absent }
     }
+}
 
-    /// Counts the cluster's members that share a machine, and so a snapshot, with a voter.
-    fn hosted_members(&self, cluster: &ClusterState) -> usize {
-        cluster.members.values().filter(|member| self.nodes.contains(member.node.as_str())).count()
+/// Counts the cluster's members that share a machine, and so a snapshot, with one of `nodes`.
+fn hosted_members(cluster: &ClusterState, nodes: &BTreeSet<String>) -> usize {
+    cluster.members.values().filter(|member| nodes.contains(member.node.as_str())).count()
+}
+
+/// Returns the clusters that have a member on one of `nodes`, and no gap.
+pub(super) fn clusters_without_gap(
+    state: &ControlState,
+    nodes: &BTreeSet<String>,
+) -> impl Iterator<Item = ClusterName> {
+    (state.clusters.iter())
+        .filter(|(name, _)| !state.flush_gaps.contains_key(name))
+        .filter(|(_, cluster)| hosted_members(cluster, nodes) > 0)
+        .map(|(name, _)| name.clone())
+}
+
+/// Writes records to the Raft log without holding up decisions or losing the leadership.
+pub(super) struct RecordWriter<'a, R, C> {
+    raft: &'a R,
+    clock: &'a C,
+    /// Time of the disk's first refusal since it was last ready.
+    slow_since: Option<BootTime>,
+    /// How long the entry since the last pause took.
+    write_time: Duration,
+}
+
+impl<'a, R: Consensus, C: Clock> RecordWriter<'a, R, C> {
+    pub(super) fn new(raft: &'a R, clock: &'a C) -> Self {
+        Self { raft, clock, slow_since: None, write_time: Duration::ZERO }
+    }
+
+    /// Whether the leader's disk can take an entry now.
+    pub(super) async fn is_disk_ready(&mut self) -> bool {
+        let now = self.clock.now();
+        let is_overdue = self.slow_since.is_some_and(|at| now.since(at) >= SLOW_DISK_INTERVAL);
+        let timeout = if is_overdue { SLOW_DISK_TIMEOUT } else { DISK_TIMEOUT };
+        let is_ready = self.raft.probe_disk(timeout).await;
+        self.slow_since = (!is_ready).then(|| self.slow_since.unwrap_or(now));
+        is_ready
+    }
+
+    /// Returns whether the records were committed.
+    pub(super) async fn write(&mut self, clusters: BTreeMap<ClusterName, FlushRecord>) -> bool {
+        let Some(cluster) = clusters.keys().next().cloned() else { return false };
+        let (started, change) = (self.clock.now(), Change::RecordFlushed { clusters });
+        let command = Command { cluster, at: self.clock.wall(), change };
+        let result = self.raft.propose(command, COMMIT_TIMEOUT).await;
+        self.write_time = self.clock.now().since(started).min(COMMIT_TIMEOUT);
+        result.inspect_err(|error| debug!(%error, "could not record the flush LSNs")).is_ok()
+    }
+
+    /// Waits until the next entry may be written.
+    pub(super) async fn pause(&mut self) {
+        let pause = ENTRY_INTERVAL.max(PAUSE_FACTOR * std::mem::take(&mut self.write_time));
+        R::Runtime::sleep(pause).await;
     }
 }
 
@@ -71,40 +124,31 @@ struct Batch {
 
 /// Runs until the future is dropped.
 pub(super) async fn run<R: Consensus>(raft: &R, memory: &LeaderMemory, clock: &impl Clock) {
-    let (mut slow_since, mut bare_since) = (None, None);
+    let (mut writer, mut bare_since) = (RecordWriter::new(raft, clock), None);
     loop {
         R::Runtime::sleep(clock.until_tick(ROUND_INTERVAL)).await;
-        let gaps = wanted_gaps(raft, &mut bare_since, clock.now());
+        let voters = Voters::of(raft);
+        let gaps = wanted_gaps(&voters, &raft.applied().get().state, &mut bare_since, clock.now());
         let mut names: BTreeSet<ClusterName> = gaps.keys().cloned().collect();
         names.extend(memory.lock().iter().flat_map(|l| &l.unrecorded).cloned());
         let names = Vec::from_iter(names);
         for names in names.chunks(CLUSTERS_PER_ENTRY) {
             let batch = collect(memory, &raft.applied().get().state, names, &gaps, clock.now());
-            let Some(cluster) = batch.clusters.keys().next().cloned() else { continue };
-            let opened = batch.clusters.values().filter(|record| record.gap == Some(true)).count();
-            let mut pause = ENTRY_INTERVAL;
-            if batch.has_impostor
-                || (is_disk_ready(raft, &mut slow_since, clock.now()).await
-                    && (opened > 0 || is_worth_recording(raft, &batch).await))
-            {
-                let (started, clusters) = (clock.now(), batch.clusters);
-                let command = Command {
-                    cluster,
-                    at: clock.wall(),
-                    change: Change::RecordFlushed { clusters },
-                };
-                match raft.propose(command, COMMIT_TIMEOUT).await {
-                    Ok(_) if opened > 0 => info!(
-                        clusters = opened,
-                        "too few controllers are up to detect a reverted member; a failover will \
-                         not rely on a restarted member alone"
-                    ),
-                    Ok(_) => {}
-                    Err(error) => debug!(%error, "could not record the flush LSNs"),
-                }
-                pause = pause.max(PAUSE_FACTOR * clock.now().since(started).min(COMMIT_TIMEOUT));
+            if batch.clusters.is_empty() {
+                continue;
             }
-            R::Runtime::sleep(pause).await;
+            let opened = batch.clusters.values().filter(|record| record.gap == Some(true)).count();
+            let is_due = batch.has_impostor
+                || (writer.is_disk_ready().await
+                    && (opened > 0 || is_worth_recording(raft, &voters, &batch).await));
+            if is_due && writer.write(batch.clusters).await && opened > 0 {
+                info!(
+                    clusters = opened,
+                    "too few controllers are up to detect a reverted member; a failover will not \
+                     rely on a restarted member alone"
+                );
+            }
+            writer.pause().await;
         }
     }
 }
@@ -112,46 +156,28 @@ pub(super) async fn run<R: Consensus>(raft: &R, memory: &LeaderMemory, clock: &i
 /// Returns the clusters whose gap may have to change, each with whether it should have one.
 /// `bare_since` is the time since which only a bare majority has kept up with the Raft log.
 fn wanted_gaps(
-    raft: &impl Consensus,
+    voters: &Voters,
+    state: &ControlState,
     bare_since: &mut Option<BootTime>,
     now: BootTime,
 ) -> BTreeMap<ClusterName, bool> {
-    let (voters, applied) = (Voters::of(raft), raft.applied().get());
     let is_bare = is_bare_majority(voters.followers.len() + 1, voters.absent);
     *bare_since = is_bare.then(|| bare_since.unwrap_or(now));
-    let state = &applied.state;
     match *bare_since {
         None => state.flush_gaps.keys().map(|name| (name.clone(), false)).collect(),
         Some(since) if now.since(since) < GAP_DELAY => BTreeMap::new(),
-        Some(_) => (state.clusters.iter())
-            .filter(|(name, _)| !state.flush_gaps.contains_key(name))
-            .filter(|(_, cluster)| voters.hosted_members(cluster) > 0)
-            .map(|(name, _)| (name.clone(), true))
-            .collect(),
+        Some(_) => clusters_without_gap(state, &voters.nodes).map(|name| (name, true)).collect(),
     }
-}
-
-/// Whether the leader's disk can take an entry now. `slow_since` is the time of the first refusal
-/// since the last entry.
-async fn is_disk_ready(
-    raft: &impl Consensus,
-    slow_since: &mut Option<BootTime>,
-    now: BootTime,
-) -> bool {
-    let is_overdue = slow_since.is_some_and(|since| now.since(since) >= SLOW_DISK_INTERVAL);
-    let is_ready = raft.probe_disk(if is_overdue { SLOW_DISK_TIMEOUT } else { DISK_TIMEOUT }).await;
-    *slow_since = (!is_ready).then(|| slow_since.unwrap_or(now));
-    is_ready
 }
 
 /// Whether an entry is worth its cost. It is not if it would reach only two voters that also host
 /// the surviving members: the loss of one and a revert of the other would erase it, and leave the
 /// first with a forked Raft log.
-async fn is_worth_recording(raft: &impl Consensus, batch: &Batch) -> bool {
-    let (voters, applied) = (Voters::of(raft), raft.applied().get());
+async fn is_worth_recording(raft: &impl Consensus, voters: &Voters, batch: &Batch) -> bool {
+    let applied = raft.applied().get();
     let mut clusters = batch.clusters.keys().filter_map(|name| applied.state.cluster(name));
     if voters.followers.len() != 2
-        || clusters.any(|cluster| voters.hosted_members(cluster) < cluster.members.len())
+        || clusters.any(|cluster| hosted_members(cluster, &voters.nodes) < cluster.members.len())
     {
         return true;
     }

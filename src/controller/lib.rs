@@ -11,6 +11,7 @@ mod barrier_batch;
 mod catalogs;
 mod change_index;
 mod consensus;
+mod contact_rounds;
 pub mod decision_log;
 mod drain;
 mod elections;

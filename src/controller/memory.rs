@@ -52,6 +52,9 @@ pub(super) struct Leadership {
     pub(super) changed: BTreeSet<ClusterName>,
     /// Clusters that may have flush LSNs to record in Raft.
     pub(super) unrecorded: BTreeSet<ClusterName>,
+    /// Whether every cluster must be treated as if it had a gap in its recorded flush LSNs, because
+    /// a reverted controller may have taken part in this leader's election.
+    pub(super) may_lack_records: bool,
     /// The number of changes to the members' presence, and that of each cluster's last change.
     presence_changes: u64,
     presence_changed: FxHashMap<ClusterName, u64>,
@@ -85,6 +88,7 @@ impl Leadership {
             schedule: Schedule::default(),
             changed: BTreeSet::new(),
             unrecorded: BTreeSet::new(),
+            may_lack_records: true,
             presence_changes: 0,
             presence_changed: FxHashMap::default(),
             refused: BTreeMap::new(),

@@ -22,7 +22,7 @@ use crate::proposal_queue::{Position, ProposalQueue};
 use crate::proposals::{self, Priority};
 use crate::schedule::{self, Ticks};
 use crate::transitions::Transitions;
-use crate::{Consensus, LeaderMemory, flush_recorder};
+use crate::{Consensus, LeaderMemory, contact_rounds, flush_recorder};
 
 /// Maximum number of clusters that are planned before other tasks get their turn.
 const PLAN_BATCH_SIZE: usize = 32;
@@ -105,6 +105,10 @@ pub async fn run<R: Consensus, C: Clock>(
                 }),
                 Box::pin(async {
                     flush_recorder::run(&raft, &memory, &*clock).await;
+                    true
+                }),
+                Box::pin(async {
+                    contact_rounds::run(&raft, &memory, &*clock, now_role.term).await;
                     true
                 }),
             ]);
@@ -266,7 +270,7 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
         let observed = leadership.observations.entry(name.clone()).or_default();
         observed.level = state.level;
         observed.recovery_period = leadership.ledger.recovery_period;
-        observed.flushed.note_recorded(state, name);
+        observed.flushed.note_recorded(state, name, leadership.may_lack_records);
         observed.observe_state(cluster, now);
         leadership.confirm(name);
         let observed = leadership.observations.get(name)?;

@@ -305,6 +305,17 @@ impl Bench {
         let expect_epoch = self.state().epoch;
         self.ok(Change::Close { expect_epoch, reason, stopped });
     }
+
+    /// Starts a failover that accepts data loss.
+    pub fn force_failover(&mut self, target: Option<&str>) {
+        self.ok(Change::StartFailover {
+            expect_epoch: self.state().epoch,
+            target: target.map(m),
+            accept_data_loss: true,
+            primary_is_down: false,
+            by: "test".into(),
+        });
+    }
 }
 
 pub fn register(name: &str, node: &str, system_id: Option<SystemId>) -> Change {

@@ -6,6 +6,7 @@
 
 pub(crate) mod announce;
 pub(crate) mod cache;
+mod contact_round;
 pub(crate) mod zones;
 
 use std::collections::BTreeMap;
@@ -271,6 +272,7 @@ impl ControllerRunner {
         let mut options = quorate_raft::Options::new(self.node_id, members, &config.control_plane);
         options.learned = learned;
         options.zone.clone_from(&config.zone);
+        options.contact_round = Some(contact_round::load(&config.node.data_dir).await);
         options.may_found = !config.raft.join && !grown;
         options.heartbeat = Duration::from_millis(config.raft.heartbeat_ms);
         options.is_heartbeat_fixed = config.raft.is_heartbeat_set;
@@ -285,6 +287,9 @@ impl ControllerRunner {
         // Peers must be able to reach this node before it can participate.
         slots.peers.set(Some(starting.service()));
         let raft = starting.start().await?;
+        let saving =
+            contact_round::save_changes(raft.contact_round(), config.node.data_dir.clone());
+        tasks.push(tokio::spawn(saving));
         let memory = Arc::new(LeaderMemory::default());
         slots.set_controller(Ok(RunningController {
             raft: raft.clone(),

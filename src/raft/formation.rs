@@ -161,7 +161,7 @@ pub(super) async fn await_decision<RT: AsyncRuntime, T: Transport>(
 ) -> Result<(FormationDecision, Generation), FormationError> {
     let node_id = options.node_id;
     let members_digest = options.members_digest();
-    let hello = Hello { members: members_digest, asks_disk: false };
+    let hello = Hello::new(members_digest);
     let mut members = options.members.clone();
     for (id, peer) in &options.learned {
         members.entry(*id).or_insert_with(|| peer.clone());

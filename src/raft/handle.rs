@@ -59,6 +59,9 @@ pub(super) struct HandleState<RT: AsyncRuntime> {
     pub(super) hello_all: HelloBroadcaster,
     /// Makes the other controllers measure their disks.
     pub(super) probe_disks: HelloBroadcaster,
+    /// Sends `contact_round` to the other controllers.
+    pub(super) announce_round: HelloBroadcaster,
+    pub(super) contact_round: watch::Sender<Option<u64>>,
     pub(super) syncs: SyncLatencies,
     pub(super) vote_timeout: Duration,
     pub(super) level: FeatureLevel,
@@ -393,6 +396,24 @@ impl<RT: AsyncRuntime> RaftHandle<RT> {
     pub async fn peer_zones(&self) -> BTreeMap<u64, Option<ZoneName>> {
         let replies = (self.0.hello_all)(None).await;
         replies.into_iter().map(|(id, reply)| (id, reply.zone)).collect()
+    }
+
+    /// Subscribes to the last contact round that this node has announced or received.
+    pub fn contact_round(&self) -> watch::Receiver<Option<u64>> {
+        self.0.contact_round.subscribe()
+    }
+
+    /// Returns the contact round of this node, and of the other members that respond within a second.
+    pub async fn contact_rounds(&self) -> BTreeMap<u64, Option<u64>> {
+        let own = (self.0.node_id, self.0.contact_round.get());
+        let replies = (self.0.hello_all)(None).await;
+        replies.into_iter().map(|(id, reply)| (id, reply.contact_round)).chain([own]).collect()
+    }
+
+    /// Sets the contact round of this node, and of the members that follow it.
+    pub async fn announce_contact_round(&self, round: u64) {
+        self.0.contact_round.send_replace(Some(round));
+        (self.0.announce_round)(None).await;
     }
 
     /// Triggers a snapshot now, in addition to openraft's own policy.

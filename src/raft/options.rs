@@ -55,6 +55,8 @@ pub struct Options {
     pub level: FeatureLevel,
     /// Zone of this node, which it tells its peers.
     pub zone: Option<ZoneName>,
+    /// The last contact round that this node saved before it started.
+    pub contact_round: Option<u64>,
 }
 
 impl Options {
@@ -79,6 +81,7 @@ impl Options {
             command_bytes_max: 1 << 20,
             level: FeatureLevel::KNOWN,
             zone: None,
+            contact_round: None,
         }
     }
 

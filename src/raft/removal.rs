@@ -57,7 +57,7 @@ pub(super) fn hello_broadcaster<RT: AsyncRuntime, T: Transport>(
     core: &RaftCore<RT>,
     caller: Arc<PeerCaller<T>>,
     own_id: u64,
-    hello: Hello,
+    hello: impl Fn() -> Hello + Send + Sync + 'static,
 ) -> HelloBroadcaster {
     let metrics = core.metrics();
     Arc::new(move |extra| {
@@ -73,7 +73,7 @@ pub(super) fn hello_broadcaster<RT: AsyncRuntime, T: Transport>(
         }
         members.extend(extra);
         members.remove(&own_id);
-        let caller = caller.clone();
+        let (caller, hello) = (caller.clone(), hello());
         Box::pin(async move { broadcast_hello::<RT, T>(&caller, &members, &hello).await })
     })
 }

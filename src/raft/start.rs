@@ -91,6 +91,7 @@ pub async fn open<RT: AsyncRuntime, T: Transport>(
         standing: own_standing,
         level,
         zone,
+        contact_round: watch::Sender::new(options.contact_round),
         syncs: SyncLatencies::new(node_id, log.monitor()),
         chain: DigestChain::default(),
     };
@@ -136,7 +137,7 @@ impl<RT: AsyncRuntime, T: Transport> StartingNode<RT, T> {
             // Either list may have the current address of a controller that has moved.
             let peers = options.learned.iter().chain(members).filter(|(id, _)| *id != node_id);
             let peers = peers.map(|(id, peer)| (*id, peer.clone())).collect();
-            let hello = Hello { members: options.members_digest(), asks_disk: false };
+            let hello = Hello::new(options.members_digest());
             caller.floor.initialize::<RT, T>(caller.clone(), peers, store.clone(), hello);
         }
         Ok(found)
@@ -222,8 +223,13 @@ impl<RT: AsyncRuntime, T: Transport> StartingNode<RT, T> {
             times,
         );
         drop(RT::spawn(watchdog_task));
-        let hello = Hello { members: options.members_digest(), asks_disk: false };
-        let greeter = |hello| removal::hello_broadcaster(&core, caller.clone(), *node_id, hello);
+        let hello = Hello::new(options.members_digest());
+        let greeter =
+            |hello| removal::hello_broadcaster(&core, caller.clone(), *node_id, move || hello);
+        let round = caller.contact_round().clone();
+        let with_round = move || Hello { contact_round: round.get(), ..hello };
+        let announce_round =
+            removal::hello_broadcaster(&core, caller.clone(), *node_id, with_round);
         let (greet, probe_disks) = (greeter(hello), greeter(Hello { asks_disk: true, ..hello }));
         drop(RT::spawn(disk_probe::monitor_idle_disk(
             core.clone(),
@@ -246,6 +252,8 @@ impl<RT: AsyncRuntime, T: Transport> StartingNode<RT, T> {
         Ok(RaftHandle(Arc::new(HandleState {
             hello_all: greet,
             probe_disks,
+            announce_round,
+            contact_round: caller.contact_round().clone(),
             syncs: caller.syncs().clone(),
             vote_timeout: options.vote_timeout(),
             removed,

@@ -351,13 +351,7 @@ fn operations_run_one_at_a_time() {
 #[test]
 fn accepted_data_loss_needs_its_own_operation() {
     let mut bench = Bench::active("a b c", 1);
-    bench.ok(Change::StartFailover {
-        expect_epoch: Epoch(2),
-        target: None,
-        accept_data_loss: true,
-        primary_is_down: false,
-        by: "test".to_owned(),
-    });
+    bench.force_failover(None);
     let alone = grant(&bench, "c", vec![sealed("c", 3, 2, 300)], any(3, 1, "b"));
     assert_eq!(rejection_rule(&mut bench, alone.clone()), "takeover.read-quorum");
     let other = edit_grant(alone.clone(), |g| g.accept_data_loss = Some(7));

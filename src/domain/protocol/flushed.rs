@@ -11,11 +11,12 @@
 //! A record is worthless on a bare majority of the controllers: one that is reverted together with
 //! its member can elect a leader with those that were down. The leader then records a *gap*, which
 //! every later snapshot contains. During a gap, a failover does not rely on a restarted member alone.
+//! A snapshot from before the gap lacks it, so a new leader also looks for [`doubted_voters`].
 //!
 //! Positions are compared by (epoch, LSN). A rewind or a new copy needs no exception: it counts
 //! only after it has caught up with the primary, and is then past every earlier position.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_types::{BootTime, ClusterName, Epoch, Lsn, MemberName};
 use serde::{Deserialize, Serialize};
@@ -33,6 +34,8 @@ use crate::state::{ClusterPhase, ClusterState, ControlState};
 const PAGE_BYTES: u64 = 8192;
 /// Size in bytes of the long WAL page header (PostgreSQL's `SizeOfXLogLongPHD`).
 const PAGE_HEADER_BYTES_MAX: u64 = 40;
+/// Number of contact rounds that a controller can miss before a gap is recorded for its absence.
+const MISSED_ROUNDS_MAX: u64 = 3;
 
 /// Returns a flush LSN if it is known to be the end of a record. PostgreSQL flushes and sends WAL
 /// up to the end of a record or up to a page boundary, and only a page boundary can be inside a
@@ -68,10 +71,37 @@ pub struct FlushRecord {
     pub gap: Option<bool>,
 }
 
-/// Whether one reverted controller could elect a leader together with the `absent` ones. A single
-/// controller has no other to be checked against.
+impl FlushRecord {
+    /// Returns a record that only opens the gap of a cluster in `epoch`.
+    pub fn opening_gap(epoch: Epoch) -> Self {
+        Self { expect_epoch: epoch, members: FlushedLsns::new(), gap: Some(true) }
+    }
+}
+
+/// Whether one reverted controller could elect a leader, alone or together with the `absent` ones.
 pub fn is_bare_majority(voters: usize, absent: usize) -> bool {
-    absent > 0 && 2 * (absent + 1) > voters
+    2 * (absent + 1) > voters
+}
+
+/// Returns the voters on whose nodes a revert could have erased a gap or recorded LSNs, or `None`
+/// until a majority has responded. `rounds` has the last contact round of those that have: a number
+/// that the leader raises every few seconds, also while it writes nothing to the Raft log.
+///
+/// A voter that has missed rounds was down, or has been reverted. If the others are no majority, any
+/// entry may be lost. An earlier version has no round, and a single voter cannot be checked.
+pub fn doubted_voters(
+    voters: &BTreeSet<u64>,
+    rounds: &BTreeMap<u64, Option<u64>>,
+) -> Option<BTreeSet<u64>> {
+    let responding = || rounds.iter().filter(|(id, _)| voters.contains(id));
+    let latest = responding().filter_map(|(_, round)| *round).max().unwrap_or(0);
+    let stale: BTreeSet<u64> = responding()
+        .filter(|(_, round)| round.is_some_and(|round| latest - round > MISSED_ROUNDS_MAX))
+        .map(|(id, _)| *id)
+        .collect();
+    let is_majority = |count: usize| 2 * count > voters.len();
+    let is_log_intact = voters.len() > 1 && is_majority(responding().count() - stale.len());
+    is_majority(responding().count()).then(|| if is_log_intact { stale } else { voters.clone() })
 }
 
 /// Whether `member` must still have the WAL up to `mark`.
@@ -198,8 +228,14 @@ impl FlushMarks {
     }
 
     /// Raises the members' highest known flush LSNs to those that are recorded in Raft.
-    pub fn note_recorded(&mut self, control: &ControlState, name: &ClusterName) {
-        self.has_gap = control.flush_gaps.contains_key(name);
+    /// `may_lack_records` holds until the leader has opened the gaps of [`doubted_voters`].
+    pub fn note_recorded(
+        &mut self,
+        control: &ControlState,
+        name: &ClusterName,
+        may_lack_records: bool,
+    ) {
+        self.has_gap = may_lack_records || control.flush_gaps.contains_key(name);
         for (member, mark) in control.flushed_lsns(name).into_iter().flatten() {
             self.raise_to(member, *mark);
         }

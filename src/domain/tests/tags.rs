@@ -115,13 +115,7 @@ fn standby_cascades_only_once_commits_can_do_without_it() {
 fn forced_failover_keeps_the_minimum_write_quorum() {
     let (mut bench, mut leader) = tagged_cluster(&[("a", NOSYNC), ("c", NOFAILOVER)]);
     bench.close(CloseReason::Crashed, true);
-    bench.ok(Change::StartFailover {
-        expect_epoch: Epoch(2),
-        target: None,
-        accept_data_loss: true,
-        primary_is_down: false,
-        by: "test".into(),
-    });
+    bench.force_failover(None);
     leader.plan(&bench);
     leader.advance_ms(10_000);
     let mut report = sealed_report(&sealed("b", 3, 2, 500));

@@ -9,7 +9,7 @@ use crate::fixture::{
 };
 use crate::member::commits::CommitEvidence;
 use crate::plan::tests::{grantee, healthy_cluster};
-use crate::protocol::flushed::{is_bare_majority, record_end};
+use crate::protocol::flushed::{FlushRecord, doubted_voters, is_bare_majority, record_end};
 use crate::state::CloseReason;
 use crate::state::command::{Change, CommandReply};
 use crate::state::feature_level::FeatureLevel;
@@ -83,14 +83,7 @@ fn member_with_complete_or_cut_off_wal_counts_in_read_quorum() {
 #[test]
 fn operator_can_fail_over_to_member_whose_lsn_regressed() {
     let (mut bench, mut leader) = failed(900, 600);
-    let (expect_epoch, target, by) = (Epoch(2), Some(m("b")), "test".into());
-    bench.ok(Change::StartFailover {
-        expect_epoch,
-        target,
-        accept_data_loss: true,
-        primary_is_down: false,
-        by,
-    });
+    bench.force_failover(Some("b"));
     let grant = leader.plan(&bench).proposal;
     assert_eq!(grantee(grant.clone()), "b");
     bench.ok(grant.unwrap());
@@ -182,7 +175,7 @@ fn ordinary_lsn_mismatches_are_not_impersonation() {
 fn next_leader(bench: &Bench) -> TestLeader {
     let mut leader = TestLeader::new();
     leader.observed.level = FeatureLevel::FOURTH;
-    leader.observed.flushed.note_recorded(&bench.control, &cluster());
+    leader.observed.flushed.note_recorded(&bench.control, &cluster(), false);
     leader.observed.observe_state(bench.state(), leader.now);
     leader
 }
@@ -236,13 +229,7 @@ fn recorded_lsn_binds_the_next_leader() {
 fn forced_failover_voids_the_recorded_lsn() {
     let (mut bench, mut leader, record) = failed_with_leader();
     bench.control.level = FeatureLevel::FOURTH;
-    bench.ok(Change::StartFailover {
-        expect_epoch: Epoch(2),
-        target: Some(m("b")),
-        accept_data_loss: true,
-        primary_is_down: false,
-        by: "test".into(),
-    });
+    bench.force_failover(Some("b"));
     bench.ok(leader.plan(&bench).proposal.unwrap());
     assert_eq!(bench.run(record), CommandReply::Nothing, "a late record is ignored");
     assert!(bench.control.flushed_lsns(&cluster()).unwrap().keys().eq(&names("a c")));
@@ -301,9 +288,47 @@ fn failed_during_gap() -> (Bench, TestLeader) {
 
 #[test]
 fn majority_is_bare_if_one_revert_can_undo_it() {
-    let cases = [(1, 0), (3, 0), (3, 1), (4, 1), (5, 1), (5, 2)];
+    let cases = [(1, 0), (2, 0), (3, 0), (3, 1), (4, 1), (5, 1), (5, 2)];
     let bare = cases.into_iter().filter(|(voters, absent)| is_bare_majority(*voters, *absent));
-    assert_eq!(Vec::from_iter(bare), [(3, 1), (5, 2)]);
+    assert_eq!(Vec::from_iter(bare), [(1, 0), (3, 1), (5, 2)]);
+}
+
+#[test]
+fn voters_that_missed_rounds_are_doubted_and_all_are_if_the_rest_is_no_majority() {
+    let all = Some(&[0, 1, 2][..]);
+    for (voters, rounds, doubted) in [
+        (3, &[Some(100), Some(97)][..], Some(&[][..])),
+        (3, &[Some(100), Some(96)], all),
+        (3, &[Some(100), Some(80), Some(99)], Some(&[1])),
+        (3, &[Some(100), Some(80), Some(80)], all),
+        (3, &[Some(100), None], Some(&[])),
+        (3, &[Some(100)], None),
+        (2, &[Some(100), Some(100), Some(200)], Some(&[])),
+        (5, &[Some(100), Some(100), Some(80)], Some(&[0, 1, 2, 3, 4])),
+        (1, &[Some(100)], Some(&[0])),
+    ] {
+        let found = doubted_voters(&(0..voters).collect(), &(0..).zip(rounds.to_vec()).collect());
+        assert_eq!(found.map(Vec::from_iter).as_deref(), doubted, "{rounds:?} of {voters}");
+    }
+}
+
+#[test]
+fn restarted_member_waits_until_the_raft_log_is_checked_and_for_a_gap_from_that_check() {
+    let mut bench = Bench::active("a b", 1);
+    bench.control.level = FeatureLevel::FOURTH;
+    bench.close(CloseReason::Crashed, true);
+    let is_granted = |bench: &Bench, may_lack_records| {
+        let mut leader = next_leader(bench);
+        leader.observed.flushed.note_recorded(&bench.control, &cluster(), may_lack_records);
+        leader.advance_ms(10_000);
+        send_report(&mut leader, "b", restarted(&sealed("b", 3, 2, 600)));
+        leader.plan(bench).proposal.is_some()
+    };
+    assert!(!is_granted(&bench, true));
+    assert!(is_granted(&bench, false));
+    let clusters = [(cluster(), FlushRecord::opening_gap(Epoch(2)))].into();
+    bench.ok(Change::RecordFlushed { clusters });
+    assert!(!is_granted(&bench, false));
 }
 
 #[test]
@@ -343,13 +368,7 @@ fn restarted_member_counts_if_nobody_can_know_better_or_the_operator_says_so() {
     send_report(&mut leader, "a", rewound);
     assert_eq!(grantee(leader.plan(&bench).proposal), "b");
     send_report(&mut leader, "a", starting);
-    bench.ok(Change::StartFailover {
-        expect_epoch: Epoch(2),
-        target: None,
-        accept_data_loss: true,
-        primary_is_down: false,
-        by: "test".into(),
-    });
+    bench.force_failover(None);
     assert_eq!(grantee(leader.plan(&bench).proposal), "b");
 }
 

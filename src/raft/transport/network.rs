@@ -22,6 +22,7 @@ use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::protocol::primary_probe::ProbeResult;
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::generation::Generation;
+use quorate_host::watch;
 use quorate_types::ZoneName;
 use quorate_types::lock::MutexExt;
 use serde::Serialize;
@@ -53,6 +54,7 @@ pub struct NodeIdentity {
     /// Highest feature level that this node supports.
     pub level: FeatureLevel,
     pub zone: Option<ZoneName>,
+    pub(crate) contact_round: watch::Sender<Option<u64>>,
     pub(crate) syncs: SyncLatencies,
     pub(crate) chain: DigestChain,
 }
@@ -128,6 +130,10 @@ impl<T: Transport> PeerCaller<T> {
 
     pub(crate) fn chain(&self) -> DigestChain {
         self.identity.chain.clone()
+    }
+
+    pub(crate) fn contact_round(&self) -> &watch::Sender<Option<u64>> {
+        &self.identity.contact_round
     }
 
     pub(crate) fn syncs(&self) -> &SyncLatencies {

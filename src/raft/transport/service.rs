@@ -197,6 +197,10 @@ impl<RT: AsyncRuntime> RaftService<RT> {
     async fn answer_hello(&self, message: &Message<'_>) -> Reply {
         let (header, own) = (&message.header, &self.0.identity);
         let hello: Hello = message.body()?;
+        let leader = self.0.contact.get().map(|contact| contact.vote.leader_id.voted_for);
+        if hello.contact_round.is_some() && leader == Some(header.from) {
+            own.contact_round.send_replace(hello.contact_round);
+        }
         let writes = hello.asks_disk && self.0.log.probe_disk(DISK_PROBE_TIMEOUT).await;
         let nodes = self.nodes();
         let peer = |(id, n): (&u64, &RaftMember)| {
@@ -215,6 +219,7 @@ impl<RT: AsyncRuntime> RaftService<RT> {
             version: quorate_types::version::get().to_owned(),
             level: own.level,
             zone: own.zone.clone(),
+            contact_round: own.contact_round.get(),
             writes,
             address: Some(self.0.addresses.own_address()),
             accepted_address: self.0.addresses.accepted(header.from),

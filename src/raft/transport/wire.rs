@@ -184,6 +184,15 @@ pub struct Hello {
     /// Whether the peer should probe its disk with a write and report the result.
     #[serde(default)]
     pub asks_disk: bool,
+    /// The contact round that the caller announces as leader.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub contact_round: Option<u64>,
+}
+
+impl Hello {
+    pub fn new(members: u32) -> Self {
+        Self { members, asks_disk: false, contact_round: None }
+    }
 }
 
 /// The body of a hello request with which a controller announces its address. Versions that do not
@@ -256,6 +265,9 @@ pub struct HelloReply {
     /// Zone of the responder.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<ZoneName>,
+    /// The last contact round that a leader has announced to the responder.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub contact_round: Option<u64>,
 }
 
 /// Header of a snapshot chunk.
@@ -339,10 +351,11 @@ mod tests {
             sync_ms: Some(400),
             applied: None,
         };
-        let bytes = encode(&header, &Hello { members: 9, asks_disk: true }, b"raw").unwrap();
+        let hello = Hello { asks_disk: true, ..Hello::new(9) };
+        let bytes = encode(&header, &hello, b"raw").unwrap();
         let message = decode(&bytes).unwrap();
         assert_eq!(message.header, header);
-        assert_eq!(message.body::<Hello>().unwrap(), Hello { members: 9, asks_disk: true });
+        assert_eq!(message.body::<Hello>().unwrap(), hello);
         assert_eq!(message.raw, b"raw");
         for length in 0..bytes.len() - 3 {
             assert!(decode(&bytes[..length]).is_err(), "{length}");

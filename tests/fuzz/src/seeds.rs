@@ -203,11 +203,7 @@ fn raft(all: &mut Vec<Seed>) {
     let chunk =
         SnapshotChunk { about: (vote, SnapshotMeta::default()), total: 5, crc: 1, offset: 0 };
     put(3, "snapshot", written(&|| wire::encode(&header, &chunk, b"piece")));
-    put(
-        4,
-        "hello",
-        written(&|| wire::encode(&header, &Hello { members: 9, asks_disk: false }, &[])),
-    );
+    put(4, "hello", written(&|| wire::encode(&header, &Hello::new(9), &[])));
 }
 
 fn guard(all: &mut Vec<Seed>) {

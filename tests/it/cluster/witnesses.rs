@@ -258,7 +258,7 @@ async fn a_failover_waits_when_no_recorded_lsn_could_show_a_revert() {
     let primary = cluster.primary().await;
     let [reverted, third] = cluster.standbys().await[..] else { panic!("two standbys") };
     let gaps = || {
-        let count = |node: &Node| node.daemon_log().matches("too few controllers are up").count();
+        let count = |node: &Node| node.daemon_log().matches("will not rely on a restarted").count();
         count(primary) + count(reverted)
     };
     let before = gaps();
@@ -266,5 +266,71 @@ async fn a_failover_waits_when_no_recorded_lsn_could_show_a_revert() {
     until("the gap is recorded", HEAL_TIMEOUT, || async { (gaps() > before).then_some(()) }).await;
     let snapshot = snapshot_member(&cluster, reverted).await;
     lose_row_by_revert(&cluster, [primary, reverted, third], snapshot).await;
+    assert_eq!(count_rows(&cluster).await, "2");
+}
+
+/// Returns the last contact round that the controller with this data directory has saved.
+fn contact_round(state_dir: &Path) -> u64 {
+    let text = std::fs::read_to_string(state_dir.join("contact-round"));
+    text.map_or(0, |text| text.trim().parse().expect("a number"))
+}
+
+async fn await_round(nodes: &[&Node], round: u64) {
+    until(&format!("the controllers have saved round {round}"), HEAL_TIMEOUT, || async {
+        nodes.iter().all(|node| contact_round(&node.state_dir()) >= round).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_witness_tells_an_idle_snapshot_from_a_power_loss() {
+    let options = Options { nodes: 3, witnesses: 1, ..Options::default() };
+    let cluster = Cluster::start("witness_revert", &options).await;
+    cluster.wait_for_feature_level().await;
+    let (primary, standby) = (cluster.primary().await, cluster.standbys().await[0]);
+    let witness = &cluster.nodes[2];
+    let conn = cluster.superuser(primary.index).await;
+    conn.must("CREATE TABLE t (v text)").await;
+    await_idle_raft_log(witness, &conn, 0).await;
+
+    eprintln!("-- the cluster is idle from the snapshot until the witness fails");
+    await_round(&[standby], 1).await;
+    let snapshot = cluster.dir().join("snapshot");
+    standby.freeze_everything().await;
+    assert!(copy_directory(&standby.state_dir(), &snapshot));
+    standby.thaw_everything();
+    await_round(&[witness], contact_round(&snapshot) + 4).await;
+    let epoch = cluster.leader_status().await.epoch();
+    witness.kill_everything().await;
+    conn.must("INSERT INTO t VALUES ('x')").await;
+    primary.kill_everything().await;
+    standby.kill_everything().await;
+    std::fs::remove_dir_all(standby.state_dir()).expect("remove the current directory");
+    std::fs::rename(snapshot, standby.state_dir()).expect("restore the snapshot");
+    let last_round = contact_round(&witness.state_dir());
+    standby.start();
+    witness.start();
+    // The doubt must outlast the rounds that revealed it.
+    await_round(&[standby, witness], last_round + 2).await;
+    assert_eq!(cluster.leader_status().await.epoch(), epoch, "the reverted member was promoted");
+    let (member, missing) = (&standby.member, &primary.member);
+    await_explanation(&cluster, &format!("{member} has restarted, and only {missing} can")).await;
+    primary.start();
+    cluster.wait_healthy().await;
+    assert_eq!(count_rows(&cluster).await, "1");
+
+    eprintln!("-- after a power loss, the standby and the witness fail over");
+    let (primary, standby) = (cluster.primary().await, cluster.standbys().await[0]);
+    let conn = cluster.superuser(primary.index).await;
+    conn.must("INSERT INTO t VALUES ('y')").await;
+    await_round(&[primary, standby, witness], contact_round(&witness.state_dir()) + 1).await;
+    await_idle_raft_log(witness, &conn, 0).await;
+    let epoch = cluster.leader_status().await.epoch();
+    for node in [primary, standby, witness] {
+        node.kill_everything().await;
+    }
+    standby.start();
+    witness.start();
+    cluster.wait_for_new_epoch(epoch).await;
     assert_eq!(count_rows(&cluster).await, "2");
 }

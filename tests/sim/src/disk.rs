@@ -60,7 +60,9 @@ struct Inner {
     rng: RngStream,
     latency: DiskLatency,
     durable: Image,
-    snapshot: Option<Image>,
+    /// The file with the controller's contact round.
+    contact_round: u64,
+    snapshot: Option<(Image, u64)>,
     /// Batches in the page cache: written but not synced.
     dirty: Vec<Vec<Put>>,
     /// Minimum duration of a sync.
@@ -108,6 +110,7 @@ impl Disk {
             rng,
             latency,
             durable: Image::new(),
+            contact_round: 0,
             snapshot: None,
             dirty: Vec::new(),
             min_sync_time: Duration::ZERO,
@@ -185,20 +188,21 @@ impl Disk {
     pub fn wipe(&self) {
         let mut inner = self.lock();
         inner.durable.clear();
+        inner.contact_round = 0;
         inner.dirty.clear();
     }
 
     /// Keeps a copy of the durable contents for [`Disk::revert`].
     pub fn snapshot(&self) {
         let mut inner = self.lock();
-        inner.snapshot = Some(inner.durable.clone());
+        inner.snapshot = Some((inner.durable.clone(), inner.contact_round));
     }
 
     /// Restores the last snapshot, if there is one.
     pub fn revert(&self) {
         let mut inner = self.lock();
         if let Some(snapshot) = inner.snapshot.clone() {
-            inner.durable = snapshot;
+            (inner.durable, inner.contact_round) = snapshot;
             inner.dirty.clear();
         }
     }
@@ -210,6 +214,18 @@ impl Disk {
     }
 
     // ---- I/O ----
+
+    pub fn contact_round(&self) -> u64 {
+        self.lock().contact_round
+    }
+
+    /// Saves the controller's contact round, unless the disk is stuck or failing.
+    pub fn save_contact_round(&self, round: u64) {
+        let mut inner = self.lock();
+        if !inner.stuck && !inner.failing {
+            inner.contact_round = round;
+        }
+    }
 
     /// Waits for the operation's latency, and then for as long as the disk is stuck.
     async fn simulate_latency(&self, op: DiskOp) {

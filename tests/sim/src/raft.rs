@@ -188,6 +188,20 @@ impl<RT: AsyncRuntime> Consensus for RaftHandle<RT> {
         }
     }
 
+    async fn contact_rounds(&self) -> BTreeMap<u64, Option<u64>> {
+        match self {
+            Self::Raft(raft) => raft.contact_rounds().await,
+            // The consensus model forgets no entry.
+            Self::Fast(_) => self.metrics().voters.into_keys().map(|id| (id, None)).collect(),
+        }
+    }
+
+    async fn announce_contact_round(&self, round: u64) {
+        if let Self::Raft(raft) = self {
+            raft.announce_contact_round(round).await;
+        }
+    }
+
     fn is_slow_to_elect(&self, to: u64) -> bool {
         matches!(self, Self::Raft(raft) if raft.is_slow_to_elect(to))
     }

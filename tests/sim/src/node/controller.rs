@@ -246,7 +246,8 @@ impl SimController {
     }
 
     async fn start(&self, engine: &Arc<SimKvEngine>) -> Result<RaftHandle<Rt>, Error> {
-        let (options, transport) = (self.options.clone(), self.transport.clone());
+        let (mut options, transport) = (self.options.clone(), self.transport.clone());
+        options.contact_round = Some(self.disk.contact_round());
         let clock = self.clock.clone();
         let raft = if let Some(agreement) = &self.fast_consensus {
             RaftHandle::Fast(FastHandle::join(agreement, options, engine.clone()).await?)
@@ -255,7 +256,14 @@ impl SimController {
                 raft::open::<Rt, _>(options, engine.clone(), transport, clock.clone()).await?;
             // Peers must be able to reach this node before it can join.
             self.services.register_peer_service(starting.service());
-            RaftHandle::Raft(starting.start().await?)
+            let raft = starting.start().await?;
+            let (mut rounds, disk) = (raft.contact_round(), self.disk.clone());
+            drop(Rt::spawn(async move {
+                while rounds.changed().await.is_ok() {
+                    rounds.get().into_iter().for_each(|round| disk.save_contact_round(round));
+                }
+            }));
+            RaftHandle::Raft(raft)
         };
         let memory = Arc::new(LeaderMemory::default());
         let service =
