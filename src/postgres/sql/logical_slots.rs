@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_domain::member::logical_slots::{ConsumerLsns, LogicalSlot, StandbyWal};
 use quorate_pgwire::quote;
-use quorate_types::Lsn;
+use quorate_types::{Lsn, hex};
 
 use crate::data_dir::slot_image::{self, SlotImage};
 use crate::sql::connection::{Error, Row};
@@ -133,26 +133,43 @@ impl SqlSession {
 
     /// Returns the record of the consumers that need a check, if a primary has stored one.
     pub async fn consumer_record(&mut self) -> Result<Option<String>, Error> {
-        let comment = self.default_tablespace_comment().await?;
-        Ok(comment.split_once(CONSUMER_RECORD_PREFIX).map(|(_, record)| record.to_owned()))
+        let (_, record) = self.default_tablespace_comment().await?;
+        Ok(record)
     }
 
-    /// Replaces that record, and keeps an administrator's own comment before it.
+    /// Replaces that record, and keeps an administrator's own comment before it. Fails if that is
+    /// invalid in this database's encoding.
     pub async fn set_consumer_record(&mut self, record: &str) -> Result<(), Error> {
-        let comment = self.default_tablespace_comment().await?;
-        let own = comment.split(CONSUMER_RECORD_PREFIX).next().unwrap_or_default();
-        let comment = format!("{} {CONSUMER_RECORD_PREFIX}{record}", own.trim_end());
+        let (own, _) = self.default_tablespace_comment().await?;
+        let record = format!(" {CONSUMER_RECORD_PREFIX}{record}");
+        let comment = [own.trim_ascii_end(), record.as_bytes()].concat();
+        let escape = |byte: &u8| match byte {
+            b' '..=b'~' if !b"'\\".contains(byte) => char::from(*byte).to_string(),
+            _ => format!("\\x{byte:02x}"),
+        };
+        let escaped: String = comment.trim_ascii_start().iter().map(escape).collect();
         let sql = format!(
-            "SET LOCAL lock_timeout = 100; COMMENT ON TABLESPACE pg_default IS {}; \
-             SELECT {DECLARE_OWN_XID}",
-            quote::literal(comment.trim_start())
+            "SET LOCAL lock_timeout = 100; COMMENT ON TABLESPACE pg_default IS E'{escaped}'; \
+             SELECT {DECLARE_OWN_XID}"
         );
         self.query(&sql).await.map(drop)
     }
 
-    async fn default_tablespace_comment(&mut self) -> Result<String, Error> {
-        let row = self.row("SELECT shobj_description(1663, 'pg_tablespace') AS text").await?;
-        Ok(row.label("text")?.unwrap_or_default().to_owned())
+    /// Returns an administrator's own comment, and the record after it. A shared comment is stored
+    /// in the encoding of the database that it was written from, so it is read as bytes.
+    async fn default_tablespace_comment(&mut self) -> Result<(Vec<u8>, Option<String>), Error> {
+        let sql = "SET LOCAL lock_timeout = 100; \
+                   SELECT encode(replace(shobj_description(1663, 'pg_tablespace'), \
+                                         chr(92), repeat(chr(92), 2))::bytea, 'hex') AS bytes";
+        let row = self.row(sql).await?;
+        let mut own = row.optional("bytes")?.and_then(hex::decode).unwrap_or_default();
+        let prefix = CONSUMER_RECORD_PREFIX.as_bytes();
+        let start = own.windows(prefix.len()).position(|window| window == prefix);
+        let record = start.map(|start| own.split_off(start));
+        Ok((
+            own,
+            record.map(|record| String::from_utf8_lossy(&record[prefix.len()..]).into_owned()),
+        ))
     }
 
     /// Returns the state of a standby's WAL, and the PID of its WAL receiver if that is streaming.

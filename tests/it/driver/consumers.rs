@@ -239,6 +239,33 @@ async fn consumer_is_checked_although_its_check_could_not_be_saved() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn locked_or_latin1_comment_holds_up_no_promotion_and_is_kept() {
+    let env = DriverEnv::new();
+    let (a, ..) = first_primary(&env).await;
+    a.db.stop().await.unwrap();
+    let lineage = promote(&a, 3).await;
+    open(&a, 3, &check(&lineage)).await;
+    a.value("pg_create_logical_replication_slot('feed', 'test_decoding')").await;
+    assert_no_alarm(&a).await;
+    a.db.stop().await.unwrap();
+    let lineage = promote(&a, 4).await;
+    let failover = ConsumerCheck { lossy_forks: lineage.0[1..].to_vec(), ..Default::default() };
+    let mut blocker = a.session();
+    blocker.query("BEGIN; LOCK pg_shdescription").await.unwrap();
+    open(&a, 4, &failover).await;
+    blocker.query("ROLLBACK").await.unwrap();
+    let _consumer = resume_at(&a, &advance(&a).await, "").await;
+    a.db.await_consumers(&failover, true).await.unwrap();
+    await_alarm(&a, UNVERIFIED).await;
+
+    a.run_in_latin1(&["COMMENT ON TABLESPACE pg_default IS 'café'"]).await;
+    a.db.stop().await.unwrap();
+    let lineage = promote(&a, 5).await;
+    open(&a, 5, &check(&lineage)).await;
+    assert_eq!(a.value("left(shobj_description(1663, 'pg_tablespace'), 3)").await, "caf");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consumer_check_and_its_alarm_pass_to_later_primaries() {
     let env = DriverEnv::new();
     let a = promoted(&env).await;

@@ -60,9 +60,9 @@ impl PgDatabase {
         if !is_loaded {
             self.load_consumer_record(&mut session, check, is_open).await?;
         }
-        // Writes wait for a slow disk, but a full one must not keep the cluster down.
-        let saved = self.save_consumer_record(&mut session).await;
         if self.has_pending_consumers() {
+            // Writes wait for a slow disk, but a full one must not keep the cluster down.
+            let saved = self.save_consumer_record(&mut session).await;
             _ = self.save_records(&self.load_records().await?).await;
             if let Err(error) = saved {
                 let text = format!(
@@ -84,7 +84,15 @@ impl PgDatabase {
         self.discard_unusable_copies(session).await?;
         let own = session.slot_listing().await.map_err(error::sql)?;
         let Some(epoch) = own.primary_epoch.map(Epoch) else { return Ok(()) };
-        let text = session.consumer_record().await.map_err(error::sql)?;
+        let text = match session.consumer_record().await {
+            // A lock must not keep the cluster down. Consumers that resume before a maintenance
+            // round has loaded the record get an alarm.
+            Err(error) if !is_open => {
+                warn!(%error, "could not load the check of logical consumers");
+                return Ok(());
+            }
+            text => text.map_err(error::sql)?,
+        };
         // An unreadable record covers no promotion. A later epoch is from before a restore.
         let saved = text.map(|text| {
             let record = serde_json::from_str::<ConsumerRecord>(&text).ok();
