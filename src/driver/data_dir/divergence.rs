@@ -8,8 +8,9 @@ use std::path::Path;
 
 use quorate_domain::member::desired::StandbyDuty;
 use quorate_domain::protocol::lineage::{Lineage, WalRelation};
+use quorate_host::fs;
 use quorate_postgres::tools::controldata::{self, ControlData};
-use quorate_postgres::{files, wal};
+use quorate_postgres::wal;
 use quorate_types::{Epoch, Lsn, SystemId, Timeline};
 use tracing::warn;
 
@@ -52,6 +53,16 @@ fn diverged_epochs(
     control: Option<&ControlData>,
     lineage: &Lineage,
 ) -> BTreeSet<Epoch> {
+    let is_unknown = |kind: ErrorKind| {
+        let is_unknown = kind != ErrorKind::NotFound;
+        if is_unknown {
+            warn!(error = %kind, "could not read the WAL of the old data directory");
+        }
+        is_unknown
+    };
+    if fs::read_dir(wal_dir).is_err_and(|error| is_unknown(error.kind())) {
+        return lineage.0.iter().rev().skip(1).map(|entry| entry.epoch).collect();
+    }
     let segment_bytes = control.map(|control| control.segment_bytes);
     let segment_bytes = segment_bytes.or_else(|| segment_file_bytes(wal_dir));
     let Some(segment_bytes) = segment_bytes.filter(|bytes| wal::is_segment_size(*bytes)) else {
@@ -65,10 +76,6 @@ fn diverged_epochs(
         .chain(replayed.map(|(timeline, _)| timeline))
         .filter(|timeline| replayed.is_none_or(|(newest, _)| *timeline >= newest))
         .collect();
-    let is_unknown = |error: files::Error| {
-        warn!(%error, "could not read the WAL of the old data directory");
-        error.source.kind() != ErrorKind::NotFound
-    };
     let has_diverged = |timeline: &Timeline| {
         let epoch = timeline.epoch();
         let WalRelation::Diverged { common } = lineage.relation(epoch, Lsn(u64::MAX)) else {
@@ -77,7 +84,7 @@ fn diverged_epochs(
         !lineage.0.iter().any(|entry| entry.epoch == epoch)
             || replayed.is_some_and(|(newest, lsn)| newest == *timeline && lsn > common)
             || wal::tail::has_record_after(wal_dir, segment_bytes, *timeline, common)
-                .unwrap_or_else(is_unknown)
+                .unwrap_or_else(|error| is_unknown(error.source.kind()))
     };
     timelines.into_iter().filter(has_diverged).map(|timeline| timeline.epoch()).collect()
 }

@@ -178,7 +178,8 @@ pub fn last_record_end(
     Ok(received)
 }
 
-/// Checks whether the files of `timeline` have a record at or after `fork`, which may be incomplete.
+/// Checks whether the files of `timeline` have a record at or after `fork`. One that was not
+/// received to its last page holds no commit, and does not count.
 ///
 /// # Errors
 /// `wal_dir` cannot be listed, or a segment cannot be read.
@@ -198,22 +199,25 @@ pub fn has_record_after(
     let start = sizes.skip_page_header(fork.0);
     let page = reader.page(sizes.page_start(start))?.unwrap_or_default();
     let header = RecordHeader(page.get(sizes.page_offset(start)..).unwrap_or_default());
+    let length = header.total_bytes().unwrap_or(0);
     // Leftovers in a recycled segment point to a record that is at least one segment older. So does
-    // the successor of a record that long, but no other record precedes it in its page.
-    let is_first = !page.is_empty() && {
-        let first = sizes.skip_page_header(sizes.page_start(start));
-        (first + PageHeader(&page).continued_bytes()).next_multiple_of(8) == start
+    // the successor of a record that long.
+    let is_linked = match header.previous() {
+        // The header continues in the next page.
+        None => true,
+        Some(previous) if !(1..start).contains(&previous) => false,
+        Some(previous) if start - previous < segment_bytes => true,
+        Some(previous) => {
+            let earlier = TailReader::new(wal_dir, segment_bytes, Timeline(0), Lsn(previous))?;
+            let page = earlier.page(sizes.page_start(previous))?.unwrap_or_default();
+            let header = RecordHeader(page.get(sizes.page_offset(previous)..).unwrap_or_default());
+            header.total_bytes().map(|length| length.next_multiple_of(8))
+                == Some(reader.payload_between(previous, start))
+        }
     };
-    let is_linked = |previous: u64| {
-        (1..start).contains(&previous) && (is_first || start - previous < segment_bytes)
-    };
-    // A header can continue in the next page.
-    let has_header =
-        header.total_bytes().is_some_and(|length| length >= RECORD_HEADER_BYTES as u64)
-            && match header.previous() {
-                Some(previous) => is_linked(previous),
-                None => reader.page(sizes.page_start(start) + sizes.page_bytes)?.is_some(),
-            };
+    let has_header = length >= RECORD_HEADER_BYTES as u64
+        && is_linked
+        && reader.page(reader.last_page(start, length))?.is_some();
     Ok(has_header || reader.find_record(start, start + 8, |_| false)?.is_some())
 }
 
@@ -237,12 +241,8 @@ pub(super) fn incomplete_record_at_segment_end(
     {
         return Ok(None);
     }
-    let mut last_page = boundary;
-    while reader.payload_between(start, last_page + sizes.page_bytes) < length {
-        last_page += sizes.page_bytes;
-    }
     // A damaged length looks the same, but intact records follow it.
-    let is_incomplete = reader.page(last_page)?.is_none()
+    let is_incomplete = reader.page(reader.last_page(start, length))?.is_none()
         && reader.find_record(start, start + 8, |_| false)?.is_none();
     Ok(is_incomplete.then_some(Lsn(start)))
 }
@@ -275,6 +275,15 @@ impl TailReader {
     /// Number of WAL bytes in a range, without page headers.
     fn payload_between(&self, from: u64, to: u64) -> u64 {
         self.sizes.payload_before(to) - self.sizes.payload_before(from)
+    }
+
+    /// Returns the page in which a record of `length` bytes at `start` ends.
+    fn last_page(&self, start: u64, length: u64) -> u64 {
+        let mut page = self.sizes.page_start(start + length - 1);
+        while self.payload_between(start, page + self.sizes.page_bytes) < length {
+            page += self.sizes.page_bytes;
+        }
+        page
     }
 
     /// Reads the WAL page at `address`, unless it is missing, unwritten or left over in a recycled

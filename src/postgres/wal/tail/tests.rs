@@ -142,6 +142,19 @@ fn one_record_after_the_fork_is_found() {
     let fork = recycled.bytes.len();
     recycled.bytes.extend_from_within(fork - SEGMENT_BYTES as usize..SEGMENT_BYTES as usize);
     assert!(!has_record(&recycled, 1, fork as u64));
+
+    // The last record begins in the previous page, and leftovers follow it.
+    let mut recycled = WalBuilder::default();
+    while recycled.append(64) < SEGMENT_BYTES + 1_000 {}
+    let fork = recycled.append(PAGE_BYTES as usize);
+    recycled.bytes.extend([64, 0, 64, 0].into_iter().flat_map(u32::to_ne_bytes));
+    recycled.bytes.extend([0; 48]);
+    assert!(!has_record(&recycled, 1, fork));
+
+    let mut cut = start.clone();
+    cut.append(3 * PAGE_BYTES as usize);
+    cut.bytes.truncate((end + PAGE_BYTES).next_multiple_of(PAGE_BYTES) as usize);
+    assert!(!has_record(&cut, 1, end));
 }
 
 #[test]
