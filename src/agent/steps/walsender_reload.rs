@@ -34,7 +34,7 @@ const PROOF_TIMEOUT: Duration = Duration::from_secs(1);
 const PRIORITY_TIMEOUT: Duration = Duration::from_millis(250);
 /// Backoff between the probes of a walsender that keeps failing. Each probe reloads all processes.
 const PROBE_BACKOFF_MIN: Duration = Duration::from_secs(2);
-const PROBE_BACKOFF_MAX: Duration = Duration::from_secs(600);
+const PROBE_BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 type Slots = BTreeMap<String, ReplicationSlot>;
 
@@ -371,7 +371,7 @@ mod tests {
     #[test]
     fn probes_of_a_failing_walsender_back_off() {
         let (mut stale, mut probed) = (StaleWalsenders::default(), Vec::new());
-        for second in 0..2000 {
+        for second in 0..100 {
             let now = BootTime::default().plus(Duration::from_secs(second));
             if let Some(earlier) = stale.begin_probe(now) {
                 assert!(stale.failed.is_empty());
@@ -379,6 +379,6 @@ mod tests {
                 probed.push(second);
             }
         }
-        assert_eq!(probed, [0, 2, 6, 14, 30, 62, 126, 254, 510, 1022, 1622]);
+        assert_eq!(probed, [0, 2, 6, 14, 30, 60, 90]);
     }
 }

@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 use quorate_agent::driver::Error;
 use quorate_postgres::process::pending_logins::{LoginScope, PendingLogins};
 use quorate_postgres::sql::session::SqlSession;
+use tracing::warn;
 
 use crate::error::{self, Result, timed_out};
 use crate::{PgDatabase, blocking};
 
 /// Time after which such a login is terminated. PostgreSQL would give it a minute by default.
-const LOGIN_TIMEOUT: Duration = Duration::from_secs(1);
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl PgDatabase {
@@ -29,7 +30,7 @@ impl PgDatabase {
             let postmaster = self.postmaster_pid().await.ok_or_else(unknown)?;
             let list = move || PendingLogins::list(postmaster, scope);
             let mut pending = blocking(list).await?.map_err(failed)?;
-            let started = Instant::now();
+            let (started, mut has_warned) = (Instant::now(), false);
             loop {
                 let is_overdue = started.elapsed() >= LOGIN_TIMEOUT;
                 let sessions = session.logged_in_pids().await.map_err(error::sql)?;
@@ -43,6 +44,9 @@ impl PgDatabase {
                 pending = blocking(update).await?.map_err(failed)?;
                 if pending.is_empty() {
                     return Ok(());
+                }
+                if is_overdue && !std::mem::replace(&mut has_warned, true) {
+                    warn!(?pending, "terminated unfinished logins, which may have missed a reload");
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }

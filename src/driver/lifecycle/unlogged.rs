@@ -24,6 +24,7 @@ use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const RELOAD_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+const RELOADS_BEFORE_WARNING: u32 = 10;
 /// SQLSTATE of a login that `pg_hba.conf` rejects.
 const INVALID_AUTHORIZATION: &str = "28000";
 
@@ -129,7 +130,15 @@ impl PgDatabase {
         // A failed promotion would lose the rows. The caller's deadline may be shorter.
         let timeout = UNLOGGED_HOLDER_TIMEOUT;
         let work = async {
+            let mut reloads = 0;
             while !self.has_loaded_rejection().await {
+                reloads += 1;
+                if reloads == RELOADS_BEFORE_WARNING {
+                    warn!(
+                        "the promotion waits for PostgreSQL to load pg_hba.conf; fix the error in \
+                         the server log"
+                    );
+                }
                 session.reload().await.map_err(error::sql)?;
                 tokio::time::sleep(RELOAD_RETRY_INTERVAL).await;
             }
