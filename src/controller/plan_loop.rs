@@ -19,7 +19,8 @@ use quorate_types::{BootTime, ClusterName};
 
 use crate::memory::Leadership;
 use crate::proposal_queue::{Position, ProposalQueue};
-use crate::proposals::{self, Priority};
+use crate::proposals::{self, Outcome, Priority};
+use crate::rejections::Rejections;
 use crate::schedule::{self, Ticks};
 use crate::transitions::Transitions;
 use crate::{Consensus, LeaderMemory, contact_rounds, flush_recorder};
@@ -90,6 +91,7 @@ pub async fn run<R: Consensus, C: Clock>(
                 planned: Arc::default(),
                 waiting: ProposalQueue::default(),
                 busy: BTreeSet::new(),
+                rejections: Rejections::default(),
                 transitions: Transitions::default(),
                 ticks: Ticks::new(options.tick, 0, 0),
                 check_nodes_at: BootTime::default(),
@@ -133,6 +135,7 @@ pub(super) struct PlanLoop<R: Consensus, C> {
     waiting: ProposalQueue,
     /// The clusters that have a proposal in flight.
     busy: BTreeSet<ClusterName>,
+    rejections: Rejections,
     transitions: Transitions,
     ticks: Ticks,
     check_nodes_at: BootTime,
@@ -140,8 +143,8 @@ pub(super) struct PlanLoop<R: Consensus, C> {
     check_transfer_at: BootTime,
 }
 
-/// Proposals in flight. Each gives its cluster and whether it was applied.
-type InFlight = FuturesUnordered<Boxed<'static, (ClusterName, bool)>>;
+/// Proposals in flight.
+type InFlight = FuturesUnordered<Boxed<'static, (ClusterName, Outcome)>>;
 
 impl<R: Consensus, C: Clock> PlanLoop<R, C> {
     async fn run(mut self) {
@@ -182,8 +185,13 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
             if now.since(due.max(began)) >= LATENESS_MIN {
                 memory.record_lateness(began, now);
             }
-            while let Some((cluster, was_applied)) = finished {
+            while let Some((cluster, outcome)) = finished {
                 self.busy.remove(&cluster);
+                let was_applied = matches!(outcome, Outcome::Applied);
+                match outcome {
+                    Outcome::Rejected(change) => self.rejections.record(&cluster, *change, now),
+                    Outcome::Applied | Outcome::Failed => self.rejections.forget(&cluster),
+                }
                 if let Some(leadership) = &mut *memory.lock() {
                     let again = if was_applied { now } else { now.plus(self.options.tick) };
                     leadership.schedule.plan_by(&cluster, again);
@@ -207,6 +215,7 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
         let before = std::mem::replace(&mut self.planned, state.clone());
         for name in state.removed_since(&before) {
             leadership.forget(&name);
+            self.rejections.forget(&name);
         }
         for name in state.changed_since(&before) {
             leadership.record_event(name, now);
@@ -312,7 +321,11 @@ impl<R: Consensus, C: Clock> PlanLoop<R, C> {
         if plan.proposal.as_ref().is_none_or(|change| Priority::of(change).begins().is_none()) {
             leadership.schedule.plan_by(name, now.plus(interval));
         }
-        let is_deferred = self.transitions.defers(cluster, &plan);
+        let retry_at = plan.proposal.as_ref().and_then(|c| self.rejections.retry_at(name, c, now));
+        if let Some(retry_at) = retry_at {
+            leadership.schedule.plan_by(name, retry_at);
+        }
+        let is_deferred = self.transitions.defers(cluster, &plan) || retry_at.is_some();
         let proposal = plan.proposal.filter(|_| !is_deferred).map(|change| {
             let decisive = plan.findings.iter().filter(|f| is_decisive(f));
             (change, decisive.map(Finding::to_string).collect::<Vec<_>>().join("; "))

@@ -62,25 +62,34 @@ impl Priority {
     }
 }
 
-/// Proposes a change for the reason `why`. Returns `true` if it was applied.
+/// What became of a proposal.
+pub(super) enum Outcome {
+    Applied,
+    Rejected(Box<Change>),
+    /// It was postponed, or could not be committed in time.
+    Failed,
+}
+
+/// Proposes a change for the reason `why`.
 pub(super) async fn propose<R: Consensus>(
     raft: &R,
     command: Command,
     why: &str,
     timeout: Duration,
-) -> bool {
+) -> Outcome {
     let (cluster, kind) = (command.cluster.clone(), change_name(&command.change));
     let informational = Priority::of(&command.change) == Priority::Informational;
     // An entry that the controllers' disks cannot write delays renewals. If they share a disk with
     // PostgreSQL, that disk's trouble is exactly what these entries would record.
     if informational && !raft.probe_disk(INFORMATIONAL_WRITE_TIMEOUT).await {
-        return false;
+        return Outcome::Failed;
     }
     let before = decision_log::running_operation(&raft.applied().get().state, &cluster);
+    let change = command.change.clone();
     match raft.propose(command, timeout).await {
         Ok(CommandReply::Applied { .. }) if informational => {
             tracing::debug!(%cluster, change = kind, why, "noted");
-            true
+            Outcome::Applied
         }
         Ok(reply @ CommandReply::Applied { .. }) => {
             let applied = raft.applied().get();
@@ -90,17 +99,17 @@ pub(super) async fn propose<R: Consensus>(
                 (before, &reply),
                 why,
             );
-            true
+            Outcome::Applied
         }
-        Ok(CommandReply::Nothing) => true,
+        Ok(CommandReply::Nothing) => Outcome::Applied,
         Ok(CommandReply::Rejected(rejection)) => {
             warn!(%cluster, change = kind, rule = rejection.rule().name, %rejection, "rejected");
-            false
+            Outcome::Rejected(Box::new(change))
         }
-        Err(ProposeError::NotLeader { .. }) => false,
+        Err(ProposeError::NotLeader { .. }) => Outcome::Failed,
         Err(error) => {
             warn!(%cluster, change = kind, %error, "could not commit the change to the Raft log");
-            false
+            Outcome::Failed
         }
     }
 }
