@@ -98,8 +98,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let reachability = |o: &PeerStatus| {
             (o.member.clone(), o.has_reported && o.since_last_report < MAINTENANCE_INTERVAL)
         };
-        let revision = state.spec_revision;
-        let inputs = (primary, revision, others.iter().map(reachability).collect());
+        let inputs = (primary, state.spec_revision, others.iter().map(reachability).collect());
         if now < self.running.maintenance_at
             && self.running.maintenance_inputs.as_ref() == Some(&inputs)
         {
@@ -107,21 +106,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         let addresses = state.members.values().map(|member| member.address.clone());
         self.shared.database.prefetch_addresses(&addresses.collect::<Vec<_>>());
-        let source = state.source.as_ref().map(|_| source_name());
-        let slotless = state.removed.keys().chain([&self.shared.member.name]).chain(&source);
-        let maintenance_duty = MaintenanceInput {
-            has_outdated_nodes: snapshot.level < FeatureLevel::FOURTH,
-            obsolete_slots: slotless.map(MemberName::slot_name).collect(),
-            peers: others,
-            source: self.source_peer(state),
-            sync: state.current_sync().filter(|_| primary).cloned(),
-            spec: state.spec.clone(),
-            revision,
-            active: primary && state.active_primary() == Some(&self.shared.member.name),
-            has_active_primary: state.active_primary().is_some(),
-            out_of_space: self.shared.lock().disks.level() == SpaceLevel::Critical,
-            slot_source: slot_source(state, &self.shared.member.name).filter(|_| !primary),
-        };
+        let maintenance_duty = self.maintenance_input(state, snapshot, others, primary);
         let database = self.shared.database.clone();
         if primary {
             self.advance_cascaded_slots(state, &maintenance_duty.peers).await;
@@ -155,6 +140,30 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
         }
         StepDelay::For(TICK_INTERVAL)
+    }
+
+    fn maintenance_input(
+        &self,
+        state: &ClusterState,
+        snapshot: &AgentSnapshot,
+        peers: Vec<PeerStatus>,
+        primary: bool,
+    ) -> MaintenanceInput {
+        let source = state.source.as_ref().map(|_| source_name());
+        let slotless = state.removed.keys().chain([&self.shared.member.name]).chain(&source);
+        MaintenanceInput {
+            has_outdated_nodes: snapshot.level < FeatureLevel::FOURTH,
+            obsolete_slots: slotless.map(MemberName::slot_name).collect(),
+            peers,
+            source: self.source_peer(state),
+            sync: state.current_sync().filter(|_| primary).cloned(),
+            spec: state.spec.clone(),
+            revision: state.spec_revision,
+            active: primary && state.active_primary() == Some(&self.shared.member.name),
+            has_active_primary: state.active_primary().is_some(),
+            out_of_space: self.shared.lock().disks.level() == SpaceLevel::Critical,
+            slot_source: slot_source(state, &self.shared.member.name).filter(|_| !primary),
+        }
     }
 
     /// Makes the steps that write a follower's access rules due, after a comparison of collations.
