@@ -128,24 +128,20 @@ async fn repository_damage_is_repaired_or_avoided_by_restore() {
 
 /// Zeroes the end of a page in a long record of a single node before its upload, and inserts row 2
 /// after it. Returns a later time.
-pub(super) async fn archive_damaged_wal(cluster: &Cluster, dir: &Path, bytes: usize) -> String {
+pub(super) async fn archive_damaged_wal(cluster: &Cluster, bytes: usize) -> String {
     let conn = cluster.superuser(0).await;
-    let [repository, away] = ["site", "away"].map(|name| dir.join(name));
-    std::fs::rename(&repository, &away).expect("hide the repository");
+    // An unreachable repository is not enough: a retry may already have read the intact WAL.
+    let archiver = cluster.nodes[0].backup_scheduler().expect("find the backup process");
+    archiver.freeze().await;
     conn.must("SELECT pg_switch_wal()").await;
     let emit = "pg_logical_emit_message(true, 'test', repeat('x', 50000))";
     let name = conn.must(&format!("SELECT pg_walfile_name({emit})")).await;
     conn.must("INSERT INTO q_rows (id) VALUES (2)").await;
     let time = conn.must("SELECT clock_timestamp()").await;
-    until("an upload has failed", HEAL_TIMEOUT, || async {
-        let status = cluster.hactl(&["status", "-o", "json"]).await;
-        status.stdout.contains("could not access the directory").then_some(())
-    })
-    .await;
     let path = cluster.nodes[0].data_dir().join("pg_wal").join(name);
     let segment = std::fs::File::options().write(true).open(path).expect("open the segment");
     segment.write_all_at(&vec![0; bytes], 4 * 8192 - bytes as u64).expect("damage the segment");
-    std::fs::rename(&away, &repository).expect("return the repository");
+    archiver.thaw();
     restored::wait_for_archive(cluster).await;
     time
 }
@@ -163,7 +159,7 @@ async fn wal_that_was_damaged_before_its_upload_is_reported() {
     conn.must("INSERT INTO q_rows (id) VALUES (1)").await;
     restored::wait_for_archive(cluster).await;
 
-    let time = archive_damaged_wal(cluster, dir.path(), 8192).await;
+    let time = archive_damaged_wal(cluster, 8192).await;
     let host = restored::restore_config(cluster, dir.path(), &backup);
     let into = dir.path().join("restored");
     let into = into.to_str().expect("UTF-8");

@@ -320,7 +320,7 @@ async fn a_member_reports_the_invalid_record_at_which_it_is_stuck() {
     let one_node = Options { nodes: 1, ..options("one", String::new()) };
     let (first, second) = prepare_pair(dir.path(), one_node, None).await;
     restored::wait_for_archive(&first).await;
-    archive_damaged_wal(&first, dir.path(), 100).await;
+    archive_damaged_wal(&first, 100).await;
     second.nodes[0].start();
     // The member looks for the cause after a minute without progress.
     until("the member reports the record and its lag", 4 * HEAL_TIMEOUT, || async {
