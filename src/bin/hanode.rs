@@ -247,6 +247,7 @@ fn proxy(file: &std::path::Path) -> anyhow::Result<()> {
 /// Runs the backup process. A failure for one member must not stop the others.
 fn backup(file: &std::path::Path) -> anyhow::Result<()> {
     let config = Config::load(file)?;
+    quorate_config::check_hardware(&config)?;
     telemetry::start(config.node.log_format);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(quorate_backup::daemon::run(&config))?;
@@ -309,11 +310,12 @@ fn check(file: PathBuf) -> ExitCode {
         problems.extend(quorate_config::check_data_dirs(&config));
         problems.extend(runtime()?.block_on(quorate_node::check_locales(&config)));
         problems.extend(quorate_config::check_repositories(&config));
-        if problems.is_empty() {
+        let mut lines: Vec<String> = problems.iter().map(ToString::to_string).collect();
+        lines.extend(quorate_config::check_hardware(&config).err().map(|error| error.to_string()));
+        if lines.is_empty() {
             println!("{}: the configuration is valid and matches this host", config.file.display());
             return Ok(());
         }
-        let lines: Vec<String> = problems.iter().map(ToString::to_string).collect();
         anyhow::bail!("{}: {}", config.file.display(), lines.join("\n  "))
     }))
 }

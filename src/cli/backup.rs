@@ -110,8 +110,7 @@ pub(super) struct BackupConfigArgs {
 }
 
 impl BackupCommand {
-    /// Whether this `hactl backup` subcommand only reads, and so accepts `--repository`.
-    fn is_read_only(&self) -> bool {
+    fn accepts_one_repository(&self) -> bool {
         matches!(
             self,
             Self::List
@@ -123,10 +122,26 @@ impl BackupCommand {
                 | Self::Config(_)
         )
     }
+
+    /// Whether the command writes nothing to a repository, not even a report.
+    fn is_read_only(&self) -> bool {
+        match self {
+            Self::Check { no_repair } => *no_repair,
+            Self::Verify { .. } => false,
+            Self::Key | Self::Retention(_) => true,
+            _ => self.accepts_one_repository(),
+        }
+    }
 }
 
 pub(super) fn failed(error: impl std::fmt::Display) -> Failure {
     Failure::refused(error.to_string(), "")
+}
+
+/// A copy of a node has the original's repositories, and its cron jobs.
+fn refuse_copy(context: BackupContext) -> Result<BackupContext, Failure> {
+    context.node.as_ref().map(quorate_config::check_hardware).transpose().map_err(failed)?;
+    Ok(context)
 }
 
 impl BackupConfigArgs {
@@ -136,6 +151,10 @@ impl BackupConfigArgs {
 
     /// Reads the backup configuration for a command that writes to the repositories.
     pub(super) fn read(&self) -> Result<BackupContext, Failure> {
+        self.read_all().and_then(refuse_copy)
+    }
+
+    fn read_all(&self) -> Result<BackupContext, Failure> {
         match &self.repository {
             Some(name) => Err(Failure::Usage(format!(
                 "--repository {name}: this command writes to all repositories, so that they stay \
@@ -218,10 +237,11 @@ pub(super) async fn run(
     cluster: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
-    let backup_context = match args.command.is_read_only() {
+    let context = match args.command.accepts_one_repository() {
         true => args.file.read_selected()?,
-        false => args.file.read()?,
+        false => args.file.read_all()?,
     };
+    let backup_context = if args.command.is_read_only() { context } else { refuse_copy(context)? };
     let result = match &args.command {
         BackupCommand::List => list::list(&backup_context, cluster, format).await,
         BackupCommand::Now { fast } => back_up_now(&backup_context, cluster, *fast, format).await,

@@ -1,5 +1,6 @@
 //! Validation across configuration sections: uniqueness, consistency and warnings.
 
+pub(crate) mod hardware;
 pub(crate) mod host_check;
 mod key_owner;
 

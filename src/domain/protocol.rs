@@ -6,6 +6,7 @@ pub mod cloned_standby;
 pub mod connectivity;
 pub mod failsafe;
 pub mod flushed;
+pub mod hardware;
 pub mod lease;
 pub mod lineage;
 pub mod machine;

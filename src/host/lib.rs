@@ -6,6 +6,7 @@
 pub mod atomic_file;
 pub mod boot_runtime;
 pub mod clock;
+pub mod container;
 pub mod disk;
 pub mod fs;
 pub mod memory;

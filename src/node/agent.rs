@@ -148,7 +148,7 @@ async fn open_members(
 
 /// Orders the controller addresses: first this node's own controller, which learns of a new leader
 /// as early as any, then discovered controllers, then those only in the configuration file.
-fn controllers_nearest_first(
+pub(crate) fn controllers_nearest_first(
     config: &Config,
     learned: &[quorate_config::KnownController],
 ) -> Vec<String> {

@@ -47,6 +47,8 @@ pub enum Error {
     Core(quorate_raft::FatalReason),
     #[error("could not generate a random number: {0}")]
     Random(getrandom::Error),
+    #[error(transparent)]
+    Hardware(#[from] quorate_config::HardwareError),
     /// Another machine has taken over this node's identity.
     #[error("stopped this machine's members: {0}")]
     Replaced(String),

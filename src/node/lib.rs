@@ -48,7 +48,7 @@ pub use crate::http::web_ui;
 pub use crate::lifecycle::locale_check::check_locales;
 use crate::lifecycle::startup::NodeContext;
 pub use crate::lifecycle::{container, join, stop};
-use crate::lifecycle::{preflight, shutdown, startup};
+use crate::lifecycle::{hardware, preflight, shutdown, startup};
 use crate::rpc::gate::{self, MachineGate, OwnRefusal};
 use crate::rpc::server::ControllerSlots;
 use crate::security::secret;
@@ -76,6 +76,7 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     // Hold the lock until the process exits. Tasks briefly outlive this function and still respond
     // to other agents, and the next daemon relies on no promise being given after its own start.
     std::mem::forget(rescue::lock(&config.node.data_dir)?);
+    hardware::claim_data_dir(&config, &identity).await?;
     let _journal_file = JournalFile::open(config.node.run_dir.join("recent.log"), &journal)
         .inspect_err(|error| warn!(%error, "could not open the recent log file; `hactl logs` will not show this run after a \
              restart"));

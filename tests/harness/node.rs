@@ -203,6 +203,19 @@ impl Node {
         self.root.join(format!("{}.private", self.name))
     }
 
+    // ---- hardware ----
+
+    /// Makes the node's processes see this UUID in the firmware, from the next start on.
+    pub fn set_hardware_uuid(&self, uuid: &str) {
+        let dir = self.device_classes().join("dmi/id");
+        std::fs::create_dir_all(&dir).expect("create the directory of the UUID");
+        std::fs::write(dir.join("product_uuid"), format!("{uuid}\n")).expect("write the UUID");
+    }
+
+    fn device_classes(&self) -> PathBuf {
+        self.root.join(format!("{}.class", self.name))
+    }
+
     // ---- clock ----
 
     fn clock(&self) -> PathBuf {
@@ -257,6 +270,11 @@ impl Node {
         if self.private_disk().exists() {
             let (disk, mount_point) = (self.private_disk(), self.private_disk_mount_point());
             crate::isolation::bind_privately(&mut command, &disk, &mount_point);
+        }
+        if self.device_classes().exists() {
+            command.env_remove("container").env_remove("KUBERNETES_SERVICE_HOST");
+            let target = Path::new("/sys/class");
+            crate::isolation::bind_privately(&mut command, &self.device_classes(), target);
         }
         let namespace = self.namespace;
         // SAFETY: setsid and setns are async-signal-safe, and the descriptor is open in the child.

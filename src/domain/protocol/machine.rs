@@ -12,6 +12,7 @@ use std::sync::Arc;
 use quorate_types::{NodeId, NodeName};
 use serde::{Deserialize, Serialize};
 
+use crate::protocol::hardware::{HardwareChange, RECORD_FILE};
 use crate::state::feature_level::FeatureLevel;
 use crate::{ClusterState, ControlState};
 
@@ -76,6 +77,8 @@ pub enum MachineRefusal {
     OtherDaemon,
     /// The call does not come from the claimed address, and the node does not respond there.
     Unverified,
+    /// The machine has found that the node's data directory is not its own.
+    OtherHardware(HardwareChange),
 }
 
 /// A machine whose calls a controller refuses.
@@ -97,6 +100,9 @@ impl RefusedMachine {
             MachineRefusal::OtherDaemon | MachineRefusal::Unverified => {
                 format!("check that the controllers reach this machine at {address}")
             }
+            MachineRefusal::OtherHardware(_) => {
+                format!("turn the old machine off, and delete {RECORD_FILE} in node.data_dir")
+            }
         };
         format!("if it is a copy, stop hanode on it; if {node} has moved there, {otherwise}")
     }
@@ -110,6 +116,7 @@ impl fmt::Display for RefusedMachine {
             MachineRefusal::OtherAddress { recorded } => (address, format!("is at {recorded}")),
             MachineRefusal::OtherDaemon => (&source, format!("runs at {address}")),
             MachineRefusal::Unverified => (&source, format!("does not respond at {address}")),
+            MachineRefusal::OtherHardware(change) => (&source, change.to_string()),
         };
         write!(f, "the machine at {at} is refused as node {node}, which {reason}")
     }

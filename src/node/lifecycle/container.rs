@@ -60,6 +60,9 @@ pub fn run(config: &Path) -> io::Result<ExitCode> {
 fn spawn_daemon(config: &Path) -> io::Result<Pid> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["run", "--config"]).arg(config);
+    if !quorate_host::container::is_inside() {
+        command.env(quorate_host::container::VARIABLE, "oci");
+    }
     // In our session, it would get Ctrl-C twice, and the second SIGINT skips the switchover.
     let detach = || Ok(setsid().and_then(|_| SigSet::empty().thread_set_mask())?);
     // SAFETY: the closure makes two system calls.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_agent_rpc::RpcFailure;
 use quorate_agent_rpc::wire::{PollRequest, TransportError};
-use quorate_config::{Config, JoinFile, JoinOptions, Secret, edit};
+use quorate_config::{Config, HardwareError, JoinFile, JoinOptions, Secret, check_hardware, edit};
 use quorate_domain::spec::is_secret_name;
 use quorate_domain::state::ClusterSpec;
 use quorate_host::atomic_file;
@@ -58,6 +58,11 @@ pub enum Error {
          be reused. Move the directory away, or choose another --data-dir"
     )]
     Store { path: PathBuf },
+    #[error(
+        "{path} is the data directory of another machine. Move it away, or choose another \
+         --data-dir"
+    )]
+    OtherMachine { path: PathBuf },
     /// A file cannot be read or written.
     #[error("{path}: {source}")]
     File { path: PathBuf, source: io::Error },
@@ -113,6 +118,9 @@ pub async fn join(file: &Path, paths: &JoinOptions) -> Result<Config, Error> {
     }
     if BootClock.wall().0 > join.expires_unix_ms {
         return Err(Error::Expired { name: join.node.name });
+    }
+    if let Err(HardwareError::Changed { .. }) = check_hardware(&config) {
+        return Err(Error::OtherMachine { path: config.node.data_dir });
     }
     let store = config.node.data_dir.join("raft");
     if fs::read_dir(&store).is_ok_and(|mut entries| entries.next().is_some()) {

@@ -90,6 +90,12 @@ impl<R: Consensus, C: Clock> Agent for GrpcService<R, C> {
                 let body = encode(&claim).map_err(|error| Status::internal(error.to_string()))?;
                 return Ok(Response::new(pb::AgentReply { body }));
             }
+            pb::AgentMethod::ReportCopy => {
+                let change = decode(&request.body)
+                    .map_err(|error| Status::invalid_argument(error.to_string()))?;
+                self.gate.iter().for_each(|gate| gate.note_copy(&sender, change));
+                return Ok(Response::new(pb::AgentReply::default()));
+            }
             pb::AgentMethod::Unspecified => {
                 return Err(Status::invalid_argument("method: not set"));
             }

@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
 use quorate_config::Config;
+use quorate_domain::protocol::hardware::HardwareChange;
 use quorate_domain::protocol::machine::{
     CallerRole, MachineClaim, MachineRefusal, NodeDirectory, RefusedMachine,
 };
@@ -140,6 +141,13 @@ impl MachineGate {
             return Ok(());
         }
         self.admit(sender, CallerRole::Agent).await
+    }
+
+    /// Raises the alarm for a daemon that has found itself on a copy, and exits.
+    pub(crate) fn note_copy(&self, sender: &Sender, change: HardwareChange) {
+        if let Sender::Daemon { claim, source } = sender {
+            self.refuse(claim, *source, MachineRefusal::OtherHardware(change));
+        }
     }
 
     /// Admits a Raft message.

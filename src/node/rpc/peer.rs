@@ -22,7 +22,11 @@ pub(crate) fn set_clients(database: &mut PgDatabase, identity: NodeIdentity) {
     database.set_prewarm_client(client(pool, pb::AgentMethod::Prewarm));
 }
 
-fn client<R: Serialize>(pool: Arc<ChannelPool<()>>, method: pb::AgentMethod) -> PeerClient<R> {
+/// Returns a function that calls `method` on another node.
+pub(crate) fn client<R: Serialize>(
+    pool: Arc<ChannelPool<()>>,
+    method: pb::AgentMethod,
+) -> PeerClient<R> {
     Arc::new(move |address, request, timeout| {
         let (pool, body) = (pool.clone(), encode(&request).map_err(|error| error.to_string()));
         Box::pin(async move {

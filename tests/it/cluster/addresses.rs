@@ -1,11 +1,14 @@
 //! Tests of nodes that get another address, and of copies. Only the moved node's file is edited.
 
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
 use std::time::Instant;
 
 use quorate_harness::nemesis::witnesses::copy_directory;
 use quorate_harness::operator::nodes;
 use quorate_harness::{
-    API_PORT, Cluster, HEAL_TIMEOUT, Mode, Node, Options, PrivateNetwork, poll_until, until,
+    API_PORT, Cluster, HEAL_TIMEOUT, Mode, Node, Options, PrivateNetwork, STEP_TIMEOUT, poll_until,
+    restored, until,
 };
 
 fn edit_config(node: &Node, from: &str, to: &str) {
@@ -101,6 +104,59 @@ fn a_copy_is_refused_until_the_node_is_moved_to_it() {
         cluster.wait_healthy().await;
         copy.kill_everything().await;
     });
+}
+
+/// A copy with the original's file and IP address differs only in its hardware.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_with_the_originals_address_starts_only_once_it_is_confirmed() {
+    const ORIGINAL: &str = "4210a3c5-7d1e-4b62-9f08-5c3e2a6b7d01";
+    const COPY: &str = "4210e97b-20c4-48af-b1d3-86f05a9c4e02";
+    if Path::new("/run/systemd/container").exists() {
+        quorate_testkit::skip!("a container's hardware is not checked");
+    }
+    let repository = restored::repository_dir();
+    let member = vec![restored::backup_section(repository.path(), 0)];
+    let cluster =
+        &Cluster::start("copied_hardware", &Options { member, ..Options::default() }).await;
+    let leader = cluster.raft_leader().await;
+    let node = cluster.standbys().await.into_iter().find(|n| n.index != leader.index).unwrap();
+    let record = node.state_dir().join("hardware-uuid");
+    node.terminate_daemon().await;
+    // Earlier releases wrote no such file.
+    _ = std::fs::remove_file(&record);
+    node.set_hardware_uuid(ORIGINAL);
+    node.start();
+    cluster.wait_healthy().await;
+    node.stop().await;
+
+    node.set_hardware_uuid(COPY);
+    let logged = node.daemon_log().len();
+    // Like systemd, restart the daemon whenever it exits.
+    until("an alarm names both machines", HEAL_TIMEOUT, || async {
+        node.start();
+        assert!(!node.wait_for_exit(STEP_TIMEOUT).await.success());
+        let history = cluster.hactl(&["history"]).await.stdout;
+        ["node-copy", ORIGINAL, COPY].iter().all(|text| history.contains(text)).then_some(())
+    })
+    .await;
+    assert!(node.find_tree().is_none(), "a copy must not start PostgreSQL");
+    let (log, hint) = (node.daemon_log().split_off(logged), format!("rm {}", record.display()));
+    assert!(log.contains(&hint) && !log.contains("hanode is running"), "{log}");
+    for (program, command) in [
+        ("hanode", &["check"][..]),
+        ("hactl", &["backup", "expire"]),
+        ("hactl", &["backup", "check"]),
+        ("hactl", &["backup", "verify"]),
+    ] {
+        let mut command = node.hanode(command);
+        let output = command.arg0(program).arg("--config").arg(node.config()).output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stderr).contains(&hint), "{output:?}");
+    }
+
+    std::fs::remove_file(&record).unwrap();
+    node.start();
+    cluster.wait_healthy().await;
+    assert_eq!(std::fs::read_to_string(&record).unwrap().trim(), COPY);
 }
 
 /// A copy that resumes with the primary's memory has its guard, and differs only in its IP address.

@@ -151,6 +151,12 @@ async fn one_node_grows_to_three_and_back_to_one() {
         !again.status.success() && errors.contains("already contains a Raft store"),
         "{errors}"
     );
+    if !quorate_host::container::is_inside() {
+        let other_machine = "4210a3c5-7d1e-4b62-9f08-5c3e2a6b7d01";
+        std::fs::write(n3.state_dir().join("hardware-uuid"), other_machine).unwrap();
+        let copy = join(cluster, n3, &file, &[]).await;
+        assert!(String::from_utf8_lossy(&copy.stderr).contains("of another machine"), "{copy:?}");
+    }
     cluster.verify_rows(writers, since).await;
 }
 

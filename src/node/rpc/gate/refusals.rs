@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_domain::protocol::machine::{MachineClaim, RefusedMachine};
+use quorate_domain::protocol::machine::{MachineClaim, MachineRefusal, RefusedMachine};
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_domain::status::view::NodeView;
 use quorate_host::clock::boot_now;
@@ -36,6 +36,13 @@ struct RefusedRun {
     machine: RefusedMachine,
     first: BootTime,
     last: BootTime,
+}
+
+impl RefusedRun {
+    fn is_lasting(&self) -> bool {
+        self.last.since(self.first) >= ALARM_DELAY
+            || matches!(self.machine.refusal, MachineRefusal::OtherHardware(_))
+    }
 }
 
 /// The machines that this controller has recently refused.
@@ -75,11 +82,12 @@ impl RefusalLog {
             let machines: BTreeMap<String, RefusedMachine> = {
                 let (mut runs, now) = (self.runs.lock_unpoisoned(), boot_now());
                 runs.retain(|_, run| now.since(run.last) < REFUSAL_TTL);
-                let lasting = runs.values().filter(|run| run.last.since(run.first) >= ALARM_DELAY);
+                let lasting = runs.values().filter(|run| run.is_lasting());
                 lasting.map(|run| (subject(&run.machine), run.machine.clone())).collect()
             };
             let before = self.lasting.send_replace(machines.values().cloned().collect());
-            for machine in machines.values().filter(|m| before.iter().all(|b| b.claim != m.claim)) {
+            let is_new = |m: &&RefusedMachine| before.iter().all(|b| subject(b) != subject(m));
+            for machine in machines.values().filter(is_new) {
                 warn!(hint = %machine.hint(), "{machine}");
             }
             let wanted = machines.iter().take(ALARMS_MAX).map(|(subject, machine)| {
