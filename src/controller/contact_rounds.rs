@@ -13,7 +13,8 @@ use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime as _;
 use tracing::info;
 
-use crate::flush_recorder::{CLUSTERS_PER_ENTRY, RecordWriter, clusters_without_gap};
+use crate::flush_recorder::clusters_without_gap;
+use crate::record_writer::{CLUSTERS_PER_ENTRY, RecordWriter};
 use crate::{Consensus, LeaderMemory};
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);

@@ -25,6 +25,7 @@ mod plan_loop;
 mod poll;
 mod proposal_queue;
 mod proposals;
+mod record_writer;
 mod rejections;
 mod schedule;
 mod service;

@@ -62,7 +62,7 @@ impl Priority {
     }
 }
 
-/// What became of a proposal.
+/// The result of a proposal.
 pub(super) enum Outcome {
     Applied,
     Rejected(Box<Change>),

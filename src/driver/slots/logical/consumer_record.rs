@@ -36,7 +36,7 @@ pub(super) struct ConsumerAlarm {
     pub ahead: Option<Lsn>,
 }
 
-/// What a primary knows when it takes over the record.
+/// The state of a new primary when it loads the record.
 pub(super) struct Promotion {
     pub epoch: Epoch,
     pub wal_end: Lsn,

@@ -23,7 +23,7 @@ use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking};
 /// The check of consumers on a running primary.
 #[derive(Default)]
 pub(crate) struct ConsumerState {
-    /// `None` until this primary has taken over the record.
+    /// `None` until this primary has loaded the record.
     record: Option<ConsumerRecord>,
     /// The record in the database, if it is known to have one.
     saved: Option<ConsumerRecord>,
