@@ -22,7 +22,7 @@
 //!   reset          turns a backend's session into that of another client
 //!   internal       the proxy's own statements
 //!   routing        read/write splitting
-//!   allocator      assigns connections; with slot, limits, group and server
+//!   allocator      assigns connections; with affinity, slot, limits, group and server
 //!   unpooled       counts logins and dedicated sessions against the limits
 //!   share          divides the limits between the proxy's processes; with allowance
 //!   minimum        keeps min_pool_size connections open
@@ -30,6 +30,7 @@
 //! ```
 
 mod admin;
+mod affinity;
 mod allocator;
 mod allowance;
 mod attachment;

@@ -2,8 +2,8 @@
 //!
 //! A client that needs a connection gets, in this order: a free one of its class, a slot for a new
 //! one, or the connection of the client that has been idle longest. Waiting clients are served in
-//! order of arrival. The lock is taken only when a connection changes hands, never for a client
-//! that still has its own.
+//! order of arrival, with the exception in [`super::affinity`]. The lock is taken only when a
+//! connection changes hands, never for a client that still has its own.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,6 +17,7 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
 use super::admin::PoolCounters;
+use super::affinity;
 use super::catalog::{PoolCatalog, ScanRegistry};
 use super::discards::Discards;
 use super::group::{GroupMembership, PoolGroup};
@@ -162,6 +163,15 @@ impl PoolState {
             }
         }
         best.map(|(_, index)| index)
+    }
+
+    /// Chooses who gets the connection `free`, to which the waiter `first` is entitled.
+    fn choose_waiter(&self, first: usize, free: usize) -> usize {
+        let server = &self.free[free];
+        let queue = self.waiters.range(first..).map(|waiter| {
+            (waiter.since, waiter.thread == server.home_thread && waiter.request.accepts(server))
+        });
+        first + affinity::choose(queue, Instant::now)
     }
 
     fn take_free(&mut self, index: usize) -> Box<PooledServer> {
@@ -520,9 +530,12 @@ impl Pools {
             registry.pools.get_mut(&pool.id).filter(|state| index < state.waiters.len())
         {
             let Waiter { request, thread, .. } = &state.waiters[index];
-            let can_open = request.can_open;
+            let (can_open, mut chosen) = (request.can_open, index);
             let grant = match state.find_free(request, *thread) {
-                Some(free) => Allocation::Server(state.take_free(free)),
+                Some(free) => {
+                    chosen = state.choose_waiter(index, free);
+                    Allocation::Server(state.take_free(free))
+                }
                 None if has_capacity && can_open => Allocation::Slot(self.new_slot(state)),
                 None if !has_capacity && state.free.is_empty() => return,
                 None => {
@@ -538,7 +551,9 @@ impl Pools {
                     continue;
                 }
             };
-            deferred.grants.extend(state.waiters.remove(index).map(|waiter| (waiter.reply, grant)));
+            deferred
+                .grants
+                .extend(state.waiters.remove(chosen).map(|waiter| (waiter.reply, grant)));
             has_capacity = has_capacity && registry.reached_limit(pool).is_none();
         }
     }
