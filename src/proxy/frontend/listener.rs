@@ -1,13 +1,13 @@
 //! The proxy's listening sockets and worker threads.
 //!
 //! Each thread has its own runtime, and a session stays on its thread. All threads accept from the
-//! same sockets, so the first free thread takes the next client.
+//! same sockets, so that a busy one delays no accept.
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener as StdListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener as StdListener, TcpStream as StdStream};
 use std::os::fd::AsRawFd as _;
-use std::os::unix::net::UnixListener as StdUnixListener;
+use std::os::unix::net::{UnixListener as StdUnixListener, UnixStream as StdUnixStream};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use quorate_config::Consistency;
 use socket2::{Domain, Protocol, Socket, Type};
-use tokio::net::{TcpListener, UnixListener};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -26,6 +26,7 @@ use crate::auth::local_catalog::LocalCatalog;
 use crate::backend::connector::{BackendConnector, CaBundle};
 use crate::frontend::certificate::Certificate;
 use crate::frontend::handshake::FrontendConfig;
+use crate::frontend::thread_balancer::ThreadBalancer;
 use crate::frontend::unix_socket::UnpublishedSocket;
 use crate::message_stream::MessageStream;
 use crate::pool::Pools;
@@ -188,6 +189,7 @@ impl Proxy {
         }
         let mut route_watcher =
             Some(cluster::watch_routes(clusters, routes, sessions.clone(), drain, report_due));
+        let balancer = ThreadBalancer::new(runtimes.iter().map(|(runtime, _)| runtime.handle()));
         let mut threads = Vec::new();
         for (i, (runtime, ports)) in runtimes.into_iter().enumerate() {
             if let Some(route_watcher) = route_watcher.take() {
@@ -195,7 +197,8 @@ impl Proxy {
                 tasks.drain(..).for_each(|task| drop(runtime.spawn(task)));
             }
             let (closed, sessions) = (closed.subscribe(), sessions.clone());
-            let worker = move || run_worker(&runtime, ports, closed, &sessions);
+            let balancer = balancer.clone();
+            let worker = move || run_worker(&runtime, ports, &balancer, closed, &sessions);
             let thread = thread::Builder::new().name(format!("proxy-{i}")).spawn(worker);
             threads.push(thread.map_err(StartError::Thread)?);
         }
@@ -307,11 +310,13 @@ fn port_modes(
 fn run_worker(
     runtime: &Runtime,
     ports: Vec<PortListener>,
+    balancer: &ThreadBalancer,
     mut closed: watch::Receiver<bool>,
     sessions: &SessionRegistry,
 ) {
     runtime.block_on(async {
-        let accepts = ports.into_iter().map(|port| tokio::spawn(accept_loop(port, closed.clone())));
+        let accept = |port| tokio::spawn(accept_loop(port, balancer.clone(), closed.clone()));
+        let accepts = ports.into_iter().map(accept);
         for accepts in accepts.collect::<Vec<_>>() {
             let _ = accepts.await;
         }
@@ -323,7 +328,7 @@ fn run_worker(
     });
 }
 
-async fn accept_loop(port: PortListener, mut closed: watch::Receiver<bool>) {
+async fn accept_loop(port: PortListener, balancer: ThreadBalancer, closed: watch::Receiver<bool>) {
     let PortListener { listener, unix, port } = port;
     let (listener, unix) = match (
         TcpListener::from_std(listener),
@@ -335,7 +340,7 @@ async fn accept_loop(port: PortListener, mut closed: watch::Receiver<bool>) {
         }
     };
     let mut stopped = std::pin::pin!(async {
-        let _ = closed.wait_for(|closed| *closed).await;
+        let _ = closed.clone().wait_for(|closed| *closed).await;
         if let Err(error) = redirect_to_successor(&listener) {
             warn!(%error, "could not redirect new connections to the next proxy process; clients that \
                  connect now may have to retry");
@@ -350,7 +355,14 @@ async fn accept_loop(port: PortListener, mut closed: watch::Receiver<bool>) {
             () = &mut stopped => return,
         };
         match accepted {
-            Ok((stream, from)) => drop(tokio::spawn(serve(stream, from, port.clone()))),
+            Ok(client) => {
+                // Other threads may exit once the ports are closed, which the borrow delays.
+                let (is_closed, session) = (closed.borrow(), client.serve(port.clone()));
+                match *is_closed || closed.has_changed().is_err() {
+                    true => drop(tokio::spawn(session)),
+                    false => balancer.spawn(session),
+                }
+            }
             Err(error) => {
                 warn!(%error, cluster = port.cluster.settings.name, "could not accept a connection");
                 sleep(ACCEPT_BACKOFF).await;
@@ -359,18 +371,44 @@ async fn accept_loop(port: PortListener, mut closed: watch::Receiver<bool>) {
     }
 }
 
-/// Accepts a client. One of the Unix socket counts as connecting from 127.0.0.1. Cancel safe.
-async fn accept(
-    tcp: &TcpListener,
-    unix: Option<&UnixListener>,
-) -> io::Result<(MessageStream, SocketAddr)> {
+/// A new client's socket, which is not registered with any thread's runtime.
+enum NewClient {
+    Tcp(StdStream, SocketAddr),
+    Unix(StdUnixStream),
+}
+
+impl NewClient {
+    async fn serve(self, port: Arc<ProxyPort>) {
+        let (client, from) = match self.register() {
+            Ok(registered) => registered,
+            Err(error) => return warn!(%error, "could not register a client's socket"),
+        };
+        serve(client, from, port).await;
+    }
+
+    /// A client of the Unix socket counts as connecting from 127.0.0.1.
+    fn register(self) -> io::Result<(MessageStream, SocketAddr)> {
+        Ok(match self {
+            Self::Tcp(socket, from) => {
+                (MessageStream::new(TcpStream::from_std(socket)?, CLIENT_KEEPALIVE_IDLE), from)
+            }
+            Self::Unix(socket) => {
+                let stream = Stream::Unix(UnixStream::from_std(socket)?);
+                (MessageStream::from_stream(stream), (Ipv4Addr::LOCALHOST, 0).into())
+            }
+        })
+    }
+}
+
+/// Cancel safe.
+async fn accept(tcp: &TcpListener, unix: Option<&UnixListener>) -> io::Result<NewClient> {
     tokio::select! {
         accepted = tcp.accept() => {
-            accepted.map(|(stream, from)| (MessageStream::new(stream, CLIENT_KEEPALIVE_IDLE), from))
+            let (socket, from) = accepted?;
+            Ok(NewClient::Tcp(socket.into_std()?, from))
         }
         Some(accepted) = async { Some(unix?.accept().await) } => {
-            let client = MessageStream::from_stream(Stream::Unix(accepted?.0));
-            Ok((client, (Ipv4Addr::LOCALHOST, 0).into()))
+            Ok(NewClient::Unix(accepted?.0.into_std()?))
         }
     }
 }

@@ -44,6 +44,45 @@ async fn flood_from_one_host_does_not_block_others() {
     connect_app(proxy.rw).await;
 }
 
+/// Returns the number of clients of `port` in each epoll instance of this process that has any.
+fn clients_per_epoll(port: SocketAddr) -> Vec<usize> {
+    const ESTABLISHED: &str = "01";
+    let local = format!(":{:04X}", port.port());
+    let sockets = std::fs::read_to_string("/proc/self/net/tcp").expect("list the sockets");
+    let inodes: Vec<_> = sockets
+        .lines()
+        .map(|line| line.split_whitespace().collect::<Vec<_>>())
+        .filter(|fields| fields[1].ends_with(&local) && fields[3] == ESTABLISHED)
+        .map(|fields| format!(" ino:{:x} ", fields[9].parse::<u64>().expect("parse the inode")))
+        .collect();
+    let descriptors = std::fs::read_dir("/proc/self/fdinfo").expect("list the descriptors");
+    descriptors
+        .filter_map(|entry| std::fs::read_to_string(entry.ok()?.path()).ok())
+        .map(|info| inodes.iter().filter(|inode| info.contains(*inode)).count())
+        .filter(|count| *count > 0)
+        .collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_are_spread_over_all_threads() {
+    let proxy = TestProxy::start(|settings| {
+        (settings.threads, settings.login_timeout) = (4, 10 * TEST_TIMEOUT);
+    });
+    let mut clients = Vec::new();
+    // The second round replaces the clients of one thread.
+    for _ in 0..2 {
+        while clients.len() < 40 {
+            clients.push(connect_from(1, proxy.rw).await);
+            until("the client is accepted", async || proxy.inner.client_count() == clients.len())
+                .await;
+        }
+        let counts = clients_per_epoll(proxy.rw);
+        assert!(!counts.is_empty() && counts.iter().all(|count| *count == 10), "{counts:?}");
+        clients = clients.into_iter().zip(0..).filter(|(_, n)| n % 4 > 0).map(|c| c.0).collect();
+        until("ten clients have left", async || proxy.inner.client_count() == 30).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn client_that_does_not_read_blocks_only_its_backend() {
     let a = Postgres::primary();
