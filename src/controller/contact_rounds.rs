@@ -14,11 +14,13 @@ use quorate_host::runtime::Runtime as _;
 use tracing::info;
 
 use crate::flush_recorder::clusters_without_gap;
-use crate::record_writer::{CLUSTERS_PER_ENTRY, RecordWriter};
+use crate::record_writer::RecordWriter;
 use crate::{Consensus, LeaderMemory};
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// No round is announced until all gaps are open, so entries are large: up to 500 kB of the 1 MiB allowed.
+const GAPS_PER_ENTRY: usize = 5000;
 
 /// Runs for one term as leader, until the future is dropped.
 pub(super) async fn run<R: Consensus>(
@@ -78,16 +80,16 @@ async fn open_gaps<R: Consensus>(raft: &R, clock: &impl Clock, nodes: &BTreeSet<
     let mut writer = RecordWriter::new(raft, clock);
     while !pending.is_empty() {
         let applied = raft.applied().get();
-        let records = (pending.iter().take(CLUSTERS_PER_ENTRY))
+        let records = (pending.iter().take(GAPS_PER_ENTRY))
             .filter_map(|name| Some((name.clone(), applied.state.cluster(name)?.epoch)))
             .map(|(name, epoch)| (name, FlushRecord::opening_gap(epoch)));
         let records = records.collect();
-        if writer.is_disk_ready().await {
-            writer.write(records).await;
+        if !(writer.is_disk_ready().await && writer.write(records).await) {
+            // An entry that has timed out may be committed meanwhile.
+            writer.pause().await;
         }
         let state = &raft.applied().get().state;
         pending
             .retain(|name| state.cluster(name).is_some() && !state.flush_gaps.contains_key(name));
-        writer.pause().await;
     }
 }

@@ -13,9 +13,10 @@ use quorate_host::runtime::Runtime as _;
 use quorate_types::{BootTime, ClusterName};
 use tracing::info;
 
-use crate::record_writer::{CLUSTERS_PER_ENTRY, RecordWriter};
+use crate::record_writer::RecordWriter;
 use crate::{Consensus, LeaderMemory};
 
+const CLUSTERS_PER_ENTRY: usize = 100;
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// Time without a response after which a controller is not asked whether it is up.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -153,8 +154,9 @@ fn collect(
         let observed = leadership.observations.get(name);
         batch.has_impostor |=
             observed.is_some_and(|o| o.has_unrecorded_impostor(state.flushed_lsns(name)));
-        let gap =
-            observed.zip(gaps.get(name)).and_then(|(o, gap)| o.gap_record(state, name, *gap, now));
+        // The check of the contact rounds must find the gaps that it has opened.
+        let wanted = gaps.get(name).filter(|has_gap| **has_gap || !leadership.may_lack_records);
+        let gap = observed.zip(wanted).and_then(|(o, gap)| o.gap_record(state, name, *gap, now));
         match gap.or_else(|| observed?.unrecorded_flushes(state, name, now)) {
             Some(record) => _ = batch.clusters.insert(name.clone(), record),
             None => _ = leadership.unrecorded.remove(name),

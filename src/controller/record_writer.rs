@@ -12,7 +12,6 @@ use tracing::debug;
 
 use crate::Consensus;
 
-pub(super) const CLUSTERS_PER_ENTRY: usize = 100;
 /// Minimum time between two entries, and its minimum ratio to the time that the first took. A
 /// decision waits while an entry is synced.
 const ENTRY_INTERVAL: Duration = Duration::from_millis(100);
