@@ -19,7 +19,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use crate::auth::local_catalog::LocalCatalog;
@@ -365,7 +365,10 @@ async fn accept_loop(port: PortListener, balancer: ThreadBalancer, closed: watch
             }
             Err(error) => {
                 warn!(%error, cluster = port.cluster.settings.name, "could not accept a connection");
-                sleep(ACCEPT_BACKOFF).await;
+                // Without file descriptors, every attempt fails at once and hides the handover.
+                if timeout(ACCEPT_BACKOFF, &mut stopped).await.is_ok() {
+                    return;
+                }
             }
         }
     }
