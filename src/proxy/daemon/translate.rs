@@ -25,6 +25,8 @@ pub(super) struct RouteBuilder {
     unfenced: BTreeMap<String, Duration>,
     /// The clusters whose writes an upgrade has paused.
     pauses: BTreeMap<String, WritePause>,
+    /// The member that last accepted writes in each cluster.
+    last_primaries: BTreeMap<String, String>,
     /// Zone of the proxy.
     zone: Option<ZoneName>,
 }
@@ -39,6 +41,7 @@ impl RouteBuilder {
     pub(super) fn routes(&mut self, status: &v1::Status, now_ms: u64) -> Routes {
         self.lags.retain(|name, _| status.clusters.iter().any(|c| c.name == *name));
         self.pauses.retain(|name, _| status.clusters.iter().any(|c| c.name == *name));
+        self.last_primaries.retain(|name, _| status.clusters.iter().any(|c| c.name == *name));
         self.unfenced.clear();
         let clusters = status.clusters.iter();
         let clusters = clusters.map(|c| (c.name.clone(), self.cluster(c, now_ms))).collect();
@@ -57,6 +60,7 @@ impl RouteBuilder {
         }
         let pause = WritePause::update(self.pauses.remove(&cluster.name), cluster, now_ms);
         self.pauses.extend(pause.map(|pause| (cluster.name.clone(), pause)));
+        let returning = self.returning_primary(cluster, is_active);
         let lag = self.lags.entry(cluster.name.clone()).or_default();
         let source = SourceRoute::new(cluster);
         if let Some(flush_lsn) = holder.and_then(|m| parse_lsn(&m.flush_lsn)).or(source.flush_lsn) {
@@ -79,6 +83,7 @@ impl RouteBuilder {
                 && m.reachability() == Reachability::Reporting
                 && !m.leaving
                 && !is_target(m)
+                && returning != Some(&m.name)
                 && !m.former_data
                 && !stops_for_upgrade(m)
                 && m.following.map_or(cluster.phase() != v1::ClusterPhase::AwaitingMembers, |f| {
@@ -144,6 +149,25 @@ impl RouteBuilder {
             reader_drain_epoch: pause.and_then(|pause| pause.reader_drain_epoch(cluster)),
             reverted_upgrade: cluster.upgrade.as_ref().filter(|u| u.reverted).map(|u| u.operation),
         }
+    }
+
+    /// Returns the last primary if it is, or may be, promoted again. It rejects all logins while that
+    /// restores its unlogged tables.
+    fn returning_primary<'a>(
+        &mut self,
+        cluster: &'a v1::Cluster,
+        is_active: bool,
+    ) -> Option<&'a String> {
+        let tenure = cluster.tenure.as_ref()?;
+        let last = self.last_primaries.get(&cluster.name);
+        if is_active && last != Some(&tenure.member) {
+            self.last_primaries.insert(cluster.name.clone(), tenure.member.clone());
+        } else if last.is_some_and(|last| *last != tenure.member) {
+            return None;
+        }
+        let is_stopped =
+            cluster.operation.as_ref().is_some_and(|op| stops_primary(op, tenure.epoch));
+        (is_stopped || !is_active && tenure.closed.is_none()).then_some(&tenure.member)
     }
 
     /// Checks whether an upgrade pauses the writes of any cluster. Such a pause ends with time.
@@ -274,6 +298,19 @@ mod tests {
         let promoted = status(TenureStage::Promoted);
         let routes = RouteBuilder::default().routes(&promoted, 0);
         assert_eq!(routes.clusters["main"].primary, None);
+    }
+
+    #[test]
+    fn primary_that_is_promoted_again_gets_no_readers() {
+        for (next, readers) in [("a", vec!["b"]), ("b", vec!["a", "b"])] {
+            let mut builder = RouteBuilder::default();
+            builder.routes(&status(TenureStage::Active), 0);
+            let mut granted = status(TenureStage::Granted);
+            granted.clusters[0].members[0].role = MemberRole::Sealed.into();
+            granted.clusters[0].tenure.as_mut().unwrap().member = next.into();
+            let standbys = &builder.routes(&granted, 0).clusters["main"].standbys;
+            assert_eq!(Vec::from_iter(standbys.iter().map(|s| &s.server.name)), readers);
+        }
     }
 
     #[test]
