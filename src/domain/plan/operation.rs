@@ -412,7 +412,8 @@ pub(super) fn best_target(
         let commits = state.keeps_zone_rule(m, primary)
             && !state.leaving.contains_key(*m)
             && state.can_commit(m, stays);
-        (missing(m).is_some(), !lag(m).is_empty(), !commits, state.zone_fit(m))
+        let loses_slots = missing_slots(state, observed, m, now).is_some();
+        (missing(m).is_some(), !lag(m).is_empty(), !commits, loses_slots, state.zone_fit(m))
     });
     let best = *eligible.first().ok_or_else(|| vec![OperationProblem::NoTarget])?;
     let problems = missing(best).map_or_else(|| lag(best), |problem| vec![problem]);

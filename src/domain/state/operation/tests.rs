@@ -294,6 +294,7 @@ fn switchover_waits_for_client_slots() {
         Ok("c".to_owned()),
         "the standby that has the slot is preferred"
     );
+    assert_eq!(check(&leader, None, SlotPolicy::AllowLoss), Ok("c".to_owned()));
     let absent = slots_missing_on(bench.state(), &leader.observed, &m("c"), leader.now);
     assert_eq!(absent.iter().map(|s| s.name.as_str()).collect::<Vec<_>>(), ["own"]);
     // An older agent does not report its slots.
