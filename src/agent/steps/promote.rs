@@ -12,11 +12,13 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::plan::UNLOGGED_HOLDER_TIMEOUT;
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
-use quorate_host::runtime::Runtime;
+use quorate_host::runtime::{Runtime, first_of};
+use quorate_types::pg_status::StandbyStatus;
 use quorate_types::{Epoch, Timeline};
 use tracing::{error, info};
 
@@ -25,8 +27,10 @@ use super::walsenders::WalsenderConfig;
 use super::{Driver, Result, Server, timed_out, validate_sync_config};
 use crate::driver;
 
-/// Timeout of a promotion. Measured: 40 to 120 ms.
+/// Time for which a promotion may make no progress. It usually takes 40 to 120 ms, plus a sync for
+/// each preallocated WAL segment, of which a busy standby can have a thousand.
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(5);
+const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks for the end of recovery.
 const PROMOTE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Timeout for a standby's walsenders to exit after they were terminated for its promotion.
@@ -49,7 +53,7 @@ pub enum Error {
     #[error("timeline {0} has no history file")]
     NoHistory(Timeline),
     /// The promotion timed out. Whether the server is now a primary is unknown.
-    #[error("promotion did not finish within {0:?}")]
+    #[error("promotion made no progress for {0:?}")]
     Deadline(Duration),
     /// A call to PostgreSQL failed during the promotion.
     #[error(transparent)]
@@ -73,7 +77,7 @@ impl From<Error> for driver::Error {
 
 /// Promotes the running standby, which has stopped receiving WAL (is sealed), to the timeline of
 /// `epoch`. The synchronous replication configuration `sync` and a block on client writes take
-/// effect before the promotion. Returns the start LSN of each epoch.
+/// effect before the promotion. Returns the start LSN of each epoch. The caller must apply a timeout.
 pub async fn promote<RT: Runtime, D: Driver>(
     driver: &D,
     server: &mut D::Server,
@@ -97,8 +101,13 @@ pub async fn promote<RT: Runtime, D: Driver>(
         // Its walreceiver requests the slot within milliseconds of the promotion.
         driver.create_slot(server, member, true).await?;
     }
-    let promoted = RT::timeout(timeout, promote_to_timeline::<RT, _>(server, epoch)).await;
-    let lineage = match promoted.unwrap_or(Err(Error::Deadline(timeout))) {
+    // Its wait event will be outdated, so the startup process is judged by its activity alone.
+    let startup = StandbyStatus { startup_wait_type: None, ..server.standby_status().await? };
+    let (promotion, stall) = (
+        promote_to_timeline::<RT, _>(server, epoch),
+        await_stall::<RT, D>(driver, &startup, timeout),
+    );
+    let lineage = match first_of(vec![Box::pin(promotion), Box::pin(stall.map(Err))]).await {
         Ok(lineage) => lineage,
         Err(e @ Error::WrongTimeline { .. }) => {
             // Two timelines could get this ID, so this one must never become visible.
@@ -116,6 +125,22 @@ pub async fn promote<RT: Runtime, D: Driver>(
     let refreshed = WalsenderConfig { guard, names: driver.standby_names(sync) };
     driver.walsenders(|known| known.mark_applied(refreshed));
     Ok(lineage)
+}
+
+/// Returns once the startup process has made no progress for `timeout`.
+async fn await_stall<RT: Runtime, D: Driver>(
+    driver: &D,
+    startup: &StandbyStatus,
+    timeout: Duration,
+) -> Error {
+    let progress = || async {
+        RT::sleep(PROGRESS_CHECK_INTERVAL).await;
+        while !driver.is_making_progress(startup).await {
+            RT::sleep(PROGRESS_CHECK_INTERVAL).await;
+        }
+    };
+    while RT::timeout(timeout, progress()).await.is_ok() {}
+    Error::Deadline(timeout)
 }
 
 /// Terminates the standby's walsenders, which still use the old settings.
