@@ -18,8 +18,9 @@ use crate::driver::{Database, Error, PendingShutdown};
 use crate::problem_topic::{PRE_SHUTDOWN, PROXY_DRAIN};
 use crate::state_poll::AgentSnapshot;
 
-/// Maximum time for the checkpoints before a primary's shutdown.
-const PRE_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum time for the checkpoints before a primary stops without a switchover. With the shutdown,
+/// it fits in the default timeout of `hanode stop`.
+const PRE_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(50);
 const DRAIN_LIMITS: DrainLimits =
     DrainLimits { total: Duration::MAX, unreachable: Duration::from_secs(2), wait_ms: 200 };
 /// If draining proxy clients takes longer than this, the pre-shutdown checkpoint that ran before is
