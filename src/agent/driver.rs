@@ -18,7 +18,7 @@ pub use import::DataImport;
 pub use maintenance::{
     MAINTENANCE_ALARMS, Maintenance, MaintenanceInput, MaintenanceResult, PeerStatus,
 };
-pub use monitoring::{CollationLibraries, Installation, Monitoring, ServerStatus};
+pub use monitoring::{CollationLibraries, Installation, Monitoring, RedoDistance, ServerStatus};
 pub use primary::{PendingShutdown, PrewarmJob, PrimaryRole, StillRequested};
 pub use process::{AttachedTree, ExitProof, ProcessControl, ProcessTree, StartMode, StartedTree};
 pub use source::SourceAccess;

@@ -14,6 +14,7 @@ mod hooks;
 mod interrupt;
 mod isolation;
 mod maintenance;
+mod needed_standby;
 mod persist;
 mod pre_shutdown;
 mod preconditions;
@@ -41,13 +42,11 @@ use std::time::Duration;
 
 use quorate_agent_rpc::{RpcClient, Transport};
 use quorate_domain::member::desired::{DesiredState, desired_on};
-use quorate_domain::member::logical_slots::SLOT_RESTART;
 use quorate_domain::member::member_record::MemberRecord;
-use quorate_domain::member::readiness::{AUTOMATIC_RESTART, PROMOTION_FAILED};
+use quorate_domain::member::readiness::PROMOTION_FAILED;
 use quorate_domain::member::reconcile::{Action, EndReason, ProcessState, reconcile};
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
-use quorate_domain::state::alarm::NoticeCode;
 use quorate_domain::state::generation::Generation;
 use quorate_domain::state::observation::DataDirState;
 use quorate_domain::state::{ClusterPhase, ClusterState, TenureStage};
@@ -207,6 +206,7 @@ struct RunningServer {
     replay_checked: Option<bool>,
     replay_wait: Option<pre_shutdown::ReplayWait>,
     prewarm: Option<prewarm::PrewarmWait>,
+    restart_preparation: Option<needed_standby::RestartPreparation>,
 }
 
 /// Inputs of a periodic maintenance run: whether the member is primary, the revision of the cluster
@@ -614,7 +614,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 self.shared.update(|inner| inner.busy = None);
                 work
             }
-            Action::Restart => self.stop_for_restart(state).await,
+            Action::Restart => return self.stop_for_restart(state, snapshot).await,
             Action::Clone(duty) => {
                 let work = self.clone_from(&duty, spec).await;
                 self.shared.update(|inner| inner.busy = None);
@@ -622,17 +622,6 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
         };
         self.handle_outcome(outcome)
-    }
-
-    async fn stop_for_restart(&mut self, state: &ClusterState) -> Result<(), Error> {
-        let job = state.jobs.get(&self.shared.member.name);
-        let text = match job.map(|job| job.by.as_str()) {
-            Some(AUTOMATIC_RESTART) => "restarting to load the installed PostgreSQL binaries",
-            Some(SLOT_RESTART) => "restarting to load copies of logical replication slots",
-            _ => "restarting PostgreSQL at the operator's request",
-        };
-        self.shared.notice(NoticeCode::Restarted, text);
-        self.stop_server().await
     }
 
     /// Runs the hook and the promotion, and ends the epoch if either fails.

@@ -428,12 +428,11 @@ impl LeaderMemory {
         }
     }
 
-    /// Returns the leader's view of these members of a cluster; empty if this node is not the
-    /// leader.
-    pub(super) fn presence<'a>(
+    /// Returns the leader's view of a cluster's members; empty if this node is not the leader.
+    pub(super) fn presence(
         &self,
         cluster: &ClusterName,
-        members: impl Iterator<Item = &'a MemberName>,
+        state: &ClusterState,
         now: BootTime,
     ) -> BTreeMap<MemberName, MemberPresence> {
         let mut inner = self.lock();
@@ -469,6 +468,8 @@ impl LeaderMemory {
                 shutting_down: observed.is_some_and(|o| {
                     o.report.service.shutdown_ms.is_some() && now.since(o.at) <= REPORT_TTL
                 }),
+                has_restarted: (state.guard_to_restart(name).zip(observed))
+                    .is_some_and(|(old, o)| o.report.guard.as_ref() != Some(old)),
                 welcomes: observed.is_some_and(|o| welcomes(&o.report)),
                 preloaded: observed
                     .map(|o| o.report.settings.preloaded.clone())
@@ -477,7 +478,7 @@ impl LeaderMemory {
                 silent_ms: u64::try_from(now.since(since).as_millis()).unwrap_or(u64::MAX),
             }
         };
-        members.map(|name| (name.clone(), presence_of(name))).collect()
+        state.members.keys().map(|name| (name.clone(), presence_of(name))).collect()
     }
 
     /// Returns the leader's view of a cluster, if this node is the leader and has observed it.

@@ -139,8 +139,7 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
                 || !partial
                 || self.memory.has_new_presence(std::slice::from_ref(name), known, true)
             {
-                presence
-                    .insert(name.clone(), self.memory.presence(name, cluster.members.keys(), now));
+                presence.insert(name.clone(), self.memory.presence(name, cluster, now));
             }
         }
         let own_address = |id: &u64| self.address.as_ref().filter(|_| *id == self.raft.node_id());

@@ -31,6 +31,7 @@ mod restore;
 mod slots;
 mod source;
 mod spec_rollback;
+mod standby_need;
 mod successors;
 mod sync;
 mod timing;
@@ -65,6 +66,7 @@ pub(crate) use replay::standbys_needed;
 pub use restart::{check_restart, settings_are_known};
 pub use restore::check_restore;
 pub use slots::slots_missing_on;
+pub use standby_need::{StandbyNeed, commits_wait_for};
 pub use successors::{Successor, successors};
 pub use upgrade::{check_revert, check_upgrade, way_back_members};
 

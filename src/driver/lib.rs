@@ -51,8 +51,8 @@ use quorate_agent::driver::{
     AttachedTree, CollationLibraries, ControlInfo, CopySpace, DataImport, DataStorage, DiskUsage,
     Error, ExitProof, Installation, Maintenance, MaintenanceInput, MaintenanceResult, Monitoring,
     PendingShutdown, PrewarmJob, PrimaryRole, ProcessControl, ProcessTree, ProgressCallback,
-    ReplayTask, RewindOutcome, RunRole, RunState, SealedWalEnd, ServerStatus, StandbyRole,
-    StartMode, StartedTree, StillRequested,
+    RedoDistance, ReplayTask, RewindOutcome, RunRole, RunState, SealedWalEnd, ServerStatus,
+    StandbyRole, StartMode, StartedTree, StillRequested,
 };
 use quorate_agent::hooks::Hooks;
 use quorate_agent::steps::following::FollowProgress;
@@ -677,6 +677,10 @@ impl StandbyRole for PgDatabase {
         self.seal(promise, spec).await
     }
 
+    async fn unblock_replay(&self) -> Result<()> {
+        self.unblock_replay().await
+    }
+
     async fn idle_sealed(&self, promise: Epoch, spec: &ClusterSpec) -> Result<()> {
         self.idle_sealed(promise, spec).await
     }
@@ -774,6 +778,10 @@ impl DataImport for PgDatabase {
 }
 
 impl Monitoring for PgDatabase {
+    async fn redo_distance(&self) -> Result<RedoDistance> {
+        self.redo_distance().await
+    }
+
     async fn observe(&self) -> Result<ServerStatus> {
         self.observe().await
     }

@@ -19,6 +19,13 @@ use quorate_types::{BootTime, Lsn, MemberName, Timeline};
 
 use super::{Error, Result};
 
+/// The WAL since the start of the last checkpoint or restartpoint.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RedoDistance {
+    pub redo: Lsn,
+    pub bytes: u64,
+}
+
 /// Where to read the versions of collation libraries.
 #[derive(Debug, Clone, Copy)]
 pub enum CollationLibraries<'a> {
@@ -164,6 +171,11 @@ pub trait Monitoring: Send + Sync + 'static {
     /// Returns how a fork of PostgreSQL names itself. Empty for standard builds.
     fn vendor(&self) -> String {
         String::new()
+    }
+
+    /// Returns the WAL that the running server would replay again after a restart.
+    fn redo_distance(&self) -> impl Future<Output = Result<RedoDistance>> + Send {
+        async { Ok(RedoDistance::default()) }
     }
 
     /// Returns what the observations of the running primary have shown about its commits.

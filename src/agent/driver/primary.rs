@@ -105,7 +105,7 @@ pub trait PrimaryRole: Send + Sync + 'static {
         async { None }
     }
 
-    /// Starts background work that shortens a clean shutdown of the primary. After a brief wait,
+    /// Starts background work that shortens a clean shutdown, also of a standby. After a brief wait,
     /// returns what is still pending, or `None` once the server can be stopped. Call it repeatedly
     /// until then.
     fn prepare_shutdown(&self) -> impl Future<Output = Result<Option<PendingShutdown>>> + Send {

@@ -88,6 +88,11 @@ pub trait StandbyRole: Send + Sync + 'static {
         async { Ok(None) }
     }
 
+    /// Resumes paused replay, or terminates the open transactions if one of them holds it up.
+    fn unblock_replay(&self) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
+    }
+
     /// Makes a sealed standby whose end LSN is known poll for WAL less often. It can still be
     /// switched to any role.
     fn idle_sealed(

@@ -202,7 +202,7 @@ pub fn replay_activity(status: &StandbyStatus) -> ReplayActivity {
 }
 
 /// Resumes paused replay, and ends the transactions that hold it up.
-pub(super) async fn unblock_replay(server: &mut impl Server, status: &StandbyStatus) -> Result<()> {
+pub async fn unblock_replay(server: &mut impl Server, status: &StandbyStatus) -> Result<()> {
     match replay_activity(status) {
         ReplayActivity::Replaying(ReplayCause::Paused) => server.resume_replay().await,
         ReplayActivity::Replaying(ReplayCause::Query { .. }) => {

@@ -69,9 +69,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 tracing::debug!(%error, "could not verify that the standby has caught up");
             }
             self.apply_stream_options(duty, state).await;
+            self.unblock_reconnection(duty, state, snapshot).await;
         }
         let (primary, others) = match (&desired, &process) {
             (DesiredState::Primary(duty), ProcessState::Primary { promoted: true, .. }) => {
+                self.checkpoint_for_standby(state, snapshot).await;
                 (true, duty.others.clone())
             }
             (DesiredState::Follow(duty), ProcessState::Following { .. }) => {

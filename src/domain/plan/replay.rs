@@ -11,7 +11,7 @@ use quorate_types::{BootTime, MemberName};
 
 use super::drain::shutdown_age;
 use super::operation::current_primary_view;
-use super::{OperationProblem, fresh_report};
+use super::{OperationProblem, StandbyNeed, fresh_report};
 use crate::state::observation::{MemberReport, Observations};
 use crate::state::{ClusterSpec, ClusterState, SynchronousMode};
 
@@ -104,7 +104,7 @@ fn lag_problem(
     })
 }
 
-fn is_streaming(
+pub(super) fn is_streaming(
     state: &ClusterState,
     observed: &Observations,
     name: &MemberName,
@@ -132,17 +132,16 @@ pub(super) fn handover_problems(
 }
 
 /// Returns a problem if commits would wait for the replay of `standby` after its restart. A restart
-/// ends a query or a pause that holds replay up, so only the backlog counts.
+/// ends a query or a pause that holds replay up, and follows a restartpoint, so only the backlog counts.
 pub(super) fn standby_restart_problem(
     state: &ClusterState,
     observed: &Observations,
     standby: &MemberName,
     now: BootTime,
 ) -> Option<OperationProblem> {
-    let config = state.current_sync().filter(|config| config.members.contains(standby))?;
-    let streams = |name: &&MemberName| is_streaming(state, observed, name, now);
+    let streams = |name: &MemberName| is_streaming(state, observed, name, now);
     let is_needed =
-        streams(&standby) && config.members.iter().filter(streams).count() <= config.w as usize;
+        streams(standby) && StandbyNeed::of(state, standby, streams) != StandbyNeed::None;
     let report = &fresh_report(observed, standby, now)?.report;
     lag_problem(observed, standby, now).filter(|_| is_needed && is_slow(report))
 }

@@ -1,6 +1,7 @@
 //! Restart preconditions, and the steps of a rolling restart.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use quorate_types::{BootTime, GuardId, MemberName};
 
@@ -8,8 +9,11 @@ use super::jobs::running_guard;
 use super::operation::{
     SlotPolicy, best_target, commit_problem, ensure_idle, missing_primary, standby_problems,
 };
-use super::replay::{handover_problems, is_only_replay_lag, standby_restart_problem};
-use super::{Finding, OperationProblem, PlanPass, SLOT_SYNC_TIMEOUT, fresh_report};
+use super::replay::{
+    handover_problems, is_only_replay_lag, is_streaming, standby_restart_problem, standbys_needed,
+};
+use super::standby_need::other_synchronous;
+use super::{Finding, OperationProblem, PlanPass, SLOT_SYNC_TIMEOUT, StandbyNeed, fresh_report};
 use crate::member::desired::upstream;
 use crate::member::readiness::has_replaced_binaries;
 use crate::state::alarm::AlarmCode;
@@ -56,6 +60,12 @@ impl PlanPass<'_> {
             if let Some(lag) = standby_restart_problem(self.state, self.observed, member, self.now)
             {
                 findings.push(rolling(lag.to_string()));
+                return None;
+            }
+            if let Some(other) = self.rejoining_standby(op, guards, member, tenure) {
+                findings.push(rolling(format!(
+                    "waiting for {other} to catch up and be synchronous before restarting {member}"
+                )));
                 return None;
             }
             return match self.check_others_stream(member, tenure) {
@@ -110,6 +120,37 @@ impl PlanPass<'_> {
                 None
             }
         }
+    }
+
+    /// Returns a restarted standby that is not synchronous again yet, if commits need `next` until then.
+    fn rejoining_standby<'a>(
+        &self,
+        op: &Operation,
+        guards: &'a BTreeMap<MemberName, GuardId>,
+        next: &MemberName,
+        tenure: &Tenure,
+    ) -> Option<&'a MemberName> {
+        let streams = |name: &MemberName| is_streaming(self.state, self.observed, name, self.now);
+        // A distant standby may never catch up.
+        if StandbyNeed::of(self.state, next, streams) == StandbyNeed::None
+            || self.operation_age(op)? >= Duration::from_millis(op.deadline_ms() / 2)
+        {
+            return None;
+        }
+        let config = self.state.current_sync()?;
+        let restarted = guards.iter().filter(|(name, guard)| self.has_restarted(name, guard));
+        (restarted.map(|(name, _)| name))
+            .find(|name| !config.members.contains(*name) && self.may_count(&tenure.member, name))
+    }
+
+    /// Checks whether the write quorum shrinks for the restart of a standby. Replication stays
+    /// synchronous.
+    pub(super) fn leaves_sync_for_restart(&self, member: &MemberName) -> bool {
+        let Self { state, observed, now, .. } = *self;
+        let smaller_quorums = standbys_needed(&state.spec)..state.spec.write_quorum as usize;
+        let streams = |name: &MemberName| is_streaming(state, observed, name, now);
+        state.guard_to_restart(member).is_some_and(|guard| !self.has_restarted(member, guard))
+            && smaller_quorums.contains(&other_synchronous(state, member, streams))
     }
 
     /// Checks that all other synchronous standbys stream, so that `member` can restart. Otherwise

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quorate_types::{Epoch, MemberName};
 
+use super::replay::standbys_needed;
 use super::{FIRST_SYNC_TIMEOUT, Finding, PlanPass, SYNC_WIDEN_DELAY};
 use crate::member::ack_timer::ack_timeout;
 use crate::mutant::{self, Mutant};
@@ -85,8 +86,13 @@ impl PlanPass<'_> {
         {
             return None;
         }
+        let is_widened = !active && self.now.since(since) >= SYNC_WIDEN_DELAY;
+        // A standby that does not stream may stay listed, but must not raise the quorum, nor keep a
+        // new primary from opening.
+        let w_max = (streaming.len().max(standbys_needed(&self.state.spec)) as u32)
+            .max(if is_widened { 0 } else { current.w });
         let mut wanted = streaming;
-        if !active && self.now.since(since) >= SYNC_WIDEN_DELAY {
+        if is_widened {
             let is_reporting = |m: &&MemberName| {
                 self.may_acknowledge(&tenure.member, m) && self.fresh_report(m).is_some()
             };
@@ -104,6 +110,7 @@ impl PlanPass<'_> {
                 target = self.build_sync_config(tenure.epoch, all);
             }
         }
+        target.w = target.w.min(w_max);
         if target.private != current.private && !self.may_rename(tenure, &target, view) {
             target.private = current.private;
         }
@@ -167,11 +174,12 @@ impl PlanPass<'_> {
         self.state.may_acknowledge(name, primary)
             && !leaves
             && !self.leaves_sync_for_shutdown(name)
+            && !self.leaves_sync_for_restart(name)
             && !self.state.is_data_discarded(name)
             && !self.is_outdated(name)
     }
 
-    fn may_count(&self, primary: &MemberName, name: &MemberName) -> bool {
+    pub(super) fn may_count(&self, primary: &MemberName, name: &MemberName) -> bool {
         self.may_acknowledge(primary, name)
             && self.counts_in_quorum(name)
             && !self.is_impersonated(name)
@@ -263,7 +271,7 @@ impl PlanPass<'_> {
     /// old primary that a switchover just stopped. If those are also too few, it uses all members
     /// that may return. If no other member is sealed and `write_quorum_min` is 0, replication is
     /// asynchronous. Long-unreachable members are avoided because the next failover would need them
-    /// for its read quorum.
+    /// for its read quorum. Members that are not sealed raise the write quorum only to its minimum.
     pub(super) fn initial_sync_config(
         &self,
         primary: &MemberName,
@@ -285,11 +293,13 @@ impl PlanPass<'_> {
         let floor = spec.write_quorum_min as usize;
         let alone = sealed_members.is_empty() && floor == 0;
         let enough = |members: &BTreeSet<MemberName>| members.len() >= floor.max(1);
+        let w_max = sealed_members.len().max(standbys_needed(spec)) as u32;
         let members = [sealed_members, recent].into_iter().find(enough).unwrap_or(all);
         if spec.synchronous == SynchronousMode::Async || members.is_empty() || alone {
             return self.async_config(epoch);
         }
-        self.build_sync_config(epoch, members)
+        let config = self.build_sync_config(epoch, members);
+        SyncConfig { w: config.w.min(w_max), ..config }
     }
 
     /// Checks whether this leader has had no report from the member for `shrink_after_ms`.

@@ -214,6 +214,9 @@ pub struct MemberPresence {
     /// Whether the member's node is waiting to shut down.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shutting_down: bool,
+    /// Whether the member has done the restart that a running operation requests.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_restarted: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rejoin: Option<RejoinProgress>,
 }

@@ -263,6 +263,35 @@ fn rolling_restart_restarts_standbys_in_turn_and_primary_last() {
 }
 
 #[test]
+fn standby_leaves_a_larger_quorum_for_its_restart_and_rejoins_before_the_next() {
+    let (mut bench, mut leader) = healthy_cluster("a b c", 2);
+    bench.ok(rolling(&bench, &leader));
+    let mut settle = |bench: &mut Bench, b: MemberReport, streaming: &str| {
+        for _ in 0..4 {
+            leader.advance_ms(500);
+            report_healthy(bench, &mut leader, "a b c");
+            let a = crate::fixture::primary("a", 2, streaming, Some(&bench.state().syncs));
+            let change = leader.receive("a", a).receive("b", b.clone()).plan(bench).proposal;
+            let is_next = matches!(&change,
+                Some(Change::StepOperation { step: OperationStep::Restart(c), .. }) if *c == m("c"));
+            change.into_iter().for_each(|change| bench.ok(change));
+            if is_next {
+                break;
+            }
+        }
+        let state = bench.state();
+        let restarting = ["b", "c"].into_iter().find(|n| state.guard_to_restart(&m(n)).is_some());
+        (restarting, state.current_sync().unwrap().standby_names_setting())
+    };
+    let only_c = (Some("b"), r#"ANY 1 ("c")"#.to_owned());
+    assert_eq!(settle(&mut bench, crate::fixture::standby("b", 2, 500), "b c"), only_c);
+    // The primary does not see the restarted standby yet.
+    assert_eq!(settle(&mut bench, restarted("b", 2), "c"), only_c);
+    let both = (Some("c"), r#"ANY 2 ("b", "c")"#.to_owned());
+    assert_eq!(settle(&mut bench, restarted("b", 2), "b c"), both);
+}
+
+#[test]
 fn rolling_restart_fails_after_automatic_failover() {
     let (mut bench, mut leader) = healthy_cluster("a b c", 1);
     bench.ok(rolling(&bench, &leader));

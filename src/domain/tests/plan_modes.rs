@@ -216,6 +216,8 @@ fn stalled_acks_raise_alarm_before_connections_close() {
 #[test]
 fn write_quorum_shrinks_to_the_minimum_and_grows_again() {
     let mut scenario = Scenario::new("a b c", |s| s.write_quorum = 2);
+    assert_eq!(scenario.setting(), "ANY 1 (\"b\", \"c\")", "no standby streams yet");
+    scenario.steps(2, &[("b", 0), ("c", 0)]);
     assert_eq!(scenario.setting(), "ANY 2 (\"b\", \"c\")");
     scenario.steps(12, &[("b", 0)]);
     assert_eq!(scenario.setting(), "ANY 1 (\"b\")");

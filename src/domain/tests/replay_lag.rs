@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use crate::fixture::{
-    Bench, TestLeader, any, grant, guard, m, names, report, sealed, sealed_report, standby,
+    Bench, TestLeader, activation, any, grant, guard, m, names, primary, promotion, report, sealed,
+    sealed_report, standby,
 };
 use crate::member::replay::{ReplayCause, ReplayStatus};
 use crate::plan::tests::{ended_report, grantee, healthy_cluster};
@@ -13,7 +14,11 @@ use crate::state::feature_level::FeatureLevel;
 use crate::state::observation::{MemberCondition, MemberReport, SealedState};
 
 fn crashed(members: &str) -> (Bench, TestLeader) {
-    let (mut bench, mut leader) = healthy_cluster(members, 1);
+    crashed_with_quorum(members, 1)
+}
+
+fn crashed_with_quorum(members: &str, write_quorum: u32) -> (Bench, TestLeader) {
+    let (mut bench, mut leader) = healthy_cluster(members, write_quorum);
     leader.observed.level = FeatureLevel::FOURTH;
     bench.control.level = FeatureLevel::FOURTH;
     leader.receive("a", ended_report("a", 2, true));
@@ -90,6 +95,46 @@ fn failover_waits_for_a_replaying_standby_that_commits_need() {
     let (bench, mut leader) = crashed("a b c");
     leader.receive("c", sealed_report(&seal(&bench, "c", 600)));
     assert!(!continues(&bench, leader.receive("b", replaying(seal(&bench, "b", 600)))));
+}
+
+/// Lets half a second pass with `b` as the primary, and returns the write quorum.
+fn write_quorum_with(bench: &mut Bench, leader: &mut TestLeader, streaming: &str) -> u32 {
+    leader.advance_ms(500);
+    leader.renewed(3);
+    leader.receive("b", primary("b", 3, streaming, Some(&bench.state().syncs)));
+    leader.receive("c", report("c", MemberCondition::Starting));
+    for name in streaming.split_whitespace() {
+        leader.receive(name, standby(name, 3, 500));
+    }
+    if let Some(change @ (Change::BeginSyncChange { .. } | Change::FinishSyncChange { .. })) =
+        leader.plan(bench).proposal
+    {
+        bench.ok(change);
+    }
+    bench.state().current_sync().unwrap().w
+}
+
+#[test]
+fn new_primary_waits_only_for_the_minimum_quorum_until_more_standbys_stream() {
+    let (mut bench, mut leader) = crashed_with_quorum("a b c", 2);
+    let granted = (0..10).find_map(|_| {
+        leader.advance_ms(500);
+        leader.receive("b", sealed_report(&seal(&bench, "b", 500)));
+        leader.receive("c", replaying(seal(&bench, "c", 500))).plan(&bench).proposal
+    });
+    bench.ok(granted.unwrap());
+    assert_eq!(bench.state().current_sync().unwrap().w, 1);
+    bench.ok(promotion(&bench, 500));
+    let mut active = bench.clone();
+    active.ok(activation(&active));
+    for _ in 0..4 {
+        assert_eq!(write_quorum_with(&mut active, &mut leader, "a"), 1);
+    }
+    for _ in 0..30 {
+        assert_eq!(write_quorum_with(&mut bench, &mut leader, ""), 1);
+    }
+    let quorums = [(); 4].map(|()| write_quorum_with(&mut active, &mut leader, "a c"));
+    assert_eq!(quorums.last(), Some(&2));
 }
 
 #[test]

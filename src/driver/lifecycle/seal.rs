@@ -67,6 +67,17 @@ impl PgDatabase {
         sealed
     }
 
+    /// See [`quorate_agent::driver::StandbyRole::unblock_replay`].
+    pub(crate) async fn unblock_replay(&self) -> Result<()> {
+        self.running()?;
+        let mut session = self.take_worker_session();
+        let mut server = PgServer::for_database(&mut session, self);
+        let status = steps::Server::standby_status(&mut server).await?;
+        steps::seal::unblock_replay(&mut server, &status).await?;
+        self.worker_session.put(session);
+        Ok(())
+    }
+
     /// See [`steps::Driver::unreadable_wal`].
     pub(crate) async fn unreadable_wal(
         &self,

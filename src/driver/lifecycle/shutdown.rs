@@ -3,13 +3,14 @@
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use quorate_agent::driver::{PendingShutdown, StillRequested};
+use quorate_agent::driver::{PendingShutdown, RedoDistance, StillRequested};
 use quorate_agent::steps::{CheckpointSample, Postmaster, PreCheckpoint, pre_checkpoint, stop};
 use quorate_domain::plan::ReplayQuorum;
 use quorate_domain::state::source::SourceStage;
 use quorate_host::clock::BootClock;
 use quorate_host::runtime::BootRuntime;
 use quorate_postgres::sql::notifications;
+use quorate_postgres::sql::probe::last_checkpoint;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::controldata;
 use quorate_types::MemberName;
@@ -42,6 +43,15 @@ impl PgDatabase {
         let awaited = stop::await_replay::<BootRuntime, _, _>(self, &mut server, quorum).await;
         self.worker_session.put(session);
         awaited
+    }
+
+    /// See [`quorate_agent::driver::Monitoring::redo_distance`].
+    pub(crate) async fn redo_distance(&self) -> Result<RedoDistance> {
+        self.running()?;
+        let mut session = self.take_worker_session();
+        let last = last_checkpoint(&mut session).await.map_err(error::sql)?;
+        self.worker_session.put(session);
+        Ok(RedoDistance { redo: last.redo, bytes: last.wal_bytes })
     }
 
     /// See [`quorate_agent::driver::PrimaryRole::prepare_shutdown`].

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use quorate_agent::driver::CheckScope;
-use quorate_postgres::sql::connection;
+use quorate_postgres::sql::probe::{LastCheckpoint, last_checkpoint};
 use quorate_postgres::sql::session::SqlSession;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
@@ -14,21 +14,9 @@ use crate::PgDatabase;
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Amount of WAL that a rehearsal replays without a new checkpoint of the primary.
-const BACKLOG_BYTES_MAX: i64 = 32 << 20;
+const BACKLOG_BYTES_MAX: u64 = 32 << 20;
 /// Time by which the primary's check may seem to start before the standby's.
 const START_SKEW: Duration = Duration::from_secs(3);
-
-const BACKLOG_SQL: &str = "\
-SELECT (CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END
-  - redo_lsn)::bigint AS bytes,
- greatest(extract(epoch FROM clock_timestamp() - checkpoint_time), 0)::bigint AS age
-FROM pg_control_checkpoint()";
-
-/// Returns the bytes of WAL and the time since the start of the last checkpoint.
-async fn backlog(session: &mut SqlSession) -> Result<(i64, Duration), connection::Error> {
-    let row = session.row(BACKLOG_SQL).await?;
-    Ok((row.parse("bytes")?, Duration::from_secs(row.parse("age")?)))
-}
 
 impl PgDatabase {
     /// Reduces the WAL that a standby's rehearsal copies and replays: the primary writes a
@@ -37,7 +25,9 @@ impl PgDatabase {
         let (mut session, started) =
             (SqlSession::new(self.target(), QUERY_TIMEOUT), Instant::now());
         let work = async {
-            if scope.is_primary && backlog(&mut session).await?.0 > BACKLOG_BYTES_MAX {
+            if scope.is_primary
+                && last_checkpoint(&mut session).await?.wal_bytes > BACKLOG_BYTES_MAX
+            {
                 return session.checkpoint(CHECKPOINT_TIMEOUT).await;
             }
             if scope.is_primary || !scope.rehearses {
@@ -46,7 +36,8 @@ impl PgDatabase {
             let mut previous = 0;
             loop {
                 session.checkpoint(CHECKPOINT_TIMEOUT).await?;
-                let (bytes, age) = backlog(&mut session).await?;
+                let LastCheckpoint { wal_bytes: bytes, age, .. } =
+                    last_checkpoint(&mut session).await?;
                 // Only a new checkpoint reduces the backlog, whatever the two clocks say.
                 let is_fresh = bytes < previous || age <= started.elapsed() + START_SKEW;
                 // The margin covers what the primary has written since it made its decision.

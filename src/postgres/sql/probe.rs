@@ -88,6 +88,26 @@ pub async fn checkpointer_pid(session: &mut SqlSession, timeout: Duration) -> Re
     query_row(session, sql, timeout).await?.parse("pid")
 }
 
+/// The last completed checkpoint or restartpoint.
+#[derive(Debug, Clone, Copy)]
+pub struct LastCheckpoint {
+    pub redo: Lsn,
+    /// The WAL written or replayed since its start.
+    pub wal_bytes: u64,
+    /// The time since its start.
+    pub age: Duration,
+}
+
+pub async fn last_checkpoint(session: &mut SqlSession) -> Result<LastCheckpoint, Error> {
+    let sql = "SELECT redo_lsn, greatest(CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
+               ELSE pg_current_wal_lsn() END - redo_lsn, 0)::bigint AS bytes, \
+               greatest(extract(epoch FROM clock_timestamp() - checkpoint_time), 0)::bigint AS age \
+               FROM pg_control_checkpoint()";
+    let row = session.row(sql).await?;
+    let age = Duration::from_secs(row.parse("age")?);
+    Ok(LastCheckpoint { redo: row.lsn("redo_lsn")?, wal_bytes: row.parse("bytes")?, age })
+}
+
 /// Checks whether a primary's checkpoint is long overdue. A checkpoint starts one
 /// `checkpoint_timeout` after the previous one, and is spread over at most that long (PostgreSQL
 /// manual, section 30.5).

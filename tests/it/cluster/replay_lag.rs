@@ -1,6 +1,7 @@
 //! Tests of clusters in which a standby has flushed WAL that it has not replayed.
 
-use std::time::Instant;
+use std::fs::File;
+use std::time::{Duration, Instant};
 
 use quorate_harness::{Cluster, Conn, CpuQuota, HEAL_TIMEOUT, Mode, Node, Options, until};
 use quorate_testkit::skip;
@@ -56,6 +57,46 @@ async fn blocked_replay_delays_a_switchover_but_no_commit() {
     cluster.verify_rows(writers, since).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn commits_wait_for_no_replay_when_their_standby_reconnects_or_restarts() {
+    let options = Options {
+        witnesses: 1,
+        parameters: vec!["max_standby_streaming_delay = \"-1\"".to_owned()],
+        ..Options::default()
+    };
+    let cluster = Cluster::start("needed_standby", &options).await;
+    cluster.wait_for_feature_level().await;
+    cluster.wait_healthy().await;
+    let (primary, standby) = (cluster.primary().await, cluster.standbys().await[0]);
+    let (since, writers) = (Instant::now(), vec![cluster.writer(Mode::Held)]);
+
+    eprintln!("-- a restart does not replay what was written before it");
+    let admin = cluster.superuser(primary.index).await;
+    for _ in 0..6 {
+        admin.must("SELECT pg_logical_emit_message(false, 'load', ''), pg_switch_wal()").await;
+    }
+    // Replay cannot reach a new checkpoint while this runs.
+    let _report = block_replay(&cluster, primary, standby).await;
+    let loaded = admin.must("SELECT pg_current_wal_flush_lsn()").await;
+    cluster.must(&["restart", &standby.member, "--yes"]).await;
+    let log = standby.postgres_log();
+    let redo = log.rsplit("redo starts at ").next().and_then(|rest| rest.split_whitespace().next());
+    let is_after = format!("SELECT '{}'::pg_lsn >= '{loaded}'", redo.expect("an LSN"));
+    assert_eq!(admin.must(&is_after).await, "t", "{is_after}");
+
+    eprintln!("-- a query that keeps the WAL receiver from restarting is terminated");
+    admin.must("DROP TABLE report").await;
+    cluster.wait_for_result(standby, "SELECT to_regclass('report') IS NULL", "t").await;
+    cluster.wait_healthy().await;
+    let report = block_replay(&cluster, primary, standby).await;
+    cluster.wait_for_rows(20).await;
+    report.must("SELECT 1").await;
+    admin.must("SELECT pg_terminate_backend(pid) FROM pg_stat_replication").await;
+    until("the query ends", HEAL_TIMEOUT, || async { report.rows("SELECT 1").await.err() }).await;
+    cluster.wait_for_rows(20).await;
+    cluster.verify_rows(writers, since).await;
+}
+
 /// Only the slow standby has the last acknowledged commit.
 #[tokio::test(flavor = "multi_thread")]
 async fn failover_does_not_wait_for_slow_replay() {
@@ -97,4 +138,32 @@ async fn failover_does_not_wait_for_slow_replay() {
     primary.kill_everything().await;
     let streams = |status: &quorate_harness::Status| status.synchronous().contains(&slow.member);
     cluster.eventually("the slow standby is synchronous", |s| streams(s).then_some(())).await;
+}
+
+/// PostgreSQL removes or renames each preallocated WAL segment, with a sync, as it is promoted.
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_promotion_is_not_aborted() {
+    let options = Options { witnesses: 1, ..Options::default() };
+    let cluster = Cluster::start("slow_promotion", &options).await;
+    let epoch = cluster.wait_healthy().await.epoch();
+    let standby = cluster.standbys().await[0];
+    let segment = |n: u64| format!("{epoch:08X}{:08X}{:08X}", 1 + n / 256, n % 256);
+    let wal_dir = standby.data_dir().join("pg_wal");
+    let segments = Vec::from_iter((0..5000).map(|n| wal_dir.join(segment(n))));
+    for path in &segments {
+        File::create(path).and_then(|file| file.set_len(16 << 20)).expect("create a segment");
+    }
+    let startup = standby.tree().processes().into_iter().find(|p| p.title().contains("startup"));
+    let Some(quota) = CpuQuota::percent(1, &[startup.expect("a startup process").pid()]) else {
+        skip!("CPU quotas are not available");
+    };
+    let slow_promotion = async {
+        let has_begun = || async { standby.postgres_log().contains("selected new").then_some(()) };
+        until("the promotion begins", HEAL_TIMEOUT, has_begun).await;
+        tokio::time::sleep(Duration::from_secs(7)).await;
+        segments.iter().for_each(|path| _ = std::fs::remove_file(path));
+        drop(quota);
+    };
+    tokio::join!(cluster.must(&["switchover", "--yes"]), slow_promotion);
+    assert_eq!(cluster.wait_healthy().await.epoch(), epoch + 1);
 }

@@ -13,7 +13,7 @@ use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::adoption::AdoptedData;
-use quorate_domain::state::alarm::{Alarm, AlarmCode};
+use quorate_domain::state::alarm::{Alarm, AlarmCode, NoticeCode};
 use quorate_domain::state::observation::{Fencing, MemberCondition, ReloadResult};
 use quorate_host::clock::BootClock;
 use quorate_host::runtime::BootRuntime;
