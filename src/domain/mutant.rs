@@ -294,6 +294,8 @@ pub enum Mutant {
     /// Injected fault: a restarted member completes a read quorum although no recorded LSN could
     /// show that it was reverted.
     RestartedCounts,
+    /// Injected fault: a controller that has missed contact rounds is not suspected of a revert.
+    ContactRoundsIgnored,
     /// Injected fault: a cluster grants an epoch while it follows a source.
     GrantWhileFollowing,
     /// Injected fault: the first primary after a cutover need not have the source's last record.

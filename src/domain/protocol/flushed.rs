@@ -97,6 +97,7 @@ pub fn doubted_voters(
     let latest = responding().filter_map(|(_, round)| *round).max().unwrap_or(0);
     let stale: BTreeSet<u64> = responding()
         .filter(|(_, round)| round.is_some_and(|round| latest - round > MISSED_ROUNDS_MAX))
+        .filter(|_| !mutant::without(Mutant::ContactRoundsIgnored))
         .map(|(id, _)| *id)
         .collect();
     let is_majority = |count: usize| 2 * count > voters.len();

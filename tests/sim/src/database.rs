@@ -41,6 +41,7 @@ use quorate_agent::driver::{
 };
 use quorate_agent::steps::following::FollowProgress;
 use quorate_agent::steps::{PreCheckpoint, WalsenderState, source};
+use quorate_domain::member::commits::{ClientActivity, CommitEvidence};
 use quorate_domain::member::desired::{StandbyDuty, Upstream};
 use quorate_domain::member::health::{
     HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot,
@@ -86,6 +87,7 @@ struct DriverCache {
     connected_settings: Option<Settings>,
     installed: Option<Settings>,
     known_primary: bool,
+    activity: ClientActivity,
     slots: quorate_agent::steps::slots::SlotState,
     notices: Vec<(NoticeCode, String)>,
 }
@@ -330,6 +332,10 @@ impl StandbyRole for SimDatabase {
         self.seal_early(promise).await
     }
 
+    async fn unblock_replay(&self) -> Result<()> {
+        self.unblock_replay().await
+    }
+
     async fn seal(&self, promise: Epoch, _spec: &ClusterSpec) -> Result<SealedWalEnd> {
         self.seal(promise).await
     }
@@ -387,6 +393,10 @@ impl Monitoring for SimDatabase {
 
     async fn probe(&self, probe: HealthProbe, timeout: Duration) -> HealthProbeResult {
         self.run_probe(probe, timeout).await
+    }
+
+    fn commit_evidence(&self) -> CommitEvidence {
+        CommitEvidence { client_lsn: self.memory().activity.lsn(), ..CommitEvidence::default() }
     }
 
     fn server(&self) -> ServerDetails {

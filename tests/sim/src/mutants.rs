@@ -742,6 +742,14 @@ pub const CASES: &[MutantCase] = &[
     )
     .with(Precondition::Directed),
     case(
+        Mutant::ContactRoundsIgnored,
+        ExpectedChecker::Kept,
+        RunKind::Raft,
+        "The witness fails just before an idle cluster commits. The standby's node is reverted as \
+         the primary fails, and the witness returns with the same Raft log as that snapshot.",
+    )
+    .with(Precondition::Directed),
+    case(
         Mutant::CloneCounts,
         ExpectedChecker::Kept,
         RunKind::Fast,

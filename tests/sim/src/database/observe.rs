@@ -6,6 +6,7 @@ use std::time::Duration;
 use quorate_agent::driver::{Error, ServerStatus};
 use quorate_agent::steps::WalsenderState;
 use quorate_agent::steps::following::lacks_wal;
+use quorate_domain::member::commits::ClientActivity;
 use quorate_domain::member::health::{
     HealthProbe, HealthProbeResult, ProcessActivity, ProcessSnapshot,
 };
@@ -33,9 +34,13 @@ impl SimDatabase {
         };
         self.memory().known_primary = !status.in_recovery;
         if status.in_recovery {
+            self.memory().activity = ClientActivity::default();
             return Ok(self.standby_status(&status).await);
         }
-        let memory = self.memory();
+        let mut memory = self.memory();
+        // A simulated write probe uses no transaction ID, so there is none to subtract.
+        let open_digest = status.open_xids.iter().fold(0, |sum, xid| sum + xid + 1) as i32;
+        memory.activity.record(status.flushed, status.next_xid, open_digest);
         Ok(primary_status(&status, &memory.walsenders))
     }
 

@@ -38,6 +38,13 @@ impl SimDatabase {
         steps::early_seal::seal_early::<Rt, _>(&self, &mut SimSession(&self.machine), promise).await
     }
 
+    pub(super) async fn unblock_replay(&self) -> Result<(), Error> {
+        self.running()?;
+        let mut server = SimSession(&self.machine);
+        let status = steps::Server::standby_status(&mut server).await?;
+        steps::seal::unblock_replay(&mut server, &status).await
+    }
+
     pub(super) async fn seal(&self, promise: Epoch) -> Result<SealedWalEnd, Error> {
         self.running()?;
         self.memory().connected_settings = None;

@@ -56,6 +56,7 @@ mod mutant {
     mutants! {
         asks_one_controller: 13,
         clone_counts: 2,
+        contact_rounds_ignored: 1,
         counting_member_leaves: 1,
         death_is_proof: 1,
         early_seal_at_replay_lsn: 1,

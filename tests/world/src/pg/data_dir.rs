@@ -84,6 +84,10 @@ impl Pages {
         self.next_xid
     }
 
+    pub fn open_xids(&self) -> impl Iterator<Item = Xid> {
+        self.uncommitted.keys().copied()
+    }
+
     /// Applies a WAL record. Applying it twice in a row has the same effect as applying it once.
     pub fn apply(&mut self, kind: RecordKind) {
         match kind {

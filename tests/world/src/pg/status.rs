@@ -6,6 +6,7 @@ use super::replay_wait::ReplayWait;
 use super::server::{Server, ServerPhase, ServerProcesses};
 use super::startup::WalSource;
 use super::types::{Pid, ServerError};
+use super::wal::Xid;
 use super::walreceiver::ReceiverState;
 use super::walsender::SenderState;
 
@@ -71,6 +72,9 @@ pub struct SimStatus {
     pub loaded_at: BootTime,
     /// LSNs of the commits that wait for standbys.
     pub waiting: Vec<Lsn>,
+    pub next_xid: Xid,
+    /// The transactions that other sessions see as running. A commit does until it is acknowledged.
+    pub open_xids: Vec<Xid>,
     pub walsenders: Vec<WalsenderRow>,
 }
 
@@ -149,6 +153,8 @@ impl Server {
             started_us: run.postmaster.started_us,
             loaded_at: run.postmaster.loaded_at,
             waiting: run.sync.waiting().map(|(lsn, _)| lsn).collect(),
+            next_xid: run.pages.next_xid(),
+            open_xids: run.pages.open_xids().chain(run.invisible_rows.keys().copied()).collect(),
             walsenders: walsenders(run),
         })
     }
