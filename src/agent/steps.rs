@@ -295,6 +295,11 @@ pub trait Postmaster: Sync {
     /// Samples checkpoint progress. Two equal samples mean that no work was done in between.
     fn sample_checkpoint(&self) -> impl Future<Output = CheckpointSample> + Send;
 
+    /// Samples the postmaster's children; `None` if they cannot be inspected.
+    fn sample_children(&self) -> impl Future<Output = Option<stop::ChildrenSample>> + Send {
+        async { None }
+    }
+
     /// Returns the flag that is set while a clean shutdown of PostgreSQL is making progress.
     fn stopping(&self) -> &AtomicBool;
 

@@ -34,6 +34,10 @@ const SWITCHOVER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) const UNLOGGED_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Interval between checks of the shutdown checkpoint's progress.
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Time for which busy processes count as sessions that are exiting, and the CPU time per check
+/// from which they are busy. Later, they are taken for a loop that ignores the shutdown.
+const SESSION_EXIT_TIMEOUT: Duration = Duration::from_secs(60);
+const BUSY_TICKS_MIN: u64 = 5;
 /// Time that the server may wait for its standbys after the shutdown checkpoint.
 const STANDBY_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time that the server may wait for its archiver after the shutdown checkpoint of a demotion.
@@ -199,11 +203,27 @@ async fn await_stop(
     if stopped {
         return Ok(());
     }
-    warn!("shutdown is blocked by a standby or the disk; killing PostgreSQL");
+    warn!("shutdown is blocked by a standby, a session or the disk; killing PostgreSQL");
     postmaster.kill_and_wait().await.map_err(|e| match e {
         Error::TimedOut { .. } => timed_out("shutting down PostgreSQL", SHUTDOWN_STALL_TIMEOUT),
         other => other,
     })
+}
+
+/// The number of the postmaster's children, and their total CPU time in clock ticks.
+#[derive(Debug, Clone, Copy)]
+pub struct ChildrenSample {
+    pub count: usize,
+    pub cpu_ticks: u64,
+}
+
+impl ChildrenSample {
+    /// The shutdown checkpoint begins only when all sessions have exited. Thousands of them take many
+    /// seconds to drop their temporary tables and unmap shared memory, and may all finish together.
+    fn are_exiting(self, before: Self, waited: Duration) -> bool {
+        self.count < before.count
+            || waited < SESSION_EXIT_TIMEOUT && self.cpu_ticks >= before.cpu_ticks + BUSY_TICKS_MIN
+    }
 }
 
 /// Returns `true` when the postmaster exits, or `false` if the shutdown stalls.
@@ -215,7 +235,7 @@ async fn await_exit(
     let clock = postmaster.clock();
     let started = clock.now();
     let (mut shut_down_at, mut progressed_at, mut checked_at) = (None, started, started);
-    let mut progress = postmaster.sample_checkpoint().await;
+    let (mut progress, mut children) = (postmaster.sample_checkpoint().await, None);
     loop {
         if postmaster.exits_within(POLL_INTERVAL * 2).await {
             return Ok(true);
@@ -225,7 +245,10 @@ async fn await_exit(
         }
         if clock.now().since(checked_at) >= PROGRESS_CHECK_INTERVAL {
             let now = postmaster.sample_checkpoint().await;
-            if now.has_progressed(&progress) {
+            let before = std::mem::replace(&mut children, postmaster.sample_children().await);
+            let are_exiting = (children.zip(before))
+                .is_some_and(|(now, before)| now.are_exiting(before, clock.now().since(started)));
+            if now.has_progressed(&progress) || are_exiting {
                 progressed_at = clock.now();
             }
             (progress, checked_at) = (now, clock.now());

@@ -9,6 +9,7 @@ use quorate_domain::plan::ReplayQuorum;
 use quorate_domain::state::source::SourceStage;
 use quorate_host::clock::BootClock;
 use quorate_host::runtime::BootRuntime;
+use quorate_postgres::process::proc_stats;
 use quorate_postgres::sql::notifications;
 use quorate_postgres::sql::probe::last_checkpoint;
 use quorate_postgres::sql::session::SqlSession;
@@ -16,7 +17,7 @@ use quorate_postgres::tools::controldata;
 use quorate_types::MemberName;
 use quorate_types::lock::MutexExt;
 use quorate_types::pg_status::Walsender;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use crate::error::{self, Result};
@@ -33,6 +34,7 @@ const LISTENER_INTERVAL: Duration = Duration::from_millis(20);
 const LISTENER_PAUSE_MAX: Duration = Duration::from_millis(750);
 /// Time for which the write probe then waits for the shutdown.
 const WRITE_PROBE_DELAY: Duration = Duration::from_millis(750);
+const CHILDREN_SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl PgDatabase {
     /// See [`quorate_agent::driver::PrimaryRole::await_replay`].
@@ -142,6 +144,18 @@ impl Postmaster for PgDatabase {
 
     async fn sample_checkpoint(&self) -> CheckpointSample {
         PgDatabase::sample_checkpoint(self).await
+    }
+
+    async fn sample_children(&self) -> Option<stop::ChildrenSample> {
+        let postmaster = self.postmaster_pid().await?;
+        let sample = blocking(move || {
+            let children = proc_stats::children(postmaster).ok()?;
+            let samples =
+                children.iter().filter_map(|pid| proc_stats::sample_process(*pid).ok()?);
+            let cpu_ticks = samples.map(|process| process.cpu).sum();
+            Some(stop::ChildrenSample { count: children.len(), cpu_ticks })
+        });
+        timeout(CHILDREN_SAMPLE_TIMEOUT, sample).await.ok()?.ok()?
     }
 
     fn stopping(&self) -> &AtomicBool {

@@ -204,22 +204,22 @@ async fn slow_shutdown_keeps_a_table_that_no_scan_has_found() {
     let (a, guard, _) = first_primary(&env).await;
     run(&a, &format!("{CREATE}; {INSERT}")).await;
     a.db.observe().await.unwrap();
-    let pid =
-        value(&a, "(SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer')").await;
-    // This delays the shutdown, and keeps the checkpointer active meanwhile.
-    let program = format!(
-        "trap '' TERM INT; : >delaying; for i in $(seq 35); do kill -HUP {pid}; sleep 0.2; done"
-    );
-    let delay = format!("COPY (SELECT WHERE false) TO PROGRAM $p${program}$p$");
-    let (mut session, marker) = (a.session(), a.settings.layout.pgdata.join("delaying"));
+    // The checkpointer is idle until the last of these sessions has exited, one per second.
+    let (a, seconds) = (&a, 1..=8);
+    let sessions = seconds.clone().map(|n| async move {
+        let program = format!("trap '' TERM INT; : >delaying{n}; sleep {n}");
+        a.session().query(&format!("COPY (SELECT WHERE false) TO PROGRAM $p${program}$p$")).await
+    });
+    let is_running = |n| a.settings.layout.pgdata.join(format!("delaying{n}")).exists();
     let shutdown = async {
-        eventually("the program runs", || async { marker.exists().then_some(()) }).await;
+        eventually("the programs run", || async { seconds.clone().all(is_running).then_some(()) })
+            .await;
         a.arm(&guard).await;
-        stop(&a).await;
+        stop(a).await;
     };
-    _ = tokio::join!(session.query(&delay), shutdown);
-    start_as_primary(&a, 3).await;
-    assert_rows(&a, 1000).await;
+    tokio::join!(futures_util::future::join_all(sessions), shutdown);
+    start_as_primary(a, 3).await;
+    assert_rows(a, 1000).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
