@@ -234,6 +234,8 @@ struct ProcessCache {
     xid_bound: lifecycle::xid_bound::XidBoundState,
     /// The `ANALYZE` after the promotion, once it is scheduled.
     analyze: Option<lifecycle::analyze::AnalyzeJob>,
+    /// The removal of discarded WAL segments, once it is scheduled.
+    wal_removal: Option<lifecycle::preallocated_wal::WalRemovalJob>,
     replay: standby_cluster::ReplayProcess,
     /// Whether this agent started the server, rather than reattaching to it.
     started: bool,

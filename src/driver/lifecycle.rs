@@ -2,6 +2,7 @@
 
 pub(crate) mod analyze;
 pub(crate) mod pending_logins;
+pub(crate) mod preallocated_wal;
 pub(crate) mod prewarm;
 pub(crate) mod process;
 pub(crate) mod promotion;

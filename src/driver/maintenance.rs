@@ -66,6 +66,7 @@ impl PgDatabase {
     pub(super) async fn maintain(&self, duty: &MaintenanceInput) -> Result<MaintenanceResult> {
         self.running()?;
         self.state.lock_unpoisoned().has_outdated_nodes = duty.has_outdated_nodes;
+        self.schedule_wal_removal();
         self.prepare_tls().await;
         let mut session = self.take_worker_session();
         let status = match session.primary_status().await {

@@ -9,6 +9,7 @@ pub mod database_copy;
 pub mod decoder;
 pub mod layout;
 pub mod logical_changes;
+pub mod preallocated;
 pub mod reader;
 pub mod record;
 pub mod replay_progress;

@@ -27,8 +27,8 @@ use super::walsenders::WalsenderConfig;
 use super::{Driver, Result, Server, timed_out, validate_sync_config};
 use crate::driver;
 
-/// Time for which a promotion may make no progress. It usually takes 40 to 120 ms, plus a sync for
-/// each preallocated WAL segment, of which a busy standby can have a thousand.
+/// Time for which a promotion may make no progress. It usually takes 40 to 120 ms, but many syncs on a
+/// busy disk can take much longer.
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(5);
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks for the end of recovery.

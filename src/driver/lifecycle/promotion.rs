@@ -40,6 +40,7 @@ impl PgDatabase {
             Box::pin(self.prepare_copies_for_promotion(&mut session)).await;
         }
         Box::pin(self.read_xid_bound(&driver, &mut session, epoch)).await;
+        Box::pin(self.discard_surplus_wal(&mut session, epoch)).await;
         let mut server = PgServer::for_database(&mut session, self);
         let lineage = promote::promote::<BootRuntime, _>(&driver, &mut server, epoch, sync).await?;
         let were_clients_rejected = self.readmit_clients();

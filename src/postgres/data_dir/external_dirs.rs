@@ -255,14 +255,14 @@ pub(crate) fn foreign_tablespace_entry(pgdata: &Path) -> Result<Option<PathBuf>,
     Ok(None)
 }
 
-/// Checks whether PostgreSQL creates an entry with this name in `pg_wal`. Other entries belong to
+/// Checks whether PostgreSQL or the agent creates an entry with this name in `pg_wal`. Other entries belong to
 /// other users of the disk, such as an archive or another server's WAL.
 pub fn is_wal_entry(name: &OsStr) -> bool {
     const NAMES: [&str; 4] = ["archive_status", "summaries", "RECOVERYXLOG", "RECOVERYHISTORY"];
     let Some((stem, extension)) = split_name(name) else { return false };
     is_segment(name)
         || (extension.is_empty() && NAMES.contains(&stem))
-        || stem == "xlogtemp"
+        || ["xlogtemp", "pgsql_tmp"].contains(&stem)
         || (is_hex(stem, 8) && extension == "history")
 }
 

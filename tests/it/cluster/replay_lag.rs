@@ -1,6 +1,8 @@
 //! Tests of clusters in which a standby has flushed WAL that it has not replayed.
 
 use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use quorate_harness::{Cluster, Conn, CpuQuota, HEAL_TIMEOUT, Mode, Node, Options, until};
@@ -140,19 +142,51 @@ async fn failover_does_not_wait_for_slow_replay() {
     cluster.eventually("the slow standby is synchronous", |s| streams(s).then_some(())).await;
 }
 
-/// PostgreSQL removes or renames each preallocated WAL segment, with a sync, as it is promoted.
+/// Creates `count` segment files far beyond the end of a standby's WAL. If some of them are written,
+/// the agent leaves all to PostgreSQL.
+fn add_segments(standby: &Node, epoch: u64, count: u64, are_written: bool) -> Vec<PathBuf> {
+    let create = |number: u64| {
+        let name = format!("pg_wal/{epoch:08X}{:08X}{:08X}", number / 256, number % 256);
+        let path = standby.data_dir().join(name);
+        let file = File::create(&path).expect("create a segment");
+        file.set_len(16 << 20).expect("extend the segment");
+        if are_written && number.is_multiple_of(8) {
+            file.write_all_at(&(number << 24).to_ne_bytes(), 8).expect("write the page address");
+        }
+        path
+    };
+    (256..256 + count).map(create).collect()
+}
+
+/// PostgreSQL would remove each of them with a sync, while writes wait.
+#[tokio::test(flavor = "multi_thread")]
+async fn promotion_does_not_wait_for_the_removal_of_preallocated_segments() {
+    let parameters = vec!["log_min_messages = \"debug2\"".to_owned()];
+    let options = Options { witnesses: 1, parameters, ..Options::default() };
+    let cluster = Cluster::start("preallocated", &options).await;
+    let epoch = cluster.wait_healthy().await.epoch();
+    let standby = cluster.standbys().await[0];
+    add_segments(standby, epoch, 100, false);
+    cluster.must(&["switchover", "--yes"]).await;
+    assert_eq!(cluster.wait_healthy().await.epoch(), epoch + 1);
+
+    let log = standby.postgres_log();
+    let promotion = log.split("selected new timeline").nth(1).expect("a promotion");
+    let promotion = promotion.split("ready to accept connections").next().unwrap_or_default();
+    let synced = promotion.matches("write-ahead log file").count();
+    assert!((1..=10).contains(&synced), "{promotion}");
+    let files = || std::fs::read_dir(standby.data_dir().join("pg_wal")).expect("list").count();
+    until("their space is freed", HEAL_TIMEOUT, || async { (files() < 30).then_some(()) }).await;
+}
+
+/// PostgreSQL removes or renames each segment after the end of replay, with a sync, as it is promoted.
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_promotion_is_not_aborted() {
     let options = Options { witnesses: 1, ..Options::default() };
     let cluster = Cluster::start("slow_promotion", &options).await;
     let epoch = cluster.wait_healthy().await.epoch();
     let standby = cluster.standbys().await[0];
-    let segment = |n: u64| format!("{epoch:08X}{:08X}{:08X}", 1 + n / 256, n % 256);
-    let wal_dir = standby.data_dir().join("pg_wal");
-    let segments = Vec::from_iter((0..5000).map(|n| wal_dir.join(segment(n))));
-    for path in &segments {
-        File::create(path).and_then(|file| file.set_len(16 << 20)).expect("create a segment");
-    }
+    let segments = add_segments(standby, epoch, 5000, true);
     let startup = standby.tree().processes().into_iter().find(|p| p.title().contains("startup"));
     let Some(quota) = CpuQuota::percent(1, &[startup.expect("a startup process").pid()]) else {
         skip!("CPU quotas are not available");
@@ -161,6 +195,7 @@ async fn slow_promotion_is_not_aborted() {
         let has_begun = || async { standby.postgres_log().contains("selected new").then_some(()) };
         until("the promotion begins", HEAL_TIMEOUT, has_begun).await;
         tokio::time::sleep(Duration::from_secs(7)).await;
+        assert!(segments.iter().any(|path| path.exists()), "the promotion was not slow");
         segments.iter().for_each(|path| _ = std::fs::remove_file(path));
         drop(quota);
     };
