@@ -185,8 +185,6 @@ struct DriverState {
     replay_fallback: standby_cluster::SettingsFallback,
     /// `None` until it is loaded.
     collations: Option<monitoring::admission::CollationRecord>,
-    /// A timeline history that has abandoned the last WAL record, which the next start erases.
-    abandoning_lineage: Option<Lineage>,
     tablespace_block: data_dir::tablespace_block::TablespaceBlock,
     /// State of the copies of logical replication slots.
     logical_slots: slots::logical::LogicalSlotState,

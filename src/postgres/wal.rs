@@ -4,6 +4,7 @@
 //! `pg_wal` to find the timeline that wrote a standby's last WAL (its *last WAL epoch*), once the
 //! standby has stopped receiving WAL.
 
+pub mod abandoned_record;
 pub mod archive_status;
 pub mod database_copy;
 pub mod decoder;

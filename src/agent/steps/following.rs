@@ -187,12 +187,6 @@ async fn diagnose_missing_wal(
         )));
     }
     let segment_bytes = querier.segment_bytes().await?;
-    if awaits_unfinished_record(flushed, writes.flush, segment_bytes) {
-        return Ok(Some(format!(
-            "this standby's WAL ends with an incomplete record at LSN {flushed}, and {address} \
-             never wrote the rest of it"
-        )));
-    }
     // A walreceiver requests WAL from the start of a segment.
     let segment_end = flushed.0 - flushed.0 % segment_bytes.max(1) + segment_bytes;
     if writes.flush.0 >= segment_end
@@ -201,29 +195,4 @@ async fn diagnose_missing_wal(
         return Ok(Some(format!("WAL at LSN {flushed} has already been removed on {address}")));
     }
     Ok(None)
-}
-
-/// Checks whether a standby that stopped streaming waits for the rest of a record that was never
-/// completed. A primary with a full disk can exit in the middle of a record, and the next primary
-/// continues from before it. The standby then requests the segment that would hold the rest,
-/// although none of it exists yet, and never rereads the start of the record.
-fn awaits_unfinished_record(flushed: Lsn, written: Lsn, segment_bytes: u64) -> bool {
-    flushed > written && flushed.0.is_multiple_of(segment_bytes.max(1))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn detects_wait_for_unfinished_record() {
-        let waits =
-            |flushed, written| awaits_unfinished_record(Lsn(flushed), Lsn(written), 16 << 20);
-        // Values observed after all disks of a cluster had filled up.
-        assert!(waits(0x600_0000, 0x5FA_6C28));
-        // A stream that is starting, one that has caught up, and one that is ahead after data loss.
-        assert!(!waits(0x600_0000, 0x600_0028));
-        assert!(!waits(0x600_0000, 0x600_0000));
-        assert!(!waits(0x5FA_6D00, 0x5FA_6C28));
-    }
 }

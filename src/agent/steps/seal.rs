@@ -191,8 +191,13 @@ pub async fn await_replay_end<RT: Runtime, S: Server>(
     }
 }
 
+/// Whether the standby runs with the settings of any seal.
+pub fn is_sealed(status: &StandbyStatus) -> bool {
+    status.role.as_deref() == Some("sealed")
+}
+
 pub(super) fn has_sealed_settings(status: &StandbyStatus, promise: Epoch) -> bool {
-    status.role.as_deref() == Some("sealed") && status.epoch == Some(promise.0)
+    is_sealed(status) && status.epoch == Some(promise.0)
 }
 
 /// Classifies the wait event of the standby's startup process.

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_agent::driver::{ControlInfo, Error, StartMode};
+use quorate_agent::driver::{ControlInfo, Error};
 use quorate_agent::steps::following::FollowProgress;
 use quorate_types::lock::MutexExt;
 use tracing::info;
@@ -13,6 +13,7 @@ use tracing::info;
 use crate::error::{self, Result, timed_out};
 use crate::parameters::conf::{ReplicationRole, host_and_port};
 use crate::{PgDatabase, awake, blocking};
+use quorate_agent::steps::seal::is_sealed;
 pub(crate) use quorate_agent::steps::source::QUERY_TIMEOUT;
 use quorate_agent::steps::{MonotonicTime, source};
 use quorate_domain::member::desired::{StandbyDuty, Upstream};
@@ -27,8 +28,8 @@ use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::basebackup::SourceServer;
 use quorate_postgres::tools::controldata::{self, DataDirectory, DbState};
 use quorate_postgres::tools::initdb;
+use quorate_postgres::wal::abandoned_record::AbandonedRecord;
 use quorate_postgres::wal::timeline_history;
-use quorate_postgres::wal::wal_truncate;
 use quorate_postgres::{files, wal};
 use quorate_types::{Epoch, Lsn, SystemId, Timeline};
 
@@ -135,7 +136,7 @@ impl PgDatabase {
     pub(crate) async fn follow(&self, duty: &StandbyDuty, spec: &ClusterSpec) -> Result<()> {
         self.running()?;
         self.ensure_on_lineage(duty).await?;
-        self.ensure_no_abandoned_record(duty).await?;
+        Box::pin(self.ensure_no_abandoned_record(duty)).await?;
         self.state.lock_unpoisoned().process.only_sealed = false;
         let eager = self.standby_role(duty, true).await?;
         let steady = eager.clone().without_fast_retry();
@@ -151,34 +152,42 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// Only the next start erases such a record: a seal of this server would take that for damage.
+    /// Fails if the running standby might stream before it has dropped an [`AbandonedRecord`].
     async fn ensure_no_abandoned_record(&self, duty: &StandbyDuty) -> Result<()> {
         let (wal, bytes) = (self.settings.layout.wal_dir(), self.segment_bytes().await?);
-        let lineage = duty.lineage.clone();
-        let find = move || wal_truncate::find_abandoned_record(&wal, &lineage, bytes);
-        if blocking(find).await?.map_err(error::file)?.is_none() {
-            return Ok(());
+        let (dir, lineage) = (wal.clone(), duty.lineage.clone());
+        let found = blocking(move || AbandonedRecord::find(&dir, &lineage, bytes)).await?;
+        let Some(record) = found.map_err(error::file)? else { return Ok(()) };
+        let mut session = self.take_worker_session();
+        let status = session.standby_status().await.map_err(error::sql)?;
+        self.worker_session.put(session);
+        // A WAL receiver might write the same page.
+        if status.has_receiver || !is_sealed(&status) {
+            return Err(Error::AbandonedRecord);
         }
-        self.state.lock_unpoisoned().abandoning_lineage = Some(duty.lineage.clone());
-        Err(Error::AbandonedRecord)
+        self.terminate_abandoned_record(duty, bytes).await?;
+        // The startup process rereads pg_wal after it has learned of a timeline, and before it streams it.
+        let newest = blocking(move || timeline_history::newest(&wal)).await?;
+        match newest.map_err(|e| Error::Failed(e.to_string()))? {
+            Some(known) if known.timeline > record.timeline => Err(Error::AbandonedRecord),
+            _ => Ok(()),
+        }
     }
 
-    pub(crate) async fn erase_abandoned_record(
+    /// The server must be stopped or sealed.
+    pub(crate) async fn terminate_abandoned_record(
         &self,
-        mode: &StartMode,
+        duty: &StandbyDuty,
         segment_bytes: u64,
     ) -> Result<()> {
-        let remembered = self.state.lock_unpoisoned().abandoning_lineage.take();
-        let lineage = match (mode, remembered) {
-            (StartMode::Following(duty), _) => duty.lineage.clone(),
-            (StartMode::Sealed { .. }, Some(lineage)) => lineage,
-            (StartMode::Sealed { .. }, None) => return Ok(()),
-        };
         let (wal, user) = (self.settings.layout.wal_dir(), self.user.clone());
-        let erase =
-            move || wal_truncate::erase_abandoned_record(&wal, &lineage, segment_bytes, &user);
-        // A start waits for this queue, so a canceled call cannot write under a running server.
-        self.settings_writes.write(erase).await?.map_err(error::file)
+        let lineage = duty.lineage.clone();
+        let terminate = move || {
+            let record = AbandonedRecord::find(&wal, &lineage, segment_bytes)?;
+            record.map_or(Ok(()), |record| record.terminate(&user))
+        };
+        // New settings wait for this queue, so a canceled call cannot write under a WAL receiver.
+        self.settings_writes.write(terminate).await?.map_err(error::file)
     }
 
     /// Fails if the running standby may have switched to a timeline outside the timeline history

@@ -213,7 +213,9 @@ impl PgDatabase {
             info!(?removed, "removed the history files of unused timelines");
         }
         self.record_final_archive_progress(control.segment_bytes).await;
-        self.erase_abandoned_record(mode, control.segment_bytes).await?;
+        if let StartMode::Following(duty) = mode {
+            self.terminate_abandoned_record(duty, control.segment_bytes).await?;
+        }
         self.prepare_dirs().await?;
         self.prepare_sockets().await?;
         let last_start_failed = std::mem::take(&mut self.state.lock_unpoisoned().never_answered);

@@ -127,6 +127,11 @@ impl PageHeader<'_> {
         field(self.0, 2).is_some_and(|flags| u16::from_ne_bytes(flags) & flag != 0)
     }
 
+    /// `xlp_tli`: the timeline on which the page was begun.
+    pub(super) fn timeline(self) -> Option<u32> {
+        word(self.0, 4)
+    }
+
     /// `xlp_pageaddr`: the LSN at which the page begins. In a recycled segment, it is an older one
     /// until the page is written.
     pub fn address(self) -> Option<u64> {
@@ -158,6 +163,25 @@ impl PageHeader<'_> {
     pub fn segment_bytes(self) -> Option<u64> {
         word(self.0, 32).filter(|_| self.has_flag(XLP_LONG_HEADER)).map(u64::from)
     }
+}
+
+/// Builds a page at `address` that has no record and continues none. `first_page` is the first of a
+/// segment of the same server.
+pub(super) fn empty_page(
+    sizes: WalSizes,
+    first_page: &[u8],
+    timeline: u32,
+    address: u64,
+) -> Vec<u8> {
+    let header = sizes.header_len(address);
+    let flags = if header == FIRST_HEADER_BYTES { XLP_LONG_HEADER } else { 0 };
+    let mut page = first_page.to_vec();
+    page[2..4].copy_from_slice(&flags.to_ne_bytes());
+    page[4..8].copy_from_slice(&timeline.to_ne_bytes());
+    page[8..16].copy_from_slice(&address.to_ne_bytes());
+    page[16..20].fill(0);
+    page[header as usize..].fill(0);
+    page
 }
 
 /// Bytes that begin with an `XLogRecord`.

@@ -20,7 +20,8 @@ use quorate_types::{Lsn, Timeline};
 use crate::files;
 use crate::wal;
 use crate::wal::layout::{
-    PAGE_BYTES_MIN, PageHeader, RECORD_HEADER_BYTES, RecordHeader, WalSizes, is_intact_record,
+    PAGE_BYTES_MIN, PageHeader, RECORD_HEADER_BYTES, RecordHeader, WalSizes, empty_page,
+    is_intact_record,
 };
 
 /// The unit that a disk writes atomically.
@@ -189,12 +190,7 @@ pub fn has_record_after(
     timeline: Timeline,
     fork: Lsn,
 ) -> Result<bool, files::Error> {
-    let mut reader = TailReader::new(wal_dir, segment_bytes, timeline, fork)?;
-    reader.segments.retain(|&number, paths| {
-        let name = wal::Segment { timeline, number }.file_name(segment_bytes);
-        paths.retain(|path| path.ends_with(&name));
-        !paths.is_empty()
-    });
+    let reader = TailReader::for_timeline(wal_dir, segment_bytes, timeline, fork)?;
     let sizes = reader.sizes;
     let start = sizes.skip_page_header(fork.0);
     let page = reader.page(sizes.page_start(start))?.unwrap_or_default();
@@ -215,20 +211,20 @@ pub fn has_record_after(
                 == Some(reader.payload_between(previous, start))
         }
     };
-    let has_header = length >= RECORD_HEADER_BYTES as u64
-        && is_linked
-        && reader.page(reader.last_page(start, length))?.is_some();
+    let has_header =
+        length >= RECORD_HEADER_BYTES as u64 && is_linked && reader.has_last_page(start, length)?;
     Ok(has_header || reader.find_record(start, start + 8, |_| false)?.is_some())
 }
 
-/// Returns the start of the record at `fork`, if that is incomplete and fills the rest of its segment.
-pub(super) fn incomplete_record_at_segment_end(
+/// Finds the first missing page of an incomplete record at `fork` that fills the rest of its segment.
+/// Returns its address, and an empty page for that address.
+pub(super) fn awaited_page(
     wal_dir: &Path,
     segment_bytes: u64,
     timeline: Timeline,
     fork: Lsn,
-) -> Result<Option<Lsn>, files::Error> {
-    let reader = TailReader::new(wal_dir, segment_bytes, timeline, fork)?;
+) -> Result<Option<(Lsn, Vec<u8>)>, files::Error> {
+    let reader = TailReader::for_timeline(wal_dir, segment_bytes, timeline, fork)?;
     let sizes = reader.sizes;
     let start = sizes.skip_page_header(fork.0);
     let boundary = start.next_multiple_of(segment_bytes);
@@ -242,9 +238,20 @@ pub(super) fn incomplete_record_at_segment_end(
         return Ok(None);
     }
     // A damaged length looks the same, but intact records follow it.
-    let is_incomplete = reader.page(reader.last_page(start, length))?.is_none()
-        && reader.find_record(start, start + 8, |_| false)?.is_none();
-    Ok(is_incomplete.then_some(Lsn(start)))
+    if reader.has_last_page(start, length)?
+        || reader.find_record(start, start + 8, |_| false)?.is_some()
+    {
+        return Ok(None);
+    }
+    let mut address = boundary;
+    while let Some(page) = reader.page(address)? {
+        if PageHeader(&page).continued_bytes() == 0 {
+            return Ok(None);
+        }
+        address += sizes.page_bytes;
+    }
+    let first_page = reader.page(boundary - segment_bytes)?;
+    Ok(first_page.map(|first| (Lsn(address), empty_page(sizes, &first, timeline.0, address))))
 }
 
 /// Reads WAL segments from the end of replay on, to look for damage.
@@ -252,6 +259,9 @@ struct TailReader {
     sizes: WalSizes,
     /// WAL segment files by segment number, oldest timeline first.
     segments: BTreeMap<u64, Vec<PathBuf>>,
+    /// The timeline that had begun by `from`.
+    timeline: Timeline,
+    from: Lsn,
 }
 
 impl TailReader {
@@ -269,7 +279,23 @@ impl TailReader {
             }
         }
         let page_bytes = wal::page_bytes(segments.values().flatten());
-        Ok(Self { sizes: WalSizes { page_bytes, segment_bytes }, segments })
+        Ok(Self { sizes: WalSizes { page_bytes, segment_bytes }, segments, timeline, from })
+    }
+
+    /// Like [`Self::new`], without the files of later timelines.
+    fn for_timeline(
+        wal_dir: &Path,
+        segment_bytes: u64,
+        timeline: Timeline,
+        from: Lsn,
+    ) -> Result<Self, files::Error> {
+        let mut reader = Self::new(wal_dir, segment_bytes, timeline, from)?;
+        reader.segments.retain(|&number, paths| {
+            let name = wal::Segment { timeline, number }.file_name(segment_bytes);
+            paths.retain(|path| path.ends_with(&name));
+            !paths.is_empty()
+        });
+        Ok(reader)
     }
 
     /// Number of WAL bytes in a range, without page headers.
@@ -286,6 +312,13 @@ impl TailReader {
         page
     }
 
+    /// Checks whether a record of `length` bytes at `start` was written up to its last page.
+    fn has_last_page(&self, start: u64, length: u64) -> Result<bool, files::Error> {
+        let last = self.last_page(start, length);
+        let page = self.page(last)?;
+        Ok(page.is_some_and(|page| last <= start || PageHeader(&page).continued_bytes() > 0))
+    }
+
     /// Reads the WAL page at `address`, unless it is missing, unwritten or left over in a recycled
     /// segment.
     fn page(&self, address: u64) -> Result<Option<Vec<u8>>, files::Error> {
@@ -294,7 +327,7 @@ impl TailReader {
         for path in paths.into_iter().flatten().rev() {
             let at = address % self.sizes.segment_bytes;
             match fs::open(path).and_then(|file| file.read_exact_at(&mut page, at)) {
-                Ok(()) if PageHeader(&page).address() == Some(address) => {
+                Ok(()) if self.is_current(PageHeader(&page), address) => {
                     return Ok(Some(page));
                 }
                 Err(e) if !matches!(e.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) => {
@@ -304,6 +337,13 @@ impl TailReader {
             }
         }
         Ok(None)
+    }
+
+    /// A timeline switch can recycle a file under the same segment number, so that the pages of the
+    /// parent timeline keep valid addresses. PostgreSQL rejects them too.
+    fn is_current(&self, page: PageHeader<'_>, address: u64) -> bool {
+        let is_older = page.timeline().is_some_and(|found| (1..self.timeline.0).contains(&found));
+        page.address() == Some(address) && !(is_older && address >= self.from.0)
     }
 
     /// Returns a WAL file that is shorter than the segment size, if segment `number` or the next

@@ -3,20 +3,16 @@
 //! A data directory whose recovery stopped at a target must replay nothing further when it starts
 //! as a standby. After truncation, its WAL ends there as if no more had been received.
 
-use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use quorate_domain::protocol::lineage::Lineage;
 use quorate_host::fs::{File, OpenOptions};
 use quorate_types::Lsn;
 
 use crate::files::{self, Error};
-use crate::process::os_user::OsUser;
-use crate::wal::archive_status::{self, ArchiveStatus};
 use crate::wal::layout::FIRST_HEADER_BYTES;
 use crate::wal::timeline_history::TimelineHistory;
-use crate::wal::{Segment, segments, tail};
+use crate::wal::{Segment, segments};
 
 /// Size in bytes of each write when zeroing the truncated part of a WAL segment.
 const ZERO_BUFFER_BYTES: usize = 1 << 20;
@@ -81,55 +77,6 @@ pub fn truncate_ancestors(
         }
     }
     files::sync_dir(wal_dir)
-}
-
-/// Finds an incomplete record that `lineage` has abandoned, if it reaches the end of a segment. Returns
-/// its file and offset. The server may be running.
-///
-/// To get the rest of it, a standby would stream the new timeline from the next segment. It would
-/// then acknowledge all WAL since the fork without having it. Such a record holds no commit.
-pub fn find_abandoned_record(
-    wal_dir: &Path,
-    lineage: &Lineage,
-    segment_bytes: u64,
-) -> Result<Option<(PathBuf, u64)>, Error> {
-    let mut newest = BTreeMap::new();
-    for segment in segments(wal_dir, segment_bytes)? {
-        let timeline = newest.entry(segment.number).or_insert(segment.timeline);
-        *timeline = segment.timeline.max(*timeline);
-    }
-    for (parent, child) in lineage.0.iter().zip(lineage.0.iter().skip(1)) {
-        let timeline = parent.epoch.timeline();
-        let segment = Segment::containing(timeline, child.start, segment_bytes);
-        if newest.get(&segment.number) == Some(&timeline)
-            && let Some(start) = tail::incomplete_record_at_segment_end(
-                wal_dir,
-                segment_bytes,
-                timeline,
-                child.start,
-            )?
-        {
-            let path = wal_dir.join(segment.file_name(segment_bytes));
-            return Ok(Some((path, start.0 % segment_bytes)));
-        }
-    }
-    Ok(None)
-}
-
-/// Erases the result of [`find_abandoned_record`]. A length of zero marks the end of WAL.
-pub fn erase_abandoned_record(
-    wal_dir: &Path,
-    lineage: &Lineage,
-    segment_bytes: u64,
-    user: &OsUser,
-) -> Result<(), Error> {
-    let Some((path, from)) = find_abandoned_record(wal_dir, lineage, segment_bytes)? else {
-        return Ok(());
-    };
-    // With `archive_mode = always`, a copy that differs from the archived one would block the archiver.
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    archive_status::set_status(wal_dir, &name, Some(ArchiveStatus::Done), user)?;
-    zero_range(&path, from, from + size_of::<u32>() as u64).map_err(|e| Error::new("cut", &path, e))
 }
 
 /// Zeroes the byte range from `from` to `to`, and syncs the file.

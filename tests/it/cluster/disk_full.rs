@@ -72,18 +72,6 @@ fn set_aside_dirs(node: &Node) -> Vec<String> {
     names.filter(|name| name.contains(".aside-") && !name.ends_with("-wal")).collect()
 }
 
-/// Asserts that the node was not re-cloned, unless it was a standby waiting for the rest of a WAL
-/// record. The primary's full disk truncated that record, and no server ever completes it.
-fn assert_recloned_only_for_truncated_record(node: &Node) {
-    let log = std::fs::read_to_string(node.log_path()).expect("read the daemon log");
-    // If the new primary has reached the next segment by the time the standby asks for it, the
-    // standby streams that one, goes back for the record's start, and finds no such file.
-    let skipped_a_segment = node.postgres_log().contains("could not open file \"pg_wal/0");
-    if !log.contains("never wrote the rest of it") && !skipped_a_segment {
-        assert_not_recloned(node);
-    }
-}
-
 /// A standby's disk fills up, then the primary's.
 #[tokio::test(flavor = "multi_thread")]
 async fn standby_disk_fills_then_primary_disk() {
@@ -155,7 +143,7 @@ async fn standby_disk_fills_then_primary_disk() {
     assert!(epoch <= before.epoch() + 2, "too many failovers: epoch {epoch}");
     disks[0].remove_ballast();
     cluster.wait_healthy().await;
-    assert_recloned_only_for_truncated_record(first);
+    assert_not_recloned(first);
     cluster.verify_rows(writers, since).await;
 }
 
@@ -207,7 +195,7 @@ async fn all_disks_are_full() {
         if after.primary().as_ref() == Some(&node.member) {
             assert_not_recloned(node);
         } else {
-            assert_recloned_only_for_truncated_record(node);
+            assert_not_recloned(node);
         }
     }
     cluster.wait_for_rows(15).await;

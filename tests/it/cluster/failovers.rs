@@ -1,5 +1,6 @@
 //! Tests of failovers that are interrupted or obstructed by further faults.
 
+use std::os::unix::fs::{MetadataExt, chown};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -220,6 +221,78 @@ async fn a_record_that_is_cut_at_a_segment_boundary_needs_no_clone() {
         let log = String::from_utf8_lossy(&log[offset..]);
         assert!(!log.contains("action=Clone"), "{log}");
     }
+}
+
+/// A bulk load flushes whole segments, so a standby's WAL often ends like this. A restart would
+/// replay everything since the last restartpoint, while commits wait.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_with_a_record_that_is_cut_at_a_segment_boundary_needs_no_restart() {
+    const SEGMENT_BYTES: u64 = 16 << 20;
+    let lsn = |segment: u64| format!("0/{:X}", segment * SEGMENT_BYTES);
+    let cluster = Cluster::start("cut_on_standby", &Options::default()).await;
+    // The second round cuts at the same boundary, where its recycled file has valid page addresses.
+    let mut recycled: Option<Vec<u8>> = None;
+    for (prelude, whole_segments) in
+        [("SELECT pg_switch_wal();", 1), ("", 1), ("SELECT pg_switch_wal();", 2)]
+    {
+        let (epoch, primary) = (cluster.wait_healthy().await.epoch(), cluster.primary().await);
+        let standbys = cluster.standbys().await;
+        let conn = cluster.superuser(primary.index).await;
+        conn.must(&format!("{prelude} CREATE TABLE t{epoch} AS SELECT 1")).await;
+        let offset = conn.must("SELECT pg_current_wal_lsn() - '0/0'").await;
+        let first = offset.parse::<u64>().expect("a number") / SEGMENT_BYTES;
+        let next = first + whole_segments;
+        let path = |node: &Node, segment: u64| {
+            node.data_dir().join(format!("pg_wal/{epoch:08X}{segment:016X}"))
+        };
+        // A WAL receiver exits when it cannot open the next segment.
+        for standby in &standbys {
+            _ = std::fs::remove_file(path(standby, next));
+            std::fs::create_dir(path(standby, next)).expect("block the next segment");
+        }
+        conn.must("SET synchronous_commit = local").await;
+        let bytes = whole_segments * SEGMENT_BYTES;
+        conn.must(&format!("SELECT pg_logical_emit_message(true, '', repeat('x', {bytes}))")).await;
+        for standby in &standbys {
+            cluster.wait_for_result(standby, "SELECT pg_last_wal_receive_lsn()", &lsn(next)).await;
+        }
+        let starts = |node: &&Node| node.postgres_log().matches("entering standby mode").count();
+        let starts_before = Vec::from_iter(standbys.iter().map(starts));
+        let unblock = async {
+            for standby in &standbys {
+                let receivers = "SELECT count(*) FROM pg_stat_wal_receiver";
+                cluster.wait_for_result(standby, receivers, "0").await;
+                let (old, new) = (path(standby, first), path(standby, next));
+                std::fs::remove_dir(&new).expect("unblock the segment");
+                if let Some(content) = &recycled {
+                    let owner = std::fs::metadata(&old).expect("find the owner");
+                    std::fs::write(&new, content).expect("recycle a segment");
+                    chown(&new, Some(owner.uid()), Some(owner.gid())).expect("set the owner");
+                }
+            }
+        };
+        tokio::join!(biased; primary.kill_everything(), unblock);
+        recycled = Some(std::fs::read(path(primary, next)).expect("read the rest of the record"));
+        let new_epoch = cluster.wait_for_new_epoch(epoch).await.epoch();
+        let promoted = cluster.primary().await;
+        cluster
+            .superuser(promoted.index)
+            .await
+            .must(&format!("INSERT INTO t{epoch} VALUES (2)"))
+            .await;
+
+        let follower =
+            standbys.iter().find(|node| node.index != promoted.index).expect("a standby");
+        cluster.wait_for_result(follower, &format!("SELECT count(*) FROM t{epoch}"), "2").await;
+        assert_eq!(Vec::from_iter(standbys.iter().map(starts)), starts_before);
+        // From the next segment on, it would acknowledge commits that it does not have.
+        let (log, timeline) = (follower.postgres_log(), format!(" on timeline {new_epoch}"));
+        let request = log.lines().find(|l| l.contains("streaming") && l.ends_with(&timeline));
+        assert!(request.is_some_and(|line| line.contains(&format!(" {} ", lsn(first)))), "{log}");
+        assert!(!log.contains("is ahead of the WAL flush position"), "{log}");
+        primary.start();
+    }
+    cluster.wait_healthy().await;
 }
 
 /// Failover succeeds although queries on the standbys would block replay indefinitely.

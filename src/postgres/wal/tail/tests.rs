@@ -1,6 +1,11 @@
 //! Tests of the end-of-WAL check on generated segment files.
 
+use quorate_domain::protocol::lineage::{Lineage, LineageEntry};
+use quorate_types::Epoch;
+
 use super::*;
+use crate::process::os_user::OsUser;
+use crate::wal::abandoned_record::AbandonedRecord;
 use crate::wal::layout::{PAGE_BYTES, page_offset, page_start};
 
 const SEGMENT_BYTES: u64 = 1 << 20;
@@ -155,6 +160,47 @@ fn one_record_after_the_fork_is_found() {
     cut.append(3 * PAGE_BYTES as usize);
     cut.bytes.truncate((end + PAGE_BYTES).next_multiple_of(PAGE_BYTES) as usize);
     assert!(!has_record(&cut, 1, end));
+}
+
+#[test]
+fn a_terminated_record_is_neither_damage_nor_divergence() {
+    let (start, fork) = WalBuilder::replayed();
+    let entry = |epoch, start| LineageEntry { epoch: Epoch(epoch), start: Lsn(start) };
+    let lineage = Lineage(vec![entry(1, 0), entry(2, fork)]);
+    let find = |dir: &Path| AbandonedRecord::find(dir, &lineage, SEGMENT_BYTES).unwrap();
+    let boundary = 2 * SEGMENT_BYTES;
+    // The first case ends in the first page of the next segment.
+    let long = 3 * SEGMENT_BYTES;
+    let cases = [
+        (boundary - fork, boundary, true),
+        (long, boundary, true),
+        (long, boundary + 5 * PAGE_BYTES, true),
+        (long, boundary + SEGMENT_BYTES, true),
+        (long, boundary - PAGE_BYTES, false),
+        (long, u64::MAX, false),
+    ];
+    for (length, cut, is_awaited) in cases {
+        let mut wal = start.clone();
+        wal.append(length as usize);
+        wal.bytes.truncate(cut as usize);
+        let dir = wal.write();
+        let record = find(dir.path());
+        assert_eq!(record.is_some(), is_awaited, "{length} {cut}");
+        let Some(record) = record else { continue };
+        record.terminate(&OsUser::resolve(None).unwrap()).unwrap();
+
+        let files = (0..=cut / SEGMENT_BYTES).map(|n| std::fs::read(segment(&dir, n)).unwrap());
+        let bytes = Vec::from_iter(files.flatten());
+        assert!(bytes.starts_with(&wal.bytes), "received WAL has changed");
+        let page = PageHeader(&bytes[cut as usize..]);
+        assert_eq!((page.address(), page.continued_bytes()), (Some(cut), 0));
+        assert_eq!(page.page_bytes().is_some(), cut % SEGMENT_BYTES == 0);
+        assert!(find(dir.path()).is_none());
+        for received in [None, Some(cut)] {
+            assert_eq!(check(&dir, tail(fork, received)), None, "{length} {cut}");
+        }
+        assert!(!has_record_after(dir.path(), SEGMENT_BYTES, Timeline(1), Lsn(fork)).unwrap());
+    }
 }
 
 #[test]
