@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use quorate_harness::nemesis::SlowReplay;
-use quorate_harness::production::workload::bulk_load;
+use quorate_harness::production::workload::{bulk_load, start_bulk_load};
 use quorate_harness::production::{DATA_TIMEOUT, ProductionCluster, Scale};
 use quorate_harness::{Conn, Options, PrivateNetwork, poll_until, until};
 
@@ -31,6 +31,8 @@ enum Lag {
     Query,
     /// A bulk load has just committed.
     BulkLoad,
+    /// A bulk load is in progress, so that the WAL ends inside a record.
+    Loading,
     /// So many standbys slowly replay a backlog.
     Slow(usize),
 }
@@ -54,13 +56,14 @@ struct Case {
     fault: Fault,
 }
 
-const CASES: [Case; 10] = [
+const CASES: [Case; 11] = [
     Case { name: "standby-stopped", members: 3, lag: Lag::Query, fault: Fault::StopStandby },
     Case { name: "standby-drained", members: 3, lag: Lag::Query, fault: Fault::DrainStandby },
     Case { name: "standby-lost", members: 3, lag: Lag::Query, fault: Fault::KillStandby },
     Case { name: "switchover-steady", members: 3, lag: Lag::None, fault: Fault::Switchover },
     Case { name: "switchover-bulk", members: 3, lag: Lag::BulkLoad, fault: Fault::Switchover },
     Case { name: "host-steady", members: 3, lag: Lag::None, fault: Fault::KillPrimary },
+    Case { name: "host-loading", members: 3, lag: Lag::Loading, fault: Fault::KillPrimary },
     Case { name: "host-one-slow", members: 4, lag: Lag::Slow(1), fault: Fault::KillPrimary },
     Case { name: "host-all-slow", members: 3, lag: Lag::Slow(2), fault: Fault::KillPrimary },
     Case { name: "only-standby-lost", members: 2, lag: Lag::None, fault: Fault::KillStandby },
@@ -200,6 +203,10 @@ async fn create_lag(
     match lag {
         Lag::None => {}
         Lag::BulkLoad => bulk_load(&primary, scale.bulk_rows()).await,
+        Lag::Loading => {
+            start_bulk_load(primary, i32::MAX.unsigned_abs());
+            pause_for(MEASURING_TIME).await;
+        }
         Lag::Query => {
             first_standby.must("BEGIN; SELECT FROM staging LIMIT 1").await;
             bulk_load(&primary, 1).await;

@@ -20,6 +20,11 @@ pub async fn bulk_load(primary: &Conn, rows: u32) {
     loaded.expect("the bulk load ends in time").expect("the bulk load succeeds");
 }
 
+/// Starts a bulk load in the background, which a fault may interrupt.
+pub fn start_bulk_load(primary: Conn, rows: u32) {
+    tokio::spawn(async move { primary.rows(&bulk_sql(rows)).await.is_ok() });
+}
+
 fn bulk_sql(rows: u32) -> String {
     format!("TRUNCATE staging; INSERT INTO staging SELECT generate_series(1, {rows})")
 }
