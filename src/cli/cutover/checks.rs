@@ -262,16 +262,20 @@ async fn compare_members(
     Ok(problems)
 }
 
-/// Waits until `archive_command` has cleared its current backlog. The other side does not archive
-/// that WAL, and a shutdown would pause writes for it.
+/// Waits until `archive_command` has cleared its current backlog, and no new one has built up. The other
+/// side does not archive that WAL, and a shutdown would pause writes for it.
 pub(super) async fn await_archiver(
     side: &CutoverSide,
     primary: &SourceSession,
 ) -> Result<(), Failure> {
+    // A busy primary almost always has a segment or two in the queue.
+    const BACKLOG_MAX: usize = 2;
     let (started, mut progress) = (Instant::now(), Progress::new(side.format));
     let mut waiting = primary.unarchived_segments().await?;
     let Some(newest) = waiting.last().cloned() else { return Ok(()) };
-    while let Some(oldest) = waiting.first().filter(|oldest| **oldest <= newest) {
+    while let Some(oldest) =
+        waiting.first().filter(|oldest| **oldest <= newest || waiting.len() > BACKLOG_MAX)
+    {
         let text = format!("{} has not archived WAL segment {oldest}", primary.address);
         if started.elapsed() > side.timeout {
             return Err(Failure::refused(text, "fix its archive_command, or raise --timeout"));

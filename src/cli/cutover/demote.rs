@@ -304,7 +304,10 @@ pub(super) async fn release(
     };
     let has_ended =
         |side: &CutoverSide| side.source().round >= round && side.stage() != SourceStage::Demoting;
-    side.wait_for("the primary to stop", has_ended).await?;
+    // The demotion cannot be canceled, and has its own deadline. Unattended, it would leave no primary.
+    while let Err(failure) = side.wait_for("the primary to stop", has_ended).await {
+        side.refresh().await.map_err(|_| failure)?;
+    }
     match side.stage() {
         SourceStage::Released => Ok(()),
         _ => Err(Failure::refused(

@@ -1,13 +1,17 @@
 //! `hactl cluster promote`: demotes the source for good, and then promotes the cluster.
 
+use std::time::Duration;
+
 use clap::Args;
+use quorate_client::Error;
 use quorate_pb::v1::{self, SourceAction, SourceStage};
 use quorate_postgres::source::{Demoter, SourceSession};
+use tokio::time::{Instant, sleep};
 
 use super::manager::Manager;
 use super::patroni::Patroni;
 use super::servers::{LocalMember, Server, Servers};
-use super::side::CutoverSide;
+use super::side::{CutoverSide, LAG_RULE, POLL_INTERVAL};
 use super::{
     CutoverOptions, SourceKind, archive, checks, command, fence, find_source, import, print_result,
     quorate,
@@ -25,6 +29,9 @@ const STANDBY_LIMITS: [&str; 5] = [
     "max_wal_senders",
     "max_worker_processes",
 ];
+/// Time for which a hold is requested again. Under load, the lag varies from one report to the next.
+const HOLD_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
+
 const RESUME_HINT: &str = "the source may be demoted, so that neither side accepts writes: run the \
     command again to continue, or `hactl cluster demote` to return to the source";
 
@@ -162,6 +169,9 @@ async fn replace_foreign(
         primary.checkpoint(side.timeout).await?;
     }
     await_members(side, options, false).await?;
+    if let Some(primary) = primary {
+        checks::await_archiver(side, primary).await?;
+    }
     // A server that has failed meanwhile would abort the cutover after the source's demotion.
     Servers::connect(local, side, &config.addresses).await?.require_all()?;
     manager.check_again(side).await?;
@@ -346,12 +356,23 @@ async fn hold(
     options: &CutoverOptions,
     primary: Option<&SourceSession>,
 ) -> Result<u64, Failure> {
-    let mut hold = hold_request(side, options);
-    if let Some(primary) = primary {
-        let state = primary.state().await?;
-        (hold.lsn, hold.timeline) = (state.lsn.to_string(), state.timeline);
-    }
-    side.send(hold).await.map_err(|failure| {
+    let (mut hold, started) = (hold_request(side, options), Instant::now());
+    let round = loop {
+        if let Some(primary) = primary {
+            let state = primary.state().await?;
+            (hold.lsn, hold.timeline) = (state.lsn.to_string(), state.timeline);
+        }
+        match side.send(hold.clone()).await {
+            Err(Failure::Client(Error::Refused(refusal)))
+                if refusal.infos.iter().any(|info| info.rule == LAG_RULE)
+                    && started.elapsed() < HOLD_RETRY_TIMEOUT =>
+            {
+                sleep(POLL_INTERVAL).await
+            }
+            result => break result,
+        }
+    };
+    round.map_err(|failure| {
         let hint = "the source was not changed, and proxies release their clients after --max-pause; \
                     run the command again";
         Failure::refused(failure.summary(), hint)

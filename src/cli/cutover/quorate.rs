@@ -10,6 +10,7 @@ use quorate_domain::state::{ClusterSpec, SynchronousMode};
 use quorate_driver::REPLICATION_USER;
 use quorate_pb::v1::{self, SourceAction, SourceStage};
 use quorate_postgres::source::{SourceSession, access};
+use tokio::time::Instant;
 
 use super::servers::LocalMember;
 use super::side::CutoverSide;
@@ -172,12 +173,30 @@ pub(super) async fn switch_over(
             return Err(Failure::refused(message, "run the command again"));
         }
     }
-    promote::cut_over(new, options, async |new: &CutoverSide| {
+    let mut was_slow = false;
+    let outcome = promote::cut_over(new, options, async |new: &CutoverSide| {
+        let started = Instant::now();
         demote::release(old, options).await?;
-        require_successor(old, new)?;
-        Ok((old.source().end_lsn, old.status.epoch))
+        was_slow = started.elapsed() > options.max_pause / 2;
+        final_wal(old, new)
+    })
+    .await;
+    // The old primary's checkpoints can outlast the hold, and it stops nevertheless.
+    if outcome.is_ok() || !was_slow || new.stage() != SourceStage::Following {
+        return outcome;
+    }
+    let round = old.source().round;
+    promote::cut_over(new, options, async |new: &CutoverSide| {
+        old.require_round(round).await?;
+        final_wal(old, new)
     })
     .await
+}
+
+/// Returns the LSN and timeline at which the WAL of the demoted site ends.
+fn final_wal(old: &CutoverSide, new: &CutoverSide) -> Result<(String, u64), Failure> {
+    require_successor(old, new)?;
+    Ok((old.source().end_lsn, old.status.epoch))
 }
 
 /// The configuration with which a site takes the primary over.

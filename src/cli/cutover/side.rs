@@ -16,6 +16,9 @@ use crate::operate::switchover::requested_by;
 use crate::render::output::Format;
 use crate::render::progress::Progress;
 
+/// The rule of a refusal that ends when replay has caught up.
+pub(super) const LAG_RULE: &str = "source.lag";
+
 /// Waits begin with the short interval, because clients may be paused.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -163,8 +166,6 @@ impl CutoverSide {
     /// is then the one for which it did.
     pub async fn await_ready(&mut self, request: &v1::ChangeSourceRequest) -> Result<(), Failure> {
         let (started, mut progress) = (Instant::now(), Progress::new(self.format));
-        let is_transient =
-            |info: &v1::ErrorInfo| matches!(&*info.rule, "source.lag" | "source.round");
         loop {
             self.refresh().await?;
             let expect_round = self.source().round;
@@ -177,7 +178,10 @@ impl CutoverSide {
             }
             match self.send(check).await {
                 Err(Failure::Client(Error::Refused(refusal)))
-                    if refusal.infos.iter().any(is_transient)
+                    if refusal
+                        .infos
+                        .iter()
+                        .any(|info| matches!(&*info.rule, LAG_RULE | "source.round"))
                         && !request.dry_run
                         && started.elapsed() < self.timeout =>
                 {

@@ -152,6 +152,9 @@ impl<'a> LiveStatus<'a> {
     /// them could commit with the others.
     fn check_hold(&self, target: Option<DurableLsn>) -> Result<(), SourceRefusal> {
         let (state, evidence) = (self.state, self.source_evidence());
+        // A busy source has written more since the members' reports, however fast they replay.
+        let reported = self.source_lsn().unwrap_or(Lsn(u64::MAX));
+        let target = target.map(|at| DurableLsn { lsn: at.lsn.min(reported), ..at });
         let ready = evidence.iter().filter(|(name, report)| {
             let is_close = |at: DurableLsn| {
                 at.epoch == state.epoch && target.is_none_or(|target| is_near(at, target))

@@ -310,3 +310,23 @@ fn hold_needs_members_that_could_commit() {
         assert_eq!(live.check_source_step(&hold, false).is_ok(), is_allowed, "{zones:?} {nosync}");
     }
 }
+
+/// `hactl` reads the source's LSN later than the members have reported theirs.
+#[test]
+fn hold_compares_members_with_the_source_as_of_their_reports() {
+    let bench = following();
+    let at = |mib: u64| DurableLsn { lsn: Lsn(END.lsn.0 + (mib << 20)), ..END };
+    let hold = SourceStep::Hold { after: Some(at(100)), timeout_ms: TIMEOUT_MS };
+    for (reported_mib, is_allowed) in [(0, true), (60, false)] {
+        let mut source = source_report(&bench, &[true]);
+        source.servers.values_mut().for_each(|server| server.end = at(reported_mib));
+        let mut leader = TestLeader::new();
+        for name in ["a", "b"] {
+            let source = Some(source.clone());
+            leader.receive(name, MemberReport { source, ..standby(name, 1, END.lsn.0) });
+        }
+        let (state, observations) = (bench.state(), &leader.observed);
+        let live = LiveStatus { state, observations, lease_age: None, now: leader.now };
+        assert_eq!(live.check_source_step(&hold, false).is_ok(), is_allowed, "{reported_mib}");
+    }
+}

@@ -102,6 +102,18 @@ fn another_control_plane_is_followed_without_a_repository() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
+fn a_slow_demotion_ends_with_a_primary() {
+    run("slow_demotion");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn a_source_whose_archiver_falls_behind_is_not_stopped() {
+    run("slow_archiver");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
 fn a_follower_with_other_collations_rejects_clients() {
     run("other_collations");
 }

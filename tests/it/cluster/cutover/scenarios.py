@@ -9,6 +9,8 @@ import statistics
 import subprocess
 import sys
 import textwrap
+import threading
+import time
 from pathlib import Path
 
 import hosts
@@ -751,6 +753,58 @@ def quorate_source():
     load.verify(["pg1", "n1"])
     set_access_rules("n1", ["host all guest all reject", *access_rules("n1")])
     refused("n1", f"{demote} --dry-run", "access rules have changed")
+
+
+def slow_demotion():
+    """The old primary waits for its standby's replay, for longer than both limits of the command."""
+    east, west = ["pg1", "pg2"], ["n1", "n2"]
+    hosts.create(*east, *west)
+    start_quorate(east, "--open --control-plane east")
+    start_quorate(west, "--follow --closed --control-plane west")
+    until("the source accepts writes", lambda: any(try_sql(host, SCHEMA) == [] for host in east))
+    until("its standby is cloned", lambda: all(try_sql(host, "TABLE ledger") == [] for host in east))
+    (ROOT / "east.toml").write_text('endpoints = ["10.0.0.1:7400", "10.0.0.2:7400"]')
+    run("n1", f"hactl cluster follow --source-config {ROOT}/east.toml")
+    promote = f"hactl cluster promote --source-config {ROOT}/east.toml"
+    until("a cutover is possible", lambda: attempt("n1", f"{promote} --dry-run")[0])
+    (primary,) = primaries(east)
+    (standby,) = set(east) - {primary}
+    sql(standby, "SELECT pg_wal_replay_pause()")
+    sql(primary, "INSERT INTO ledger VALUES (1)")
+
+    def resume_later(_):
+        time.sleep(12)
+        assert primaries(east + west) == [primary]
+        sql(standby, "SELECT pg_wal_replay_resume()")
+
+    kill_at("n1", f"{promote} --timeout 8s --max-pause 5s", "primary to stop", resume_later)
+    (promoted,) = primaries(east + west)
+    assert promoted in west
+    assert sql(promoted, "TABLE ledger") == ["1"]
+
+
+def slow_archiver():
+    """The shutdown would wait for the whole backlog, and the restart would be killed halfway."""
+    start_single_server(["n1"])
+    alter_system("SET archive_mode = on")
+    alter_system("SET archive_command = 'sleep 0.3'")
+    run("pg1", f"{PG_CTL} restart")
+    run("n1", "hactl cluster follow --from 10.0.0.1")
+    until("a cutover is possible", lambda: attempt("n1", f"{promote_with(STOP)} --dry-run")[0])
+    is_done = threading.Event()
+
+    def write_segments():
+        while not is_done.wait(0.1):
+            try_sql("pg1", "SELECT pg_logical_emit_message(true, '', ''), pg_switch_wal()")
+
+    threading.Thread(target=write_segments, daemon=True).start()
+    time.sleep(2)
+    refused("n1", f"{promote_with(STOP)} --timeout 20s --max-pause 4s", "has not archived")
+    assert primaries(["pg1", "n1"]) == ["pg1"]
+    is_done.set()
+    alter_system("SET archive_command = 'true'")
+    run("n1", "hactl cluster follow")
+    run("n1", promote_with(STOP))
 
 
 def kill_at_each_step(choose_victim):
