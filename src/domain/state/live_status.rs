@@ -408,7 +408,7 @@ impl<'a> LiveStatus<'a> {
                 format!("{member} is replaying WAL, at {} of {}", view.replay, view.flushed)
             }
             Some(MemberCondition::Standby(view)) => {
-                format!("{member} is replaying WAL, at {}", view.replay)
+                format!("{member} is not streaming, and has replayed its WAL up to {}", view.replay)
             }
             Some(MemberCondition::Primary(view)) => {
                 format!("{member} is still running as primary on timeline {}", view.epoch)
