@@ -356,6 +356,10 @@ struct WriteSequencer {
 }
 
 impl WriteSequencer {
+    fn is_writing(&self) -> bool {
+        matches!(self.writing.try_lock(), Err(std::sync::TryLockError::WouldBlock))
+    }
+
     async fn write<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce() -> T + Send + 'static,

@@ -93,7 +93,8 @@ impl PgDatabase {
             self.add_sender_timeout().await?;
         }
         let standby_paused = standby.as_ref().is_some_and(|s| s.replay_paused);
-        let streams = standby.is_some_and(|s| s.receiver_status.as_deref() == Some("streaming"));
+        let streams =
+            standby.as_ref().is_some_and(|s| s.receiver_status.as_deref() == Some("streaming"));
         if streams || !status.in_recovery {
             self.discard_saved_unlogged_tables();
             self.unmark_stale_subscriptions(duty).await?;
@@ -138,10 +139,8 @@ impl PgDatabase {
         result.settings = self.settings_report(&mut session, duty).await?;
         if status.in_recovery && standby_paused {
             result.restart = self.insufficient_setting(&mut session).await?;
-        } else if status.in_recovery && !streams {
-            let memory = self.state.lock_unpoisoned();
-            result.restart =
-                memory.process.following.as_ref().and_then(|f| f.restart_reason(awake()));
+        } else if let Some(standby) = standby.filter(|_| !streams) {
+            result.restart = Box::pin(self.stuck_replay(&standby)).await;
         }
         if status.in_recovery {
             self.adopt_rotated_passwords().await?;

@@ -3,6 +3,7 @@
 
 mod analyze;
 mod archive;
+mod busy_standby;
 mod cancellation;
 mod commits;
 mod consumers;

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use quorate_agent::driver::{ControlInfo, Error};
 use quorate_agent::steps::following::FollowProgress;
 use quorate_types::lock::MutexExt;
+use quorate_types::pg_status::StandbyStatus;
 use tracing::info;
 
 use crate::error::{self, Result, timed_out};
@@ -15,6 +16,7 @@ use crate::parameters::conf::{ReplicationRole, host_and_port};
 use crate::{PgDatabase, awake, blocking};
 use quorate_agent::steps::seal::is_sealed;
 pub(crate) use quorate_agent::steps::source::QUERY_TIMEOUT;
+use quorate_agent::steps::source::RemoteQuery as _;
 use quorate_agent::steps::{MonotonicTime, source};
 use quorate_domain::member::desired::{StandbyDuty, Upstream};
 use quorate_domain::member::member_record::DataMark;
@@ -188,6 +190,32 @@ impl PgDatabase {
         };
         // New settings wait for this queue, so a canceled call cannot write under a WAL receiver.
         self.settings_writes.write(terminate).await?.map_err(error::file)
+    }
+
+    /// Returns why a standby that does not stream needs a restart. An incomplete last record alone is
+    /// no reason: under load, every interrupted stream ends with one.
+    pub(crate) async fn stuck_replay(&self, status: &StandbyStatus) -> Option<String> {
+        let reason = self.following(|following| following.restart_reason(awake()))??;
+        let is_intact = self.is_wal_intact(status.replay?, status.receive).await;
+        (!is_intact.unwrap_or(false)).then_some(reason)
+    }
+
+    async fn is_wal_intact(&self, replayed: Lsn, received: Option<Lsn>) -> Result<bool> {
+        let Some(timeline) = self.newest_timeline_at(replayed).await? else { return Ok(false) };
+        if self.unreadable_wal(timeline, replayed, received).await?.is_some() {
+            return Ok(false);
+        }
+        // An upstream standby can pass its abandoned record on, just before it drops that itself.
+        let (wal, bytes) = (self.settings.layout.wal_dir(), self.segment_bytes().await?);
+        blocking(move || {
+            let history =
+                timeline_history::newest(&wal).map_err(|e| Error::Failed(e.to_string()))?;
+            let Some(history) = history else { return Ok(true) };
+            Ok(AbandonedRecord::find(&wal, &history.lineage(), bytes)
+                .map_err(error::file)?
+                .is_none())
+        })
+        .await?
     }
 
     /// Fails if the running standby may have switched to a timeline outside the timeline history

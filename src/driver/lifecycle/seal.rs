@@ -40,6 +40,12 @@ impl PgDatabase {
         let mut server = PgServer::for_database(&mut session, self);
         let sealed = steps::seal::seal::<BootRuntime, _>(&driver, &mut server, promise).await;
         self.worker_session.put(session);
+        // The agent kills a server whose seal keeps timing out, which would not speed the disk up.
+        if matches!(sealed, Err(Error::TimedOut { .. })) && self.settings_writes.is_writing() {
+            return Err(Error::NotReady(
+                "the configuration files are still being written".to_owned(),
+            ));
+        }
         let position = sealed?;
         self.state.lock_unpoisoned().process.following = None;
         // A restart would lose the evidence, so the worker has to record it first. Such a member is

@@ -12,6 +12,7 @@
 //! nothing and exits with status 0. The caller must therefore detect divergence itself, from the
 //! primary's timeline history.
 
+mod common_wal;
 mod writable;
 
 use std::collections::BTreeSet;
@@ -37,6 +38,7 @@ use crate::tools::basebackup::SourceServer;
 use crate::tools::controldata::{self, ControlData};
 use crate::wal::database_copy::{UNREPEATABLE_COPY, has_unrepeatable_copy};
 use crate::wal::{Segment, timeline_history};
+use common_wal::CommonWal;
 
 /// The reason in the name of a directory with saved WAL.
 const SAVED_WAL: &str = "wal";
@@ -232,6 +234,7 @@ pub async fn execute(
         renamed = Some((std::mem::replace(dir, kept.clone()), kept));
     }
     let links = writable::prepare(layout, user)?;
+    let common = CommonWal::open(&layout.wal_dir(), &job.lineage, job.diverged_at, segment_bytes)?;
     let output = run_pg_rewind(binaries, user, layout, job, &stop).await?;
     let outcome = match parse_outcome(&output, saved.clone()) {
         PgRewindOutcome::Failed { reason, modified: false } if clean && is_source_full(&output) => {
@@ -250,6 +253,16 @@ pub async fn execute(
     }
     if let PgRewindOutcome::Rewound { diverged_at, .. } = outcome {
         remove_foreign_timelines(layout, &job.lineage, segment_bytes)?;
+        let (dirs, owner) = (layout.clone(), user.clone());
+        let restore =
+            tokio::task::spawn_blocking(move || common.restore(&dirs, &owner, diverged_at));
+        let interrupted =
+            |e| files::Error::new("restore", &layout.wal_dir(), std::io::Error::other(e));
+        if let Some(lsn) = restore.await.map_err(interrupted)?? {
+            let reason =
+                format!("neither this member nor the primary still has the WAL at LSN {lsn}");
+            return Ok(PgRewindOutcome::Failed { reason, modified: true });
+        }
         let copied = diverged_at..Lsn(u64::MAX);
         let found =
             has_unrepeatable_copy(layout.wal_dir(), segment_bytes, binaries.major(), copied).await;
