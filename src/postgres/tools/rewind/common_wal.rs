@@ -15,16 +15,18 @@ use quorate_types::{Lsn, Timeline};
 use crate::data_dir::layout::Layout;
 use crate::files::{self, Error};
 use crate::process::os_user::OsUser;
+use crate::wal::archive_status::{ArchiveStatus, set_status};
 use crate::wal::{self, Segment, timeline_history};
 
-/// Open segments from before the divergence, newest first.
+/// Open segments that the rewind may remove.
 pub(super) struct CommonWal {
     segments: Vec<(Segment, File)>,
     segment_bytes: u64,
 }
 
 impl CommonWal {
-    /// Opens the newest segments of the timelines in `lineage`, up to the divergence if that is known.
+    /// Opens segments of the timelines in `lineage`. Those just before `diverged_at` come first. After a
+    /// manual promotion, that is only a lower bound.
     pub(super) fn open(
         wal_dir: &Path,
         lineage: &BTreeSet<Timeline>,
@@ -32,11 +34,9 @@ impl CommonWal {
         segment_bytes: u64,
     ) -> Result<Self, Error> {
         let mut wanted = Vec::from_iter(wal::segments(wal_dir, segment_bytes)?);
-        wanted.retain(|segment| {
-            lineage.contains(&segment.timeline)
-                && diverged_at.is_none_or(|lsn| segment.number < lsn.0 / segment_bytes)
-        });
-        wanted.sort_by_key(|segment| std::cmp::Reverse(segment.number));
+        wanted.retain(|segment| lineage.contains(&segment.timeline));
+        let fork = diverged_at.map_or(u64::MAX, |lsn| lsn.0 / segment_bytes);
+        wanted.sort_by_key(|segment| (segment.number >= fork, segment.number.abs_diff(fork)));
         let open = |segment: Segment| {
             let path = wal_dir.join(segment.file_name(segment_bytes));
             Ok((segment, fs::open(&path).map_err(|e| Error::new("open", &path, e))?))
@@ -65,18 +65,23 @@ impl CommonWal {
             is_whole && (first..last).contains(&segment.number) && present.insert(*segment)
         });
         for (segment, mut file) in needed {
-            let path = wal_dir.join(segment.file_name(bytes));
+            let name = segment.file_name(bytes);
+            // Without a status, a later promotion would queue it for the archive a second time.
+            set_status(&wal_dir, &name, Some(ArchiveStatus::Done), user)?;
+            let path = wal_dir.join(name);
             let mut copy = files::create_new(&path, 0o600, user)?;
             let copied = io::copy(&mut file, &mut copy).and_then(|_| copy.sync_all());
             copied.map_err(|e| Error::new("write", &path, e))?;
         }
         files::sync_dir(&wal_dir)?;
         if let Ok(Some(history)) = timeline_history::newest(&wal_dir) {
-            let timeline = history.timeline_of_segment(last, bytes);
-            present.retain(|segment| segment.number < last || segment.timeline == timeline);
+            present.retain(|s| s.timeline == history.timeline_of_segment(s.number, bytes));
         }
         let numbers = BTreeSet::from_iter(present.iter().map(|segment| segment.number));
-        Ok((first..=last).find(|number| !numbers.contains(number)).map(|n| Lsn(n * bytes)))
+        // An idle source has not created the segment that begins at the divergence.
+        let has_later = numbers.last().is_some_and(|newest| *newest > last);
+        let end = if has_later { last + 1 } else { diverged_at.0.div_ceil(bytes) };
+        Ok((first..end).find(|number| !numbers.contains(number)).map(|n| Lsn(n * bytes)))
     }
 }
 
@@ -105,9 +110,13 @@ mod tests {
     #[test]
     fn restores_only_common_segments_and_reports_a_gap() {
         // Replay starts in the first number's segment. The timelines diverge in segment 5.
-        for (start, has_new_timeline, missing) in
-            [(3, true, None), (1, true, Some(Lsn(MIB))), (3, false, Some(Lsn(5 * MIB)))]
-        {
+        for (start, offset, (timeline, copied), missing) in [
+            (3, 80, (2, 5), None),
+            (1, 80, (2, 5), Some(Lsn(MIB))),
+            (3, 80, (1, 5), Some(Lsn(5 * MIB))),
+            (3, 0, (1, 5), None),
+            (3, 0, (2, 7), Some(Lsn(5 * MIB))),
+        ] {
             let root = tempfile::tempdir().unwrap();
             let dir = |name| root.path().join(name);
             let layout = Layout::new(dir("data"), dir("r"), dir("r"), dir("l")).unwrap();
@@ -115,22 +124,24 @@ mod tests {
             let path = |timeline, number| {
                 wal_dir.join(Segment { timeline: Timeline(timeline), number }.file_name(MIB))
             };
-            std::fs::create_dir_all(&wal_dir).unwrap();
+            std::fs::create_dir_all(wal_dir.join("archive_status")).unwrap();
             (2..=6).for_each(|n| std::fs::write(path(1, n), vec![n as u8; MIB as usize]).unwrap());
             let lineage = BTreeSet::from([Timeline(1), Timeline(2)]);
             let common = CommonWal::open(&wal_dir, &lineage, None, MIB).unwrap();
 
             (2..=6).for_each(|n| std::fs::remove_file(path(1, n)).unwrap());
-            std::fs::write(path(if has_new_timeline { 2 } else { 1 }, 5), "source").unwrap();
+            std::fs::write(path(timeline, copied), "source").unwrap();
             let label = format!("START WAL LOCATION: {} (file x)\n", Lsn(start * MIB + 40));
             std::fs::write(layout.pgdata.join("backup_label"), label).unwrap();
-            let (user, fork) = (OsUser::resolve(None).unwrap(), Lsn(5 * MIB + 80));
+            let (user, fork) = (OsUser::resolve(None).unwrap(), Lsn(5 * MIB + offset));
             std::fs::write(wal_dir.join("00000002.history"), format!("1\t{fork}\tx\n")).unwrap();
             assert_eq!(common.restore(&layout, &user, fork).unwrap(), missing);
             for number in [2, 3, 4, 6] {
                 let expected =
                     (start..5).contains(&number).then(|| vec![number as u8; MIB as usize]);
                 assert!(std::fs::read(path(1, number)).ok() == expected, "{start} {number}");
+                let done = format!("archive_status/{:08X}{number:016X}.done", 1);
+                assert_eq!(wal_dir.join(done).exists(), expected.is_some(), "{start} {number}");
             }
         }
     }
