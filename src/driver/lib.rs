@@ -41,9 +41,10 @@ mod source;
 mod standby_cluster;
 mod upgrade;
 mod virtual_ip;
+mod write_sequencer;
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
@@ -101,6 +102,7 @@ pub use settings::{
     Error as SettingsError, REPLICATION_USER, REWIND_USER, SUPERUSER, Settings, credentials,
 };
 pub use upgrade::PackageRequest;
+use write_sequencer::WriteSequencer;
 
 /// Sends a request to the agent at an address, with a timeout, and returns the bytes or the error.
 pub type PeerClient<R> = Arc<
@@ -345,33 +347,6 @@ impl SessionSlot {
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
     let result = tokio::task::spawn_blocking(work).await;
     result.map_err(|e| Error::Host(format!("a file operation was interrupted: {e}")))
-}
-
-/// Keeps file writes in the order of their requests. A write whose caller was canceled continues in
-/// its thread, and must not land after a later one.
-#[derive(Default)]
-struct WriteSequencer {
-    newest: AtomicU64,
-    writing: Mutex<()>,
-}
-
-impl WriteSequencer {
-    fn is_writing(&self) -> bool {
-        matches!(self.writing.try_lock(), Err(std::sync::TryLockError::WouldBlock))
-    }
-
-    async fn write<T: Send + 'static>(
-        self: &Arc<Self>,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T> {
-        let number = self.newest.fetch_add(1, Ordering::SeqCst) + 1;
-        let sequencer = self.clone();
-        let result = blocking(move || {
-            let _writing = sequencer.writing.lock_unpoisoned();
-            (sequencer.newest.load(Ordering::SeqCst) == number).then(work)
-        });
-        result.await?.ok_or_else(|| Error::NotReady("superseded by a later write".to_owned()))
-    }
 }
 
 impl PgDatabase {

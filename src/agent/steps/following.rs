@@ -94,7 +94,7 @@ impl FollowProgress {
     /// Returns the upstream's address if it is time to ask it why the standby receives no WAL.
     pub fn address_to_query(&mut self, now: MonotonicTime) -> Option<String> {
         let due = self.queried_at.is_none_or(|at| now.saturating_sub(at) >= QUERY_INTERVAL);
-        if now.saturating_sub(self.stalled_since) < STALL_TIMEOUT || !due {
+        if self.stalled_for(now) < STALL_TIMEOUT || !due {
             return None;
         }
         self.queried_at = Some(now);
@@ -113,9 +113,14 @@ impl FollowProgress {
     /// PostgreSQL remembers the flush LSN for as long as it runs. It therefore rereads the damaged
     /// record at once, and ends each new WAL receiver before that has overwritten it.
     pub fn restart_reason(&self, now: MonotonicTime) -> Option<String> {
-        (self.can_refetch && now.saturating_sub(self.stalled_since) >= STUCK_REPLAY_TIMEOUT).then(
-            || format!("WAL after LSN {} is unreadable and must be streamed again", self.replay),
-        )
+        (self.can_refetch && self.stalled_for(now) >= STUCK_REPLAY_TIMEOUT).then(|| {
+            format!("WAL after LSN {} is unreadable and must be streamed again", self.replay)
+        })
+    }
+
+    /// Returns the time for which the standby has neither streamed nor replayed.
+    pub fn stalled_for(&self, now: MonotonicTime) -> Duration {
+        now.saturating_sub(self.stalled_since)
     }
 
     /// Returns whether the standby was streaming when last observed.

@@ -37,6 +37,9 @@ use quorate_types::{Epoch, Lsn, SystemId, Timeline};
 
 /// Timeout for a reload to reach the agent's session.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time after which a stalled standby is restarted although its WAL seems intact: damage inside its
+/// incomplete last record is not detected.
+const INCOMPLETE_RECORD_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 impl PgDatabase {
@@ -195,9 +198,12 @@ impl PgDatabase {
     /// Returns why a standby that does not stream needs a restart. An incomplete last record alone is
     /// no reason: under load, every interrupted stream ends with one.
     pub(crate) async fn stuck_replay(&self, status: &StandbyStatus) -> Option<String> {
-        let reason = self.following(|following| following.restart_reason(awake()))??;
-        let is_intact = self.is_wal_intact(status.replay?, status.receive).await;
-        (!is_intact.unwrap_or(false)).then_some(reason)
+        let now = awake();
+        let (reason, stalled) = self.following(|f| (f.restart_reason(now), f.stalled_for(now)))?;
+        let reason = reason?;
+        let may_wait = stalled < INCOMPLETE_RECORD_TIMEOUT
+            && self.is_wal_intact(status.replay?, status.receive).await.unwrap_or(false);
+        (!may_wait).then_some(reason)
     }
 
     async fn is_wal_intact(&self, replayed: Lsn, received: Option<Lsn>) -> Result<bool> {

@@ -15,6 +15,7 @@ use quorate_postgres::wal::timeline_history::{self, TimelineHistory};
 use quorate_types::lock::MutexExt;
 use quorate_types::pg_status::StandbyStatus;
 use quorate_types::{Epoch, Lsn, Timeline};
+use tracing::warn;
 
 use crate::error::{self, Result};
 use crate::parameters::conf::ReplicationRole;
@@ -42,9 +43,9 @@ impl PgDatabase {
         self.worker_session.put(session);
         // The agent kills a server whose seal keeps timing out, which would not speed the disk up.
         if matches!(sealed, Err(Error::TimedOut { .. })) && self.settings_writes.is_writing() {
-            return Err(Error::NotReady(
-                "the configuration files are still being written".to_owned(),
-            ));
+            let reason = "the disk has not written the configuration files yet";
+            warn!(reason, "could not stop streaming for the failover");
+            return Err(Error::NotReady(reason.to_owned()));
         }
         let position = sealed?;
         self.state.lock_unpoisoned().process.following = None;
