@@ -1,5 +1,7 @@
 //! Closes the gap that a source leaves in its WAL archive if its archiver fails during its shutdown.
 
+use std::time::Duration;
+
 use super::checks;
 use super::servers::{LocalMember, Server, Servers};
 use super::side::CutoverSide;
@@ -46,7 +48,7 @@ async fn take_over(
         }
     }
     // The queue would not survive a failover, so the source keeps its own until now.
-    checks::await_archiver(side, &primary).await?;
+    checks::await_archiver(side, &primary, Duration::MAX).await?;
     for segment in queued {
         // Many archive commands fail for a file that is already archived.
         source.session.mark_archived(segment).await?;

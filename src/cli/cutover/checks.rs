@@ -1,6 +1,7 @@
 //! Checks that a source's data can run on the members, and that a cutover loses none of it.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use quorate_config::Address;
 use quorate_domain::state::ClusterSpec;
@@ -15,6 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use super::servers::{LocalMember, Server, Servers};
 use super::side::{CutoverSide, POLL_INTERVAL};
+use super::{CutoverOptions, SourceKind};
 use crate::failure::Failure;
 use crate::render::output;
 use crate::render::progress::Progress;
@@ -262,27 +264,40 @@ async fn compare_members(
     Ok(problems)
 }
 
-/// Waits until `archive_command` has cleared its current backlog, and no new one has built up. The other
-/// side does not archive that WAL, and a shutdown would pause writes for it.
+/// Returns the time in which a primary must clear its archive backlog before it is stopped.
+pub(super) fn archive_backlog_limit(kind: SourceKind, options: &CutoverOptions) -> Duration {
+    // An agent kills a primary that is still archiving 10 s after its shutdown.
+    const MEMBER_LIMIT: Duration = Duration::from_secs(5);
+    let limit = options.max_pause / 3;
+    if kind == SourceKind::Quorate { limit.min(MEMBER_LIMIT) } else { limit }
+}
+
+/// Waits until `archive_command` has cleared a backlog within `limit`. The other side does not
+/// archive that WAL, and a shutdown would pause writes for it. An archiver that works in batches may
+/// never have an empty queue.
 pub(super) async fn await_archiver(
     side: &CutoverSide,
     primary: &SourceSession,
+    limit: Duration,
 ) -> Result<(), Failure> {
-    // A busy primary almost always has a segment or two in the queue.
-    const BACKLOG_MAX: usize = 2;
     let (started, mut progress) = (Instant::now(), Progress::new(side.format));
     let mut waiting = primary.unarchived_segments().await?;
-    let Some(newest) = waiting.last().cloned() else { return Ok(()) };
-    while let Some(oldest) =
-        waiting.first().filter(|oldest| **oldest <= newest || waiting.len() > BACKLOG_MAX)
-    {
-        let text = format!("{} has not archived WAL segment {oldest}", primary.address);
-        if started.elapsed() > side.timeout {
-            return Err(Failure::refused(text, "fix its archive_command, or raise --timeout"));
+    while let Some(newest) = waiting.last().cloned() {
+        let queued = Instant::now();
+        while let Some(oldest) = waiting.first().filter(|oldest| **oldest <= newest) {
+            let text = format!("{} has not archived WAL segment {oldest}", primary.address);
+            if started.elapsed() > side.timeout {
+                let hint =
+                    "fix or speed up its archive_command, reduce the load, or raise --timeout";
+                return Err(Failure::refused(text, hint));
+            }
+            progress.show(&format!("waiting: {text}"));
+            sleep(POLL_INTERVAL).await;
+            waiting = primary.unarchived_segments().await?;
         }
-        progress.show(&format!("waiting: {text}"));
-        sleep(POLL_INTERVAL).await;
-        waiting = primary.unarchived_segments().await?;
+        if queued.elapsed() <= limit {
+            break;
+        }
     }
     Ok(())
 }

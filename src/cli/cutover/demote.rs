@@ -181,7 +181,8 @@ async fn check_demotion(
     };
     let primary = local.connect(&member.address).await?.session;
     checks::refuse_any(&checks::trust_files(local, &primary, &side.config().addresses).await?)?;
-    checks::await_archiver(side, &primary).await?;
+    let backlog_limit = checks::archive_backlog_limit(SourceKind::Quorate, options);
+    checks::await_archiver(side, &primary, backlog_limit).await?;
     checks::refuse_any(&checks::losses(&primary.inventory().await?, options.discard_unlogged))
 }
 

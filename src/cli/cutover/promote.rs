@@ -32,9 +32,6 @@ const STANDBY_LIMITS: [&str; 5] = [
 /// Time for which a hold is requested again. Under load, the lag varies from one report to the next.
 const HOLD_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 
-const RESUME_HINT: &str = "the source may be demoted, so that neither side accepts writes: run the \
-    command again to continue, or `hactl cluster demote` to return to the source";
-
 /// Arguments of `hactl cluster promote`.
 #[derive(Debug, Args)]
 pub(crate) struct PromoteArgs {
@@ -145,6 +142,7 @@ async fn replace_foreign(
         checks::refuse_any(&import::verify(side, local, primary, manager.patroni()).await?)?;
     }
     let primary = servers.primary().map(|server| &*server.session);
+    let backlog_limit = checks::archive_backlog_limit(kind, options);
     if let Some(primary) = primary {
         let limits = missing_limits(side, local, primary).await?;
         match &mut manager {
@@ -161,7 +159,7 @@ async fn replace_foreign(
             }
         }
         primary.checkpoint(side.timeout).await?;
-        checks::await_archiver(side, primary).await?;
+        checks::await_archiver(side, primary, backlog_limit).await?;
         // The prompt and these waits can take long.
         checks::refuse_any(&checks::losses(&primary.inventory().await?, options.discard_unlogged))?;
         checks::refuse_any(&primary.fence_problems().await?)?;
@@ -170,7 +168,7 @@ async fn replace_foreign(
     }
     await_members(side, options, false).await?;
     if let Some(primary) = primary {
-        checks::await_archiver(side, primary).await?;
+        checks::await_archiver(side, primary, backlog_limit).await?;
     }
     // A server that has failed meanwhile would abort the cutover after the source's demotion.
     Servers::connect(local, side, &config.addresses).await?.require_all()?;
@@ -182,6 +180,17 @@ async fn replace_foreign(
     let servers = Servers::connect_all(local, side).await?;
     fence::fence_source(side, &servers).await?;
     archive::take_over_backlog(side, local, &servers).await
+}
+
+/// Returns a failure that names the commands that continue.
+pub(super) fn interrupted(side: &CutoverSide, message: String) -> Failure {
+    let resume = "the source may be demoted, so that neither side accepts writes: run the command \
+        again to continue";
+    let hint = match SourceKind::of(&side.config()) {
+        None | Some(SourceKind::Quorate) => resume.to_owned(),
+        Some(_) => format!("{resume}, or `hactl cluster demote` to return to the source"),
+    };
+    Failure::refused(message, hint)
 }
 
 async fn check_source(
@@ -246,7 +255,7 @@ async fn check_demoted_source(
     problems.extend(import::tag_problem(side, data.source.write_quorum));
     match problems.is_empty() {
         true => Ok(()),
-        false => Err(Failure::refused(problems.join("\nerror: "), RESUME_HINT)),
+        false => Err(interrupted(side, problems.join("\nerror: "))),
     }
 }
 
@@ -392,7 +401,7 @@ async fn finish(
         Err(failure) => {
             // If this fails too, the control plane aborts at the time limit.
             _ = side.send(abort).await;
-            return Err(Failure::refused(failure.summary(), RESUME_HINT));
+            return Err(interrupted(side, failure.summary()));
         }
     }
     // The status shows the outcome.
@@ -408,7 +417,7 @@ async fn finish(
     .await?;
     match side.stage() {
         SourceStage::Promoted => await_primary(side).await,
-        _ => Err(Failure::refused(format!("the promotion was aborted: {obstacle}"), RESUME_HINT)),
+        _ => Err(interrupted(side, format!("the promotion was aborted: {obstacle}"))),
     }
 }
 

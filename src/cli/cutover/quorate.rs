@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::servers::LocalMember;
 use super::side::CutoverSide;
-use super::{CutoverOptions, checks, demote, import, promote};
+use super::{CutoverOptions, SourceKind, checks, demote, import, promote};
 use crate::CommandContext;
 use crate::backup::BackupConfigArgs;
 use crate::config::settings::{self, HactlSettings};
@@ -159,8 +159,9 @@ pub(super) async fn switch_over(
         new.update_spec(&spec, revision).await?;
         name_successor(old, new).await?;
         if let Some(primary) = &primary {
-            checks::await_archiver(old, primary).await?;
             primary.checkpoint(old.timeout).await?;
+            let backlog_limit = checks::archive_backlog_limit(SourceKind::Quorate, options);
+            checks::await_archiver(old, primary, backlog_limit).await?;
             // The prompt and these waits can take long.
             checks::refuse_any(&checks::losses(
                 &primary.inventory().await?,
@@ -191,6 +192,7 @@ pub(super) async fn switch_over(
         final_wal(old, new)
     })
     .await
+    .map_err(|failure| promote::interrupted(new, failure.summary()))
 }
 
 /// Returns the LSN and timeline at which the WAL of the demoted site ends.
