@@ -192,11 +192,7 @@ async fn all_disks_are_full() {
     let after = cluster.wait_healthy().await;
     assert!(after.epoch() <= epoch + 2, "epoch {}", after.epoch());
     for node in &cluster.nodes {
-        if after.primary().as_ref() == Some(&node.member) {
-            assert_not_recloned(node);
-        } else {
-            assert_not_recloned(node);
-        }
+        assert_not_recloned(node);
     }
     cluster.wait_for_rows(15).await;
     cluster.verify_rows(writers, since).await;
