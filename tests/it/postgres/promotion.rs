@@ -369,6 +369,8 @@ async fn no_rewind_across_the_copy_of_a_template_that_changes() {
     ];
     for (changes, is_safe) in cases {
         let env = PgEnv::new().await;
+        // Version 13 of `pg_rewind` changes the template itself, by creating a temporary table.
+        let is_safe = is_safe && (env.binaries.major() > 13 || !changes.is_empty());
         let (mut a, id) = PgMember::bootstrap(&env, "a").await;
         a.seal(2).await;
         a.promote(2).await;
