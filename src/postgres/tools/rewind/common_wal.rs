@@ -15,12 +15,14 @@ use quorate_types::{Lsn, Timeline};
 use crate::data_dir::layout::Layout;
 use crate::files::{self, Error};
 use crate::process::os_user::OsUser;
-use crate::wal::archive_status::{ArchiveStatus, set_status};
+use crate::wal::archive_status::{ArchiveDir, ArchiveStatus, set_status};
 use crate::wal::{self, Segment, timeline_history};
 
 /// Open segments that the rewind may remove.
 pub(super) struct CommonWal {
     segments: Vec<(Segment, File)>,
+    /// The archive statuses, which the rewind removes too.
+    statuses: ArchiveDir,
     segment_bytes: u64,
 }
 
@@ -42,7 +44,8 @@ impl CommonWal {
             Ok((segment, fs::open(&path).map_err(|e| Error::new("open", &path, e))?))
         };
         let segments = wanted.into_iter().take(open_files_max()).map(open);
-        Ok(Self { segments: segments.collect::<Result<_, Error>>()?, segment_bytes })
+        let segments = segments.collect::<Result<_, Error>>()?;
+        Ok(Self { segments, statuses: ArchiveDir::scan(wal_dir, segment_bytes)?, segment_bytes })
     }
 
     /// Restores the removed segments that replay needs. Returns the LSN of the first one that neither
@@ -67,7 +70,8 @@ impl CommonWal {
         for (segment, mut file) in needed {
             let name = segment.file_name(bytes);
             // Without a status, a later promotion would queue it for the archive a second time.
-            set_status(&wal_dir, &name, Some(ArchiveStatus::Done), user)?;
+            let status = self.statuses.status_of(&name).flatten();
+            set_status(&wal_dir, &name, status.or(Some(ArchiveStatus::Done)), user)?;
             let path = wal_dir.join(name);
             let mut copy = files::create_new(&path, 0o600, user)?;
             let copied = io::copy(&mut file, &mut copy).and_then(|_| copy.sync_all());
@@ -126,10 +130,16 @@ mod tests {
             };
             std::fs::create_dir_all(wal_dir.join("archive_status")).unwrap();
             (2..=6).for_each(|n| std::fs::write(path(1, n), vec![n as u8; MIB as usize]).unwrap());
+            let status = |number: u64| {
+                let suffix = if number == 4 { "ready" } else { "done" };
+                wal_dir.join(format!("archive_status/{:08X}{number:016X}.{suffix}", 1))
+            };
+            std::fs::write(status(4), "").unwrap();
             let lineage = BTreeSet::from([Timeline(1), Timeline(2)]);
             let common = CommonWal::open(&wal_dir, &lineage, None, MIB).unwrap();
 
             (2..=6).for_each(|n| std::fs::remove_file(path(1, n)).unwrap());
+            std::fs::remove_file(status(4)).unwrap();
             std::fs::write(path(timeline, copied), "source").unwrap();
             let label = format!("START WAL LOCATION: {} (file x)\n", Lsn(start * MIB + 40));
             std::fs::write(layout.pgdata.join("backup_label"), label).unwrap();
@@ -140,8 +150,7 @@ mod tests {
                 let expected =
                     (start..5).contains(&number).then(|| vec![number as u8; MIB as usize]);
                 assert!(std::fs::read(path(1, number)).ok() == expected, "{start} {number}");
-                let done = format!("archive_status/{:08X}{number:016X}.done", 1);
-                assert_eq!(wal_dir.join(done).exists(), expected.is_some(), "{start} {number}");
+                assert_eq!(status(number).exists(), expected.is_some(), "{start} {number}");
             }
         }
     }
