@@ -283,7 +283,7 @@ pub(super) async fn await_archiver(
     let (started, mut progress) = (Instant::now(), Progress::new(side.format));
     let mut waiting = primary.unarchived_segments().await?;
     while let Some(newest) = waiting.last().cloned() {
-        let queued = Instant::now();
+        let (queued, backlog) = (Instant::now(), waiting.len());
         while let Some(oldest) = waiting.first().filter(|oldest| **oldest <= newest) {
             let text = format!("{} has not archived WAL segment {oldest}", primary.address);
             if started.elapsed() > side.timeout {
@@ -295,7 +295,9 @@ pub(super) async fn await_archiver(
             sleep(POLL_INTERVAL).await;
             waiting = primary.unarchived_segments().await?;
         }
-        if queued.elapsed() <= limit {
+        // The backlog that has built up meanwhile may be larger.
+        let growth = waiting.len().max(backlog) as f64 / backlog as f64;
+        if queued.elapsed().mul_f64(growth) <= limit {
             break;
         }
     }
