@@ -31,7 +31,7 @@ pub const SLOT_RESTART: &str = "quorate (logical slots)";
 /// effect. A primary clears the `xmin` of an inactive member slot after 30 s.
 const FEEDBACK_TTL_US: i64 = 25_000_000;
 /// Allowance for the WAL that a lost primary wrote after its last report.
-const GAP_MARGIN_BYTES: u64 = 64 << 20;
+pub(crate) const GAP_MARGIN_BYTES: u64 = 64 << 20;
 /// Maximum WAL that a new primary skips, because clients wait meanwhile.
 const GAP_BYTES_MAX: u64 = 1 << 30;
 /// Maximum number of events about past promotions that agents get.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use quorate_types::MemberName;
 
 use crate::duration::format_duration;
+use crate::member::logical_slots::GAP_MARGIN_BYTES;
 use crate::member::replay::ReplayStatus;
 use crate::plan::standbys_needed;
 use crate::protocol::candidate::allows_early_failover;
@@ -15,6 +16,9 @@ use crate::state::observation::MemberCondition;
 
 /// Allowance for sealing, promoting and reconnecting standbys that have nothing to replay.
 const PROMOTION_TIME: Duration = Duration::from_millis(250);
+/// Allowance for writing the WAL that a new primary skips for logical consumers, and for sending it
+/// to the standbys, at 64 MiB/s.
+const WAL_SKIP_TIME: Duration = Duration::from_secs(GAP_MARGIN_BYTES / (64 << 20));
 
 /// The expected write pause of a failover that starts now.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,11 +26,16 @@ pub struct FailoverForecast {
     pub expected: Duration,
     /// The slowest standby that the failover needs, if its replay adds to the time.
     pub limited_by: Option<(MemberName, ReplayStatus)>,
+    /// Whether the new primary would skip WAL for logical consumers first.
+    pub skips_wal: bool,
 }
 
 impl fmt::Display for FailoverForecast {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "expected failover time: {}", format_duration(self.expected))?;
+        if self.skips_wal {
+            write!(f, ", of which {} for logical slots", format_duration(WAL_SKIP_TIME))?;
+        }
         match &self.limited_by {
             Some((member, replay)) => write!(f, "; {member} has {replay}"),
             None => Ok(()),
@@ -80,8 +89,11 @@ pub fn failover_forecast(live: &LiveStatus<'_>) -> Option<FailoverForecast> {
         waits.max_by_key(|(wait, s)| (*wait, s.replay.cause.is_hold())).filter(|_| is_enough)
     });
     let (wait, limit) = slowest_needed.min_by_key(|(wait, s)| (*wait, s.replay.cause.is_hold()))?;
+    let skips_wal = spec.failover_slots
+        && live.fresh_report(primary).is_some_and(|r| r.report.slots.iter().any(|s| s.logical));
     Some(FailoverForecast {
-        expected: wait + PROMOTION_TIME,
+        expected: wait + PROMOTION_TIME + if skips_wal { WAL_SKIP_TIME } else { Duration::ZERO },
+        skips_wal,
         limited_by: (wait > detection || limit.replay.cause.is_hold())
             .then(|| (limit.name.clone(), limit.replay.clone())),
     })
@@ -110,7 +122,7 @@ mod tests {
     use super::*;
     use crate::fixture::{self, Bench, at_ms, m};
     use crate::member::replay::ReplayCause;
-    use crate::state::observation::Observations;
+    use crate::state::observation::{ClientSlot, Observations};
     use crate::state::{ClusterState, SynchronousMode};
 
     /// Returns the expected seconds and the limiting member, given each standby's seconds of replay.
@@ -159,6 +171,30 @@ mod tests {
         let bench = Bench::active("a b c", 1);
         let held = forecast(bench.state(), &[("b", 0), ("c", 10)], ReplayCause::Paused);
         assert_eq!(held, Some((13, Some(m("c")))));
+    }
+
+    #[test]
+    fn logical_slots_add_the_skipped_wal() {
+        let mut state = Bench::active("a b c", 1).state().clone();
+        let mut summary = |failover_slots, logical| {
+            state.spec.failover_slots = failover_slots;
+            let (mut observations, now) = (Observations::default(), at_ms(1000));
+            let mut primary = fixture::primary("a", 2, "b c", None);
+            let name = "orders".to_owned();
+            primary.slots = vec![ClientSlot { name, logical, copied: true, needs_restart: false }];
+            observations.record(m("a"), primary, now);
+            for name in ["b", "c"] {
+                observations.record(m(name), fixture::standby(name, 2, 500), now);
+            }
+            let (observations, lease_age) = (&observations, Some(Duration::ZERO));
+            let live = LiveStatus { state: &state, observations, lease_age, now };
+            failover_forecast(&live).map(|f| (f.expected, f.to_string())).unwrap()
+        };
+        let plain = summary(false, true);
+        assert_eq!(summary(true, false), plain);
+        let (expected, text) = summary(true, true);
+        assert_eq!(expected, plain.0 + Duration::from_secs(1));
+        assert!(text.ends_with(", of which 1.0 s for logical slots"), "{text}");
     }
 
     #[test]
