@@ -3,6 +3,7 @@
 
 pub mod adopt;
 pub mod backup_files;
+pub mod backup_label;
 pub mod copy_cleanup;
 pub mod disk_reserve;
 pub mod external_dirs;

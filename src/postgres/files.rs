@@ -166,6 +166,16 @@ pub fn read_if_permitted(path: &Path) -> Result<Option<Vec<u8>>, Error> {
     }
 }
 
+/// Lists the names in a directory, except those that are not UTF-8.
+pub fn list_names(dir: &Path) -> Result<Vec<String>, Error> {
+    let error = |e| Error::new("list", dir, e);
+    let mut names = Vec::new();
+    for entry in fs::read_dir(dir).map_err(error)? {
+        names.extend(entry.map_err(error)?.file_name().into_string().ok());
+    }
+    Ok(names)
+}
+
 /// Removes a file durably. Returns whether it was there.
 pub fn remove_if_exists(path: &Path) -> Result<bool, Error> {
     match fs::remove_file(path) {

@@ -100,13 +100,8 @@ fn segments_per_xlog_id(segment_bytes: u64) -> u64 {
 
 /// Lists the segments in `pg_wal`.
 pub fn segments(wal_dir: &Path, segment_bytes: u64) -> Result<BTreeSet<Segment>, files::Error> {
-    let error = |e| files::Error::new("list", wal_dir, e);
-    let mut found = BTreeSet::new();
-    for entry in fs::read_dir(wal_dir).map_err(error)? {
-        let name = entry.map_err(error)?.file_name();
-        found.extend(name.to_str().and_then(|name| Segment::parse(name, segment_bytes)));
-    }
-    Ok(found)
+    let names = files::list_names(wal_dir)?;
+    Ok(names.iter().filter_map(|name| Segment::parse(name, segment_bytes)).collect())
 }
 
 /// Returns the WAL page size from the first of these segment files that has a valid header.

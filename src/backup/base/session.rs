@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::future::Future;
 use std::time::Duration;
 
+use quorate_postgres::data_dir::backup_label;
 use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 use tokio_postgres::{Client, Row};
 
@@ -86,12 +87,6 @@ fn column<T: std::str::FromStr>(row: &Row, nth: usize) -> Result<T, Error> {
     })
 }
 
-/// Returns the first word of a field of `backup_label`.
-fn label_field<'a>(label: &'a str, name: &str) -> Option<&'a str> {
-    let mut lines = label.lines().filter_map(|line| line.split_once(": "));
-    lines.find(|(field, _)| *field == name)?.1.split_whitespace().next()
-}
-
 impl<'a> BackupSession<'a> {
     /// Configures an SQL session for a base backup, and queries the PostgreSQL server's properties.
     pub async fn new(client: &'a Client) -> Result<Self, Error> {
@@ -164,9 +159,7 @@ impl<'a> BackupSession<'a> {
         let sql = format!("SELECT lsn::text, labelfile FROM {stop}");
         let row = with_timeout(CHECKPOINT_TIMEOUT, self.client.query_one(&sql, &[])).await?;
         let (stop, label): (Lsn, String) = (column(&row, 0)?, column(&row, 1)?);
-        let start = label_field(&label, "START WAL LOCATION").and_then(|text| text.parse().ok());
-        let timeline = label_field(&label, "START TIMELINE").and_then(|text| text.parse().ok());
-        let (Some(start), Some(timeline)) = (start, timeline) else {
+        let Some((start, timeline)) = backup_label::start(&label) else {
             return Err(Error::Server(format!("invalid backup label: {label:?}")));
         };
         let sql = "SELECT floor(extract(epoch FROM clock_timestamp()) * 1000)::int8::text, \
@@ -175,12 +168,12 @@ impl<'a> BackupSession<'a> {
                    FROM pg_control_recovery() r, pg_control_checkpoint() c";
         let row = with_timeout(QUERY_TIMEOUT, self.client.query_one(sql, &[])).await?;
         // A primary stays on its timeline, but a standby's replay can switch to the next one.
-        let now = if self.standby { Timeline(column(&row, 2)?) } else { Timeline(timeline) };
+        let now = if self.standby { Timeline(column(&row, 2)?) } else { timeline };
         Ok(BackupStop {
             at: WallMillis(column(&row, 0)?),
             label,
             start,
-            timeline: Timeline(timeline),
+            timeline,
             stop,
             stop_timeline: now,
             next_xid: column(&row, 1)?,

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use quorate_config::{MemberConfig, RestoreCommands};
 use quorate_host::fs;
-use quorate_postgres::data_dir::standalone;
+use quorate_postgres::data_dir::{backup_label, standalone};
 use quorate_postgres::files;
 use quorate_postgres::process::binaries::{Binaries, data_major_version};
 use quorate_postgres::process::os_user::{Command, OsUser};
@@ -143,7 +143,7 @@ impl ExternalRestore<'_> {
         }
         let label = data.join("backup_label");
         let Some((start, from)) =
-            backup_start(&self.as_user(&label, || fs::read_to_string(&label))?)
+            backup_label::start(&self.as_user(&label, || fs::read_to_string(&label))?)
         else {
             return unusable("restore_files_command did not create a valid backup_label");
         };
@@ -167,7 +167,7 @@ impl ExternalRestore<'_> {
         if self.fetch(&backup_history).await? {
             let backup_history = wal.join(backup_history);
             let text = self.as_user(&backup_history, || fs::read_to_string(&backup_history))?;
-            stop = label_lsn(&text, "STOP WAL LOCATION").map_or(stop, |at| at.max(stop));
+            stop = backup_label::stop_lsn(&text).map_or(stop, |at| at.max(stop));
         }
         let ends_on = control.newest_timeline().max(from);
         if history.timeline_of(start) != from || history.shared_until(ends_on, Lsn(0)) < stop {
@@ -235,22 +235,6 @@ impl ExternalRestore<'_> {
         }
         fs::create_dir_all(wal.join("archive_status"))
     }
-}
-
-/// Parses the LSN in the line of a backup label that has this key.
-fn label_lsn(label: &str, key: &str) -> Option<Lsn> {
-    label_value(label, key)?.parse().ok()
-}
-
-fn label_value<'a>(label: &'a str, key: &str) -> Option<&'a str> {
-    let rest = label.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(": "))?;
-    rest.split_whitespace().next()
-}
-
-/// Returns the start LSN and timeline from a backup label.
-fn backup_start(label: &str) -> Option<(Lsn, Timeline)> {
-    let timeline = label_value(label, "START TIMELINE")?.parse().ok()?;
-    Some((label_lsn(label, "START WAL LOCATION")?, Timeline(timeline)))
 }
 
 /// Calls `report` whenever the size of the clone changes, until dropped. The agent aborts a clone
@@ -322,13 +306,5 @@ mod tests {
             };
             assert_eq!(is_aborted, expected, "{growth} {hangs}");
         }
-    }
-
-    #[test]
-    fn backup_label_gives_start_lsn_and_timeline() {
-        let label =
-            "START WAL LOCATION: 0/2000028 (file 000000030000000000000002)\nSTART TIMELINE: 3\n";
-        assert_eq!(backup_start(label), Some((Lsn(0x200_0028), Timeline(3))));
-        assert_eq!(backup_start(&label[1..]), None);
     }
 }

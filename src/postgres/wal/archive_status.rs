@@ -10,7 +10,6 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use quorate_host::fs;
 use quorate_types::{Lsn, Timeline};
 
 use crate::files::{self, Error};
@@ -61,7 +60,7 @@ impl ArchiveDir {
     pub fn scan(wal_dir: &Path, segment_bytes: u64) -> Result<Self, Error> {
         let (segments, histories, backups) = Default::default();
         let mut archive_dir = Self { segment_bytes, segments, histories, backups };
-        for name in list_file_names(wal_dir)? {
+        for name in files::list_names(wal_dir)? {
             if let Some(segment) = Segment::parse(&name, segment_bytes) {
                 archive_dir.segments.insert(segment, None);
             } else if let Some(timeline) = timeline_history::parse_file_name(&name) {
@@ -73,7 +72,7 @@ impl ArchiveDir {
                 archive_dir.backups.insert(segment, name);
             }
         }
-        for name in list_file_names(&wal_dir.join("archive_status"))? {
+        for name in files::list_names(&wal_dir.join("archive_status"))? {
             let done = name.strip_suffix(".done").map(|file_name| (file_name, ArchiveStatus::Done));
             let marked = done
                 .or(name.strip_suffix(".ready").map(|file_name| (file_name, ArchiveStatus::Ready)));
@@ -97,11 +96,13 @@ impl ArchiveDir {
         segment.or_else(history).copied()
     }
 
-    /// Returns the file that holds the complete segment `number` in this timeline history. Recovery
-    /// reads it from the newest timeline that starts before the segment ends.
+    pub fn segments(&self) -> impl Iterator<Item = Segment> {
+        self.segments.keys().copied()
+    }
+
+    /// Returns the file that holds the complete segment `number` in this timeline history.
     pub fn segment_file(&self, history: &TimelineHistory, number: u64) -> Segment {
-        let last = (number + 1).saturating_mul(self.segment_bytes).saturating_sub(1);
-        Segment { timeline: history.timeline_of(Lsn(last)), number }
+        Segment { timeline: history.timeline_of_segment(number, self.segment_bytes), number }
     }
 
     /// Lists the files queued for archiving (`.ready`), each with whether it belongs to this
@@ -208,15 +209,6 @@ impl ArchiveDir {
         let waiting = self.histories.iter().find(is_pending).map(|(t, _)| Timeline(t.0 - 1));
         from.max(waiting.unwrap_or(own))
     }
-}
-
-fn list_file_names(dir: &Path) -> Result<Vec<String>, Error> {
-    let error = |e| Error::new("list", dir, e);
-    let mut names = Vec::new();
-    for entry in fs::read_dir(dir).map_err(error)? {
-        names.extend(entry.map_err(error)?.file_name().into_string().ok());
-    }
-    Ok(names)
 }
 
 /// Queues a file that has no status yet for archiving. Does not fsync, so a crash may lose the
@@ -382,7 +374,7 @@ mod tests {
         ] {
             dir.put(name, mark);
             assert_eq!(dir.scan().status_of(name), Some(mark));
-            let files = list_file_names(&dir.0.path().join("archive_status")).unwrap();
+            let files = files::list_names(&dir.0.path().join("archive_status")).unwrap();
             assert_eq!(files.len(), usize::from(mark.is_some()), "{files:?}");
         }
         assert_eq!(dir.scan().status_of("00000007.history"), None);

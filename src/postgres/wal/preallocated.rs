@@ -51,15 +51,9 @@ pub fn discard_surplus(
 
 /// Lists the files that [`discard_surplus`] has renamed.
 pub fn list_discarded(wal_dir: &Path) -> Result<Vec<PathBuf>, files::Error> {
-    let error = |e| files::Error::new("list", wal_dir, e);
-    let mut found = Vec::new();
-    for entry in fs::read_dir(wal_dir).map_err(error)? {
-        let entry = entry.map_err(error)?;
-        if entry.file_name().to_string_lossy().starts_with(DISCARDED_PREFIX) {
-            found.push(entry.path());
-        }
-    }
-    Ok(found)
+    let mut names = files::list_names(wal_dir)?;
+    names.retain(|name| name.starts_with(DISCARDED_PREFIX));
+    Ok(names.iter().map(|name| wal_dir.join(name)).collect())
 }
 
 /// Removes a result of [`list_discarded`], without a sync.

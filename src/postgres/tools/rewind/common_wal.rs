@@ -12,6 +12,7 @@ use std::path::Path;
 use quorate_host::fs::{self, File};
 use quorate_types::{Lsn, Timeline};
 
+use crate::data_dir::backup_label;
 use crate::data_dir::layout::Layout;
 use crate::files::{self, Error};
 use crate::process::os_user::OsUser;
@@ -35,7 +36,8 @@ impl CommonWal {
         diverged_at: Option<Lsn>,
         segment_bytes: u64,
     ) -> Result<Self, Error> {
-        let mut wanted = Vec::from_iter(wal::segments(wal_dir, segment_bytes)?);
+        let statuses = ArchiveDir::scan(wal_dir, segment_bytes)?;
+        let mut wanted = Vec::from_iter(statuses.segments());
         wanted.retain(|segment| lineage.contains(&segment.timeline));
         let fork = diverged_at.map_or(u64::MAX, |lsn| lsn.0 / segment_bytes);
         wanted.sort_by_key(|segment| (segment.number >= fork, segment.number.abs_diff(fork)));
@@ -45,7 +47,7 @@ impl CommonWal {
         };
         let segments = wanted.into_iter().take(open_files_max()).map(open);
         let segments = segments.collect::<Result<_, Error>>()?;
-        Ok(Self { segments, statuses: ArchiveDir::scan(wal_dir, segment_bytes)?, segment_bytes })
+        Ok(Self { segments, statuses, segment_bytes })
     }
 
     /// Restores the removed segments that replay needs. Returns the LSN of the first one that neither
@@ -99,9 +101,7 @@ fn open_files_max() -> usize {
 fn replay_start(layout: &Layout) -> Result<Lsn, Error> {
     let path = layout.pgdata.join("backup_label");
     let label = files::read_if_exists(&path)?.unwrap_or_default();
-    let label = String::from_utf8_lossy(&label);
-    let start = label.strip_prefix("START WAL LOCATION: ").and_then(|rest| rest.split(' ').next());
-    let start = start.and_then(|lsn| lsn.parse().ok());
+    let start = backup_label::start_lsn(&String::from_utf8_lossy(&label));
     start.ok_or_else(|| Error::new("read", &path, io::ErrorKind::InvalidData.into()))
 }
 
