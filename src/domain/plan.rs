@@ -103,6 +103,8 @@ pub const DATA_LOSS_DELAY: Duration = Duration::from_secs(5);
 /// How long a member that is being removed may remain a synchronous standby before its removal is
 /// aborted.
 pub const REMOVAL_DEADLINE: Duration = Duration::from_secs(60);
+/// Time that a primary may wait for its archiver after the shutdown checkpoint of a demotion.
+pub const ARCHIVER_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a rolling restart waits for the next primary to have the replication slots that clients
 /// use.
 pub const SLOT_SYNC_TIMEOUT: Duration = Duration::from_secs(90);

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use quorate_domain::plan::{ReplayQuorum, UNLOGGED_HOLDER_TIMEOUT};
+use quorate_domain::plan::{ARCHIVER_DRAIN_TIMEOUT, ReplayQuorum, UNLOGGED_HOLDER_TIMEOUT};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::pg_status::PrimaryStatus;
@@ -40,8 +40,6 @@ const SESSION_EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 const BUSY_TICKS_MIN: u64 = 5;
 /// Time that the server may wait for its standbys after the shutdown checkpoint.
 const STANDBY_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time that the server may wait for its archiver after the shutdown checkpoint of a demotion.
-const ARCHIVER_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// See [`crate::driver::PrimaryRole::await_replay`].

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_config::Address;
+use quorate_domain::plan::ARCHIVER_DRAIN_TIMEOUT;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::adoption::import::falls_short_of;
 use quorate_pb::v1;
@@ -266,10 +267,8 @@ async fn compare_members(
 
 /// Returns the time in which a primary must clear its archive backlog before it is stopped.
 pub(super) fn archive_backlog_limit(kind: SourceKind, options: &CutoverOptions) -> Duration {
-    // An agent kills a primary that is still archiving 10 s after its shutdown.
-    const MEMBER_LIMIT: Duration = Duration::from_secs(5);
     let limit = options.max_pause / 3;
-    if kind == SourceKind::Quorate { limit.min(MEMBER_LIMIT) } else { limit }
+    if kind == SourceKind::Quorate { limit.min(ARCHIVER_DRAIN_TIMEOUT / 2) } else { limit }
 }
 
 /// Waits until `archive_command` has cleared a backlog within `limit`. The other side does not
@@ -295,11 +294,27 @@ pub(super) async fn await_archiver(
             sleep(POLL_INTERVAL).await;
             waiting = primary.unarchived_segments().await?;
         }
-        // The backlog that has built up meanwhile may be larger.
-        let growth = waiting.len().max(backlog) as f64 / backlog as f64;
-        if queued.elapsed().mul_f64(growth) <= limit {
+        if expected_drain_time(backlog, queued.elapsed(), waiting.len()) <= limit {
             break;
         }
     }
     Ok(())
+}
+
+/// Returns how long the archiver would hold up a shutdown, after it has cleared `cleared` segments in
+/// `elapsed` while `remaining` built up. A short queue may only be the gap between two batches.
+fn expected_drain_time(cleared: usize, elapsed: Duration, remaining: usize) -> Duration {
+    elapsed.mul_f64(remaining.max(cleared) as f64 / cleared as f64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_growing_archive_backlog_is_expected_to_take_longer() {
+        let second = Duration::from_secs(1);
+        assert_eq!(expected_drain_time(2, second, 6), 3 * second);
+        assert_eq!(expected_drain_time(2, second, 0), second);
+    }
 }
