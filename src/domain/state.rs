@@ -194,7 +194,8 @@ pub struct ClusterState {
     #[serde(default)]
     pub lineage: Lineage,
     /// The latest epochs that ended without a read quorum of their standbys: with accepted data loss,
-    /// or on the word of their primary. Any WAL past the end of one may have been acknowledged.
+    /// on the word of their primary, or in a source. Any WAL past the end of one may have been
+    /// acknowledged.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unwitnessed_epochs: BTreeSet<Epoch>,
     /// The last epoch before the most recent in-place restore.

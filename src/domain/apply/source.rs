@@ -8,6 +8,7 @@ use super::{
     APPLIED, MEMBERS_MAX, bounded, expect_member, expect_not_paused, initial_tenure, operation,
     phase_name, record_event, verify,
 };
+use crate::member::commits::add_unwitnessed_epochs;
 use crate::mutant::{Mutant, without};
 use crate::protocol::source::{
     SourceEvidence, check_promotion, check_release, check_timeline, wrong_stage,
@@ -140,7 +141,12 @@ fn advance(
             if !source.config.addresses.contains(address) {
                 return invalid(format!("{address:?} is not one of its addresses"));
             }
-            state.epoch = check_timeline(state, source, lineage)?;
+            let epoch = check_timeline(state, source, lineage)?;
+            if state.epoch > Epoch(0) {
+                // The source's failover asked no member, although one may have acknowledged commits.
+                add_unwitnessed_epochs(state, (state.epoch.0..epoch.0).map(Epoch));
+            }
+            state.epoch = epoch;
             state.lineage = lineage.clone();
             (source.stage, source.primary) = (Following, Some(address.clone()));
             SourceEvent::Tracked { address: address.clone() }

@@ -102,7 +102,16 @@ pub(crate) fn note_unwitnessed_epochs(
     let witnesses: Vec<&SealedState> = evidence.iter().filter(|_| !accepts_loss).collect();
     let unwitnessed = still_able_to_commit(&state.syncs, &witnesses);
     let epochs = unwitnessed.iter().map(|uncovered| uncovered.config.epoch);
-    state.unwitnessed_epochs.extend(epochs.filter(|epoch| *epoch >= wal_epoch));
+    let epochs = Vec::from_iter(epochs.filter(|epoch| *epoch >= wal_epoch));
+    add_unwitnessed_epochs(state, epochs.into_iter());
+}
+
+/// Adds ascending `epochs` to [`ClusterState::unwitnessed_epochs`], which keeps only the latest.
+pub(crate) fn add_unwitnessed_epochs(
+    state: &mut ClusterState,
+    epochs: impl DoubleEndedIterator<Item = Epoch>,
+) {
+    state.unwitnessed_epochs.extend(epochs.rev().take(UNWITNESSED_EPOCHS_MAX));
     while state.unwitnessed_epochs.len() > UNWITNESSED_EPOCHS_MAX {
         state.unwitnessed_epochs.pop_first();
     }

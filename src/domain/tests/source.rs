@@ -164,6 +164,19 @@ fn neither_of_two_primaries_is_followed() {
 }
 
 #[test]
+fn wal_that_a_failover_of_the_source_lost_may_have_been_acknowledged() {
+    let mut bench = following();
+    let mut track = |lineage: Lineage| {
+        let address = ADDRESSES[1].to_owned();
+        bench.ok(change(&bench, SourceStep::Track { address, lineage }));
+        Vec::from_iter(bench.state().unwitnessed_epochs.iter().copied())
+    };
+    let (old, skipped) = (Lineage::root(END.epoch), END.epoch.next());
+    assert_eq!(track(old.clone()), []);
+    assert_eq!(track(old.with(skipped.next(), END.lsn)), [END.epoch, skipped]);
+}
+
+#[test]
 fn each_permit_blocks_promotions_until_it_is_returned() {
     let mut bench = following();
     let take = |run: &str| SourceStep::Note(SourceNote::TakePermit { holder: run.to_owned() });

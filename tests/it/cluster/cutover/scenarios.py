@@ -674,6 +674,8 @@ def source_failover():
     Connection("n1", 6432, "app").query("INSERT INTO ledger VALUES (2)")
     await_rows(members, ["2"])
     until("both members were rewound", lambda: run("n1", "hactl history").count("rewound with pg_rewind") == 2)
+    await_status("lost-commits")
+    until("both keep the lost WAL", lambda: run("n1", "hactl old-data -o json").count('"lost_commits"') == 2)
     until("a member serves reads", lambda: reads_from_standby("n1"))
 
     print("-- the source follows the promoted cluster, and its promotion raises an alarm")
@@ -801,9 +803,12 @@ def slow_archiver():
     time.sleep(2)
     refused("n1", f"{promote_with(STOP)} --timeout 20s --max-pause 4s", "has not archived")
     assert primaries(["pg1", "n1"]) == ["pg1"]
-    is_done.set()
-    alter_system("SET archive_command = 'true'")
+    # Like pgBackRest's asynchronous archiver: it pauses, and then accepts all that was queued before.
+    batch = "test %p -ot batch || { touch batch; sleep 0.5; }"
+    alter_system(f"SET archive_command = '{batch}'")
     run("n1", "hactl cluster follow")
+    run("n1", f"{promote_with(STOP)} --dry-run")
+    is_done.set()
     run("n1", promote_with(STOP))
 
 
