@@ -114,7 +114,7 @@ pub(crate) async fn promote(
             "Promote standby cluster {cluster}, treating the other data center as lost? Commits \
              made there after {until} are lost, unless {member} has streamed them. (An idle \
              cluster uploads WAL only every few minutes.) If the old cluster is still running, \
-             it stops as soon as it reaches the backup repository."
+             THERE ARE TWO PRIMARIES until it reaches the backup repository."
         ),
         false => format!("Promote standby cluster {cluster}, with {member} as its primary?"),
     };

@@ -20,6 +20,7 @@ from scenarios import SCHEMA, access_rules, kill_at, primaries, refused, set_acc
 EAST, WEST = ["pg1", "pg2"], ["n1", "n2"]
 REPOSITORY = ROOT / "repository"
 ROUND_TRIP_SECONDS = 0.05
+FORCE = "hactl cluster promote --accept-data-loss"
 FOLLOW, PROMOTE, DEMOTE = (
     f"hactl cluster {verb} --source-config {ROOT}/east.toml" for verb in ("follow", "promote", "demote")
 )
@@ -199,6 +200,8 @@ def switchover():
     await_standby(EAST, "west")
 
     print("-- the primary site is lost, and stops when it returns")
+    until("the live primary is seen", lambda: "accepts writes" in attempt("pg1", f"{FORCE} --dry-run")[1])
+    refused("pg1", FORCE, "of the source accepts writes")
     for host in EAST + WEST:
         hosts.crash(host)
     for host in EAST:
@@ -206,7 +209,7 @@ def switchover():
     await_standby(EAST, "west")
     rows = set(sql("pg1", "TABLE ledger"))
     refused("pg1", "hactl cluster promote", "--accept-data-loss")
-    run("pg1", "hactl cluster promote --accept-data-loss")
+    run("pg1", FORCE)
     assert rows <= set(sql("pg1", "TABLE ledger"))
     for host in WEST:
         run(host, "systemctl enable --now quorate")
@@ -263,9 +266,8 @@ def faults():
         hosts.crash(host)
     for host in EAST:
         run(host, "systemctl enable --now quorate")
-    force = "hactl cluster promote --accept-data-loss"
-    until("the first site can be promoted", lambda: attempt("pg1", f"{force} --dry-run")[0])
-    run("pg1", force)
+    until("the first site can be promoted", lambda: attempt("pg1", f"{FORCE} --dry-run")[0])
+    run("pg1", FORCE)
     for host in WEST:
         run(host, "systemctl enable --now quorate")
     until("the lost site removes its cluster", lambda: "no clusters" in attempt("n1", "hactl status")[1])
