@@ -89,22 +89,14 @@ impl CutoverOptions {
     }
 }
 
-/// How a cutover reaches the other side.
-enum CutoverRoute {
-    Source(Box<CutoverSide>, SourceKind),
-    /// Through a backup repository, although members may see a `primary` of their source.
-    Repository {
-        primary: Option<String>,
-    },
-}
-
-async fn find_route(
+/// Returns the cluster and the kind of its source, or `None` for a cutover through a backup repository.
+async fn find_source(
     context: &mut CommandContext,
     name: Option<&str>,
     node_file: &std::path::Path,
     options: &CutoverOptions,
     has_command: bool,
-) -> Result<CutoverRoute, Failure> {
+) -> Result<Option<(CutoverSide, SourceKind)>, Failure> {
     let members =
         quorate_config::Config::load(node_file).map(|node| node.members).unwrap_or_default();
     let local = members.first().filter(|first| members.iter().all(|m| m.cluster == first.cluster));
@@ -118,7 +110,7 @@ async fn find_route(
             | Failure::Refused { .. }
             | Failure::Usage(_),
         ) if !is_explicit => {
-            return Ok(CutoverRoute::Repository { primary: None });
+            return Ok(None);
         }
         side => side?,
     };
@@ -130,14 +122,10 @@ async fn find_route(
         |what: &str| Err(Failure::Usage(format!("{what} does not apply to this cluster's source")));
     match (kind, &options.source_config) {
         _ if has_command && kind != Some(SourceKind::Command) => misplaced("a shell command"),
-        (None | Some(SourceKind::Quorate), Some(_)) => {
-            Ok(CutoverRoute::Source(side.into(), SourceKind::Quorate))
-        }
+        (None | Some(SourceKind::Quorate), Some(_)) => Ok(Some((side, SourceKind::Quorate))),
         (_, Some(_)) => misplaced("--source-config"),
-        (Some(kind), None) if !side.config().uses_repository => {
-            Ok(CutoverRoute::Source(side.into(), kind))
-        }
-        (_, None) => Ok(CutoverRoute::Repository { primary: side.source_primary() }),
+        (_, None) if side.config().uses_repository => Ok(None),
+        (kind, None) => Ok(kind.map(|kind| (side, kind))),
     }
 }
 

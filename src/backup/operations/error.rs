@@ -120,6 +120,8 @@ pub enum Refusal {
     CollationMismatch { member: String, problem: String },
     #[error("could not check the collations of member {member}: {reason}")]
     CollationsUnknown { member: String, reason: String },
+    #[error("{address} of the source accepts writes")]
+    SourceIsWritable { address: String },
     #[error("cluster {cluster} was promoted in control plane {owner} in the meantime")]
     PromotedElsewhere { cluster: String, owner: String },
     #[error("cluster {cluster} is being promoted in another data center at the same time")]
@@ -223,6 +225,9 @@ impl Refusal {
             }
             Self::RehearsalFailed { .. } => {
                 "fix the cause, or override a parameter with --set NAME=VALUE, and promote again"
+            }
+            Self::SourceIsWritable { .. } => {
+                "switch over with --source-config instead of --accept-data-loss, or stop that cluster"
             }
             Self::PromotedElsewhere { .. } => "promote it in one data center only",
             Self::ConcurrentPromotion { .. } => {

@@ -205,6 +205,9 @@ impl<'a> Promotion<'a> {
         {
             return Err(Refusal::AlreadyPromoted { cluster }.into());
         }
+        if options.accept_data_loss {
+            switchover::check_source_is_down(client, &cluster).await?;
+        }
         if !options.dry_run && settings.follow && restore::is_unfinished(&settings.data_dir) {
             let finished = finish_restore(context, settings);
             reporter.track(finished, Step::FinishRestore).await?;
@@ -379,6 +382,10 @@ async fn run_preflight(
     let required = options.token.map_or(Lsn(0), |token| token.end);
     let found = preflight::rehearse(local, configuration, &archived, required, reporter).await?;
     preflight::check_collations(context, options, local.member.name.as_str(), found)?;
+    if options.accept_data_loss {
+        // The other data center may have returned during the replay.
+        switchover::check_source_is_down(client, &local.cluster).await?;
+    }
     let (repositories, own) =
         (&local.repository.repositories, local.owner(&local.node.control_plane));
     if repositories.owner().await.map_err(failed)?.as_ref() == Some(&own)

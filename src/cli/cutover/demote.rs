@@ -11,8 +11,8 @@ use super::manager::Manager;
 use super::servers::{LocalMember, Servers};
 use super::side::{CutoverSide, POLL_INTERVAL};
 use super::{
-    CutoverOptions, CutoverRoute, SourceKind, checks, command, fence, find_route, import, permit,
-    print_result, quorate,
+    CutoverOptions, SourceKind, checks, command, fence, find_source, import, permit, print_result,
+    quorate,
 };
 use crate::CommandContext;
 use crate::failure::Failure;
@@ -38,8 +38,8 @@ pub(crate) struct DemoteArgs {
 pub(crate) async fn run(mut context: CommandContext, args: &DemoteArgs) -> Result<(), Failure> {
     let DemoteArgs { common, promote_command, options } = args;
     let (name, file) = (common.name.as_deref(), &common.file.config);
-    let route = find_route(&mut context, name, file, options, promote_command.is_some()).await?;
-    let CutoverRoute::Source(mut side, kind) = route else {
+    let found = find_source(&mut context, name, file, options, promote_command.is_some()).await?;
+    let Some((mut side, kind)) = found else {
         return standby_cluster::demote(context, common).await;
     };
     let consent = (!common.dry_run).then_some(common.consent);

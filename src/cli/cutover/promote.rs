@@ -13,8 +13,8 @@ use super::patroni::Patroni;
 use super::servers::{LocalMember, Server, Servers};
 use super::side::{CutoverSide, LAG_RULE, POLL_INTERVAL};
 use super::{
-    CutoverOptions, CutoverRoute, SourceKind, archive, checks, command, fence, find_route, import,
-    print_result, quorate,
+    CutoverOptions, SourceKind, archive, checks, command, fence, find_source, import, print_result,
+    quorate,
 };
 use crate::CommandContext;
 use crate::failure::Failure;
@@ -48,13 +48,9 @@ pub(crate) struct PromoteArgs {
 pub(crate) async fn run(mut context: CommandContext, args: &PromoteArgs) -> Result<(), Failure> {
     let PromoteArgs { common, stop_command, options } = args;
     let (name, file) = (common.name.as_deref(), &common.file.config);
-    let route = find_route(&mut context, name, file, options, stop_command.is_some()).await?;
-    let (mut side, kind) = match route {
-        CutoverRoute::Source(side, kind) => (side, kind),
-        CutoverRoute::Repository { primary: Some(address) } if common.accept_data_loss => {
-            return Err(source_is_writable(&address));
-        }
-        CutoverRoute::Repository { .. } => return standby_cluster::promote(context, common).await,
+    let found = find_source(&mut context, name, file, options, stop_command.is_some()).await?;
+    let Some((mut side, kind)) = found else {
+        return standby_cluster::promote(context, common).await;
     };
     if common.token.is_some() || common.member.is_some() || !common.set.is_empty() {
         let message =
@@ -429,11 +425,6 @@ pub(super) async fn await_primary(side: &mut CutoverSide) -> Result<(), Failure>
     side.wait_for("the new primary", |side| side.primary().is_some()).await
 }
 
-fn source_is_writable(address: &str) -> Failure {
-    let message = format!("{address} of the source accepts writes");
-    Failure::refused(message, "stop that server, or promote without --accept-data-loss")
-}
-
 /// Promotes without the source's last record.
 async fn force(
     side: &mut CutoverSide,
@@ -444,7 +435,8 @@ async fn force(
     // The members may merely be cut off from it.
     if let Some(primary) = Servers::connect(local, side, &side.config().addresses).await?.primary()
     {
-        return Err(source_is_writable(&primary.session.address.to_string()));
+        let message = format!("{} of the source accepts writes", primary.session.address);
+        return Err(Failure::refused(message, "promote without --accept-data-loss"));
     }
     let request = side.request(SourceAction::ForcePromote);
     side.await_ready(&v1::ChangeSourceRequest { dry_run: common.dry_run, ..request.clone() })

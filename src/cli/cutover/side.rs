@@ -71,13 +71,8 @@ impl CutoverSide {
         self.status.source.clone().unwrap_or_default()
     }
 
-    /// Returns the address of a server of the source that members see as a primary.
-    pub fn source_primary(&self) -> Option<String> {
-        self.source().servers.into_iter().find(|server| server.is_primary).map(|s| s.address)
-    }
-
     pub fn has_writable_source(&self) -> bool {
-        self.source_primary().is_some()
+        self.source().servers.iter().any(|server| server.is_primary)
     }
 
     pub fn config(&self) -> v1::SourceConfig {
