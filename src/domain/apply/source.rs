@@ -235,6 +235,8 @@ fn promote(
     let cutover = check_promotion(state, evidence, forced)?;
     if forced {
         source.expect_no_permit()?;
+        // A member that is down may have more of the source's WAL.
+        add_unwitnessed_epochs(state, [state.epoch].into_iter());
     }
     // No synchronous configuration is in force: any member with the WAL up to `end` has every commit.
     (state.phase, state.epoch) = (ClusterPhase::Running, cutover.base);

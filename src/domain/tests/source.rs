@@ -177,6 +177,16 @@ fn wal_that_a_failover_of_the_source_lost_may_have_been_acknowledged() {
 }
 
 #[test]
+fn wal_that_a_forced_promotion_lost_may_have_been_acknowledged() {
+    for forced in [false, true] {
+        let mut bench = fenced();
+        let evidence = [(m("a"), source_report(&bench, &[false, false]))].into();
+        bench.ok(change(&bench, SourceStep::Promote { evidence, forced }));
+        assert_eq!(bench.state().unwitnessed_epochs.contains(&END.epoch), forced);
+    }
+}
+
+#[test]
 fn each_permit_blocks_promotions_until_it_is_returned() {
     let mut bench = following();
     let take = |run: &str| SourceStep::Note(SourceNote::TakePermit { holder: run.to_owned() });
