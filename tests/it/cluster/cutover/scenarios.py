@@ -807,9 +807,8 @@ def slow_archiver():
     batch = "test %p -ot batch || { touch batch; sleep 0.5; }"
     alter_system(f"SET archive_command = '{batch}'")
     run("n1", "hactl cluster follow")
-    run("n1", f"{promote_with(STOP)} --dry-run")
-    is_done.set()
     run("n1", promote_with(STOP))
+    is_done.set()
 
 
 def kill_at_each_step(choose_victim):
