@@ -532,14 +532,17 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         snapshot: &AgentSnapshot,
     ) -> StepDelay {
         let spec = &state.spec;
-        self.current_action = Some(action.clone());
+        let previous = self.current_action.replace(action.clone());
         if !matches!(action, Action::HandOver { .. }) {
             self.report_shutdown_wait(None);
         }
-        if !matches!(
-            action,
-            Action::Nothing { .. } | Action::ConfirmSync { .. } | Action::Seal { .. }
-        ) {
+        let is_logged = match action {
+            Action::Nothing { .. } | Action::ConfirmSync { .. } | Action::Seal { .. } => false,
+            // It polls many times a second while the primary prepares its shutdown.
+            Action::HandOver { .. } => previous.as_ref() != Some(&action),
+            _ => true,
+        };
+        if is_logged {
             let ManagedMember { cluster, name: member, .. } = &self.shared.member;
             let operation = state.operation.as_ref().map(|operation| operation.id);
             let epoch = state.epoch;

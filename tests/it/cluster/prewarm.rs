@@ -39,7 +39,11 @@ async fn reads_after_switchover(cluster: &Cluster, target: &Node) -> u64 {
         file.sync_all().unwrap();
         posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED).unwrap();
     }
+    let old = cluster.primary().await;
+    let count_logged = || old.daemon_log().matches("action=HandOver").count();
+    let logged = count_logged();
     cluster.must(&["switchover", "--to", &target.member, "--yes"]).await;
+    assert!((1..10).contains(&(count_logged() - logged)), "the wait for the target floods the log");
     let session = connect(cluster, target).await;
     let read_bytes = async || {
         let sql = r"SELECT substring(pg_read_file('/proc/self/io') FROM 'read_bytes: (\d+)')";
