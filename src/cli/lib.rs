@@ -37,10 +37,11 @@ use target::ClusterArg;
 
 /// Default timeout of `hactl` for a response from the control plane.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// Default time that `hactl` waits for an operation, such as a switchover, to complete.
+/// Default time that `hactl` waits for an operation, such as a failover, to complete.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Default timeout for a restart of all members.
+/// Default timeout for an operation that stops the primary. A busy one first waits for replay and
+/// checkpoints, which takes minutes.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Default timeout for reinitializing a member.
 const COPY_TIMEOUT: Duration = Duration::from_secs(86_400);
@@ -84,8 +85,8 @@ struct GlobalOptions {
     #[arg(long, global = true, value_enum, value_name = "WHEN", default_value_t)]
     color: ColorMode,
     /// How long to wait, such as 500ms, 10s, 2m or 1h. Default: 10s for a response, 60s for an
-    /// operation, 1h for a restart, an upgrade or an in-place restore, 1d for reinit and
-    /// `hactl operation wait`
+    /// operation, 1h for a switchover, a restart, an upgrade or an in-place restore, 1d for reinit
+    /// and `hactl operation wait`
     #[arg(long, global = true, value_parser = config::settings::parse_duration, value_name = "TIME")]
     timeout: Option<Duration>,
 }
@@ -352,7 +353,9 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::ShowConfig(args) => config::show(operating()?, &args).await,
         Command::EditConfig(args) => config::edit_config(operating()?, &args).await,
         Command::Top(_) => inspect::top::run(reading()?).await,
-        Command::Switchover(args) => operate::switchover::switchover(operating()?, &args).await,
+        Command::Switchover(args) => {
+            operate::switchover::switchover(with_timeout(RESTART_TIMEOUT)?, &args).await
+        }
         Command::Failover(args) => operate::switchover::failover(operating()?, &args).await,
         Command::Restart(args) => {
             operate::jobs::restart(with_timeout(RESTART_TIMEOUT)?, &args).await
