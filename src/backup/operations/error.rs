@@ -226,9 +226,7 @@ impl Refusal {
             Self::RehearsalFailed { .. } => {
                 "fix the cause, or override a parameter with --set NAME=VALUE, and promote again"
             }
-            Self::SourceIsWritable { .. } => {
-                "switch over with --source-config instead of --accept-data-loss, or stop that cluster"
-            }
+            Self::SourceIsWritable { .. } => "stop it, or switch over with --source-config",
             Self::PromotedElsewhere { .. } => "promote it in one data center only",
             Self::ConcurrentPromotion { .. } => {
                 "finish that promotion, or make sure that it cannot finish and use --accept-data-loss"
