@@ -206,9 +206,13 @@ async fn consumer_that_resumed_during_a_canceled_check_keeps_its_slot() {
     let env = DriverEnv::new();
     let a = promoted(&env).await;
     a.db.observe().await.unwrap();
-    let mut canceled = Box::pin(a.db.observe());
-    assert!(poll_fn(|context| Poll::Ready(canceled.as_mut().poll(context).is_pending())).await);
-    drop(canceled);
+    // The first poll completes an observation if this thread is preempted during its queries.
+    eventually("an observation is canceled", || async {
+        let mut canceled = Box::pin(a.db.observe());
+        let poll = poll_fn(|context| Poll::Ready(canceled.as_mut().poll(context).is_pending()));
+        poll.await.then_some(())
+    })
+    .await;
     let _consumer = resume_at(&a, &advance(&a).await, "").await;
     await_alarm(&a, UNVERIFIED).await;
     assert_eq!(a.value("(SELECT count(*) FROM pg_replication_slots WHERE active)").await, "1");
