@@ -9,6 +9,8 @@ use tokio_postgres::SimpleQueryMessage;
 
 use super::*;
 
+const WORKERS: usize = 4;
+
 /// Returns the manual's code block that contains this text.
 fn manual_block(with: &str) -> String {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/proxy.md");
@@ -49,8 +51,22 @@ fn start_pgbouncer(dir: &Path, port: SocketAddr, to: SocketAddr) -> ChildGuard {
         }
         None => Command::new(path),
     };
-    command.arg(&file).current_dir("/").stdout(Stdio::null()).stderr(Stdio::null());
+    command.arg(&file).current_dir("/").stdout(Stdio::null());
     ChildGuard::start(&mut command)
+}
+
+/// Makes PgBouncer open `size` server connections. It counts a login that `PAUSE` interrupts as failed,
+/// and would then reject clients after `RESUME`.
+async fn fill_pool(port: SocketAddr, size: usize) {
+    let mut clients = Vec::new();
+    for _ in 0..size {
+        let client = connect_app(port).await;
+        client.batch_execute("BEGIN").await.expect("begin a transaction");
+        clients.push(client);
+    }
+    for client in clients {
+        client.batch_execute("COMMIT").await.expect("commit the transaction");
+    }
 }
 
 /// The manual's script pauses new transactions, so that no client notices the switchover. A client
@@ -79,8 +95,9 @@ async fn clients_of_pgbouncer_do_not_notice_a_switchover() {
         .batch_execute("CREATE TABLE t (n int)")
         .await
         .expect("create the table");
+    fill_pool(port, WORKERS + 1).await;
     let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
-    let workers = (0..4).map(|_| {
+    let workers = (0..WORKERS).map(|_| {
         let stop = stop.clone();
         tokio::spawn(async move {
             let (client, mut done) = (connect_app(port).await, 0);
