@@ -85,8 +85,8 @@ struct GlobalOptions {
     #[arg(long, global = true, value_enum, value_name = "WHEN", default_value_t)]
     color: ColorMode,
     /// How long to wait, such as 500ms, 10s, 2m or 1h. Default: 10s for a response, 60s for an
-    /// operation, 1h for a switchover, a restart, an upgrade or an in-place restore, 1d for reinit
-    /// and `hactl operation wait`
+    /// operation, 1h for a switchover, a drain, a restart, an upgrade or an in-place restore, 1d for
+    /// reinit and `hactl operation wait`
     #[arg(long, global = true, value_parser = config::settings::parse_duration, value_name = "TIME")]
     timeout: Option<Duration>,
 }
@@ -374,6 +374,9 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Events(args) => inspect::events::run(reading()?, &args).await,
         Command::Logs(args) => inspect::logs::run(reading()?, &args).await,
         Command::Report(args) => inspect::report::run(reading()?, &args).await,
+        Command::Node(args) if args.is_drain() => {
+            operate::node::run(with_timeout(RESTART_TIMEOUT)?, &args).await
+        }
         Command::Node(args) => operate::node::run(operating()?, &args).await,
         Command::Access(args) => operate::access::run(reading()?, &args).await,
         Command::Config(args) => config::run(operating()?, &args).await,

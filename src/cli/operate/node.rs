@@ -36,6 +36,12 @@ pub(crate) struct NodeArgs {
     verb: NodeCommand,
 }
 
+impl NodeArgs {
+    pub(crate) fn is_drain(&self) -> bool {
+        matches!(self.verb, NodeCommand::Drain(_))
+    }
+}
+
 #[derive(Debug, Subcommand)]
 enum NodeCommand {
     /// List the nodes of the control plane
