@@ -46,6 +46,8 @@ pub enum Step<'a> {
     ReplayToTarget { replay: &'a RecoveryProgress, total_segments: u64 },
     /// A restore that an earlier promotion left incomplete is finished.
     FinishRestore,
+    /// A forced promotion checks that the other data center's primary cannot be reached.
+    FindPrimary,
     /// The standby cluster's member stops replaying the primary cluster's WAL.
     PauseFollower,
     /// PostgreSQL shuts down.

@@ -391,6 +391,7 @@ fn step_text(step: Step<'_>) -> String {
             format!("WAL: segment {done} of at most {}", total_segments.max(done))
         }
         Step::FinishRestore => "finishing the restore".to_owned(),
+        Step::FindPrimary => "checking that the other primary is down".to_owned(),
         Step::PauseFollower => "stopping the standby".to_owned(),
         Step::StopServer => "stopping PostgreSQL".to_owned(),
         Step::RestoreNewestBackup => "restoring the newest backup".to_owned(),

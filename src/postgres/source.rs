@@ -7,6 +7,7 @@ mod demotion;
 pub(crate) mod fence;
 pub mod inventory;
 mod login;
+pub mod primary_search;
 
 use std::time::Duration;
 

@@ -120,8 +120,8 @@ pub enum Refusal {
     CollationMismatch { member: String, problem: String },
     #[error("could not check the collations of member {member}: {reason}")]
     CollationsUnknown { member: String, reason: String },
-    #[error("{address} of the source accepts writes")]
-    SourceIsWritable { address: String },
+    #[error("the primary of the other data center is running: {evidence}")]
+    PrimaryIsAlive { evidence: String },
     #[error("cluster {cluster} was promoted in control plane {owner} in the meantime")]
     PromotedElsewhere { cluster: String, owner: String },
     #[error("cluster {cluster} is being promoted in another data center at the same time")]
@@ -226,7 +226,7 @@ impl Refusal {
             Self::RehearsalFailed { .. } => {
                 "fix the cause, or override a parameter with --set NAME=VALUE, and promote again"
             }
-            Self::SourceIsWritable { .. } => "stop it, or switch over with --source-config",
+            Self::PrimaryIsAlive { .. } => "stop it, or switch over instead",
             Self::PromotedElsewhere { .. } => "promote it in one data center only",
             Self::ConcurrentPromotion { .. } => {
                 "finish that promotion, or make sure that it cannot finish and use --accept-data-loss"

@@ -6,6 +6,7 @@
 //! the token gives the end of that WAL. The standby cluster's data is then adopted like any other
 //! data.
 
+mod live_primary;
 mod preflight;
 pub mod switchover;
 mod token;
@@ -205,14 +206,17 @@ impl<'a> Promotion<'a> {
         {
             return Err(Refusal::AlreadyPromoted { cluster }.into());
         }
-        if options.accept_data_loss {
-            switchover::check_source_is_down(client, &cluster).await?;
-        }
         if !options.dry_run && settings.follow && restore::is_unfinished(&settings.data_dir) {
             let finished = finish_restore(context, settings);
             reporter.track(finished, Step::FinishRestore).await?;
         }
         let mut local = LocalClusterMember::load(context, Some(&cluster), Some(&member)).await?;
+        if options.accept_data_loss {
+            let checked = live_primary::refuse(client, &local);
+            if let Some(errors) = reporter.track(checked, Step::FindPrimary).await? {
+                context.note(&format!("the other primary does not answer: {errors}"))?;
+            }
+        }
         local.repository.keys.require_newest().map_err(failed)?;
         upgrade::check_version(context, &local, options).await?;
         let archived = archived_wal_range(&local.repository).await?;
@@ -384,7 +388,7 @@ async fn run_preflight(
     preflight::check_collations(context, options, local.member.name.as_str(), found)?;
     if options.accept_data_loss {
         // The other data center may have returned during the replay.
-        switchover::check_source_is_down(client, &local.cluster).await?;
+        reporter.track(live_primary::refuse(client, local), Step::FindPrimary).await?;
     }
     let (repositories, own) =
         (&local.repository.repositories, local.owner(&local.node.control_plane));

@@ -543,10 +543,18 @@ async fn promotion_discards_wal_abandoned_by_the_other_data_center() {
     assert_eq!(back.code, 0, "{back:?}");
     first.wait_healthy().await;
     restored::wait_for_archive(&first).await;
+    // No member streams, so only the command itself can find the primary.
+    assert_refused_beside_primary(&second, "accepts writes").await;
+    first.nodes[0].kill_everything().await;
     let promoted = promote_with_frozen_follower(&second, scheduler).await;
     assert_eq!(promoted.code, 0, "{promoted:?}");
     second.wait_healthy().await;
     assert_eq!(on_primary(&second, "SELECT count(*) FROM kept").await, "0");
+}
+
+async fn assert_refused_beside_primary(cluster: &Cluster, evidence: &str) {
+    let refused = promote(cluster, &["--accept-data-loss"]).await;
+    assert!(refused.code == 1 && refused.stderr.contains(evidence), "{refused:?}");
 }
 
 /// Returns the cluster's directory in the repository below `dir`.
@@ -639,6 +647,8 @@ async fn promotion_killed_during_or_after_replay_can_be_repeated() {
     for node in &first.nodes {
         node.kill_everything().await;
     }
+    wait_for_first_member(&second, "streaming ends", |m| m["following"]["streaming"] == false)
+        .await;
     // Also kill the backup process that was following, once it is too late for it to restart.
     let scheduler = second.nodes[0].backup_scheduler().expect("find the backup process");
     scheduler.freeze().await;
@@ -714,9 +724,12 @@ async fn streaming_standby_cluster_has_unarchived_wal() {
     assert_eq!(switched.code, 0, "{switched:?}");
     wait_for_streaming(&first).await;
 
-    eprintln!(
-        "-- WAL archiving stops; the standby cluster is promoted while the primary still runs"
-    );
+    eprintln!("-- a forced promotion is refused while this host or a member reaches the primary");
+    assert_refused_beside_primary(&second, "accepts writes").await;
+    on_primary(&first, "ALTER ROLE centre NOLOGIN").await;
+    assert_refused_beside_primary(&second, "streams from it").await;
+
+    eprintln!("-- WAL archiving and then streaming stop, and the standby cluster is promoted");
     restored::wait_for_archive(&first).await;
     for node in &first.nodes {
         node.backup_scheduler().expect("find the backup process").freeze().await;
@@ -726,8 +739,11 @@ async fn streaming_standby_cluster_has_unarchived_wal() {
     first.wait_for_rows(10).await;
     let streamed = rows(&first).await;
     wait_for_streaming(&first).await;
+    let cut = "SELECT pg_terminate_backend(pid) FROM pg_stat_replication WHERE usename = 'centre'";
+    on_primary(&first, cut).await;
     let promoted = promote(&second, &["--accept-data-loss"]).await;
-    assert_eq!(promoted.code, 0, "{promoted:?}");
+    let is_warned = promoted.stderr.contains("is not permitted to log in");
+    assert!(promoted.code == 0 && is_warned, "{promoted:?}");
     writer.stop().await;
     second.wait_healthy().await;
     assert!(rows(&second).await.is_superset(&streamed));

@@ -61,15 +61,6 @@ pub(super) async fn is_following(client: &mut Client, cluster: &str) -> Result<b
     Ok(status.clusters.iter().any(|cluster| cluster.phase() == ClusterPhase::Following))
 }
 
-/// Refuses a forced promotion while a member sees the primary of the cluster's source.
-pub(super) async fn check_source_is_down(client: &mut Client, cluster: &str) -> Result<(), Error> {
-    let sources = client.status(cluster).await?.clusters.into_iter().filter_map(|c| c.source);
-    match sources.flat_map(|source| source.servers).find(|server| server.is_primary) {
-        Some(server) => Err(Refusal::SourceIsWritable { address: server.address }.into()),
-        None => Ok(()),
-    }
-}
-
 /// Whether the cluster's source is another control plane with the same backup repositories.
 pub fn shares_repositories(cluster: &v1::Cluster) -> bool {
     let config = cluster.source.as_ref().and_then(|source| source.config.as_ref());

@@ -66,7 +66,7 @@ pub(super) async fn check_members(
 
 /// Reads the upgrades. A damaged record is tolerated only if the member's data is current, because
 /// without it a promotion can neither say what is lost nor stop the upgraded cluster.
-async fn read_upgrades(repository: &OpenRepository) -> Result<UpgradeChain, Error> {
+pub(super) async fn read_upgrades(repository: &OpenRepository) -> Result<UpgradeChain, Error> {
     let damage = match repository.upgrades().await {
         Err(error @ crate::Error::Damaged { .. }) => error.to_string(),
         chain => return chain.map_err(failed),

@@ -201,7 +201,7 @@ def switchover():
 
     print("-- the primary site is lost, and stops when it returns")
     until("the live primary is seen", lambda: "accepts writes" in attempt("pg1", f"{FORCE} --dry-run")[1])
-    refused("pg1", FORCE, "of the source accepts writes")
+    refused("pg1", FORCE, "the primary of the other data center is running")
     for host in EAST + WEST:
         hosts.crash(host)
     for host in EAST:
