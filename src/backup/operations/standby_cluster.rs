@@ -115,6 +115,16 @@ impl<'a> LocalClusterMember<'a> {
         controldata::read(&self.binaries, &self.user, &self.member.data_dir).await.map_err(failed)
     }
 
+    fn adoption_dry_run(&self, requested_by: &str) -> v1::AdoptClusterRequest {
+        v1::AdoptClusterRequest {
+            cluster: self.cluster.clone(),
+            primary: self.member.name.to_string(),
+            requested_by: requested_by.to_owned(),
+            dry_run: true,
+            alone: true,
+        }
+    }
+
     /// Returns the timeline on which the cluster was last removed from this control plane.
     async fn removed_timeline(&self, client: &mut Client) -> Result<Option<Timeline>, Error> {
         let call = |mut c: Connection, request| async move { c.list_clusters(request).await };
@@ -268,7 +278,7 @@ impl<'a> Promotion<'a> {
         reporter: &impl ProgressReporter,
     ) -> Result<WallMillis, Error> {
         let Self { context, options, local, mut configuration, .. } = self;
-        let (cluster, member) = (local.cluster.clone(), local.member.name.to_string());
+        let cluster = local.cluster.clone();
         let control_plane = local.node.control_plane.clone();
         let files = ReplayFiles::in_dir(&local.node.member_state_dir(local.member));
         let pause = FollowerPause::request(&files, ReplayLock::Promotion);
@@ -354,7 +364,7 @@ impl<'a> Promotion<'a> {
         };
         marked.map_err(failed)?;
         configuration.submit(client, &cluster, false).await?;
-        adopt(client, &cluster, &member, &options.requested_by).await?;
+        adopt(client, &local, &options.requested_by).await?;
         Ok(archived.until)
     }
 }
@@ -592,25 +602,26 @@ async fn take_ownership(
 /// cluster has a primary.
 async fn adopt(
     client: &mut Client,
-    cluster: &str,
-    member: &str,
+    local: &LocalClusterMember<'_>,
     requested_by: &str,
 ) -> Result<(), Error> {
-    let request = v1::AdoptClusterRequest {
-        cluster: cluster.to_owned(),
-        primary: member.to_owned(),
-        requested_by: requested_by.to_owned(),
-        dry_run: true,
-        alone: true,
-    };
+    let (cluster, request) = (&local.cluster, local.adoption_dry_run(requested_by));
+    let timeline = local.control().await?.newest_timeline();
     let started = Instant::now();
     loop {
-        let problems = client.adopt_cluster(&request).await?.problems;
-        if problems.is_empty() {
+        let response = client.adopt_cluster(&request).await?;
+        // The last report can still describe what an interrupted promotion left. The agent would
+        // refuse such an adoption, and it cannot be repeated.
+        if response.problems.is_empty() && Epoch(response.timeline) == timeline.epoch() {
             break;
         }
         if started.elapsed() > STEP_TIMEOUT {
-            return Err(Error::ChecksFailed(problems));
+            require_no_problems(response.problems)?;
+            return Err(failed(format!(
+                "member {} has not reported its data on timeline {timeline}; see `hactl explain`, \
+                 and run the command again",
+                local.member.name
+            )));
         }
         sleep(POLL_INTERVAL).await;
     }

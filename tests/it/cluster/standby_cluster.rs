@@ -718,16 +718,18 @@ async fn streaming_standby_cluster_has_unarchived_wal() {
     write_file(&dir.path().join("password"), &format!("{PASSWORD}\r\n"), 0o600);
     wait_for_summary(&second, "standby cluster of one, streaming; ").await;
 
+    eprintln!("-- a forced promotion is refused while this host or a member reaches the primary");
+    wait_for_streaming(&first).await;
+    assert_refused_beside_primary(&second, "accepts writes").await;
+    on_primary(&first, "ALTER ROLE centre NOLOGIN").await;
+    assert_refused_beside_primary(&second, "streams from it").await;
+    on_primary(&first, "ALTER ROLE centre LOGIN").await;
+
     eprintln!("-- the standby cluster finds the new primary after a switchover");
     let writer = first.writer(Mode::Fresh);
     let switched = first.switchover(&first.standbys().await[0].member).await;
     assert_eq!(switched.code, 0, "{switched:?}");
     wait_for_streaming(&first).await;
-
-    eprintln!("-- a forced promotion is refused while this host or a member reaches the primary");
-    assert_refused_beside_primary(&second, "accepts writes").await;
-    on_primary(&first, "ALTER ROLE centre NOLOGIN").await;
-    assert_refused_beside_primary(&second, "streams from it").await;
 
     eprintln!("-- WAL archiving and then streaming stop, and the standby cluster is promoted");
     restored::wait_for_archive(&first).await;
@@ -739,6 +741,7 @@ async fn streaming_standby_cluster_has_unarchived_wal() {
     first.wait_for_rows(10).await;
     let streamed = rows(&first).await;
     wait_for_streaming(&first).await;
+    on_primary(&first, "ALTER ROLE centre NOLOGIN").await;
     let cut = "SELECT pg_terminate_backend(pid) FROM pg_stat_replication WHERE usename = 'centre'";
     on_primary(&first, cut).await;
     let promoted = promote(&second, &["--accept-data-loss"]).await;

@@ -257,13 +257,7 @@ pub(super) async fn check_adoption(
     local: &LocalClusterMember<'_>,
     requested_by: &str,
 ) -> Result<(), Error> {
-    let request = v1::AdoptClusterRequest {
-        cluster: local.cluster.clone(),
-        primary: local.member.name.to_string(),
-        requested_by: requested_by.to_owned(),
-        dry_run: true,
-        alone: true,
-    };
+    let request = local.adoption_dry_run(requested_by);
     let started = Instant::now();
     loop {
         let mut problems = client.adopt_cluster(&request).await?.problems;
