@@ -224,7 +224,8 @@ impl<'a> Promotion<'a> {
         if options.accept_data_loss {
             let checked = live_primary::refuse(client, &local);
             if let Some(errors) = reporter.track(checked, Step::FindPrimary).await? {
-                context.note(&format!("the other primary does not answer: {errors}"))?;
+                context
+                    .note(&format!("found no other primary; make sure that none runs: {errors}"))?;
             }
         }
         local.repository.keys.require_newest().map_err(failed)?;
