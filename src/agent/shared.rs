@@ -97,6 +97,8 @@ pub(super) struct MemberRuntime {
     pub source: Option<SourceReport>,
     /// Member condition that is reported to the leader during a long-running action.
     pub busy: Option<MemberCondition>,
+    /// Completed inspections of the data directory while the cluster awaits an adoption.
+    pub inspections: Option<u64>,
     /// Descriptions of the member's current problems, by topic.
     pub problems: BTreeMap<&'static str, String>,
     /// Active alarms, by code and subject.
@@ -147,6 +149,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             wal_wait: None,
             source: None,
             busy: None,
+            inspections: None,
             problems: BTreeMap::new(),
             alarms: BTreeMap::new(),
             notices: VecDeque::new(),
@@ -468,6 +471,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             upgrade_losses: inner.postmaster.upgrade_losses.clone(),
             archived: self.database.archived(),
             backups,
+            inspections: inner.inspections,
             early_seal: inner.early_seal().filter(|_| participates).cloned(),
             continuity: inner.continuity(),
             wal_time: (inner.postmaster.wal_time)

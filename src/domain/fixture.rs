@@ -132,6 +132,7 @@ pub fn report(name: &str, condition: MemberCondition) -> MemberReport {
         upgrade_losses: None,
         load: None,
         backups: None,
+        inspections: None,
         service: Default::default(),
         slots: Vec::new(),
         has_unlisted_slots: false,

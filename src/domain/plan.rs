@@ -49,7 +49,7 @@ use crate::state::command::Change;
 use crate::state::live_status::LiveStatus;
 use crate::state::observation::{MemberCondition, Observations, REPORT_TTL, ReceivedReport};
 use crate::state::{ClusterPhase, ClusterState, Tenure};
-pub use adoption::{adoptable_data, check_adoption, preview_adoption};
+pub use adoption::{InspectionWait, adoptable_data, check_adoption, preview_adoption};
 pub use drain::{DrainStatus, check_drain};
 pub use finding::Finding;
 pub use jobs::describe_progress;

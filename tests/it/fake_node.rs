@@ -231,6 +231,7 @@ fn report(condition: MemberCondition) -> MemberReport {
         upgrade_losses: None,
         load: None,
         backups: None,
+        inspections: None,
         service: Default::default(),
         slots: Vec::new(),
         has_unlisted_slots: false,

@@ -99,11 +99,12 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let waits = state.phase == ClusterPhase::AwaitingMembers
             && state.members.contains_key(&self.shared.member.name);
         if !self.shared.member.adopt || !waits {
-            self.shared.update_if(|inner| {
-                let stale = matches!(inner.busy, Some(MemberCondition::Adoptable(_)))
-                    && !matches!(state.phase, ClusterPhase::Adopting { .. });
-                stale.then(|| inner.busy = None)
-            });
+            if !matches!(state.phase, ClusterPhase::Adopting { .. }) {
+                self.shared.update_if(|inner| {
+                    inner.inspections = None;
+                    inner.busy.take_if(|busy| matches!(busy, MemberCondition::Adoptable(_)))
+                });
+            }
             return None;
         }
         let database = self.shared.database.clone();
@@ -115,9 +116,15 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             Err(error) => return Some(self.handle_outcome(Err(error))),
         };
         self.shared.lock().data = data.clone();
-        if !matches!(data, DataDirState::Present { .. }) {
-            self.shared.update_if(|inner| inner.busy.take());
-            return Some(StepDelay::For(INSPECT_INTERVAL));
+        match data {
+            DataDirState::Present { .. } => {}
+            DataDirState::Empty | DataDirState::Incomplete => {
+                return Some(self.report_inspection(None));
+            }
+            DataDirState::Unknown => {
+                self.shared.update_if(|inner| inner.busy.take());
+                return Some(StepDelay::For(INSPECT_INTERVAL));
+            }
         }
         let result = self.inspect_foreign_data().await;
         let found = match result {
@@ -130,11 +137,15 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             let known = record.promised.max(record.held).max(record.ended);
             AdoptableData { known, life: record.life, ..found }
         };
-        self.shared.update_if(|inner| {
-            let busy = Some(MemberCondition::Adoptable(found));
-            (inner.busy != busy).then(|| inner.busy = busy)
+        Some(self.report_inspection(Some(found)))
+    }
+
+    fn report_inspection(&self, found: Option<AdoptableData>) -> StepDelay {
+        self.shared.update(|inner| {
+            inner.busy = found.map(MemberCondition::Adoptable);
+            *inner.inspections.get_or_insert(0) += 1;
         });
-        Some(StepDelay::For(INSPECT_INTERVAL))
+        StepDelay::For(INSPECT_INTERVAL)
     }
 
     /// Resets the member, before any other action, after the cluster has taken over (adopted) an

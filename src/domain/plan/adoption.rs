@@ -125,6 +125,41 @@ pub fn check_adoption(
     Ok(Adoption { named: named.is_some(), by, ..adoption_of(state, observed, member, data, now) })
 }
 
+/// Waits for inspections of the members' data that began after a request to adopt it. An earlier
+/// one may lack the operator's last change, such as a new access rule.
+#[derive(Debug)]
+pub struct InspectionWait {
+    only: Option<MemberName>,
+    /// Each member's count in its first current report.
+    first_counts: BTreeMap<MemberName, u64>,
+}
+
+impl InspectionWait {
+    /// Starts to wait for all members that report, or for `only` that one.
+    pub fn new(only: Option<MemberName>) -> Self {
+        Self { only, first_counts: BTreeMap::new() }
+    }
+
+    /// Fails as long as the wait is not over.
+    pub fn poll(&mut self, observed: &Observations, now: BootTime) -> Result<(), AdoptionRefusal> {
+        let count = |member| fresh_report(observed, member, now)?.report.inspections;
+        for member in observed.members.keys() {
+            if let Some(count) = count(member)
+                && self.only.as_ref().is_none_or(|only| only == member)
+            {
+                self.first_counts.entry(member.clone()).or_insert(count);
+            }
+        }
+        for (member, &first) in &self.first_counts {
+            // The next inspection may have begun already. A restarted agent counts anew.
+            if count(member).is_none_or(|count| (first..first.saturating_add(2)).contains(&count)) {
+                return Err(AdoptionRefusal::Outdated { member: member.clone() });
+            }
+        }
+        Ok(())
+    }
+}
+
 /// Returns the data directories that members last reported for adoption.
 pub fn adoptable_data(
     observed: &Observations,

@@ -123,7 +123,8 @@ impl AdoptableData {
         if self.system_id != system_id || self.epoch != epoch {
             return Some(format!(
                 "the data directory now has system identifier {} and timeline {}, expected \
-                 {system_id} and {epoch}",
+                 {system_id} and {epoch}; restore that data, or remove the cluster, create it and \
+                 adopt again",
                 self.system_id, self.epoch
             ));
         }
@@ -219,6 +220,12 @@ pub enum AdoptionRefusal {
          data"
     )]
     Silent { member: MemberName },
+    /// A member's last inspection of its data directory is older than the request.
+    #[error(
+        "{member} cannot inspect its data directory, which may have changed; see `hactl logs \
+         {member}`, and try again"
+    )]
+    Outdated { member: MemberName },
     /// A member's data has a problem that prevents the adoption.
     #[error("{member}: {problem}")]
     Problem {
@@ -284,7 +291,7 @@ impl AdoptionRefusal {
     /// Returns the rule (stable name, code and hint) that the refused adoption violates.
     pub fn rule(&self) -> Rule {
         match self {
-            Self::Silent { .. } => rule!("adopt.all-members"),
+            Self::Silent { .. } | Self::Outdated { .. } => rule!("adopt.all-members"),
             Self::Problem { .. } => rule!("adopt.ready"),
             Self::NoData => rule!("adopt.data"),
             Self::SystemIds { .. } => rule!("adopt.one-cluster"),

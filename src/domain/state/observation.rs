@@ -205,6 +205,10 @@ pub struct MemberReport {
     /// Backup coverage known to this member; `None` if the cluster has no backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backups: Option<BackupCoverage>,
+    /// How often this run of the agent has inspected the data directory for an adoption. Earlier
+    /// releases do not count.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inspections: Option<u64>,
 }
 
 /// Whether a member's agent can vouch that its data has all WAL that the member has acknowledged.

@@ -242,9 +242,13 @@ async fn adopts_a_primary_with_standbys() {
         let output = cluster.hactl(&["cluster", "adopt", "-y", "--primary", member]).await;
         assert!(output.code == 1 && output.stderr.contains("adopt.standby"), "{output:?}");
     }
+    // No report has this rule yet.
+    migration::append_as_postgres(&c.data_dir(), "pg_hba.conf", "host all late all reject\n");
     let output = cluster.hactl(&["cluster", "adopt", "-y", "--primary", "c"]).await;
     assert_eq!(output.code, 0, "{output:?}");
     let status = cluster.wait_healthy().await;
+    let late = "SELECT count(*) FROM pg_hba_file_rules WHERE user_name = '{late}'";
+    assert_eq!(cluster.superuser(c.index).await.must(late).await, "1");
     assert_eq!((status.epoch(), status.primary().as_deref()), (2, Some("c")));
     for node in &cluster.nodes {
         wait_for_goods(cluster, node, "1001 1001").await;

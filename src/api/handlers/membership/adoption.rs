@@ -1,5 +1,7 @@
 //! The API call that adopts existing servers, or previews that while they still run.
 
+use std::time::Duration;
+
 use quorate_domain::spec::hba::split_fields;
 use quorate_domain::spec::hba_order::rule_parts;
 use quorate_domain::spec::{MergeDestination, StoredSpec, without_auth_options};
@@ -14,9 +16,13 @@ use quorate_types::{ClusterName, MemberName};
 use super::{DRY_RUN_POSITION, check, observations};
 use crate::error::Error;
 use crate::handlers::access::AccessError;
-use crate::handlers::operations::Operations;
+use crate::handlers::operations::{Operations, POLL_INTERVAL, require_leader};
 use crate::handlers::status::find_cluster;
 use crate::request;
+use crate::timer::poll_until;
+
+/// Maximum wait for current inspections. It covers two that nearly reach the agent's timeout.
+const INSPECTION_TIMEOUT: Duration = Duration::from_secs(25);
 
 impl Operations {
     pub(crate) async fn adopt_cluster(
@@ -29,17 +35,13 @@ impl Operations {
             name => Some(request::member(name)?),
         };
         let (named, by) = (named.as_ref(), request::requested_by(&request.requested_by)?);
-        let state = self.confirmed_state().await?;
-        let committed = find_cluster(&state, &cluster)?;
-        if committed.phase != ClusterPhase::AwaitingMembers {
-            let phase = format!(
-                "already initialized; to adopt again after a rollback, run `hactl cluster remove \
-                 {cluster} --force` and `hactl cluster create {cluster} --file \
-                 /etc/quorate/hanode.toml`"
-            );
-            return Err(Rejection::WrongPhase { phase }.into());
-        }
+        uninitialized_cluster(&*self.confirmed_state().await?, &cluster)?;
         self.await_reports(&cluster, None).await;
+        if !request.dry_run {
+            self.await_inspections(&cluster, named.filter(|_| request.alone)).await?;
+        }
+        let state = self.confirmed_state().await?;
+        let committed = uninitialized_cluster(&state, &cluster)?;
         let view = self.source.view();
         let observed = observations(&view, &cluster);
         let (adoption, refusals) =
@@ -120,6 +122,39 @@ impl Operations {
         }
         Ok(response)
     }
+
+    /// Waits until the members, or `only` that one, have inspected their data again.
+    async fn await_inspections(
+        &self,
+        cluster: &ClusterName,
+        only: Option<&MemberName>,
+    ) -> Result<(), Error> {
+        let mut wait = plan::InspectionWait::new(only.cloned());
+        let mut poll = || -> Result<_, Error> {
+            let view = self.source.view();
+            require_leader(&view)?;
+            Ok(wait.poll(&observations(&view, cluster), view.now))
+        };
+        let is_over = || (!matches!(poll(), Ok(Err(_)))).then_some(());
+        poll_until(POLL_INTERVAL, INSPECTION_TIMEOUT, is_over).await;
+        poll()?.map_err(|refusal| Rejection::from(refusal).into())
+    }
+}
+
+fn uninitialized_cluster<'a>(
+    state: &'a ControlState,
+    cluster: &ClusterName,
+) -> Result<&'a ClusterState, Error> {
+    let committed = find_cluster(state, cluster)?;
+    if committed.phase == ClusterPhase::AwaitingMembers {
+        return Ok(committed);
+    }
+    let phase = format!(
+        "already initialized; to adopt again after a rollback, run `hactl cluster remove \
+         {cluster} --force` and `hactl cluster create {cluster} --file \
+         /etc/quorate/hanode.toml`"
+    );
+    Err(Rejection::WrongPhase { phase }.into())
 }
 
 fn problem(member: &MemberName, problem: String) -> Rejection {

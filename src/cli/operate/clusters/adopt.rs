@@ -65,7 +65,9 @@ pub(super) async fn run(mut context: CommandContext, args: &AdoptArgs) -> Result
     }
     args.consent.ask(&format!("Adopt the data of {} as cluster {cluster}?", checked.member))?;
     let request = v1::AdoptClusterRequest { dry_run: false, ..request };
-    let response = context.client.adopt_cluster(&request).await?;
+    // The leader first waits for the members to inspect their data again.
+    let mut patient = context.client.clone().with_limit(context.timeout);
+    let response = patient.adopt_cluster(&request).await?;
     // A timeout is no failure: a synchronous standby may first have to be cloned.
     let has_primary = !args.no_wait
         && await_status(&mut context, &cluster, Duration::MAX, |c| !c.primary.is_empty()).await;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_types::{ClusterName, Epoch, Lsn, MemberName, SystemId};
 
-use super::{AdoptableData, AdoptedData, Adoption, LastRole, choose_primary_data};
+use super::{AdoptableData, AdoptedData, Adoption, AdoptionRefusal, LastRole, choose_primary_data};
 use crate::fixture::{
     Bench, SYSTEM, TestLeader, activation, any, grant, holder, m, promotion, register, report,
     rules, sealed,
@@ -12,10 +12,10 @@ use crate::fixture::{
 use crate::member::desired::{DesiredState, desired};
 use crate::member::member_record::{DataMark, MemberRecord};
 use crate::plan::tests::ended_report;
-use crate::plan::{check_adoption, preview_adoption};
+use crate::plan::{InspectionWait, check_adoption, preview_adoption};
 use crate::protocol::lineage::Lineage;
 use crate::state::command::Change;
-use crate::state::observation::{DataDirState, MemberCondition};
+use crate::state::observation::{DataDirState, MemberCondition, MemberReport};
 use crate::state::{CloseReason, ClusterPhase, SynchronousMode};
 
 /// History of timeline 3, with timeline switches at LSN 100 and 200.
@@ -158,6 +158,36 @@ fn every_member_must_report_its_data() {
     assert_eq!(check(&leader), ["adopt.ready"]);
     leader.advance_ms(2_001);
     assert_eq!(check(&leader), ["adopt.all-members"; 3], "stale reports are ignored");
+}
+
+#[test]
+fn adoption_waits_for_inspections_that_began_after_the_request() {
+    let mut leader = TestLeader::new();
+    let inspected = |leader: &mut TestLeader, name, inspections| {
+        leader.receive(name, MemberReport { inspections, ..report(name, MemberCondition::Down) });
+    };
+    inspected(&mut leader, "down", Some(3));
+    leader.advance_ms(2_001);
+    for (name, count) in [("a", Some(7)), ("b", Some(40)), ("released", None)] {
+        inspected(&mut leader, name, count);
+    }
+    let (mut all, mut alone) = (InspectionWait::new(None), InspectionWait::new(Some(m("a"))));
+    let mut poll = |leader: &TestLeader| {
+        [&mut all, &mut alone].map(|wait| wait.poll(&leader.observed, leader.now))
+    };
+    let outdated = |name| Err(AdoptionRefusal::Outdated { member: m(name) });
+    assert_eq!(poll(&leader), [outdated("a"), outdated("a")]);
+    inspected(&mut leader, "a", Some(8));
+    assert_eq!(poll(&leader), [outdated("a"), outdated("a")], "it may have begun earlier");
+    inspected(&mut leader, "a", Some(9));
+    assert_eq!(poll(&leader), [outdated("b"), Ok(())]);
+    // The agent restarts.
+    inspected(&mut leader, "b", None);
+    assert_eq!(poll(&leader), [outdated("b"), Ok(())]);
+    inspected(&mut leader, "b", Some(1));
+    assert_eq!(poll(&leader), [Ok(()), Ok(())]);
+    inspected(&mut leader, "down", Some(4));
+    assert_eq!(poll(&leader), [outdated("down"), Ok(())], "its report may have been delayed");
 }
 
 #[test]

@@ -84,6 +84,7 @@ pub fn report(
         upgrade_losses: None,
         load: None,
         backups: None,
+        inspections: None,
         service: Default::default(),
         slots: Vec::new(),
         has_unlisted_slots: false,

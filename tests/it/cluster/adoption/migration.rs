@@ -27,7 +27,7 @@ pub(super) fn write_as_postgres(dir: &Path, name: &str, text: &str) {
     assert!(owned.expect("chown").success());
 }
 
-fn append_as_postgres(dir: &Path, name: &str, text: &str) {
+pub(super) fn append_as_postgres(dir: &Path, name: &str, text: &str) {
     let before = fs::read_to_string(dir.join(name)).expect("read a configuration file");
     write_as_postgres(dir, name, &format!("{before}{text}"));
 }
