@@ -122,6 +122,8 @@ pub enum Refusal {
     CollationsUnknown { member: String, reason: String },
     #[error("the primary of the other data center is running: {evidence}")]
     PrimaryIsAlive { evidence: String },
+    #[error("a server of the other data center is running, and may be its primary: {error}")]
+    PrimaryMayBeAlive { error: String },
     #[error("cluster {cluster} was promoted in control plane {owner} in the meantime")]
     PromotedElsewhere { cluster: String, owner: String },
     #[error("cluster {cluster} is being promoted in another data center at the same time")]
@@ -227,6 +229,10 @@ impl Refusal {
                 "fix the cause, or override a parameter with --set NAME=VALUE, and promote again"
             }
             Self::PrimaryIsAlive { .. } => "stop it, or switch over instead",
+            Self::PrimaryMayBeAlive { .. } => {
+                "fix the login or stop that server; if it is no primary, you can also remove it \
+                 from [member.stream] in this node's file"
+            }
             Self::PromotedElsewhere { .. } => "promote it in one data center only",
             Self::ConcurrentPromotion { .. } => {
                 "finish that promotion, or make sure that it cannot finish and use --accept-data-loss"

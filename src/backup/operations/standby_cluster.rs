@@ -222,11 +222,7 @@ impl<'a> Promotion<'a> {
         }
         let mut local = LocalClusterMember::load(context, Some(&cluster), Some(&member)).await?;
         if options.accept_data_loss {
-            let checked = live_primary::refuse(client, &local);
-            if let Some(errors) = reporter.track(checked, Step::FindPrimary).await? {
-                context
-                    .note(&format!("found no other primary; make sure that none runs: {errors}"))?;
-            }
+            live_primary::refuse(client, context, &local, reporter).await?;
         }
         local.repository.keys.require_newest().map_err(failed)?;
         upgrade::check_version(context, &local, options).await?;
@@ -399,7 +395,7 @@ async fn run_preflight(
     preflight::check_collations(context, options, local.member.name.as_str(), found)?;
     if options.accept_data_loss {
         // The other data center may have returned during the replay.
-        reporter.track(live_primary::refuse(client, local), Step::FindPrimary).await?;
+        live_primary::refuse(client, context, local, reporter).await?;
     }
     let (repositories, own) =
         (&local.repository.repositories, local.owner(&local.node.control_plane));
@@ -611,8 +607,8 @@ async fn adopt(
     let started = Instant::now();
     loop {
         let response = client.adopt_cluster(&request).await?;
-        // The last report can still describe what an interrupted promotion left. The agent would
-        // refuse such an adoption, and it cannot be repeated.
+        // A leader of an earlier release would adopt from its last report, which can still describe
+        // what an interrupted promotion left.
         if response.problems.is_empty() && Epoch(response.timeline) == timeline.epoch() {
             break;
         }
@@ -626,7 +622,8 @@ async fn adopt(
         }
         sleep(POLL_INTERVAL).await;
     }
-    client.adopt_cluster(&v1::AdoptClusterRequest { dry_run: false, ..request }).await?;
+    let request = v1::AdoptClusterRequest { dry_run: false, ..request };
+    client.clone().with_limit(STEP_TIMEOUT).adopt_cluster(&request).await?;
     let started = Instant::now();
     while started.elapsed() < STEP_TIMEOUT {
         let status = client.status(cluster).await;

@@ -4,7 +4,7 @@
 //! streaming misses. So no replication slot is needed, and a network outage fills no disk.
 
 use quorate_postgres::data_dir::replay_plan::ReplayPlan;
-use quorate_postgres::source::primary_search::{FoundPrimary, PrimarySearch};
+use quorate_postgres::source::primary_search::{FoundPrimary, NoPrimary, PrimarySearch};
 use quorate_types::Timeline;
 use quorate_types::lock::MutexExt;
 use tokio::task::JoinSet;
@@ -20,7 +20,7 @@ const FAILURES_MAX: u32 = 2;
 pub(super) struct StreamingState {
     /// The timeline whose primary is wanted, if any.
     timeline: Option<Timeline>,
-    search: JoinSet<Result<FoundPrimary, String>>,
+    search: JoinSet<Result<FoundPrimary, NoPrimary>>,
     conninfo: String,
     failures: u32,
     last_error: String,
@@ -36,7 +36,7 @@ impl StreamingState {
         match self.search.try_join_next() {
             Some(Ok(Ok(primary))) => (self.conninfo, self.failures) = (primary.conninfo, 0),
             Some(Ok(Err(error))) => {
-                (self.conninfo, self.last_error) = (String::new(), error);
+                (self.conninfo, self.last_error) = (String::new(), error.to_string());
                 self.failures = self.failures.saturating_add(1);
             }
             Some(Err(_)) | None => {}

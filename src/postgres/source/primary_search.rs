@@ -41,25 +41,45 @@ pub struct FoundPrimary {
     pub conninfo: String,
 }
 
+/// Why the search has not accepted a server.
+#[derive(Debug, thiserror::Error)]
+#[error("{address}: {reason}")]
+pub struct ProbeError {
+    pub address: Address,
+    pub reason: String,
+    /// Whether the server is running, and may be the primary nevertheless.
+    pub is_role_unknown: bool,
+}
+
+/// The result of a search that has found no primary, with an error for each server.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.iter().map(ProbeError::to_string).collect::<Vec<_>>().join("; "))]
+pub struct NoPrimary(pub Vec<ProbeError>);
+
+/// Why a server that has accepted the login is not the primary that was searched for.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum Mismatch {
+    #[error("the server has a different system identifier")]
+    System,
+    #[error("the server is a standby")]
+    Standby,
+    /// Before PostgreSQL 14, a primary that is read-only by default looks like a standby.
+    #[error("the server is read-only")]
+    ReadOnly,
+    #[error("the server is on timeline {theirs}, but the repositories are on timeline {ours}")]
+    Timeline { theirs: String, ours: u32 },
+}
+
 impl PrimarySearch {
     /// Returns the first primary that answers, so that an unresponsive server causes no delay.
-    ///
-    /// # Errors
-    /// The errors of all servers, if none is the primary.
-    pub async fn run(self) -> Result<FoundPrimary, String> {
+    pub async fn run(self) -> Result<FoundPrimary, NoPrimary> {
         let search = Arc::new(self);
         let writer = search.clone();
-        spawn_blocking(move || writer.write_passfile()).await.map_err(|e| e.to_string())??;
+        let written = spawn_blocking(move || writer.write_passfile()).await;
+        let written = written.unwrap_or_else(|error| Err(error.to_string()));
         let (mut probes, mut errors) = (JoinSet::new(), Vec::new());
         for address in search.settings.from.clone() {
-            let search = search.clone();
-            probes.spawn(async move {
-                let conninfo = search.conninfo(&address);
-                match search.check_primary(&conninfo).await {
-                    Ok(()) => Ok(FoundPrimary { address, conninfo }),
-                    Err(reason) => Err(format!("{address}: {reason}")),
-                }
-            });
+            probes.spawn(search.clone().probe(address, written.clone()));
         }
         while let Some(Ok(result)) = probes.join_next().await {
             match result {
@@ -67,8 +87,26 @@ impl PrimarySearch {
                 Err(error) => errors.push(error),
             }
         }
-        errors.sort();
-        Err(errors.join("; "))
+        errors.sort_by_cached_key(ProbeError::to_string);
+        Err(NoPrimary(errors))
+    }
+
+    async fn probe(
+        self: Arc<Self>,
+        address: Address,
+        passfile: Result<(), String>,
+    ) -> Result<FoundPrimary, ProbeError> {
+        let conninfo = self.conninfo(&address);
+        let identified = match passfile {
+            Ok(()) => self.identify(&conninfo).await,
+            Err(reason) => Err(reason),
+        };
+        let (reason, is_role_unknown) = match identified.map(|output| self.mismatch(&output)) {
+            Ok(None) => return Ok(FoundPrimary { address, conninfo }),
+            Ok(Some(mismatch)) => (mismatch.to_string(), mismatch == Mismatch::ReadOnly),
+            Err(reason) => (reason, self.is_running(&address).await),
+        };
+        Err(ProbeError { address, reason, is_role_unknown })
     }
 
     fn passfile(&self) -> PathBuf {
@@ -103,29 +141,52 @@ impl PrimarySearch {
         conf::conninfo(parameters.into_iter().chain(encryption))
     }
 
-    /// Checks that the connection string leads to this cluster's primary.
-    async fn check_primary(&self, conninfo: &str) -> Result<(), String> {
-        let psql = Command::new(&self.binaries.program("psql"), &self.user, QUERY_TIMEOUT);
-        let conninfo = format!("{conninfo} replication=true");
-        let result = psql.args(["-XwAt", "-d", &conninfo, "-c", "IDENTIFY_SYSTEM"]).run().await;
-        let output = result.map_err(|error| error.to_string())?;
-        if !output.success {
-            let first = output.stderr.lines().next().unwrap_or(&output.status);
-            return Err(first
-                .split_once(" failed: ")
-                .map_or(first, |(_, reason)| reason)
-                .to_owned());
+    /// Returns a line with the server's system identifier and timeline, followed by its role.
+    async fn identify(&self, conninfo: &str) -> Result<String, String> {
+        // With `target_session_attrs`, a standby would fail like a rejected login.
+        let conninfo = format!("{conninfo} replication=true target_session_attrs=any");
+        let show_role: &[&str] = match self.binaries.major() {
+            14.. => &["-c", "SHOW in_hot_standby"],
+            _ => &["-c", "SHOW transaction_read_only", "-c", "SHOW default_transaction_read_only"],
+        };
+        let psql = Command::new(&self.binaries.program("psql"), &self.user, QUERY_TIMEOUT)
+            .args(["-XwAt", "-v", "ON_ERROR_STOP=1", "-d", &conninfo, "-c", "IDENTIFY_SYSTEM"])
+            .args(show_role);
+        let output = psql.run().await.map_err(|error| error.to_string())?;
+        if output.success {
+            return Ok(output.stdout);
         }
-        let mut columns = output.stdout.split('|');
+        let first = output.stderr.lines().next().unwrap_or(&output.status);
+        Err(first.split_once(" failed: ").map_or(first, |(_, reason)| reason).to_owned())
+    }
+
+    /// Compares the output of [`Self::identify`] with the primary that is searched for.
+    fn mismatch(&self, output: &str) -> Option<Mismatch> {
+        let mut lines = output.lines();
+        let mut columns = lines.next().unwrap_or_default().split('|');
         let system = columns.next().and_then(|text| text.parse().ok()).map(SystemId);
         if !system.is_some_and(|system| self.systems.contains(&system)) {
-            return Err("the server has a different system identifier".to_owned());
+            return Some(Mismatch::System);
         }
-        match (columns.next().unwrap_or_default(), self.timeline) {
-            (theirs, Some(Timeline(ours))) if theirs != ours.to_string() => Err(format!(
-                "the server is on timeline {theirs}, but the repositories are on timeline {ours}"
-            )),
-            _ => Ok(()),
+        match (lines.next(), lines.next()) {
+            (Some("on"), Some("on")) => return Some(Mismatch::ReadOnly),
+            (Some("on"), _) => return Some(Mismatch::Standby),
+            _ => {}
         }
+        let (theirs, Timeline(ours)) = (columns.next().unwrap_or_default(), self.timeline?);
+        (theirs != ours.to_string()).then(|| Mismatch::Timeline { theirs: theirs.to_owned(), ours })
+    }
+
+    /// Whether the server accepts connections. It need not be authentic, so it gets no password.
+    async fn is_running(&self, address: &Address) -> bool {
+        let port = address.port().to_string();
+        let conninfo = conf::conninfo([
+            ("host", address.host()),
+            ("port", &port),
+            ("user", &self.settings.user),
+            ("passfile", "/nonexistent"),
+        ]);
+        let ping = Command::new(&self.binaries.program("pg_isready"), &self.user, QUERY_TIMEOUT);
+        ping.args(["-d", &conninfo]).run().await.is_ok_and(|output| output.success)
     }
 }

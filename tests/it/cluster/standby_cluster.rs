@@ -557,6 +557,19 @@ async fn assert_refused_beside_primary(cluster: &Cluster, evidence: &str) {
     assert!(refused.code == 1 && refused.stderr.contains(evidence), "{refused:?}");
 }
 
+/// Returns a copy of `second`'s node file in which `[member.stream]` leads to closed ports.
+fn hide_other_data_center(first: &Cluster, second: &Cluster) -> String {
+    let original = second.nodes[0].config();
+    let mut text = std::fs::read_to_string(&original).expect("read the configuration file");
+    for node in &first.nodes {
+        let address = format!("{}:{}", node.host, node.sql().port);
+        text = text.replace(&address, &format!("{}:1", node.host));
+    }
+    let copy = original.with_file_name("hidden.toml");
+    write_file(&copy, &text, 0o644);
+    copy.to_str().expect("UTF-8").to_owned()
+}
+
 /// Returns the cluster's directory in the repository below `dir`.
 async fn repository_dir(cluster: &Cluster, dir: &Path) -> PathBuf {
     let system = on_primary(cluster, "SELECT system_identifier FROM pg_control_system()").await;
@@ -722,7 +735,11 @@ async fn streaming_standby_cluster_has_unarchived_wal() {
     wait_for_streaming(&first).await;
     assert_refused_beside_primary(&second, "accepts writes").await;
     on_primary(&first, "ALTER ROLE centre NOLOGIN").await;
-    assert_refused_beside_primary(&second, "streams from it").await;
+    assert_refused_beside_primary(&second, "may be its primary").await;
+    let hidden = hide_other_data_center(&first, &second);
+    let forced = ["cluster", "promote", "main", "--yes", "--accept-data-loss", "--config", &hidden];
+    let refused = second.hactl(&forced).await;
+    assert!(refused.code == 1 && refused.stderr.contains("streams from it"), "{refused:?}");
     on_primary(&first, "ALTER ROLE centre LOGIN").await;
 
     eprintln!("-- the standby cluster finds the new primary after a switchover");
@@ -744,8 +761,8 @@ async fn streaming_standby_cluster_has_unarchived_wal() {
     on_primary(&first, "ALTER ROLE centre NOLOGIN").await;
     let cut = "SELECT pg_terminate_backend(pid) FROM pg_stat_replication WHERE usename = 'centre'";
     on_primary(&first, cut).await;
-    let promoted = promote(&second, &["--accept-data-loss"]).await;
-    let is_warned = promoted.stderr.contains("is not permitted to log in");
+    let promoted = second.hactl(&forced).await;
+    let is_warned = promoted.stderr.contains("found no other primary");
     assert!(promoted.code == 0 && is_warned, "{promoted:?}");
     writer.stop().await;
     second.wait_healthy().await;

@@ -7,30 +7,36 @@ use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_pb::v1;
-use quorate_postgres::source::primary_search::PrimarySearch;
+use quorate_postgres::source::primary_search::{NoPrimary, PrimarySearch};
 use quorate_types::SystemId;
 use tokio::time::{Instant, sleep};
 
 use super::upgrade::read_upgrades;
 use super::{LocalClusterMember, POLL_INTERVAL};
 use crate::operations::error::{Error, Refusal};
+use crate::operations::{BackupContext, ProgressReporter, Step};
 
 /// Time after which no member reports that it streams from a lost primary. It covers the members'
 /// `wal_receiver_timeout`, and the expiry of a hung backup process's status.
 const STREAM_END_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Fails if this host or a member reaches the primary of the other data center. Returns the errors of
-/// this host's attempts, because a rejected login does not show that the primary is down.
+/// Fails if this host or a member reaches a server that is, or may be, the other primary.
 pub(super) async fn refuse(
     client: &mut Client,
+    context: &BackupContext,
     local: &LocalClusterMember<'_>,
-) -> Result<Option<String>, Error> {
-    let (errors, ()) = tokio::try_join!(check_host(local), check_members(client, &local.cluster))?;
-    Ok(errors)
+    reporter: &impl ProgressReporter,
+) -> Result<(), Error> {
+    let checks =
+        async { tokio::try_join!(check_host(local), check_members(client, &local.cluster)) };
+    if let (Some(errors), ()) = reporter.track(checks, Step::FindPrimary).await? {
+        context.note(&format!("found no other primary; make sure that none runs: {errors}"))?;
+    }
+    Ok(())
 }
 
 /// The member itself may be stopped, or waiting for the repositories to get a new timeline.
-async fn check_host(local: &LocalClusterMember<'_>) -> Result<Option<String>, Error> {
+async fn check_host(local: &LocalClusterMember<'_>) -> Result<Option<NoPrimary>, Error> {
     let Some(settings) = local.member.stream.clone() else { return Ok(None) };
     // The member may not have followed a major version upgrade.
     let current = read_upgrades(&local.repository).await?.current().parse().map(SystemId);
@@ -45,7 +51,10 @@ async fn check_host(local: &LocalClusterMember<'_>) -> Result<Option<String>, Er
     };
     match search.run().await {
         Ok(primary) => Err(accepts_writes(primary.address)),
-        Err(errors) => Ok(Some(errors)),
+        Err(none) => match none.0.iter().find(|server| server.is_role_unknown) {
+            Some(server) => Err(Refusal::PrimaryMayBeAlive { error: server.to_string() }.into()),
+            None => Ok(Some(none)),
+        },
     }
 }
 
