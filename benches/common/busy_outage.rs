@@ -72,6 +72,8 @@ const CASES: [Case; 11] = [
 
 struct Measurement {
     outage_ms: f64,
+    /// The longest wait of one of the pooled clients.
+    pooled_ms: f64,
     /// The expected failover time just before the primary's host was lost.
     forecast_ms: Option<f64>,
 }
@@ -86,12 +88,14 @@ pub fn run(names: &[String], options: &Options, scale: Scale, runs: usize, peers
         |case: &Case| names.is_empty() || names.iter().any(|name| case.name.starts_with(name));
     assert!(CASES.iter().any(is_selected), "the cases are {:?}", CASES.map(|case| case.name));
     let title = format!("Outages with {} tables and {} clients", scale.tables(), scale.clients());
-    let mut table =
-        Table::new(&title, &["case", "median", "maximum", "median forecast", "Patroni"]);
+    let mut table = Table::new(
+        &title,
+        &["case", "median", "maximum", "median pooled", "median forecast", "Patroni"],
+    );
     let mut failures = Vec::new();
     for case in CASES.into_iter().filter(is_selected) {
         let (mut outages, mut forecasts) = (Series(Vec::new()), Series(Vec::new()));
-        let mut reference = Series(Vec::new());
+        let (mut pooled, mut reference) = (Series(Vec::new()), Series(Vec::new()));
         for _ in 0..runs {
             if let Some(peers) = peers.filter(|_| patroni::supports(case)) {
                 match patroni::run_once(case, peers, scale) {
@@ -102,20 +106,20 @@ pub fn run(names: &[String], options: &Options, scale: Scale, runs: usize, peers
             match run_once(case, options, scale) {
                 Ok(measured) => {
                     outages.0.push(measured.outage_ms);
+                    pooled.0.push(measured.pooled_ms);
                     forecasts.0.extend(measured.forecast_ms);
                 }
                 Err(reason) => failures.push(format!("{}: {reason}", case.name)),
             }
         }
-        let [median, maximum, forecast] =
-            [outages.median(), outages.max(), forecasts.median()].map(seconds);
-        table.row(vec![
-            case.name.to_owned(),
-            median,
-            maximum,
-            forecast,
-            seconds(reference.median()),
-        ]);
+        let figures = [
+            outages.median(),
+            outages.max(),
+            pooled.median(),
+            forecasts.median(),
+            reference.median(),
+        ];
+        table.row([case.name.to_owned()].into_iter().chain(figures.map(seconds)).collect());
     }
     table.print();
     assert!(failures.is_empty(), "{failures:#?}");
@@ -149,6 +153,7 @@ async fn measure(case: Case, mut fixture: ProductionCluster, scale: Scale) -> Me
     let status = until("the leader responds", DATA_TIMEOUT, || cluster.status()).await;
     let forecast = &status.cluster()["failover_forecast"];
 
+    fixture.workload.take_longest_order();
     let (started, standby) = (Instant::now(), standbys[standbys.len() - 1]);
     match case.fault {
         Fault::StopStandby => standby.stop().await,
@@ -165,7 +170,9 @@ async fn measure(case: Case, mut fixture: ProductionCluster, scale: Scale) -> Me
         }
     }
     let outage_ms = observe_outage(&probe, started).await;
-    log_progress(&format!("{}: {} ({})", case.name, seconds(outage_ms), forecast["summary"]));
+    let pooled_ms = ms(fixture.workload.take_longest_order());
+    let [outage, pooled] = [outage_ms, pooled_ms].map(seconds);
+    log_progress(&format!("{}: {outage}, pooled {pooled} ({})", case.name, forecast["summary"]));
 
     drop(lag);
     cluster.nodes.iter().for_each(|node| cluster.network().heal(node.index));
@@ -174,7 +181,7 @@ async fn measure(case: Case, mut fixture: ProductionCluster, scale: Scale) -> Me
     assert_eq!(count_lost_rows(&rows, &conn).await, 0, "acknowledged rows were lost");
     fixture.verify_subscriber(&conn).await;
     let forecast_ms = forecast["expected_ms"].as_f64().filter(|_| case.fault == Fault::KillPrimary);
-    Measurement { outage_ms, forecast_ms }
+    Measurement { outage_ms, pooled_ms, forecast_ms }
 }
 
 async fn await_writes(probe: &WriteProbe) {

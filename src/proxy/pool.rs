@@ -57,6 +57,7 @@ mod server;
 mod session_state;
 mod share;
 mod slot;
+mod slow_start;
 mod startup;
 mod startup_settings;
 mod statements;

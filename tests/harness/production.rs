@@ -8,7 +8,6 @@ pub mod workload;
 use std::time::Duration;
 
 use tempfile::TempDir;
-use tokio::task::JoinSet;
 
 use crate::config::{POOL_PORT, RW_PORT};
 use crate::{
@@ -45,7 +44,7 @@ impl Scale {
 
 /// A loaded cluster with its workload running.
 pub struct ProductionCluster {
-    workload: JoinSet<()>,
+    pub workload: workload::Workload,
     subscriber: Cluster,
     pub cluster: Cluster,
     _repository: TempDir,
@@ -77,7 +76,7 @@ impl ProductionCluster {
 
     /// Stops the workload, and waits until the subscriber has exactly the rows of `primary`.
     pub async fn verify_subscriber(&mut self, primary: &Conn) {
-        self.workload.shutdown().await;
+        self.workload.stop().await;
         let subscriber = self.subscriber.superuser(0).await;
         let sql = "SELECT (count(*), sum(id)) FROM orders";
         until("the subscriber has the primary's orders", DATA_TIMEOUT, || async {

@@ -26,6 +26,7 @@ use super::pause::{self, PauseChanges};
 use super::server::{ConnectionClass, PooledServer};
 use super::share::{PoolShare, ProcessLoads};
 use super::slot::{Slot, SlotStatus, SlotUsage};
+use super::slow_start::SlowStart;
 use crate::frontend::startup::StartupMessage;
 use crate::reasons::DiscardReason;
 use crate::settings::Settings;
@@ -52,6 +53,7 @@ pub(super) struct Pool {
     /// Connections up to this slot ID are kept for `min_pool_size`, however long they are idle.
     pub(super) last_kept_slot: AtomicU64,
     pub(super) catalog: PoolCatalog,
+    pub(super) slow_start: SlowStart,
     /// Whether the newest connection has the server library.
     pub(super) has_library: Mutex<Option<bool>>,
     /// Whether a client is waiting for another client to release a connection of this pool.
@@ -292,6 +294,7 @@ impl Pools {
                 counters: PoolCounters::default(),
                 last_kept_slot: AtomicU64::new(0),
                 catalog: PoolCatalog::default(),
+                slow_start: SlowStart::default(),
                 has_library: Mutex::default(),
                 is_wanted: AtomicBool::new(false),
                 is_urgent: AtomicBool::new(false),

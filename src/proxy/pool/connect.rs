@@ -261,7 +261,12 @@ impl PoolConnector {
                 start: &start,
                 keys: &self.keys,
             };
-            let mut opened = Box::pin(NewSession::open(target)).await;
+            let login = Box::pin(NewSession::open(target));
+            // All other clients wait for the listeners.
+            let mut opened = match epoch.filter(|_| !self.is_listener) {
+                Some(epoch) => pool.slow_start.run(epoch, deadline, login).await,
+                None => login.await,
+            };
             if is_too_many_connections(&opened) && evict_free_connection(&self.pools, &pool).await {
                 opened = Box::pin(NewSession::open(target)).await;
             }

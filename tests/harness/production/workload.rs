@@ -1,9 +1,11 @@
 //! The clients of a production-like cluster. All of them reconnect after an error.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::Config;
 
 use super::{DATA_TIMEOUT, ROWS_PER_TABLE, Scale};
@@ -29,30 +31,61 @@ fn bulk_sql(rows: u32) -> String {
     format!("TRUNCATE staging; INSERT INTO staging SELECT generate_series(1, {rows})")
 }
 
+/// The running clients. Dropping it stops them.
+pub struct Workload {
+    tasks: JoinSet<()>,
+    longest_order_ms: Arc<AtomicU64>,
+}
+
+impl Workload {
+    /// Returns the duration of the slowest order since the last call, whether it succeeded or not.
+    pub fn take_longest_order(&self) -> Duration {
+        Duration::from_millis(self.longest_order_ms.swap(0, Ordering::Relaxed))
+    }
+
+    pub async fn stop(&mut self) {
+        self.tasks.shutdown().await;
+    }
+}
+
 /// Starts the clients of these poolers, and the report on one standby.
-pub fn start(mut pools: Vec<Endpoint>, reporting: Endpoint, scale: Scale) -> JoinSet<()> {
-    let mut tasks = JoinSet::new();
+pub fn start(mut pools: Vec<Endpoint>, reporting: Endpoint, scale: Scale) -> Workload {
+    let (mut tasks, longest_order_ms) = (JoinSet::new(), Arc::<AtomicU64>::default());
     for client in 0..scale.clients() {
         pools.rotate_left(1);
         let order = move |round: u32| {
             let table = (client + round) % scale.tables();
             format!("SELECT place_order_{table}(ceil(random() * {ROWS_PER_TABLE})::int)")
         };
-        let orders = repeat(application(&pools, false), ORDER_INTERVAL, STEP_TIMEOUT, order);
+        let (config, longest) = (application(&pools, false), longest_order_ms.clone());
+        let orders = repeat(config, ORDER_INTERVAL, STEP_TIMEOUT, order, longest);
         tasks.spawn(async move {
             sleep(ORDER_INTERVAL * client / scale.clients()).await;
             orders.await;
         });
     }
     let bulk = move |_| bulk_sql(scale.bulk_rows());
-    tasks.spawn(repeat(application(&pools, false), BULK_INTERVAL, DATA_TIMEOUT, bulk));
+    tasks.spawn(repeat(
+        application(&pools, false),
+        BULK_INTERVAL,
+        DATA_TIMEOUT,
+        bulk,
+        Arc::default(),
+    ));
     let mut reader = application(&[reporting], false);
     reader.application_name("report");
-    tasks.spawn(repeat(reader, ORDER_INTERVAL, DATA_TIMEOUT, |_| REPORT_SQL.to_owned()));
-    tasks
+    let report = |_| REPORT_SQL.to_owned();
+    tasks.spawn(repeat(reader, ORDER_INTERVAL, DATA_TIMEOUT, report, Arc::default()));
+    Workload { tasks, longest_order_ms }
 }
 
-async fn repeat(config: Config, interval: Duration, limit: Duration, sql: impl Fn(u32) -> String) {
+async fn repeat(
+    config: Config,
+    interval: Duration,
+    limit: Duration,
+    sql: impl Fn(u32) -> String,
+    longest_ms: Arc<AtomicU64>,
+) {
     let mut open: Option<Conn> = None;
     for round in 0.. {
         sleep(interval).await;
@@ -65,6 +98,8 @@ async fn repeat(config: Config, interval: Duration, limit: Duration, sql: impl F
             conn.rows(&statement).await.ok()?;
             Some(conn)
         };
+        let started = Instant::now();
         open = timeout(limit, attempt).await.ok().flatten();
+        longest_ms.fetch_max(quorate_types::millis(started.elapsed()), Ordering::Relaxed);
     }
 }
