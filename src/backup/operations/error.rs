@@ -214,9 +214,7 @@ impl Refusal {
             Self::WalIncomplete { .. } | Self::TimelineMissing(_) => {
                 "wait until the remaining WAL is archived, and try again"
             }
-            Self::NotPromotable { .. } => {
-                "promote another member, or remove the tag and restart hanode"
-            }
+            Self::NotPromotable { .. } => "promote another member, or untag it and restart hanode",
             Self::TooFewStandbys { .. } => {
                 "start the other members, or lower it with `hactl config set write_quorum_min=0`"
             }
@@ -230,8 +228,7 @@ impl Refusal {
             }
             Self::PrimaryIsAlive { .. } => "stop it, or switch over instead",
             Self::PrimaryMayBeAlive { .. } => {
-                "fix the login or stop that server; if it is no primary, you can also remove it \
-                 from [member.stream] in this node's file"
+                "fix the login, stop that server or, if it is no primary, remove it from [member.stream]"
             }
             Self::PromotedElsewhere { .. } => "promote it in one data center only",
             Self::ConcurrentPromotion { .. } => {
@@ -239,8 +236,7 @@ impl Refusal {
             }
             Self::PrimaryNotOpen => "run `hactl explain` to see what the primary is waiting for",
             Self::PrimaryElsewhere { .. } => {
-                "run the command on the primary's node, or first switch over to a member of this \
-                 node"
+                "run the command on the primary's node, or first switch over to this node"
             }
             Self::NotLastPrimary { .. } => {
                 "run the command on the last primary's node: see `hactl history`"
