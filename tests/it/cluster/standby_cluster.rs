@@ -732,15 +732,18 @@ async fn streaming_standby_cluster_has_unarchived_wal() {
     wait_for_summary(&second, "standby cluster of one, streaming; ").await;
 
     eprintln!("-- a forced promotion is refused while this host or a member reaches the primary");
+    // The members restart once to serve reads, which interrupts their streams.
+    wait_for_first_member(&second, "reads are served", |m| m["following"]["serves_reads"] == true)
+        .await;
     wait_for_streaming(&first).await;
     assert_refused_beside_primary(&second, "accepts writes").await;
     on_primary(&first, "ALTER ROLE centre NOLOGIN").await;
     assert_refused_beside_primary(&second, "may be its primary").await;
+    on_primary(&first, "ALTER ROLE centre LOGIN").await;
     let hidden = hide_other_data_center(&first, &second);
     let forced = ["cluster", "promote", "main", "--yes", "--accept-data-loss", "--config", &hidden];
     let refused = second.hactl(&forced).await;
     assert!(refused.code == 1 && refused.stderr.contains("streams from it"), "{refused:?}");
-    on_primary(&first, "ALTER ROLE centre LOGIN").await;
 
     eprintln!("-- the standby cluster finds the new primary after a switchover");
     let writer = first.writer(Mode::Fresh);
