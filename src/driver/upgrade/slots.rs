@@ -49,8 +49,17 @@ pub(crate) struct UpgradeSlotState {
     pub(super) checked_plugins: BTreeSet<String>,
     /// The slots as last seen on the running server.
     slots: BTreeMap<String, LiveSlot>,
+    /// Those whose consumers awaited a check after a failover. The new version cannot make it.
+    unchecked: BTreeSet<String>,
     /// By database OID.
     scans: BTreeMap<u32, ChangeScan>,
+}
+
+fn unchecked_slot(name: &str) -> String {
+    format!(
+        "logical replication slot {name} has a consumer that has not been checked since a failover; \
+         let it connect, drop the slot, or use --accept-slot-loss"
+    )
 }
 
 impl PgDatabase {
@@ -65,8 +74,14 @@ impl PgDatabase {
         let (slots, unread, _) = self.survey_slots(session).await?;
         for LiveSlot { name, active, lost, .. } in &slots {
             let slot = format!("logical replication slot {name}");
+            let is_unchecked = self.is_consumer_unchecked(name);
             match (unread.contains(name) && !active, accept_slot_loss) {
                 _ if *lost => check.warnings.push(format!("{slot} is invalid and will be dropped")),
+                (false, false) if is_unchecked => check.obstacles.push(unchecked_slot(name)),
+                (false, true) if is_unchecked => check.warnings.push(format!(
+                    "{slot} will be dropped unless its consumer connects first, because it has not \
+                     been checked since a failover"
+                )),
                 (true, false) => check.obstacles.push(format!(
                     "{slot} has unread changes and no active consumer; start the consumer, drop \
                      the slot, or use --accept-slot-loss"
@@ -136,7 +151,12 @@ impl PgDatabase {
         let mut listed = session.slot_listing().await.map_err(error::sql)?.logical;
         listed.retain(|_, slot| !slot.temporary && (slot.lost || slot.confirmed > Lsn(0)));
         let slots: Vec<LiveSlot> = listed.values().cloned().collect();
-        self.state.lock_unpoisoned().upgrade_slots.slots = listed;
+        let unchecked = listed.keys().filter(|name| self.is_consumer_unchecked(name));
+        let unchecked = unchecked.cloned().collect();
+        {
+            let state = &mut self.state.lock_unpoisoned().upgrade_slots;
+            (state.slots, state.unchecked) = (listed, unchecked);
+        }
         if slots.is_empty() {
             return Ok(Default::default());
         }
@@ -177,24 +197,28 @@ impl PgDatabase {
     }
 
     /// Returns the logical slots of the stopped primary that the new version must have. With
-    /// `accept_slot_loss`, a slot with unread changes is left out, so that its consumer fails
-    /// instead of skipping them.
+    /// `accept_slot_loss`, a slot whose consumer could skip changes is left out, so that it fails
+    /// instead.
     ///
     /// # Errors
-    /// A slot may have unread changes, and `accept_slot_loss` is not set.
+    /// There is such a slot, and `accept_slot_loss` is not set.
     pub async fn slots_to_carry(&self, accept_slot_loss: bool) -> Result<Vec<LogicalSlot>> {
         let pgdata = &self.settings.layout.pgdata;
         let dir = pgdata.clone();
         let stored = blocking(move || slot_image::read_logical_slots(&dir)).await?;
-        let mut seen = {
+        let (mut seen, unchecked) = {
             let state = &mut self.state.lock_unpoisoned().upgrade_slots;
             state.pending = None;
-            state.slots.clone()
+            (state.slots.clone(), state.unchecked.clone())
         };
         let mut slots = Vec::new();
         for (name, image) in stored.map_err(error::file)? {
             match (seen.remove(&name), image) {
                 (Some(slot), _) if slot.lost => self.note_dropped_slot(&name, "it was invalid"),
+                (Some(_), _) if unchecked.contains(&name) => match accept_slot_loss {
+                    true => self.note_dropped_slot(&name, "its consumer was not checked"),
+                    false => return Err(Error::Failed(unchecked_slot(&name))),
+                },
                 (Some(slot), Some(image)) if slot.database_oid == image.database_oid => {
                     let confirmed = slot.confirmed.max(image.confirmed);
                     slots.push(LiveSlot { confirmed, restart: image.restart, ..slot });

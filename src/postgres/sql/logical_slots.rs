@@ -137,10 +137,13 @@ impl SqlSession {
         Ok(record)
     }
 
-    /// Replaces that record, and keeps an administrator's own comment before it. Fails if that is
-    /// invalid in this database's encoding.
+    /// Replaces that record if it differs, and keeps an administrator's own comment before it. Fails
+    /// if that is invalid in this database's encoding.
     pub async fn set_consumer_record(&mut self, record: &str) -> Result<(), Error> {
-        let (own, _) = self.default_tablespace_comment().await?;
+        let (own, stored) = self.default_tablespace_comment().await?;
+        if stored.as_deref() == Some(record) {
+            return Ok(());
+        }
         let record = format!(" {CONSUMER_RECORD_PREFIX}{record}");
         let comment = [own.trim_ascii_end(), record.as_bytes()].concat();
         let escape = |byte: &u8| match byte {

@@ -16,6 +16,7 @@ use quorate_types::Epoch;
 use tokio::process::{Child, Command};
 
 use super::harness::*;
+use super::upgrade_check;
 
 const UNVERIFIED: &str = "feed has a consumer that may have missed rows";
 const INSERT: &str = "INSERT INTO public.t VALUES (2)";
@@ -267,6 +268,48 @@ async fn locked_or_latin1_comment_holds_up_no_promotion_and_is_kept() {
     let lineage = promote(&a, 5).await;
     open(&a, 5, &check(&lineage)).await;
     assert_eq!(a.value("left(shobj_description(1663, 'pg_tablespace'), 3)").await, "caf");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumer_check_outlasts_an_administrators_comment() {
+    let env = DriverEnv::new();
+    let a = promoted(&env).await;
+    assert_no_alarm(&a).await;
+    a.session().query("COMMENT ON TABLESPACE pg_default IS 'ours'").await.unwrap();
+    assert_no_alarm(&a).await;
+    let lsn = advance(&a).await;
+    let a = switch_over(a, 4).await;
+    let _consumer = resume_at(&a, &lsn, "").await;
+    await_alarm(&a, UNVERIFIED).await;
+    assert!(a.value("shobj_description(1663, 'pg_tablespace')").await.starts_with("ours quorate"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn upgrade_keeps_no_slot_whose_consumer_is_unchecked() {
+    let env = DriverEnv::new();
+    let (a, ..) = first_primary(&env).await;
+    a.db.stop().await.unwrap();
+    let lineage = promote(&a, 3).await;
+    // Nothing is written to this database, so its slots have no unread changes.
+    let mut idle = SqlSession::new(a.session().target().with_database("template1"), TEST_TIMEOUT);
+    let create = |name| format!("SELECT pg_create_logical_replication_slot('{name}', 'pgoutput')");
+    idle.query(&create("absent")).await.unwrap();
+    open(&a, 3, &check(&lineage)).await;
+    idle.query(&create("newer")).await.unwrap();
+    drop(idle);
+
+    let found = upgrade_check::check(&a, upgrade_check::scope(1, 99), &logical_spec()).await;
+    let about_slots: Vec<_> = found.obstacles.iter().filter(|text| text.contains("slot")).collect();
+    assert!(
+        matches!(about_slots[..], [text] if text.contains("slot absent has a consumer")),
+        "{about_slots:?}"
+    );
+    a.db.stop().await.unwrap();
+    a.prove_stopped().await;
+    let refused = a.db.slots_to_carry(false).await.unwrap_err().to_string();
+    assert!(refused.contains("slot absent has a consumer"), "{refused}");
+    let carried = a.db.slots_to_carry(true).await.unwrap();
+    assert_eq!(Vec::from_iter(carried.iter().map(|slot| &slot.name)), ["newer"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -5,7 +5,8 @@ mod indexes;
 mod comparison;
 
 use quorate_agent::driver::{
-    CheckScope, DataStorage, MajorUpgrade, PrimaryRole, ProcessControl, StandbyRole, StartMode,
+    CheckScope, DataStorage, Maintenance, MajorUpgrade, PrimaryRole, ProcessControl, StandbyRole,
+    StartMode,
 };
 use quorate_domain::member::upgrade::{DataSwap, SwapDirection};
 use quorate_domain::state::ClusterSpec;
@@ -24,7 +25,7 @@ pub(super) fn logical_spec() -> ClusterSpec {
     spec
 }
 
-fn scope(operation: u64, to: u32) -> CheckScope {
+pub(super) fn scope(operation: u64, to: u32) -> CheckScope {
     CheckScope {
         operation,
         to,
@@ -49,6 +50,7 @@ pub(super) async fn promote(a: &DriverMember, epoch: u64, spec: &ClusterSpec) {
 
 async fn open_writes(a: &DriverMember, epoch: u64, spec: &ClusterSpec) {
     let sync = sync_config(epoch, &[]);
+    a.db.await_consumers(&Default::default(), false).await.unwrap();
     retry_until_ready("open", || a.db.open_writes(Epoch(epoch), &sync, spec)).await;
 }
 
@@ -86,7 +88,7 @@ async fn value(a: &DriverMember, sql: &str) -> String {
     row.optional("v").unwrap().unwrap_or_default().to_owned()
 }
 
-async fn check(a: &DriverMember, scope: CheckScope, spec: &ClusterSpec) -> MemberCheck {
+pub(super) async fn check(a: &DriverMember, scope: CheckScope, spec: &ClusterSpec) -> MemberCheck {
     let options =
         UpgradeOptions { accepts_stale_data: scope.to > REVIEWED_MAJOR, ..Default::default() };
     MajorUpgrade::check_upgrade(&a.db, scope, spec, None, &options).await.unwrap()

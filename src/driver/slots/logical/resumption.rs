@@ -25,8 +25,8 @@ use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking};
 pub(crate) struct ConsumerState {
     /// `None` until this primary has loaded the record.
     record: Option<ConsumerRecord>,
-    /// The record in the database, if it is known to have one.
-    saved: Option<ConsumerRecord>,
+    /// Whether the database keeps the record. A cluster that has never had logical slots gets none.
+    is_stored: bool,
     /// Whether a consumer that resumes is seen at the next observation.
     is_watched: bool,
 }
@@ -98,14 +98,17 @@ impl PgDatabase {
             let record = serde_json::from_str::<ConsumerRecord>(&text).ok();
             record.filter(|record| record.epoch <= epoch).unwrap_or_default()
         });
-        let (record, is_watched) = match saved.clone() {
+        let is_stored = saved.is_some();
+        let (record, is_watched) = match saved {
             Some(record) if record.epoch == epoch => (record, false),
             earlier => {
                 let promotion = self.promotion(session, epoch, &own, check, is_open).await?;
                 (ConsumerRecord::inherit(earlier, &promotion), !promotion.is_open)
             }
         };
-        self.consumers(|state| *state = ConsumerState { record: Some(record), saved, is_watched });
+        let is_stored = is_stored || !record.pending.is_empty();
+        let loaded = ConsumerState { record: Some(record), is_stored, is_watched };
+        self.consumers(|state| *state = loaded);
         Ok(())
     }
 
@@ -151,20 +154,19 @@ impl PgDatabase {
         self.consumers(|state| state.record.as_ref().is_some_and(|r| !r.pending.is_empty()))
     }
 
-    /// Saves the record if it has changed. A cluster that has never had logical slots gets none.
+    /// Whether a failover may have left this slot's consumer ahead, and it has not been cleared.
+    pub(crate) fn is_consumer_unchecked(&self, slot: &str) -> bool {
+        self.consumers(|state| state.record.as_ref().is_none_or(|r| r.pending.contains_key(slot)))
+    }
+
+    /// Saves the record. This is repeated without a change, because an administrator's
+    /// `COMMENT ON TABLESPACE` overwrites it.
     async fn save_consumer_record(&self, session: &mut SqlSession) -> Result<()> {
-        let changed = self.consumers(|state| {
-            let record = state.record.as_ref()?;
-            let is_needed = state.saved.is_some() || !record.pending.is_empty();
-            (is_needed && state.saved.as_ref() != Some(record)).then(|| record.clone())
+        let text = self.consumers(|state| {
+            serde_json::to_string(state.record.as_ref().filter(|_| state.is_stored)?).ok()
         });
-        let Some(record) = changed else { return Ok(()) };
-        // The commit may complete although this call is canceled.
-        self.consumers(|state| state.saved = Some(ConsumerRecord::default()));
-        let text = serde_json::to_string(&record).unwrap_or_default();
-        session.set_consumer_record(&text).await.map_err(error::sql)?;
-        self.consumers(|state| state.saved = Some(record));
-        Ok(())
+        let Some(text) = text else { return Ok(()) };
+        session.set_consumer_record(&text).await.map_err(error::sql)
     }
 
     /// Saves the latest verdicts before a switchover. The next primary could not repeat them.
@@ -211,7 +213,7 @@ impl PgDatabase {
             record.expire_alarms(|name| status.slots.contains_key(name), BootClock.wall());
             if status.slots.values().any(|slot| !slot.physical && !slot.temporary) {
                 // The record also shows which promotions precede these slots.
-                state.saved.get_or_insert_default();
+                state.is_stored = true;
             }
             Some(record.slots_to_drop())
         });
