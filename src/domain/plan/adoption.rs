@@ -151,7 +151,7 @@ impl InspectionWait {
             }
         }
         for (member, &first) in &self.first_counts {
-            // The next inspection may have begun already. A restarted agent counts anew.
+            // The next inspection may have begun already. A restarted agent starts again at 1.
             if count(member).is_none_or(|count| (first..first.saturating_add(2)).contains(&count)) {
                 return Err(AdoptionRefusal::Outdated { member: member.clone() });
             }

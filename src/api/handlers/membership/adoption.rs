@@ -35,12 +35,13 @@ impl Operations {
             name => Some(request::member(name)?),
         };
         let (named, by) = (named.as_ref(), request::requested_by(&request.requested_by)?);
-        uninitialized_cluster(&*self.confirmed_state().await?, &cluster)?;
+        let mut state = self.confirmed_state().await?;
+        uninitialized_cluster(&state, &cluster)?;
         self.await_reports(&cluster, None).await;
         if !request.dry_run {
             self.await_inspections(&cluster, named.filter(|_| request.alone)).await?;
+            state = self.confirmed_state().await?;
         }
-        let state = self.confirmed_state().await?;
         let committed = uninitialized_cluster(&state, &cluster)?;
         let view = self.source.view();
         let observed = observations(&view, &cluster);
