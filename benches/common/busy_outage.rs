@@ -153,7 +153,7 @@ async fn measure(case: Case, mut fixture: ProductionCluster, scale: Scale) -> Me
     let status = until("the leader responds", DATA_TIMEOUT, || cluster.status()).await;
     let forecast = &status.cluster()["failover_forecast"];
 
-    fixture.workload.take_longest_order();
+    fixture.workload.take_order_stats();
     let (started, standby) = (Instant::now(), standbys[standbys.len() - 1]);
     match case.fault {
         Fault::StopStandby => standby.stop().await,
@@ -170,9 +170,11 @@ async fn measure(case: Case, mut fixture: ProductionCluster, scale: Scale) -> Me
         }
     }
     let outage_ms = observe_outage(&probe, started).await;
-    let pooled_ms = ms(fixture.workload.take_longest_order());
+    let orders = fixture.workload.take_order_stats();
+    let pooled_ms = ms(orders.longest);
     let [outage, pooled] = [outage_ms, pooled_ms].map(seconds);
-    log_progress(&format!("{}: {outage}, pooled {pooled} ({})", case.name, forecast["summary"]));
+    let (name, failed, summary) = (case.name, orders.failed, &forecast["summary"]);
+    log_progress(&format!("{name}: {outage}, pooled {pooled}, {failed} orders failed ({summary})"));
 
     drop(lag);
     cluster.nodes.iter().for_each(|node| cluster.network().heal(node.index));

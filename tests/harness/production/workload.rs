@@ -1,9 +1,9 @@
 //! The clients of a production-like cluster. All of them reconnect after an error.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quorate_types::lock::MutexExt;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::Config;
@@ -31,16 +31,24 @@ fn bulk_sql(rows: u32) -> String {
     format!("TRUNCATE staging; INSERT INTO staging SELECT generate_series(1, {rows})")
 }
 
+/// What the pooled clients have seen of their orders.
+#[derive(Debug, Default)]
+pub struct OrderStats {
+    /// The duration of the slowest one, whether it succeeded or not.
+    pub longest: Duration,
+    pub failed: u32,
+}
+
 /// The running clients. Dropping it stops them.
 pub struct Workload {
     tasks: JoinSet<()>,
-    longest_order_ms: Arc<AtomicU64>,
+    orders: Arc<Mutex<OrderStats>>,
 }
 
 impl Workload {
-    /// Returns the duration of the slowest order since the last call, whether it succeeded or not.
-    pub fn take_longest_order(&self) -> Duration {
-        Duration::from_millis(self.longest_order_ms.swap(0, Ordering::Relaxed))
+    /// Returns the statistics since the last call.
+    pub fn take_order_stats(&self) -> OrderStats {
+        std::mem::take(&mut self.orders.lock_unpoisoned())
     }
 
     pub async fn stop(&mut self) {
@@ -50,33 +58,32 @@ impl Workload {
 
 /// Starts the clients of these poolers, and the report on one standby.
 pub fn start(mut pools: Vec<Endpoint>, reporting: Endpoint, scale: Scale) -> Workload {
-    let (mut tasks, longest_order_ms) = (JoinSet::new(), Arc::<AtomicU64>::default());
+    let (mut tasks, stats) = (JoinSet::new(), Arc::<Mutex<OrderStats>>::default());
     for client in 0..scale.clients() {
         pools.rotate_left(1);
         let order = move |round: u32| {
             let table = (client + round) % scale.tables();
             format!("SELECT place_order_{table}(ceil(random() * {ROWS_PER_TABLE})::int)")
         };
-        let (config, longest) = (application(&pools, false), longest_order_ms.clone());
-        let orders = repeat(config, ORDER_INTERVAL, STEP_TIMEOUT, order, longest);
+        let (config, stats) = (application(&pools, false), stats.clone());
+        let record = move |duration: Duration, has_failed| {
+            let mut stats = stats.lock_unpoisoned();
+            stats.longest = stats.longest.max(duration);
+            stats.failed += u32::from(has_failed);
+        };
+        let orders = repeat(config, ORDER_INTERVAL, STEP_TIMEOUT, order, record);
         tasks.spawn(async move {
             sleep(ORDER_INTERVAL * client / scale.clients()).await;
             orders.await;
         });
     }
     let bulk = move |_| bulk_sql(scale.bulk_rows());
-    tasks.spawn(repeat(
-        application(&pools, false),
-        BULK_INTERVAL,
-        DATA_TIMEOUT,
-        bulk,
-        Arc::default(),
-    ));
+    tasks.spawn(repeat(application(&pools, false), BULK_INTERVAL, DATA_TIMEOUT, bulk, |_, _| {}));
     let mut reader = application(&[reporting], false);
     reader.application_name("report");
     let report = |_| REPORT_SQL.to_owned();
-    tasks.spawn(repeat(reader, ORDER_INTERVAL, DATA_TIMEOUT, report, Arc::default()));
-    Workload { tasks, longest_order_ms }
+    tasks.spawn(repeat(reader, ORDER_INTERVAL, DATA_TIMEOUT, report, |_, _| {}));
+    Workload { tasks, orders: stats }
 }
 
 async fn repeat(
@@ -84,7 +91,7 @@ async fn repeat(
     interval: Duration,
     limit: Duration,
     sql: impl Fn(u32) -> String,
-    longest_ms: Arc<AtomicU64>,
+    record: impl Fn(Duration, bool),
 ) {
     let mut open: Option<Conn> = None;
     for round in 0.. {
@@ -100,6 +107,6 @@ async fn repeat(
         };
         let started = Instant::now();
         open = timeout(limit, attempt).await.ok().flatten();
-        longest_ms.fetch_max(quorate_types::millis(started.elapsed()), Ordering::Relaxed);
+        record(started.elapsed(), open.is_none());
     }
 }
