@@ -331,8 +331,16 @@ async fn log_in(
             pool::adopt_authenticated(client, port, connected, startup, authenticated).await?;
         return Ok(LoggedIn::Pooled(Box::new(welcome)));
     }
-    if let Some(slot) = &mut target.slot {
-        slot.dedicate()?;
+    if let Some(Err(mut error)) = target.slot.as_mut().map(|slot| slot.dedicate()) {
+        // Another node's proxy may be able to pool it, and only this code makes libpq try one.
+        if port.cluster.verifiers.is_some()
+            && login::stored_password(port, startup, true).await.is_err()
+        {
+            let text = "too many sessions that cannot be pooled while this node's member is down";
+            error = ErrorResponse::no_server(text.to_owned());
+            error.hint = "Connect with TLS, or to another node.".to_owned();
+        }
+        return Err(error.into());
     }
     Ok(LoggedIn::Dedicated(Box::new(authenticated), target))
 }

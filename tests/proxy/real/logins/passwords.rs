@@ -1,5 +1,6 @@
 //! Pooling and migration of logins other than SCRAM, and limits for those that cannot be pooled.
 
+use quorate_servers::proxied_postgres::psql;
 use tokio::net::TcpListener;
 
 use super::*;
@@ -90,6 +91,27 @@ async fn a_rejected_cleartext_password_is_not_sent_again() {
     assert_eq!(fixture.postgres.log().matches("password authentication failed").count(), 1);
     assert_eq!(Login { password: b"changed", ..LOGIN }.result(node.all[2]).await, Ok(()));
     assert_eq!(late.value("SELECT 1").await, "1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn client_that_cannot_be_pooled_without_the_local_member_tries_the_next_host() {
+    let fixture = Fixture::new("").await;
+    let down = fixture.proxy(Some("host all all all scram-sha-256"), |settings| {
+        let mut source = fixture.postgres.verifier_source();
+        source.socket.set_file_name("no-socket");
+        (settings.clusters[0].verifiers, settings.pool.servers_max) = (Some(source), Some(2));
+    });
+    let up = fixture.node(|_| {});
+    let (first, second) = (down.all[2], up.all[2].port());
+    let dedicated = LOGIN.attempt(first).await;
+    assert_eq!(dedicated.result, Ok(()));
+    assert_eq!(LOGIN.result(first).await.expect_err("the limit applies").0, "57P03");
+    let hosts = format!("host=127.0.0.1,127.0.0.1 port={},{second} sslmode=disable", first.port());
+    // libpq continues after this error since version 14.
+    let is_recent = "SELECT current_setting('server_version_num')::int >= 140000";
+    if psql(second, "", is_recent).expect("log in") == "t" {
+        assert_eq!(psql(second, &hosts, r"\echo :PORT"), Ok(second.to_string()));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
