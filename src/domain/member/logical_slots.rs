@@ -400,6 +400,8 @@ pub struct ConsumerLsns {
     /// on.
     pub requested: Option<Lsn>,
     pub confirmed: Lsn,
+    /// The slot's `restart_lsn`, unless it is invalid.
+    pub restart: Option<Lsn>,
     /// The end of the primary's WAL.
     pub wal_end: Lsn,
 }
@@ -426,7 +428,7 @@ pub fn judge_resumption(
     is_watched: bool,
     consumer: ConsumerLsns,
 ) -> Option<Resumption> {
-    let ConsumerLsns { requested, confirmed, wal_end } = consumer;
+    let ConsumerLsns { requested, confirmed, wal_end, .. } = consumer;
     // Otherwise the consumer may have its LSN from an earlier connection to this primary.
     let is_first = is_watched || confirmed <= opened_at;
     match requested {

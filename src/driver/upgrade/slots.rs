@@ -72,9 +72,10 @@ impl PgDatabase {
     ) -> Result<()> {
         self.state.lock_unpoisoned().upgrade_slots = UpgradeSlotState::default();
         let (slots, unread, _) = self.survey_slots(session).await?;
+        let unchecked = self.state.lock_unpoisoned().upgrade_slots.unchecked.clone();
         for LiveSlot { name, active, lost, .. } in &slots {
             let slot = format!("logical replication slot {name}");
-            let is_unchecked = self.is_consumer_unchecked(name);
+            let is_unchecked = unchecked.contains(name);
             match (unread.contains(name) && !active, accept_slot_loss) {
                 _ if *lost => check.warnings.push(format!("{slot} is invalid and will be dropped")),
                 (false, false) if is_unchecked => check.obstacles.push(unchecked_slot(name)),
@@ -151,8 +152,11 @@ impl PgDatabase {
         let mut listed = session.slot_listing().await.map_err(error::sql)?.logical;
         listed.retain(|_, slot| !slot.temporary && (slot.lost || slot.confirmed > Lsn(0)));
         let slots: Vec<LiveSlot> = listed.values().cloned().collect();
-        let unchecked = listed.keys().filter(|name| self.is_consumer_unchecked(name));
-        let unchecked = unchecked.cloned().collect();
+        let Some(unchecked) = self.unchecked_consumers().or(slots.is_empty().then(BTreeSet::new))
+        else {
+            let text = "the check of logical consumers is not loaded yet; try again";
+            return Err(Error::NotReady(text.to_owned()));
+        };
         {
             let state = &mut self.state.lock_unpoisoned().upgrade_slots;
             (state.slots, state.unchecked) = (listed, unchecked);

@@ -39,7 +39,7 @@ FROM (SELECT) AS one LEFT JOIN pg_stat_get_wal_receiver() r ON r.status = 'strea
 /// Only the text of a walsender's command shows the LSN that its client asked for. That text is in
 /// the encoding of another database, so only the C collation can process it.
 const CONSUMERS_SQL: &str = "\
-SELECT s.slot_name, s.confirmed_flush_lsn, pg_current_wal_insert_lsn() AS wal_end,
+SELECT s.slot_name, s.confirmed_flush_lsn, s.restart_lsn, pg_current_wal_insert_lsn() AS wal_end,
  substring(upper(a.query COLLATE \"C\") FROM
   '[[:space:]]LOGICAL[[:space:]]+([0-9A-F]{1,8}/[0-9A-F]{1,8})')::pg_lsn AS requested
 FROM pg_get_replication_slots() s
@@ -124,6 +124,7 @@ impl SqlSession {
             let lsns = ConsumerLsns {
                 requested: row.parse_optional("requested")?,
                 confirmed: row.lsn("confirmed_flush_lsn")?,
+                restart: row.parse_optional("restart_lsn")?,
                 wal_end: row.lsn("wal_end")?,
             };
             Ok((row.text("slot_name")?.to_owned(), lsns))

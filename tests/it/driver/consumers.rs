@@ -271,6 +271,20 @@ async fn locked_or_latin1_comment_holds_up_no_promotion_and_is_kept() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumer_that_is_ahead_is_stopped_on_a_renamed_slot() {
+    let env = DriverEnv::new();
+    let a = promoted(&env).await;
+    let ahead = a.value("pg_current_wal_flush_lsn()").await;
+    for (from, to) in [("feed", "interim"), ("interim", "feed")] {
+        a.value(&format!("pg_copy_logical_replication_slot('{from}', '{to}')")).await;
+        a.value(&format!("pg_drop_replication_slot('{from}')")).await;
+        a.db.observe().await.unwrap();
+    }
+    let _consumer = resume_at(&a, &ahead, "").await;
+    await_alarm(&a, "feed was dropped").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consumer_check_outlasts_an_administrators_comment() {
     let env = DriverEnv::new();
     let a = promoted(&env).await;

@@ -164,8 +164,8 @@ fn logical_consumers_miss_no_row() {
         wait_for(third, "the consumers resume", &format!("count(*) = 2 {slots} AND active")).await;
         let between = cluster.superuser(third.index).await;
         let between = between.must("SELECT pg_current_wal_flush_lsn()").await;
-        let record = "shobj_description(1663, 'pg_tablespace')";
-        let passed = format!("{record} ~ 'absent' AND {record} !~ 'direct|proxied'");
+        let pending = "substring(shobj_description(1663, 'pg_tablespace') FROM 'pending[^}]*')";
+        let passed = format!("{pending} ~ 'absent' AND {pending} !~ 'direct|proxied'");
         wait_for(second, "the standby knows that the consumers have resumed", &passed).await;
         let other = 3 - third.index - second.index;
         cluster.network().cut(other, third.index);

@@ -274,8 +274,12 @@ fn judge(
     asked: Option<u64>,
     confirmed: u64,
 ) -> Option<Resumption> {
-    let consumer =
-        ConsumerLsns { requested: asked.map(Lsn), confirmed: Lsn(confirmed), wal_end: Lsn(900) };
+    let consumer = ConsumerLsns {
+        requested: asked.map(Lsn),
+        confirmed: Lsn(confirmed),
+        restart: None,
+        wal_end: Lsn(900),
+    };
     judge_resumption(Lsn(500), Lsn(fork.unwrap_or(500)), watched, consumer)
 }
 

@@ -4,7 +4,7 @@
 //! consumer has been judged and the verdict is saved. The record is kept in the WAL, so a later
 //! primary that has a commit which a consumer could miss also has the record.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_domain::member::logical_slots::{ConsumerLsns, Resumption, judge_resumption};
@@ -25,6 +25,8 @@ pub(super) struct ConsumerRecord {
     pub has_outdated_nodes: bool,
     /// The highest LSN at which each pending slot's consumer can resume without missing a commit.
     pub pending: BTreeMap<String, Lsn>,
+    /// The slots that have left `pending` while others remain in it.
+    pub judged: BTreeSet<String>,
     pub alarms: BTreeMap<String, ConsumerAlarm>,
 }
 
@@ -44,7 +46,7 @@ pub(super) struct Promotion {
     pub is_open: bool,
     /// The timelines whose parents may have had more WAL, oldest first.
     pub lossy_forks: Vec<LineageEntry>,
-    /// The confirmed LSN of each slot that can have survived them.
+    /// The restart LSN of each slot that can have survived them.
     pub slots: BTreeMap<String, Lsn>,
 }
 
@@ -54,7 +56,7 @@ impl ConsumerRecord {
         let Promotion { epoch, wal_end, is_open, lossy_forks, slots } = promotion;
         let covered = earlier.as_ref().filter(|r| !r.has_outdated_nodes).map(|r| r.epoch);
         let mut record = Self { epoch: *epoch, opened_at: *wal_end, ..earlier.unwrap_or_default() };
-        for (name, confirmed) in slots {
+        for (name, restart) in slots {
             // The copy of a dropped slot can outlive it, and its consumer would keep the gap.
             if let Some(alarm) = record.alarms.get_mut(name)
                 && !record.pending.contains_key(name)
@@ -66,7 +68,7 @@ impl ConsumerRecord {
                     return Some(*wal_end);
                 }
                 // Without a record, a slot that is past the fork may have been created after it.
-                let is_unchecked = covered.map_or(*confirmed <= fork.start, |e| fork.epoch > e);
+                let is_unchecked = covered.map_or(*restart <= fork.start, |e| fork.epoch > e);
                 is_unchecked.then_some(fork.start)
             });
             if let Some(limit) = limit {
@@ -83,6 +85,8 @@ impl ConsumerRecord {
         is_watched: bool,
         now: WallMillis,
     ) -> Vec<String> {
+        self.add_copies(consumers);
+        self.judged.extend(self.pending.keys().cloned());
         let mut unverified = Vec::new();
         self.pending.retain(|name, limit| {
             if self.alarms.get(name).is_some_and(|alarm| alarm.ahead.is_some()) {
@@ -100,7 +104,23 @@ impl ConsumerRecord {
             unverified.extend(ahead.is_none().then(|| name.clone()));
             ahead.is_some()
         });
+        let pending = &self.pending;
+        self.judged.retain(|name| {
+            !pending.is_empty() && !pending.contains_key(name) && consumers.contains_key(name)
+        });
         unverified
+    }
+
+    /// Marks the slots that `pg_copy_logical_replication_slot` may have made from a pending one,
+    /// which is how a slot is renamed. Any other new slot starts after the failover.
+    fn add_copies(&mut self, consumers: &BTreeMap<String, ConsumerLsns>) {
+        let limits: BTreeSet<Lsn> = self.pending.values().copied().collect();
+        for (name, consumer) in consumers.iter().filter(|(name, _)| !self.judged.contains(*name)) {
+            let limit = limits.iter().find(|limit| consumer.restart.is_some_and(|at| at < **limit));
+            if let Some(limit) = limit {
+                self.pending.entry(name.clone()).or_insert(*limit);
+            }
+        }
     }
 
     /// Returns the slots that must be dropped, each with the LSN at which its consumer resumed.
@@ -127,14 +147,14 @@ mod tests {
     const NOW: WallMillis = WallMillis(1);
 
     /// Timeline N starts at LSN N * 100, and its primary opens for writes 50 bytes later.
-    fn promotion(epoch: u64, lossy: &[u64], confirmed: u64) -> Promotion {
+    fn promotion(epoch: u64, lossy: &[u64], restart: u64) -> Promotion {
         let fork = |epoch: &u64| LineageEntry { epoch: Epoch(*epoch), start: Lsn(epoch * 100) };
         Promotion {
             epoch: Epoch(epoch),
             wal_end: Lsn(epoch * 100 + 50),
             is_open: false,
             lossy_forks: lossy.iter().map(fork).collect(),
-            slots: [("feed".to_owned(), Lsn(confirmed))].into(),
+            slots: [("feed".to_owned(), Lsn(restart))].into(),
         }
     }
 
@@ -142,9 +162,29 @@ mod tests {
         ConsumerRecord::inherit(earlier.cloned(), promotion).pending.get("feed").map(|lsn| lsn.0)
     }
 
+    /// Judges slots, each given by its name, its restart LSN and the LSN that its consumer requests.
+    fn judge(record: &mut ConsumerRecord, slots: &[(&str, u64, Option<u64>)]) -> Vec<String> {
+        let consumers = slots.iter().map(|&(name, restart, requested)| {
+            let (requested, confirmed) = (requested.map(Lsn), Lsn(restart));
+            let restart = Some(confirmed);
+            (name.to_owned(), ConsumerLsns { requested, confirmed, restart, wal_end: Lsn(999) })
+        });
+        record.judge(&consumers.collect(), true, NOW)
+    }
+
     fn resume(record: &mut ConsumerRecord, lsn: u64) -> Vec<String> {
-        let lsns = ConsumerLsns { requested: Some(Lsn(lsn)), confirmed: Lsn(1), wal_end: Lsn(999) };
-        record.judge(&[("feed".to_owned(), lsns)].into(), true, NOW)
+        judge(record, &[("feed", 1, Some(lsn))])
+    }
+
+    #[test]
+    fn copy_of_a_pending_slot_is_pending_until_its_own_verdict() {
+        let mut record = ConsumerRecord::inherit(None, &promotion(3, &[3], 10));
+        judge(&mut record, &[("a", 10, None), ("b", 10, None), ("new", 350, None)]);
+        assert_eq!(Vec::from_iter(record.pending.keys()), ["a", "b"]);
+        judge(&mut record, &[("a", 10, Some(20)), ("b", 10, None)]);
+        // The second connection of `a` is past the failover, although its slot is not.
+        judge(&mut record, &[("a", 10, Some(400)), ("b", 10, Some(400))]);
+        assert_eq!(record.slots_to_drop(), [("b".to_owned(), Lsn(400))]);
     }
 
     #[test]

@@ -3,6 +3,8 @@
 //! Only a consumer's first connection shows that, so the check runs with every observation of the
 //! primary. Saving a verdict and dropping a slot can block, and are left to the maintenance round.
 
+use std::collections::BTreeSet;
+
 use quorate_agent::driver::{MaintenanceInput, MaintenanceResult};
 use quorate_domain::member::logical_slots::ConsumerCheck;
 use quorate_domain::state::alarm::{Alarm, NoticeCode};
@@ -128,7 +130,7 @@ impl PgDatabase {
             wal_end: session.next_record_lsn().await.map_err(error::sql)?,
             is_open,
             lossy_forks: check.lossy_forks.clone(),
-            slots: slots.map(|slot| (slot.name.clone(), slot.confirmed)).collect(),
+            slots: slots.map(|slot| (slot.name.clone(), slot.restart)).collect(),
         };
         if !promotion.slots.is_empty() {
             // The daemon may have crashed just after it enabled writes.
@@ -154,9 +156,9 @@ impl PgDatabase {
         self.consumers(|state| state.record.as_ref().is_some_and(|r| !r.pending.is_empty()))
     }
 
-    /// Whether a failover may have left this slot's consumer ahead, and it has not been cleared.
-    pub(crate) fn is_consumer_unchecked(&self, slot: &str) -> bool {
-        self.consumers(|state| state.record.as_ref().is_none_or(|r| r.pending.contains_key(slot)))
+    /// Returns the slots whose consumers await a check, once the record is loaded.
+    pub(crate) fn unchecked_consumers(&self) -> Option<BTreeSet<String>> {
+        self.consumers(|state| Some(state.record.as_ref()?.pending.keys().cloned().collect()))
     }
 
     /// Saves the record. This is repeated without a change, because an administrator's
