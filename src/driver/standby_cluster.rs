@@ -272,6 +272,10 @@ impl PgDatabase {
         }
         if plan.has_joined {
             session.query(DROP_SLOTS).await.map_err(error::sql)?;
+            // A demoted cluster that is promoted again keeps its logical slots.
+            if plan.may_stream {
+                self.drop_former_slots(session).await?;
+            }
             // A restart of hanode applies such parameters, as it did when it stopped the server.
             if !is_current && !session.query(PENDING_RESTART).await.map_err(error::sql)?.is_empty()
             {

@@ -19,10 +19,11 @@ use std::time::Duration;
 use quorate_client::{Client, Connection};
 use quorate_config::{Config, MemberConfig};
 use quorate_pb::v1::{self, ClusterPhase};
+use quorate_postgres::config::conf::STANDBY_DECODING_MAJOR;
 use quorate_postgres::data_dir::adopt::end_of_checkpoint;
 use quorate_postgres::data_dir::replay_plan::{ReplayFiles, ReplayLock};
-use quorate_postgres::data_dir::stale_subscriptions;
 use quorate_postgres::data_dir::standalone::{self, SetOverrides};
+use quorate_postgres::data_dir::{slot_image, stale_subscriptions};
 use quorate_postgres::process::binaries::{Binaries, data_major_version};
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::tools::controldata::{self, ControlData, DbState};
@@ -133,6 +134,18 @@ impl<'a> LocalClusterMember<'a> {
             removed.iter().rfind(|cluster| cluster.name == self.cluster && cluster.epoch > 0);
         let last = last.filter(|last| last.system_id == self.control.system_id.to_string());
         Ok(last.map(|last| Epoch(last.epoch).timeline()))
+    }
+
+    /// Removes the logical slots of stopped data that has replayed another data center's WAL.
+    /// Before version 16, PostgreSQL does not notice that they lack catalog rows.
+    fn remove_unprotected_slots(&self) -> Result<(), Error> {
+        let data = &self.member.data_dir;
+        if self.binaries.major() < STANDBY_DECODING_MAJOR {
+            for (name, _) in slot_image::read_logical_slots(data).map_err(failed)? {
+                slot_image::remove_slot(data, &self.user, &name).map_err(failed)?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns a job that replays all WAL up to the end of `timeline`.
@@ -360,6 +373,9 @@ impl<'a> Promotion<'a> {
             None => stale_subscriptions::mark(&local.member.data_dir, &local.user),
         };
         marked.map_err(failed)?;
+        if local.removed_timeline(client).await? != Some(archived.timeline()) {
+            local.remove_unprotected_slots()?;
+        }
         configuration.submit(client, &cluster, false).await?;
         adopt(client, &local, &options.requested_by).await?;
         Ok(archived.until)

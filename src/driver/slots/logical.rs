@@ -151,6 +151,28 @@ impl PgDatabase {
         self.drop_recorded_copies(session, "this member keeps no logical slots any more").await
     }
 
+    /// Drops the logical slots that a standby cluster's member has from its time in a primary
+    /// cluster. They would retain WAL forever, and the new primary removes their catalog rows.
+    pub(crate) async fn drop_former_slots(&self, session: &mut SqlSession) -> Result<()> {
+        let reason = "another data center has the primary";
+        self.drop_recorded_copies(session, reason).await?;
+        let own = session.slot_listing().await.map_err(error::sql)?;
+        for name in self.unprotected_slots(&own).await? {
+            self.drop_copy(session, &name, reason).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the slots that nothing would invalidate if a standby lost their catalog rows.
+    async fn unprotected_slots(&self, own: &SlotListing) -> Result<Vec<String>> {
+        if self.binaries.major() >= STANDBY_DECODING_MAJOR {
+            return Ok(Vec::new());
+        }
+        let records = self.load_records().await?;
+        let slots = own.logical.values().filter(|slot| slot.is_resumable());
+        Ok(slots.map(|slot| slot.name.clone()).filter(|name| !records.contains_key(name)).collect())
+    }
+
     async fn drop_recorded_copies(&self, session: &mut SqlSession, reason: &str) -> Result<()> {
         let mut records = self.load_records().await?;
         if !records.is_empty() {

@@ -285,6 +285,36 @@ async fn consumer_that_is_ahead_is_stopped_on_a_renamed_slot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slot_that_waited_on_a_standby_raises_an_alarm_when_it_returns() {
+    let env = DriverEnv::new();
+    let (a, lineage) = promoted_with(&env, "").await;
+    let b = env.member("b").await;
+    b.clone_and_start(&a.follow_duty(3, &lineage)).await;
+    b.wait_for_streaming(3).await;
+    a.stop_for_switchover(&member("b")).await;
+    b.db.stop().await.unwrap();
+    let lineage = promote(&b, 4).await;
+    b.value("pg_create_physical_replication_slot('quorate_a', true)").await;
+    open(&b, 4, &ConsumerCheck::default()).await;
+    a.prove_stopped().await;
+    let following = StartMode::Following(b.follow_duty(4, &lineage));
+    a.db.start(&following, &logical_spec()).await.unwrap();
+    b.db.observe().await.unwrap();
+    let duty = MaintenanceInput { peers: maintenance_duty(&["a"]).peers, ..duty() };
+    retry_until_ready("maintain", || b.db.maintain(&duty)).await;
+    a.wait_until("shobj_description(1663, 'pg_tablespace') !~ 'feed'").await;
+    b.db.stop().await.unwrap();
+    a.db.stop().await.unwrap();
+    let (a, _) = succeed(a, 5).await;
+    open(&a, 5, &ConsumerCheck::default()).await;
+    // From version 16, PostgreSQL invalidates the slot if it loses catalog rows.
+    match a.major() {
+        ..16 => await_alarm(&a, UNVERIFIED).await,
+        _ => assert_no_alarm(&a).await,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consumer_check_outlasts_an_administrators_comment() {
     let env = DriverEnv::new();
     let a = promoted(&env).await;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate_domain::member::logical_slots::{ConsumerLsns, Resumption, judge_resumption};
 use quorate_domain::protocol::lineage::LineageEntry;
-use quorate_types::{Epoch, Lsn, WallMillis};
+use quorate_types::{Epoch, Lsn, MemberName, WallMillis};
 use serde::{Deserialize, Serialize};
 
 use super::LOST_ALARM_DURATION;
@@ -19,6 +19,7 @@ use super::LOST_ALARM_DURATION;
 pub(super) struct ConsumerRecord {
     /// The primary that wrote the record, which covers all promotions up to its own.
     pub epoch: Epoch,
+    pub member: Option<MemberName>,
     /// The LSN from which that primary's clients could commit.
     pub opened_at: Lsn,
     /// Whether the next primary may run a release that does not keep the record.
@@ -58,10 +59,8 @@ impl ConsumerRecord {
         let mut record = Self { epoch: *epoch, opened_at: *wal_end, ..earlier.unwrap_or_default() };
         for (name, restart) in slots {
             // The copy of a dropped slot can outlive it, and its consumer would keep the gap.
-            if let Some(alarm) = record.alarms.get_mut(name)
-                && !record.pending.contains_key(name)
-            {
-                alarm.ahead = None;
+            if !record.pending.contains_key(name) {
+                record.withdraw_verdict(name);
             }
             let limit = lossy_forks.iter().find_map(|fork| {
                 if fork.epoch == *epoch && !is_open {
@@ -78,6 +77,23 @@ impl ConsumerRecord {
         record
     }
 
+    /// Makes `member` the record's primary. If it has been another's standby, its `unprotected`
+    /// slots may lack catalog rows, so this raises their alarms and returns them.
+    pub fn take_over(
+        &mut self,
+        member: &MemberName,
+        unprotected: Vec<String>,
+        now: WallMillis,
+    ) -> Vec<String> {
+        if self.member.replace(member.clone()).is_none_or(|last| last == *member) {
+            return Vec::new();
+        }
+        for name in &unprotected {
+            self.alarms.entry(name.clone()).or_insert(ConsumerAlarm { at: now, ahead: None });
+        }
+        unprotected
+    }
+
     /// Judges the pending consumers that have resumed, and returns those whose LSN proves nothing.
     pub fn judge(
         &mut self,
@@ -85,7 +101,7 @@ impl ConsumerRecord {
         is_watched: bool,
         now: WallMillis,
     ) -> Vec<String> {
-        self.add_copies(consumers);
+        let copies = self.add_copies(consumers);
         self.judged.extend(self.pending.keys().cloned());
         let mut unverified = Vec::new();
         self.pending.retain(|name, limit| {
@@ -94,6 +110,8 @@ impl ConsumerRecord {
             }
             // A new slot of this name has nothing to do with the old primary.
             let Some(consumer) = consumers.get(name) else { return false };
+            // The source of a copy may have passed the check, and advanced since.
+            let is_watched = is_watched && !copies.contains(name);
             let ahead = match judge_resumption(self.opened_at, *limit, is_watched, *consumer) {
                 None => return true,
                 Some(Resumption::Complete) => return false,
@@ -111,15 +129,29 @@ impl ConsumerRecord {
         unverified
     }
 
-    /// Marks the slots that `pg_copy_logical_replication_slot` may have made from a pending one,
-    /// which is how a slot is renamed. Any other new slot starts after the failover.
-    fn add_copies(&mut self, consumers: &BTreeMap<String, ConsumerLsns>) {
+    /// Marks and returns the slots that `pg_copy_logical_replication_slot` may have made from a
+    /// pending one, which is how a slot is renamed. Any other new slot starts after the failover.
+    fn add_copies(&mut self, consumers: &BTreeMap<String, ConsumerLsns>) -> BTreeSet<String> {
         let limits: BTreeSet<Lsn> = self.pending.values().copied().collect();
-        for (name, consumer) in consumers.iter().filter(|(name, _)| !self.judged.contains(*name)) {
+        let mut copies = BTreeSet::new();
+        for (name, consumer) in consumers {
             let limit = limits.iter().find(|limit| consumer.restart.is_some_and(|at| at < **limit));
-            if let Some(limit) = limit {
-                self.pending.entry(name.clone()).or_insert(*limit);
+            if let Some(limit) = limit
+                && !self.judged.contains(name)
+                && !self.pending.contains_key(name)
+            {
+                self.withdraw_verdict(name);
+                self.pending.insert(name.clone(), *limit);
+                copies.insert(name.clone());
             }
+        }
+        copies
+    }
+
+    /// Keeps the alarm about a dropped slot for a new one of its name, but does not drop that too.
+    fn withdraw_verdict(&mut self, name: &str) {
+        if let Some(alarm) = self.alarms.get_mut(name) {
+            alarm.ahead = None;
         }
     }
 
@@ -127,6 +159,12 @@ impl ConsumerRecord {
     pub fn slots_to_drop(&self) -> Vec<(String, Lsn)> {
         let pending = self.alarms.iter().filter(|(name, _)| self.pending.contains_key(*name));
         pending.filter_map(|(name, alarm)| Some((name.clone(), alarm.ahead?))).collect()
+    }
+
+    /// Ends the check of a dropped slot, which an observation that is under way may still list.
+    pub fn note_dropped(&mut self, name: &str) {
+        self.pending.remove(name);
+        self.judged.insert(name.to_owned());
     }
 
     /// Removes the alarms that are old, or whose slots the operator has dropped or recreated.
@@ -174,6 +212,29 @@ mod tests {
 
     fn resume(record: &mut ConsumerRecord, lsn: u64) -> Vec<String> {
         judge(record, &[("feed", 1, Some(lsn))])
+    }
+
+    #[test]
+    fn copy_of_a_slot_that_has_passed_is_not_dropped() {
+        let mut record = ConsumerRecord::inherit(None, &promotion(3, &[3], 10));
+        let (requested, restart) = (Some(Lsn(400)), Some(Lsn(10)));
+        let lsns = ConsumerLsns { requested, confirmed: Lsn(400), restart, wal_end: Lsn(999) };
+        assert_eq!(record.judge(&[("copy".to_owned(), lsns)].into(), true, NOW), ["copy"]);
+        assert_eq!(record.slots_to_drop(), []);
+    }
+
+    #[test]
+    fn verdict_does_not_pass_to_a_new_slot_of_the_same_name() {
+        let mut record = ConsumerRecord::inherit(None, &promotion(3, &[3], 10));
+        let slots = [("feed", 10, Some(400)), ("other", 10, None)];
+        judge(&mut record, &slots);
+        record.note_dropped("feed");
+        // This was observed before the drop.
+        judge(&mut record, &slots);
+        assert_eq!(record.slots_to_drop(), []);
+        judge(&mut record, &slots[1..]);
+        judge(&mut record, &[("feed", 10, None), slots[1]]);
+        assert!(record.pending.contains_key("feed") && record.slots_to_drop().is_empty());
     }
 
     #[test]

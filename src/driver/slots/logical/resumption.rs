@@ -39,9 +39,11 @@ fn consumer_alarm(name: &str, ahead: Option<Lsn>) -> Alarm {
             "was dropped, because its consumer resumed at LSN {lsn} of the previous primary and \
              misses the commits before that LSN; recreate it and resynchronize its consumer"
         ),
-        None => "has a consumer that may have missed rows in a failover, because the LSN at which \
-                 it resumed is unknown; compare its data with the primary"
-            .to_owned(),
+        None => {
+            "has a consumer that may have missed rows in a change of primary; compare its data \
+                 with the primary"
+                .to_owned()
+        }
     };
     slot_alarm(name, &text)
 }
@@ -105,7 +107,12 @@ impl PgDatabase {
             Some(record) if record.epoch == epoch => (record, false),
             earlier => {
                 let promotion = self.promotion(session, epoch, &own, check, is_open).await?;
-                (ConsumerRecord::inherit(earlier, &promotion), !promotion.is_open)
+                let mut record = ConsumerRecord::inherit(earlier, &promotion);
+                let (member, slots) = (&self.settings.member, self.unprotected_slots(&own).await?);
+                for name in record.take_over(member, slots, BootClock.wall()) {
+                    self.queue_notice(NoticeCode::SlotDropped, consumer_alarm(&name, None).text);
+                }
+                (record, !promotion.is_open)
             }
         };
         let is_stored = is_stored || !record.pending.is_empty();
@@ -224,7 +231,7 @@ impl PgDatabase {
         for (name, lsn) in &ahead {
             force_drop(session, name).await.map_err(error::sql)?;
             self.queue_notice(NoticeCode::SlotDropped, consumer_alarm(name, Some(*lsn)).text);
-            self.consumers(|state| state.record.as_mut().map(|r| r.pending.remove(name)));
+            self.consumers(|state| state.record.as_mut().map(|r| r.note_dropped(name)));
         }
         if !ahead.is_empty() {
             saved = self.save_consumer_record(session).await;

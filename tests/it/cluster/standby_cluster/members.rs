@@ -1,5 +1,8 @@
 //! Single members of a standby cluster: operations on them, and hosts that they share.
 
+use std::path::Path;
+use std::process::Command;
+
 use quorate_harness::{Cluster, HEAL_TIMEOUT, Options, poll_until, restored, until};
 use quorate_postgres::files::ensure_dir;
 use quorate_postgres::process::os_user::OsUser;
@@ -220,6 +223,48 @@ async fn a_former_primary_is_neither_demoted_nor_promoted() {
     {
         let refused = run(&[&["promote"], token].concat()).await;
         assert!(refused.code == 1 && refused.stderr.contains(reason), "{refused:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn logical_slot_survives_a_demotion_but_not_another_primary() {
+    const SLOTS: &str = "SELECT count(*) FROM pg_replication_slots WHERE slot_type = 'logical'";
+    let dir = restored::repository_dir();
+    let mut base = Options { nodes: 1, ..options("one", String::new()) };
+    base.parameters.push("wal_level = 'logical'".to_owned());
+    base.cluster.push("failover_slots = true".to_owned());
+    let (first, second) = prepare_pair(dir.path(), base, None).await;
+    second.nodes[0].start();
+    let node = &first.nodes[0];
+    on_primary(&first, "SELECT pg_create_logical_replication_slot('feed', 'test_decoding')").await;
+    let text = std::fs::read_to_string(node.config()).expect("read the configuration file");
+    std::fs::write(node.config(), text.replace("[backup]", "follow = true\n[backup]")).unwrap();
+    node.terminate_daemon().await;
+    node.start();
+    first.wait_healthy().await;
+    let switch = async |from: &Cluster, to: &Cluster| {
+        let token = demote(from).await;
+        wait_for_replay(to).await;
+        let promoted = promote(to, &["--token", &token]).await;
+        assert_eq!(promoted.code, 0, "{promoted:?}");
+        to.wait_healthy().await;
+    };
+    switch(&first, &first).await;
+    assert_eq!(on_primary(&first, SLOTS).await, "1");
+
+    let (slot, saved) = (node.data_dir().join("pg_replslot/feed"), first.dir().join("feed"));
+    let copy = |from: &Path, to: &Path| {
+        assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+    };
+    copy(&slot, &saved);
+    switch(&first, &second).await;
+    wait_for_result(node, node.sql().port, SLOTS, "0").await;
+
+    // This stands for a member that is promoted before it has dropped the slot.
+    if on_primary(&second, "SHOW server_version_num").await.parse::<u32>().unwrap() < 160_000 {
+        copy(&saved, &slot);
+        switch(&second, &first).await;
+        assert_eq!(on_primary(&first, SLOTS).await, "0");
     }
 }
 
