@@ -16,7 +16,7 @@ use crate::recovery::restore::RestoreArgs;
 use crate::render::output;
 
 /// No backup has the rows of unlogged tables, and a publisher does not send discarded rows again.
-const SIDE_EFFECTS: &str = "Unlogged tables are emptied, and subscriptions are disabled";
+const SIDE_EFFECTS: &str = "Unlogged tables are emptied, subscriptions are disabled, and logical replication slots are lost";
 
 /// Arguments of `hactl restore --in-place`.
 #[derive(Debug, Args)]
