@@ -273,7 +273,7 @@ impl PgDatabase {
         if plan.has_joined {
             session.query(DROP_SLOTS).await.map_err(error::sql)?;
             // A demoted cluster that is promoted again keeps its logical slots.
-            if plan.may_stream {
+            if plan.is_foreign_timeline {
                 self.drop_former_slots(session).await?;
             }
             // A restart of hanode applies such parameters, as it did when it stopped the server.

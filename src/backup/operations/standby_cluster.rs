@@ -138,11 +138,12 @@ impl<'a> LocalClusterMember<'a> {
 
     /// Removes the logical slots of stopped data that has replayed another data center's WAL.
     /// Before version 16, PostgreSQL does not notice that they lack catalog rows.
-    fn remove_unprotected_slots(&self) -> Result<(), Error> {
+    fn remove_unprotected_slots(&self, context: &BackupContext) -> Result<(), Error> {
         let data = &self.member.data_dir;
         if self.binaries.major() < STANDBY_DECODING_MAJOR {
             for (name, _) in slot_image::read_logical_slots(data).map_err(failed)? {
                 slot_image::remove_slot(data, &self.user, &name).map_err(failed)?;
+                context.note(&format!("dropped the outdated logical replication slot {name}"))?;
             }
         }
         Ok(())
@@ -373,8 +374,8 @@ impl<'a> Promotion<'a> {
             None => stale_subscriptions::mark(&local.member.data_dir, &local.user),
         };
         marked.map_err(failed)?;
-        if local.removed_timeline(client).await? != Some(archived.timeline()) {
-            local.remove_unprotected_slots()?;
+        if local.removed_timeline(client).await? < Some(archived.timeline()) {
+            local.remove_unprotected_slots(context)?;
         }
         configuration.submit(client, &cluster, false).await?;
         adopt(client, &local, &options.requested_by).await?;

@@ -39,6 +39,9 @@ pub struct ReplayPlan {
     pub may_stream: bool,
     /// Whether the server has joined the timeline of a primary cluster, which needs none of its WAL.
     pub has_joined: bool,
+    /// Whether `timeline` is known to be that of another data center's primary.
+    #[serde(default)]
+    pub is_foreign_timeline: bool,
     /// The primary's collation libraries; empty if the repositories lack them.
     #[serde(default)]
     pub collation_versions: CollationVersions,

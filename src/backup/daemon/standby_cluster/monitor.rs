@@ -154,6 +154,12 @@ impl StandbyMonitor<'_> {
             })
         };
         let spec = spec.map_or_else(|| files::as_user(job.user, job.data, from_files), Ok);
+        // An owner that has archived no timeline of its own may never finish its promotion.
+        let first = self.primary.repository.repositories.first_timeline().await;
+        let owner = &self.primary.owner;
+        let is_foreign_timeline = first.is_ok_and(|first| job.timeline.0 >= first)
+            && !owner.is_empty()
+            && *owner != self.follower.member.control_plane;
         Ok(ReplayPlan {
             system_id: self.control.system_id,
             timeline: job.timeline,
@@ -164,6 +170,7 @@ impl StandbyMonitor<'_> {
             has_rules,
             may_stream: false,
             has_joined: false,
+            is_foreign_timeline,
             collation_versions: stored.map(|s| s.collation_versions.clone()).unwrap_or_default(),
         })
     }
