@@ -173,8 +173,12 @@ async fn measure(case: Case, mut fixture: ProductionCluster, scale: Scale) -> Me
     let orders = fixture.workload.take_order_stats();
     let pooled_ms = ms(orders.longest);
     let [outage, pooled] = [outage_ms, pooled_ms].map(seconds);
-    let (name, failed, summary) = (case.name, orders.failed, &forecast["summary"]);
+    let (name, summary) = (case.name, &forecast["summary"]);
+    let failed: u32 = orders.errors.values().sum();
     log_progress(&format!("{name}: {outage}, pooled {pooled}, {failed} orders failed ({summary})"));
+    for (error, count) in &orders.errors {
+        log_progress(&format!("  {count}: {error}"));
+    }
 
     drop(lag);
     cluster.nodes.iter().for_each(|node| cluster.network().heal(node.index));

@@ -1,5 +1,6 @@
 //! The clients of a production-like cluster. All of them reconnect after an error.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -36,7 +37,8 @@ fn bulk_sql(rows: u32) -> String {
 pub struct OrderStats {
     /// The duration of the slowest one, whether it succeeded or not.
     pub longest: Duration,
-    pub failed: u32,
+    /// The number of failed ones for each error.
+    pub errors: BTreeMap<String, u32>,
 }
 
 /// The running clients. Dropping it stops them.
@@ -66,10 +68,12 @@ pub fn start(mut pools: Vec<Endpoint>, reporting: Endpoint, scale: Scale) -> Wor
             format!("SELECT place_order_{table}(ceil(random() * {ROWS_PER_TABLE})::int)")
         };
         let (config, stats) = (application(&pools, false), stats.clone());
-        let record = move |duration: Duration, has_failed| {
+        let record = move |duration: Duration, error: Option<String>| {
             let mut stats = stats.lock_unpoisoned();
             stats.longest = stats.longest.max(duration);
-            stats.failed += u32::from(has_failed);
+            if let Some(error) = error {
+                *stats.errors.entry(error).or_default() += 1;
+            }
         };
         let orders = repeat(config, ORDER_INTERVAL, STEP_TIMEOUT, order, record);
         tasks.spawn(async move {
@@ -91,7 +95,7 @@ async fn repeat(
     interval: Duration,
     limit: Duration,
     sql: impl Fn(u32) -> String,
-    record: impl Fn(Duration, bool),
+    record: impl Fn(Duration, Option<String>),
 ) {
     let mut open: Option<Conn> = None;
     for round in 0.. {
@@ -100,13 +104,20 @@ async fn repeat(
         let attempt = async {
             let conn = match kept {
                 Some(conn) => conn,
-                None => Conn::open(&config).await.ok()?,
+                None => Conn::open(&config).await.map_err(describe)?,
             };
-            conn.rows(&statement).await.ok()?;
-            Some(conn)
+            conn.rows(&statement).await.map_err(describe)?;
+            Ok(conn)
         };
         let started = Instant::now();
-        open = timeout(limit, attempt).await.ok().flatten();
-        record(started.elapsed(), open.is_none());
+        let outcome = timeout(limit, attempt).await.unwrap_or_else(|_| Err("timeout".to_owned()));
+        record(started.elapsed(), outcome.map(|conn| open = Some(conn)).err());
+    }
+}
+
+fn describe(error: tokio_postgres::Error) -> String {
+    match error.as_db_error() {
+        Some(error) => format!("{} {}", error.code().code(), error.message()),
+        None => error.to_string(),
     }
 }
