@@ -1,27 +1,27 @@
 //! Write outages of a production-like cluster whose standbys lag in replay.
 
+mod measurement;
 mod patroni;
 
 use std::path::Path;
 use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quorate_harness::nemesis::SlowReplay;
 use quorate_harness::production::workload::{bulk_load, start_bulk_load};
 use quorate_harness::production::{DATA_TIMEOUT, ProductionCluster, Scale};
-use quorate_harness::{Conn, Options, PrivateNetwork, poll_until, until};
+use quorate_harness::{Cluster, Conn, Options, PrivateNetwork, poll_until, until};
 
+use self::measurement::{COLUMNS, Measurement, Observer, summarize};
 use crate::probe::{WriteProbe, count_lost_rows};
-use crate::stats::{Series, Table, seconds};
-use crate::{FAST_LOGIN_SQL, isolated, log_progress, ms, pause_for};
+use crate::stats::Table;
+use crate::{FAST_LOGIN_SQL, isolated, log_progress, pause_for};
 
 /// A slow standby's backlog, and how long it stops after each millisecond of replay.
 const BACKLOG_ROWS: u32 = 1_000_000;
 const REPLAY_PAUSE: Duration = Duration::from_millis(50);
 /// Time for the agents to measure a replay rate.
 const MEASURING_TIME: Duration = Duration::from_secs(4);
-/// Time after a fault in which the synchronous standbys change: more than `shrink_after_ms`.
-const OBSERVATION_TIME: Duration = Duration::from_secs(15);
 
 /// State of replay before the fault.
 #[derive(Debug, Clone, Copy)]
@@ -35,6 +35,12 @@ enum Lag {
     Loading,
     /// So many standbys slowly replay a backlog.
     Slow(usize),
+}
+
+impl Lag {
+    fn slow_standbys(self) -> usize {
+        if let Lag::Slow(count) = self { count } else { 0 }
+    }
 }
 
 /// The faults of a standby affect the last one.
@@ -70,14 +76,6 @@ const CASES: [Case; 11] = [
     Case { name: "mtu", members: 3, lag: Lag::None, fault: Fault::DropLargePackets },
 ];
 
-struct Measurement {
-    outage_ms: f64,
-    /// The longest wait of one of the pooled clients.
-    pooled_ms: f64,
-    /// The expected failover time just before the primary's host was lost.
-    forecast_ms: Option<f64>,
-}
-
 /// Measures the cases that begin with one of `names`, or all, each run on a new cluster, and prints
 /// a table. With the directory of its programs in `peers`, Patroni runs the cases that apply to it.
 ///
@@ -88,38 +86,26 @@ pub fn run(names: &[String], options: &Options, scale: Scale, runs: usize, peers
         |case: &Case| names.is_empty() || names.iter().any(|name| case.name.starts_with(name));
     assert!(CASES.iter().any(is_selected), "the cases are {:?}", CASES.map(|case| case.name));
     let title = format!("Outages with {} tables and {} clients", scale.tables(), scale.clients());
-    let mut table = Table::new(
-        &title,
-        &["case", "median", "maximum", "median pooled", "median forecast", "Patroni"],
-    );
+    let mut table = Table::new(&title, &COLUMNS);
     let mut failures = Vec::new();
     for case in CASES.into_iter().filter(is_selected) {
-        let (mut outages, mut forecasts) = (Series(Vec::new()), Series(Vec::new()));
-        let (mut pooled, mut reference) = (Series(Vec::new()), Series(Vec::new()));
+        let (mut ours, mut reference) = (Vec::new(), Vec::new());
         for _ in 0..runs {
             if let Some(peers) = peers.filter(|_| patroni::supports(case)) {
                 match patroni::run_once(case, peers, scale) {
-                    Ok(outage_ms) => reference.0.push(outage_ms),
+                    Ok(measured) => reference.push(measured),
                     Err(reason) => failures.push(format!("{} with Patroni: {reason}", case.name)),
                 }
             }
             match run_once(case, options, scale) {
-                Ok(measured) => {
-                    outages.0.push(measured.outage_ms);
-                    pooled.0.push(measured.pooled_ms);
-                    forecasts.0.extend(measured.forecast_ms);
-                }
+                Ok(measured) => ours.push(measured),
                 Err(reason) => failures.push(format!("{}: {reason}", case.name)),
             }
         }
-        let figures = [
-            outages.median(),
-            outages.max(),
-            pooled.median(),
-            forecasts.median(),
-            reference.median(),
-        ];
-        table.row([case.name.to_owned()].into_iter().chain(figures.map(seconds)).collect());
+        table.row(summarize(case.name, &ours));
+        if !reference.is_empty() {
+            table.row(summarize("  with Patroni", &reference));
+        }
     }
     table.print();
     assert!(failures.is_empty(), "{failures:#?}");
@@ -149,12 +135,16 @@ async fn measure(case: Case, mut fixture: ProductionCluster, scale: Scale) -> Me
         [cluster.superuser(primary.index).await, cluster.superuser(standbys[0].index).await];
     let slow_down =
         |i: usize| SlowReplay::start(standbys[i], REPLAY_PAUSE).expect("the standby runs");
+    let mut slow = Vec::new();
+    for standby in &standbys[..case.lag.slow_standbys()] {
+        slow.push(cluster.superuser(standby.index).await);
+    }
     let lag = create_lag(case.lag, sessions, slow_down, scale).await;
     let status = until("the leader responds", DATA_TIMEOUT, || cluster.status()).await;
     let forecast = &status.cluster()["failover_forecast"];
 
-    fixture.workload.take_order_stats();
-    let (started, standby) = (Instant::now(), standbys[standbys.len() - 1]);
+    let observer = Observer::start(&fixture.workload, slow).await;
+    let (started, standby) = (SystemTime::now(), standbys[standbys.len() - 1]);
     match case.fault {
         Fault::StopStandby => standby.stop().await,
         Fault::DrainStandby => {
@@ -169,16 +159,9 @@ async fn measure(case: Case, mut fixture: ProductionCluster, scale: Scale) -> Me
             cluster.network().drop_large_packets(primary.index).expect("iptables")
         }
     }
-    let outage_ms = observe_outage(&probe, started).await;
-    let orders = fixture.workload.take_order_stats();
-    let pooled_ms = ms(orders.longest);
-    let [outage, pooled] = [outage_ms, pooled_ms].map(seconds);
-    let (name, summary) = (case.name, &forecast["summary"]);
-    let failed: u32 = orders.errors.values().sum();
-    log_progress(&format!("{name}: {outage}, pooled {pooled}, {failed} orders failed ({summary})"));
-    for (error, count) in &orders.errors {
-        log_progress(&format!("  {count}: {error}"));
-    }
+    let measured = observer.finish(&probe, &fixture.workload).await;
+    measured.log(&format!("{} ({})", case.name, forecast["summary"]));
+    log_steps(cluster, started).await;
 
     drop(lag);
     cluster.nodes.iter().for_each(|node| cluster.network().heal(node.index));
@@ -187,7 +170,7 @@ async fn measure(case: Case, mut fixture: ProductionCluster, scale: Scale) -> Me
     assert_eq!(count_lost_rows(&rows, &conn).await, 0, "acknowledged rows were lost");
     fixture.verify_subscriber(&conn).await;
     let forecast_ms = forecast["expected_ms"].as_f64().filter(|_| case.fault == Fault::KillPrimary);
-    Measurement { outage_ms, pooled_ms, forecast_ms }
+    Measurement { forecast_ms, ..measured }
 }
 
 async fn await_writes(probe: &WriteProbe) {
@@ -198,11 +181,16 @@ async fn await_writes(probe: &WriteProbe) {
     .await;
 }
 
-/// Returns the longest write pause, in milliseconds, after a fault at the time `started`.
-async fn observe_outage(probe: &WriteProbe, started: Instant) -> f64 {
-    pause_for(OBSERVATION_TIME).await;
-    await_writes(probe).await;
-    ms(probe.longest_gap(started).expect("rows were acknowledged").length())
+/// Logs the cluster's events after `fault`, which show where the time went.
+async fn log_steps(cluster: &Cluster, fault: SystemTime) {
+    let history = cluster.must(&["history", "-n", "40", "-o", "json"]).await;
+    let history = history.json().expect("the history is JSON");
+    for event in history["events"].as_array().expect("the history has events") {
+        let at = Duration::from_millis(event["at_unix_ms"].as_u64().expect("an event has a time"));
+        if let Ok(elapsed) = (UNIX_EPOCH + at).duration_since(fault) {
+            log_progress(&format!("  {:7.3} s: {}", elapsed.as_secs_f64(), event["text"]));
+        }
+    }
 }
 
 /// Makes standbys lag until the result is dropped. `slow_down` takes the number of a standby.

@@ -30,6 +30,11 @@ pub struct Patroni {
 impl Patroni {
     /// Starts Patroni on three hosts, with its default timing or the shortest that it accepts.
     pub async fn set_up(hosts: VirtualHosts, fast: bool) -> Patroni {
+        Self::set_up_with(hosts, fast, json!({})).await
+    }
+
+    /// Like [`Self::set_up`], with an object of PostgreSQL settings.
+    pub async fn set_up_with(hosts: VirtualHosts, fast: bool, parameters: Value) -> Patroni {
         let etcd =
             (0..SERVERS).map(|i| EtcdMember::new(VirtualHosts::address(i), 2379, 2380)).collect();
         let loop_wait = Duration::from_secs(if fast { 1 } else { 10 });
@@ -42,7 +47,7 @@ impl Patroni {
         })
         .await;
         for i in 0..SERVERS {
-            let text = configuration(&patroni.hosts, i, fast).to_string();
+            let text = configuration(&patroni.hosts, i, fast, parameters.clone()).to_string();
             patroni.hosts.write(i, "patroni.yml", &text);
             patroni.start_patroni(i);
         }
@@ -100,7 +105,7 @@ impl Patroni {
 }
 
 /// Returns the contents of Patroni's configuration file. JSON is valid YAML.
-fn configuration(hosts: &VirtualHosts, i: usize, fast: bool) -> Value {
+fn configuration(hosts: &VirtualHosts, i: usize, fast: bool, parameters: Value) -> Value {
     let address = VirtualHosts::address(i);
     let etcd: Vec<String> =
         (0..SERVERS).map(|i| format!("{}:2379", VirtualHosts::address(i))).collect();
@@ -109,6 +114,7 @@ fn configuration(hosts: &VirtualHosts, i: usize, fast: bool) -> Value {
         "synchronous_mode": true,
         "postgresql": {
             "use_pg_rewind": true,
+            "parameters": parameters,
             "pg_hba": [
                 "local all all trust",
                 "host replication replicator 10.99.0.0/24 scram-sha-256",
@@ -123,7 +129,7 @@ fn configuration(hosts: &VirtualHosts, i: usize, fast: bool) -> Value {
         cluster["loop_wait"] = json!(1);
         cluster["retry_timeout"] = json!(3);
         cluster["primary_start_timeout"] = json!(0);
-        cluster["postgresql"]["parameters"] = json!({ "wal_retrieve_retry_interval": "100ms" });
+        cluster["postgresql"]["parameters"]["wal_retrieve_retry_interval"] = json!("100ms");
     }
     json!({
         "scope": SCOPE,

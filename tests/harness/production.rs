@@ -16,6 +16,7 @@ use crate::{
 
 /// Timeout of a step whose duration grows with the data.
 pub const DATA_TIMEOUT: Duration = Duration::from_secs(600);
+pub const MAX_CONNECTIONS: u32 = 300;
 /// Each table has about 5 MB.
 const ROWS_PER_TABLE: u32 = 20_000;
 
@@ -34,6 +35,10 @@ impl Scale {
 
     pub fn clients(self) -> u32 {
         self.of(500)
+    }
+
+    pub fn shared_buffers_mb(self) -> u32 {
+        self.of(500).max(16)
     }
 
     /// Returns the number of rows in one bulk load.
@@ -58,8 +63,8 @@ impl ProductionCluster {
         options.cluster.insert(0, "failover_slots = true".to_owned());
         options.parameters.push("wal_level = \"logical\"".to_owned());
         options.member.push(restored::backup_section(repository.path(), 24));
-        options.max_connections = 300;
-        options.shared_buffers_mb = scale.of(500).max(options.shared_buffers_mb);
+        options.max_connections = MAX_CONNECTIONS;
+        options.shared_buffers_mb = scale.shared_buffers_mb();
         let cluster = Cluster::start_on("production", network, &options).await;
         let primary = cluster.superuser(cluster.primary().await.index).await;
         create_schema(&primary, scale).await;

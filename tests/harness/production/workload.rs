@@ -110,8 +110,13 @@ async fn repeat(
             Ok(conn)
         };
         let started = Instant::now();
-        let outcome = timeout(limit, attempt).await.unwrap_or_else(|_| Err("timeout".to_owned()));
-        record(started.elapsed(), outcome.map(|conn| open = Some(conn)).err());
+        let error;
+        (open, error) = match timeout(limit, attempt).await {
+            Ok(Ok(conn)) => (Some(conn), None),
+            Ok(Err(error)) => (None, Some(error)),
+            Err(_) => (None, Some("timeout".to_owned())),
+        };
+        record(started.elapsed(), error);
     }
 }
 
