@@ -622,8 +622,13 @@ impl PrimaryRole for PgDatabase {
         self.stopping.load(Ordering::Relaxed)
     }
 
-    async fn stop_for_switchover(&self, target: &MemberName, asked: &StillRequested) -> Result<()> {
-        PgDatabase::stop_for_switchover(self, target, asked).await
+    async fn stop_for_switchover(
+        &self,
+        target: &MemberName,
+        spec: &ClusterSpec,
+        asked: &StillRequested,
+    ) -> Result<()> {
+        PgDatabase::stop_for_switchover(self, target, spec, asked).await
     }
 }
 

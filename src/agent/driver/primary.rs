@@ -126,6 +126,7 @@ pub trait PrimaryRole: Send + Sync + 'static {
     fn stop_for_switchover(
         &self,
         target: &MemberName,
+        spec: &ClusterSpec,
         still_requested: &StillRequested,
     ) -> impl Future<Output = Result<()>> + Send;
 }

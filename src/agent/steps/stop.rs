@@ -9,9 +9,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_domain::plan::{ARCHIVER_DRAIN_TIMEOUT, ReplayQuorum, UNLOGGED_HOLDER_TIMEOUT};
+use quorate_domain::state::ClusterSpec;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
-use quorate_types::pg_status::PrimaryStatus;
+use quorate_types::pg_status::{ReplicationSlot, Walsender};
 use quorate_types::{Lsn, MemberName};
 use tracing::{info, warn};
 
@@ -89,15 +90,16 @@ pub async fn stop_for_switchover<RT: Runtime, P: Postmaster, S: Server>(
     postmaster: &P,
     server: &mut S,
     target: &MemberName,
+    spec: &ClusterSpec,
     still_wanted: &StillRequested,
 ) -> Result<()> {
     let keeps_unlogged = target == postmaster.member()
         && !postmaster.must_keep_unlogged()
         && postmaster.may_keep_unlogged().await;
     // Without a connection, skip this wait. The shutdown itself also waits for the standbys.
-    let unresponsive = match server.accepts_sessions().await? {
-        true => await_standbys::<RT, P, S>(postmaster, server, target).await?,
-        false => Vec::new(),
+    let obstacles = match server.accepts_sessions().await? {
+        true => await_standbys::<RT, P, S>(postmaster, server, target, spec).await?,
+        false => ShutdownObstacles::default(),
     };
     server.await_listeners().await;
     if !still_wanted() {
@@ -106,8 +108,11 @@ pub async fn stop_for_switchover<RT: Runtime, P: Postmaster, S: Server>(
             "the switchover was canceled; the primary keeps running".to_owned(),
         ));
     }
-    for pid in unresponsive {
-        warn!(pid, "standby is not responding; terminating its walsender");
+    for pid in obstacles.lagging {
+        warn!(pid, "replication client lags or is not responding; terminating its walsender");
+        server.terminate_walsender(pid).await?;
+    }
+    for pid in obstacles.consumers {
         server.terminate_walsender(pid).await?;
     }
     // The shutdown would terminate the agent's sessions anyway.
@@ -132,20 +137,22 @@ pub async fn stop(postmaster: &impl Postmaster, limit: Duration) -> Result<()> {
     }
 }
 
-/// Waits until the switchover target has acknowledged a fresh WAL record. Returns the walsenders of
-/// unresponsive standbys, for which the primary's shutdown would wait.
+/// Waits until the switchover target has acknowledged a fresh WAL record.
 async fn await_standbys<RT: Runtime, P: Postmaster, S: Server>(
     postmaster: &P,
     server: &mut S,
     target: &MemberName,
-) -> Result<Vec<i32>> {
+    spec: &ClusterSpec,
+) -> Result<ShutdownObstacles> {
     let lsn = fresh_lsn(server).await?;
     let started = server.now();
+    // In a restart the member is its own target and has all WAL. Standbys are best effort.
+    let is_restart = target == postmaster.member();
+    // An upgrade and a demotion begin as a restart, and their consumers need all changes from here.
+    let has_copies = spec.failover_slots && !is_restart;
     loop {
         let status = server.primary_status().await?;
-        let behind = lagging_walsenders(&status, lsn);
-        // In a restart the member is its own target and has all WAL. Standbys are best effort.
-        let is_restart = target == postmaster.member();
+        let obstacles = ShutdownObstacles::find(&status.walsenders, &status.slots, lsn, has_copies);
         let reached = is_restart
             || status
                 .walsenders
@@ -156,8 +163,8 @@ async fn await_standbys<RT: Runtime, P: Postmaster, S: Server>(
         let successors = status.walsenders.iter().filter(|w| postmaster.serves_successor(w));
         let lacks_successor = successors.map(|w| w.flush).max().is_some_and(|f| f < Some(lsn));
         let limit = if lacks_successor { TARGET_ACK_TIMEOUT } else { OTHERS_ACK_TIMEOUT };
-        if reached && (behind.is_empty() || waited >= limit) {
-            return Ok(behind);
+        if reached && (obstacles.lagging.is_empty() || waited >= limit) {
+            return Ok(obstacles);
         }
         if waited >= TARGET_ACK_TIMEOUT {
             // Nothing has been stopped.
@@ -181,10 +188,39 @@ async fn fresh_lsn(server: &mut impl Server) -> Result<Lsn> {
     }
 }
 
-/// Returns the PIDs of the walsenders whose client has not flushed `lsn`.
-fn lagging_walsenders(status: &PrimaryStatus, lsn: Lsn) -> Vec<i32> {
-    let late = status.walsenders.iter().filter(|w| w.state != "backup" && w.flush < Some(lsn));
-    late.map(|w| w.pid).collect()
+/// PIDs of the walsenders that would delay a shutdown, which waits for their clients to confirm all
+/// WAL.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct ShutdownObstacles {
+    /// Their clients have not flushed a fresh record yet.
+    lagging: Vec<i32>,
+    /// Their logical consumers get the remaining changes from the next primary. Even a healthy one
+    /// confirms late: a subscriber commits asynchronously.
+    consumers: Vec<i32>,
+}
+
+impl ShutdownObstacles {
+    /// `lsn` is that of the fresh record. `has_copies` says whether the next primary keeps logical slots.
+    fn find(
+        walsenders: &[Walsender],
+        slots: &BTreeMap<String, ReplicationSlot>,
+        lsn: Lsn,
+        has_copies: bool,
+    ) -> Self {
+        let is_consumer = |walsender: &Walsender| {
+            let slot = walsender.slot.as_ref().and_then(|name| slots.get(name));
+            has_copies && slot.is_some_and(|slot| !slot.physical && !slot.temporary)
+        };
+        let mut found = Self::default();
+        for walsender in walsenders.iter().filter(|w| w.state != "backup") {
+            if is_consumer(walsender) {
+                found.consumers.push(walsender.pid);
+            } else if walsender.flush < Some(lsn) {
+                found.lagging.push(walsender.pid);
+            }
+        }
+        found
+    }
 }
 
 /// Waits for the postmaster to exit after a stop request. Kills the process tree if the shutdown
@@ -279,5 +315,41 @@ impl<'a> StoppingGuard<'a> {
 impl Drop for StoppingGuard<'_> {
     fn drop(&mut self) {
         self.0.store(false, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_consumers_of_copied_slots_are_not_awaited() {
+        // PID, whether the slot is physical or temporary, and the flushed LSN.
+        let clients = [
+            (1, true, false, 100),
+            (2, true, false, 99),
+            (3, false, false, 100),
+            (4, false, false, 99),
+            (5, false, true, 99),
+        ];
+        let walsenders = clients.map(|(pid, .., flush): (i32, _, _, _)| Walsender {
+            pid,
+            slot: Some(pid.to_string()),
+            flush: Some(Lsn(flush)),
+            ..Walsender::default()
+        });
+        let slots = clients.map(|(pid, physical, temporary, _)| ReplicationSlot {
+            name: pid.to_string(),
+            physical,
+            temporary,
+            active_pid: Some(pid),
+            restart_lsn: None,
+            wal_status: None,
+            holds_xmin: false,
+        });
+        let slots = slots.map(|slot| (slot.name.clone(), slot)).into();
+        let find = |has_copies| ShutdownObstacles::find(&walsenders, &slots, Lsn(100), has_copies);
+        assert_eq!(find(true), ShutdownObstacles { lagging: vec![2, 5], consumers: vec![3, 4] });
+        assert_eq!(find(false), ShutdownObstacles { lagging: vec![2, 4, 5], consumers: vec![] });
     }
 }

@@ -143,7 +143,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let work = self.with_timeout(
             "stopping PostgreSQL for the switchover",
             timeout,
-            self.shared.database.stop_for_switchover(target, &still_wanted),
+            self.shared.database.stop_for_switchover(target, &state.spec, &still_wanted),
         );
         if let Err(error) = work.await {
             if *self.tree.borrow() == ProcessTree::Running {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use quorate_agent::driver::{PendingShutdown, RedoDistance, StillRequested};
 use quorate_agent::steps::{CheckpointSample, Postmaster, PreCheckpoint, pre_checkpoint, stop};
 use quorate_domain::plan::ReplayQuorum;
+use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::source::SourceStage;
 use quorate_host::clock::BootClock;
 use quorate_host::runtime::BootRuntime;
@@ -91,6 +92,7 @@ impl PgDatabase {
     pub(crate) async fn stop_for_switchover(
         &self,
         target: &MemberName,
+        spec: &ClusterSpec,
         still_requested: &StillRequested,
     ) -> Result<()> {
         self.running()?;
@@ -102,6 +104,7 @@ impl PgDatabase {
             self,
             &mut server,
             target,
+            spec,
             still_requested,
         )
         .await;

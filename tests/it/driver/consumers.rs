@@ -1,10 +1,12 @@
 //! Tests the check of where a logical consumer resumes after a failover.
 
 use std::future::poll_fn;
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::Poll;
 
 use quorate_agent::driver::{
-    Maintenance, MaintenanceInput, Monitoring, PrimaryRole, ProcessControl, StandbyRole, StartMode,
+    Maintenance, MaintenanceInput, Monitoring, PrimaryRole, ProcessControl, ProcessTree,
+    StandbyRole, StartMode, StillRequested,
 };
 use quorate_domain::member::desired::{StandbyDuty, Upstream};
 use quorate_domain::member::logical_slots::{ConsumerCheck, WalGap};
@@ -15,6 +17,7 @@ use quorate_postgres::sql::session::SqlSession;
 use quorate_types::Epoch;
 use tokio::process::{Child, Command};
 
+use super::faults::{FrozenProcess, find_pid};
 use super::harness::*;
 use super::upgrade_check;
 
@@ -312,6 +315,38 @@ async fn slot_that_waited_on_a_standby_raises_an_alarm_when_it_returns() {
         ..16 => await_alarm(&a, UNVERIFIED).await,
         _ => assert_no_alarm(&a).await,
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn switchover_does_not_wait_for_a_subscribers_confirmation() {
+    let env = DriverEnv::new();
+    let (a, lineage) = promoted_with(&env, "").await;
+    let b = env.member("b").await;
+    b.clone_and_start(&a.follow_duty(3, &lineage)).await;
+    b.wait_for_streaming(3).await;
+    a.session().query("CREATE PUBLICATION p FOR TABLE public.t").await.unwrap();
+    let (subscriber, ..) = init_primary(env.member("c").await).await;
+    let login = a.settings.keyring.logins.active().superuser.clone();
+    let (port, user, password) = (a.settings.port, login.user(), login.password().reveal());
+    let subscribe = format!(
+        "CREATE SUBSCRIPTION s CONNECTION 'host=127.0.0.1 port={port} dbname=postgres \
+         user={user} password={password}' PUBLICATION p WITH (copy_data = false)"
+    );
+    subscriber.session().query(&subscribe).await.unwrap();
+    a.wait_until("EXISTS (SELECT FROM pg_stat_replication WHERE application_name = 's')").await;
+
+    // The subscriber is current until the last check, and never confirms the commit after it.
+    let (worker, frozen) = (find_pid(&subscriber, "worker for subscription"), OnceLock::new());
+    let session = Mutex::new(a.session());
+    let last_check: StillRequested = Arc::new(move || {
+        frozen.get_or_init(|| FrozenProcess::new(worker));
+        let mut session = session.lock().unwrap();
+        let insert = || tokio::runtime::Handle::current().block_on(session.query(INSERT));
+        tokio::task::block_in_place(insert).is_ok()
+    });
+    a.stop_for_switchover_with(&b.name, &logical_spec(), &last_check).await;
+    let tree = a.db.tree().borrow().clone();
+    assert!(matches!(&tree, ProcessTree::Exiting { how } if how.contains("code 0")), "{tree:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

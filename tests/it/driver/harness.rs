@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use quorate_agent::driver::{
     DataStorage, Error, MaintenanceInput, Monitoring, PeerStatus, PrimaryRole, ProcessControl,
-    ProcessTree, SealedWalEnd, ServerStatus, StandbyRole, StartMode,
+    ProcessTree, SealedWalEnd, ServerStatus, StandbyRole, StartMode, StillRequested,
 };
 use quorate_config::{Config, Secret};
 use quorate_domain::member::desired::StandbyDuty;
@@ -364,9 +364,18 @@ impl DriverMember {
     /// Stops this primary for a switchover to `target`. On a busy machine the target can miss the
     /// short timeout for its acknowledgment. The primary then keeps running, so this tries again.
     pub async fn stop_for_switchover(&self, target: &MemberName) {
+        self.stop_for_switchover_with(target, &spec(), &always_requested()).await;
+    }
+
+    pub async fn stop_for_switchover_with(
+        &self,
+        target: &MemberName,
+        spec: &ClusterSpec,
+        still_requested: &StillRequested,
+    ) {
         let mut retries = 2;
         loop {
-            match self.db.stop_for_switchover(target, &always_requested()).await {
+            match self.db.stop_for_switchover(target, spec, still_requested).await {
                 Ok(()) => return,
                 Err(e) if retries > 0 && is_unacknowledged(&e) => retries -= 1,
                 Err(e) => panic!("{e}"),
@@ -494,6 +503,6 @@ pub fn is_unacknowledged(error: &Error) -> bool {
 }
 
 /// Returns a callback that always reports the switchover as still requested.
-pub fn always_requested() -> quorate_agent::driver::StillRequested {
+pub fn always_requested() -> StillRequested {
     std::sync::Arc::new(|| true)
 }

@@ -322,8 +322,13 @@ impl PrimaryRole for SimDatabase {
         self.stopping.load(Ordering::Relaxed)
     }
 
-    async fn stop_for_switchover(&self, target: &MemberName, asked: &StillRequested) -> Result<()> {
-        SimDatabase::hand_over(self, target, asked).await
+    async fn stop_for_switchover(
+        &self,
+        target: &MemberName,
+        spec: &ClusterSpec,
+        asked: &StillRequested,
+    ) -> Result<()> {
+        SimDatabase::hand_over(self, target, spec, asked).await
     }
 }
 

@@ -112,7 +112,7 @@ impl PrimaryRole for MockDatabase {
         fn promote(Epoch, &SyncConfig, &ClusterSpec) -> Lineage { Lineage::root(Epoch(1)) }
         fn confirm_sync(Epoch, &SyncConfig, bool, &ClusterSpec) -> i64 { 1 }
         fn open_writes(Epoch, &SyncConfig, &ClusterSpec) -> () { () }
-        fn stop_for_switchover(&MemberName, &StillRequested) -> () { () }
+        fn stop_for_switchover(&MemberName, &ClusterSpec, &StillRequested) -> () { () }
     }
 }
 

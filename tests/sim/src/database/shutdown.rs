@@ -9,6 +9,7 @@ use quorate_agent::steps::{
     CheckpointSample, Checkpoints, Postmaster, PreCheckpoint, pre_checkpoint, stop,
 };
 use quorate_domain::plan::ReplayQuorum;
+use quorate_domain::state::ClusterSpec;
 use quorate_types::MemberName;
 use quorate_types::pg_status::Walsender;
 use quorate_world::pg::{DbState, ShutdownMode};
@@ -39,12 +40,13 @@ impl SimDatabase {
     pub(super) async fn hand_over(
         &self,
         target: &MemberName,
+        spec: &ClusterSpec,
         asked: &StillRequested,
     ) -> Result<()> {
         self.running()?;
         self.machine.step(TriggerEvent::HandOver, format!("switching over to {target}"));
         let mut server = SimSession(&self.machine);
-        stop::stop_for_switchover::<Rt, _, _>(self, &mut server, target, asked).await
+        stop::stop_for_switchover::<Rt, _, _>(self, &mut server, target, spec, asked).await
     }
 
     pub(super) async fn stop(&self) -> Result<()> {
