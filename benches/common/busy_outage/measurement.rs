@@ -27,6 +27,8 @@ pub(super) const COLUMNS: [&str; 7] = [
 
 pub(super) struct Measurement {
     pub outage_ms: f64,
+    /// Time from the fault until the longest write pause ended. The load can cause another one.
+    pub resumed_ms: f64,
     pub orders: OrderStats,
     /// The expected failover time just before the primary's host was lost.
     pub forecast_ms: Option<f64>,
@@ -41,9 +43,12 @@ impl Measurement {
     }
 
     pub fn log(&self, title: &str) {
-        let [outage, pooled] = [self.outage_ms, ms(self.orders.longest)].map(seconds);
+        let [outage, resumed, pooled] =
+            [self.outage_ms, self.resumed_ms, ms(self.orders.longest)].map(seconds);
         let failed = self.failed_orders();
-        log_progress(&format!("{title}: {outage}, pooled {pooled}, {failed} orders failed"));
+        log_progress(&format!(
+            "{title}: {outage} until {resumed}, pooled {pooled}, {failed} orders failed"
+        ));
         for (error, count) in &self.orders.errors {
             log_progress(&format!("  {count}: {error}"));
         }
@@ -102,6 +107,7 @@ impl Observer {
         let replayed = |_| Some(ms(self.replays.try_join_next()?.ok()?? - self.started));
         Measurement {
             outage_ms: ms(gap.length()),
+            resumed_ms: ms(gap.to - self.started),
             orders: workload.take_order_stats(),
             forecast_ms: None,
             replay_ms: (0..count).map(replayed).collect(),
