@@ -10,10 +10,11 @@ use tokio::time::sleep;
 use crate::auth::login::LoginFailure;
 use crate::message_stream::MessageStream;
 
-/// Interval for checking whether a newly promoted primary accepts writes yet.
-const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Maximum wait for a newly promoted primary, which starts out read-only, to accept writes. It does
-/// so within milliseconds of the decision to allow writes.
+/// Bounds of the growing interval for checking whether a newly promoted primary accepts writes yet.
+const HOLD_POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
+const HOLD_POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
+/// Maximum wait for a newly promoted primary, which starts out read-only, to accept writes. That
+/// takes milliseconds, unless it first skips WAL for logical consumers.
 const WRITE_HOLD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Query for the recovery and read-only state, which servers before PostgreSQL 14 do not report at
@@ -23,6 +24,10 @@ const ROLE_QUERY: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; \
                         SELECT pg_catalog.pg_is_in_recovery(), s.setting, s.source FROM \
                         pg_catalog.pg_show_all_settings() s WHERE s.name OPERATOR(pg_catalog.=) \
                         'default_transaction_read_only'";
+
+/// Every waiting login repeats this query while the new primary needs its CPUs. [`ROLE_QUERY`] would
+/// format all settings each time.
+const HOLD_QUERY: &str = "SHOW default_transaction_read_only";
 
 /// Whether a server reports being a primary or a standby.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,24 +82,26 @@ pub(crate) async fn detect_role(
     for_client: &mut Vec<u8>,
     on_io_error: impl Fn(std::io::Error) -> LoginFailure,
 ) -> Result<ServerRole, LoginFailure> {
-    let mut tries = WRITE_HOLD_TIMEOUT.as_millis() / ROLE_POLL_INTERVAL.as_millis();
+    let (mut sql, mut waited) = (ROLE_QUERY, Duration::ZERO);
     loop {
-        let role = query_role(server, for_client, &on_io_error).await?;
-        tries -= 1;
-        if role != ServerRole::WritesHeld || tries == 0 {
+        let role = query_role(server, sql, for_client, &on_io_error).await?;
+        if role != ServerRole::WritesHeld || waited >= WRITE_HOLD_TIMEOUT {
             return Ok(role);
         }
-        sleep(ROLE_POLL_INTERVAL).await;
+        let interval = (waited / 10).clamp(HOLD_POLL_INTERVAL_MIN, HOLD_POLL_INTERVAL_MAX);
+        sleep(interval).await;
+        (sql, waited) = (HOLD_QUERY, waited + interval);
     }
 }
 
 /// Queries a server's role once. Asynchronous messages are appended to `for_client`.
 async fn query_role(
     server: &mut MessageStream,
+    sql: &str,
     for_client: &mut Vec<u8>,
     on_io_error: impl Fn(std::io::Error) -> LoginFailure,
 ) -> Result<ServerRole, LoginFailure> {
-    let query = message(frontend::QUERY, &[ROLE_QUERY.as_bytes(), &[0]].concat());
+    let query = message(frontend::QUERY, &[sql.as_bytes(), &[0]].concat());
     server.send(&query).await.map_err(&on_io_error)?;
     let mut role = ServerRole::Unknown;
     loop {
@@ -109,12 +116,13 @@ async fn query_role(
     }
 }
 
+/// Interprets the result of [`ROLE_QUERY`] or [`HOLD_QUERY`].
 fn role_from_row(row: &[Option<&[u8]>]) -> ServerRole {
     match row {
         [Some(b"t"), ..] => ServerRole::Standby,
         // Quorate holds writes through the configuration files. A role or database may be
         // permanently read-only.
-        [_, Some(b"on"), Some(b"configuration file")] => ServerRole::WritesHeld,
+        [_, Some(b"on"), Some(b"configuration file")] | [Some(b"on")] => ServerRole::WritesHeld,
         _ => ServerRole::Primary,
     }
 }

@@ -253,6 +253,27 @@ async fn setting_from_a_joined_function_does_not_leak() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn login_waits_cheaply_until_a_new_primary_accepts_writes() {
+    let (a, proxy) = (Postgres::primary(), TestProxy::start(|_| {}));
+    let admin = a.superuser().await;
+    let set_read_only = async |value: &str| {
+        let set = format!("ALTER SYSTEM SET default_transaction_read_only = {value}");
+        admin.batch_execute(&set).await.expect(&set);
+        admin.batch_execute("SELECT pg_reload_conf()").await.expect("reload");
+        let show = "SHOW default_transaction_read_only";
+        until("the setting is loaded", async || query_value(&admin, show).await == value).await;
+    };
+    set_read_only("on").await;
+    proxy.set_routes(routes_with_primary(1, &a.endpoint()));
+    let login = tokio::spawn(connect_app(proxy.rw));
+    until_backends(&admin, 1, "query = 'SHOW default_transaction_read_only'").await;
+    assert!(!login.is_finished());
+    set_read_only("off").await;
+    let client = login.await.expect("the login succeeds");
+    assert_eq!(query_value(&client, "SHOW transaction_read_only").await, "off");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn read_only_port_rejects_writes_on_a_primary() {
     let a = Postgres::primary();
     let (b, proxy) = (a.standby(), TestProxy::start(|_| {}));
