@@ -194,13 +194,13 @@ async fn fresh_lsn(server: &mut impl Server) -> Result<Lsn> {
 struct ShutdownObstacles {
     /// Their clients have not flushed a fresh record yet.
     lagging: Vec<i32>,
-    /// Their logical consumers get the remaining changes from the next primary. Even a healthy one
-    /// confirms late: a subscriber commits asynchronously.
+    /// Their logical consumers resume at the next primary, or must resynchronize anyway if it lacks
+    /// their slot. Even a healthy one confirms late: a subscriber commits asynchronously.
     consumers: Vec<i32>,
 }
 
 impl ShutdownObstacles {
-    /// `lsn` is that of the fresh record. `has_copies` says whether the next primary keeps logical slots.
+    /// `lsn` is that of the fresh record. `has_copies` says whether standbys copy logical slots.
     fn find(
         walsenders: &[Walsender],
         slots: &BTreeMap<String, ReplicationSlot>,

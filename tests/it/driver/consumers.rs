@@ -333,7 +333,8 @@ async fn switchover_does_not_wait_for_a_subscribers_confirmation() {
          user={user} password={password}' PUBLICATION p WITH (copy_data = false)"
     );
     subscriber.session().query(&subscribe).await.unwrap();
-    a.wait_until("EXISTS (SELECT FROM pg_stat_replication WHERE application_name = 's')").await;
+    let worker = "application_name = 's' AND state = 'streaming'";
+    a.wait_until(&format!("EXISTS (SELECT FROM pg_stat_replication WHERE {worker})")).await;
 
     // The subscriber is current until the last check, and never confirms the commit after it.
     let (worker, frozen) = (find_pid(&subscriber, "worker for subscription"), OnceLock::new());
