@@ -258,20 +258,23 @@ async fn a_standby_with_a_record_that_is_cut_at_a_segment_boundary_needs_no_rest
         }
         let starts = |node: &&Node| node.postgres_log().matches("entering standby mode").count();
         let starts_before = Vec::from_iter(standbys.iter().map(starts));
-        let unblock = async {
-            for standby in &standbys {
-                let receivers = "SELECT count(*) FROM pg_stat_wal_receiver";
-                cluster.wait_for_result(standby, receivers, "0").await;
-                let (old, new) = (path(standby, first), path(standby, next));
-                std::fs::remove_dir(&new).expect("unblock the segment");
-                if let Some(content) = &recycled {
-                    let owner = std::fs::metadata(&old).expect("find the owner");
-                    std::fs::write(&new, content).expect("recycle a segment");
-                    chown(&new, Some(owner.uid()), Some(owner.gid())).expect("set the owner");
-                }
+        // The failover must not begin yet: its check would take the directories for truncated segments.
+        for standby in &standbys {
+            standby.daemon().freeze().await;
+        }
+        primary.kill_everything().await;
+        for standby in &standbys {
+            let receivers = "SELECT count(*) FROM pg_stat_wal_receiver";
+            cluster.wait_for_result(standby, receivers, "0").await;
+            let (old, new) = (path(standby, first), path(standby, next));
+            std::fs::remove_dir(&new).expect("unblock the segment");
+            if let Some(content) = &recycled {
+                let owner = std::fs::metadata(&old).expect("find the owner");
+                std::fs::write(&new, content).expect("recycle a segment");
+                chown(&new, Some(owner.uid()), Some(owner.gid())).expect("set the owner");
             }
-        };
-        tokio::join!(biased; primary.kill_everything(), unblock);
+        }
+        standbys.iter().for_each(|standby| standby.daemon().thaw());
         recycled = Some(std::fs::read(path(primary, next)).expect("read the rest of the record"));
         let new_epoch = cluster.wait_for_new_epoch(epoch).await.epoch();
         let promoted = cluster.primary().await;
