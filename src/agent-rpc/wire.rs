@@ -289,6 +289,9 @@ pub struct DrainReply {
     /// Whether a proxy has listeners, which must get their last notifications before the shutdown.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_listeners: bool,
+    /// Logical slots whose consumers can resume at the switchover's target.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub resumable_slots: BTreeSet<String>,
 }
 
 /// Long-polls for the committed state of clusters.

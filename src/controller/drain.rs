@@ -1,11 +1,12 @@
 //! The controller's part in drains and shutdowns: which nodes should not be the Raft leader, and
 //! when a member can stop.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_agent_rpc::wire::ShutdownAdvice;
 use quorate_domain::ControlState;
-use quorate_domain::plan::DrainStatus;
+use quorate_domain::plan::{self, DrainStatus};
 use quorate_domain::state::observation::REPORT_TTL;
 use quorate_host::clock::Clock;
 use quorate_raft::Peer;
@@ -60,6 +61,22 @@ impl LeaderMemory {
                 && renewed.is_some_and(|at| now.since(at) < cluster.spec.timing.suspect_timeout())
         });
         if is_settled { TRANSFER_DELAY } else { UNSETTLED_TRANSFER_DELAY }
+    }
+
+    /// See [`plan::resumable_slots`].
+    pub(super) fn resumable_slots(
+        &self,
+        state: &ControlState,
+        cluster: &ClusterName,
+        now: BootTime,
+    ) -> BTreeSet<String> {
+        let mut inner = self.lock();
+        let slots = inner.as_mut().and_then(|leadership| {
+            leadership.confirm(cluster);
+            let observed = leadership.observations.get(cluster)?;
+            Some(plan::resumable_slots(state.cluster(cluster)?, observed, now))
+        });
+        slots.unwrap_or_default()
     }
 
     /// Tells a member whose node has been shutting down for `age` whether it can stop.

@@ -423,7 +423,10 @@ impl<R: Consensus, C: Clock> ControllerService<R, C> {
             let reply = awaited((&request.cluster, request.epoch), waited);
             let remaining = wait.min(DRAIN_WAIT_MAX).saturating_sub(elapsed);
             if reply.proxies.is_empty() || remaining.is_zero() {
-                return Ok(reply);
+                let state = self.raft.applied().get().state.clone();
+                let resumable_slots =
+                    self.memory.resumable_slots(&state, &request.cluster, self.clock.now());
+                return Ok(DrainReply { resumable_slots, ..reply });
             }
             runtime::first_of(vec![
                 Box::pin(updates.changed_or_pending()),

@@ -65,7 +65,7 @@ pub use replay::ReplayQuorum;
 pub(crate) use replay::standbys_needed;
 pub use restart::{check_restart, settings_are_known};
 pub use restore::check_restore;
-pub use slots::slots_missing_on;
+pub use slots::{resumable_slots, slots_missing_on};
 pub use standby_need::{StandbyNeed, commits_wait_for};
 pub use successors::{Successor, successors};
 pub use upgrade::{check_revert, check_upgrade, way_back_members};

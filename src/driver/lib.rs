@@ -43,7 +43,7 @@ mod upgrade;
 mod virtual_ip;
 mod write_sequencer;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
@@ -625,10 +625,10 @@ impl PrimaryRole for PgDatabase {
     async fn stop_for_switchover(
         &self,
         target: &MemberName,
-        spec: &ClusterSpec,
+        resumable_slots: &BTreeSet<String>,
         asked: &StillRequested,
     ) -> Result<()> {
-        PgDatabase::stop_for_switchover(self, target, spec, asked).await
+        PgDatabase::stop_for_switchover(self, target, resumable_slots, asked).await
     }
 }
 

@@ -302,6 +302,7 @@ impl ControllerRunner {
             Arc::new(move |of, waited| quorate_agent_rpc::wire::DrainReply {
                 proxies: proxies.draining(now.now(), of, waited),
                 has_listeners: proxies.has_listeners(now.now(), of),
+                ..Default::default()
             });
         let service =
             quorate_controller::ControllerService::new(raft.clone(), memory.clone(), clock.clone())

@@ -119,14 +119,15 @@ pub trait PrimaryRole: Send + Sync + 'static {
 
     /// Performs a fast shutdown so that `target` receives all WAL. Returns once the postmaster has
     /// exited. Kills the tree if a standby blocks the shutdown or progress stops. If no session can
-    /// be opened, the final check of the standbys is skipped.
+    /// be opened, the final check of the standbys is skipped. The consumers of `resumable_slots` are
+    /// disconnected first.
     ///
     /// `still_requested` is checked again just before the shutdown. If it is no longer requested,
     /// nothing is stopped and the error is [`Error::NotReady`](super::Error::NotReady).
     fn stop_for_switchover(
         &self,
         target: &MemberName,
-        spec: &ClusterSpec,
+        resumable_slots: &BTreeSet<String>,
         still_requested: &StillRequested,
     ) -> impl Future<Output = Result<()>> + Send;
 }

@@ -4,15 +4,14 @@
 //! WAL record. A stuck standby delays the shutdown by about one second at most. The potentially
 //! slow checkpoints run earlier, as a separate step.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_domain::plan::{ARCHIVER_DRAIN_TIMEOUT, ReplayQuorum, UNLOGGED_HOLDER_TIMEOUT};
-use quorate_domain::state::ClusterSpec;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
-use quorate_types::pg_status::{ReplicationSlot, Walsender};
+use quorate_types::pg_status::Walsender;
 use quorate_types::{Lsn, MemberName};
 use tracing::{info, warn};
 
@@ -90,7 +89,7 @@ pub async fn stop_for_switchover<RT: Runtime, P: Postmaster, S: Server>(
     postmaster: &P,
     server: &mut S,
     target: &MemberName,
-    spec: &ClusterSpec,
+    resumable_slots: &BTreeSet<String>,
     still_wanted: &StillRequested,
 ) -> Result<()> {
     let keeps_unlogged = target == postmaster.member()
@@ -98,7 +97,7 @@ pub async fn stop_for_switchover<RT: Runtime, P: Postmaster, S: Server>(
         && postmaster.may_keep_unlogged().await;
     // Without a connection, skip this wait. The shutdown itself also waits for the standbys.
     let obstacles = match server.accepts_sessions().await? {
-        true => await_standbys::<RT, P, S>(postmaster, server, target, spec).await?,
+        true => await_standbys::<RT, P, S>(postmaster, server, target, resumable_slots).await?,
         false => ShutdownObstacles::default(),
     };
     server.await_listeners().await;
@@ -113,6 +112,7 @@ pub async fn stop_for_switchover<RT: Runtime, P: Postmaster, S: Server>(
         server.terminate_walsender(pid).await?;
     }
     for pid in obstacles.consumers {
+        info!(pid, "disconnecting a logical consumer, which can resume at the next primary");
         server.terminate_walsender(pid).await?;
     }
     // The shutdown would terminate the agent's sessions anyway.
@@ -142,17 +142,15 @@ async fn await_standbys<RT: Runtime, P: Postmaster, S: Server>(
     postmaster: &P,
     server: &mut S,
     target: &MemberName,
-    spec: &ClusterSpec,
+    resumable_slots: &BTreeSet<String>,
 ) -> Result<ShutdownObstacles> {
     let lsn = fresh_lsn(server).await?;
     let started = server.now();
     // In a restart the member is its own target and has all WAL. Standbys are best effort.
     let is_restart = target == postmaster.member();
-    // An upgrade and a demotion begin as a restart, and their consumers need all changes from here.
-    let has_copies = spec.failover_slots && !is_restart;
     loop {
         let status = server.primary_status().await?;
-        let obstacles = ShutdownObstacles::find(&status.walsenders, &status.slots, lsn, has_copies);
+        let obstacles = ShutdownObstacles::find(&status.walsenders, lsn, resumable_slots);
         let reached = is_restart
             || status
                 .walsenders
@@ -194,26 +192,17 @@ async fn fresh_lsn(server: &mut impl Server) -> Result<Lsn> {
 struct ShutdownObstacles {
     /// Their clients have not flushed a fresh record yet.
     lagging: Vec<i32>,
-    /// Their logical consumers resume at the next primary, or must resynchronize anyway if it lacks
-    /// their slot. Even a healthy one confirms late: a subscriber commits asynchronously.
+    /// Their logical consumers resume at the next primary. Even a healthy one confirms late: a
+    /// subscriber commits asynchronously.
     consumers: Vec<i32>,
 }
 
 impl ShutdownObstacles {
-    /// `lsn` is that of the fresh record. `has_copies` says whether standbys copy logical slots.
-    fn find(
-        walsenders: &[Walsender],
-        slots: &BTreeMap<String, ReplicationSlot>,
-        lsn: Lsn,
-        has_copies: bool,
-    ) -> Self {
-        let is_consumer = |walsender: &Walsender| {
-            let slot = walsender.slot.as_ref().and_then(|name| slots.get(name));
-            has_copies && slot.is_some_and(|slot| !slot.physical && !slot.temporary)
-        };
+    /// `lsn` is that of the fresh record.
+    fn find(walsenders: &[Walsender], lsn: Lsn, resumable_slots: &BTreeSet<String>) -> Self {
         let mut found = Self::default();
         for walsender in walsenders.iter().filter(|w| w.state != "backup") {
-            if is_consumer(walsender) {
+            if walsender.slot.as_ref().is_some_and(|slot| resumable_slots.contains(slot)) {
                 found.consumers.push(walsender.pid);
             } else if walsender.flush < Some(lsn) {
                 found.lagging.push(walsender.pid);
@@ -323,33 +312,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_consumers_of_copied_slots_are_not_awaited() {
-        // PID, whether the slot is physical or temporary, and the flushed LSN.
-        let clients = [
-            (1, true, false, 100),
-            (2, true, false, 99),
-            (3, false, false, 100),
-            (4, false, false, 99),
-            (5, false, true, 99),
-        ];
-        let walsenders = clients.map(|(pid, .., flush): (i32, _, _, _)| Walsender {
+    fn only_consumers_that_can_resume_are_not_awaited() {
+        let clients = [(1, "copied", 100), (2, "copied_too", 99), (3, "new", 100), (4, "own", 99)];
+        let walsenders = clients.map(|(pid, slot, flush)| Walsender {
             pid,
-            slot: Some(pid.to_string()),
+            slot: Some(slot.to_owned()),
             flush: Some(Lsn(flush)),
             ..Walsender::default()
         });
-        let slots = clients.map(|(pid, physical, temporary, _)| ReplicationSlot {
-            name: pid.to_string(),
-            physical,
-            temporary,
-            active_pid: Some(pid),
-            restart_lsn: None,
-            wal_status: None,
-            holds_xmin: false,
-        });
-        let slots = slots.map(|slot| (slot.name.clone(), slot)).into();
-        let find = |has_copies| ShutdownObstacles::find(&walsenders, &slots, Lsn(100), has_copies);
-        assert_eq!(find(true), ShutdownObstacles { lagging: vec![2, 5], consumers: vec![3, 4] });
-        assert_eq!(find(false), ShutdownObstacles { lagging: vec![2, 4, 5], consumers: vec![] });
+        let resumable = ["copied", "copied_too"].map(str::to_owned).into();
+        let found = ShutdownObstacles::find(&walsenders, Lsn(100), &resumable);
+        assert_eq!(found, ShutdownObstacles { lagging: vec![4], consumers: vec![1, 2] });
     }
 }

@@ -1,6 +1,7 @@
 //! Prepares a primary for a clean shutdown while it keeps serving: the standbys' replay,
 //! checkpoints, and draining of proxy clients.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_agent_rpc::Transport;
@@ -132,25 +133,26 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     }
 
     /// Waits until proxy clients have no open transactions on this server, or their drain time has
-    /// expired. Another task renews the lease meanwhile.
+    /// expired. Another task renews the lease meanwhile. Returns the logical slots whose consumers
+    /// can resume at the target.
     ///
     /// # Errors
     /// Fails if another action supersedes the wait.
-    pub(super) async fn await_proxies(&mut self, epoch: Epoch) -> Result<(), Error> {
+    pub(super) async fn await_proxies(&mut self, epoch: Epoch) -> Result<BTreeSet<String>, Error> {
         let started = self.shared.clock.now();
         let waited = self.drain(epoch, started).await;
         self.report_shutdown_wait(None);
-        waited?;
+        let resumable_slots = waited?;
         if self.shared.clock.now().since(started) > CHECKPOINT_TTL {
             // Clients have written since the last checkpoint. The shutdown follows regardless of
             // the result.
             let work = self.shared.database.prepare_shutdown();
             let _ = self.interruptible("preparing for shutdown", SHORT_OP_TIMEOUT, work).await;
         }
-        Ok(())
+        Ok(resumable_slots)
     }
 
-    async fn drain(&mut self, epoch: Epoch, started: BootTime) -> Result<(), Error> {
+    async fn drain(&mut self, epoch: Epoch, started: BootTime) -> Result<BTreeSet<String>, Error> {
         let mut drain = ProxyDrain::new(epoch, started, DRAIN_LIMITS);
         loop {
             // The synchronous standbys can change meanwhile, and the commits being drained must not
@@ -180,7 +182,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 DrainProgress::Unknown => RT::sleep(NOT_READY_DELAY).await,
                 DrainProgress::Finished => {
                     self.shared.database.set_has_listeners(drain.has_listeners);
-                    return Ok(());
+                    return Ok(drain.resumable_slots);
                 }
             }
         }

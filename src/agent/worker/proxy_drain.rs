@@ -1,5 +1,6 @@
 //! Asks the leader which proxies still have transactions on a server that is about to stop.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_agent_rpc::wire::{DrainRequest, TransportError};
@@ -35,6 +36,8 @@ pub(super) struct ProxyDrain {
     saw_proxies: bool,
     /// Whether the leader has reported listeners.
     pub(super) has_listeners: bool,
+    /// The logical slots whose consumers can resume at the target, as of the leader's last reply.
+    pub(super) resumable_slots: BTreeSet<String>,
     failing_since: Option<BootTime>,
     /// When the leader may have changed.
     leader_changed_at: Option<BootTime>,
@@ -48,6 +51,7 @@ impl ProxyDrain {
             limits,
             saw_proxies: false,
             has_listeners: false,
+            resumable_slots: BTreeSet::new(),
             failing_since: None,
             leader_changed_at: None,
         }
@@ -77,6 +81,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let reply = self.client.drain(&request, REQUEST_TIMEOUT).await;
         let now = self.shared.clock.now();
         drain.has_listeners |= reply.as_ref().is_ok_and(|reply| reply.has_listeners);
+        drain.resumable_slots =
+            reply.as_ref().map(|reply| reply.resumable_slots.clone()).unwrap_or_default();
         match reply {
             Ok(reply) if !reply.proxies.is_empty() => {
                 (drain.saw_proxies, drain.failing_since) = (true, None);

@@ -121,9 +121,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 Some(DesiredState::Primary(duty)) if duty.epoch == epoch && duty.handover.as_ref() == Some(&to)
             )
         });
-        if let Err(error) = self.await_proxies(epoch).await {
-            return self.handle_outcome(Err(error));
-        }
+        let resumable_slots = match self.await_proxies(epoch).await {
+            Ok(slots) => slots,
+            Err(error) => return self.handle_outcome(Err(error)),
+        };
         // A transaction that was drained may have been a bulk load.
         match self.pending_replay(state).await {
             Ok(None) => {}
@@ -143,7 +144,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let work = self.with_timeout(
             "stopping PostgreSQL for the switchover",
             timeout,
-            self.shared.database.stop_for_switchover(target, &state.spec, &still_wanted),
+            self.shared.database.stop_for_switchover(target, &resumable_slots, &still_wanted),
         );
         if let Err(error) = work.await {
             if *self.tree.borrow() == ProcessTree::Running {

@@ -1,5 +1,7 @@
 //! Finds client replication slots of the primary that a candidate for promotion lacks.
 
+use std::collections::BTreeSet;
+
 use quorate_types::{BootTime, MemberName};
 
 use super::{PlanPass, fresh_report};
@@ -30,6 +32,23 @@ pub fn slots_missing_on<'a>(
     }
     let has = |name: &str| standby.slots.iter().any(|s| s.copied && s.name == name);
     primary.slots.iter().filter(|s| !has(&s.name)).collect()
+}
+
+/// Returns the logical slots whose consumers can resume at the target of the running switchover.
+pub fn resumable_slots(
+    state: &ClusterState,
+    observed: &Observations,
+    now: BootTime,
+) -> BTreeSet<String> {
+    let copied = |member: Option<&MemberName>| -> BTreeSet<String> {
+        let report = member.and_then(|member| fresh_report(observed, member, now));
+        let slots = report.into_iter().flat_map(|o| &o.report.slots);
+        slots.filter(|s| s.logical && s.copied).map(|s| s.name.clone()).collect()
+    };
+    let primary = state.active_primary();
+    let target = state.operation.as_ref().and_then(|op| op.kind.handover_target());
+    // An upgrade and a demotion begin as a restart, and their consumers need all changes from here.
+    &copied(primary) & &copied(target.filter(|target| Some(*target) != primary))
 }
 
 impl PlanPass<'_> {

@@ -1,12 +1,12 @@
 //! Clean shutdown of PostgreSQL. `crate::agent::steps` defines the order of the steps.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use quorate_agent::driver::{PendingShutdown, RedoDistance, StillRequested};
 use quorate_agent::steps::{CheckpointSample, Postmaster, PreCheckpoint, pre_checkpoint, stop};
 use quorate_domain::plan::ReplayQuorum;
-use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::source::SourceStage;
 use quorate_host::clock::BootClock;
 use quorate_host::runtime::BootRuntime;
@@ -92,7 +92,7 @@ impl PgDatabase {
     pub(crate) async fn stop_for_switchover(
         &self,
         target: &MemberName,
-        spec: &ClusterSpec,
+        resumable_slots: &BTreeSet<String>,
         still_requested: &StillRequested,
     ) -> Result<()> {
         self.running()?;
@@ -104,7 +104,7 @@ impl PgDatabase {
             self,
             &mut server,
             target,
-            spec,
+            resumable_slots,
             still_requested,
         )
         .await;

@@ -345,7 +345,7 @@ async fn switchover_does_not_wait_for_a_subscribers_confirmation() {
         let insert = || tokio::runtime::Handle::current().block_on(session.query(INSERT));
         tokio::task::block_in_place(insert).is_ok()
     });
-    a.stop_for_switchover_with(&b.name, &logical_spec(), &last_check).await;
+    a.stop_for_switchover_with(&b.name, &["s".to_owned()].into(), &last_check).await;
     let tree = a.db.tree().borrow().clone();
     assert!(matches!(&tree, ProcessTree::Exiting { how } if how.contains("code 0")), "{tree:?}");
 }

@@ -121,13 +121,14 @@ async fn frozen_standby_does_not_block_a_switchover() {
 
     // The switchover is canceled during preparation: the primary keeps running.
     let off: quorate_agent::driver::StillRequested = std::sync::Arc::new(|| false);
-    let error = a.db.stop_for_switchover(&b.name, &spec(), &off).await.unwrap_err();
+    let error = a.db.stop_for_switchover(&b.name, &[].into(), &off).await.unwrap_err();
     assert!(matches!(&error, Error::NotReady(_)), "{error}");
     a.session().query("INSERT INTO public.t VALUES (1)").await.unwrap();
 
     // The target is frozen: the primary keeps running.
     let frozen = FrozenProcess::new(find_pid(&b, "walreceiver"));
-    let error = a.db.stop_for_switchover(&b.name, &spec(), &always_requested()).await.unwrap_err();
+    let error =
+        a.db.stop_for_switchover(&b.name, &[].into(), &always_requested()).await.unwrap_err();
     assert!(is_unacknowledged(&error), "{error}");
     a.session().query("INSERT INTO public.t VALUES (2)").await.unwrap();
     drop(frozen);

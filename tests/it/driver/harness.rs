@@ -364,18 +364,18 @@ impl DriverMember {
     /// Stops this primary for a switchover to `target`. On a busy machine the target can miss the
     /// short timeout for its acknowledgment. The primary then keeps running, so this tries again.
     pub async fn stop_for_switchover(&self, target: &MemberName) {
-        self.stop_for_switchover_with(target, &spec(), &always_requested()).await;
+        self.stop_for_switchover_with(target, &BTreeSet::new(), &always_requested()).await;
     }
 
     pub async fn stop_for_switchover_with(
         &self,
         target: &MemberName,
-        spec: &ClusterSpec,
+        resumable_slots: &BTreeSet<String>,
         still_requested: &StillRequested,
     ) {
         let mut retries = 2;
         loop {
-            match self.db.stop_for_switchover(target, spec, still_requested).await {
+            match self.db.stop_for_switchover(target, resumable_slots, still_requested).await {
                 Ok(()) => return,
                 Err(e) if retries > 0 && is_unacknowledged(&e) => retries -= 1,
                 Err(e) => panic!("{e}"),

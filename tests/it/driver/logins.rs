@@ -254,7 +254,7 @@ async fn stop_works_without_a_free_connection() {
         assert!(taken.len() < 100, "the connection limit was never reached");
     }
     primary.db.reattach().await.unwrap().expect("the server is running");
-    primary.db.stop_for_switchover(&standby.name, &spec(), &always_requested()).await.unwrap();
+    primary.db.stop_for_switchover(&standby.name, &[].into(), &always_requested()).await.unwrap();
     assert!(matches!(
         &*primary.db.tree().borrow(),
         ProcessTree::Exiting { how } if how.contains("code 0")

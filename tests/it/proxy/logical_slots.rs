@@ -134,6 +134,7 @@ fn logical_consumers_miss_no_row() {
         eprintln!("-- switchover");
         let switched = cluster.switchover(&second.member).await;
         assert_eq!(switched.code, 0, "{switched:?}");
+        assert_eq!(first.daemon_log().matches("disconnecting a logical consumer").count(), 2);
         let conn = cluster.superuser(second.index).await;
         conn.must("VACUUM pg_class, pg_attribute, pg_type").await;
         wait_for_copies(cluster, &SLOTS).await;

@@ -27,7 +27,7 @@ mod step_driver;
 mod upgrade;
 mod zones;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -325,10 +325,10 @@ impl PrimaryRole for SimDatabase {
     async fn stop_for_switchover(
         &self,
         target: &MemberName,
-        spec: &ClusterSpec,
+        resumable_slots: &BTreeSet<String>,
         asked: &StillRequested,
     ) -> Result<()> {
-        SimDatabase::hand_over(self, target, spec, asked).await
+        SimDatabase::hand_over(self, target, resumable_slots, asked).await
     }
 }
 

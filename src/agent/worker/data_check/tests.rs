@@ -115,7 +115,7 @@ impl PrimaryRole for MockDatabase {
         fn promote(Epoch, &SyncConfig, &ClusterSpec) -> Lineage;
         fn confirm_sync(Epoch, &SyncConfig, bool, &ClusterSpec) -> i64;
         fn open_writes(Epoch, &SyncConfig, &ClusterSpec) -> ();
-        fn stop_for_switchover(&MemberName, &ClusterSpec, &StillRequested) -> ();
+        fn stop_for_switchover(&MemberName, &BTreeSet<String>, &StillRequested) -> ();
     }
 }
 

@@ -137,7 +137,7 @@ impl PrimaryRole for HangingDatabase {
     async fn stop_for_switchover(
         &self,
         _: &quorate_types::MemberName,
-        _: &ClusterSpec,
+        _: &std::collections::BTreeSet<String>,
         _: &StillRequested,
     ) -> Outcome<()> {
         self.record_call("hand_over");

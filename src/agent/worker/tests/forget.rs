@@ -1,5 +1,6 @@
 //! Tests that state about one server, data directory or cluster does not carry over to the next.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -112,7 +113,7 @@ impl PrimaryRole for MockDatabase {
         fn promote(Epoch, &SyncConfig, &ClusterSpec) -> Lineage { Lineage::root(Epoch(1)) }
         fn confirm_sync(Epoch, &SyncConfig, bool, &ClusterSpec) -> i64 { 1 }
         fn open_writes(Epoch, &SyncConfig, &ClusterSpec) -> () { () }
-        fn stop_for_switchover(&MemberName, &ClusterSpec, &StillRequested) -> () { () }
+        fn stop_for_switchover(&MemberName, &BTreeSet<String>, &StillRequested) -> () { () }
     }
 }
 

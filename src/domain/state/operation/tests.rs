@@ -10,7 +10,7 @@ use crate::fixture::{
 use crate::plan::tests::{ended_report, grantee, healthy_cluster, report_healthy};
 use crate::plan::{
     DATA_LOSS_DELAY, FAILOVER_TARGET_TIMEOUT, SWITCHOVER_DEADLINE, SlotPolicy, check_failover,
-    check_switchover, check_switchover_with, slots_missing_on,
+    check_switchover, check_switchover_with, resumable_slots, slots_missing_on,
 };
 use crate::state::command::Change;
 use crate::state::observation::{ClientSlot, MemberCondition, MemberReport};
@@ -302,6 +302,35 @@ fn switchover_waits_for_client_slots() {
     old.about.level = Default::default();
     leader.receive("b", old);
     assert_eq!(check(&leader, Some("b"), SlotPolicy::Required), Ok("b".to_owned()));
+}
+
+#[test]
+fn a_consumer_can_resume_only_at_a_target_with_a_usable_copy() {
+    let (mut bench, mut leader) = healthy_cluster("a b c", 1);
+    let with = |report: MemberReport, slots: &[(&str, bool)]| {
+        let slot = |&(name, copied): &(&str, bool)| ClientSlot {
+            name: name.to_owned(),
+            logical: name != "physical",
+            copied,
+            needs_restart: false,
+        };
+        MemberReport { slots: slots.iter().map(slot).collect(), ..report }
+    };
+    let all = [("app", true), ("new", true), ("unusable", true), ("physical", true)];
+    leader.receive("a", with(primary("a", 2, "b c", Some(&bench.state().syncs)), &all));
+    leader.receive("b", with(standby("b", 2, 500), &all));
+    let copies = [("app", true), ("unusable", false), ("dropped", true), ("physical", true)];
+    leader.receive("c", with(standby("c", 2, 500), &copies));
+    let resumable =
+        |state, leader: &TestLeader| resumable_slots(state, &leader.observed, leader.now);
+    bench.ok(switchover("c"));
+    assert_eq!(resumable(bench.state(), &leader), ["app".to_owned()].into());
+
+    let mut restart = bench.state().clone();
+    restart.operation.as_mut().unwrap().kind = OperationKind::RestartPrimary { member: m("a") };
+    assert_eq!(resumable(&restart, &leader), [].into());
+    leader.advance_ms(60_000);
+    assert_eq!(resumable(bench.state(), &leader), [].into(), "the reports are outdated");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Clean shutdown of a simulated database, including for a switchover. The sequence of steps is
 //! production's.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
@@ -9,7 +10,6 @@ use quorate_agent::steps::{
     CheckpointSample, Checkpoints, Postmaster, PreCheckpoint, pre_checkpoint, stop,
 };
 use quorate_domain::plan::ReplayQuorum;
-use quorate_domain::state::ClusterSpec;
 use quorate_types::MemberName;
 use quorate_types::pg_status::Walsender;
 use quorate_world::pg::{DbState, ShutdownMode};
@@ -40,13 +40,14 @@ impl SimDatabase {
     pub(super) async fn hand_over(
         &self,
         target: &MemberName,
-        spec: &ClusterSpec,
+        resumable_slots: &BTreeSet<String>,
         asked: &StillRequested,
     ) -> Result<()> {
         self.running()?;
         self.machine.step(TriggerEvent::HandOver, format!("switching over to {target}"));
         let mut server = SimSession(&self.machine);
-        stop::stop_for_switchover::<Rt, _, _>(self, &mut server, target, spec, asked).await
+        stop::stop_for_switchover::<Rt, _, _>(self, &mut server, target, resumable_slots, asked)
+            .await
     }
 
     pub(super) async fn stop(&self) -> Result<()> {
