@@ -9,4 +9,5 @@ pub(crate) mod local_catalog;
 pub(crate) mod login;
 pub(crate) mod login_log;
 pub(crate) mod md5;
+pub(crate) mod remote_catalog;
 pub(crate) mod scram;

@@ -333,8 +333,7 @@ async fn log_in(
     }
     if let Some(Err(mut error)) = target.slot.as_mut().map(|slot| slot.dedicate()) {
         // Another node's proxy may be able to pool it, and only this code makes libpq try one.
-        if port.cluster.verifiers.is_some()
-            && login::stored_password(port, startup, true).await.is_err()
+        if port.cluster.verifiers.is_some() && login::stored_password(port, startup).await.is_err()
         {
             let text = "too many sessions that cannot be pooled while this node's member is down";
             error = ErrorResponse::no_server(text.to_owned());
@@ -381,6 +380,7 @@ async fn connect_and_authenticate(
         };
         let authenticated = match connected {
             Ok(server) => {
+                let server = (server, target.address.as_str());
                 let exchange =
                     login::authenticate_client(client, server, startup, port, &mut proved);
                 let evicted = async { Some(target.slot.as_ref()?.wait_for_eviction().await) };

@@ -53,7 +53,7 @@ pub(crate) async fn authenticate(
             return Ok(ClientProof::verified(Credentials::default()));
         }
         // Also under a `trust` rule: the certificate is never lent to an unidentified client.
-        let password = login::stored_password(port, start, true).await.map_err(unverifiable)?;
+        let password = login::stored_password(port, start).await.map_err(unverifiable)?;
         let scope = match rule.needs_no_password().await {
             true => SecretScope::NoPassword,
             false => SecretScope::StoredPassword,
@@ -83,7 +83,7 @@ pub(super) async fn confirm_password(
     let member = port.cluster.verifiers.as_ref().ok_or(Unavailable).map_err(unverifiable)?;
     let replayed = timeout(CATCH_UP_TIMEOUT, member.wait_for_replay(&lsn)).await;
     replayed.unwrap_or(Err(Unavailable)).map_err(unverifiable)?;
-    match login::stored_password(port, start, true).await.map_err(unverifiable)? {
+    match login::stored_password(port, start).await.map_err(unverifiable)? {
         Some(password) if password.verifier.accepts(&keys.secret) => Ok(()),
         _ => Err(ErrorResponse::invalid_password(&start.user).into()),
     }

@@ -2,7 +2,8 @@
 //! other catalog data.
 //!
 //! One task owns the connection and runs one query at a time. While the member is unreachable,
-//! clients authenticate with their server directly, and their sessions cannot migrate.
+//! [`remote_catalog`] reads the verifiers. If that fails too, clients authenticate with their server
+//! directly, and their sessions cannot migrate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -25,14 +26,15 @@ use tracing::{debug, info, warn};
 use crate::auth::credentials::{CredentialRegistry, RoleId, Verifier};
 use crate::auth::hba::MemberRules;
 use crate::auth::login::{LoginFailure, LoginSecret, log_in, parse_data_row};
+use crate::auth::remote_catalog::{self, FallbackServer};
 use crate::frontend::startup;
 use crate::message_stream::MessageStream;
 use crate::session::relay::Row;
 
 /// Timeout for one catalog query on the local member, including any time to connect.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which catalog queries fail immediately after the local member was found unreachable.
-const RETRY_BACKOFF: Duration = Duration::from_secs(1);
+pub(super) const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum number of cached SCRAM verifiers. The cache is cleared when it is full.
 const CACHED_MAX: usize = 10_000;
 /// Maximum number of catalog queries queued for the local member. Further ones fail at once.
@@ -87,9 +89,33 @@ pub struct VerifierSource {
     pub passfile: PathBuf,
 }
 
-struct QueryRequest {
-    sql: String,
-    reply: oneshot::Sender<Option<Vec<Row>>>,
+impl VerifierSource {
+    pub(super) async fn read_password(&self) -> Result<String, QueryError> {
+        // A hung disk must not block clients.
+        let path = self.passfile.clone();
+        let password = tokio::task::spawn_blocking(move || password(&path)).await;
+        password.map_err(io::Error::other)?.map_err(QueryError::Login)
+    }
+
+    pub(super) fn startup_packet(&self, more_settings: &[(&str, &str)]) -> Vec<u8> {
+        let identity = [("user", self.user.as_str()), ("database", "postgres")];
+        startup::encode_packet(&[&identity[..], &SETTINGS, more_settings].concat())
+    }
+}
+
+pub(super) struct QueryRequest {
+    pub(super) sql: String,
+    pub(super) reply: oneshot::Sender<Option<Vec<Row>>>,
+}
+
+impl QueryRequest {
+    /// Waits for the result of a query, if `enqueue` accepts it.
+    async fn run(sql: String, enqueue: impl FnOnce(Self) -> bool) -> Option<Vec<Row>> {
+        let (reply, result) = oneshot::channel();
+        enqueue(Self { sql, reply }).then_some(())?;
+        // The wait in the queue counts too.
+        timeout(2 * QUERY_TIMEOUT, result).await.ok()?.ok()?
+    }
 }
 
 /// Handle for reading SCRAM verifiers and other catalog data over the proxy's superuser connection
@@ -97,6 +123,7 @@ struct QueryRequest {
 #[derive(Debug, Clone)]
 pub(crate) struct LocalCatalog {
     requests: mpsc::Sender<QueryRequest>,
+    remote_requests: mpsc::Sender<(FallbackServer, QueryRequest)>,
     shared: Arc<CatalogCache>,
 }
 
@@ -125,12 +152,14 @@ impl LocalCatalog {
     /// connection and runs them.
     pub(crate) fn new(source: VerifierSource) -> (Self, impl Future<Output = ()> + Send) {
         let (requests, queue) = mpsc::channel(QUEUED_MAX);
+        let (remote_requests, remote_queue) = mpsc::channel(QUEUED_MAX);
+        let remote = remote_catalog::serve_queries(source.clone(), remote_queue);
         let connection =
             CatalogConnection { source, server: None, failed_at: None, is_hung: false };
-        let handle = Self { requests, shared: Arc::default() };
+        let handle = Self { requests, remote_requests, shared: Arc::default() };
         let catalog = handle.clone();
         (handle, async move {
-            tokio::join!(connection.run(queue), catalog.credentials().monitor(&catalog));
+            tokio::join!(connection.run(queue), remote, catalog.credentials().monitor(&catalog));
         })
     }
 
@@ -146,10 +175,29 @@ impl LocalCatalog {
     /// pg_catalog`. Returns `None` if the member is unreachable or the query fails. The query must
     /// be safe to run twice.
     pub(crate) async fn query(&self, sql: String) -> Option<Vec<Row>> {
-        let (reply, result) = oneshot::channel();
-        self.requests.try_send(QueryRequest { sql, reply }).ok()?;
-        // The wait in the queue counts too.
-        timeout(2 * QUERY_TIMEOUT, result).await.ok()?.ok()?
+        QueryRequest::run(sql, |request| self.requests.try_send(request).is_ok()).await
+    }
+
+    /// Like [`Self::query`], at `fallback` if the local member does not answer.
+    async fn query_or(&self, sql: String, fallback: Option<&FallbackServer>) -> Option<Vec<Row>> {
+        if let Some(rows) = self.query(sql.clone()).await {
+            return Some(rows);
+        }
+        self.query_at(fallback?, sql).await
+    }
+
+    async fn query_at(&self, server: &FallbackServer, sql: String) -> Option<Vec<Row>> {
+        let enqueue = |request| self.remote_requests.try_send((server.clone(), request)).is_ok();
+        QueryRequest::run(sql, enqueue).await
+    }
+
+    /// Reads a role's password from `server`, when the local member has yet to replay it.
+    pub(crate) async fn password_at(
+        &self,
+        server: &FallbackServer,
+        user: &str,
+    ) -> Option<Password> {
+        parse_password(&self.query_at(server, password_query(user)).await?)
     }
 
     /// Returns the password of a role, whether or not the role may log in. `refresh` bypasses the
@@ -158,15 +206,13 @@ impl LocalCatalog {
         &self,
         user: &str,
         refresh: bool,
+        fallback: Option<&FallbackServer>,
     ) -> Result<Option<Password>, Unavailable> {
         if !refresh && let Some(cached) = self.shared.cache.lock_unpoisoned().get(user) {
             return Ok(Some(cached.clone()));
         }
-        let found = self.roles(&format!("rolname = {}", quote::literal(user))).await;
-        let found = found.map(|mut found| {
-            let (role, verifier, can_login) = found.pop()?;
-            Some(Password { role, verifier: verifier?, can_login })
-        });
+        let rows = self.query_or(password_query(user), fallback).await;
+        let found = rows.as_deref().map(parse_password);
         let mut cache = self.shared.cache.lock_unpoisoned();
         match &found {
             Some(Some(password)) => {
@@ -193,22 +239,8 @@ impl LocalCatalog {
     ) -> Option<BTreeMap<RoleId, Option<Verifier>>> {
         let oids: Vec<String> = oids.iter().map(u32::to_string).collect();
         let condition = format!("rolcanlogin AND oid = ANY ('{{{}}}')", oids.join(","));
-        let found = self.roles(&condition).await?.into_iter();
-        Some(found.map(|(id, verifier, _)| (id, verifier)).collect())
-    }
-
-    /// Reads roles, their valid passwords, and whether they have `LOGIN`.
-    async fn roles(&self, condition: &str) -> Option<Vec<(RoleId, Option<Verifier>, bool)>> {
-        let sql = format!(
-            "SELECT oid, rolname, CASE WHEN rolvaliduntil IS NULL OR rolvaliduntil > now() \
-             THEN rolpassword END, rolcanlogin FROM pg_authid WHERE {condition}"
-        );
-        let read = |row: &Row| {
-            let text = |column: usize| std::str::from_utf8(row.get(column)?.as_deref()?).ok();
-            let id = RoleId { oid: text(0)?.parse().ok()?, name: text(1)?.to_owned() };
-            Some((id, text(2).and_then(Verifier::parse), text(3)? == "t"))
-        };
-        Some(self.query(sql).await?.iter().filter_map(read).collect())
+        let rows = self.query(roles_query(&condition)).await?;
+        Some(rows.iter().filter_map(parse_role).map(|(id, verifier, _)| (id, verifier)).collect())
     }
 
     /// The role itself and all roles of which it is a member, directly or not. Being a superuser
@@ -263,11 +295,34 @@ impl LocalCatalog {
         }
     }
 
-    /// Reads the first 512 bytes of the local member's `pg_control`, which is the part in use.
-    pub(crate) async fn control_file(&self) -> Option<Vec<u8>> {
+    /// Reads the first 512 bytes of a member's `pg_control`, which is the part in use.
+    pub(crate) async fn control_file(&self, fallback: &FallbackServer) -> Option<Vec<u8>> {
         let sql = "SELECT encode(pg_read_binary_file('global/pg_control', 0, 512), 'hex')";
-        unhex(&self.query(sql.to_owned()).await?.pop()?.pop()??)
+        unhex(&self.query_or(sql.to_owned(), Some(fallback)).await?.pop()?.pop()??)
     }
+}
+
+/// Selects roles, their valid passwords, and whether they have `LOGIN`.
+fn roles_query(condition: &str) -> String {
+    format!(
+        "SELECT oid, rolname, CASE WHEN rolvaliduntil IS NULL OR rolvaliduntil > now() \
+         THEN rolpassword END, rolcanlogin FROM pg_authid WHERE {condition}"
+    )
+}
+
+fn parse_role(row: &Row) -> Option<(RoleId, Option<Verifier>, bool)> {
+    let text = |column: usize| std::str::from_utf8(row.get(column)?.as_deref()?).ok();
+    let id = RoleId { oid: text(0)?.parse().ok()?, name: text(1)?.to_owned() };
+    Some((id, text(2).and_then(Verifier::parse), text(3)? == "t"))
+}
+
+fn password_query(user: &str) -> String {
+    roles_query(&format!("rolname = {}", quote::literal(user)))
+}
+
+fn parse_password(rows: &[Row]) -> Option<Password> {
+    let (role, verifier, can_login) = parse_role(rows.last()?)?;
+    Some(Password { role, verifier: verifier?, can_login })
 }
 
 /// Decodes the result of `encode(..., 'hex')`.
@@ -328,10 +383,7 @@ impl CatalogConnection {
         match result.unwrap_or(Err(QueryError::Timeout)) {
             Ok(rows) => {
                 if self.failed_at.take().is_some() {
-                    info!(
-                        "the local member is responding again; new sessions can migrate to the \
-                         next primary"
-                    );
+                    info!("the local member is responding again");
                 }
                 Some(rows)
             }
@@ -343,8 +395,7 @@ impl CatalogConnection {
             Err(error) => {
                 if self.failed_at.replace(Instant::now()).is_none() {
                     let socket = self.source.socket.display();
-                    warn!(%socket, %error, "could not read password verifiers from the local member; new sessions \
-                         will not survive a failover or switchover");
+                    warn!(%socket, %error, "could not read password verifiers from the local member");
                 }
                 None
             }
@@ -398,11 +449,7 @@ where
 }
 
 async fn connect(source: &VerifierSource) -> Result<MessageStream<UnixStream>, QueryError> {
-    // A hung disk must not block clients.
-    let path = source.passfile.clone();
-    let password = tokio::task::spawn_blocking(move || password(&path)).await;
-    let password = password.map_err(io::Error::other)?.map_err(QueryError::Login)?;
-    let secret = LoginSecret::Password(password);
+    let secret = LoginSecret::Password(source.read_password().await?);
     let mut server = match start_session(source, &secret, &[]).await? {
         Ok(server) => server,
         // A login trigger may have failed. Older servers reject this setting.
@@ -422,14 +469,21 @@ async fn start_session(
     more_settings: &[(&str, &str)],
 ) -> Result<Result<MessageStream<UnixStream>, LoginFailure>, QueryError> {
     let mut server = MessageStream::from_stream(fs::connect_stream(&source.socket)?);
-    let identity = [("user", source.user.as_str()), ("database", "postgres")];
-    server
-        .send(&startup::encode_packet(&[&identity[..], &SETTINGS, more_settings].concat()))
-        .await?;
+    server.send(&source.startup_packet(more_settings)).await?;
     log_in(&mut server, secret).await.map_err(|failure| QueryError::Login(failure.to_string()))?;
+    Ok(await_ready(&mut server).await?.map(|()| server))
+}
+
+/// Reads the messages that follow AuthenticationOk. The inner error is the server's.
+pub(super) async fn await_ready<S>(
+    server: &mut MessageStream<S>,
+) -> io::Result<Result<(), LoginFailure>>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
     loop {
         match server.read_message().await? {
-            (backend::READY_FOR_QUERY, _) => return Ok(Ok(server)),
+            (backend::READY_FOR_QUERY, _) => return Ok(Ok(())),
             (backend::ERROR_RESPONSE, reply) => return Ok(Err(LoginFailure::ServerError(reply))),
             _ => {}
         }

@@ -122,6 +122,28 @@ impl ScramVerifier {
         Sha256::digest(keys.client_key)[..].ct_eq(&self.stored_key).into()
     }
 
+    /// Returns the keys of a client whose exchange with a server was relayed, given its two messages
+    /// and the server's first.
+    pub(crate) fn keys_from_exchange(
+        &self,
+        [client_first, server_first, client_final]: [&str; 3],
+    ) -> Result<ScramKeys, ScramError> {
+        let bare = client_first.splitn(3, ',').nth(2).ok_or(ScramError)?;
+        let (without_proof, proof) = client_final.rsplit_once(",p=").ok_or(ScramError)?;
+        self.keys_from_proof(&format!("{bare},{server_first},{without_proof}"), proof)
+    }
+
+    fn keys_from_proof(&self, auth_message: &str, proof: &str) -> Result<ScramKeys, ScramError> {
+        let proof = BASE64.decode(proof).ok().filter(|p| p.len() == 32).ok_or(ScramError)?;
+        let keys = ScramKeys {
+            client_key: xor(hmac_sha256(&self.stored_key, &[auth_message.as_bytes()]), &proof),
+            server_key: self.server_key,
+            iterations: self.iterations,
+            salt: self.salt.as_slice().into(),
+        };
+        self.accepts(&keys).then_some(keys).ok_or(ScramError)
+    }
+
     /// Checks whether a server-first-message has this verifier's salt and iteration count.
     pub(crate) fn matches_salt(&self, first: &ServerFirst) -> bool {
         self.salt == first.salt && self.iterations == first.iterations
@@ -236,17 +258,10 @@ impl ScramServer {
         {
             return Err(ScramError);
         }
-        let proof = BASE64.decode(proof).ok().filter(|p| p.len() == 32).ok_or(ScramError)?;
-        let ScramVerifier { stored_key, server_key, iterations, salt } = self.verifier;
         let auth_message = format!("{},{without_proof}", self.auth_message);
-        let client_key = xor(hmac_sha256(&stored_key, &[auth_message.as_bytes()]), &proof);
-        if !bool::from(Sha256::digest(client_key)[..].ct_eq(&stored_key)) {
-            return Err(ScramError);
-        }
-        let response =
-            format!("v={}", BASE64.encode(hmac_sha256(&server_key, &[auth_message.as_bytes()])));
-        let keys = ScramKeys { client_key, server_key, iterations, salt: salt.into() };
-        Ok((response, keys))
+        let keys = self.verifier.keys_from_proof(&auth_message, proof)?;
+        let signature = hmac_sha256(&keys.server_key, &[auth_message.as_bytes()]);
+        Ok((format!("v={}", BASE64.encode(signature)), keys))
     }
 }
 

@@ -29,6 +29,7 @@ use super::startup::{PooledStartup, with_application_name};
 use super::unpooled::UnpooledSlot;
 use crate::auth::credentials::{Credentials, SecretScope, Verifier};
 use crate::auth::hba::ProxyRule;
+use crate::auth::local_catalog::LocalCatalog;
 use crate::auth::login::{self, AuthenticatedBackend, ClientProof, LoginFailure};
 use crate::frontend::startup::{ReplicationMode, StartupMessage};
 use crate::message_stream::MessageStream;
@@ -133,7 +134,11 @@ pub(crate) async fn log_in_pooled(
     {
         return Ok(None);
     }
-    let Ok(Some(password)) = login::stored_password(port, start, true).await else {
+    // An outdated verifier would refuse the role's new password. A server's challenge reveals that.
+    if has_replayed_received_wal(port).await != Some(true) {
+        return Ok(None);
+    }
+    let Ok(Some(password)) = login::stored_password(port, start).await else {
         return Ok(None);
     };
     let is_usable = match password.verifier {
@@ -421,7 +426,23 @@ async fn wait_for_local_standby(
     let results = timeout(OPEN_TIMEOUT, run).await.ok()?.ok()?;
     pools.release(server);
     let lsn = quote::literal(str::from_utf8(results.value(result_index, 0)?).ok()?);
-    let (member, deadline) = (port.cluster.verifiers.as_ref()?, Instant::now() + CATCH_UP_TIMEOUT);
+    await_replay(port.cluster.verifiers.as_ref()?, &lsn).await
+}
+
+/// Checks whether the local member is a primary, or streams and soon replays what it has received.
+async fn has_replayed_received_wal(port: &ProxyPort) -> Option<bool> {
+    const BACKLOG: &str = "SELECT lsn, streams FROM pg_last_wal_receive_lsn() lsn, \
+        coalesce((pg_stat_get_wal_receiver()).status = 'streaming', false) streams \
+        WHERE pg_is_in_recovery() AND (lsn > pg_last_wal_replay_lsn() OR NOT streams)";
+    let member = port.cluster.verifiers.as_ref()?;
+    let Some(row) = member.query(BACKLOG.to_owned()).await?.pop() else { return Some(true) };
+    let lsn = quote::literal(str::from_utf8(column(&row, 0)).ok()?);
+    Some(column(&row, 1) == b"t" && await_replay(member, &lsn).await.is_some())
+}
+
+/// Waits briefly until the local standby has replayed `lsn`, which is an SQL literal.
+async fn await_replay(member: &LocalCatalog, lsn: &str) -> Option<()> {
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     while member.query(format!("SELECT WHERE pg_last_wal_replay_lsn() >= {lsn}")).await?.is_empty()
     {
         (Instant::now() < deadline).then_some(())?;

@@ -1,6 +1,7 @@
 //! Logins through the proxy, compared with direct logins to PostgreSQL.
 
 mod certificates;
+mod outdated_member;
 mod passwords;
 mod unix_socket;
 
