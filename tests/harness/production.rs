@@ -11,8 +11,7 @@ use tempfile::TempDir;
 
 use crate::config::{POOL_PORT, RW_PORT};
 use crate::{
-    APP_PASSWORD, APP_USER, Cluster, Conn, Endpoint, Node, Options, PrivateNetwork, application,
-    restored, until,
+    APP_PASSWORD, APP_USER, Cluster, Conn, Endpoint, Node, Options, PrivateNetwork, restored, until,
 };
 
 /// Timeout of a step whose duration grows with the data.
@@ -69,18 +68,9 @@ impl ProductionCluster {
         let cluster = Cluster::start_on("production", network, &options).await;
         let primary = cluster.superuser(cluster.primary().await.index).await;
         create_schema(&primary, scale).await;
-        let pool = |node: &Node| Endpoint { host: node.host.clone(), port: POOL_PORT };
-        let pools: Vec<Endpoint> = cluster.nodes.iter().map(pool).collect();
-        // The subscriber's slot restarts the standbys. A proxy that has never seen the role could not
-        // pool its unencrypted clients meanwhile.
-        for pool in pools.chunks(1) {
-            let config = application(pool, false);
-            until("the pool admits a client", DATA_TIMEOUT, || async {
-                Conn::open(&config).await.ok()
-            })
-            .await;
-        }
         let subscriber = subscribe(&cluster, &primary).await;
+        let pool = |node: &Node| Endpoint { host: node.host.clone(), port: POOL_PORT };
+        let pools = cluster.nodes.iter().map(pool).collect();
         let workload = workload::start(pools, cluster.standbys().await[0].sql(), scale);
         await_slot_copies(&cluster).await;
         let fixture = Self { workload, subscriber, cluster, _repository: repository };

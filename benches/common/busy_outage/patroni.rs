@@ -1,7 +1,7 @@
 //! Runs the production-like fixture's data, clients and faults on Patroni with HAProxy and PgBouncer.
 //!
-//! It has the same PostgreSQL settings, its fastest timing and always three members.
-//! It is spared the backups and the subscriber.
+//! It has the same connection limit, buffers and WAL level, its fastest timing and always three
+//! members. It is spared the backups and the subscriber.
 
 use std::path::Path;
 use std::sync::mpsc;
