@@ -10,12 +10,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use quorate_types::Lsn;
 use quorate_types::lock::MutexExt;
 use tokio::sync::Notify;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::auth::cleartext::CleartextPassword;
-use crate::auth::local_catalog::LocalCatalog;
+use crate::auth::local_catalog::{LocalCatalog, WalProgress};
 use crate::auth::md5::Md5Hash;
 use crate::auth::scram::{ScramKeys, ScramVerifier, ServerFirst};
 use crate::session::registry::SessionControl;
@@ -110,6 +111,7 @@ struct RoleCredentials {
     scope: SecretScope,
     /// Secrets from successful client logins as this role, newest last.
     proved: Mutex<Vec<Secret>>,
+    last_login: Mutex<Instant>,
     is_outdated: AtomicBool,
     sessions: Mutex<Vec<Weak<SessionControl>>>,
 }
@@ -124,6 +126,7 @@ impl CredentialRegistry {
     ) -> Credentials {
         let role = self.entry((id, scope));
         role.add(keys.secret.clone());
+        *role.last_login.lock_unpoisoned() = Instant::now();
         role.set_outdated(false);
         Credentials { role: Some(role), may_borrow: true, ..keys }
     }
@@ -139,6 +142,7 @@ impl CredentialRegistry {
             id,
             scope,
             proved: Mutex::default(),
+            last_login: Mutex::new(Instant::now()),
             is_outdated: AtomicBool::new(false),
             sessions: Mutex::default(),
         });
@@ -159,12 +163,21 @@ impl CredentialRegistry {
     /// marks the role as outdated if none match. While the local member is unreachable, the marks
     /// stay unchanged.
     pub(crate) async fn monitor(&self, member: &LocalCatalog) {
+        let mut replay = ReplayHorizon::default();
         loop {
             if self.roles.lock_unpoisoned().is_empty() {
                 self.role_added.notified().await;
             }
             sleep(CHECK_INTERVAL).await;
-            let roles = self.in_use();
+            let mut roles = self.in_use();
+            if roles.is_empty() {
+                continue;
+            }
+            let asked = Instant::now();
+            let Some(progress) = member.wal_progress().await else { continue };
+            // A later login may have used a role or a password that the member has yet to replay.
+            let horizon = replay.advance(asked, progress);
+            roles.retain(|role| Some(*role.last_login.lock_unpoisoned()) < horizon);
             if roles.is_empty() {
                 continue;
             }
@@ -176,6 +189,28 @@ impl CredentialRegistry {
                 role.set_outdated(!is_current);
             }
         }
+    }
+}
+
+/// Tracks the latest time whose commits the local member has replayed.
+#[derive(Default)]
+struct ReplayHorizon {
+    /// An earlier time, and the LSN that the member had received by then.
+    pending: Option<(Instant, Lsn)>,
+    reached: Option<Instant>,
+}
+
+impl ReplayHorizon {
+    fn advance(&mut self, now: Instant, progress: WalProgress) -> Option<Instant> {
+        // A rewind or a restore moves the LSNs back.
+        self.pending.take_if(|(_, lsn)| progress.received < Some(*lsn));
+        for mark in [self.pending.take(), progress.received.map(|lsn| (now, lsn))] {
+            match mark {
+                Some((at, lsn)) if lsn <= progress.replayed => self.reached = Some(at),
+                _ => self.pending = self.pending.or(mark),
+            }
+        }
+        self.reached
     }
 }
 
@@ -325,6 +360,23 @@ mod tests {
         let nonce = first.split_once("r=").unwrap().1;
         let challenge = guest.parse_server_first(&format!("r={nonce}x,s={salt},i=1")).unwrap();
         (ScramKeys::from_password(b"secret", &challenge).unwrap(), challenge)
+    }
+
+    #[test]
+    fn replay_horizon_follows_a_member_that_never_catches_up() {
+        let (mut horizon, start) = (ReplayHorizon::default(), Instant::now());
+        let mut advance = |second, replayed, received: Option<u64>| {
+            let progress = WalProgress { replayed: Lsn(replayed), received: received.map(Lsn) };
+            let reached = horizon.advance(start + Duration::from_secs(second), progress);
+            reached.map(|at| (at - start).as_secs())
+        };
+        assert_eq!(advance(1, 10, Some(20)), None);
+        assert_eq!(advance(2, 19, Some(30)), None);
+        assert_eq!(advance(3, 20, Some(40)), Some(1));
+        // The member stops streaming, and is then restored to an earlier LSN.
+        assert_eq!(advance(4, 25, None), Some(1));
+        assert_eq!(advance(5, 5, Some(6)), Some(1));
+        assert_eq!(advance(6, 7, Some(7)), Some(6));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_pgwire::error_response::ErrorResponse;
 use tokio::time::timeout;
 
-use crate::auth::credentials::{Credentials, Secret, SecretScope};
+use crate::auth::credentials::{Credentials, SecretScope};
 use crate::auth::hba::ProxyRule;
 use crate::auth::local_catalog::{Unavailable, VISIBLE_LSN, simple_query};
 use crate::auth::login::{self, ClientProof, LoginFailure};
@@ -40,7 +40,7 @@ pub(crate) async fn authenticate(
         () = client.wait_for_close() => return Err(LoginFailure::ClientClosed),
     }
     let rule = ProxyRule::new(port, start);
-    // A physical replication connection cannot run the query that confirms a password.
+    // Physical replication with a password never gets the certificate.
     let is_possible =
         start.admission.is_certified() || start.replication != ReplicationMode::Physical;
     if !is_possible || !rule.needs_certificate().await {
@@ -58,7 +58,8 @@ pub(crate) async fn authenticate(
             true => SecretScope::NoPassword,
             false => SecretScope::StoredPassword,
         };
-        login::verify_password(client, port, start, password, scope).await
+        let proof = login::verify_password(client, port, start, password, scope).await?;
+        Ok(proof.unconfirmed())
     };
     let mut proof = login::within_login_timeout(port, exchange).await?;
     proof.keys = proof.keys.with_login_certificate();
@@ -72,14 +73,14 @@ pub(super) async fn confirm_password(
     start: &StartupMessage,
     keys: &Credentials,
 ) -> Result<(), LoginFailure> {
-    if !keys.uses_login_certificate() || matches!(keys.secret, Secret::None) {
-        return Ok(());
-    }
-    let sql = format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SELECT {VISIBLE_LSN}");
+    let (sql, column) = match start.replication {
+        ReplicationMode::Physical => ("IDENTIFY_SYSTEM".to_owned(), 2),
+        _ => (format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SELECT {VISIBLE_LSN}"), 0),
+    };
     let rows = simple_query(server, &sql).await.map_err(|error| {
         LoginFailure::TryNextServer(format!("could not read the server's LSN: {error}"))
     })?;
-    let lsn = rows.into_iter().flatten().flatten().next().unwrap_or_default();
+    let lsn = rows.into_iter().flatten().nth(column).flatten().unwrap_or_default();
     let member = port.cluster.verifiers.as_ref().ok_or(Unavailable).map_err(unverifiable)?;
     let replayed = timeout(CATCH_UP_TIMEOUT, member.wait_for_replay(&lsn)).await;
     replayed.unwrap_or(Err(Unavailable)).map_err(unverifiable)?;

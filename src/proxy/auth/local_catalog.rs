@@ -15,8 +15,8 @@ use quorate_host::fs;
 use quorate_pgwire::frames::{HEADER_BYTES, message};
 use quorate_pgwire::protocol::{backend, frontend};
 use quorate_pgwire::quote;
-use quorate_types::hex;
 use quorate_types::lock::MutexExt;
+use quorate_types::{Lsn, hex};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
@@ -142,6 +142,15 @@ pub(crate) struct Password {
     pub(crate) can_login: bool,
 }
 
+/// How current the local member's catalogs are.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct WalProgress {
+    /// On a primary, its flush LSN.
+    pub(crate) replayed: Lsn,
+    /// `None` for a standby that does not stream, and so may be any distance behind.
+    pub(crate) received: Option<Lsn>,
+}
+
 /// Error for a catalog lookup that failed because the PostgreSQL server on the proxy's host is
 /// unreachable.
 #[derive(Debug, Clone, Copy)]
@@ -260,6 +269,17 @@ impl LocalCatalog {
             rows = self.query(sql).await?;
         }
         Some(rows.into_iter().flatten().flatten().collect())
+    }
+
+    pub(crate) async fn wal_progress(&self) -> Option<WalProgress> {
+        let sql = format!(
+            "SELECT lsn, CASE WHEN NOT pg_is_in_recovery() THEN lsn \
+             WHEN (pg_stat_get_wal_receiver()).status = 'streaming' \
+             THEN pg_last_wal_receive_lsn() END FROM coalesce({VISIBLE_LSN}) lsn"
+        );
+        let row = self.query(sql).await?.pop()?;
+        let lsn = |column: usize| str::from_utf8(row.get(column)?.as_deref()?).ok()?.parse().ok();
+        Some(WalProgress { replayed: lsn(0)?, received: lsn(1) })
     }
 
     /// Waits for the replay of the LSN that `sql` selects, if any.

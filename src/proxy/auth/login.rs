@@ -132,11 +132,17 @@ pub(crate) struct ClientProof {
     pub(crate) sasl_final: Vec<u8>,
     /// False for a password that the client has sent, but that nobody has checked yet.
     is_verified: bool,
+    /// Whether no server checks the password, so that a lagging member could admit an old one.
+    needs_confirmation: bool,
 }
 
 impl ClientProof {
     pub(super) fn verified(keys: Credentials) -> Self {
-        Self { keys, sasl_final: Vec::new(), is_verified: true }
+        Self { keys, sasl_final: Vec::new(), is_verified: true, needs_confirmation: false }
+    }
+
+    pub(super) fn unconfirmed(self) -> Self {
+        Self { needs_confirmation: true, ..self }
     }
 }
 
@@ -151,14 +157,13 @@ pub(crate) async fn authenticate_client(
     proved: &mut Option<ClientProof>,
 ) -> Result<AuthenticatedBackend, LoginFailure> {
     let mut authenticated = match proved {
-        Some(ClientProof { keys, sasl_final: last, is_verified }) => {
+        Some(ClientProof { keys, sasl_final: last, is_verified, .. }) => {
             // No server has checked a cleartext password yet, so this one has to ask for it.
             if !*is_verified && !asks_for_password(&mut server).await? {
                 return Err(Admission::unverifiable().into());
             }
             let mut authenticated =
                 reauthenticate(server, start, &keys.without_borrowing()).await?;
-            delegation::confirm_password(&mut authenticated.server, port, start, keys).await?;
             authenticated.keys = Some(keys.clone());
             authenticated.auth_ok.splice(..0, last.iter().copied());
             authenticated
@@ -173,6 +178,9 @@ pub(crate) async fn authenticate_client(
             login.authenticate(server).await?
         }
     };
+    if let Some(proof) = proved.as_ref().filter(|proof| proof.needs_confirmation) {
+        delegation::confirm_password(&mut authenticated.server, port, start, &proof.keys).await?;
+    }
     if start.replication != ReplicationMode::No {
         // Only the commit guard uses the keys, for a connection of its own.
         authenticated.keys.take_if(|_| start.replication == ReplicationMode::Physical);
@@ -350,6 +358,7 @@ impl ClientLogin<'_> {
         let password = stored_password(self.port, self.start).await;
         let password = password.map_err(|_| Admission::unverifiable())?;
         let (last, keys) = self.verify(password, SecretScope::NoPassword).await?;
+        *self.proved = self.proved.take().map(ClientProof::unconfirmed);
         finish_startup(server, self.start, [last, auth_ok].concat(), Some(keys)).await
     }
 
@@ -411,7 +420,7 @@ impl ClientLogin<'_> {
 
     /// Keeps a secret that the server has yet to check, in case another server must be tried.
     fn keep_unverified(&mut self, secret: Secret) -> Credentials {
-        let proof = ClientProof { keys: secret.into(), sasl_final: Vec::new(), is_verified: false };
+        let proof = ClientProof { is_verified: false, ..ClientProof::verified(secret.into()) };
         self.proved.insert(proof).keys.clone()
     }
 

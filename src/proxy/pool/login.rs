@@ -135,17 +135,19 @@ pub(crate) async fn log_in_pooled(
         return Ok(None);
     }
     // An outdated verifier would refuse the role's new password. A server's challenge reveals that.
-    if has_replayed_received_wal(port).await != Some(true) {
+    if await_received_wal(port).await.is_none() {
         return Ok(None);
     }
     let Ok(Some(password)) = login::stored_password(port, start).await else {
         return Ok(None);
     };
-    let is_usable = match password.verifier {
-        Verifier::Scram(_) => true,
-        Verifier::Md5(_) => admission.accepts_md5() && !rule.needs_no_password().await,
-    };
-    if !password.can_login || !is_usable || rule.needs_client().await {
+    let is_usable = matches!(password.verifier, Verifier::Scram(_)) || admission.accepts_md5();
+    // A server that asks for no password would not catch an old one.
+    if !password.can_login
+        || !is_usable
+        || rule.needs_client().await
+        || rule.needs_no_password().await
+    {
         return Ok(None);
     }
     let startup = PooledStartup::new(start);
@@ -429,15 +431,16 @@ async fn wait_for_local_standby(
     await_replay(port.cluster.verifiers.as_ref()?, &lsn).await
 }
 
-/// Checks whether the local member is a primary, or streams and soon replays what it has received.
-async fn has_replayed_received_wal(port: &ProxyPort) -> Option<bool> {
-    const BACKLOG: &str = "SELECT lsn, streams FROM pg_last_wal_receive_lsn() lsn, \
-        coalesce((pg_stat_get_wal_receiver()).status = 'streaming', false) streams \
-        WHERE pg_is_in_recovery() AND (lsn > pg_last_wal_replay_lsn() OR NOT streams)";
+/// Waits briefly until the local member has replayed what it has received. `None` if it has not, or
+/// does not stream.
+async fn await_received_wal(port: &ProxyPort) -> Option<()> {
     let member = port.cluster.verifiers.as_ref()?;
-    let Some(row) = member.query(BACKLOG.to_owned()).await?.pop() else { return Some(true) };
-    let lsn = quote::literal(str::from_utf8(column(&row, 0)).ok()?);
-    Some(column(&row, 1) == b"t" && await_replay(member, &lsn).await.is_some())
+    let progress = member.wal_progress().await?;
+    let received = progress.received?;
+    match progress.replayed >= received {
+        true => Some(()),
+        false => await_replay(member, &format!("'{received}'")).await,
+    }
 }
 
 /// Waits briefly until the local standby has replayed `lsn`, which is an SQL literal.

@@ -325,6 +325,12 @@ impl Fixture {
     }
 }
 
+fn unmovable_users(proxy: &TestProxy) -> Vec<String> {
+    let sessions = proxy.inner.stats().cluster_stats().remove(0).sessions.into_iter();
+    let unmovable = sessions.filter(|session| session.unmovable_reason.is_some());
+    unmovable.map(|session| session.client.user).collect()
+}
+
 fn behind_balancer(settings: &mut Settings) {
     settings.proxy_protocol_from = vec![Network { address: [127, 0, 0, 99].into(), bits: 32 }];
 }
@@ -803,13 +809,7 @@ async fn sessions_are_reported_while_their_credentials_are_outdated() {
     let proxy = fixture.node(|_| {}).proxy;
     let _sessions =
         (connect_app(proxy.rw).await, connect_with_password(proxy.rw, "anna", PASSWORD).await);
-    let reported = || {
-        let sessions = proxy.inner.stats().cluster_stats().remove(0).sessions.into_iter();
-        sessions
-            .filter(|session| session.unmovable_reason.is_some())
-            .map(|session| session.client.user)
-            .collect::<Vec<_>>()
-    };
+    let reported = || unmovable_users(&proxy);
     assert!(reported().is_empty());
     let changes = "ALTER ROLE app PASSWORD 'new'; ALTER ROLE anna VALID UNTIL '2001-01-01'";
     fixture.admin.batch_execute(changes).await.expect("alter the roles");

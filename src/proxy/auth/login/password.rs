@@ -36,7 +36,7 @@ pub(crate) async fn verify_password(
         _ => return Err(refuse_password(client, start, None).await),
     };
     let keys = port.cluster.credentials.register(role, scope, secret.into());
-    Ok(ClientProof { keys, sasl_final, is_verified: true })
+    Ok(ClientProof { sasl_final, ..ClientProof::verified(keys) })
 }
 
 /// Runs a mock SCRAM exchange for a role without a usable password.

@@ -18,6 +18,32 @@ impl Fixture {
             change(settings);
         })
     }
+
+    fn node_of(&self, member: &Postgres, change: impl FnOnce(&mut Settings)) -> Ports {
+        self.proxy(None, |settings| {
+            settings.clusters[0].verifiers = Some(member.verifier_source());
+            change(settings);
+        })
+    }
+
+    /// Returns a new standby and a superuser session on it.
+    async fn standby_with_rules(&self, rules: &str) -> (Postgres, Client) {
+        self.set_rules(&format!("host all,replication postgres all trust\n{rules}")).await;
+        let standby = self.postgres.standby();
+        let session = standby.superuser().await;
+        self.set_rules(&format!("host replication postgres all trust\n{rules}")).await;
+        (standby, session)
+    }
+
+    /// Pauses the replay of `member`, and waits until it has received the WAL of `sql`.
+    async fn change_without_replay(&self, member: &Client, sql: &str) {
+        member.batch_execute("SELECT pg_wal_replay_pause()").await.expect("pause WAL replay");
+        self.admin.batch_execute(sql).await.expect(sql);
+        let lsn = query_value(&self.admin, "SELECT pg_current_wal_flush_lsn()::text").await;
+        let received = format!("SELECT (pg_last_wal_receive_lsn() >= '{lsn}')::text");
+        until("the standby has the WAL", async || query_value(member, &received).await == "true")
+            .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -52,20 +78,12 @@ async fn new_sessions_are_pooled_and_migrate() {
 #[tokio::test(flavor = "multi_thread")]
 async fn passwords_that_the_member_has_not_replayed_work_and_migrate() {
     let fixture = Fixture::new(SETUP).await;
-    fixture.set_rules(&format!("host all,replication postgres all trust\n{CLIENT_RULE}")).await;
-    let standby = fixture.postgres.standby();
-    let member = standby.superuser().await;
-    fixture.set_rules(&format!("host replication postgres all trust\n{CLIENT_RULE}")).await;
-    let node = fixture.proxy(None, |s| s.clusters[0].verifiers = Some(standby.verifier_source()));
+    let (standby, member) = fixture.standby_with_rules(CLIENT_RULE).await;
+    let node = fixture.node_of(&standby, |_| {});
     assert_eq!(LOGIN.result(node.all[2]).await, Ok(()));
-    member.batch_execute("SELECT pg_wal_replay_pause()").await.expect("pause WAL replay");
     let changes = "CREATE ROLE late LOGIN PASSWORD 'new'; ALTER ROLE app PASSWORD 'new'; \
                    ALTER ROLE anna PASSWORD 'new'; ALTER ROLE old PASSWORD 'new'";
-    fixture.admin.batch_execute(changes).await.expect("alter the roles");
-    let lsn = query_value(&fixture.admin, "SELECT pg_current_wal_flush_lsn()::text").await;
-    let is_received = format!("SELECT (pg_last_wal_receive_lsn() >= '{lsn}')::text");
-    until("the standby has the WAL", async || query_value(&member, &is_received).await == "true")
-        .await;
+    fixture.change_without_replay(&member, changes).await;
 
     let mut sessions = Vec::new();
     for user in [USER, "anna", "late", "old"] {
@@ -81,6 +99,54 @@ async fn passwords_that_the_member_has_not_replayed_work_and_migrate() {
         }
     }
     fixture.switch_over(&node.proxy, &standby, sessions).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lagging_member_does_not_outdate_a_newer_password() {
+    let fixture = Fixture::new(SETUP).await;
+    let (standby, member) = fixture.standby_with_rules(CLIENT_RULE).await;
+    let node = fixture.node_of(&standby, |_| {});
+    let expiry = "DO $$BEGIN EXECUTE format('ALTER ROLE app VALID UNTIL %L', now() + '6s'); END$$";
+    // The member shows the expiry of this role without replay, and so that the proxy has checked.
+    let _witness = connect_app(node.proxy.rw).await;
+    fixture.admin.batch_execute(expiry).await.expect("alter the role");
+    let expires = "SELECT count(rolvaliduntil)::text FROM pg_roles";
+    until("the member has the expiry", async || query_value(&member, expires).await == "1").await;
+    let checked = "SELECT count(*)::text FROM pg_stat_activity WHERE query LIKE '%oid = ANY%' \
+                   AND application_name = 'hanode proxy'";
+    until("the proxy checks the role", async || query_value(&member, checked).await == "1").await;
+    let changes = "CREATE ROLE late LOGIN PASSWORD 'new'; SET password_encryption = md5; \
+                   ALTER ROLE old PASSWORD 'new'";
+    fixture.change_without_replay(&member, changes).await;
+    let mut sessions = Vec::new();
+    for user in ["late", "old"] {
+        let login = Login { user, password: b"new", ..LOGIN };
+        sessions.push((user, login.attempt(node.proxy.rw).await));
+    }
+    until("the proxy reports a session", async || !unmovable_users(&node.proxy).is_empty()).await;
+    assert_eq!(unmovable_users(&node.proxy), [USER]);
+    fixture.switch_over(&node.proxy, &standby, sessions).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_password_is_refused_if_the_server_trusts_the_proxy() {
+    let fixture = Fixture::new("ALTER ROLE app REPLICATION").await;
+    let rules = "host all,replication app 127.0.0.1/32 trust\n\
+                 host all,replication app all scram-sha-256";
+    let (standby, member) = fixture.standby_with_rules(rules).await;
+    let node = fixture.node_of(&standby, |_| {});
+    let login = Login { host: 2, ..LOGIN };
+    let physical = Login { parameters: &[("replication", "true")], ..login };
+    let attempts = async || {
+        let (rw, pool) = (node.proxy.rw, node.all[2]);
+        let results = tokio::join!(login.result(rw), login.result(pool), physical.result(rw));
+        <[_; 3]>::from(results).map(|result| result.err().unwrap_or_default().0)
+    };
+    assert_eq!(attempts().await, [""; 3]);
+    fixture.change_without_replay(&member, "ALTER ROLE app PASSWORD 'new'").await;
+    assert_eq!(attempts().await, ["57P03"; 3]);
+    member.batch_execute("SELECT pg_wal_replay_resume()").await.expect("resume WAL replay");
+    assert_eq!(attempts().await, ["28P01"; 3]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
