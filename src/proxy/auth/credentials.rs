@@ -197,20 +197,21 @@ impl CredentialRegistry {
 struct ReplayHorizon {
     /// An earlier time, and the LSN that the member had received by then.
     pending: Option<(Instant, Lsn)>,
-    reached: Option<Instant>,
+    reached: Option<(Instant, Lsn)>,
 }
 
 impl ReplayHorizon {
     fn advance(&mut self, now: Instant, progress: WalProgress) -> Option<Instant> {
         // A rewind or a restore moves the LSNs back.
         self.pending.take_if(|(_, lsn)| progress.received < Some(*lsn));
+        self.reached.take_if(|(_, lsn)| progress.replayed < *lsn);
         for mark in [self.pending.take(), progress.received.map(|lsn| (now, lsn))] {
             match mark {
-                Some((at, lsn)) if lsn <= progress.replayed => self.reached = Some(at),
+                Some((_, lsn)) if lsn <= progress.replayed => self.reached = mark,
                 _ => self.pending = self.pending.or(mark),
             }
         }
-        self.reached
+        self.reached.map(|(at, _)| at)
     }
 }
 
@@ -375,7 +376,7 @@ mod tests {
         assert_eq!(advance(3, 20, Some(40)), Some(1));
         // The member stops streaming, and is then restored to an earlier LSN.
         assert_eq!(advance(4, 25, None), Some(1));
-        assert_eq!(advance(5, 5, Some(6)), Some(1));
+        assert_eq!(advance(5, 5, Some(6)), None);
         assert_eq!(advance(6, 7, Some(7)), Some(6));
     }
 

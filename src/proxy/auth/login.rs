@@ -382,17 +382,25 @@ impl ClientLogin<'_> {
             verifier = self.verifier(true).await.ok().flatten().filter(is_current);
         }
         // The local member may lag, so only the server's salt shows that a role has no password.
-        let user = self.start.names().0;
+        let mut is_mock = false;
+        if let Some(verifiers) = self.verifiers.filter(|_| verifier.is_none()) {
+            let file = verifiers.control_file(&self.fallback).await;
+            is_mock = file.is_some_and(|file| server_first.is_mock(self.start.names().0, &file));
+        }
         if verifier.is_none()
-            && let Some(verifiers) = self.verifiers
-            && let Some(file) = verifiers.control_file(&self.fallback).await
-            && server_first.is_mock(user, &file)
+            && (was_cached || !is_mock)
+            && let Some(password @ Password { verifier: Verifier::Scram(_), .. }) =
+                password_on_primary(self.port, self.start).await
         {
+            if !is_current(&password) {
+                let reason = "it has not replayed the role's password yet";
+                return Err(LoginFailure::TryNextServer(reason.to_owned()));
+            }
+            verifier = Some(password);
+        }
+        if is_mock {
             self.negotiate().await?;
             return Err(refuse_password(self.client, self.start, Some(&server_first)).await);
-        }
-        if verifier.is_none() {
-            verifier = self.servers_password().await.filter(is_current);
         }
         let (last, keys) = match verifier {
             Some(_) => self.verify(verifier, SecretScope::StoredPassword).await?,
@@ -533,6 +541,18 @@ pub(crate) async fn stored_password(
     start: &StartupMessage,
 ) -> Result<Option<Password>, Unavailable> {
     read_password(port, start, true, None).await
+}
+
+/// Reads the password of a client's role from the primary, for a local member that lags. Only a login
+/// that a server checks too may use it.
+pub(crate) async fn password_on_primary(
+    port: &ProxyPort,
+    start: &StartupMessage,
+) -> Option<Password> {
+    let address = port.cluster.snapshot().cluster.primary.as_ref()?.address.clone();
+    let primary = FallbackServer { connector: port.connector.clone(), address };
+    let user = std::str::from_utf8(start.names().0).ok()?;
+    port.cluster.verifiers.as_ref()?.password_at(&primary, user).await
 }
 
 /// `refresh` bypasses the cache. Only a login that the server checks too may use the cache or a

@@ -134,20 +134,22 @@ pub(crate) async fn log_in_pooled(
     {
         return Ok(None);
     }
-    // An outdated verifier would refuse the role's new password. A server's challenge reveals that.
-    if await_received_wal(port).await.is_none() {
-        return Ok(None);
-    }
-    let Ok(Some(password)) = login::stored_password(port, start).await else {
-        return Ok(None);
+    let is_trusted = rule.needs_no_password().await;
+    let password = match is_trusted {
+        // No server would catch an old password, so it has to be confirmed.
+        true if admission.is_enforceable() => None,
+        // An outdated verifier would refuse the role's new password.
+        false if await_received_wal(port).await.is_none() => {
+            login::password_on_primary(port, start).await
+        }
+        _ => login::stored_password(port, start).await.ok().flatten(),
     };
-    let is_usable = matches!(password.verifier, Verifier::Scram(_)) || admission.accepts_md5();
-    // A server that asks for no password would not catch an old one.
-    if !password.can_login
-        || !is_usable
-        || rule.needs_client().await
-        || rule.needs_no_password().await
-    {
+    let Some(password) = password else { return Ok(None) };
+    let is_usable = match password.verifier {
+        Verifier::Scram(_) => true,
+        Verifier::Md5(_) => admission.accepts_md5() && !is_trusted,
+    };
+    if !password.can_login || !is_usable || rule.needs_client().await {
         return Ok(None);
     }
     let startup = PooledStartup::new(start);

@@ -47,6 +47,8 @@ async fn find_server(
     is_lost: bool,
 ) -> Result<(ChosenBackend, RestoredSession), ErrorResponse> {
     let (deadline, mut tried, mut last_error) = (port.deadline(), Vec::new(), None);
+    // A standby that refuses the session may only lack a new role, password or database.
+    let (mut refused_by, mut refusal) = (Vec::new(), None);
     while Instant::now() < deadline {
         // The next server must have replayed as far as this one.
         let reference = match is_lost {
@@ -57,7 +59,10 @@ async fn find_server(
             false => old.address.clone(),
         };
         let Some(target) = choose_backend(port, deadline, &tried).await else {
-            tried.clear();
+            if let Some(refusal) = refusal.take_if(|_| tried == refused_by) {
+                return Err(refusal);
+            }
+            tried.clone_from(&refused_by);
             sleep(RETRY_BACKOFF).await;
             continue;
         };
@@ -96,17 +101,23 @@ async fn find_server(
         };
         let timed_out = |_| Err(LoginFailure::TryNextServer("timed out".to_owned()));
         let attempted = timeout(RESTORE_TIMEOUT, attempt).await.unwrap_or_else(timed_out);
-        match attempted {
+        let error = match attempted {
             Ok(restored) => return Ok((target, restored)),
-            Err(LoginFailure::Refused(refusal)) => return Err(refusal),
+            Err(LoginFailure::Refused(refusal)) => refusal,
             Err(error @ LoginFailure::ServerError(_)) => {
                 let text = format!("{} rejected the migrated session: {error}", target.name);
-                return Err(ErrorResponse::no_longer_standby(text));
+                ErrorResponse::no_longer_standby(text)
             }
             Err(failure) => {
                 last_error = Some(format!("{} is not available: {failure}", target.name));
+                continue;
             }
+        };
+        if target.epoch.is_some() {
+            return Err(error);
         }
+        refused_by.push(target.address);
+        refusal = Some(error);
     }
-    Err(no_server_error(port, last_error))
+    Err(refusal.unwrap_or_else(|| no_server_error(port, last_error)))
 }

@@ -549,7 +549,9 @@ async fn without_a_member_the_rules_of_the_control_plane_apply() {
         balanced(&stranger)
             .assert_refused(port, "no pg_hba.conf entry for host \"10.3.2.3\"")
             .await;
-        balanced(&staff).assert_refused(port, "role membership").await;
+        let (code, text) = balanced(&staff).result(port).await.expect_err("unknown membership");
+        let expected = if down.all.contains(&port) { "57P03" } else { "28000" };
+        assert!(code == expected && text.contains("role membership"), "{code} {text}");
     }
     // Loopback clients of an application host count as that host. Those of a node do not.
     assert_eq!(LOGIN.result(host.proxy.rw).await, Ok(()));

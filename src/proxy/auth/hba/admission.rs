@@ -78,7 +78,11 @@ impl Admission {
             (Some((_, method)), Some(_), _) => Ok(method),
             (_, _, Some((_, reason))) => {
                 let doubt = candidates.address_uncertainty();
-                let refusal = undecidable_error(origin, doubt.unwrap_or(*reason));
+                let reason = doubt.unwrap_or(*reason);
+                let refusal = ErrorResponse {
+                    code: login.sqlstate(reason),
+                    ..undecidable_error(origin, reason)
+                };
                 if doubt.is_some() || possible.iter().any(|rule| rule.method == AuthMethod::Ident) {
                     return Err(refusal);
                 }

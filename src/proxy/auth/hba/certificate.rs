@@ -110,7 +110,12 @@ pub(super) async fn check(
         return Err(NoPolicy::DistinguishedName.into());
     }
     let is_allowed = match (name, rule.option("map").filter(|map| !map.is_empty())) {
-        (Some(name), Some(map)) => policy.maps.allows(map, &name, login).await,
+        (Some(name), Some(map)) => {
+            policy.maps.allows(map, &name, login).await.map_err(|reason| {
+                let message = format!("the proxy cannot evaluate pg_ident.conf: {reason}");
+                ErrorResponse { code: login.sqlstate(reason), message, hint: String::new() }
+            })?
+        }
         (Some(name), None) => name == login.user,
         (None, _) => false,
     };

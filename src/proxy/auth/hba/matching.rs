@@ -66,6 +66,15 @@ impl LoginAttempt {
         }
     }
 
+    /// The SQLSTATE of a refusal for `reason`. While a node's member is down or lags, the client should
+    /// try its next host, and not be banned.
+    pub(super) fn sqlstate(&self, reason: Uncertainty) -> &'static str {
+        match reason {
+            Uncertainty::Membership if self.verifiers.is_some() => "57P03",
+            _ => "28000",
+        }
+    }
+
     async fn is_member_of(&self, role: &[u8]) -> MatchResult {
         let fetch = || async {
             self.verifiers.as_ref()?.memberships(std::str::from_utf8(&self.user).ok()?).await

@@ -4,7 +4,7 @@
 
 use quorate_config::hba::Token;
 
-use super::matching::LoginAttempt;
+use super::matching::{LoginAttempt, Uncertainty};
 use super::pattern::Pattern;
 use super::rules::{Dialect, NameEntry, parse_user, split_lines};
 
@@ -36,7 +36,13 @@ impl UserMaps {
     }
 
     /// Whether `map` lets the holder of a certificate for `name` log in.
-    pub(super) async fn allows(&self, map: &[u8], name: &[u8], login: &LoginAttempt) -> bool {
+    pub(super) async fn allows(
+        &self,
+        map: &[u8],
+        name: &[u8],
+        login: &LoginAttempt,
+    ) -> Result<bool, Uncertainty> {
+        let mut found = Ok(false);
         for (_, mapping) in self.0.iter().filter(|(own, _)| own == map) {
             let role = match mapping {
                 Mapping::Exact(own, role) if own == name => role,
@@ -44,15 +50,16 @@ impl UserMaps {
                 Mapping::Capture { prefix, suffix }
                     if [&prefix[..], &login.user, suffix].concat() == name =>
                 {
-                    return true;
+                    return Ok(true);
                 }
                 _ => continue,
             };
-            if login.is_listed(std::slice::from_ref(role), &login.user).await == Ok(true) {
-                return true;
+            match login.is_listed(std::slice::from_ref(role), &login.user).await {
+                Ok(true) => return Ok(true),
+                result => found = found.and(result),
             }
         }
-        false
+        found
     }
 }
 
@@ -117,7 +124,11 @@ mod tests {
                 panic!("invalid startup packet")
             };
             let login = LoginAttempt::new(&start, None);
-            assert_eq!(maps.allows(b"m", name.as_bytes(), &login).await, expected, "{line}");
+            assert_eq!(
+                maps.allows(b"m", name.as_bytes(), &login).await == Ok(true),
+                expected,
+                "{line}"
+            );
         }
     }
 }

@@ -150,6 +150,49 @@ async fn an_old_password_is_refused_if_the_server_trusts_the_proxy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_read_server_that_lacks_a_password_is_passed_over() {
+    let fixture = Fixture::new(SETUP).await;
+    let (lagging, admin) = fixture.standby_with_rules(CLIENT_RULE).await;
+    let current = fixture.postgres.standby();
+    let node = fixture.node(|_| {});
+    let read_from = |standby: &Postgres| {
+        let standbys = vec![crate::standby_route(standby.endpoint())];
+        node.proxy.set_routes(ClusterRoutes { standbys, ..fixture.cluster(None) });
+    };
+    let changes = "CREATE ROLE late LOGIN PASSWORD 'new'; ALTER ROLE app PASSWORD 'new'";
+    fixture.change_without_replay(&admin, changes).await;
+    let (server, primary) = ("SELECT inet_server_port()", fixture.postgres.port.to_string());
+
+    read_from(&lagging);
+    for user in [USER, "late"] {
+        let mut session = Login { user, password: b"new", ..LOGIN }.attempt(node.proxy.ro).await;
+        assert_eq!(session.result, Ok(()), "{user}");
+        assert_eq!(session.value(server).await, primary);
+    }
+    assert_eq!(LOGIN.result(node.proxy.ro).await, LOGIN.result(fixture.direct).await);
+
+    read_from(&current);
+    let login = Login { user: "late", password: b"new", ..LOGIN };
+    let direct = ([127, 0, 0, 1], current.port).into();
+    until("the other standby has the role", async || login.result(direct).await.is_ok()).await;
+    let mut session = login.attempt(node.proxy.ro).await;
+    assert_eq!(session.value(server).await, current.port.to_string());
+    read_from(&lagging);
+    current.stop();
+    assert_eq!(session.value(server).await, primary);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pooled_port_demands_a_password_from_clients_that_no_rule_checks() {
+    let fixture = Fixture::new("").await;
+    let (standby, member) = fixture.standby_with_rules("host all all all trust").await;
+    let node = fixture.node_of(&standby, |settings| settings.clusters[0].enforce_hba = false);
+    fixture.change_without_replay(&member, "CREATE TABLE t ()").await;
+    assert_eq!(LOGIN.result(node.all[2]).await, Ok(()));
+    assert!(Login { password: b"wrong", ..LOGIN }.result(node.all[2]).await.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_failed_login_does_not_reveal_whether_the_role_exists() {
     let fixture = Fixture::new(SETUP).await;
     let node = fixture.node_without_member(|_| {});
