@@ -8,7 +8,6 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{Error, Installation};
-use quorate_agent::steps::following::UPSTREAM_QUERY_TIMEOUT;
 use quorate_domain::member::readiness::{CheckResult, NO_ANSWER, ReadinessCheck};
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::cause::CauseKind;
@@ -173,13 +172,9 @@ impl PgDatabase {
                 format!("{NO_ANSWER} from {address}; check the firewall"),
             );
         }
-        if matches!(verdict, CheckResult::Failed(..))
-            && let Ok(remote) = self.remote(address)
-        {
-            // While the secret is being changed, this switches to the password that the peer knows.
-            let _ = self
-                .handle_remote_result(&remote, remote.wal_position(UPSTREAM_QUERY_TIMEOUT).await)
-                .await;
+        // Whichever of the two lags has the peer's passwords by the time that it is promoted.
+        if matches!(verdict, CheckResult::Failed(..)) && self.has_other_passwords(address).await {
+            return CheckResult::Unknown;
         }
         verdict
     }

@@ -45,6 +45,15 @@ struct PasswordSets {
     rotated: bool,
 }
 
+impl PasswordSets {
+    fn inactive(&self) -> Option<Arc<Credentials>> {
+        match Arc::ptr_eq(&self.active, &self.target) {
+            true => self.previous.clone(),
+            false => Some(self.target.clone()),
+        }
+    }
+}
+
 impl RolePasswords {
     pub(crate) fn new(credentials: Credentials) -> Self {
         let now = Arc::new(credentials);
@@ -102,10 +111,7 @@ impl RolePasswords {
     /// Returns `false` if there is no other set.
     fn swap(&self) -> bool {
         let mut sets = self.0.write_unpoisoned();
-        let other = match Arc::ptr_eq(&sets.active, &sets.target) {
-            true => sets.previous.clone(),
-            false => Some(sets.target.clone()),
-        };
+        let other = sets.inactive();
         let any = other.is_some();
         sets.active = other.unwrap_or_else(|| sets.active.clone());
         any
@@ -219,6 +225,19 @@ impl PgDatabase {
             self.write_passfiles().await?;
         }
         Ok(any)
+    }
+
+    /// Checks whether another member has the passwords of a secret rotation that this one does not
+    /// use. One of the two has then yet to replay the rotation.
+    pub(crate) async fn has_other_passwords(&self, address: &str) -> bool {
+        let other = self.settings.keyring.logins.0.read_unpoisoned().inactive();
+        let (Some(other), Ok(remote)) = (other, self.remote(address)) else { return false };
+        // An operator's password file stays the same.
+        other.replication != self.settings.keyring.logins.active().replication
+            && RemoteServer { login: other.rewind.clone(), ..remote }
+                .wal_position(LOGIN_TIMEOUT)
+                .await
+                .is_ok()
     }
 
     /// Converts the result of a query to another member. If the password was rejected, the next

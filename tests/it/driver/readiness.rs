@@ -2,9 +2,11 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use quorate_agent::driver::Monitoring;
+use quorate_agent::driver::{Maintenance, MaintenanceInput, Monitoring};
+use quorate_config::Secret;
 use quorate_domain::fixture::Bench;
 use quorate_domain::member::readiness::{CheckResult, ReadinessCheck};
+use quorate_postgres::auth::credentials::{Credentials, Login, Password};
 
 use super::harness::*;
 use super::upgrade_check::{CREATE_SLOT, logical_spec, promote, run};
@@ -99,6 +101,40 @@ async fn readiness_needs_the_output_plugin_of_each_slot() {
     eventually("it fails", || async {
         let CheckResult::Failed(_, error) = verdict().await else { return None };
         error.contains("output plugin \"test_decoding\" of slot feed").then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_peer_that_has_not_replayed_a_secret_rotation_fails_no_check() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    let b = env.member("b").await;
+    b.clone_and_start(&a.follow_duty(2, &lineage)).await;
+    b.wait_for_streaming(2).await;
+    b.value("pg_wal_replay_pause()").await;
+    let former = a.settings.keyring.logins.active();
+    let renew =
+        |login: &Login| Login::new(login.user(), Password::new("rotated").unwrap()).unwrap();
+    let (replication, rewind) = (renew(&former.replication), renew(&former.rewind));
+    let wanted = Credentials { superuser: former.superuser.clone(), replication, rewind };
+    let names = Secret::new("0123456789abcdef0123456789abcdef").unwrap();
+    a.settings.keyring.update((wanted.clone(), Some((*former).clone())), &names, None);
+    let duty = MaintenanceInput { active: true, ..maintenance_duty(&[]) };
+    eventually("the primary rotates the passwords", || async {
+        a.db.maintain(&duty).await.ok()?;
+        (*a.settings.keyring.logins.active() == wanted).then_some(())
+    })
+    .await;
+
+    let mut state = Bench::active("a b", 1).state().clone();
+    state.members.get_mut(&b.name).unwrap().address = b.address();
+    let check = ReadinessCheck::Replication(b.name.clone());
+    assert_eq!(a.db.check_readiness(&check, &state).await, CheckResult::Unknown);
+    assert!(*a.settings.keyring.logins.active() == wanted, "a probe changed the passwords");
+    b.value("pg_wal_replay_resume()").await;
+    eventually("the check passes", || async {
+        (a.db.check_readiness(&check, &state).await == CheckResult::Passed).then_some(())
     })
     .await;
 }
