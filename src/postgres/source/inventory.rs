@@ -33,8 +33,8 @@ WHERE datconnlimit <> -2 AND CASE WHEN datname NOT IN (TABLE open) THEN EXISTS (
   FROM pg_tablespace t, pg_control_system()
  ) r(root), pg_ls_dir(root || '/' || d.oid, true, false) file WHERE file ~ '_init$') END";
 
-const EXTENSIONS: &str =
-    "SELECT extname AS value FROM pg_extension JOIN pg_available_extensions() ON name = extname";
+const EXTENSIONS: &str = "SELECT name, name IN (SELECT extname FROM pg_extension) AS is_used \
+    FROM pg_available_extensions()";
 
 const TRUST_FILES: &str = "\
 SELECT name, string_agg(DISTINCT encode(sha256(pg_read_binary_file(path)), 'hex'), '') AS digests
@@ -55,6 +55,8 @@ pub struct Inventory {
     collations: BTreeMap<String, (String, bool)>,
     /// Extensions in use whose files the host has.
     extensions: BTreeSet<String>,
+    /// All extensions whose files the host has. A standby may not have replayed their creation.
+    available_extensions: BTreeSet<String>,
     /// Libraries of C functions, each with its search path.
     libraries: BTreeSet<(String, String)>,
 }
@@ -93,7 +95,11 @@ impl SourceSession {
             let session =
                 Self::open_database(&self.address, &self.login, self.policy, database).await?;
             all.unlogged.extend(session.values(UNLOGGED).await?);
-            all.extensions.extend(session.values(EXTENSIONS).await?);
+            for row in session.query(EXTENSIONS).await? {
+                let name: String = row.parse("name")?;
+                all.extensions.extend(row.flag("is_used")?.then(|| name.clone()));
+                all.available_extensions.insert(name);
+            }
             for row in session.query(LIBRARIES).await? {
                 all.libraries.insert((row.parse("probin")?, row.parse("path")?));
             }
@@ -121,7 +127,7 @@ impl Inventory {
             let (found, _) = standby.collations.get(name)?;
             (found != expected).then(|| collation_problem(name, expected, found))
         });
-        let missing = self.extensions.difference(&standby.extensions);
+        let missing = self.extensions.difference(&standby.available_extensions);
         missing.map(|name| format!("extension {name} is not installed")).chain(collation).collect()
     }
 
@@ -162,10 +168,13 @@ mod tests {
         let host = |version: &str, extension: &str| Inventory {
             collations: [("en_US".to_owned(), (version.to_owned(), true))].into(),
             extensions: [extension.to_owned()].into(),
+            available_extensions: [extension.to_owned()].into(),
             ..Inventory::default()
         };
         let primary = host("2.27", "postgis");
         assert!(primary.problems_of(&host("2.27", "postgis")).is_empty());
+        let lagging = Inventory { extensions: BTreeSet::new(), ..host("2.27", "postgis") };
+        assert!(primary.problems_of(&lagging).is_empty());
         for (standby, expected) in [
             (host("2.28", "postgis"), "en_US"),
             (host("", "postgis"), "en_US"),
