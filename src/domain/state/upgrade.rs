@@ -179,6 +179,10 @@ pub struct MemberCheck {
     /// From the primary: its client slots, and whether it has unlogged tables that it can keep.
     #[serde(default, skip_serializing_if = "UpgradeLosses::is_empty")]
     pub at_risk: UpgradeLosses,
+    /// From the primary and the rehearser: a digest of the indexes and other objects with computed
+    /// values that it has found.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub objects_digest: Option<String>,
     /// From the rehearser: the expected write pause.
     pub pause_ms: Option<u64>,
     /// From the rehearser: the size of the package.

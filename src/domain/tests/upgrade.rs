@@ -81,13 +81,23 @@ fn failure(bench: &Bench) -> String {
 
 /// Starts an upgrade, and has every member report this result of the check.
 fn checked(request: UpgradeRequest, obstacles: &[&str]) -> (Bench, TestLeader) {
+    let obstacles: Vec<_> = obstacles.iter().map(|&text| text.to_owned()).collect();
+    checked_with(request, |_| MemberCheck {
+        obstacles: obstacles.clone(),
+        ..MemberCheck::default()
+    })
+}
+
+fn checked_with(
+    request: UpgradeRequest,
+    check_of: impl Fn(&str) -> MemberCheck,
+) -> (Bench, TestLeader) {
     let (mut bench, mut leader) = healthy_cluster("a b c", 1);
     bench.control.level = FeatureLevel::THIRD;
     bench.ok(start(request));
     for name in ["a", "b", "c"] {
         assert_eq!(leader.plan(&bench).proposal, None, "{name} has not finished its check");
-        let obstacles = obstacles.iter().map(|&text| text.to_owned()).collect();
-        let check = MemberCheck { obstacles, pause_ms: Some(4000), ..MemberCheck::default() };
+        let check = MemberCheck { pause_ms: Some(4000), ..check_of(name) };
         let report = (*leader.observed.members[&m(name)].report).clone();
         leader.receive(name, at_step(report, MemberStep::Checked(check)));
     }
@@ -476,4 +486,17 @@ fn a_loss_found_just_before_the_shutdown_aborts_the_upgrade_in_the_same_epoch() 
     step(&mut bench, &mut leader);
     assert_eq!(failure(&bench), "a: a loss; the cluster stays on PostgreSQL 15");
     assert_eq!(bench.state().active_primary(), Some(&m("a")));
+}
+
+#[test]
+fn a_rehearsal_with_other_objects_than_the_primary_is_an_obstacle() {
+    // An earlier release sends no digest.
+    for (rehearsed, obstacles) in [(Some("same"), 0), (Some("other"), 1), (None, 0)] {
+        let (bench, _) = checked_with(to_18(None), |name| {
+            let digest = if name == "a" { Some("same") } else { rehearsed };
+            MemberCheck { objects_digest: digest.map(str::to_owned), ..MemberCheck::default() }
+        });
+        assert_eq!(bench.state().upgrade_check.as_ref().unwrap().obstacles.len(), obstacles);
+        assert_eq!(bench.state().pending_upgrade().is_some(), obstacles == 0);
+    }
 }

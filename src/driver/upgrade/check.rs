@@ -76,15 +76,15 @@ impl PgDatabase {
         let mut check = MemberCheck::default();
         let new = self.check_binaries(scope.to, &mut check).await?;
         if new.is_some() && scope.is_primary {
-            let result = self.record_checked_objects().await;
+            let result = self.record_checked_objects(&mut check).await;
             require(&mut check, "the indexes", result.map_err(error::sql));
         }
         if new.is_some() {
             Box::pin(self.shorten_rehearsal(&scope)).await;
         }
-        if new.is_some() && scope.rehearses && !scope.is_primary {
-            let result = self.await_current_schema(&mut check).await;
-            require(&mut check, "the replay lag", result.map_err(error::sql));
+        if let Some(primary) = primary.filter(|_| new.is_some() && scope.rehearses) {
+            let result = self.await_current_schema(primary, &mut check).await;
+            require(&mut check, "the replay lag", result);
         }
         let inventory = match self.take_inventory(primary).await {
             Ok(inventory) => Some(inventory),

@@ -1,6 +1,9 @@
 //! Queries for everything in a running server that an upgrade depends on or affects.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_types::hex;
+use sha2::{Digest as _, Sha256};
 
 use crate::sql::connection::{Error, Row};
 use crate::sql::session::SqlSession;
@@ -197,6 +200,12 @@ pub async fn system_schema_changes(session: &mut SqlSession) -> Result<Vec<Strin
 /// Lists the objects whose contents depend on an expression, an extension or text search.
 pub async fn computed_objects(session: &mut SqlSession) -> Result<Vec<String>, Error> {
     names(session, COMPUTED_OBJECTS_SQL).await
+}
+
+/// Returns a digest by which two members compare their lists of objects.
+pub fn digest(names: &BTreeSet<String>) -> String {
+    let add = |hash: Sha256, name: &String| hash.chain_update(name).chain_update([0]);
+    hex::encode(&names.iter().fold(Sha256::new(), add).finalize())
 }
 
 /// Describes each prepared transaction.

@@ -62,6 +62,14 @@ impl PlanPass<'_> {
         if pause_ms.is_none() && obstacles.is_empty() {
             obstacles.push(format!("{} did not finish the rehearsal", upgrade.rehearser));
         }
+        // The primary later refuses only objects that it has not seen itself.
+        let digest = |member: &MemberName| checks.get(member)?.objects_digest.as_ref();
+        if digest(primary).zip(digest(&upgrade.rehearser)).is_some_and(|(a, b)| a != b) {
+            obstacles.push(format!(
+                "the rehearsal on {} may have missed recent schema changes; run the upgrade again",
+                upgrade.rehearser
+            ));
+        }
         if upgrade.spec_revision != state.spec_revision {
             obstacles.push("the cluster configuration changed during the check".to_owned());
         }

@@ -11,11 +11,13 @@ use quorate_postgres::upgrade::finalize;
 use quorate_postgres::upgrade::inventory::{self, summarize};
 use quorate_postgres::upgrade::stale_indexes::{self, IndexRebuilder};
 use quorate_postgres::upgrade::version_changes::{AffectedObjects, Remedy, VersionStep};
+use quorate_types::Lsn;
 use quorate_types::lock::MutexExt;
 use tracing::warn;
 
-use super::{Inventory, QUERY_TIMEOUT};
+use super::{Inventory, QUERY_TIMEOUT, failed};
 use crate::PgDatabase;
+use crate::error;
 use crate::maintenance::quoted;
 
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -98,8 +100,12 @@ impl PgDatabase {
     }
 
     /// Remembers the indexes and other computed objects that the rehearsal is about to examine.
-    pub(super) async fn record_checked_objects(&self) -> Result<(), Error> {
+    pub(super) async fn record_checked_objects(
+        &self,
+        check: &mut MemberCheck,
+    ) -> Result<(), Error> {
         let objects = self.computed_objects().await?;
+        check.objects_digest = Some(inventory::digest(&objects));
         *self.upgrade_state.checked_objects.lock_unpoisoned() = Some(objects);
         Ok(())
     }
@@ -124,13 +130,26 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// Waits until a standby has replayed what it has received so far. Otherwise its rehearsal
-    /// would miss the newest indexes.
-    pub(super) async fn await_current_schema(&self, check: &mut MemberCheck) -> Result<(), Error> {
+    /// Waits until a standby has replayed what the primary has flushed so far. Otherwise its rehearsal
+    /// would miss the newest indexes. The leader compares the objects that it then has.
+    pub(super) async fn await_current_schema(
+        &self,
+        primary: &str,
+        check: &mut MemberCheck,
+    ) -> error::Result<()> {
+        let position =
+            self.remote(primary)?.wal_position(QUERY_TIMEOUT).await.map_err(error::sql)?;
+        let flushed =
+            position.writes.ok_or_else(|| failed(format!("{primary} is in recovery")))?.flush;
+        self.await_replay_of(flushed, check).await.map_err(error::sql)?;
+        let objects = self.computed_objects().await.map_err(error::sql)?;
+        check.objects_digest = Some(inventory::digest(&objects));
+        Ok(())
+    }
+
+    async fn await_replay_of(&self, lsn: Lsn, check: &mut MemberCheck) -> Result<(), Error> {
         let (mut session, started) = (self.check_session(None), Instant::now());
-        let received = "SELECT coalesce(pg_last_wal_receive_lsn(), '0/0') AS lsn";
-        let received = session.row(received).await?.lsn("lsn")?;
-        let sql = format!("SELECT pg_last_wal_replay_lsn() < '{received}' AS is_behind");
+        let sql = format!("SELECT pg_last_wal_replay_lsn() < '{lsn}' AS is_behind");
         while session.row(&sql).await?.flag("is_behind")? {
             if started.elapsed() >= REPLAY_TIMEOUT {
                 check.obstacles.push(format!(

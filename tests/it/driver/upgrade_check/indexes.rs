@@ -5,6 +5,7 @@ use quorate_agent::driver::{Maintenance, MaintenanceInput};
 use quorate_domain::state::alarm::AlarmCode;
 
 use super::*;
+use crate::driver::faults::{FrozenProcess, find_pid};
 
 /// Version 18 gives both German words the same stem, and the English one another.
 /// Reading a value of the domain reads a table.
@@ -151,4 +152,36 @@ async fn stale_indexes_are_named_disabled_and_rebuilt_or_stay_an_alarm() {
     run(&a, "shop", &["ALTER DATABASE shop RESET quorate.stale_data"]).await;
     expect_alarms(&a, &[]).await;
     assert_eq!(value(&a, "current_setting('quorate.stale_indexes', true)").await, "");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rehearsal_waits_for_an_index_that_its_standby_has_not_received() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    let Some((_, to)) = majors::available_upgrade_pair().filter(|(from, _)| *from == a.major())
+    else {
+        skip_version!("the test upgrades from the version of the other tests");
+    };
+    let mut settings = env.settings("b");
+    settings.bin_dir = Some(majors::bin_template(&[a.major(), to]).into());
+    let b = DriverMember::new(settings).await;
+    b.clone_and_start(&a.follow_duty(2, &lineage)).await;
+    b.wait_for_streaming(2).await;
+    let receiver = FrozenProcess::new(find_pid(&b, "walreceiver"));
+    let index = "SET synchronous_commit = local; CREATE TABLE public.words (s text); \
+                 CREATE INDEX late ON public.words USING gin (to_tsvector('english', s))";
+    run(&a, "postgres", &[index]).await;
+
+    let scope = CheckScope { rehearses: true, is_primary: false, ..scope(1, to) };
+    let (spec, address, options) = (spec(), a.address(), UpgradeOptions::default());
+    let check = MajorUpgrade::check_upgrade(&b.db, scope, &spec, Some(&address), &options);
+    let (found, ()) = tokio::join!(check, async {
+        let waits = "query LIKE '%AS is' || '_behind'";
+        b.wait_until(&format!("EXISTS (SELECT FROM pg_stat_activity WHERE {waits})")).await;
+        drop(receiver);
+    });
+    let found = found.unwrap();
+    assert_eq!(found.obstacles, [""; 0]);
+    assert!(found.objects_digest.is_some());
+    assert!(to < 18 || found.plan.stale_databases.contains_key("postgres"), "{found:?}");
 }
