@@ -352,7 +352,7 @@ async fn connect_and_authenticate(
     mut proved: Option<ClientProof>,
 ) -> Result<(AuthenticatedBackend, ChosenBackend), LoginFailure> {
     let deadline = port.deadline();
-    let (mut tried, mut last_error) = (Vec::new(), None::<String>);
+    let (mut tried, mut last_error, mut has_evicted) = (Vec::new(), None::<String>, false);
     loop {
         let found = tokio::select! {
             found = choose_backend(port, deadline, &tried) => found,
@@ -392,6 +392,12 @@ async fn connect_and_authenticate(
             }
             Err(failure) => Err(failure),
         };
+        if let Some(slot) = target.slot.as_ref().filter(|_| proved.is_some() && !has_evicted)
+            && slot.make_room_for(&authenticated).await
+        {
+            has_evicted = true;
+            continue;
+        }
         // A client whose keys allow another login waits for the right server.
         let authenticated = authenticated.and_then(|authenticated| match authenticated.role {
             ServerRole::Standby | ServerRole::WritesHeld

@@ -321,12 +321,15 @@ impl Credentials {
             Secret::Scram(keys) => Some(keys.clone()),
             _ => None,
         };
-        self.newest(|secret| keys(secret).filter(|keys| keys.matches_salt(challenge))).or_else(
-            || {
-                self.set_outdated(true);
-                keys(&self.secret)
-            },
-        )
+        self.newest(|secret| keys(secret).filter(|keys| keys.matches_salt(challenge)))
+            .or_else(|| keys(&self.secret))
+    }
+
+    /// Records that the primary has refused these credentials. A standby's refusal may only be lag.
+    pub(crate) fn note_refusal_by_primary(&self) {
+        if matches!(self.secret, Secret::Scram(_)) {
+            self.set_outdated(true);
+        }
     }
 
     pub(super) fn md5_hash(&self) -> Option<Md5Hash> {
@@ -389,7 +392,9 @@ mod tests {
         };
         let ((old, before), (new, after)) = (password("AAAA"), password("BBBB"));
         let (session, _namesake) = (register(1, &old), register(2, &new));
-        assert!(session.scram_keys(&after).unwrap() == old && session.are_outdated());
+        assert!(session.scram_keys(&after).unwrap() == old && !session.are_outdated());
+        session.note_refusal_by_primary();
+        assert!(session.are_outdated());
         let newer = register(1, &new);
         assert!(session.without_borrowing().scram_keys(&after).unwrap() == old);
         assert!(session.scram_keys(&after).unwrap() == new && !session.are_outdated());

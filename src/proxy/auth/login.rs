@@ -549,7 +549,13 @@ pub(crate) async fn password_on_primary(
     port: &ProxyPort,
     start: &StartupMessage,
 ) -> Option<Password> {
-    let address = port.cluster.snapshot().cluster.primary.as_ref()?.address.clone();
+    let routes = &port.cluster.snapshot().cluster;
+    let address = routes
+        .primary
+        .as_ref()
+        .filter(|_| !routes.ended && !routes.primary_isolated)?
+        .address
+        .clone();
     let primary = FallbackServer { connector: port.connector.clone(), address };
     let user = std::str::from_utf8(start.names().0).ok()?;
     port.cluster.verifiers.as_ref()?.password_at(&primary, user).await

@@ -38,6 +38,8 @@ pub(super) const READ_AHEAD: usize = 64 * 1024;
 pub(super) const DISCONNECT_GRACE: Duration = Duration::from_millis(200);
 /// Number of failed reads on standbys after which a client's statements go only to the primary.
 const STANDBY_FAILURES_MAX: u8 = 3;
+/// Time after which those failures are forgotten, because replay lag may have caused them.
+const STANDBY_FAILURE_TTL: Duration = Duration::from_secs(60);
 /// Interval at which a read tries the standbys again while an upgrade has stopped the primary.
 const STANDBY_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Assumed duration of a handoff until one has been measured, and the lowest estimate.
@@ -103,7 +105,8 @@ pub(super) struct PooledClient {
     pub(super) watermark: Option<Arc<Mutex<ReadWatermark>>>,
     /// Whether the client's next batch of messages must run on the primary.
     pub(super) needs_primary: bool,
-    standby_failures: u8,
+    /// The number of recent failures on standbys, and the time of the last.
+    standby_failures: Option<(u8, Instant)>,
     last_standby: Option<Arc<str>>,
     /// When this client last asked the proxy to poll the servers for their current LSNs.
     lsns_requested_at: Option<Instant>,
@@ -135,7 +138,7 @@ pub(crate) async fn serve(wire: MessageStream, port: &ProxyPort, admitted: Admit
         login_generation: generation,
         watermark: port.cluster.user_watermark(&class.start).or_else(own_watermark),
         needs_primary: false,
-        standby_failures: 0,
+        standby_failures: None,
         last_standby: None,
         lsns_requested_at: None,
         connector: PoolConnector::new(
@@ -416,7 +419,7 @@ impl PooledClient {
             .as_ref()
             .is_none_or(|sharing| sharing.standby_routing == StandbyRouting::Nothing)
             || self.needs_primary
-            || self.standby_failures >= STANDBY_FAILURES_MAX
+            || self.recent_standby_failures() >= STANDBY_FAILURES_MAX
             || !session.channels.is_empty()
             || session.isolation == Isolation::Serializable
             || session.custom_setting("quorate.route") == Some(b"primary")
@@ -437,8 +440,14 @@ impl PooledClient {
 
     /// Routes the next batch to the primary, because it failed on a standby.
     pub(super) fn note_standby_failure(&mut self) {
-        (self.needs_primary, self.standby_failures) =
-            (true, self.standby_failures.saturating_add(1));
+        self.needs_primary = true;
+        self.standby_failures =
+            Some((self.recent_standby_failures().saturating_add(1), Instant::now()));
+    }
+
+    fn recent_standby_failures(&self) -> u8 {
+        let recent = self.standby_failures.filter(|(_, at)| at.elapsed() < STANDBY_FAILURE_TTL);
+        recent.map_or(0, |(count, _)| count)
     }
 
     /// Asks the proxy to poll the servers' LSNs, which it needs to choose a standby that is up to

@@ -29,7 +29,7 @@ use super::startup::{PooledStartup, with_application_name};
 use super::unpooled::UnpooledSlot;
 use crate::auth::credentials::{Credentials, SecretScope, Verifier};
 use crate::auth::hba::ProxyRule;
-use crate::auth::local_catalog::LocalCatalog;
+use crate::auth::local_catalog::{LocalCatalog, Password};
 use crate::auth::login::{self, AuthenticatedBackend, ClientProof, LoginFailure};
 use crate::frontend::startup::{ReplicationMode, StartupMessage};
 use crate::message_stream::MessageStream;
@@ -138,11 +138,12 @@ pub(crate) async fn log_in_pooled(
     let password = match is_trusted {
         // No server would catch an old password, so it has to be confirmed.
         true if admission.is_enforceable() => None,
-        // An outdated verifier would refuse the role's new password.
-        false if await_received_wal(port).await.is_none() => {
-            login::password_on_primary(port, start).await
-        }
-        _ => login::stored_password(port, start).await.ok().flatten(),
+        true => login::stored_password(port, start).await.ok().flatten(),
+        false => tokio::select! {
+            biased;
+            password = current_password(port, start) => password?,
+            () = wire.wait_for_close() => return Err(LoginFailure::ClientClosed),
+        },
     };
     let Some(password) = password else { return Ok(None) };
     let is_usable = match password.verifier {
@@ -169,6 +170,25 @@ pub(crate) async fn log_in_pooled(
     finish_login(wire, port, connected, (startup, keys, membership, admission), authenticated)
         .await
         .map(Some)
+}
+
+/// Reads a role's password from the local member, or from the primary if the member lags: an outdated
+/// verifier would refuse a new password. No standby streams during a failover, so this waits for it.
+async fn current_password(
+    port: &ProxyPort,
+    start: &StartupMessage,
+) -> Result<Option<Password>, LoginFailure> {
+    let deadline = port.deadline();
+    while let Some((_, epoch, _)) = port.cluster.wait_for_primary(deadline, false).await {
+        if await_received_wal(port).await.is_some() {
+            return Ok(login::stored_password(port, start).await.ok().flatten());
+        }
+        tokio::select! {
+            password = login::password_on_primary(port, start) => return Ok(password),
+            () = port.cluster.wait_for_epoch_end(epoch) => {}
+        }
+    }
+    Err(no_server_error(port, None).into())
 }
 
 /// Admits a client to a pool after it has authenticated directly with a server. Requires that this

@@ -142,7 +142,13 @@ impl NewSession {
         let open = async {
             let wire =
                 target.connector.connect_as(target.address, target.start, target.keys).await?;
-            let authenticated = login::reauthenticate(wire, target.start, target.keys).await?;
+            let authenticated = login::reauthenticate(wire, target.start, target.keys).await;
+            if target.epoch.is_some()
+                && authenticated.as_ref().is_err_and(LoginFailure::is_unauthorized)
+            {
+                target.keys.note_refusal_by_primary();
+            }
+            let authenticated = authenticated?;
             let reason = match (target.epoch, authenticated.role) {
                 (Some(_), ServerRole::Primary) | (None, ServerRole::Standby) => {
                     return Self::from_login(authenticated, target.start).await;

@@ -12,10 +12,12 @@ use quorate_types::lock::MutexExt;
 use tokio::time::{sleep, timeout_at};
 
 use super::allocator::{Allocation, ConnectionRequest, Pool, Pools};
+use super::connect::{evict_free_connection, is_too_many_connections};
 use super::group::GroupMembership;
 use super::limits::PoolKind;
 use super::server::ConnectionClass;
 use super::slot::{Slot, SlotUsage};
+use crate::auth::login::LoginFailure;
 use crate::frontend::startup::StartupMessage;
 use crate::session::ProxyPort;
 
@@ -137,6 +139,14 @@ impl UnpooledSlot {
             sleep(STALL_POLL_INTERVAL).await;
         }
         ErrorResponse::protocol_violation("authentication timed out while other logins waited")
+    }
+
+    /// Closes a free pooled connection if a connection limit has refused `login`.
+    /// Returns whether another attempt may succeed.
+    pub(crate) async fn make_room_for<T>(&self, login: &Result<T, LoginFailure>) -> bool {
+        let Slot { pools, pool, .. } = &self.0;
+        is_too_many_connections(login)
+            && evict_free_connection(pools, &pools.pool(&pool.group, &pool.address)).await
     }
 
     /// Keeps a login's connection for its whole session. Does not wait, because other dedicated

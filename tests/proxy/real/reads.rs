@@ -115,6 +115,25 @@ async fn user_reads_its_writes_across_ports() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_read_of_objects_that_the_standby_lacks_runs_on_the_primary() {
+    let (a, b, _proxy, auto) = start_with_standby(Consistency::Session).await;
+    let (reader, superuser) = (connect_app(auto).await, a.superuser().await);
+    let on_standby =
+        async || query_value(&reader, "SELECT port FROM place").await == b.port.to_string();
+    until("the standby serves reads", async || {
+        flush_wal(&superuser).await;
+        on_standby().await
+    })
+    .await;
+    b.superuser().await.batch_execute("SELECT pg_wal_replay_pause()").await.expect("pause replay");
+    let ddl = "CREATE TABLE late AS SELECT 'row' AS v; ALTER TABLE t ADD c text DEFAULT 'column'";
+    quorate_servers::proxied_postgres::psql(a.port, "", ddl).expect(ddl);
+    assert!(on_standby().await);
+    assert_eq!(query_value(&reader, "SELECT v FROM late").await, "row");
+    assert_eq!(query_value(&reader, "SELECT c FROM t").await, "column");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_view_that_has_just_been_replaced_is_read_on_the_primary() {
     let (a, b, _proxy, auto) = start_with_standby(Consistency::Session).await;
     if !a.enable_pool_library() {

@@ -22,6 +22,12 @@ use crate::session::StandbyRouting;
 use crate::session::buffer::{READ_BUFFER, WriteBuffer, poll_read_some};
 use crate::session::registry::signals;
 
+/// SQLSTATEs of a standby for which a query is repeated on the primary: a recovery conflict, a write,
+/// a feature that a standby lacks, and a table, column, function, type, schema or grant that it may
+/// have yet to replay.
+const STANDBY_REFUSALS: [&str; 9] =
+    ["40001", "25006", "0A000", "42P01", "42703", "42883", "42704", "3F000", "42501"];
+
 /// Maximum size in bytes of a message buffer that is kept for reuse.
 const BUFFER_MAX: usize = 128 * 1024;
 
@@ -215,9 +221,8 @@ impl Attachment<'_> {
         }
         let input = if is_buffered { &rest[..] } else { &buffer[..count] };
         let refusals: &[&str] = match may_repeat {
-            // A recovery conflict, a write, and a feature that a standby lacks.
             true if server.epoch.is_none() => {
-                &["40001", "25006", "0A000"][..if port.is_read_only() { 1 } else { 3 }]
+                &STANDBY_REFUSALS[..if port.is_read_only() { 1 } else { STANDBY_REFUSALS.len() }]
             }
             _ => &[],
         };

@@ -193,6 +193,18 @@ async fn a_pooled_port_demands_a_password_from_clients_that_no_rule_checks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_login_at_the_server_takes_the_place_of_a_free_connection() {
+    let fixture = Fixture::new("").await;
+    let (standby, member) = fixture.standby_with_rules(CLIENT_RULE).await;
+    let node = fixture.node_of(&standby, |settings| settings.pool_size = 1);
+    let _first = LOGIN.attempt(node.all[2]).await;
+    // The superuser has no password, so the proxy cannot read the verifier from the primary.
+    fixture.change_without_replay(&member, "ALTER ROLE app CONNECTION LIMIT 1").await;
+    assert_eq!(fixture.backends(USER).await, 1);
+    until("a second client logs in", async || LOGIN.result(node.all[2]).await.is_ok()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_failed_login_does_not_reveal_whether_the_role_exists() {
     let fixture = Fixture::new(SETUP).await;
     let node = fixture.node_without_member(|_| {});
