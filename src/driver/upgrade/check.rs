@@ -11,7 +11,7 @@ mod settings;
 mod slots;
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_agent::driver::CheckScope;
 use quorate_domain::state::ClusterSpec;
@@ -79,12 +79,14 @@ impl PgDatabase {
             let result = self.record_checked_objects(&mut check).await;
             require(&mut check, "the indexes", result.map_err(error::sql));
         }
-        if new.is_some() {
-            Box::pin(self.shorten_rehearsal(&scope)).await;
-        }
+        // Both members list their objects first, so that little DDL can fall in between.
+        let started = Instant::now();
         if let Some(primary) = primary.filter(|_| new.is_some() && scope.rehearses) {
             let result = self.await_current_schema(primary, &mut check).await;
             require(&mut check, "the replay lag", result);
+        }
+        if new.is_some() {
+            Box::pin(self.shorten_rehearsal(&scope, started)).await;
         }
         let inventory = match self.take_inventory(primary).await {
             Ok(inventory) => Some(inventory),

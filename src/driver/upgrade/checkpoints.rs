@@ -20,10 +20,10 @@ const START_SKEW: Duration = Duration::from_secs(3);
 
 impl PgDatabase {
     /// Reduces the WAL that a standby's rehearsal copies and replays: the primary writes a
-    /// checkpoint, and the standby waits for it. The rehearsal follows in any case.
-    pub(super) async fn shorten_rehearsal(&self, scope: &CheckScope) {
-        let (mut session, started) =
-            (SqlSession::new(self.target(), QUERY_TIMEOUT), Instant::now());
+    /// checkpoint, and the standby waits for it. The rehearsal follows in any case. The check began at
+    /// `started`.
+    pub(super) async fn shorten_rehearsal(&self, scope: &CheckScope, started: Instant) {
+        let mut session = SqlSession::new(self.target(), QUERY_TIMEOUT);
         let work = async {
             if scope.is_primary
                 && last_checkpoint(&mut session).await?.wal_bytes > BACKLOG_BYTES_MAX

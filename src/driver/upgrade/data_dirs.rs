@@ -14,6 +14,7 @@ use quorate_postgres::data_dir::stale_subscriptions;
 use quorate_postgres::files;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::tools::controldata;
+use quorate_postgres::upgrade::inventory::ComputedObject;
 use quorate_postgres::upgrade::link::LinkMode;
 use quorate_postgres::upgrade::{cleanup, paths, stage, swap};
 use quorate_types::lock::MutexExt;
@@ -34,7 +35,7 @@ pub(crate) struct UpgradeState {
     /// Held by the thread that changes an upgrade's directories, which outlives a canceled caller.
     changing: Arc<Mutex<()>>,
     /// The primary's computed objects at the start of the last check.
-    pub(super) checked_objects: Mutex<Option<BTreeSet<String>>>,
+    pub(super) checked_objects: Mutex<Option<BTreeSet<ComputedObject>>>,
 }
 
 impl PgDatabase {

@@ -73,18 +73,32 @@ SELECT format('%s %s', type, identity) AS name FROM (
 ) changed, pg_identify_object(class, id, 0) ORDER BY 1";
 
 const COMPUTED_OBJECTS_SQL: &str = "\
-SELECT concat_ws('.', oid::regclass, quote_ident(part)) AS name FROM (
- SELECT indexrelid, NULL::name FROM pg_index WHERE indisvalid
+SELECT concat_ws('.', oid::regclass, quote_ident(part)) AS name, concat(oid, version) AS version,
+ false AS is_code FROM (
+ SELECT indexrelid, NULL::name, NULL FROM pg_index WHERE indisvalid
   AND (indexprs IS NOT NULL OR indpred IS NOT NULL OR 16384::oid <= ANY (indclass::oid[]))
- UNION ALL SELECT attrelid, attname FROM pg_attribute WHERE attislocal
+ UNION ALL SELECT attrelid, attname, (attnum, atttypid, d.oid)::text FROM pg_attribute
+  LEFT JOIN pg_attrdef d ON (adrelid, adnum) = (attrelid, attnum) WHERE attislocal
   AND (attgenerated = 's' OR atttypid IN (SELECT unnest(ARRAY[oid, typarray]) FROM pg_type
    WHERE typoutput IN ('tsvectorout'::regproc, 'tsqueryout'::regproc)))
- UNION ALL SELECT tgrelid, tgname FROM pg_trigger WHERE NOT tgisinternal AND tgparentid = 0
- UNION ALL SELECT conrelid, conname FROM pg_constraint WHERE contype = 'c' AND conislocal
- UNION ALL SELECT partrelid, NULL FROM pg_partitioned_table WHERE partexprs IS NOT NULL
- UNION ALL SELECT oid, NULL FROM pg_class WHERE relkind = 'm'
-) object (oid, part) JOIN pg_class USING (oid) WHERE relpersistence <> 't'
-UNION ALL SELECT format('%s.%I', contypid::regtype, conname) FROM pg_constraint WHERE contypid <> 0";
+ UNION ALL SELECT tgrelid, tgname, (tgfoid, tgargs)::text FROM pg_trigger
+  WHERE NOT tgisinternal AND tgparentid = 0
+ UNION ALL SELECT conrelid, conname, ROW(oid)::text FROM pg_constraint WHERE contype = 'c' AND conislocal
+ UNION ALL SELECT partrelid, NULL, NULL FROM pg_partitioned_table WHERE partexprs IS NOT NULL
+ UNION ALL SELECT oid, NULL, NULL FROM pg_class WHERE relkind = 'm'
+) object (oid, part, version) JOIN pg_class USING (oid) WHERE relpersistence <> 't'
+UNION ALL SELECT format('%s.%I', contypid::regtype, conname), oid::text, false
+ FROM pg_constraint WHERE contypid <> 0
+UNION ALL SELECT name, hashtextextended(definition COLLATE \"C\", 0)::text, true FROM (
+ SELECT 'function ' || oid::regprocedure, pronamespace,
+  concat(prosrc, proconfig, proargdefaults, to_jsonb(p) ->> 'prosqlbody') FROM pg_proc p WHERE oid >= 16384
+ UNION ALL SELECT 'view ' || c.oid::regclass, relnamespace, ev_action::text
+  FROM pg_rewrite JOIN pg_class c ON c.oid = ev_class WHERE c.oid >= 16384 AND relkind = 'v' AND ev_type = '1'
+ UNION ALL SELECT 'text search configuration ' || oid::regconfig, cfgnamespace,
+  ARRAY(SELECT m FROM pg_ts_config_map m WHERE mapcfg = c.oid ORDER BY m)::text FROM pg_ts_config c
+ UNION ALL SELECT 'text search dictionary ' || oid::regdictionary, dictnamespace,
+  (dicttemplate, dictinitoption)::text FROM pg_ts_dict
+) code (name, schema, definition) JOIN pg_namespace n ON n.oid = schema WHERE nspname !~ '^pg_temp_'";
 
 const PREPARED_SQL: &str = "\
 SELECT format('%L in database %I', gid, database) AS name FROM pg_prepared_xacts ORDER BY prepared";
@@ -197,15 +211,43 @@ pub async fn system_schema_changes(session: &mut SqlSession) -> Result<Vec<Strin
     names(session, SYSTEM_SCHEMA_CHANGES_SQL).await
 }
 
-/// Lists the objects whose contents depend on an expression, an extension or text search.
-pub async fn computed_objects(session: &mut SqlSession) -> Result<Vec<String>, Error> {
-    names(session, COMPUTED_OBJECTS_SQL).await
+/// An object whose contents depend on an expression, an extension, a collation or text search, or
+/// code that such an object may use.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ComputedObject {
+    pub name: String,
+    /// Changes when the object is replaced under the same name.
+    version: String,
+    is_code: bool,
 }
 
-/// Returns a digest by which two members compare their lists of objects.
-pub fn digest(names: &BTreeSet<String>) -> String {
-    let add = |hash: Sha256, name: &String| hash.chain_update(name).chain_update([0]);
-    hex::encode(&names.iter().fold(Sha256::new(), add).finalize())
+pub async fn computed_objects(session: &mut SqlSession) -> Result<Vec<ComputedObject>, Error> {
+    let object = |row: &Row| {
+        let (name, version) = (row.parse("name")?, row.parse("version")?);
+        Ok(ComputedObject { name, version, is_code: row.flag("is_code")? })
+    };
+    let collations = collation_versions(session).await?.into_keys().map(|name| {
+        let name = format!("the first use of collation {name}");
+        Ok(ComputedObject { name, version: String::new(), is_code: false })
+    });
+    session.query(COMPUTED_OBJECTS_SQL).await?.iter().map(object).chain(collations).collect()
+}
+
+/// Names the objects that a rehearsal with `checked` has not examined. New code alone affects nothing.
+pub fn unexamined(
+    checked: &BTreeSet<ComputedObject>,
+    now: &BTreeSet<ComputedObject>,
+) -> Vec<String> {
+    let names: BTreeSet<&str> = checked.iter().map(|object| object.name.as_str()).collect();
+    let changed = now.difference(checked).filter(|new| !new.is_code || names.contains(&*new.name));
+    changed.map(|object| object.name.clone()).collect()
+}
+
+/// Returns a digest by which two members compare their objects.
+pub fn digest(objects: &BTreeSet<ComputedObject>) -> String {
+    let texts = objects.iter().flat_map(|object| [&object.name, &object.version]);
+    let hash = texts.fold(Sha256::new(), |hash, text| hash.chain_update(text).chain_update([0]));
+    hex::encode(&hash.finalize())
 }
 
 /// Describes each prepared transaction.

@@ -8,7 +8,7 @@ use quorate_domain::state::upgrade::{MemberCheck, UpgradeOptions};
 use quorate_postgres::sql::connection::{Error, LocalTarget};
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::upgrade::finalize;
-use quorate_postgres::upgrade::inventory::{self, summarize};
+use quorate_postgres::upgrade::inventory::{self, ComputedObject, summarize};
 use quorate_postgres::upgrade::stale_indexes::{self, IndexRebuilder};
 use quorate_postgres::upgrade::version_changes::{AffectedObjects, Remedy, VersionStep};
 use quorate_types::Lsn;
@@ -87,14 +87,14 @@ fn report_affected(
 }
 
 impl PgDatabase {
-    async fn computed_objects(&self) -> Result<BTreeSet<String>, Error> {
+    async fn computed_objects(&self) -> Result<BTreeSet<ComputedObject>, Error> {
         let mut all = BTreeSet::new();
         for database in inventory::databases(&mut self.check_session(None)).await? {
-            let names =
-                inventory::computed_objects(&mut self.check_session(Some(&database))).await?;
-            all.extend(
-                names.iter().map(|name| format!("{name} in database {}", quoted(&database))),
-            );
+            let mut session = self.check_session(Some(&database));
+            for mut object in inventory::computed_objects(&mut session).await? {
+                object.name = format!("{} in database {}", object.name, quoted(&database));
+                all.insert(object);
+            }
         }
         Ok(all)
     }
@@ -110,7 +110,8 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// Refuses those that were created during the check, because the rehearsal may have missed them.
+    /// Refuses those that were created or replaced during the check, because the rehearsal may have
+    /// missed them.
     pub(super) async fn check_new_objects(&self, check: &mut MemberCheck) -> Result<(), Error> {
         let checked = self.upgrade_state.checked_objects.lock_unpoisoned().clone();
         let Some(checked) = checked else {
@@ -119,11 +120,10 @@ impl PgDatabase {
                 .push("hanode has restarted since the check; run the upgrade again".to_owned());
             return Ok(());
         };
-        let new: Vec<String> =
-            self.computed_objects().await?.difference(&checked).cloned().collect();
+        let new = inventory::unexamined(&checked, &self.computed_objects().await?);
         if !new.is_empty() {
             check.obstacles.push(format!(
-                "objects with computed values were created during the check: {}; run the upgrade again",
+                "objects with computed values were created or changed during the check: {}; run the upgrade again",
                 summarize(&new)
             ));
         }

@@ -185,3 +185,37 @@ async fn a_rehearsal_waits_for_an_index_that_its_standby_has_not_received() {
     assert!(found.objects_digest.is_some());
     assert!(to < 18 || found.plan.stale_databases.contains_key("postgres"), "{found:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_object_that_is_replaced_after_the_check_aborts_the_upgrade() {
+    let Some((from, to)) = majors::available_upgrade_pair() else {
+        skip!("needs PostgreSQL {:?}", majors::upgrade_pair());
+    };
+    let env = DriverEnv::new();
+    let a = old_primary(&env, from, to, &logical_spec()).await;
+    let function = "CREATE OR REPLACE FUNCTION public.stems(s text) RETURNS tsvector IMMUTABLE \
+                    LANGUAGE sql AS $$SELECT to_tsvector('simple', s)$$";
+    let index = "CREATE INDEX stemmed ON public.words USING gin (public.stems(s))";
+    let view = "CREATE OR REPLACE VIEW public.v AS SELECT to_tsvector('simple', 'x')::text AS c";
+    let config = "CREATE TEXT SEARCH CONFIGURATION public.own (COPY = simple)";
+    run(&a, "shop", &["CREATE TABLE public.words (s text)", function, index, view, config]).await;
+    let recheck = || MajorUpgrade::recheck_losses(&a.db, scope(1, to));
+
+    check(&a, scope(1, to), &logical_spec()).await;
+    let unused = function.replace("stems", "unused");
+    run(&a, "shop", &[function, &unused, "CREATE TEMP VIEW t AS SELECT", "VACUUM FULL"]).await;
+    recheck().await.unwrap();
+    let mapping =
+        "ALTER TEXT SEARCH CONFIGURATION public.own ALTER MAPPING REPLACE simple WITH english_stem";
+    for (name, ddl) in [
+        ("public.stemmed", &*format!("DROP INDEX public.stemmed; {index}")),
+        ("function public.stems(text)", &function.replace("simple", "english")),
+        ("view public.v", &view.replace("simple", "english")),
+        ("text search configuration public.own", mapping),
+        ("in database \"late\"", "CREATE DATABASE late"),
+    ] {
+        check(&a, scope(1, to), &logical_spec()).await;
+        run(&a, "shop", &[ddl]).await;
+        assert_names(&[recheck().await.unwrap_err().to_string()], &[name]);
+    }
+}
