@@ -45,6 +45,7 @@ use crate::session::relay::{Relay, RelayEvent, Row};
 use crate::session::snapshot::SessionSnapshot;
 use crate::settings::PortKind;
 use crate::sql::session_tracker::SessionTracker;
+use crate::sql::stored_settings::ScanNumber;
 use crate::stats::increment;
 
 /// Delay before retrying an unavailable server.
@@ -269,7 +270,7 @@ async fn admit_client(
                 let scanner = hidden_settings::Scanner::register(port, &startup, &keys);
                 Box::new(MigrationState { startup, keys, scanner, state })
             });
-            relay.tracker = migration.as_ref().map(|_| SessionTracker::default());
+            relay.tracker = migration.as_ref().map(|_| new_tracker(port));
             relay.probe =
                 migration.as_ref().and_then(|m| CommitProbe::new(&port.cluster, &m.startup));
             let state_deadline = None;
@@ -298,6 +299,15 @@ async fn admit_client(
     increment(&port.cluster.counters.refused);
     client.close_with_error(&error).await;
     None
+}
+
+fn new_tracker(port: &ProxyPort) -> SessionTracker {
+    let mut tracker = SessionTracker::default();
+    // A lagging standby still has code that the primary dropped before this session began.
+    if port.kind == PortKind::Ro {
+        tracker.names.mentions.covered_by = ScanNumber::FIRST;
+    }
+    tracker
 }
 
 /// A client whose login has succeeded.

@@ -60,6 +60,8 @@ static SCANS: AtomicU64 = AtomicU64::new(0);
 pub(crate) struct ScanNumber(u64);
 
 impl ScanNumber {
+    /// Precedes every scan.
+    pub(crate) const FIRST: Self = Self(0);
     const NEVER: Self = Self(u64::MAX);
 }
 

@@ -100,6 +100,31 @@ async fn state_from_code_that_no_scan_has_seen_is_not_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn state_from_code_that_only_a_lagging_standby_still_has_is_not_lost() {
+    let pooled = PoolFixture::start("", |_| {}).await;
+    let view = "CREATE VIEW v AS SELECT set_config('app.k', '1', false); GRANT ALL ON v TO app";
+    pooled.administer(view).await;
+    let standby = pooled.primary.standby();
+    run(&standby.superuser().await, "SELECT pg_wal_replay_pause()").await;
+    let _keeps_scans = pooled.client("TABLE v").await;
+    pooled.interpose().await;
+    pooled.administer("DROP VIEW v").await;
+    pooled.client("RESET work_mem").await;
+    pooled.interpose().await;
+
+    let routes = routes_with_primary(1, &pooled.primary.endpoint());
+    let standbys = vec![standby_route(standby.endpoint())];
+    pooled.proxy.set_routes(ClusterRoutes { standbys, ..routes.clone() });
+    let reader = connect_app(pooled.proxy.ro).await;
+    run(&reader, "TABLE v").await;
+    standby.stop();
+    pooled.proxy.set_routes(routes);
+    if let Ok(row) = reader.query_one(READ, &[]).await {
+        assert_eq!(row.get::<_, &str>(0), "1");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "waits a minute; run by make test-slow"]
 async fn the_background_scan_remembers_dropped_code() {
     let pooled = PoolFixture::start("", |_| {}).await;
