@@ -247,7 +247,7 @@ pub fn unexamined(
 pub fn digest(objects: &BTreeSet<ComputedObject>) -> String {
     let texts = objects.iter().flat_map(|object| [&object.name, &object.version]);
     let hash = texts.fold(Sha256::new(), |hash, text| hash.chain_update(text).chain_update([0]));
-    hex::encode(&hash.finalize())
+    hex::encode(hash.finalize())
 }
 
 /// Describes each prepared transaction.
