@@ -95,7 +95,7 @@ UNION ALL SELECT name, hashtextextended(definition COLLATE \"C\", 0)::text, true
  UNION ALL SELECT 'view ' || c.oid::regclass, relnamespace, ev_action::text
   FROM pg_rewrite JOIN pg_class c ON c.oid = ev_class WHERE c.oid >= 16384 AND relkind = 'v' AND ev_type = '1'
  UNION ALL SELECT 'text search configuration ' || oid::regconfig, cfgnamespace,
-  ARRAY(SELECT m FROM pg_ts_config_map m WHERE mapcfg = c.oid ORDER BY m)::text FROM pg_ts_config c
+  ARRAY(SELECT m::text FROM pg_ts_config_map m WHERE mapcfg = c.oid ORDER BY m)::text FROM pg_ts_config c
  UNION ALL SELECT 'text search dictionary ' || oid::regdictionary, dictnamespace,
   (dicttemplate, dictinitoption)::text FROM pg_ts_dict
 ) code (name, schema, definition) JOIN pg_namespace n ON n.oid = schema WHERE nspname !~ '^pg_temp_'";
