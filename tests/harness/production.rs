@@ -38,7 +38,7 @@ impl Scale {
     }
 
     pub fn shared_buffers_mb(self) -> u32 {
-        self.of(500).max(16)
+        self.of(500).max(Options::default().shared_buffers_mb)
     }
 
     /// Returns the number of rows in one bulk load.
