@@ -265,7 +265,13 @@ pub async fn inject(
         Fault::DataLost => {
             // Kill first, because PostgreSQL would keep using the unlinked files.
             node.kill_everything().await;
-            std::fs::remove_dir_all(node.data_dir()).ok()?;
+            // A rewind or clone may still be writing, and a partial removal is another fault.
+            crate::poll_until("the data directory is removed", crate::STEP_TIMEOUT, || {
+                let _ = std::fs::remove_dir_all(node.data_dir());
+                let entries = std::fs::read_dir(node.data_dir());
+                entries.into_iter().flatten().next().is_none().then_some(())
+            })
+            .await;
         }
         Fault::ConnectionsTaken => active.held = exhaust_connections(node).await,
         Fault::SessionsEnded => {
