@@ -6,6 +6,8 @@
 mod losses;
 mod objects;
 mod rehearsal;
+mod schema_changes;
+mod scratch_server;
 mod sessions;
 mod settings;
 mod slots;
@@ -25,6 +27,7 @@ use quorate_postgres::upgrade::inventory::{self, DatabaseContents, RoleSetting, 
 use quorate_postgres::upgrade::package::LogicalSlot;
 use quorate_postgres::upgrade::{link, unknown_files};
 
+pub(super) use self::schema_changes::Schema;
 use super::failed;
 use crate::error::{self, Result};
 use crate::maintenance::quoted;
@@ -76,7 +79,7 @@ impl PgDatabase {
         let mut check = MemberCheck::default();
         let new = self.check_binaries(scope.to, &mut check).await?;
         if new.is_some() && scope.is_primary {
-            let result = self.record_checked_objects(&mut check).await;
+            let result = self.record_checked_schema(scope, &mut check).await;
             require(&mut check, "the indexes", result.map_err(error::sql));
         }
         // Both members list their objects first, so that little DDL can fall in between.

@@ -68,6 +68,7 @@ impl PgDatabase {
         let root = self.new_attempt_dir(operation, "rehearsal").await?;
         let skeleton = Box::pin(skeleton::from_running(&source, &self.target(), &root)).await;
         let skeleton = skeleton.map_err(failed)?;
+        let (_, schema_time) = Box::pin(self.read_skeleton_schema(&skeleton)).await?;
         let converted = match Box::pin(convert::run(&skeleton, &new, None)).await {
             // Restoring statistics calls input functions, and some of those read tables.
             Err(convert::Error::Statistics { summary }) if !conversion.plan.omits_statistics => {
@@ -81,7 +82,9 @@ impl PgDatabase {
         let layout = self.settings.layout.clone();
         let file = rehearsal::paths(&layout, &skeleton).package_file();
         let package = self.write_package(&converted, file).await?;
-        let pause = skeleton.elapsed + converted.elapsed + started.elapsed() + UNMEASURED_PAUSE;
+        // The schema is also read before the shutdown.
+        let measured = 2 * schema_time + skeleton.elapsed + converted.elapsed + started.elapsed();
+        let pause = measured + UNMEASURED_PAUSE;
         let (package_bytes, at) = (package.bytes, BootClock.wall());
         let install = move || rehearsal::install(&layout, &skeleton, converted, &package, at);
         let converted = blocking(install).await?.map_err(failed)?;
@@ -109,6 +112,8 @@ impl PgDatabase {
         )?;
         let slots = self.slots_to_carry(accept_slot_loss).await?;
         let skeleton = skeleton::from_stopped(&source, &root).await.map_err(failed)?;
+        let (schema, schema_time) = Box::pin(self.read_skeleton_schema(&skeleton)).await?;
+        self.require_checked_schema(&schema)?;
         let prepared = self.prepared_dir(operation);
         let converted = Box::pin(convert::run(&skeleton, &new, Some(&prepared))).await;
         let mut converted = converted.map_err(failed)?;
@@ -120,6 +125,7 @@ impl PgDatabase {
         info!(
             operation,
             bytes = package.bytes,
+            schema_ms = schema_time.as_millis(),
             package_ms = packing.elapsed().as_millis(),
             total_ms = started.elapsed().as_millis(),
             "stored the converted catalogs"

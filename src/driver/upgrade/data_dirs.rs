@@ -1,10 +1,9 @@
 //! Builds, installs and removes the data directories of an upgrade.
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use quorate_agent::driver::Error;
+use quorate_agent::driver::{CheckScope, Error};
 use quorate_domain::member::data_identity::{DataAbsence, classify_absence};
 use quorate_domain::member::upgrade::{DataSwap, RetainedFiles, SwapDirection, is_exact};
 use quorate_domain::state::upgrade::Package;
@@ -14,12 +13,12 @@ use quorate_postgres::data_dir::stale_subscriptions;
 use quorate_postgres::files;
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::tools::controldata;
-use quorate_postgres::upgrade::inventory::ComputedObject;
 use quorate_postgres::upgrade::link::LinkMode;
 use quorate_postgres::upgrade::{cleanup, paths, stage, swap};
 use quorate_types::lock::MutexExt;
 use tracing::info;
 
+use super::check::Schema;
 use super::transfer::PackageClient;
 use crate::error::{self, Result};
 use crate::{PgDatabase, blocking};
@@ -34,8 +33,8 @@ pub(crate) struct UpgradeState {
     pub(super) package_client: Option<PackageClient>,
     /// Held by the thread that changes an upgrade's directories, which outlives a canceled caller.
     changing: Arc<Mutex<()>>,
-    /// The primary's computed objects at the start of the last check.
-    pub(super) checked_objects: Mutex<Option<BTreeSet<ComputedObject>>>,
+    /// The scope of the last check, and the primary's schema at its start.
+    pub(super) checked_schema: Mutex<Option<(CheckScope, Schema)>>,
 }
 
 impl PgDatabase {

@@ -172,8 +172,8 @@ pub async fn run(
     Ok(Converted { dir, manifest, warnings, subscribing_databases, elapsed: started.elapsed() })
 }
 
-/// Renders the configuration of a server that `pg_upgrade` starts.
-fn server_conf(skeleton: &Skeleton, major: u32) -> Result<String, conf::Error> {
+/// Renders the configuration of a server of version `major` that runs during the conversion.
+pub fn server_conf(skeleton: &Skeleton, major: u32) -> Result<String, conf::Error> {
     let Skeleton { source, root, control, relations, .. } = skeleton;
     let mut settings = server::settings(major, control, *relations, &source.parameters);
     if major != source.binaries.major() {

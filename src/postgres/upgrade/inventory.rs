@@ -72,11 +72,14 @@ SELECT format('%s %s', type, identity) AS name FROM (
   AND xmin::text::bigint > (TABLE initdb)
 ) changed, pg_identify_object(class, id, 0) ORDER BY 1";
 
+/// The conversion disables a plain index whose collation has changed, but cannot disable a unique one.
+/// Collations 950 and 951 compare bytes.
 const COMPUTED_OBJECTS_SQL: &str = "\
 SELECT concat_ws('.', oid::regclass, quote_ident(part)) AS name, concat(oid, version) AS version,
  false AS is_code FROM (
  SELECT indexrelid, NULL::name, NULL FROM pg_index WHERE indisvalid
-  AND (indexprs IS NOT NULL OR indpred IS NOT NULL OR 16384::oid <= ANY (indclass::oid[]))
+  AND (indexprs IS NOT NULL OR indpred IS NOT NULL OR 16384::oid <= ANY (indclass::oid[])
+   OR (indisunique OR indisexclusion) AND NOT indcollation::oid[] <@ '{0,950,951}')
  UNION ALL SELECT attrelid, attname, (attnum, atttypid, d.oid)::text FROM pg_attribute
   LEFT JOIN pg_attrdef d ON (adrelid, adnum) = (attrelid, attnum) WHERE attislocal
   AND (attgenerated = 's' OR atttypid IN (SELECT unnest(ARRAY[oid, typarray]) FROM pg_type
@@ -84,7 +87,8 @@ SELECT concat_ws('.', oid::regclass, quote_ident(part)) AS name, concat(oid, ver
  UNION ALL SELECT tgrelid, tgname, (tgfoid, tgargs)::text FROM pg_trigger
   WHERE NOT tgisinternal AND tgparentid = 0
  UNION ALL SELECT conrelid, conname, ROW(oid)::text FROM pg_constraint WHERE contype = 'c' AND conislocal
- UNION ALL SELECT partrelid, NULL, NULL FROM pg_partitioned_table WHERE partexprs IS NOT NULL
+ UNION ALL SELECT partrelid, NULL, NULL FROM pg_partitioned_table
+  WHERE partexprs IS NOT NULL OR NOT partcollation::oid[] <@ '{0,950,951}'
  UNION ALL SELECT oid, NULL, NULL FROM pg_class WHERE relkind = 'm'
 ) object (oid, part, version) JOIN pg_class USING (oid) WHERE relpersistence <> 't'
 UNION ALL SELECT format('%s.%I', contypid::regtype, conname), oid::text, false

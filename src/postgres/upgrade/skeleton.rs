@@ -103,7 +103,7 @@ pub struct Skeleton {
 }
 
 impl Skeleton {
-    pub(super) fn pgdata(&self) -> PathBuf {
+    pub fn pgdata(&self) -> PathBuf {
         copy::pgdata_in(&self.root)
     }
 }

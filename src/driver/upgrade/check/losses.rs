@@ -12,7 +12,7 @@ use quorate_postgres::sql::connection::Error;
 use quorate_postgres::upgrade::inventory::{self, summarize};
 use quorate_types::lock::MutexExt;
 
-use super::printable;
+use super::{Schema, printable};
 use crate::PgDatabase;
 use crate::error;
 use crate::maintenance::quoted;
@@ -48,10 +48,13 @@ impl PgDatabase {
     pub(crate) async fn recheck_losses(&self, scope: CheckScope) -> error::Result<UpgradeLosses> {
         let mut check = MemberCheck::default();
         self.check_database_losses(&scope, None, &mut check).await.map_err(error::sql)?;
-        self.check_new_objects(&mut check).await.map_err(error::sql)?;
         self.state.lock_unpoisoned().process.upgrades_unlogged =
             check.at_risk.unlogged && !scope.accept_unlogged_loss;
-        check.obstacles.first().map_or(Ok(check.at_risk), |loss| Err(failed(printable(loss))))
+        if let Some(loss) = check.obstacles.first() {
+            return Err(failed(printable(loss)));
+        }
+        self.require_checked_schema(&Schema::read(&self.target()).await.map_err(error::sql)?)?;
+        Ok(check.at_risk)
     }
 
     pub(super) async fn check_losses(

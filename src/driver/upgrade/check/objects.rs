@@ -8,13 +8,13 @@ use quorate_domain::state::upgrade::{MemberCheck, UpgradeOptions};
 use quorate_postgres::sql::connection::{Error, LocalTarget};
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::upgrade::finalize;
-use quorate_postgres::upgrade::inventory::{self, ComputedObject, summarize};
+use quorate_postgres::upgrade::inventory::{self, summarize};
 use quorate_postgres::upgrade::stale_indexes::{self, IndexRebuilder};
 use quorate_postgres::upgrade::version_changes::{AffectedObjects, Remedy, VersionStep};
 use quorate_types::Lsn;
-use quorate_types::lock::MutexExt;
 use tracing::warn;
 
+use super::schema_changes::Schema;
 use super::{Inventory, QUERY_TIMEOUT, failed};
 use crate::PgDatabase;
 use crate::error;
@@ -87,49 +87,6 @@ fn report_affected(
 }
 
 impl PgDatabase {
-    async fn computed_objects(&self) -> Result<BTreeSet<ComputedObject>, Error> {
-        let mut all = BTreeSet::new();
-        for database in inventory::databases(&mut self.check_session(None)).await? {
-            let mut session = self.check_session(Some(&database));
-            for mut object in inventory::computed_objects(&mut session).await? {
-                object.name = format!("{} in database {}", object.name, quoted(&database));
-                all.insert(object);
-            }
-        }
-        Ok(all)
-    }
-
-    /// Remembers the indexes and other computed objects that the rehearsal is about to examine.
-    pub(super) async fn record_checked_objects(
-        &self,
-        check: &mut MemberCheck,
-    ) -> Result<(), Error> {
-        let objects = self.computed_objects().await?;
-        check.objects_digest = Some(inventory::digest(&objects));
-        *self.upgrade_state.checked_objects.lock_unpoisoned() = Some(objects);
-        Ok(())
-    }
-
-    /// Refuses those that were created or replaced during the check, because the rehearsal may have
-    /// missed them.
-    pub(super) async fn check_new_objects(&self, check: &mut MemberCheck) -> Result<(), Error> {
-        let checked = self.upgrade_state.checked_objects.lock_unpoisoned().clone();
-        let Some(checked) = checked else {
-            check
-                .obstacles
-                .push("hanode has restarted since the check; run the upgrade again".to_owned());
-            return Ok(());
-        };
-        let new = inventory::unexamined(&checked, &self.computed_objects().await?);
-        if !new.is_empty() {
-            check.obstacles.push(format!(
-                "objects with computed values were created or changed during the check: {}; run the upgrade again",
-                summarize(&new)
-            ));
-        }
-        Ok(())
-    }
-
     /// Waits until a standby has replayed what the primary has flushed so far. Otherwise its rehearsal
     /// would miss the newest indexes. The leader compares the objects that it then has.
     pub(super) async fn await_current_schema(
@@ -142,8 +99,8 @@ impl PgDatabase {
         let flushed =
             position.writes.ok_or_else(|| failed(format!("{primary} is in recovery")))?.flush;
         self.await_replay_of(flushed, check).await.map_err(error::sql)?;
-        let objects = self.computed_objects().await.map_err(error::sql)?;
-        check.objects_digest = Some(inventory::digest(&objects));
+        let schema = Schema::read(&self.target()).await.map_err(error::sql)?;
+        check.objects_digest = Some(schema.digest());
         Ok(())
     }
 

@@ -1,77 +1,28 @@
 //! Rehearses the conversion, and inspects its result in a temporary server of the new version.
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
 use std::path::Path;
-use std::time::Duration;
 
-use quorate_agent::driver::Error;
 use quorate_domain::state::upgrade::MemberCheck;
 use quorate_host::fs;
-use quorate_postgres::auth::login_fallback::LoginFallback;
 use quorate_postgres::config::{conf, pg_settings};
 use quorate_postgres::data_dir::origins;
-use quorate_postgres::files;
 use quorate_postgres::process::binaries::Binaries;
-use quorate_postgres::process::os_user::Command;
 use quorate_postgres::sql::connection::{self, LocalTarget};
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::upgrade::convert::ConversionOptions;
 use quorate_postgres::upgrade::finalize::KEEPS_STATISTICS_MAJOR;
-use quorate_postgres::upgrade::installation::server_errors;
 use quorate_postgres::upgrade::inventory;
 use quorate_postgres::upgrade::skeleton::ORIGINS_MAX;
 use quorate_postgres::upgrade::version_changes::REVIEWED_MAJOR;
 
 use super::objects::{list_objects, report_stale_data};
+use super::scratch_server::{HBA_FILE, IDENT_FILE, Purpose, ScratchServer};
 use super::settings::AcceptedSettings;
 use super::{QUERY_TIMEOUT, failed, require};
 use crate::error::{self, Result};
 use crate::maintenance::quoted;
 use crate::{PgDatabase, blocking};
-
-/// Limit of the temporary server's lifetime.
-const SERVER_TIMEOUT: Duration = Duration::from_secs(3600);
-const STOP_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The port only names the socket in the member's private run directory.
-const PORT: u16 = 1;
-const HBA_FILE: &str = "pg_hba.conf";
-const IDENT_FILE: &str = "pg_ident.conf";
-
-/// Settings that keep the temporary server from acting on the outside, from reading user tables,
-/// which are holes, and from taking the memory of the member's own server.
-const OVERRIDES: &[&str] = &[
-    "archive_cleanup_command=",
-    "archive_mode=off",
-    "autovacuum=off",
-    "external_pid_file=",
-    "fsync=off",
-    // A hot standby would need the primary's `max_worker_processes`.
-    "hot_standby=off",
-    "huge_pages=off",
-    "lc_messages=C",
-    "listen_addresses=",
-    "log_destination=stderr",
-    "log_line_prefix=",
-    "log_min_messages=warning",
-    "logging_collector=off",
-    "max_logical_replication_workers=0",
-    "max_worker_processes=0",
-    "recovery_end_command=",
-    "recovery_target=",
-    "recovery_target_lsn=",
-    "recovery_target_name=",
-    "recovery_target_time=",
-    "recovery_target_timeline=current",
-    "recovery_target_xid=",
-    "restore_command=false",
-    "shared_buffers=32MB",
-    "ssl=off",
-    "synchronous_standby_names=",
-    "unix_socket_group=",
-    "unix_socket_permissions=0700",
-];
 
 /// Obsolete names that PostgreSQL still accepts but does not list.
 const ALIASES: [&str; 1] = ["ssl_ecdh_curve"];
@@ -151,70 +102,14 @@ impl PgDatabase {
         for limit in ["max_replication_slots", origins::limit_parameter(new.major())] {
             text.push_str(&format!("{limit} = {ORIGINS_MAX}\n"));
         }
-        let trust = "local all all trust\n".to_owned();
         // Like a member, the server starts in recovery and is promoted to a new timeline.
-        let contents = vec![
-            ("recovery.signal", String::new()),
-            ("postgresql.conf", text),
-            (HBA_FILE, trust),
-            (IDENT_FILE, String::new()),
-        ];
-        self.write_scratch_files(dir, contents).await?;
-
-        let socket_dir = self.settings.layout.run_dir.clone();
-        let paths = [
-            ("data_directory", dir.to_owned()),
-            ("hba_file", dir.join(HBA_FILE)),
-            ("ident_file", dir.join(IDENT_FILE)),
-            ("unix_socket_directories", socket_dir.clone()),
-        ];
-        let paths = paths.map(|(name, path)| {
-            let mut argument = OsString::from(format!("--{name}="));
-            argument.push(path);
-            argument
-        });
-        let server = Command::new(&new.program("postgres"), &self.user, SERVER_TIMEOUT)
-            .arg("-D")
-            .arg(dir)
-            .arg(format!("--port={PORT}"))
-            .args(paths)
-            .args(OVERRIDES.iter().map(|setting| format!("--{setting}")));
-        let fallback = LoginFallback::new(new.major());
-        let target = LocalTarget { socket_dir, port: PORT, fallback, ..self.target() };
-        let mut server = Box::pin(server.run());
-        let inspected = tokio::select! {
-            exited = &mut server => {
-                let why = server_errors(&exited.map_err(error::run)?.stderr);
-                return Err(failed(format!(
-                    "PostgreSQL {} does not run with the cluster's settings: {why}",
-                    new.major()
-                )));
-            }
-            inspected = self.inspect_server(&target, new.major(), dir, settings, check) => inspected,
-        };
-        // Killing the server would leak its shared memory segment.
-        let stop = Command::new(&new.program("pg_ctl"), &self.user, STOP_TIMEOUT);
-        let stop = stop.args(["stop", "--no-wait", "--mode=immediate", "-D"]).arg(dir);
-        if stop.run_ok().await.is_ok() {
-            _ = tokio::time::timeout(STOP_TIMEOUT, server).await;
-        }
-        inspected
-    }
-
-    async fn write_scratch_files(
-        &self,
-        dir: &Path,
-        contents: Vec<(&'static str, String)>,
-    ) -> Result<()> {
-        let (dir, user) = (dir.to_owned(), self.user.clone());
-        let write = move || {
-            files::as_user(&user, &dir, || {
-                contents.iter().try_for_each(|(name, text)| {
-                    files::write_atomic(&dir.join(name), text.as_bytes(), 0o600, &user)
-                })
-            })
-        };
-        blocking(write).await?.map_err(error::file)
+        self.write_scratch_files(dir, vec![("recovery.signal", String::new())]).await?;
+        let server =
+            ScratchServer { binaries: new, dir, config: text, purpose: Purpose::Rehearsal };
+        self.with_scratch_server(server, async |target| {
+            self.inspect_server(target, new.major(), dir, settings, check).await
+        })
+        .await
     }
 
     async fn inspect_server(
@@ -226,14 +121,7 @@ impl PgDatabase {
         check: &mut MemberCheck,
     ) -> Result<()> {
         let mut session = SqlSession::new(target.clone(), QUERY_TIMEOUT);
-        let databases = loop {
-            match inventory::databases(&mut session).await.map_err(error::sql) {
-                Err(Error::NotReady(_)) => {
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                }
-                result => break result?,
-            }
-        };
+        let databases = inventory::databases(&mut session).await.map_err(error::sql)?;
         // The server parses these files for each query, but uses them only after a reload.
         let lines = |lines: &[String]| lines.iter().map(|line| format!("{line}\n")).collect();
         let (hba, ident) = (lines(&settings.spec.hba), lines(&settings.spec.ident));

@@ -117,7 +117,9 @@ async fn stale_indexes_are_named_disabled_and_rebuilt_or_stay_an_alarm() {
     run(&a, "shop", &late).await;
     let refusal = MajorUpgrade::recheck_losses(db, scope(1, to)).await.unwrap_err().to_string();
     assert_names(&[refusal], &["during the check: public.late ", "late_domain", "late_table.v"]);
-    run(&a, "shop", &["DROP TABLE public.late_table"]).await;
+    let undo =
+        "DROP TABLE public.late_table; DROP DOMAIN public.late_domain; DROP INDEX public.late";
+    run(&a, "shop", &[undo]).await;
 
     a.stop_for_switchover(&a.name).await;
     a.prove_stopped().await;
@@ -212,10 +214,45 @@ async fn an_object_that_is_replaced_after_the_check_aborts_the_upgrade() {
         ("function public.stems(text)", &function.replace("simple", "english")),
         ("view public.v", &view.replace("simple", "english")),
         ("text search configuration public.own", mapping),
+        ("public.unique_words", "CREATE UNIQUE INDEX unique_words ON public.words (s)"),
+        ("public.parted", "CREATE TABLE public.parted (s text) PARTITION BY RANGE (s)"),
         ("in database \"late\"", "CREATE DATABASE late"),
     ] {
         check(&a, scope(1, to), &logical_spec()).await;
         run(&a, "shop", &[ddl]).await;
         assert_names(&[recheck().await.unwrap_err().to_string()], &[name]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ddl_just_before_the_shutdown_fails_the_conversion() {
+    let Some((from, to)) = majors::available_upgrade_pair() else {
+        skip!("needs PostgreSQL {:?}", majors::upgrade_pair());
+    };
+    let (env, spec) = (DriverEnv::new(), logical_spec());
+    let a = old_primary(&env, from, to, &spec).await;
+    let cases = [
+        (
+            "public.late",
+            "CREATE INDEX late ON public.t USING gin (to_tsvector('english', n::text))",
+        ),
+        ("public.cache", "CREATE UNLOGGED TABLE public.cache AS SELECT 1"),
+        (
+            "pg_catalog.own",
+            "CREATE FUNCTION pg_catalog.own() RETURNS int LANGUAGE sql AS 'SELECT 1'",
+        ),
+    ];
+    for ((name, ddl), epoch) in cases.into_iter().zip(3..) {
+        let checked = check(&a, scope(epoch, to), &spec).await;
+        MajorUpgrade::recheck_losses(&a.db, scope(epoch, to)).await.unwrap();
+        run(&a, "shop", &[ddl]).await;
+        a.stop_for_switchover(&a.name).await;
+        a.prove_stopped().await;
+        let options = UpgradeOptions::default();
+        let converted =
+            MajorUpgrade::convert_catalogs(&a.db, epoch, to, false, &spec, &options, &checked.plan);
+        assert_names(&[converted.await.unwrap_err().to_string()], &[name]);
+        promote(&a, epoch, &spec).await;
+        open_writes(&a, epoch, &spec).await;
     }
 }
