@@ -28,7 +28,9 @@ use tracing::debug;
 
 use crate::auth::credentials::Credentials;
 use crate::auth::delegation;
-use crate::auth::login::{self, AuthenticatedBackend, ClientProof, LoginFailure, ServerRole};
+use crate::auth::login::{
+    self, AuthenticatedBackend, ClientProof, LoginFailure, LoginIdentity, ServerRole,
+};
 use crate::backend::connector::BackendConnector;
 use crate::frontend::handshake::{AcceptedClient, ClientRequest, FrontendConfig, accept_client};
 use crate::frontend::startup::{CancelKey, ReplicationMode, StartupMessage};
@@ -132,6 +134,8 @@ pub(crate) struct DedicatedSession {
 pub(crate) struct MigrationState {
     pub(crate) startup: StartupMessage,
     pub(crate) keys: Credentials,
+    /// The role and the database of the session's last server connection.
+    identity: LoginIdentity,
     scanner: Arc<hidden_settings::Scanner>,
     /// Session state as last reported by the server; `None` if unknown.
     pub(crate) state: Option<SessionSnapshot>,
@@ -245,6 +249,7 @@ async fn admit_client(
                 cancel_key: key,
                 keys,
                 timeline,
+                identity,
             },
         )) => {
             debug!(cluster, client = %address, user = startup.user, server = target.name, "client connected");
@@ -266,9 +271,9 @@ async fn admit_client(
             if let Some(keys) = &keys {
                 keys.track(&open.control);
             }
-            let migration = keys.map(|keys| {
+            let migration = keys.zip(identity).map(|(keys, identity)| {
                 let scanner = hidden_settings::Scanner::register(port, &startup, &keys);
-                Box::new(MigrationState { startup, keys, scanner, state })
+                Box::new(MigrationState { startup, keys, identity, scanner, state })
             });
             relay.tracker = migration.as_ref().map(|_| new_tracker(port));
             relay.probe =
@@ -514,6 +519,7 @@ struct Established {
     cancel_key: Option<CancelKey>,
     keys: Option<Credentials>,
     timeline: Option<u64>,
+    identity: Option<LoginIdentity>,
 }
 
 /// Completes the client's startup, if the server's role matches the port.
@@ -524,8 +530,16 @@ async fn complete_startup(
     startup: &StartupMessage,
     (authenticated, mut target): (AuthenticatedBackend, ChosenBackend),
 ) -> Result<Established, LoginFailure> {
-    let AuthenticatedBackend { server, key, auth_ok, startup_messages, role, keys, timeline } =
-        authenticated;
+    let AuthenticatedBackend {
+        server,
+        key,
+        auth_ok,
+        startup_messages,
+        role,
+        keys,
+        timeline,
+        identity,
+    } = authenticated;
     if port.kind == PortKind::Ro
         && target.epoch.is_none()
         && matches!(role, ServerRole::Primary | ServerRole::WritesHeld)
@@ -566,7 +580,15 @@ async fn complete_startup(
     ]
     .concat();
     client.send(&startup_messages).await.map_err(|_| LoginFailure::ClientClosed)?;
-    Ok(Established { server, registration: open, backend: target, cancel_key: key, keys, timeline })
+    Ok(Established {
+        server,
+        registration: open,
+        backend: target,
+        cancel_key: key,
+        keys,
+        timeline,
+        identity,
+    })
 }
 
 /// Waits for the routing table to list `address` as the primary, and returns its epoch. Returns

@@ -52,6 +52,7 @@ pub(crate) fn routes(cluster: v1::Cluster, lsn_age: Duration) -> v1::Cluster {
         }),
         members: cluster.members.into_iter().map(member).collect(),
         host_rules: cluster.host_rules,
+        restored_after_timeline: cluster.restored_after_timeline,
         upgrade_pause_limit_ms: cluster.upgrade_pause_limit_ms,
         upgrade_stops_standbys: cluster.upgrade_stops_standbys,
         timing: cluster.timing.map(|t| v1::Timing { ttl_ms: t.ttl_ms, ..Default::default() }),

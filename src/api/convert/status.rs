@@ -108,6 +108,7 @@ pub fn cluster(
         glance: None,
         source: super::source::source(state, live),
         primary_since_timeline: state.primary_since().map(|epoch| epoch.0),
+        restored_after_timeline: state.restored_after.map(|epoch| epoch.0),
         failover_forecast: live.as_ref().and_then(super::failover_forecast),
         backups: leader_view.and_then(backups),
         host_rules: match &standby {
@@ -391,7 +392,9 @@ fn member(
         clone: clone_progress(&report.condition),
         problems: report.problems.iter().filter(is_not_alarm).cloned().collect(),
         data: data(&report.data).into(),
-        reads_withheld: report.service.withholds_reads() || state.withholds_reads(name),
+        reads_withheld: report.service.withholds_reads() || state.withholds_reads(name)
+ // It may still have the commits that a restore has discarded.
+ || (position.is_standby && Some(position.epoch) <= state.restored_after),
         collation_mismatch: report.service.collations == Some(CollationVerdict::Mismatch),
         former_data: report.former_system_id(state).is_some(),
         alarms: [alarms, commit_alarms.iter().flatten().map(super::alarm).collect()].concat(),

@@ -27,17 +27,28 @@ pub(crate) struct CleartextPassword {
     pub(super) response: Vec<u8>,
     /// When each server was last asked, and whether it accepted the password.
     outcomes: Mutex<BTreeMap<Option<SocketAddr>, (Instant, bool)>>,
+    /// Rejections before this time no longer prevent a login.
+    expired_before: Mutex<Option<Instant>>,
     turn: Semaphore,
 }
 
 impl CleartextPassword {
     pub(super) fn new(response: Vec<u8>) -> Self {
-        Self { response, outcomes: Mutex::default(), turn: Semaphore::new(1) }
+        Self {
+            response,
+            outcomes: Mutex::default(),
+            expired_before: Mutex::default(),
+            turn: Semaphore::new(1),
+        }
     }
 
     /// Whether the last login with this password was rejected.
     pub(super) fn has_failed(&self) -> bool {
         matches!(self.outcomes.lock_unpoisoned().values().max(), Some((_, false)))
+    }
+
+    pub(super) fn expire_rejections(&self) {
+        *self.expired_before.lock_unpoisoned() = Some(Instant::now());
     }
 
     /// Runs a login that sends the password, unless `server` has recently rejected it.
@@ -48,8 +59,11 @@ impl CleartextPassword {
     ) -> Option<Result<T, LoginFailure>> {
         let turn = timeout(TURN_TIMEOUT, self.turn.acquire()).await;
         let last = self.outcomes.lock_unpoisoned().get(&server).copied();
+        let expired_before = *self.expired_before.lock_unpoisoned();
         match last {
-            Some((at, false)) if at.elapsed() < REJECTION_TTL => return None,
+            Some((at, false)) if at.elapsed() < REJECTION_TTL && Some(at) > expired_before => {
+                return None;
+            }
             Some((at, true)) if at.elapsed() < SUCCESS_TTL => drop(turn),
             _ => {}
         }

@@ -151,6 +151,18 @@ impl CredentialRegistry {
         role
     }
 
+    /// Lets each rejected cleartext password be sent once more. The new primary may have rejected it
+    /// as a standby that lagged.
+    pub(crate) fn note_new_primary(&self) {
+        for role in self.in_use() {
+            for secret in role.proved.lock_unpoisoned().iter() {
+                if let Secret::Cleartext(password) = secret {
+                    password.expire_rejections();
+                }
+            }
+        }
+    }
+
     /// Returns the credentials of the roles that have sessions, and drops the registry's
     /// unreferenced entries.
     fn in_use(&self) -> Vec<Arc<RoleCredentials>> {
@@ -280,6 +292,15 @@ impl Credentials {
     /// The OID of the role that a client logged in as with these credentials, if it is known.
     pub(crate) fn role_oid(&self) -> Option<u32> {
         self.role.as_ref().map(|role| role.id.oid)
+    }
+
+    pub(super) fn scope(&self) -> Option<SecretScope> {
+        self.role.as_ref().map(|role| role.scope.clone())
+    }
+
+    /// When a client last proved a secret that these credentials can borrow.
+    pub(crate) fn last_login(&self) -> Option<Instant> {
+        self.role.as_ref().map(|role| *role.last_login.lock_unpoisoned())
     }
 
     /// Whether the proxy cannot log in as the role any more: its password has changed and no client

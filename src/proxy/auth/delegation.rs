@@ -4,22 +4,13 @@
 //! carry the certificate, and only once the client has satisfied its own `pg_hba.conf` rule.
 //! PostgreSQL still logs in the client's role, and its user name map limits the possible roles.
 
-use std::time::Duration;
-
-use quorate_pgwire::error_response::ErrorResponse;
-use tokio::time::timeout;
-
 use crate::auth::credentials::{Credentials, SecretScope};
 use crate::auth::hba::ProxyRule;
-use crate::auth::local_catalog::{Unavailable, VISIBLE_LSN, simple_query};
-use crate::auth::login::{self, ClientProof, LoginFailure};
+use crate::auth::login::{self, ClientProof, LoginFailure, unverifiable};
 use crate::frontend::startup::{ReplicationMode, StartupMessage};
 use crate::message_stream::MessageStream;
 use crate::pool::PooledStartup;
 use crate::session::{ProxyPort, no_server_error};
-
-/// Maximum wait for the local member to replay a possible password change.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Authenticates a client whose server connections need the login certificate. Returns `None`,
 /// having sent nothing, for every other client.
@@ -64,34 +55,4 @@ pub(crate) async fn authenticate(
     let mut proof = login::within_login_timeout(port, exchange).await?;
     proof.keys = proof.keys.with_login_certificate();
     Ok(Some(proof))
-}
-
-/// Confirms that a password which only the local member has checked is also the one on `server`.
-pub(super) async fn confirm_password(
-    server: &mut MessageStream,
-    port: &ProxyPort,
-    start: &StartupMessage,
-    keys: &Credentials,
-) -> Result<(), LoginFailure> {
-    let (sql, column) = match start.replication {
-        ReplicationMode::Physical => ("IDENTIFY_SYSTEM".to_owned(), 2),
-        _ => (format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SELECT {VISIBLE_LSN}"), 0),
-    };
-    let rows = simple_query(server, &sql).await.map_err(|error| {
-        LoginFailure::TryNextServer(format!("could not read the server's LSN: {error}"))
-    })?;
-    let lsn = rows.into_iter().flatten().nth(column).flatten().unwrap_or_default();
-    let member = port.cluster.verifiers.as_ref().ok_or(Unavailable).map_err(unverifiable)?;
-    let replayed = timeout(CATCH_UP_TIMEOUT, member.wait_for_replay(&lsn)).await;
-    replayed.unwrap_or(Err(Unavailable)).map_err(unverifiable)?;
-    match login::stored_password(port, start).await.map_err(unverifiable)? {
-        Some(password) if password.verifier.accepts(&keys.secret) => Ok(()),
-        _ => Err(ErrorResponse::invalid_password(&start.user).into()),
-    }
-}
-
-/// The SQLSTATE of this error lets the client try its next host.
-fn unverifiable(_: Unavailable) -> ErrorResponse {
-    let text = "the proxy cannot verify the password: the member on its host is down or lagging";
-    ErrorResponse::no_server(text.to_owned())
 }

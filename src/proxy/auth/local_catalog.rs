@@ -33,6 +33,8 @@ use crate::session::relay::Row;
 
 /// Timeout for one catalog query on the local member, including any time to connect.
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for the probe of a member that hangs. An overloaded one needs long for a login.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which catalog queries fail immediately after the local member was found unreachable.
 pub(super) const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum number of cached SCRAM verifiers. The cache is cleared when it is full.
@@ -43,7 +45,9 @@ const QUEUED_MAX: usize = 1000;
 const ROW_BYTES_MAX: usize = 16 << 20;
 /// Maximum wait for a member whose role memberships may be outdated.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(1);
-const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Bounds of the interval at which replay is polled. It grows with the wait.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(10);
 /// The LSN up to which a server's catalogs are visible.
 pub(super) const VISIBLE_LSN: &str = "CASE WHEN pg_catalog.pg_is_in_recovery() \
     THEN pg_catalog.pg_last_wal_replay_lsn() ELSE pg_catalog.pg_current_wal_flush_lsn() END";
@@ -187,14 +191,6 @@ impl LocalCatalog {
         QueryRequest::run(sql, |request| self.requests.try_send(request).is_ok()).await
     }
 
-    /// Like [`Self::query`], at `fallback` if the local member does not answer.
-    async fn query_or(&self, sql: String, fallback: Option<&FallbackServer>) -> Option<Vec<Row>> {
-        if let Some(rows) = self.query(sql.clone()).await {
-            return Some(rows);
-        }
-        self.query_at(fallback?, sql).await
-    }
-
     async fn query_at(&self, server: &FallbackServer, sql: String) -> Option<Vec<Row>> {
         let enqueue = |request| self.remote_requests.try_send((server.clone(), request)).is_ok();
         QueryRequest::run(sql, enqueue).await
@@ -209,18 +205,21 @@ impl LocalCatalog {
         parse_password(&self.query_at(server, password_query(user)).await?)
     }
 
-    /// Returns the password of a role, whether or not the role may log in. `refresh` bypasses the
-    /// cache.
+    /// Returns the password of a role, whether or not the role may log in. With `may_be_old`, the
+    /// last one that was read stands in for a member that does not answer.
     pub(crate) async fn password(
         &self,
         user: &str,
-        refresh: bool,
+        may_be_old: bool,
         fallback: Option<&FallbackServer>,
     ) -> Result<Option<Password>, Unavailable> {
-        if !refresh && let Some(cached) = self.shared.cache.lock_unpoisoned().get(user) {
-            return Ok(Some(cached.clone()));
+        let mut rows = self.query(password_query(user)).await;
+        if rows.is_none() {
+            if may_be_old && let Some(cached) = self.shared.cache.lock_unpoisoned().get(user) {
+                return Ok(Some(cached.clone()));
+            }
+            rows = self.query_at(fallback.ok_or(Unavailable)?, password_query(user)).await;
         }
-        let rows = self.query_or(password_query(user), fallback).await;
         let found = rows.as_deref().map(parse_password);
         let mut cache = self.shared.cache.lock_unpoisoned();
         match &found {
@@ -278,8 +277,18 @@ impl LocalCatalog {
              THEN pg_last_wal_receive_lsn() END FROM coalesce({VISIBLE_LSN}) lsn"
         );
         let row = self.query(sql).await?.pop()?;
-        let lsn = |column: usize| str::from_utf8(row.get(column)?.as_deref()?).ok()?.parse().ok();
+        let lsn = |column: usize| parse_lsn(row.get(column)?.as_deref()?);
         Some(WalProgress { replayed: lsn(0)?, received: lsn(1) })
+    }
+
+    /// Waits up to `limit` until the member has replayed what it has received. `None` if it has not,
+    /// or does not stream.
+    pub(crate) async fn await_received_wal(&self, limit: Duration) -> Option<()> {
+        let WalProgress { replayed, received } = self.wal_progress().await?;
+        match received? {
+            received if replayed >= received => Some(()),
+            received => self.wait_for_replay(received, limit).await.ok(),
+        }
     }
 
     /// Waits for the replay of the LSN that `sql` selects, if any.
@@ -287,38 +296,50 @@ impl LocalCatalog {
         let row = self.query(sql).await?.pop().unwrap_or_default();
         let [Some(lsn), is_held] = &row[..] else { return Some(()) };
         (is_held.as_deref() == Some(b"f")).then_some(())?;
-        timeout(MEMBERSHIP_TIMEOUT, self.wait_for_replay(lsn)).await.ok()?.ok()
+        self.wait_for_replay(parse_lsn(lsn)?, MEMBERSHIP_TIMEOUT).await.ok()
     }
 
-    /// The caller sets the deadline.
-    pub(super) async fn wait_for_replay(&self, lsn: &[u8]) -> Result<(), Unavailable> {
-        let lsn = quote::literal(&String::from_utf8_lossy(lsn));
+    /// Waits until the member's catalogs include `lsn`. No query begins after `limit`.
+    pub(crate) async fn wait_for_replay(
+        &self,
+        lsn: Lsn,
+        limit: Duration,
+    ) -> Result<(), Unavailable> {
         // A flush that ends at a page boundary can cut a record, for whose rest replay then waits.
         let sql = format!(
             "SELECT {VISIBLE_LSN} >= lsn, CASE WHEN (lsn - '0/0'::pg_lsn) % 8192 = 0 \
              AND pg_last_wal_receive_lsn() >= lsn THEN EXISTS (SELECT FROM pg_stat_activity \
              WHERE backend_type = 'startup' \
              AND wait_event IN ('RecoveryWalStream', 'RecoveryRetrieveRetryInterval')) END \
-             FROM CAST({lsn} AS pg_lsn) lsn"
+             FROM CAST('{lsn}' AS pg_lsn) lsn"
         );
-        let mut was_waiting = false;
+        let (started, mut waiting_since) = (Instant::now(), None);
         loop {
             let row = self.query(sql.clone()).await.and_then(|mut rows| rows.pop());
             let Some([has_replayed, is_waiting]) = row.as_deref() else { return Err(Unavailable) };
-            let is_waiting = is_waiting.as_deref() == Some(b"t");
-            // The first time, replay may not have woken up yet.
-            if has_replayed.as_deref() == Some(b"t") || (is_waiting && was_waiting) {
+            waiting_since = (is_waiting.as_deref() == Some(b"t"))
+                .then(|| waiting_since.unwrap_or_else(Instant::now));
+            // At first, replay may not have woken up yet.
+            if has_replayed.as_deref() == Some(b"t")
+                || waiting_since.is_some_and(|since| since.elapsed() >= POLL_INTERVAL_MAX)
+            {
                 return Ok(());
             }
-            was_waiting = is_waiting;
-            sleep(CATCH_UP_POLL_INTERVAL).await;
+            if started.elapsed() >= limit {
+                return Err(Unavailable);
+            }
+            sleep((started.elapsed() / 4).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)).await;
         }
     }
 
     /// Reads the first 512 bytes of a member's `pg_control`, which is the part in use.
     pub(crate) async fn control_file(&self, fallback: &FallbackServer) -> Option<Vec<u8>> {
         let sql = "SELECT encode(pg_read_binary_file('global/pg_control', 0, 512), 'hex')";
-        unhex(&self.query_or(sql.to_owned(), Some(fallback)).await?.pop()?.pop()??)
+        let mut rows = match self.query(sql.to_owned()).await {
+            Some(rows) => rows,
+            None => self.query_at(fallback, sql.to_owned()).await?,
+        };
+        unhex(&rows.pop()?.pop()??)
     }
 }
 
@@ -343,6 +364,10 @@ fn password_query(user: &str) -> String {
 fn parse_password(rows: &[Row]) -> Option<Password> {
     let (role, verifier, can_login) = parse_role(rows.last()?)?;
     Some(Password { role, verifier: verifier?, can_login })
+}
+
+pub(crate) fn parse_lsn(text: &[u8]) -> Option<Lsn> {
+    str::from_utf8(text).ok()?.parse().ok()
 }
 
 /// Decodes the result of `encode(..., 'hex')`.
@@ -377,14 +402,14 @@ impl CatalogConnection {
     async fn run(mut self, mut queue: mpsc::Receiver<QueryRequest>) {
         while let Some(QueryRequest { sql, reply }) = queue.recv().await {
             if !reply.is_closed() {
-                let _ = reply.send(self.handle_query(&sql).await);
+                let _ = reply.send(self.handle_query(&sql, QUERY_TIMEOUT).await);
             }
             // No login waits for a member that hangs: requests are dropped, and so fail, until it
             // answers a probe.
             while self.is_hung {
                 let probe = async {
                     sleep(RETRY_BACKOFF).await;
-                    self.handle_query("").await
+                    self.handle_query("", PROBE_TIMEOUT).await
                 };
                 tokio::select! {
                     _ = probe => {}
@@ -394,11 +419,11 @@ impl CatalogConnection {
         }
     }
 
-    async fn handle_query(&mut self, sql: &str) -> Option<Vec<Row>> {
+    async fn handle_query(&mut self, sql: &str, limit: Duration) -> Option<Vec<Row>> {
         if self.failed_at.is_some_and(|at| at.elapsed() < RETRY_BACKOFF) {
             return None;
         }
-        let result = timeout(QUERY_TIMEOUT, self.query(sql)).await;
+        let result = timeout(limit, self.query(sql)).await;
         self.is_hung = result.is_err();
         match result.unwrap_or(Err(QueryError::Timeout)) {
             Ok(rows) => {
@@ -423,23 +448,32 @@ impl CatalogConnection {
     }
 
     async fn query(&mut self, sql: &str) -> Result<Vec<Row>, QueryError> {
-        if let Some(mut server) = self.server.take() {
-            match simple_query(&mut server, sql).await {
-                // The member restarted, or the backend was terminated, since the last query.
-                Err(QueryError::Io(_)) => {}
-                result => {
-                    self.server = Some(server);
-                    return result;
-                }
-            }
-        }
-        let mut server = connect(&self.source).await?;
-        let result = simple_query(&mut server, sql).await;
-        if !matches!(result, Err(QueryError::Io(_))) {
-            self.server = Some(server);
-        }
-        result
+        query_reconnecting(&mut self.server, connect(&self.source), sql).await
     }
+}
+
+/// Runs a query on `kept`, or on a new connection if that has been closed since its last use. Keeps
+/// the connection if it remains usable. The caller sets the deadline.
+pub(super) async fn query_reconnecting<S>(
+    kept: &mut Option<MessageStream<S>>,
+    connect: impl Future<Output = Result<MessageStream<S>, QueryError>>,
+    sql: &str,
+) -> Result<Vec<Row>, QueryError>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
+    let is_lost = |result: &Result<_, _>| matches!(result, Err(QueryError::Io(_)));
+    if let Some(mut server) = kept.take() {
+        let result = simple_query(&mut server, sql).await;
+        if !is_lost(&result) {
+            *kept = Some(server);
+            return result;
+        }
+    }
+    let mut server = connect.await?;
+    let result = simple_query(&mut server, sql).await;
+    *kept = (!is_lost(&result)).then_some(server);
+    result
 }
 
 /// Runs a simple query on an idle connection. The caller sets the deadline.

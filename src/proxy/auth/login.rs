@@ -6,6 +6,7 @@
 //! server, and keeps the SCRAM keys, the MD5 hash or the cleartext password if it can. The server's
 //! reported role is checked before the client is told that the login succeeded.
 
+mod identity;
 mod password;
 mod server;
 
@@ -17,15 +18,14 @@ use quorate_pgwire::protocol::{authentication, backend, field, frontend};
 use tokio::time::timeout;
 
 use self::password::{
-    parse_sasl_initial_response, read_auth_response, refuse_password, scram_offer,
+    confirm_password, parse_sasl_initial_response, read_auth_response, refuse_password, scram_offer,
 };
 use self::server::{
     begin_sasl, classify_server_error, derive_keys, finish_sasl, finish_startup, lost_during_login,
-    no_password, read_auth_ok, role_oid, send_password, untrusted_server,
+    no_password, read_auth_ok, send_password, untrusted_server,
 };
 use crate::auth::cleartext::CleartextPassword;
 use crate::auth::credentials::{Credentials, RoleId, Secret, SecretScope, Verifier};
-use crate::auth::delegation;
 use crate::auth::hba::{Admission, AuthChallenge, Authenticator, ProxyRule};
 use crate::auth::local_catalog::{LocalCatalog, Password, Unavailable};
 use crate::auth::md5::Md5Hash;
@@ -36,7 +36,8 @@ use crate::message_stream::MessageStream;
 use crate::session::ProxyPort;
 use crate::stream::PeerTrust;
 
-pub(crate) use self::password::verify_password;
+pub(crate) use self::identity::{DATABASE_OID_MAJOR, LoginIdentity, unidentified};
+pub(crate) use self::password::{unverifiable, verify_password};
 pub(crate) use self::server::{
     LoginSecret, log_in, log_in_with_channel_binding, reauthenticate, server_lost,
 };
@@ -110,6 +111,8 @@ pub(crate) struct AuthenticatedBackend {
     pub(crate) role: ServerRole,
     /// Credentials with which the proxy can log in for the client at another server.
     pub(crate) keys: Option<Credentials>,
+    /// Read only if the session may have to log in again.
+    pub(crate) identity: Option<LoginIdentity>,
 }
 
 /// Returns the code of an authentication request.
@@ -130,19 +133,26 @@ fn offers_mechanism(message: &[u8], wanted: &str) -> bool {
 pub(crate) struct ClientProof {
     pub(crate) keys: Credentials,
     pub(crate) sasl_final: Vec<u8>,
-    /// False for a password that the client has sent, but that nobody has checked yet.
-    is_verified: bool,
-    /// Whether no server checks the password, so that a lagging member could admit an old one.
-    needs_confirmation: bool,
+    check: PasswordCheck,
+}
+
+/// How far a client's password has been checked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum PasswordCheck {
+    /// The client has sent it in clear text, and nobody has checked it yet.
+    None,
+    /// Against the local member, which may lag. No server will check it.
+    Unconfirmed,
+    Sufficient,
 }
 
 impl ClientProof {
     pub(super) fn verified(keys: Credentials) -> Self {
-        Self { keys, sasl_final: Vec::new(), is_verified: true, needs_confirmation: false }
+        Self { keys, sasl_final: Vec::new(), check: PasswordCheck::Sufficient }
     }
 
     pub(super) fn unconfirmed(self) -> Self {
-        Self { needs_confirmation: true, ..self }
+        Self { check: PasswordCheck::Unconfirmed, ..self }
     }
 }
 
@@ -157,9 +167,9 @@ pub(crate) async fn authenticate_client(
     proved: &mut Option<ClientProof>,
 ) -> Result<AuthenticatedBackend, LoginFailure> {
     let mut authenticated = match proved {
-        Some(ClientProof { keys, sasl_final: last, is_verified, .. }) => {
+        Some(ClientProof { keys, sasl_final: last, check }) => {
             // No server has checked a cleartext password yet, so this one has to ask for it.
-            if !*is_verified && !asks_for_password(&mut server).await? {
+            if *check == PasswordCheck::None && !asks_for_password(&mut server).await? {
                 return Err(Admission::unverifiable().into());
             }
             let mut authenticated =
@@ -178,25 +188,52 @@ pub(crate) async fn authenticate_client(
             login.authenticate(server).await?
         }
     };
-    if let Some(proof) = proved.as_ref().filter(|proof| proof.needs_confirmation) {
-        delegation::confirm_password(&mut authenticated.server, port, start, &proof.keys).await?;
+    if let Some(proof) = proved.as_ref().filter(|proof| proof.check == PasswordCheck::Unconfirmed) {
+        confirm_password(&mut authenticated.server, port, start, &proof.keys).await?;
     }
     if start.replication != ReplicationMode::No {
         // Only the commit guard uses the keys, for a connection of its own.
         authenticated.keys.take_if(|_| start.replication == ReplicationMode::Physical);
         return Ok(authenticated);
     }
-    if let Some(keys) = authenticated.keys.take_if(|keys| keys.role_oid().is_none()) {
-        let id =
-            RoleId { oid: role_oid(&mut authenticated.server).await?, name: start.user.clone() };
-        let scope = match keys.secret {
-            Secret::None => SecretScope::NoPassword,
-            Secret::Scram(_) | Secret::Md5(_) => SecretScope::StoredPassword,
-            Secret::Cleartext(_) => SecretScope::Cleartext { database: start.names().1.to_vec() },
-        };
-        authenticated.keys = Some(port.cluster.credentials.register(id, scope, keys));
+    if authenticated.keys.is_some() && authenticated.identity.is_none() {
+        authenticated.identity = LoginIdentity::query(&mut authenticated.server).await?;
+    }
+    // Without an identity, the proxy could not tell whether another login reaches the same role.
+    if let Some((keys, identity)) = authenticated.keys.take().zip(authenticated.identity) {
+        authenticated.keys = Some(assign_role(port, start, keys, identity.role, proved.as_mut())?);
     }
     Ok(authenticated)
+}
+
+/// Registers a client's `keys` for the role that the server has logged in.
+fn assign_role(
+    port: &ProxyPort,
+    start: &StartupMessage,
+    keys: Credentials,
+    oid: u32,
+    proof: Option<&mut ClientProof>,
+) -> Result<Credentials, LoginFailure> {
+    if keys.role_oid() == Some(oid) {
+        return Ok(keys);
+    }
+    // If one of them lags, the member and the server can have different roles of this name.
+    if proof.as_ref().is_some_and(|proof| proof.check == PasswordCheck::Unconfirmed) {
+        let reason = "it has another role of this name than the local member";
+        return Err(LoginFailure::TryNextServer(reason.to_owned()));
+    }
+    let scope = keys.scope().unwrap_or_else(|| match keys.secret {
+        Secret::None => SecretScope::NoPassword,
+        Secret::Scram(_) | Secret::Md5(_) => SecretScope::StoredPassword,
+        Secret::Cleartext(_) => SecretScope::Cleartext { database: start.names().1.to_vec() },
+    });
+    let proof = proof.filter(|proof| proof.keys.role_oid().is_some());
+    let keys =
+        port.cluster.credentials.register(RoleId { oid, name: start.user.clone() }, scope, keys);
+    if let Some(proof) = proof {
+        proof.keys = keys.clone();
+    }
+    Ok(keys)
 }
 
 /// Checks whether a server asks for authentication, that is, answers the startup message with
@@ -253,7 +290,7 @@ impl ClientLogin<'_> {
         };
         let authenticator = self.start.admission.authenticator(challenge, &server).await?;
         if challenge == AuthChallenge::Scram {
-            let verifier = self.verifier(false).await;
+            let verifier = self.verifier().await;
             // A relayed exchange cannot be bound to both connections, which an encrypting client
             // takes for an attack. Nor may the mechanisms offered to such a client depend on
             // whether its role exists.
@@ -293,21 +330,22 @@ impl ClientLogin<'_> {
         }
     }
 
-    /// Returns the role's password if it is a SCRAM verifier.
-    async fn verifier(&self, refresh: bool) -> Result<Option<Password>, Unavailable> {
+    /// Returns the role's password if it is a SCRAM verifier. The server's salt shows whether it is
+    /// current, so an old one will do.
+    async fn verifier(&self) -> Result<Option<Password>, Unavailable> {
         let is_scram = |password: &Password| matches!(password.verifier, Verifier::Scram(_));
-        let read = |refresh| read_password(self.port, self.start, refresh, Some(&self.fallback));
-        let mut password = read(refresh).await?;
-        if !refresh && password.as_ref().is_some_and(|cached| !is_scram(cached)) {
-            password = read(true).await?;
+        let (member, user) = catalog_for(self.port, self.start)?;
+        let mut password = member.password(user, true, Some(&self.fallback)).await?;
+        if password.as_ref().is_some_and(|cached| !is_scram(cached)) {
+            password = member.password(user, false, Some(&self.fallback)).await?;
         }
         Ok(password.filter(is_scram))
     }
 
     /// Reads the role's password from the server of this login, for a local member that lags.
     async fn servers_password(&self) -> Option<Password> {
-        let user = std::str::from_utf8(self.start.names().0).ok()?;
-        self.verifiers?.password_at(&self.fallback, user).await
+        let (member, user) = catalog_for(self.port, self.start).ok()?;
+        member.password_at(&self.fallback, user).await
     }
 
     /// Obtains the secret of a relayed login that the server has accepted, if the local member lacks
@@ -371,7 +409,6 @@ impl ClientLogin<'_> {
     ) -> Result<AuthenticatedBackend, LoginFailure> {
         let (scram_client, server_first) = begin_sasl(&mut server, offered).await?;
         let was_cached = cached.is_some();
-        // A new password always has a new salt.
         let is_current = |password: &Password| match &password.verifier {
             Verifier::Scram(verifier) => verifier.matches_salt(&server_first),
             Verifier::Md5(_) => false,
@@ -379,7 +416,7 @@ impl ClientLogin<'_> {
         let mut verifier = cached.filter(is_current);
         if let Some(verifiers) = self.verifiers.filter(|_| was_cached && verifier.is_none()) {
             verifiers.forget(&String::from_utf8_lossy(self.start.names().0));
-            verifier = self.verifier(true).await.ok().flatten().filter(is_current);
+            verifier = self.verifier().await.ok().flatten().filter(is_current);
         }
         // The local member may lag, so only the server's salt shows that a role has no password.
         let mut is_mock = false;
@@ -428,7 +465,8 @@ impl ClientLogin<'_> {
 
     /// Keeps a secret that the server has yet to check, in case another server must be tried.
     fn keep_unverified(&mut self, secret: Secret) -> Credentials {
-        let proof = ClientProof { is_verified: false, ..ClientProof::verified(secret.into()) };
+        let proof =
+            ClientProof { check: PasswordCheck::None, ..ClientProof::verified(secret.into()) };
         self.proved.insert(proof).keys.clone()
     }
 
@@ -540,7 +578,8 @@ pub(crate) async fn stored_password(
     port: &ProxyPort,
     start: &StartupMessage,
 ) -> Result<Option<Password>, Unavailable> {
-    read_password(port, start, true, None).await
+    let (member, user) = catalog_for(port, start)?;
+    member.password(user, false, None).await
 }
 
 /// Reads the password of a client's role from the primary, for a local member that lags. Only a login
@@ -549,29 +588,19 @@ pub(crate) async fn password_on_primary(
     port: &ProxyPort,
     start: &StartupMessage,
 ) -> Option<Password> {
-    let routes = &port.cluster.snapshot().cluster;
-    let address = routes
-        .primary
-        .as_ref()
-        .filter(|_| !routes.ended && !routes.primary_isolated)?
-        .address
-        .clone();
-    let primary = FallbackServer { connector: port.connector.clone(), address };
-    let user = std::str::from_utf8(start.names().0).ok()?;
-    port.cluster.verifiers.as_ref()?.password_at(&primary, user).await
+    let address = port.cluster.snapshot().cluster.live_primary()?.address.clone();
+    let (member, user) = catalog_for(port, start).ok()?;
+    member.password_at(&FallbackServer { connector: port.connector.clone(), address }, user).await
 }
 
-/// `refresh` bypasses the cache. Only a login that the server checks too may use the cache or a
-/// `fallback`.
-async fn read_password(
-    port: &ProxyPort,
-    start: &StartupMessage,
-    refresh: bool,
-    fallback: Option<&FallbackServer>,
-) -> Result<Option<Password>, Unavailable> {
+/// Returns the catalog that has the client's role, and the name of that role.
+fn catalog_for<'a>(
+    port: &'a ProxyPort,
+    start: &'a StartupMessage,
+) -> Result<(&'a LocalCatalog, &'a str), Unavailable> {
     // The catalog cannot be queried for a name that is not UTF-8.
-    let user = std::str::from_utf8(start.names().0).map_err(|_| Unavailable)?;
-    port.cluster.verifiers.as_ref().ok_or(Unavailable)?.password(user, refresh, fallback).await
+    let user = str::from_utf8(start.names().0).map_err(|_| Unavailable)?;
+    Ok((port.cluster.verifiers.as_ref().ok_or(Unavailable)?, user))
 }
 
 /// Applies the port's timeout to an exchange with a client.

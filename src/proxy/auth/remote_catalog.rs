@@ -17,7 +17,7 @@ use tracing::warn;
 
 use crate::auth::local_catalog::{
     QUERY_TIMEOUT, QueryError, QueryRequest, RETRY_BACKOFF, VerifierSource, await_ready,
-    simple_query,
+    query_reconnecting,
 };
 use crate::auth::login::log_in_with_channel_binding;
 use crate::backend::connector::BackendConnector;
@@ -93,22 +93,10 @@ impl RemoteCatalog {
     }
 
     async fn query(&mut self, server: &FallbackServer, sql: &str) -> Result<Vec<Row>, QueryError> {
-        let mut reused = self.open.remove(&server.address);
-        loop {
-            let is_new = reused.is_none();
-            let mut stream = match reused.take() {
-                Some(stream) => stream,
-                None => self.connect(server).await?,
-            };
-            match simple_query(&mut stream, sql).await {
-                Err(QueryError::Io(_)) if !is_new => {}
-                lost @ Err(QueryError::Io(_)) => return lost,
-                result => {
-                    self.open.insert(server.address.clone(), stream);
-                    return result;
-                }
-            }
-        }
+        let mut kept = self.open.remove(&server.address);
+        let result = query_reconnecting(&mut kept, self.connect(server), sql).await;
+        self.open.extend(kept.map(|stream| (server.address.clone(), stream)));
+        result
     }
 
     async fn connect(&self, server: &FallbackServer) -> Result<MessageStream, QueryError> {

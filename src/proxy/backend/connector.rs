@@ -11,8 +11,7 @@ use std::{fmt, io};
 use quorate_config::ServerEncryption;
 use quorate_pgwire::error_response::error_field;
 use quorate_pgwire::frames::HEADER_BYTES;
-use quorate_pgwire::protocol::{backend, field, ssl_response};
-use tokio::io::AsyncReadExt as _;
+use quorate_pgwire::protocol::{backend, field};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -23,13 +22,14 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::{self, RootCertStore};
 
+use super::late_connections::{Answered, LateConnections};
 use crate::auth::credentials::Credentials;
 use crate::auth::login::{LoginFailure, server_lost};
 use crate::frontend::certificate::Certificate;
-use crate::frontend::startup::{self, StartupMessage};
+use crate::frontend::startup::StartupMessage;
 use crate::message_stream::MessageStream;
 
-/// Timeout for connecting to a server, including the TLS handshake.
+/// Timeout for a server to accept a connection, and then for the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for PostgreSQL's first response on a new connection.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -87,6 +87,7 @@ pub(crate) struct BackendConnector {
     authority: watch::Receiver<Option<CaBundle>>,
     login_certificate: watch::Receiver<Option<Certificate>>,
     tls: TlsConnector,
+    late: LateConnections,
 }
 
 impl BackendConnector {
@@ -95,7 +96,13 @@ impl BackendConnector {
         authority: watch::Receiver<Option<CaBundle>>,
         login_certificate: watch::Receiver<Option<Certificate>>,
     ) -> Result<Self, rustls::Error> {
-        Ok(Self { encryption, authority, login_certificate, tls: tls_connector()? })
+        Ok(Self {
+            encryption,
+            authority,
+            login_certificate,
+            tls: tls_connector()?,
+            late: LateConnections::default(),
+        })
     }
 
     pub(crate) fn has_login_certificate(&self) -> bool {
@@ -111,16 +118,32 @@ impl BackendConnector {
         address: &str,
         tls: &TlsConnector,
     ) -> Result<MessageStream, String> {
-        let attempt = async {
-            let server = connect_tcp(address).await?;
-            match self.negotiate_tls(server, address, tls).await {
-                Ok(server) => Ok(server),
+        if self.encryption == ServerEncryption::Disable {
+            return with_connect_timeout(address, connect_tcp(address)).await;
+        }
+        let answered = with_connect_timeout(address, self.late.request_tls(address)).await?;
+        let handshake = async {
+            match self.negotiate_tls(answered, address, tls).await {
                 // The server's certificate or TLS versions may be unsupported.
                 Err(_) if self.encryption == ServerEncryption::Prefer => connect_tcp(address).await,
-                Err(error) => Err(error),
+                result => result,
             }
         };
-        with_connect_timeout(address, attempt).await
+        with_connect_timeout(address, handshake).await
+    }
+
+    /// Connects to a server for TLS passthrough. With `send_request`, sends an SSLRequest first and
+    /// returns `None` if the server declines.
+    pub(crate) async fn connect_for_passthrough(
+        &self,
+        address: &str,
+        send_request: bool,
+    ) -> Result<Option<MessageStream>, String> {
+        if !send_request {
+            return with_connect_timeout(address, connect_tcp(address)).await.map(Some);
+        }
+        let answered = with_connect_timeout(address, self.late.request_tls(address)).await?;
+        Ok(answered.accepts_tls.then_some(answered.server))
     }
 
     /// Connects to a server and sends the startup message. The response is left for the caller to
@@ -164,14 +187,11 @@ impl BackendConnector {
 
     async fn negotiate_tls(
         &self,
-        mut server: MessageStream,
+        Answered { server, accepts_tls }: Answered,
         address: &str,
         tls: &TlsConnector,
     ) -> io::Result<MessageStream> {
-        if self.encryption == ServerEncryption::Disable {
-            return Ok(server);
-        }
-        match (request_tls(&mut server).await?, self.encryption) {
+        match (accepts_tls, self.encryption) {
             (true, _) => {}
             (false, ServerEncryption::Prefer) => return Ok(server),
             (false, _) => return Err(io::Error::other("the server does not support TLS")),
@@ -222,30 +242,6 @@ async fn send_startup(
     Ok((server, is_rejected))
 }
 
-/// Connects to a server for TLS passthrough. With `send_request`, sends an SSLRequest first and
-/// returns `None` if the server declines.
-pub(crate) async fn connect_for_passthrough(
-    address: &str,
-    send_request: bool,
-) -> Result<Option<MessageStream>, String> {
-    let attempt = async {
-        let mut server = connect_tcp(address).await?;
-        Ok((!send_request || request_tls(&mut server).await?).then_some(server))
-    };
-    with_connect_timeout(address, attempt).await
-}
-
-/// Sends an SSLRequest and returns whether the server accepts it.
-async fn request_tls(server: &mut MessageStream) -> io::Result<bool> {
-    server.send(&startup::ssl_request()).await?;
-    // Read exactly one byte: any plaintext after it could have been injected.
-    match server.stream.read_u8().await? {
-        ssl_response::ACCEPTED => Ok(true),
-        ssl_response::REFUSED => Ok(false),
-        _ => Err(io::Error::other("invalid response to the SSL request")),
-    }
-}
-
 async fn with_connect_timeout<T>(
     address: &str,
     attempt: impl Future<Output = io::Result<T>>,
@@ -258,7 +254,7 @@ async fn with_connect_timeout<T>(
     }
 }
 
-async fn connect_tcp(address: &str) -> io::Result<MessageStream> {
+pub(super) async fn connect_tcp(address: &str) -> io::Result<MessageStream> {
     Ok(MessageStream::new(TcpStream::connect(address).await?, SERVER_KEEPALIVE_IDLE))
 }
 

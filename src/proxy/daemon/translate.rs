@@ -148,6 +148,7 @@ impl RouteBuilder {
                 .or(source.is_stopping.then_some(Duration::ZERO)),
             reader_drain_epoch: pause.and_then(|pause| pause.reader_drain_epoch(cluster)),
             reverted_upgrade: cluster.upgrade.as_ref().filter(|u| u.reverted).map(|u| u.operation),
+            restored_after: cluster.restored_after_timeline,
         }
     }
 

@@ -12,7 +12,6 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::auth::login::LoginFailure;
-use crate::backend::connector::connect_for_passthrough;
 use crate::frontend::startup::CancelKey;
 use crate::message_stream::MessageStream;
 use crate::session::buffer::{READ_BUFFER, WriteBuffer, poll_read_some};
@@ -45,7 +44,7 @@ pub(crate) async fn open(
             match choose_backend(port, deadline, &tried).await {
                 Some(target) => {
                     let offered = tokio::select! {
-                        offered = connect_for_passthrough(&target.address, send_request) => offered,
+                        offered = port.connector.connect_for_passthrough(&target.address, send_request) => offered,
                         () = wait_for_epoch_end(&port.cluster, target.epoch) => continue,
                     };
                     match offered {

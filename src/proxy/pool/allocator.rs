@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use super::admin::PoolCounters;
 use super::affinity;
-use super::catalog::{PoolCatalog, ScanRegistry};
+use super::catalog::{PoolCatalogs, ScanRegistry};
 use super::discards::Discards;
 use super::group::{GroupMembership, PoolGroup};
 use super::limits::{PoolKind, PoolLimits, SharedLimit};
@@ -52,7 +52,7 @@ pub(super) struct Pool {
     pub(super) counters: PoolCounters,
     /// Connections up to this slot ID are kept for `min_pool_size`, however long they are idle.
     pub(super) last_kept_slot: AtomicU64,
-    pub(super) catalog: PoolCatalog,
+    pub(super) catalogs: PoolCatalogs,
     pub(super) slow_start: SlowStart,
     /// Whether the newest connection has the server library.
     pub(super) has_library: Mutex<Option<bool>>,
@@ -293,7 +293,7 @@ impl Pools {
                 limits: PoolLimits::new(self.size, &self.settings, group).for_kind(kind),
                 counters: PoolCounters::default(),
                 last_kept_slot: AtomicU64::new(0),
-                catalog: PoolCatalog::default(),
+                catalogs: PoolCatalogs::default(),
                 slow_start: SlowStart::default(),
                 has_library: Mutex::default(),
                 is_wanted: AtomicBool::new(false),

@@ -10,7 +10,7 @@ mod reach;
 mod shared;
 mod unseen_code;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use tracing::warn;
 
 use super::inspect::begin_catalog_query;
 use super::internal::{self, Error, InternalStatement, column};
-use super::server::PooledServer;
+use super::server::{ConnectionClass, PooledServer};
 use super::session_state::BackendState;
 use crate::message_stream::MessageStream;
 use crate::session::relay::Row;
@@ -183,6 +183,19 @@ struct VerifiedScan {
     verified: Instant,
 }
 
+/// A pool's catalogs, by [`ConnectionClass::objects`]. Connections to a standby outlive the renaming
+/// of their database, so a pool can have several databases of one name.
+#[derive(Debug, Default)]
+pub(super) struct PoolCatalogs(Mutex<BTreeMap<Vec<u8>, Arc<PoolCatalog>>>);
+
+impl PoolCatalogs {
+    pub(super) fn of(&self, class: &ConnectionClass) -> Arc<PoolCatalog> {
+        let mut all = self.0.lock_unpoisoned();
+        all.retain(|objects, catalog| *objects == class.objects || Arc::strong_count(catalog) > 1);
+        all.entry(class.objects.clone()).or_default().clone()
+    }
+}
+
 /// A pool's current scan and verdicts. Pools do not share them, because a standby can lag.
 #[derive(Debug)]
 pub(super) struct PoolCatalog {
@@ -228,8 +241,7 @@ pub(super) async fn scan_since(
     since: Instant,
     for_client: &mut Vec<u8>,
 ) -> Result<Arc<CatalogScan>, Error> {
-    let PooledServer { wire, backend, slot, epoch, .. } = server;
-    let catalog = &slot.pool.catalog;
+    let PooledServer { wire, backend, slot, epoch, catalog, .. } = server;
     if let Some(scan) = catalog.verified_since(since) {
         return Ok(scan);
     }

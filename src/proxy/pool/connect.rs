@@ -16,7 +16,7 @@ use super::server::{
     CLOSE_TIMEOUT, ConnectTarget, ConnectionClass, NewSession, PooledServer, terminate,
 };
 use crate::auth::credentials::Credentials;
-use crate::auth::login::LoginFailure;
+use crate::auth::login::{DATABASE_OID_MAJOR, LoginFailure};
 use crate::routing::cluster::RouteSnapshot;
 use crate::session::{ProxyPort, no_server_error};
 
@@ -272,8 +272,12 @@ impl PoolConnector {
             }
             let is_full = is_too_many_connections(&opened);
             let failure = match opened.map(|session| PooledServer::new(session, target, slot)) {
-                // An upgrade may give the database another OID. The login has checked the role's.
-                Ok(server) if self.generation != generation => {
+                // An old `pg_upgrade` gives the database another OID. The login has checked the role's.
+                Ok(server)
+                    if self.generation != generation
+                        && (server.class.objects == self.class.objects
+                            || server.backend.parameters.major_version() < DATABASE_OID_MAJOR) =>
+                {
                     (self.class, self.generation) = (server.class.clone(), generation);
                     return Ok(Some(server));
                 }

@@ -124,8 +124,8 @@ impl Inspection<'_> {
     /// one. The caller sets the deadline.
     pub(super) async fn run(&mut self) -> Result<(), Error> {
         let sql = self.summary_sql().await?;
-        let pool = self.server.slot.pool.clone();
-        let (proofs, mut catalog) = (&pool.catalog.proofs, pool.catalog.latest());
+        let known = self.server.catalog.clone();
+        let (proofs, mut catalog) = (&known.proofs, known.latest());
         let is_shared = self.server.taint.is_none()
             && catalog.as_ref().is_none_or(|scan| scan.stateful.is_empty());
         if is_shared && self.server.backend.changes.is_none() {
@@ -207,7 +207,8 @@ impl Inspection<'_> {
             .drop_unset_guesses(|name| custom.iter().any(|(set, _)| set == name.as_bytes()));
         let has_computed =
             catalog.as_ref().is_some_and(|scan| self.record_stored_code(scan, is_fully_listed));
-        placeholders::record(self.server, self.session, &pool.group, &custom, has_computed);
+        let group = self.server.slot.pool.group.clone();
+        placeholders::record(self.server, self.session, &group, &custom, has_computed);
         self.session.isolation = Isolation::parse(value(summary::ISOLATION));
         let role = value(summary::ROLE);
         self.session.role = (role != self.server.initial_role).then(|| role.to_vec());

@@ -14,7 +14,7 @@ use quorate_pgwire::protocol::{backend, transaction_status};
 use quorate_pgwire::quote;
 use quorate_pgwire::sql::NAME_MAX;
 use quorate_types::lock::MutexExt;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::allocator::{Allocation, ConnectionRequest, Pool, Pools};
 use super::connect::{RETRY_BACKOFF, evict_free_connection, is_too_many_connections};
@@ -29,7 +29,7 @@ use super::startup::{PooledStartup, with_application_name};
 use super::unpooled::UnpooledSlot;
 use crate::auth::credentials::{Credentials, SecretScope, Verifier};
 use crate::auth::hba::ProxyRule;
-use crate::auth::local_catalog::{LocalCatalog, Password};
+use crate::auth::local_catalog::{Password, parse_lsn};
 use crate::auth::login::{self, AuthenticatedBackend, ClientProof, LoginFailure};
 use crate::frontend::startup::{ReplicationMode, StartupMessage};
 use crate::message_stream::MessageStream;
@@ -47,7 +47,6 @@ const TICKETS_MAX: usize = 256;
 /// connection, and then for the local standby to catch up. After that, the login is checked by
 /// opening a new connection.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(20);
-const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Query for a role's password verifier and the other catalog data that decides whether its login
 /// succeeds. Returns no row if only a real login can tell: if a connection limit applies, or the
@@ -178,9 +177,11 @@ async fn current_password(
     port: &ProxyPort,
     start: &StartupMessage,
 ) -> Result<Option<Password>, LoginFailure> {
-    let deadline = port.deadline();
+    let (deadline, member) = (port.deadline(), port.cluster.verifiers.as_ref());
     while let Some((_, epoch, _)) = port.cluster.wait_for_primary(deadline, false).await {
-        if await_received_wal(port).await.is_some() {
+        if let Some(member) = member
+            && member.await_received_wal(CATCH_UP_TIMEOUT).await.is_some()
+        {
             return Ok(login::stored_password(port, start).await.ok().flatten());
         }
         tokio::select! {
@@ -384,13 +385,16 @@ async fn admit_at(
         None => UnpooledSlot::for_login(port, target.address, target.start, true).await?,
     };
     let mut opened = NewSession::open(target).await;
-    if is_too_many_connections(&opened) {
-        if let Some(admission) = reusable() {
-            return Ok(admission);
-        }
-        if evict_free_connection(pools, pool).await {
-            opened = NewSession::open(target).await;
-        }
+    let is_full = is_too_many_connections(&opened);
+    // The pool's connections can serve the client while the server admits no new one.
+    let is_slow = matches!(opened, Err(LoginFailure::TryNextServer(_)));
+    if let Some(admission) = (is_full || is_slow).then(reusable).flatten()
+        && (is_full || pools.has_class(pool, &admission.class))
+    {
+        return Ok(admission);
+    }
+    if is_full && evict_free_connection(pools, pool).await {
+        opened = NewSession::open(target).await;
     }
     let session = opened?;
     let admission = LoginOutcome::from_session(&session);
@@ -449,31 +453,8 @@ async fn wait_for_local_standby(
     let run = internal::run(&mut server.wire, &mut server.backend, batch, &mut notifications);
     let results = timeout(OPEN_TIMEOUT, run).await.ok()?.ok()?;
     pools.release(server);
-    let lsn = quote::literal(str::from_utf8(results.value(result_index, 0)?).ok()?);
-    await_replay(port.cluster.verifiers.as_ref()?, &lsn).await
-}
-
-/// Waits briefly until the local member has replayed what it has received. `None` if it has not, or
-/// does not stream.
-async fn await_received_wal(port: &ProxyPort) -> Option<()> {
-    let member = port.cluster.verifiers.as_ref()?;
-    let progress = member.wal_progress().await?;
-    let received = progress.received?;
-    match progress.replayed >= received {
-        true => Some(()),
-        false => await_replay(member, &format!("'{received}'")).await,
-    }
-}
-
-/// Waits briefly until the local standby has replayed `lsn`, which is an SQL literal.
-async fn await_replay(member: &LocalCatalog, lsn: &str) -> Option<()> {
-    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-    while member.query(format!("SELECT WHERE pg_last_wal_replay_lsn() >= {lsn}")).await?.is_empty()
-    {
-        (Instant::now() < deadline).then_some(())?;
-        sleep(CATCH_UP_POLL_INTERVAL).await;
-    }
-    Some(())
+    let lsn = parse_lsn(results.value(result_index, 0)?)?;
+    port.cluster.verifiers.as_ref()?.wait_for_replay(lsn, CATCH_UP_TIMEOUT).await.ok()
 }
 
 /// The result of [`LOGIN_FACTS_QUERY`] on the local member.

@@ -11,6 +11,7 @@ use quorate_pgwire::protocol::{backend, frontend};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
+use super::catalog::PoolCatalog;
 use super::inspect::begin_catalog_query;
 use super::internal::{self, InternalStatement};
 use super::parameters::ReportedParameters;
@@ -198,6 +199,7 @@ pub(super) struct PooledServer {
     pub(super) wire: MessageStream,
     pub(super) backend: BackendState,
     pub(super) class: Arc<ConnectionClass>,
+    pub(super) catalog: Arc<PoolCatalog>,
     /// The server's epoch; `None` for a standby.
     pub(super) epoch: Option<u64>,
     /// See [`crate::routing::cluster::RouteSnapshot::generation`].
@@ -233,6 +235,7 @@ impl PooledServer {
                 true => Some(DiscardReason::UnknownState),
                 false => identity.class.has_login_trigger.then_some(DiscardReason::LoginTrigger),
             },
+            catalog: slot.pool.catalogs.of(&identity.class),
             class: identity.class,
             epoch: target.epoch,
             generation: target.generation,

@@ -74,8 +74,7 @@ impl RouteSnapshot {
 
     /// Returns the primary on which listeners can be restored.
     pub(crate) fn primary_for_listeners(&self) -> Option<&ServerEndpoint> {
-        let is_open = !self.cluster.ended && self.gate.is_none() && !self.cluster.primary_isolated;
-        self.cluster.primary.as_ref().filter(|_| is_open)
+        self.cluster.live_primary().filter(|_| self.gate.is_none())
     }
 
     /// Whether new transactions on the primary have to wait.
@@ -95,15 +94,18 @@ impl RouteSnapshot {
             || (self.upgrade_hold.is_some() && !self.cluster.has_standby(address))
     }
 
-    /// Checks whether `next` shows a reversal of an upgrade that these routes do not.
+    /// Checks whether `next` shows an in-place restore, or the reversal of an upgrade, that these
+    /// routes do not.
     fn is_reverted_by(&self, next: &ClusterRoutes) -> bool {
-        // A proxy that has just started has no sessions from before a reversal.
-        !self.cluster.system_id.is_empty()
-            && next.reverted_upgrade.is_some()
-            && next.reverted_upgrade != self.cluster.reverted_upgrade
+        let is_upgrade_reverted = next.reverted_upgrade.is_some()
+            && next.reverted_upgrade != self.cluster.reverted_upgrade;
+        let is_restored = next.restored_after >= Some(self.cluster.epoch)
+            && next.restored_after != self.cluster.restored_after;
+        // A proxy that has just started has no earlier sessions.
+        !self.cluster.system_id.is_empty() && (is_upgrade_reverted || is_restored)
     }
 
-    /// Checks whether an upgrade or its reversal lies between these routes and `next`.
+    /// Checks whether an upgrade, its reversal or a restore lies between these routes and `next`.
     fn is_replaced_by(&self, next: &ClusterRoutes) -> bool {
         let (old, new) = (&self.cluster.system_id, &next.system_id);
         (!old.is_empty() && !new.is_empty() && old != new) || self.is_reverted_by(next)
@@ -316,6 +318,9 @@ impl ClusterHandle {
             self.checks.forget();
         }
         let is_next_epoch = (1..cluster.epoch).contains(&before.cluster.epoch);
+        if is_next_epoch {
+            self.credentials.note_new_primary();
+        }
         let epoch_seen = is_next_epoch.then(Instant::now).or(before.epoch_seen);
         let snapshot =
             RouteSnapshot { cluster, gate, awaits_listeners, upgrade_hold, generation, epoch_seen };

@@ -58,6 +58,8 @@ pub struct ClusterRoutes {
     pub reader_drain_epoch: Option<u64>,
     /// ID of the last upgrade operation, if it was reverted.
     pub reverted_upgrade: Option<u64>,
+    /// The last epoch before the most recent in-place restore.
+    pub restored_after: Option<u64>,
 }
 
 /// Name and address of a PostgreSQL server.
@@ -86,6 +88,11 @@ impl ClusterRoutes {
     /// it.
     pub(crate) fn has_epoch_ended(&self, epoch: u64) -> bool {
         self.epoch > epoch || (self.epoch == epoch && self.ended)
+    }
+
+    /// Returns the primary, unless its epoch has ended or it is isolated.
+    pub(crate) fn live_primary(&self) -> Option<&ServerEndpoint> {
+        self.primary.as_ref().filter(|_| !self.ended && !self.primary_isolated)
     }
 
     /// Returns the current epoch if the server at `address` is its primary.

@@ -322,8 +322,9 @@ impl DedicatedSession {
         let RestoredSession { backend, for_client, state, timeline } = restored;
         self.relay.timeline = timeline;
         self.relay.switch_server(backend.server, for_client, loss);
-        if let (Some(migration), Some(state)) = (&mut self.migration, state) {
-            migration.state = Some(state);
+        if let Some(migration) = &mut self.migration {
+            migration.state = state.or(migration.state.take());
+            migration.identity = backend.identity.unwrap_or(migration.identity);
         }
         (self.backend, self.cancel_key) = (target, backend.key);
         (self.awaits_promotion, self.state_deadline) = (false, None);
@@ -364,6 +365,8 @@ pub(super) async fn restore_session(
             "the server does not accept writes yet".to_owned(),
         ));
     }
+    let identity = backend.identity.ok_or_else(|| login::unidentified("the role is unknown"))?;
+    identity.require_database_of(migration.identity, &migration.startup)?;
     let (mut for_client, server) =
         (std::mem::take(&mut backend.startup_messages), &mut backend.server);
     let timeline = read_timeline(port, role, server, &mut for_client).await?;

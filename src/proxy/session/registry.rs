@@ -47,7 +47,7 @@ pub(crate) struct SessionControl {
     cancelled: Notify,
     /// Whether an administrator has terminated the session.
     killed: AtomicBool,
-    /// Whether the reversal of an upgrade has discarded the data that the session has used.
+    /// Whether a restore or the reversal of an upgrade has discarded the data that the session has used.
     reverted: AtomicBool,
     retiring: AtomicBool,
     /// The session's published status.
@@ -82,7 +82,7 @@ impl SessionControl {
         .await;
     }
 
-    /// Checks whether the session must not run another statement, because an upgrade was reverted.
+    /// Checks whether the session must not run another statement, because its data was discarded.
     pub(crate) fn is_reverted(&self) -> bool {
         self.reverted.load(Ordering::SeqCst)
     }
@@ -95,8 +95,8 @@ impl SessionControl {
     /// The error with which the session ends after [`order::TERMINATE`].
     pub(crate) fn termination_error(&self) -> ErrorResponse {
         if self.is_reverted() {
-            let message = "terminating connection because the major version upgrade was reverted";
-            let hint = "All transactions since the upgrade were discarded. Reconnect.".to_owned();
+            let message = "terminating connection because the cluster was restored, or its upgrade was reverted";
+            let hint = "Its later transactions were discarded. Reconnect.".to_owned();
             return ErrorResponse { hint, ..ErrorResponse::primary_changed(message.to_owned()) };
         }
         if !self.killed.load(Ordering::SeqCst) {
@@ -329,7 +329,7 @@ impl SessionRegistry {
         !in_cluster.any(|entry| entry.control.status.has_yet_to_leave(&is_leaving))
     }
 
-    /// Terminates the sessions of a cluster whose upgrade was reverted. They would otherwise
+    /// Terminates the sessions of a cluster that has returned to earlier data. They would otherwise
     /// continue as if their commits still existed.
     pub(crate) fn terminate_reverted(&self, cluster: &str) {
         let inner = self.lock();

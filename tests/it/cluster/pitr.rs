@@ -1,7 +1,10 @@
 //! Tests of in-place point-in-time recovery (PITR) of a whole cluster, including to an abandoned
 //! timeline.
 
-use quorate_harness::{Cluster, HEAL_TIMEOUT, HactlOutput, Options, restored, until};
+use quorate_harness::config::POOL_PORT;
+use quorate_harness::{
+    Cluster, Conn, Endpoint, HEAL_TIMEOUT, HactlOutput, Options, application, restored, until,
+};
 
 /// Restores the cluster in place from this member's node.
 async fn restore(cluster: &Cluster, member: &str, target: &[&str]) -> HactlOutput {
@@ -31,7 +34,7 @@ async fn cluster_is_restored_in_place_to_a_point_in_time() {
     let repository = tempfile::tempdir().expect("create a temporary directory");
     let backup =
         format!("[backup]\n[[backup.site]]\naddress = \"{}\"", repository.path().display());
-    let options = Options { member: vec![backup], ..Options::default() };
+    let options = Options { member: vec![backup], proxies: true, ..Options::default() };
     let cluster = Cluster::start("back_in_time", &options).await;
     let primary = cluster.primary().await;
     let other = cluster.standbys().await[0].member.clone();
@@ -68,8 +71,15 @@ async fn cluster_is_restored_in_place_to_a_point_in_time() {
     drop(conn);
 
     eprintln!("-- restore to the first commit, on a standby's node");
+    let pool = Endpoint { host: primary.host.clone(), port: POOL_PORT };
+    let pooled = Conn::open(&application(&[pool], false)).await.expect("log in");
+    pooled.must("SELECT").await;
     restore(&cluster, &other, &["--time", &before]).await;
     wait_for_rows(&cluster, "a").await;
+    until("the idle session is terminated", HEAL_TIMEOUT, || async {
+        pooled.is_closed().then_some(())
+    })
+    .await;
     let conn = cluster.superuser(cluster.primary().await.index).await;
     conn.must("INSERT INTO story VALUES ('x')").await;
     drop(conn);

@@ -3,6 +3,8 @@
 mod certificates;
 mod outdated_member;
 mod passwords;
+mod replaced_objects;
+mod slow_server;
 mod unix_socket;
 
 use std::net::{IpAddr, SocketAddr};
@@ -883,5 +885,20 @@ async fn sessions_migrate_with_the_newest_keys_of_their_role() {
     assert_eq!(query_value(&same, PORT_QUERY).await, b.port.to_string());
     for replaced in [anna, bert] {
         assert!(replaced.simple_query("SELECT 1").await.is_err());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_rules_apply_although_another_configuration_file_has_an_error() {
+    let fixture = Fixture::new("").await;
+    let (node, other) = (fixture.node(|_| {}), Login { host: 2, ..LOGIN });
+    assert_eq!(other.result(node.proxy.rw).await, Ok(()));
+    let file = query_value(&fixture.admin, "SHOW config_file").await;
+    let text = std::fs::read_to_string(&file).expect("read the configuration");
+    std::fs::write(file, text + "\nwork_men = 1\n").expect("write the configuration");
+    fixture.write_rules("host all all 127.0.0.1/32 scram-sha-256").await;
+    fixture.admin.batch_execute("SELECT pg_reload_conf()").await.expect("reload the configuration");
+    for port in [fixture.direct, node.proxy.rw] {
+        until("the client is refused", async || other.result(port).await.is_err()).await;
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use quorate_types::lock::MutexExt;
 use tracing::warn;
@@ -13,6 +14,15 @@ use crate::auth::local_catalog::{LocalCatalog, unhex};
 /// Query for the time at which PostgreSQL loaded its configuration. The result changes with every
 /// reload and restart.
 const LOAD_TIME_QUERY: &str = "SELECT extract(epoch FROM pg_conf_load_time())";
+/// Query that returns a row if a reload may have left that time unchanged. An error in another
+/// configuration file does that, but does not keep PostgreSQL from loading the rules. A file that has
+/// changed since may have had one.
+const UNRECORDED_RELOAD_QUERY: &str = "SELECT FROM pg_file_settings WHERE error IS NOT NULL \
+    AND (lower(name) IN (SELECT lower(name) FROM pg_settings)) IS NOT TRUE \
+    UNION SELECT FROM (SELECT sourcefile FROM pg_file_settings UNION SELECT 'postgresql.auto.conf') files \
+    WHERE (pg_stat_file(sourcefile, true)).modification > pg_conf_load_time()";
+/// Minimum interval of that query, which parses the files.
+const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Query for the content and validity of `pg_hba.conf`. The file itself is read because
 /// `pg_hba_file_rules` drops the quotes that distinguish `"all"` from `all`. A row without a type
 /// is an error for which PostgreSQL has refused the file.
@@ -38,6 +48,7 @@ pub(crate) struct MemberRules(Mutex<LoadedRules>);
 #[derive(Debug, Default, Clone)]
 struct LoadedRules {
     load_time: Option<Vec<u8>>,
+    checked: Option<Instant>,
     rules: Option<Arc<HbaRules>>,
 }
 
@@ -47,8 +58,15 @@ impl MemberRules {
     pub(super) async fn current(&self, member: &LocalCatalog) -> Option<Arc<HbaRules>> {
         let mut load_time = member.query(LOAD_TIME_QUERY.to_owned()).await?.pop()?.pop()?;
         let cached = self.0.lock_unpoisoned().clone();
+        let checked = Some(Instant::now());
         if cached.load_time == load_time {
-            return cached.rules;
+            if cached.checked.is_some_and(|at| at.elapsed() < RELOAD_CHECK_INTERVAL) {
+                return cached.rules;
+            }
+            self.0.lock_unpoisoned().checked = checked;
+            if member.query(UNRECORDED_RELOAD_QUERY.to_owned()).await?.is_empty() {
+                return cached.rules;
+            }
         }
         let row = member.query(FILE_QUERY.to_owned()).await?.pop()?;
         let [has_patterns, is_valid, Some(file)] = &row[..] else { return None };
@@ -76,7 +94,7 @@ impl MemberRules {
             }
             cached.rules
         };
-        *self.0.lock_unpoisoned() = LoadedRules { load_time, rules: rules.clone() };
+        *self.0.lock_unpoisoned() = LoadedRules { load_time, checked, rules: rules.clone() };
         rules
     }
 

@@ -1,18 +1,23 @@
 //! Checks a client's password in the proxy, which plays the server's part of SCRAM or MD5.
 
+use std::time::Duration;
+
 use quorate_pgwire::error_response::ErrorResponse;
 use quorate_pgwire::frames::{HEADER_BYTES, message};
 use quorate_pgwire::protocol::{authentication, backend, frontend};
 
-use super::{ClientProof, LoginFailure};
-use crate::auth::credentials::{Secret, SecretScope, Verifier};
-use crate::auth::local_catalog::Password;
+use super::{ClientProof, LoginFailure, stored_password};
+use crate::auth::credentials::{Credentials, Secret, SecretScope, Verifier};
+use crate::auth::local_catalog::{Password, Unavailable, VISIBLE_LSN, parse_lsn, simple_query};
 use crate::auth::md5::Md5Hash;
 use crate::auth::scram::{self, ScramKeys, ScramServer, ScramVerifier, ServerFirst};
-use crate::frontend::startup::StartupMessage;
+use crate::frontend::startup::{ReplicationMode, StartupMessage};
 use crate::message_stream::MessageStream;
 use crate::session::ProxyPort;
 use crate::stream::PeerTrust;
+
+/// Maximum wait for the local member to replay a possible password change.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Authenticates a client against its stored password.
 pub(crate) async fn verify_password(
@@ -37,6 +42,36 @@ pub(crate) async fn verify_password(
     };
     let keys = port.cluster.credentials.register(role, scope, secret.into());
     Ok(ClientProof { sasl_final, ..ClientProof::verified(keys) })
+}
+
+/// Confirms that a password which only the local member has checked is also the one on `server`.
+pub(super) async fn confirm_password(
+    server: &mut MessageStream,
+    port: &ProxyPort,
+    start: &StartupMessage,
+    keys: &Credentials,
+) -> Result<(), LoginFailure> {
+    let (sql, column) = match start.replication {
+        ReplicationMode::Physical => ("IDENTIFY_SYSTEM".to_owned(), 2),
+        _ => (format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SELECT {VISIBLE_LSN}"), 0),
+    };
+    let rows = simple_query(server, &sql).await.map_err(|error| {
+        LoginFailure::TryNextServer(format!("could not read the server's LSN: {error}"))
+    })?;
+    let lsn = rows.into_iter().flatten().nth(column).flatten().and_then(|lsn| parse_lsn(&lsn));
+    let (member, lsn) =
+        port.cluster.verifiers.as_ref().zip(lsn).ok_or(Unavailable).map_err(unverifiable)?;
+    member.wait_for_replay(lsn, CATCH_UP_TIMEOUT).await.map_err(unverifiable)?;
+    match stored_password(port, start).await.map_err(unverifiable)? {
+        Some(password) if password.verifier.accepts(&keys.secret) => Ok(()),
+        _ => Err(ErrorResponse::invalid_password(&start.user).into()),
+    }
+}
+
+/// The SQLSTATE of this error lets the client try its next host.
+pub(crate) fn unverifiable(_: Unavailable) -> ErrorResponse {
+    let text = "the proxy cannot verify the password: the member on its host is down or lagging";
+    ErrorResponse::no_server(text.to_owned())
 }
 
 /// Runs a mock SCRAM exchange for a role without a usable password.

@@ -1,27 +1,18 @@
 //! Logs in at a server, with a client's credentials or the proxy's own password.
 
-use std::time::Duration;
-
 use quorate_pgwire::error_response::{ErrorResponse, error_field};
 use quorate_pgwire::frames::{HEADER_BYTES, message};
 use quorate_pgwire::protocol::{authentication, backend, field, frontend};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::timeout;
 
+use super::identity::{LoginIdentity, unidentified};
 use super::{AuthenticatedBackend, LoginFailure, auth_request_code, offers_mechanism};
 use crate::auth::credentials::Credentials;
-use crate::auth::local_catalog::{QueryError, simple_query};
 use crate::auth::scram::{self, ScramClient, ScramKeys, ServerFirst};
 use crate::backend::server_role::{RoleParameters, ServerRole, detect_role};
 use crate::frontend::startup::{CancelKey, ReplicationMode, StartupMessage};
 use crate::message_stream::MessageStream;
 use crate::stream::PeerTrust;
-
-/// Reads the OID of the session's role, under any settings that the client may have chosen and
-/// without privileges.
-const ROLE_OID_QUERY: &str = "SET LOCAL statement_timeout = 0; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; \
-                        SELECT pg_catalog.to_regrole(pg_catalog.quote_ident(session_user))::pg_catalog.oid";
-const ROLE_OID_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Logs in again for an authenticated client, at a server that has its startup message. Uses the
 /// newest keys of the client's role, and refuses if the name now belongs to another role.
@@ -32,11 +23,13 @@ pub(crate) async fn reauthenticate(
 ) -> Result<AuthenticatedBackend, LoginFailure> {
     let auth_ok = log_in(&mut server, &LoginSecret::Keys(keys.clone())).await?;
     let mut authenticated = finish_startup(server, start, auth_ok, Some(keys.clone())).await?;
+    let Some(oid) = keys.role_oid().filter(|_| start.replication == ReplicationMode::No) else {
+        return Ok(authenticated);
+    };
     // The keys alone do not show it: a new role may have the same verifier, or the server may trust
     // the proxy.
-    if let Some(oid) = keys.role_oid().filter(|_| start.replication == ReplicationMode::No)
-        && role_oid(&mut authenticated.server).await? != oid
-    {
+    authenticated.identity = LoginIdentity::query(&mut authenticated.server).await?;
+    if authenticated.identity.ok_or_else(|| unidentified("the query failed"))?.role != oid {
         return Err(LoginFailure::Refused(ErrorResponse {
             code: "28000",
             message: format!("role \"{}\" was replaced by another role of that name", start.user),
@@ -44,27 +37,6 @@ pub(crate) async fn reauthenticate(
         }));
     }
     Ok(authenticated)
-}
-
-/// The OID of the role that a new server connection is logged in as.
-pub(super) async fn role_oid(server: &mut MessageStream) -> Result<u32, LoginFailure> {
-    let ask = async {
-        let mut result = simple_query(server, ROLE_OID_QUERY).await;
-        // The client's statement_timeout applies until the first statement has run.
-        for _ in 0..3 {
-            if matches!(result, Err(QueryError::Rejected(_))) {
-                result = simple_query(server, ROLE_OID_QUERY).await;
-            }
-        }
-        result
-    };
-    let failed = |reason: &str| {
-        LoginFailure::TryNextServer(format!("could not read the role's OID: {reason}"))
-    };
-    let rows = timeout(ROLE_OID_TIMEOUT, ask).await.map_err(|_| failed("timed out"))?;
-    let rows = rows.map_err(|error| failed(&error.to_string()))?;
-    let oid = rows.first().and_then(|row| std::str::from_utf8(row.first()?.as_deref()?).ok());
-    oid.and_then(|oid| oid.parse().ok()).ok_or_else(|| failed("the role was dropped"))
 }
 
 /// Credentials with which the proxy logs in.
@@ -149,10 +121,9 @@ where
     };
     let keys = match secret {
         LoginSecret::Keys(keys) => keys.scram_keys(&server_first).ok_or_else(no_password)?,
-        LoginSecret::Password(password) => {
-            ScramKeys::from_password(password.as_bytes(), &server_first)
-                .map_err(|_| unsupported_auth())?
-        }
+        LoginSecret::Password(password) => derive_keys(password.clone().into(), &server_first)
+            .await
+            .ok_or_else(unsupported_auth)?,
     };
     finish_sasl(server, scram_client, &keys, &server_first).await?;
     read_auth_ok(server).await
@@ -330,7 +301,16 @@ pub(super) async fn finish_startup(
             detected => detected?,
         };
     }
-    Ok(AuthenticatedBackend { server, key, auth_ok, startup_messages, role, keys, timeline: None })
+    Ok(AuthenticatedBackend {
+        server,
+        key,
+        auth_ok,
+        startup_messages,
+        role,
+        keys,
+        timeline: None,
+        identity: None,
+    })
 }
 
 /// Checks whether an error means that the server is starting or shutting down, rather than

@@ -171,7 +171,7 @@ impl Attachment<'_> {
         self.server.backend.is_uninspected = is_unchanged;
         let session = &mut self.client.session;
         let names = &mut session.trace.names;
-        if let Some(scan) = self.server.slot.pool.catalog.latest()
+        if let Some(scan) = self.server.catalog.latest()
             && scan.settings.had_recently(&Effect::ChangesParsing, &names.mentions)
         {
             (names.changes_parsing, self.server.backend.has_mixed_plans) = (true, true);
@@ -187,7 +187,7 @@ impl Attachment<'_> {
     /// Sets `application_name` again if code has reset it. With any other startup value, statements
     /// may have run with the server's default instead, so the session ends.
     async fn restore_startup_values(&mut self) -> Result<(), Error> {
-        let stored = self.server.slot.pool.catalog.latest().map(|scan| scan.settings.clone());
+        let stored = self.server.catalog.latest().map(|scan| scan.settings.clone());
         if let Some(name) = self.client.session.lost_startup_value(stored.as_deref()) {
             let message = format!(
                 "a function may have reset \"{name}\" to the server's default instead of its startup value"
@@ -282,7 +282,7 @@ impl Attachment<'_> {
         let has_name = |name: &str| footprint.names.contains_key(name.as_bytes());
         let is_in_path =
             || session.settings.iter().any(|(_, value)| contains(value, "information_schema"));
-        let is_used_by_code = slot.pool.catalog.latest().is_some_and(|scan| {
+        let is_used_by_code = self.server.catalog.latest().is_some_and(|scan| {
             scan.settings.had_recently(&Effect::UsesWatchedDomain, &session.trace.names.mentions)
         });
         if has_name("information_schema")
@@ -292,7 +292,7 @@ impl Attachment<'_> {
             self.server.backend.changes = None;
         }
         // A cached plan keeps calling the function of a dropped cast.
-        if slot.pool.catalog.proofs.was_cast_dropped_since(slot.status.created) {
+        if self.server.catalog.proofs.was_cast_dropped_since(slot.status.created) {
             if !self.server.keys.are_outdated() {
                 slot.status.retire();
             }
@@ -303,13 +303,13 @@ impl Attachment<'_> {
             return None;
         }
         let ended = self.finished_at.unwrap_or_else(Instant::now);
-        self.server.slot.pool.catalog.proofs.verdict_for(footprint, self.uninspected_since?, ended)
+        self.server.catalog.proofs.verdict_for(footprint, self.uninspected_since?, ended)
     }
 
     /// Checks whether an inspection would find the session as it is recorded, and free to move.
     async fn prove_unchanged(&mut self, pending: &PendingVerdict) -> Result<bool, Error> {
-        let (session, pool) = (&self.client.session, self.server.slot.pool.clone());
-        let (proofs, isolation) = (&pool.catalog.proofs, session.isolation);
+        let (session, catalog) = (&self.client.session, self.server.catalog.clone());
+        let (proofs, isolation) = (&catalog.proofs, session.isolation);
         if pending.leftover() != LeftoverState::Nothing
             || session.trace.pin_reason.is_some()
             || session.sticky_reason().is_some()

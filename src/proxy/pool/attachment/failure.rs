@@ -186,7 +186,7 @@ impl Attachment<'_> {
         let unseen = &self.client.connector.group.scans.unseen_code;
         // A trigger may have changed a setting. Its previous value must not come back.
         let may_be_outdated = self.may_have_run_code()
-            && self.server.slot.pool.catalog.latest().is_some_and(|catalog| {
+            && self.server.catalog.latest().is_some_and(|catalog| {
                 catalog.settings.has_changed_since_capture(&session.trace.names.mentions)
                     || self.uninspected_since.is_some_and(|since| unseen.existed_after(since))
             });

@@ -386,16 +386,15 @@ impl Proofs {
 /// Returns a reusable connection to its pool. If a lookup is due, the connection first runs it in
 /// the background, while clients use the others.
 pub(in crate::pool) fn release_after_lookup(mut server: Box<PooledServer>) {
-    let (pools, pool) = (server.slot.pools.clone(), server.slot.pool.clone());
+    let (pools, catalog) = (server.slot.pools.clone(), server.catalog.clone());
     let is_suitable = server.backend.changes.is_some() && !server.slot.status.is_retired();
-    let Some((start, wanted)) = is_suitable.then(|| pool.catalog.proofs.begin_lookup()).flatten()
-    else {
+    let Some((start, wanted)) = is_suitable.then(|| catalog.proofs.begin_lookup()).flatten() else {
         return pools.release(server);
     };
     server.slot.status.client.store(0, std::sync::atomic::Ordering::Relaxed);
     pools.update(|_, _| server.slot.status.set(SlotUsage::Active));
     tokio::spawn(async move {
-        let (proofs, began) = (&pool.catalog.proofs, Instant::now());
+        let (proofs, began) = (&catalog.proofs, Instant::now());
         let result =
             timeout(LOOKUP_TIMEOUT, proofs.fetch_verdicts(&mut server, start, wanted)).await;
         {

@@ -1,6 +1,5 @@
 //! The commit guard's own connections to the primary, used to inspect backends and run barriers.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fmt, io};
@@ -9,7 +8,7 @@ use quorate_pgwire::frames::{HEADER_BYTES, message};
 use quorate_pgwire::protocol::{backend, frontend};
 use quorate_types::lock::MutexExt;
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::auth::credentials::Credentials;
 use crate::auth::login::{self, LoginSecret};
@@ -61,9 +60,16 @@ pub(super) struct SideConnector {
     user: String,
     database: String,
     keys: Option<Credentials>,
-    /// Whether the server has asked for credentials that the proxy does not have. Retrying the
-    /// login would only fill the server log.
-    is_rejected: AtomicBool,
+    /// Set when the server has asked for credentials that the proxy does not have. Retrying the
+    /// login under the same conditions would only fill the server log.
+    rejected_under: Mutex<Option<LoginConditions>>,
+}
+
+/// Another primary, or the keys of a newer login, can change the outcome of a login.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct LoginConditions {
+    epoch: u64,
+    last_login: Option<Instant>,
 }
 
 impl fmt::Debug for SideConnector {
@@ -87,18 +93,25 @@ impl SideConnector {
             user: start.user.clone(),
             database: start.database(),
             keys: keys.cloned(),
-            is_rejected: AtomicBool::new(false),
+            rejected_under: Mutex::default(),
         }
     }
 
     /// Whether the server has asked for credentials that the proxy does not have.
     pub(super) fn is_rejected(&self) -> bool {
-        self.is_rejected.load(Ordering::Relaxed)
+        self.rejected_under.lock_unpoisoned().is_some()
+    }
+
+    fn conditions(&self) -> LoginConditions {
+        let last_login = self.keys.as_ref().and_then(Credentials::last_login);
+        LoginConditions { epoch: self.cluster.snapshot().cluster.epoch, last_login }
     }
 
     /// Logs in at `address` as the client's user. Without credentials that works only if the server
     /// asks for no password.
     pub(super) async fn connect(&self, address: &str) -> Option<SideConnection> {
+        let now = self.conditions();
+        self.rejected_under.lock_unpoisoned().take_if(|conditions| *conditions != now);
         if self.is_rejected() {
             return None;
         }
@@ -112,14 +125,14 @@ impl SideConnector {
         let count =
             |pools| UnpooledSlot::for_commit_check(pools, &self.cluster.name, address, &start);
         let _slot = self.pools.as_ref().and_then(count);
-        let keys = self.keys.clone().unwrap_or_default();
+        let (keys, conditions) = (self.keys.clone().unwrap_or_default(), self.conditions());
         let mut server = self.backend_connector.connect_as(address, &start, &keys).await.ok()?;
         if self.keys.is_some()
             && let Err(failure) = login::log_in(&mut server, &LoginSecret::Keys(keys)).await
         {
             // Other errors, such as too many connections, are transient.
             if failure.is_unauthorized() {
-                self.is_rejected.store(true, Ordering::Relaxed);
+                *self.rejected_under.lock_unpoisoned() = Some(conditions);
             }
             return None;
         }
@@ -130,7 +143,7 @@ impl SideConnector {
                 }
                 (backend::ERROR_RESPONSE, _) => return None,
                 (backend::AUTHENTICATION, request) if request[HEADER_BYTES..] != [0; 4] => {
-                    self.is_rejected.store(true, Ordering::Relaxed);
+                    *self.rejected_under.lock_unpoisoned() = Some(conditions);
                     return None;
                 }
                 _ => {}

@@ -234,3 +234,21 @@ async fn verifiers_are_read_only_with_channel_binding() {
         assert_eq!(node.proxy.inner.stats().cluster_stats()[0].unmovable, 1, "{method}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_s_rejection_of_a_cleartext_password_ends_with_its_promotion() {
+    let fixture = Fixture::new("").await;
+    let (standby, admin) = fixture.standby_with_rules("host all all all password").await;
+    let node = fixture.node(|_| {});
+    fixture.change_without_replay(&admin, "ALTER ROLE app PASSWORD 'new'").await;
+    let standbys = vec![crate::standby_route(standby.endpoint())];
+    node.proxy.set_routes(ClusterRoutes { standbys, ..fixture.cluster(None) });
+    let mut session = Login { password: b"new", ..LOGIN }.attempt(node.all[3]).await;
+    until("a read is tried on the standby", async || {
+        assert_eq!(session.value("SELECT 1").await, "1");
+        standby.log().contains("password authentication failed")
+    })
+    .await;
+    admin.batch_execute("SELECT pg_wal_replay_resume()").await.expect("resume WAL replay");
+    fixture.switch_over(&node.proxy, &standby, vec![(USER, session)]).await;
+}

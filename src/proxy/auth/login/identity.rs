@@ -1,0 +1,86 @@
+//! Identifies the role and the database of a server connection. The proxy logs in by name, and
+//! either name can pass to another object.
+
+use std::time::Duration;
+
+use quorate_pgwire::error_response::ErrorResponse;
+use tokio::time::timeout;
+
+use super::LoginFailure;
+use crate::auth::local_catalog::{QueryError, simple_query};
+use crate::frontend::startup::StartupMessage;
+use crate::message_stream::MessageStream;
+use crate::session::relay::Row;
+
+/// Works under any settings that the client may have chosen.
+const IDENTITY_QUERY: &str = "SET LOCAL statement_timeout = 0; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; \
+    SELECT /* hanode proxy */ pg_catalog.to_regrole(pg_catalog.quote_ident(session_user))::pg_catalog.oid, \
+    pg_catalog.current_setting('server_version_num')";
+/// Expressions for the database's OID. The privilege for either may be revoked.
+const DATABASE_OID: [&str; 2] = [
+    "pg_catalog.substring(pg_catalog.pg_relation_filepath('pg_catalog.pg_class'), '([0-9]+)/[0-9]+$')",
+    "(SELECT oid FROM pg_catalog.pg_database WHERE datname OPERATOR(pg_catalog.=) pg_catalog.current_database())",
+];
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The first major version whose `pg_upgrade` preserves the OIDs of databases.
+pub(crate) const DATABASE_OID_MAJOR: u32 = 15;
+
+/// The OIDs of a connection's role and database.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LoginIdentity {
+    pub(super) role: u32,
+    database: u32,
+    major: u32,
+}
+
+impl LoginIdentity {
+    /// Queries a new connection. `None` if the server refuses the query, or the role was dropped.
+    pub(super) async fn query(server: &mut MessageStream) -> Result<Option<Self>, LoginFailure> {
+        let ask = async {
+            // The client's statement_timeout applies until the first statement has run.
+            for database in DATABASE_OID.iter().cycle().take(4) {
+                match simple_query(server, &format!("{IDENTITY_QUERY}, {database}")).await {
+                    Err(QueryError::Rejected(_)) => {}
+                    rows => return rows,
+                }
+            }
+            Ok(Vec::new())
+        };
+        match timeout(QUERY_TIMEOUT, ask).await {
+            Ok(Ok(rows)) => Ok(rows.first().and_then(Self::parse)),
+            Ok(Err(error)) => Err(unidentified(&error.to_string())),
+            Err(_) => Err(unidentified("timed out")),
+        }
+    }
+
+    fn parse(row: &Row) -> Option<Self> {
+        let text = |column: usize| str::from_utf8(row.get(column)?.as_deref()?).ok();
+        Some(Self {
+            role: text(0)?.parse().ok()?,
+            database: text(2)?.parse().ok()?,
+            major: text(1)?.parse::<u32>().ok()? / 10_000,
+        })
+    }
+
+    /// Refuses a connection whose database is not the one that the session has used `before`.
+    pub(crate) fn require_database_of(
+        self,
+        before: Self,
+        start: &StartupMessage,
+    ) -> Result<(), LoginFailure> {
+        let is_renumbered = self.major != before.major && self.major < DATABASE_OID_MAJOR;
+        if self.database == before.database || is_renumbered {
+            return Ok(());
+        }
+        let name = start.database();
+        let text = format!("database \"{name}\" was replaced by another database of that name");
+        Err(ErrorResponse { hint: "Reconnect.".to_owned(), ..ErrorResponse::primary_changed(text) }
+            .into())
+    }
+}
+
+pub(crate) fn unidentified(reason: &str) -> LoginFailure {
+    LoginFailure::TryNextServer(format!(
+        "could not read the OIDs of the role and the database: {reason}"
+    ))
+}
