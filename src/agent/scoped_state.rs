@@ -12,6 +12,7 @@ use quorate_domain::state::alarm::NoticeCode;
 use quorate_domain::state::observation::{
     ClientAvailability, ClientSlot, Fencing, ReloadResult, RestoredData, SealedState,
 };
+use quorate_domain::state::source::UncopiedData;
 use quorate_domain::state::upgrade::{LossRecord, UpgradeProgress};
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, WallMillis};
 
@@ -153,6 +154,8 @@ pub(super) struct EpochMemory {
     pub restored: Option<RestoredData>,
     /// The member's progress in a major version upgrade.
     pub upgrade: Option<UpgradeProgress>,
+    /// What the member had when it last stopped for a demotion.
+    pub uncopied: Option<(Epoch, UncopiedData)>,
     /// Whether the data from before an upgrade was last found on disk.
     pub old_data_found: bool,
     /// ID of the failover operation in which the operator accepted data loss, and when the agent

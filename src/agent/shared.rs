@@ -467,6 +467,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             abandoned_copy: inner.record.abandoned_copy.clone(),
             unlogged_tables: inner.postmaster.unlogged_tables.clone(),
             keeps_unlogged: inner.postmaster.keeps_unlogged,
+            uncopied: inner.epoch_memory.uncopied,
             source: inner.source.clone(),
             upgrade_losses: inner.postmaster.upgrade_losses.clone(),
             archived: self.database.archived(),

@@ -6,6 +6,7 @@
 
 mod archive;
 mod checks;
+mod collations;
 mod command;
 pub(crate) mod demote;
 mod fence;

@@ -128,6 +128,7 @@ pub fn report(name: &str, condition: MemberCondition) -> MemberReport {
         old_data: None,
         unlogged_tables: Vec::new(),
         keeps_unlogged: false,
+        uncopied: None,
         source: None,
         upgrade_losses: None,
         load: None,

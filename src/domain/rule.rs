@@ -115,6 +115,7 @@ rules! {
     "source.round" => Stale "check `hactl status`, then run the command again";
     "source.stage" | "source.primary" | "source.last-record" => Refused "`hactl status` shows the source's servers, and the command that continues";
     "source.permit" => Refused "`hactl status` lists the unfinished commands";
+    "source.unreplicated" => Refused "drop the slots, and make the tables logged or use --discard-unlogged";
     "source.archive" => Refused "fix archive_command; `hactl doctor` has the details";
     "source.valid" => Invalid "";
     "source.demoted" => Refused "stop that server, and keep it from starting as a primary";

@@ -79,6 +79,7 @@ use quorate_domain::state::archive::ArchiveProgress;
 use quorate_domain::state::backup::BackupCoverage;
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::observation::DataDirState;
+use quorate_domain::state::source::UncopiedData;
 use quorate_domain::state::{ClusterSpec, ClusterState};
 use quorate_domain::status::local_member::ServerDetails;
 use quorate_host::runtime::Boxed;
@@ -629,6 +630,10 @@ impl PrimaryRole for PgDatabase {
         asked: &StillRequested,
     ) -> Result<()> {
         PgDatabase::stop_for_switchover(self, target, resumable_slots, asked).await
+    }
+
+    async fn uncopied_data(&self, wanted: UncopiedData) -> Result<UncopiedData> {
+        self.uncopied_data(wanted).await
     }
 }
 

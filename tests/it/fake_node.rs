@@ -227,6 +227,7 @@ fn report(condition: MemberCondition) -> MemberReport {
         old_data: None,
         unlogged_tables: Vec::new(),
         keeps_unlogged: false,
+        uncopied: None,
         source: None,
         upgrade_losses: None,
         load: None,

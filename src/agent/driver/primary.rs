@@ -9,6 +9,7 @@ use quorate_domain::plan::ReplayQuorum;
 use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterSpec;
+use quorate_domain::state::source::UncopiedData;
 use quorate_host::watch;
 use quorate_types::{Epoch, MemberName};
 
@@ -130,4 +131,12 @@ pub trait PrimaryRole: Send + Sync + 'static {
         resumable_slots: &BTreeSet<String>,
         still_requested: &StillRequested,
     ) -> impl Future<Output = Result<()>> + Send;
+
+    /// Returns which of the `wanted` kinds the stopped data directory has.
+    fn uncopied_data(
+        &self,
+        _wanted: UncopiedData,
+    ) -> impl Future<Output = Result<UncopiedData>> + Send {
+        async { Ok(UncopiedData::NONE) }
+    }
 }

@@ -9,6 +9,7 @@ use quorate_domain::member::desired::{DesiredState, desired_on};
 use quorate_domain::member::reconcile::{EndReason, ProcessState};
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::state::ClusterState;
+use quorate_domain::state::source::SourceStage;
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::backoff;
@@ -153,8 +154,20 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
             warn!(%epoch, %error, "clean shutdown failed");
         }
+        // Before the exit is reported, because the leader then decides.
+        self.find_uncopied_data(epoch, state).await;
         self.mark_stopping(false);
         self.prove_exit().await
+    }
+
+    /// Records what a primary that has stopped for a demotion has of the data that it must not lose.
+    async fn find_uncopied_data(&self, epoch: Epoch, state: &ClusterState) {
+        let Some(SourceStage::Demoting { protected, .. }) = state.source_stage() else { return };
+        let work = self.shared.database.uncopied_data(protected);
+        match self.with_timeout("listing unreplicated data", SHORT_OP_TIMEOUT, work).await {
+            Ok(found) => self.shared.lock().epoch_memory.uncopied = Some((epoch, found)),
+            Err(error) => warn!(%error, "the demotion will be aborted"),
+        }
     }
 
     /// Shuts the member down cleanly and notifies the leader. Returns `true` when that is complete.

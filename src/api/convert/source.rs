@@ -80,7 +80,9 @@ pub(super) fn event(event: &SourceEvent, by: &str) -> v1::SourceChanged {
         SourceEvent::Tracked { .. } | SourceEvent::Aborted { .. } => v1::SourceStage::Following,
         SourceEvent::Holding => v1::SourceStage::Holding,
         SourceEvent::Fenced => v1::SourceStage::Fenced,
-        SourceEvent::Promoted { .. } => v1::SourceStage::Promoted,
+        SourceEvent::Promoted { .. } | SourceEvent::DemotionAborted { .. } => {
+            v1::SourceStage::Promoted
+        }
         SourceEvent::Demoting => v1::SourceStage::Demoting,
         SourceEvent::Released => v1::SourceStage::Released,
     };
@@ -99,6 +101,7 @@ pub(super) fn event_text(event: &SourceEvent, by: &str) -> String {
             &format!("cluster promoted at LSN {} of timeline {}{risk}", end.lsn, end.epoch)
         }
         SourceEvent::Demoting => "cluster demotion started",
+        SourceEvent::DemotionAborted { why } => &format!("cluster demotion aborted: {why}"),
         SourceEvent::Released => "cluster demoted, so the source may be promoted",
         SourceEvent::Detached => "source detached",
     };

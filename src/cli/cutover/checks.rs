@@ -50,22 +50,69 @@ fn list(names: &[String]) -> String {
 
 /// Lists what a cutover would lose, because physical replication does not copy it.
 pub(super) fn losses(inventory: &Inventory, discard_unlogged: bool) -> Vec<String> {
+    describe_losses(
+        &inventory.logical_slots,
+        if discard_unlogged { &[] } else { &inventory.unlogged },
+    )
+}
+
+/// Like [`losses`], but quick enough to run while clients are held.
+pub(super) async fn last_losses(
+    primary: &SourceSession,
+    discard_unlogged: bool,
+) -> Result<Vec<String>, Failure> {
+    let unlogged = if discard_unlogged { Vec::new() } else { primary.unlogged_files().await? };
+    Ok(describe_losses(&primary.logical_slots().await?, &unlogged))
+}
+
+fn describe_losses(logical_slots: &[String], unlogged: &[String]) -> Vec<String> {
     let mut found = Vec::new();
-    if !inventory.logical_slots.is_empty() {
+    if !logical_slots.is_empty() {
         found.push(format!(
             "a cutover loses these logical replication slots: {}; drop them first, or use `hactl \
              cluster adopt`, which keeps them",
-            list(&inventory.logical_slots)
+            list(logical_slots)
         ));
     }
-    if !inventory.unlogged.is_empty() && !discard_unlogged {
+    if !unlogged.is_empty() {
         found.push(format!(
             "a cutover empties these unlogged relations: {}; run ALTER TABLE ... SET LOGGED, or cut \
              over with --discard-unlogged",
-            list(&inventory.unlogged)
+            list(unlogged)
         ));
     }
     found
+}
+
+/// Reports what clients created between the last check and the shutdown of the source's `former`
+/// primary. Its restart as a standby has emptied any unlogged table, so an abort would save nothing.
+pub(super) async fn warn_of_late_losses(
+    local: &LocalMember,
+    side: &CutoverSide,
+    source: &Servers,
+    former: Option<&SourceSession>,
+    options: &CutoverOptions,
+) -> Result<(), Failure> {
+    let (Some(former), Some(primary)) = (former, side.primary()) else { return Ok(()) };
+    let read = async {
+        let mut lost = Vec::new();
+        if let Some(former) = source.reached.iter().find(|s| s.session.address == former.address) {
+            lost = former.session.logical_slots().await?;
+        }
+        if !options.discard_unlogged {
+            lost.extend(local.connect(&primary.address).await?.session.unlogged_files().await?);
+        }
+        Ok::<_, Failure>(lost)
+    };
+    let text = match read.await {
+        Ok(lost) if lost.is_empty() => return Ok(()),
+        Ok(lost) => format!(
+            "logical slots or unlogged rows from the last moments of the source are lost: {}",
+            list(&lost)
+        ),
+        Err(failure) => format!("could not look for new unlogged tables: {}", failure.summary()),
+    };
+    output::note(&format!("warning: {text}"))
 }
 
 /// Finds servers that would count a member as synchronous. Their own failover could then lose commits.

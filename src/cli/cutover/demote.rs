@@ -4,11 +4,13 @@ use clap::Args;
 use quorate_domain::plan::SWITCHOVER_LAG_BYTES_MAX;
 use quorate_domain::state::SynchronousMode;
 use quorate_pb::v1::{self, SourceAction, SourceStage};
+use quorate_postgres::source::inventory::Inventory;
 use quorate_types::Lsn;
 use tokio::time::{Instant, sleep};
 
+use super::collations::{ComparedCollations, compare_demoted, located};
 use super::manager::Manager;
-use super::servers::{LocalMember, Servers};
+use super::servers::{LocalMember, Server, Servers};
 use super::side::{CutoverSide, POLL_INTERVAL};
 use super::{
     CutoverOptions, SourceKind, checks, command, fence, find_source, import, permit, print_result,
@@ -118,9 +120,14 @@ async fn return_to_foreign(
     let Some((candidates, servers)) = await_candidates(side, local, &mut manager).await? else {
         return Ok(());
     };
-    if side.stage() == SourceStage::Promoted {
+    let (is_resumed, mut collations) = (side.stage() != SourceStage::Promoted, None);
+    if !is_resumed {
         // The prompt and the wait can take long.
         check_demotion(side, local, &manager, options).await?;
+        if let Some(primary) = side.primary() {
+            let primary = local.connect(&primary.address).await?.session;
+            collations = ComparedCollations::read(local, side, &primary, &candidates).await?;
+        }
         side.await_ready(&request(side, options)).await?;
         manager.check_again(side).await?;
     }
@@ -134,6 +141,12 @@ async fn return_to_foreign(
     // In a later round, a promotion of the cluster may have begun.
     if side.source().round != round {
         return Err(Failure::refused("another cutover has intervened", "see `hactl status`"));
+    }
+    if let Some(collations) = collations {
+        let end = side.source().end_lsn.parse().ok();
+        collations.verify(local, side, &candidates, end).await.map_err(with_resume_hint)?;
+    } else if is_resumed {
+        compare_demoted(local, side, &candidates).await.map_err(with_resume_hint)?;
     }
     let holder = permit::take(side).await.map_err(with_resume_hint)?;
     if let Err(failure) = fence::set(&servers.reached, false).await {
@@ -183,7 +196,25 @@ async fn check_demotion(
     checks::refuse_any(&checks::trust_files(local, &primary, &side.config().addresses).await?)?;
     let backlog_limit = checks::archive_backlog_limit(SourceKind::Quorate, options);
     checks::await_archiver(side, &primary, backlog_limit).await?;
-    checks::refuse_any(&checks::losses(&primary.inventory().await?, options.discard_unlogged))
+    let inventory = primary.inventory().await?;
+    checks::refuse_any(&checks::losses(&inventory, options.discard_unlogged))?;
+    let servers = Servers::connect(local, side, &side.config().addresses).await?;
+    check_hosts(&inventory, &servers, manager).await
+}
+
+/// Refuses if a server that the source may promote lacks a collation version or an extension.
+async fn check_hosts(
+    inventory: &Inventory,
+    source: &Servers,
+    manager: &Manager,
+) -> Result<(), Failure> {
+    let mut problems = Vec::new();
+    for Server { session, .. } in &source.reached {
+        if manager.patroni().is_none_or(|it| it.is_candidate(&session.address.to_string())) {
+            problems.extend(located(session, &inventory.problems_of(&session.inventory().await?)));
+        }
+    }
+    checks::refuse_any(&problems)
 }
 
 /// Waits until every server that the source may promote has nearly caught up, and returns their
@@ -288,6 +319,8 @@ fn behind(side: &CutoverSide, candidates: &[String], slack: u64) -> Option<Strin
 pub(super) fn request(side: &CutoverSide, options: &CutoverOptions) -> v1::ChangeSourceRequest {
     v1::ChangeSourceRequest {
         timeout_ms: options.timeout_ms(),
+        protect_unlogged_tables: !options.discard_unlogged,
+        protect_logical_slots: true,
         ..side.request(SourceAction::Demote)
     }
 }

@@ -121,6 +121,21 @@ pub(super) fn tag_problem(side: &CutoverSide, quorum: u32) -> Option<String> {
     import::tag_problem(&members, quorum)
 }
 
+pub(super) const CHANGED: &str = "the source's parameters or access rules have changed since their \
+    import; run `hactl cluster follow` again";
+
+/// Returns the primary's [`checksum`] without the limits that a cutover raises.
+pub(super) async fn checksum_in_cutover(
+    side: &mut CutoverSide,
+    local: &LocalMember,
+    primary: &Server,
+    patroni: Option<&Patroni>,
+) -> Result<String, Failure> {
+    let mut data = read_primary(side, local, primary, patroni).await?;
+    data.parameters.retain(|name, _| !super::promote::STANDBY_LIMITS.contains(&name.as_str()));
+    Ok(checksum(&data))
+}
+
 /// Lists the reasons why the cluster's configuration cannot replace the primary's current one.
 pub(super) async fn verify(
     side: &mut CutoverSide,
@@ -134,9 +149,7 @@ pub(super) async fn verify(
     problems.extend(checks::outdated_settings(local, side, &spec, &primary.session).await?);
     problems.extend(patroni.and_then(|patroni| patroni.lag_problem(&spec)));
     if side.config().manager.get(CHECKSUM_KEY) != Some(&checksum(&data)) {
-        let text = "the source's parameters or access rules have changed since their import; run \
-                    `hactl cluster follow` again";
-        problems.push(text.to_owned());
+        problems.push(CHANGED.to_owned());
     }
     problems.extend(data.problems);
     Ok(problems)

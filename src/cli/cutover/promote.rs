@@ -8,6 +8,7 @@ use quorate_pb::v1::{self, SourceAction, SourceStage};
 use quorate_postgres::source::{Demoter, SourceSession};
 use tokio::time::{Instant, sleep};
 
+use super::collations::ComparedCollations;
 use super::manager::Manager;
 use super::patroni::Patroni;
 use super::servers::{LocalMember, Server, Servers};
@@ -22,7 +23,7 @@ use crate::recovery::standby_cluster;
 use crate::render::output;
 
 /// A standby does not run with lower values than its primary.
-const STANDBY_LIMITS: [&str; 5] = [
+pub(super) const STANDBY_LIMITS: [&str; 5] = [
     "max_connections",
     "max_locks_per_transaction",
     "max_prepared_transactions",
@@ -100,7 +101,7 @@ async fn replace_foreign(
     kind: SourceKind,
     PromoteArgs { common, stop_command, options }: &PromoteArgs,
 ) -> Result<(), Failure> {
-    let (config, upstream) = (side.config(), side.own_addresses()?);
+    let config = side.config();
     let mut manager =
         Manager::open(side, local, kind, options, ("--stop-command", stop_command)).await?;
     let servers = Servers::connect_all(local, side).await?;
@@ -132,54 +133,74 @@ async fn replace_foreign(
     }
     await_members(side, options, common.dry_run).await?;
     check_source(side, local, &manager, &servers, options).await?;
-    checks::shared_host(&servers, &upstream).await?;
+    checks::shared_host(&servers, &side.own_addresses()?).await?;
     if common.dry_run {
         return Ok(());
     }
     common.consent.ask(&format!("Demote the source, and promote cluster {}?", side.name()))?;
-    if let Some(primary) = servers.primary() {
-        // The prompt can take long.
-        checks::refuse_any(&import::verify(side, local, primary, manager.patroni()).await?)?;
-    }
     let primary = servers.primary().map(|server| &*server.session);
     let backlog_limit = checks::archive_backlog_limit(kind, options);
-    if let Some(primary) = primary {
-        let limits = missing_limits(side, local, primary).await?;
-        match &mut manager {
-            Manager::Patroni(patroni) => patroni.set_parameters(&limits).await?,
-            Manager::Command(..) => {
-                for Server { session, .. } in &servers.reached {
-                    for (name, value) in &limits {
-                        session.alter_system(name, &value.to_string()).await?;
-                    }
-                }
-                let login = &local.credentials.replication;
-                command::set_upstream(primary, &upstream, login, config.encryption_required)
-                    .await?;
-            }
-        }
+    if let Some(server @ Server { session: primary, .. }) = servers.primary() {
+        // The prompt can take long, and so can each wait.
+        checks::refuse_any(&import::verify(side, local, server, manager.patroni()).await?)?;
+        let imported = import::checksum_in_cutover(side, local, server, manager.patroni()).await?;
+        prepare_demotion(side, local, &mut manager, &servers, primary).await?;
         primary.checkpoint(side.timeout).await?;
         checks::await_archiver(side, primary, backlog_limit).await?;
-        // The prompt and these waits can take long.
-        checks::refuse_any(&checks::losses(&primary.inventory().await?, options.discard_unlogged))?;
-        checks::refuse_any(&primary.fence_problems().await?)?;
+        checks::refuse_any(&primary_problems(side, local, primary, options).await?)?;
+        if import::checksum_in_cutover(side, local, server, manager.patroni()).await? != imported {
+            return Err(Failure::refused(import::CHANGED, ""));
+        }
         // This one writes only what was changed since the first.
         primary.checkpoint(side.timeout).await?;
     }
     await_members(side, options, false).await?;
+    let mut collations = None;
     if let Some(primary) = primary {
         checks::await_archiver(side, primary, backlog_limit).await?;
+        collations =
+            ComparedCollations::read(local, side, primary, &side.member_addresses()).await?;
     }
     // A server that has failed meanwhile would abort the cutover after the source's demotion.
     Servers::connect(local, side, &config.addresses).await?.require_all()?;
     manager.check_again(side).await?;
     // A command may merely stop or restart the primary, so that must prove to be a standby.
     let mut round = hold(side, options, primary.filter(|_| kind == SourceKind::Patroni)).await?;
-    let demoted = demote_foreign(side, local, options, &mut manager, &servers, &mut round).await;
-    finish(side, round, demoted.map(|()| (String::new(), 0))).await?;
+    let demoted = async {
+        demote_foreign(side, local, options, &mut manager, &servers, &mut round).await?;
+        if let Some(collations) = collations {
+            fence::fence_standbys(side, local, &config.addresses, round).await?;
+            collations.verify(local, side, &config.addresses, None).await?;
+        }
+        Ok((String::new(), 0))
+    };
+    let demoted = demoted.await;
+    finish(side, round, demoted).await?;
     let servers = Servers::connect_all(local, side).await?;
     fence::fence_source(side, &servers).await?;
-    archive::take_over_backlog(side, local, &servers).await
+    archive::take_over_backlog(side, local, &servers).await?;
+    checks::warn_of_late_losses(local, side, &servers, primary, options).await
+}
+
+/// Configures the source so that it can follow the cluster.
+async fn prepare_demotion(
+    side: &CutoverSide,
+    local: &LocalMember,
+    manager: &mut Manager,
+    servers: &Servers,
+    primary: &SourceSession,
+) -> Result<(), Failure> {
+    let limits = missing_limits(side, local, primary).await?;
+    if let Manager::Patroni(patroni) = manager {
+        return patroni.set_parameters(&limits).await;
+    }
+    for Server { session, .. } in &servers.reached {
+        for (name, value) in &limits {
+            session.alter_system(name, &value.to_string()).await?;
+        }
+    }
+    let (upstream, login) = (side.own_addresses()?, &local.credentials.replication);
+    command::set_upstream(primary, &upstream, login, side.config().encryption_required).await
 }
 
 /// Returns a failure that names the commands that continue.
@@ -217,17 +238,23 @@ async fn check_source(
     let Some(primary) = servers.primary() else {
         return check_demoted_source(side, local, servers, options, problems).await;
     };
-    let inventory = primary.session.inventory().await?;
-    problems.extend(checks::losses(&inventory, options.discard_unlogged));
-    problems.extend(checks::members(local, side, &inventory).await?);
-    problems.extend(checks::trust_files(local, &primary.session, &member_addresses(side)).await?);
-    problems.extend(primary.session.fence_problems().await?);
+    problems.extend(primary_problems(side, local, &primary.session, options).await?);
     problems.extend(import::verify(side, local, primary, manager.patroni()).await?);
     checks::refuse_any(&problems)
 }
 
-fn member_addresses(side: &CutoverSide) -> Vec<String> {
-    side.own_members().map(|member| member.address.clone()).collect()
+async fn primary_problems(
+    side: &CutoverSide,
+    local: &LocalMember,
+    primary: &SourceSession,
+    options: &CutoverOptions,
+) -> Result<Vec<String>, Failure> {
+    let inventory = primary.inventory().await?;
+    let mut problems = checks::losses(&inventory, options.discard_unlogged);
+    problems.extend(checks::members(local, side, &inventory).await?);
+    problems.extend(checks::trust_files(local, primary, &side.member_addresses()).await?);
+    problems.extend(primary.fence_problems().await?);
+    Ok(problems)
 }
 
 /// The source may have been demoted by hand, and not by a run that has passed the checks.
@@ -244,7 +271,7 @@ async fn check_demoted_source(
     let former = former.ok_or_else(|| Failure::refused("the source has no server left", ""))?;
     let inventory = former.session.inventory().await?;
     problems.extend(checks::losses(&inventory, options.discard_unlogged));
-    problems.extend(checks::trust_files(local, &former.session, &member_addresses(side)).await?);
+    problems.extend(checks::trust_files(local, &former.session, &side.member_addresses()).await?);
     problems.extend(checks::members(local, side, &inventory).await?);
     let unfenced = former.session.fence_problems().await?.into_iter();
     problems.extend(unfenced.map(|text| format!("{text}, after `hactl cluster demote`")));
@@ -275,6 +302,9 @@ async fn demote_foreign(
         && primary.state().await?.timeline != side.status.epoch
     {
         return Err(Failure::refused("the source has changed its timeline", ""));
+    }
+    if let Some(primary) = primary {
+        checks::refuse_any(&checks::last_losses(primary, options.discard_unlogged).await?)?;
     }
     side.require_round(*round).await?;
     let patroni = match manager {
@@ -314,7 +344,7 @@ async fn missing_limits(
     primary: &SourceSession,
 ) -> Result<Vec<(&'static str, u64)>, Failure> {
     // A member can have caught up without streaming, as after a failover of the source.
-    let members = Servers::connect(local, side, &member_addresses(side)).await?;
+    let members = Servers::connect(local, side, &side.member_addresses()).await?;
     if members.reached.is_empty() {
         members.require_all()?;
     }

@@ -12,6 +12,7 @@ use quorate_pb::v1::{self, SourceAction, SourceStage};
 use quorate_postgres::source::{SourceSession, access};
 use tokio::time::Instant;
 
+use super::collations::{ComparedCollations, compare_demoted};
 use super::servers::LocalMember;
 use super::side::CutoverSide;
 use super::{CutoverOptions, SourceKind, checks, demote, import, promote};
@@ -139,9 +140,7 @@ pub(super) async fn switch_over(
         primary = Some(local.connect(&member.address).await?.session);
     }
     if let Some(primary) = &primary {
-        let inventory = primary.inventory().await?;
-        checks::refuse_any(&checks::losses(&inventory, options.discard_unlogged))?;
-        checks::refuse_any(&checks::members(local, new, &inventory).await?)?;
+        check_data(new, local, primary, options).await?;
     }
     let reviewed =
         if is_running { Some(successor_spec(old, new, direction, local).await?) } else { None };
@@ -155,6 +154,7 @@ pub(super) async fn switch_over(
     let Some(consent) = consent else { return Ok(()) };
     let (from, to) = (&old.control_plane, &new.control_plane);
     consent.ask(&format!("Move the primary of {} from {from} to {to}?", new.name()))?;
+    let mut collations = None;
     if let Some(SuccessorSpec { source_revision, merged: (spec, revision) }) = reviewed {
         new.update_spec(&spec, revision).await?;
         name_successor(old, new).await?;
@@ -163,10 +163,9 @@ pub(super) async fn switch_over(
             let backlog_limit = checks::archive_backlog_limit(SourceKind::Quorate, options);
             checks::await_archiver(old, primary, backlog_limit).await?;
             // The prompt and these waits can take long.
-            checks::refuse_any(&checks::losses(
-                &primary.inventory().await?,
-                options.discard_unlogged,
-            ))?;
+            check_data(new, local, primary, options).await?;
+            collations =
+                ComparedCollations::read(local, new, primary, &new.member_addresses()).await?;
         }
         old.await_ready(&demote::request(old, options)).await?;
         if old.spec().await?.1 != source_revision {
@@ -174,12 +173,46 @@ pub(super) async fn switch_over(
             return Err(Failure::refused(message, "run the command again"));
         }
     }
+    let check = match is_running {
+        true => collations.map_or(FinalCheck::None, FinalCheck::NewCollations),
+        false => FinalCheck::AllCollations,
+    };
+    hand_over([old, new], local, options, &check).await
+}
+
+/// Refuses if site `new` would lose or misread any of the data of `primary`.
+async fn check_data(
+    new: &CutoverSide,
+    local: &LocalMember,
+    primary: &SourceSession,
+    options: &CutoverOptions,
+) -> Result<(), Failure> {
+    let inventory = primary.inventory().await?;
+    checks::refuse_any(&checks::losses(&inventory, options.discard_unlogged))?;
+    checks::refuse_any(&checks::members(local, new, &inventory).await?)
+}
+
+/// What is left to check once the old primary has stopped.
+enum FinalCheck {
+    None,
+    NewCollations(ComparedCollations),
+    /// An earlier run has stopped it.
+    AllCollations,
+}
+
+/// Demotes one site and promotes the other.
+async fn hand_over(
+    [old, new]: [&mut CutoverSide; 2],
+    local: &LocalMember,
+    options: &CutoverOptions,
+    check: &FinalCheck,
+) -> Result<(), Failure> {
     let mut was_slow = false;
     let outcome = promote::cut_over(new, options, async |new: &CutoverSide| {
         let started = Instant::now();
         demote::release(old, options).await?;
         was_slow = started.elapsed() > options.max_pause / 2;
-        final_wal(old, new)
+        final_wal(old, new, local, check).await
     })
     .await;
     // The old primary's checkpoints can outlast the hold, and it stops nevertheless.
@@ -189,16 +222,34 @@ pub(super) async fn switch_over(
     let round = old.source().round;
     promote::cut_over(new, options, async |new: &CutoverSide| {
         old.require_round(round).await?;
-        final_wal(old, new)
+        final_wal(old, new, local, check).await
     })
     .await
     .map_err(|failure| promote::interrupted(new, failure.summary()))
 }
 
-/// Returns the LSN and timeline at which the WAL of the demoted site ends.
-fn final_wal(old: &CutoverSide, new: &CutoverSide) -> Result<(String, u64), Failure> {
+/// Returns the LSN and timeline at which the WAL of the demoted site ends, if `new` may continue there.
+async fn final_wal(
+    old: &CutoverSide,
+    new: &CutoverSide,
+    local: &LocalMember,
+    check: &FinalCheck,
+) -> Result<(String, u64), Failure> {
     require_successor(old, new)?;
-    Ok((old.source().end_lsn, old.status.epoch))
+    let (end, members) = (old.source().end_lsn, new.member_addresses());
+    let checked = match check {
+        FinalCheck::None => Ok(()),
+        FinalCheck::NewCollations(compared) => {
+            compared.verify(local, new, &members, end.parse().ok()).await
+        }
+        FinalCheck::AllCollations => compare_demoted(local, old, &members).await,
+    };
+    checked.map_err(|failure| {
+        let (problem, site) = (failure.summary(), &old.control_plane);
+        let way_back = "`hactl cluster promote --accept-data-loss` there loses nothing";
+        Failure::refused(format!("{problem}; to return to {site}, {way_back}"), "")
+    })?;
+    Ok((end, old.status.epoch))
 }
 
 /// The configuration with which a site takes the primary over.
@@ -263,7 +314,7 @@ fn require_successor(old: &CutoverSide, new: &CutoverSide) -> Result<(), Failure
 /// Makes `new` the source of `old`, in the way in which it follows `old` now.
 async fn name_successor(old: &mut CutoverSide, new: &CutoverSide) -> Result<(), Failure> {
     let mut config = new.config();
-    config.addresses = new.own_members().map(|member| member.address.clone()).collect();
+    config.addresses = new.member_addresses();
     config.manager.insert(SUCCESSOR_KEY.to_owned(), new.control_plane.clone());
     if !config.user.is_empty() {
         config.user = role_of(old);

@@ -93,6 +93,10 @@ impl CutoverSide {
         self.status.members.iter().filter(|member| !self.is_sources(member))
     }
 
+    pub fn member_addresses(&self) -> Vec<String> {
+        self.own_members().map(|member| member.address.clone()).collect()
+    }
+
     pub fn own_addresses(&self) -> Result<Vec<Address>, Failure> {
         self.own_members().map(|member| parse_address(&member.address)).collect()
     }

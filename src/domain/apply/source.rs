@@ -169,6 +169,10 @@ fn advance(
             source.stage = Following;
             SourceEvent::Aborted { why: bounded(why) }
         }
+        (SourceStep::Abort { why }, SourceStage::Demoting { .. }) => {
+            source.stage = Promoted;
+            SourceEvent::DemotionAborted { why: bounded(why) }
+        }
         (SourceStep::Promote { evidence, forced }, _) => {
             promote(state, source, at, evidence, *forced)?
         }
@@ -176,9 +180,9 @@ fn advance(
             source.stage = Released;
             SourceEvent::Released
         }
-        (&SourceStep::Demote { expect_epoch, timeout_ms, unconfirmed }, Promoted) => {
+        (&SourceStep::Demote { expect_epoch, timeout_ms, unconfirmed, protected }, Promoted) => {
             let operation = stop_primary(state, at, expect_epoch, &change.by)?;
-            source.stage = SourceStage::Demoting { operation, timeout_ms, unconfirmed };
+            source.stage = SourceStage::Demoting { operation, timeout_ms, unconfirmed, protected };
             SourceEvent::Demoting
         }
         (SourceStep::Release { evidence, replayed }, _) => {

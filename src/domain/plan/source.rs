@@ -20,9 +20,9 @@ use crate::state::archive::ArchiveProgress;
 use crate::state::command::Change;
 use crate::state::live_status::LiveStatus;
 use crate::state::source::{
-    Source, SourceChange, SourceRefusal, SourceServerState, SourceStage, SourceStep,
+    Source, SourceChange, SourceRefusal, SourceServerState, SourceStage, SourceStep, UncopiedData,
 };
-use crate::state::{OperationOutcome, SynchronousMode, Tenure};
+use crate::state::{SynchronousMode, Tenure};
 
 /// The smallest WAL segment. An archiving primary starts a new one for its shutdown checkpoint, so
 /// it leaves less than this unarchived exactly if it has archived every complete segment.
@@ -148,6 +148,32 @@ impl<'a> LiveStatus<'a> {
         }
     }
 
+    /// Checks that the stopped primary has no `protected` data. Clients can create it until the
+    /// shutdown, and a restart in place keeps it. [`SourceRefusal::Uncopied`] is final.
+    fn check_uncopied(
+        &self,
+        primary: &MemberName,
+        protected: UncopiedData,
+    ) -> Result<(), SourceRefusal> {
+        if protected == UncopiedData::NONE {
+            return Ok(());
+        }
+        let Some(observed) = self.observations.members.get(primary) else {
+            return Err(SourceRefusal::Lagging { why: format!("{primary} has not reported") });
+        };
+        let what = match observed.report.uncopied.filter(|(epoch, _)| *epoch == self.state.epoch) {
+            Some((_, found)) if found.unlogged_tables && protected.unlogged_tables => {
+                "has unlogged tables"
+            }
+            Some((_, found)) if found.logical_slots && protected.logical_slots => {
+                "has logical replication slots"
+            }
+            Some(_) => return Ok(()),
+            None => "could not look for unlogged tables and logical replication slots",
+        };
+        Err(SourceRefusal::Uncopied { why: format!("{primary} {what}") })
+    }
+
     /// Checks that enough members have caught up with `target` for a short pause, and that one of
     /// them could commit with the others.
     fn check_hold(&self, target: Option<DurableLsn>) -> Result<(), SourceRefusal> {
@@ -263,7 +289,7 @@ impl PlanPass<'_> {
         tenure: &Tenure,
         findings: &mut Vec<Finding>,
     ) -> ControlFlow<Option<Change>> {
-        let (Some(source), Some(SourceStage::Demoting { operation, timeout_ms, .. }), true) = (
+        let (Some(source), Some(SourceStage::Demoting { timeout_ms, protected, .. }), true) = (
             &self.state.source,
             self.state.source_stage(),
             tenure.stopped || without(Mutant::ReleaseWithoutStop),
@@ -271,7 +297,10 @@ impl PlanPass<'_> {
             return ControlFlow::Continue(());
         };
         let (evidence, replayed) = (self.quorum_evidence(), self.live_status().source_replayed());
-        let checked = check_release(self.state, &evidence, replayed)
+        let checked = self
+            .live_status()
+            .check_uncopied(&tenure.member, protected)
+            .and_then(|()| check_release(self.state, &evidence, replayed))
             .and_then(|end| self.live_status().check_archived(&tenure.member, end.lsn));
         let Err(refusal) = checked else {
             findings
@@ -285,10 +314,10 @@ impl PlanPass<'_> {
             text: format!("the demotion waits, because {refusal}"),
         });
         let waited = self.observed.closed_seen.map(|(_, at)| self.now.since(at));
-        let outcome =
-            OperationOutcome::Failed { why: format!("the demotion was aborted: {refusal}") };
         let has_failed = waited >= Some(Duration::from_millis(timeout_ms))
-            || matches!(refusal, SourceRefusal::Unarchived { .. });
-        ControlFlow::Break(has_failed.then_some(Change::FinishOperation { operation, outcome }))
+            || matches!(refusal, SourceRefusal::Unarchived { .. } | SourceRefusal::Uncopied { .. });
+        // The restart continues, so that the primary with the unreplicated data is promoted again.
+        let abort = || propose(source, SourceStep::Abort { why: refusal.to_string() });
+        ControlFlow::Break(has_failed.then(abort))
     }
 }

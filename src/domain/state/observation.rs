@@ -196,6 +196,9 @@ pub struct MemberReport {
     /// Whether those tables keep their rows in a clean restart in place.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_unlogged: bool,
+    /// What the primary of that epoch had when it stopped for a demotion, of the protected data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uncopied: Option<(Epoch, super::source::UncopiedData)>,
     /// The state of the cluster's source, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<super::source::SourceReport>,

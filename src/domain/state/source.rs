@@ -125,7 +125,13 @@ pub enum SourceStage {
     #[default]
     Promoted,
     /// As `Promoted`, but the restart `operation` ends in a release. Void without that operation.
-    Demoting { operation: u64, timeout_ms: u64, unconfirmed: bool },
+    Demoting {
+        operation: u64,
+        timeout_ms: u64,
+        unconfirmed: bool,
+        #[serde(default)]
+        protected: UncopiedData,
+    },
     /// The source may be promoted at any moment, so no planned promotion can begin.
     Released,
 }
@@ -143,6 +149,18 @@ impl SourceStage {
     pub fn is_cutover(self) -> bool {
         !matches!(self, Self::Following | Self::Promoted)
     }
+}
+
+/// The kinds of data that only a primary has, because physical replication does not copy them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UncopiedData {
+    pub unlogged_tables: bool,
+    pub logical_slots: bool,
+}
+
+impl UncopiedData {
+    pub const NONE: Self = Self { unlogged_tables: false, logical_slots: false };
 }
 
 /// A pause of the proxies' clients for a promotion.
@@ -183,7 +201,7 @@ pub enum SourceStep {
     Hold { after: Option<DurableLsn>, timeout_ms: u64 },
     /// Records the operator's statement that the source will not accept writes again.
     ConfirmFenced { stated_end: Option<DurableLsn> },
-    /// Aborts a promotion.
+    /// Aborts a promotion, or a demotion, whose restart in place then completes.
     Abort { why: String },
     /// Closes the source's epoch, so that an ordinary failover follows.
     Promote {
@@ -192,7 +210,14 @@ pub enum SourceStep {
         forced: bool,
     },
     /// Stops the primary, or releases a cluster that has none.
-    Demote { expect_epoch: Epoch, timeout_ms: u64, unconfirmed: bool },
+    Demote {
+        expect_epoch: Epoch,
+        timeout_ms: u64,
+        unconfirmed: bool,
+        /// The primary starts again if it has any of this when it has stopped.
+        #[serde(default)]
+        protected: UncopiedData,
+    },
     /// Leaves the next epoch to the source, instead of granting it.
     Release {
         evidence: Vec<SealedState>,
@@ -228,6 +253,7 @@ pub enum SourceEvent {
     Aborted { why: String },
     Promoted { end: DurableLsn, forced: bool },
     Demoting,
+    DemotionAborted { why: String },
     Released,
     Detached,
 }
@@ -301,6 +327,8 @@ pub enum SourceRefusal {
     Permitted { holder: String },
     #[error("the WAL archive would have a gap: {why}")]
     Unarchived { why: String },
+    #[error("data that is not replicated would be lost: {why}")]
+    Uncopied { why: String },
 }
 
 impl SourceRefusal {
@@ -314,6 +342,7 @@ impl SourceRefusal {
             Self::Lagging { .. } => rule!("source.lag"),
             Self::Permitted { .. } => rule!("source.permit"),
             Self::Unarchived { .. } => rule!("source.archive"),
+            Self::Uncopied { .. } => rule!("source.unreplicated"),
         }
     }
 }

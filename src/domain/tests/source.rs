@@ -11,10 +11,10 @@ use crate::state::backup::BackupCoverage;
 use crate::state::command::Change;
 use crate::state::feature_level::FeatureLevel;
 use crate::state::live_status::LiveStatus;
-use crate::state::observation::MemberReport;
+use crate::state::observation::{MemberCondition, MemberReport};
 use crate::state::source::{
     FollowerWal, SourceChange, SourceConfig, SourceNote, SourceReport, SourceServerState,
-    SourceStage, SourceStep,
+    SourceStage, SourceStep, UncopiedData,
 };
 use crate::state::upgrade::{UpgradeChange, UpgradeRequest};
 use crate::state::{CloseReason, SynchronousMode};
@@ -215,6 +215,7 @@ fn demote(bench: &Bench) -> SourceStep {
         expect_epoch: bench.state().epoch,
         timeout_ms: TIMEOUT_MS,
         unconfirmed: true,
+        protected: UncopiedData::NONE,
     }
 }
 
@@ -288,8 +289,71 @@ fn release_needs_every_complete_segment_in_the_archive() {
         leader.plan(&bench).proposal
     };
     assert_eq!(plan(2, false), None);
-    assert!(matches!(plan(2, true), Some(Change::FinishOperation { .. })));
-    assert!(matches!(plan(3, true), Some(Change::Source(_))));
+    assert!(matches!(step_of(plan(2, true)), SourceStep::Abort { .. }));
+    assert!(matches!(step_of(plan(3, true)), SourceStep::Release { .. }));
+}
+
+fn step_of(proposal: Option<Change>) -> SourceStep {
+    let Some(Change::Source(change)) = proposal else { panic!("{proposal:?}") };
+    change.step
+}
+
+#[test]
+fn release_needs_a_primary_without_protected_data() {
+    let mut bench = Bench::active("a b", 1);
+    bench.control.level = FeatureLevel::FOURTH;
+    bench.ok(change(&bench, configure()));
+    let (epoch, slots) =
+        (bench.state().epoch, UncopiedData { logical_slots: true, ..UncopiedData::NONE });
+    let step = SourceStep::Demote {
+        expect_epoch: epoch,
+        timeout_ms: TIMEOUT_MS,
+        unconfirmed: true,
+        protected: slots,
+    };
+    bench.ok(change(&bench, step));
+    bench.close(CloseReason::Switchover, true);
+    let plan = |uncopied| {
+        let mut leader = TestLeader::new();
+        for name in ["a", "b"] {
+            let seal = sealed(name, epoch.next().0, epoch.0, 160);
+            leader.receive(name, MemberReport { uncopied, ..sealed_report(&seal) });
+        }
+        leader.plan(&bench).proposal
+    };
+    let tables = UncopiedData { unlogged_tables: true, ..UncopiedData::NONE };
+    assert!(matches!(step_of(plan(Some((epoch, tables)))), SourceStep::Release { .. }));
+    for uncopied in [None, Some((Epoch(epoch.0 - 1), tables)), Some((epoch, slots))] {
+        assert!(matches!(step_of(plan(uncopied)), SourceStep::Abort { .. }), "{uncopied:?}");
+    }
+}
+
+#[test]
+fn an_aborted_demotion_waits_for_its_primary() {
+    let mut bench = Bench::active("a b c", 1);
+    bench.control.level = FeatureLevel::FOURTH;
+    bench.ok(change(&bench, configure()));
+    let (expect_epoch, protected) =
+        (bench.state().epoch, UncopiedData { unlogged_tables: true, ..UncopiedData::NONE });
+    bench.ok(change(
+        &bench,
+        SourceStep::Demote { expect_epoch, timeout_ms: TIMEOUT_MS, unconfirmed: true, protected },
+    ));
+    bench.close(CloseReason::Switchover, true);
+    let seal = |name| sealed_report(&sealed(name, expect_epoch.next().0, expect_epoch.0, 160));
+    let mut leader = TestLeader::new();
+    let uncopied = Some((expect_epoch, protected));
+    leader.receive("a", MemberReport { condition: MemberCondition::Down, uncopied, ..seal("a") });
+    for name in ["b", "c"] {
+        leader.receive(name, seal(name));
+    }
+    let abort = leader.plan(&bench).proposal.unwrap();
+    bench.ok(abort);
+    assert_eq!(leader.plan(&bench).proposal, None);
+    leader.receive("a", seal("a"));
+    let proposal = leader.plan(&bench).proposal.unwrap();
+    bench.ok(proposal);
+    assert_eq!(bench.state().tenure.as_ref().unwrap().member, m("a"));
 }
 
 #[test]

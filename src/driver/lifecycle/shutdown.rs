@@ -7,9 +7,10 @@ use std::time::Duration;
 use quorate_agent::driver::{PendingShutdown, RedoDistance, StillRequested};
 use quorate_agent::steps::{CheckpointSample, Postmaster, PreCheckpoint, pre_checkpoint, stop};
 use quorate_domain::plan::ReplayQuorum;
-use quorate_domain::state::source::SourceStage;
+use quorate_domain::state::source::{SourceStage, UncopiedData};
 use quorate_host::clock::BootClock;
 use quorate_host::runtime::BootRuntime;
+use quorate_postgres::data_dir::{slot_image, unlogged};
 use quorate_postgres::process::proc_stats;
 use quorate_postgres::sql::notifications;
 use quorate_postgres::sql::probe::last_checkpoint;
@@ -87,6 +88,23 @@ impl PgDatabase {
                 return;
             }
         }
+    }
+
+    /// See [`quorate_agent::driver::PrimaryRole::uncopied_data`].
+    pub(crate) async fn uncopied_data(&self, wanted: UncopiedData) -> Result<UncopiedData> {
+        let pgdata = self.settings.layout.pgdata.clone();
+        blocking(move || {
+            let unlogged_tables = wanted.unlogged_tables
+                && match unlogged::has_relations(&pgdata) {
+                    Err(unlogged::Error::File(error)) => return Err(error::file(error)),
+                    // Only an unlogged index causes another error.
+                    found => found.unwrap_or(true),
+                };
+            let logical_slots = wanted.logical_slots
+                && !slot_image::read_logical_slots(&pgdata).map_err(error::file)?.is_empty();
+            Ok(UncopiedData { unlogged_tables, logical_slots })
+        })
+        .await?
     }
 
     pub(crate) async fn stop_for_switchover(

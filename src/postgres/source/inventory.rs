@@ -24,9 +24,10 @@ WHERE relpersistence = 'u' AND (relkind = 'r' OR relkind = 'S' AND NOT EXISTS (S
  FROM pg_depend d JOIN pg_class t ON t.oid = refobjid WHERE objid = c.oid AND t.relpersistence = 'u'))
 ORDER BY 1";
 
-/// Finds unlogged relations by their files, in the databases that are not in `open`.
-const HIDDEN_UNLOGGED: &str = "\
-SELECT 'those in the inaccessible database with OID ' || d.oid AS value FROM pg_database d
+/// Finds the databases with unlogged relations by their files, except those in `open`.
+const UNLOGGED_BY_FILES: &str = "\
+SELECT format('those in the %sdatabase with OID %s', (SELECT 'inaccessible ' FROM open LIMIT 1), d.oid) AS value
+FROM pg_database d
 WHERE datconnlimit <> -2 AND CASE WHEN datname NOT IN (TABLE open) THEN EXISTS (SELECT FROM (
   SELECT 'base' UNION ALL SELECT format('pg_tblspc/%s/PG_%s_%s', t.oid,
    current_setting('server_version_num')::int / 10000, catalog_version_no)
@@ -51,8 +52,8 @@ pub struct Inventory {
     pub logical_slots: Vec<String>,
     /// Unlogged tables and sequences, each qualified with its database.
     pub unlogged: Vec<String>,
-    /// The version that the host provides of each collation in use, and whether it is libc's.
-    collations: BTreeMap<String, (String, bool)>,
+    /// The version that the host provides of each collation in use, and its provider.
+    collations: BTreeMap<String, (String, String)>,
     /// Extensions in use whose files the host has.
     extensions: BTreeSet<String>,
     /// All extensions whose files the host has. A standby may not have replayed their creation.
@@ -83,11 +84,17 @@ impl SourceSession {
         rows.iter().map(|row| Ok((row.parse("name")?, row.parse("setting")?))).collect()
     }
 
+    /// Finds unlogged relations without a connection to each database.
+    pub async fn unlogged_files(&self) -> Result<Vec<String>, Error> {
+        self.values(&format!("WITH open AS (SELECT NULL::name WHERE false) {UNLOGGED_BY_FILES}"))
+            .await
+    }
+
     /// Connects to each database in turn.
     pub async fn inventory(&self) -> Result<Inventory, Error> {
         let logical_slots = self.logical_slots().await?;
         let unlogged =
-            self.values(&format!("WITH open AS ({DATABASES}) {HIDDEN_UNLOGGED}")).await?;
+            self.values(&format!("WITH open AS ({DATABASES}) {UNLOGGED_BY_FILES}")).await?;
         let mut all = Inventory { logical_slots, unlogged, ..Inventory::default() };
         let collations = Collation::query(self.state().await?.major);
         for row in self.query(DATABASES).await? {
@@ -105,9 +112,15 @@ impl SourceSession {
             }
             for row in session.query(&collations).await? {
                 let Collation { name, provider, actual, .. } = Collation::from_row(&row)?;
-                let version = (actual.unwrap_or_default(), provider == "c");
+                let version = (actual.unwrap_or_default(), provider);
                 all.collations.insert(format!("{name} of database {database}"), version);
             }
+        }
+        if all.unlogged.is_empty() && self.state().await?.is_primary {
+            // The last checks of a cutover read the files, which can outlive a table in a crash.
+            let files = self.unlogged_files().await?.into_iter();
+            all.unlogged
+                .extend(files.map(|text| format!("{text}, or files that a crash has left")));
         }
         Ok(all)
     }
@@ -121,6 +134,18 @@ fn collation_problem(name: &str, expected: &str, found: &str) -> String {
 }
 
 impl Inventory {
+    /// Describes the collations in use that depend on the library of one of `providers`.
+    pub fn collations_of(&self, providers: &BTreeSet<String>) -> BTreeSet<String> {
+        let depends = |(version, provider): &(String, String)| {
+            !version.is_empty() && providers.contains(provider)
+        };
+        self.collations
+            .iter()
+            .filter(|(_, found)| depends(found))
+            .map(|(name, _)| name.clone())
+            .collect()
+    }
+
     /// Lists the reasons why the host of `standby` cannot run this primary's data.
     pub fn problems_of(&self, standby: &Self) -> Vec<String> {
         let collation = self.collations.iter().find_map(|(name, (expected, _))| {
@@ -150,8 +175,8 @@ impl Inventory {
         let getconf = Command::new(Path::new("/usr/bin/getconf"), user, PROGRAM_TIMEOUT);
         if let Ok(output) = getconf.arg("GNU_LIBC_VERSION").run_ok().await {
             let found = output.stdout.trim().trim_start_matches("glibc ");
-            problems.extend(self.collations.iter().find_map(|(name, (expected, is_libc))| {
-                let differs = *is_libc && !expected.is_empty() && expected != found;
+            problems.extend(self.collations.iter().find_map(|(name, (expected, provider))| {
+                let differs = provider == "c" && !expected.is_empty() && expected != found;
                 differs.then(|| collation_problem(name, expected, found))
             }));
         }
@@ -166,7 +191,7 @@ mod tests {
     #[test]
     fn another_collation_version_or_a_missing_extension_is_a_problem() {
         let host = |version: &str, extension: &str| Inventory {
-            collations: [("en_US".to_owned(), (version.to_owned(), true))].into(),
+            collations: [("en_US".to_owned(), (version.to_owned(), "c".to_owned()))].into(),
             extensions: [extension.to_owned()].into(),
             available_extensions: [extension.to_owned()].into(),
             ..Inventory::default()

@@ -8,6 +8,7 @@ use super::connection::{Error, Row};
 use super::readiness::{databases, persistent_error};
 use super::remote::RemoteServer;
 use super::session::{SqlSession, single_row};
+use crate::source::SourceSession;
 
 /// The first major version that records the version of a database's default collation.
 const DEFAULT_VERSION_MAJOR: u32 = 15;
@@ -186,6 +187,13 @@ fn parse_versions(rows: &[Row]) -> Result<CollationVersions, Error> {
 pub async fn library_versions(session: &mut SqlSession) -> Result<CollationVersions, Error> {
     let sql = library_query(major_version(session).await?);
     parse_versions(&session.query(&sql).await?)
+}
+
+impl SourceSession {
+    /// Returns its [`library_versions`].
+    pub async fn collation_libraries(&self) -> Result<CollationVersions, Error> {
+        parse_versions(&self.query(&library_query(self.state().await?.major)).await?)
+    }
 }
 
 impl RemoteServer {

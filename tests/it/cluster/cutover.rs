@@ -120,6 +120,12 @@ fn a_follower_with_other_collations_rejects_clients() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
+fn objects_that_are_created_during_a_cutover_are_checked() {
+    run("late_objects");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
 fn hactl_is_killed_at_each_step() {
     run("kill_hactl");
 }

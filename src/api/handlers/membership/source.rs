@@ -7,7 +7,9 @@ use quorate_domain::state::command::Change;
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::live_status::LiveStatus;
 use quorate_domain::state::observation::REPORT_TTL;
-use quorate_domain::state::source::{CUTOVER_TIMEOUT_MS, SourceChange, SourceNote, SourceStep};
+use quorate_domain::state::source::{
+    CUTOVER_TIMEOUT_MS, SourceChange, SourceNote, SourceStep, UncopiedData,
+};
 use quorate_domain::{Command, Rejection};
 use quorate_pb::v1::{self, SourceAction};
 use quorate_types::{ClusterName, Epoch, SystemId};
@@ -156,6 +158,10 @@ fn parse_step(
             expect_epoch: live.state.epoch,
             timeout_ms,
             unconfirmed: request.unconfirmed,
+            protected: UncopiedData {
+                unlogged_tables: request.protect_unlogged_tables,
+                logical_slots: request.protect_logical_slots,
+            },
         },
         SourceAction::Detach => SourceStep::Detach,
         SourceAction::TakePermit => SourceStep::Note(SourceNote::TakePermit { holder }),

@@ -80,6 +80,7 @@ pub fn report(
         old_data: upgrade::old_data(input, state),
         unlogged_tables: Vec::new(),
         keeps_unlogged: false,
+        uncopied: None,
         source: None,
         upgrade_losses: None,
         load: None,

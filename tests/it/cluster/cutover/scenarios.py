@@ -631,6 +631,40 @@ def other_collations():
     sql("n1", "REINDEX TABLE names")
 
 
+def late_objects():
+    """Clients create objects between the last check and the shutdown of the old primary."""
+    start_single_server(["n1"])
+    run("n1", "hactl cluster follow --from 10.0.0.1")
+    # The member appears to have another version of ICU.
+    sql(
+        "pg1",
+        "ALTER FUNCTION pg_collation_actual_version RENAME TO real_version; "
+        "CREATE FUNCTION pg_catalog.pg_collation_actual_version(oid) RETURNS text LANGUAGE sql AS $$"
+        "SELECT real_version($1) || CASE WHEN current_setting('quorate.role', true) <> '' AND collprovider = 'i' "
+        "THEN '.1' ELSE '' END FROM pg_collation WHERE oid = $1$$",
+    )
+    psql = f"psql postgresql://postgres:secret@10.0.0.1/postgres -f {ROOT}/late.sql"
+    names = 'CREATE TABLE names (name text COLLATE "sv-x-icu" PRIMARY KEY)'
+    until("a cutover is possible", lambda: attempt("n1", f"{promote_with(STOP)} --dry-run")[0])
+
+    (ROOT / "late.sql").write_text(names)
+    refused("n1", promote_with(f"{psql}; {STOP}"), "sv-x-icu", "during the cutover")
+    refused("n1", promote_with(STOP), "sv-x-icu")
+    assert not primaries(["pg1", "n1"])
+    run("n1", demote_with(PROMOTE))
+    sql("pg1", "DROP TABLE names")
+
+    (ROOT / "late.sql").write_text("CREATE UNLOGGED TABLE cache AS SELECT 1")
+    assert "unlogged rows" in run("n1", promote_with(f"{psql}; {STOP}"))
+
+    print("-- the way back is checked too")
+    sql("n1", f"DROP TABLE cache; {names}")
+    until("the source has the table", lambda: try_sql("pg1", "TABLE names") == [])
+    refused("n1", demote_with(PROMOTE), "sv-x-icu")
+    sql("n1", "DROP TABLE names")
+    run("n1", demote_with(PROMOTE))
+
+
 def source_failover():
     members = ["n1", "n2"]
     start_single_server(members, spare_hosts=["pg2"])
@@ -773,6 +807,18 @@ def slow_demotion():
     (standby,) = set(east) - {primary}
     sql(standby, "SELECT pg_wal_replay_pause()")
     sql(primary, "INSERT INTO ledger VALUES (1)")
+
+    def create_late(_):
+        sql(primary, "CREATE UNLOGGED TABLE late AS SELECT 1")
+        sql(standby, "SELECT pg_wal_replay_resume()")
+
+    print("-- an unlogged table that is created meanwhile keeps its rows")
+    kill_at("n1", promote, "primary to stop", create_late)
+    until("the same primary has them", lambda: try_sql(primary, "TABLE late") == ["1"], 30)
+    until("it accepts writes", lambda: try_sql(primary, "DROP TABLE late") == [])
+    until("a cutover is possible", lambda: attempt("n1", f"{promote} --dry-run")[0])
+    sql(standby, "SELECT pg_wal_replay_pause()")
+    sql(primary, "UPDATE ledger SET id = id")
 
     def resume_later(_):
         time.sleep(12)

@@ -321,6 +321,7 @@ impl Explorer {
     /// Grants and releases are proposed in every phase.
     fn leader_steps(&mut self, state: State) {
         self.request("the demotion times out", CERTAIN, state, Request::AbortDemotion);
+        self.request("the restart times out", CERTAIN, state, Request::FailRestart);
         let standbys = state.source.servers().filter(|server| server.role == Role::Standby);
         let replayed = standbys.map(|server| server.wal.end()).max();
         for members in state.reachable() {

@@ -11,7 +11,7 @@ use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::observation::{MemberReport, SealedState};
 use quorate_domain::state::source::{
     CUTOVER_TIMEOUT_MS, FollowerWal, SourceChange, SourceConfig, SourceNote, SourceReport,
-    SourceServerState, SourceStep,
+    SourceServerState, SourceStage, SourceStep,
 };
 use quorate_domain::state::{CloseReason, OperationOutcome, SynchronousMode};
 use quorate_types::WallMillis;
@@ -41,6 +41,7 @@ pub enum Request {
     Abort,
     Demote,
     AbortDemotion,
+    FailRestart,
     TakePermit(usize),
     ReturnPermit(usize),
     Release(Members, Option<DurableLsn>),
@@ -175,9 +176,12 @@ fn change(bench: &Bench, request: Request) -> Option<Change> {
             source_change(round, SourceStep::ConfirmFenced { stated_end })
         }
         Request::Abort => step(SourceStep::Abort { why: String::new() }),
-        Request::Demote => {
-            step(SourceStep::Demote { expect_epoch, timeout_ms, unconfirmed: false })
-        }
+        Request::Demote => step(SourceStep::Demote {
+            expect_epoch,
+            timeout_ms,
+            unconfirmed: false,
+            protected: Default::default(),
+        }),
         Request::TakePermit(run) => {
             step(SourceStep::Note(SourceNote::TakePermit { holder: run.to_string() }))
         }
@@ -185,6 +189,10 @@ fn change(bench: &Bench, request: Request) -> Option<Change> {
             step(SourceStep::Note(SourceNote::ReturnPermit { holder: run.to_string() }))
         }
         Request::AbortDemotion => {
+            matches!(state.source_stage()?, SourceStage::Demoting { .. }).then_some(())?;
+            step(SourceStep::Abort { why: String::new() })
+        }
+        Request::FailRestart => {
             let outcome = OperationOutcome::Failed { why: String::new() };
             Change::FinishOperation { operation: state.operation.as_ref()?.id, outcome }
         }

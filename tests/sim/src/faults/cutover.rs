@@ -173,8 +173,15 @@ impl Command<'_> {
             return Err("the source has not caught up".to_owned());
         }
         if !matches!(source.stage, SourceStage::Demoting { .. } | SourceStage::Released) {
-            let step =
-                SourceStep::Demote { expect_epoch, timeout_ms: PAUSE_MS_MAX, unconfirmed: false };
+            let step = SourceStep::Demote {
+                expect_epoch,
+                timeout_ms: PAUSE_MS_MAX,
+                unconfirmed: false,
+                protected: quorate_domain::state::source::UncopiedData {
+                    unlogged_tables: true,
+                    logical_slots: true,
+                },
+            };
             self.send(source.round, step).await?;
         }
         Ok(())
