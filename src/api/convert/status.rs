@@ -392,9 +392,9 @@ fn member(
         clone: clone_progress(&report.condition),
         problems: report.problems.iter().filter(is_not_alarm).cloned().collect(),
         data: data(&report.data).into(),
-        reads_withheld: report.service.withholds_reads() || state.withholds_reads(name)
- // It may still have the commits that a restore has discarded.
- || (position.is_standby && Some(position.epoch) <= state.restored_after),
+        reads_withheld: report.service.withholds_reads()
+            || state.withholds_reads(name)
+            || may_have_discarded_data(state, &position),
         collation_mismatch: report.service.collations == Some(CollationVerdict::Mismatch),
         former_data: report.former_system_id(state).is_some(),
         alarms: [alarms, commit_alarms.iter().flatten().map(super::alarm).collect()].concat(),
@@ -498,6 +498,16 @@ fn member_lsns(condition: &MemberCondition) -> MemberLsns {
         },
         _ => MemberLsns::default(),
     }
+}
+
+/// Whether a standby may still have commits that an in-place restore has discarded. One that is
+/// neither streaming nor sealed reports no epoch.
+fn may_have_discarded_data(state: &ClusterState, position: &MemberLsns) -> bool {
+    let is_restoring =
+        state.operation.as_ref().is_some_and(|op| Some(op.id) == state.restore_operation);
+    position.is_standby
+        && Some(position.epoch) <= state.restored_after
+        && (position.epoch.0 > 0 || is_restoring)
 }
 
 fn clone_progress(condition: &MemberCondition) -> Option<v1::CloneProgress> {

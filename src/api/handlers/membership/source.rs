@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate_domain::member::data_identity::DurableLsn;
+use quorate_domain::protocol::source::wrong_stage;
 use quorate_domain::state::command::Change;
 use quorate_domain::state::feature_level::FeatureLevel;
 use quorate_domain::state::live_status::LiveStatus;
@@ -149,6 +150,10 @@ fn parse_step(
         SourceAction::Hold => SourceStep::Hold { after: parse_lsn(request)?, timeout_ms },
         SourceAction::ConfirmFenced => {
             SourceStep::ConfirmFenced { stated_end: parse_lsn(request)? }
+        }
+        // Only the leader aborts a demotion.
+        SourceAction::Abort if live.state.followed_source().is_none() => {
+            return Err(Rejection::from(wrong_stage(live.state)).into());
         }
         SourceAction::Abort => SourceStep::Abort { why: "it was canceled".to_owned() },
         SourceAction::ForcePromote => {

@@ -26,7 +26,6 @@ pub(crate) struct Schema {
     computed: BTreeSet<ComputedObject>,
     /// What users have created or changed in the system schemas.
     system: BTreeSet<String>,
-    unlogged: Vec<String>,
 }
 
 impl Schema {
@@ -42,8 +41,6 @@ impl Schema {
             }
             all.system
                 .extend(inventory::system_schema_changes(session).await?.into_iter().map(located));
-            all.unlogged
-                .extend(inventory::unlogged_relations(session).await?.into_iter().map(located));
         }
         Ok(all)
     }
@@ -61,11 +58,6 @@ impl Schema {
             ("objects with computed values", &computed)
         } else if !system.is_empty() && !scope.accept_catalog_loss {
             ("objects in a system schema", &system)
-        } else if checked.unlogged.is_empty()
-            && !self.unlogged.is_empty()
-            && !scope.accept_unlogged_loss
-        {
-            ("unlogged tables, which a restart may reset,", &self.unlogged)
         } else {
             return None;
         };

@@ -236,7 +236,6 @@ async fn ddl_just_before_the_shutdown_fails_the_conversion() {
             "public.late",
             "CREATE INDEX late ON public.t USING gin (to_tsvector('english', n::text))",
         ),
-        ("public.cache", "CREATE UNLOGGED TABLE public.cache AS SELECT 1"),
         (
             "pg_catalog.own",
             "CREATE FUNCTION pg_catalog.own() RETURNS int LANGUAGE sql AS 'SELECT 1'",
