@@ -607,4 +607,14 @@ mod tests {
         assert!(gets_reads(ClusterPhase::Following, true, Some(Default::default())));
         assert!(gets_reads(ClusterPhase::Following, false, None));
     }
+
+    #[test]
+    fn after_a_restore_only_a_standby_with_earlier_data_gets_no_reads() {
+        let mut state = Bench::active("a b", 1).state().clone();
+        state.restored_after = Some(quorate_types::Epoch(3));
+        for (epoch, is_withheld) in [(3, true), (4, false), (0, false)] {
+            let position = member_lsns(&fixture::standby("b", epoch, 500).condition);
+            assert_eq!(may_have_discarded_data(&state, &position), is_withheld, "{epoch}");
+        }
+    }
 }
