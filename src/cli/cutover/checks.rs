@@ -175,13 +175,19 @@ pub(super) async fn trust_files(
     Ok(problems)
 }
 
-/// Connects to a member. Only one that does not stream may fail to respond.
-async fn connect_if_running(
+/// Connects to a member. One that does not stream may fail to respond, unless it runs and its
+/// collations are in doubt: it then rejects clients, and could still be promoted.
+pub(super) async fn connect_if_running(
     local: &LocalMember,
     member: &v1::Member,
 ) -> Result<Option<Server>, Failure> {
+    let is_standby = matches!(member.role(), v1::MemberRole::Standby | v1::MemberRole::Sealed);
     match local.connect(&member.address).await {
-        Err(_) if !member.streaming => Ok(None),
+        Err(_) if member.collation_mismatch && is_standby => Err(Failure::refused(
+            format!("{} has another version of a collation that is in use", member.name),
+            "see `hactl doctor`, and use the same operating system release on both sides",
+        )),
+        Err(_) if !(member.streaming || member.reads_withheld && is_standby) => Ok(None),
         server => server.map(Some),
     }
 }

@@ -242,7 +242,13 @@ async fn final_wal(
         FinalCheck::NewCollations(compared) => {
             compared.verify(local, new, &members, end.parse().ok()).await
         }
-        FinalCheck::AllCollations => compare_demoted(local, old, &members).await,
+        FinalCheck::AllCollations => {
+            // A member that rejects clients for its collations must not pass as one that is down.
+            for member in new.own_members() {
+                checks::connect_if_running(local, member).await?;
+            }
+            compare_demoted(local, old, &members).await
+        }
     };
     checked.map_err(|failure| {
         let (problem, site) = (failure.summary(), &old.control_plane);

@@ -649,10 +649,14 @@ def late_objects():
 
     (ROOT / "late.sql").write_text(names)
     refused("n1", promote_with(f"{psql}; {STOP}"), "sv-x-icu", "during the cutover")
-    refused("n1", promote_with(STOP), "sv-x-icu")
+    login = "psql postgresql://postgres:secret@" + ADDRESSES["n1"] + "/postgres -c ''"
+    refused("n1", promote_with(STOP))
+    until("the member rejects clients", lambda: not attempt("pg1", login)[0], 60)
+    refused("n1", promote_with(STOP))
     assert not primaries(["pg1", "n1"])
     run("n1", demote_with(PROMOTE))
     sql("pg1", "DROP TABLE names")
+    until("a cutover is possible again", lambda: attempt("n1", f"{promote_with(STOP)} --dry-run")[0])
 
     (ROOT / "late.sql").write_text("CREATE UNLOGGED TABLE cache AS SELECT 1")
     assert "unlogged rows" in run("n1", promote_with(f"{psql}; {STOP}"))
