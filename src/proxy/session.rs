@@ -22,7 +22,6 @@ use quorate_config::PrimaryReads;
 use quorate_pgwire::error_response::ErrorResponse;
 use quorate_pgwire::frames::message;
 use quorate_pgwire::protocol::{backend, transaction_status};
-use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tracing::debug;
 
@@ -31,6 +30,7 @@ use crate::auth::delegation;
 use crate::auth::login::{
     self, AuthenticatedBackend, ClientProof, LoginFailure, LoginIdentity, ServerRole,
 };
+use crate::backend::cancel::cancel;
 use crate::backend::connector::BackendConnector;
 use crate::frontend::handshake::{AcceptedClient, ClientRequest, FrontendConfig, accept_client};
 use crate::frontend::startup::{CancelKey, ReplicationMode, StartupMessage};
@@ -60,8 +60,6 @@ const STATE_QUERY_DELAY: Duration = Duration::from_secs(1);
 /// Timeout after which the proxy cancels its query for a session's state, because the client's next
 /// statement waits for that query.
 const STATE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for sending a cancel request.
-const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A listening port: its cluster, routing mode and client settings.
 pub(crate) struct ProxyPort {
@@ -828,7 +826,16 @@ impl DedicatedSession {
             }
             // The query writes nothing, so there is no commit to interrupt.
             if let Some(key) = &self.cancel_key {
-                Box::pin(cancel(port, &self.backend.address, key)).await;
+                tokio::select! {
+                    sent = Box::pin(cancel(&port.connector, &self.backend.address, key)) => {
+                        if let Err(unconfirmed) = sent {
+                            return RelayEvent::Terminate(unconfirmed.into_response(false).into());
+                        }
+                    }
+                    () = wait_for_epoch_end(&port.cluster, self.backend.epoch) => {
+                        return RelayEvent::Signals(signals::CHECK_ROUTES);
+                    }
+                }
             }
             self.state_deadline = Some(Instant::now() + STATE_QUERY_TIMEOUT);
             return RelayEvent::StateChanged;
@@ -919,15 +926,4 @@ impl DedicatedSession {
         }
         self.relay.is_state_query_due |= self.is_mark_due();
     }
-}
-
-/// Sends a CancelRequest for `key`, and waits for the server to close the connection, which signals
-/// completion.
-pub(crate) async fn cancel(port: &ProxyPort, address: &str, key: &CancelKey) {
-    let request = async {
-        let mut server = port.connector.connect(address).await.ok()?;
-        server.send(&key.cancel_request()).await.ok()?;
-        server.stream.read(&mut [0]).await.ok()
-    };
-    let _ = timeout(CANCEL_TIMEOUT, request).await;
 }

@@ -206,7 +206,8 @@ impl LocalCatalog {
     }
 
     /// Returns the password of a role, whether or not the role may log in. With `may_be_old`, the
-    /// last one that was read stands in for a member that does not answer.
+    /// last one that was read stands in for a member that does not answer. That and `fallback` are
+    /// only for a login that the server checks too.
     pub(crate) async fn password(
         &self,
         user: &str,
@@ -296,10 +297,20 @@ impl LocalCatalog {
         let row = self.query(sql).await?.pop().unwrap_or_default();
         let [Some(lsn), is_held] = &row[..] else { return Some(()) };
         (is_held.as_deref() == Some(b"f")).then_some(())?;
-        self.wait_for_replay(parse_lsn(lsn)?, MEMBERSHIP_TIMEOUT).await.ok()
+        self.await_replay_within(parse_lsn(lsn)?, MEMBERSHIP_TIMEOUT).await.ok()
     }
 
-    /// Waits until the member's catalogs include `lsn`. No query begins after `limit`.
+    /// Like [`Self::wait_for_replay`], but also abandons a query at `limit`.
+    pub(super) async fn await_replay_within(
+        &self,
+        lsn: Lsn,
+        limit: Duration,
+    ) -> Result<(), Unavailable> {
+        timeout(limit, self.wait_for_replay(lsn, limit)).await.unwrap_or(Err(Unavailable))
+    }
+
+    /// Waits until the member's catalogs include `lsn`. No query begins after `limit`, but one that
+    /// is running completes, so that a short limit does not fail on a member that is only busy.
     pub(crate) async fn wait_for_replay(
         &self,
         lsn: Lsn,

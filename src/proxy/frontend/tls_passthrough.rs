@@ -12,13 +12,13 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::auth::login::LoginFailure;
+use crate::backend::cancel::cancel;
 use crate::frontend::startup::CancelKey;
 use crate::message_stream::MessageStream;
 use crate::session::buffer::{READ_BUFFER, WriteBuffer, poll_read_some};
 use crate::session::registry::{ConnectionSlot, signals};
 use crate::session::{
-    ChosenBackend, ProxyPort, RETRY_BACKOFF, cancel, choose_backend, no_server_error,
-    wait_for_epoch_end,
+    ChosenBackend, ProxyPort, RETRY_BACKOFF, choose_backend, no_server_error, wait_for_epoch_end,
 };
 use crate::settings::PortKind;
 use crate::stats::increment;
@@ -135,5 +135,6 @@ fn forward(
 /// cannot tell which server that is. The others ignore it.
 pub(crate) async fn broadcast_cancel(port: &ProxyPort, key: &CancelKey) {
     let now = port.cluster.snapshot();
-    join_all(now.cluster.servers().map(|server| cancel(port, &server.address, key))).await;
+    join_all(now.cluster.servers().map(|server| cancel(&port.connector, &server.address, key)))
+        .await;
 }

@@ -99,8 +99,8 @@ pub(super) struct Attachment<'a> {
     /// between two batches of messages.
     is_movable: bool,
     lost_transaction: LostTransaction,
-    /// Whether the backend has been seen waiting for synchronous standbys to acknowledge a commit.
-    /// It must not be canceled then.
+    /// Whether the backend has been seen waiting for synchronous standbys to acknowledge a commit,
+    /// or a cancel request is still under way. It must not be canceled then.
     awaits_standbys: bool,
     /// Whether the client's server connection is known to be unusable.
     is_broken: bool,

@@ -48,11 +48,11 @@ use std::time::Duration;
 use quorate_pgwire::error_response::{ErrorResponse, error_field};
 use quorate_pgwire::protocol::{backend, field, transaction_status};
 use quorate_types::backoff;
-use tokio::io::AsyncReadExt as _;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tracing::warn;
 
 use crate::auth::credentials::Credentials;
+use crate::backend::cancel::CancelConnection;
 use crate::frontend::startup::{CancelKey, ReplicationMode, StartupMessage};
 use crate::session::ProxyPort;
 use crate::session::relay::Row;
@@ -68,8 +68,8 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Initial and maximum interval between `pg_stat_activity` checks of a backend whose commit is
 /// waiting for synchronous standbys.
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(200));
-/// Time limit for delivering a cancel request.
-const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long held replies wait for the delivery of a cancel request before the proxy tries a barrier.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long held replies wait for the outcome of a cancel request before the proxy also tries a
 /// barrier.
 const OUTCOME_TIMEOUT: Duration = Duration::from_millis(100);
@@ -382,8 +382,8 @@ impl CommitGuard {
     /// `may_commit` is `false` only inside a transaction block that nothing outstanding can end.
     ///
     /// # Errors
-    /// The backend keeps waiting for standbys, and was not cancelled. The session must end with
-    /// this error; closing the server connection does not interrupt the wait.
+    /// The backend keeps waiting for standbys and was not canceled, or the request may still arrive.
+    /// The session must end with this error; closing the server connection does not interrupt the wait.
     pub(crate) async fn cancel(
         &mut self,
         address: &str,
@@ -397,11 +397,8 @@ impl CommitGuard {
         if is_guarded && self.await_commit(address, key.pid).await? == BackendActivity::Idle {
             return Ok(());
         }
-        let connector = self.connector.clone();
-        let deadline = Instant::now() + CANCEL_TIMEOUT;
         // Connect first, to keep the gate closed as briefly as possible.
-        let Ok(Ok(mut server)) =
-            timeout_at(deadline, connector.backend_connector.connect(address)).await
+        let Some(server) = CancelConnection::open(&self.connector.backend_connector, address).await
         else {
             return Ok(());
         };
@@ -409,15 +406,10 @@ impl CommitGuard {
             // An earlier request keeps its own hold and due time, so that repeating it cannot
             // postpone the barrier.
             let (sent, may_be_absorbed) = (Instant::now(), self.cancel.is_some());
-            let hold = self.hold(None, sent + CANCEL_TIMEOUT);
+            let hold = self.hold(None, sent + DELIVERY_TIMEOUT);
             self.cancel = Some(ForwardedCancel { hold, sent, may_be_absorbed });
         }
-        // The server closes the connection once it has signalled the backend.
-        let deliver = async {
-            server.send(&key.cancel_request()).await?;
-            server.stream.read(&mut [0]).await
-        };
-        let _ = timeout(CANCEL_TIMEOUT, deliver).await;
+        server.send(key).await.map_err(|unconfirmed| unconfirmed.into_response(may_commit))?;
         if let Some(cancel) = self.cancel.as_ref().filter(|_| is_guarded) {
             self.hold(Some(cancel.hold), Instant::now() + OUTCOME_TIMEOUT);
         }

@@ -9,6 +9,7 @@ mod commits;
 mod drivers;
 mod faults;
 mod hidden_state;
+mod late_cancels;
 mod login_triggers;
 mod logins;
 mod major_versions;

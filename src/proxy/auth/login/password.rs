@@ -61,7 +61,7 @@ pub(super) async fn confirm_password(
     let lsn = rows.into_iter().flatten().nth(column).flatten().and_then(|lsn| parse_lsn(&lsn));
     let (member, lsn) =
         port.cluster.verifiers.as_ref().zip(lsn).ok_or(Unavailable).map_err(unverifiable)?;
-    member.wait_for_replay(lsn, CATCH_UP_TIMEOUT).await.map_err(unverifiable)?;
+    member.await_replay_within(lsn, CATCH_UP_TIMEOUT).await.map_err(unverifiable)?;
     match stored_password(port, start).await.map_err(unverifiable)? {
         Some(password) if password.verifier.accepts(&keys.secret) => Ok(()),
         _ => Err(ErrorResponse::invalid_password(&start.user).into()),

@@ -7,12 +7,13 @@ use std::time::Duration;
 use quorate_config::Consistency;
 use quorate_pgwire::error_response::{ErrorResponse, sqlstate};
 use quorate_pgwire::protocol::transaction_status;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tracing::debug;
 
 use super::failure::{NOT_CAPTURED, QUERY_CANCELED, cannot_migrate};
 use super::{Attachment, AttachmentEnd, ClientPhase};
 use crate::auth::login::{LoginFailure, server_lost};
+use crate::backend::cancel::{Unconfirmed, cancel};
 use crate::frontend::startup::CancelKey;
 use crate::pool::catalog::{self, PendingVerdict};
 use crate::pool::client::ResumeTransaction;
@@ -30,7 +31,7 @@ use crate::recovery::{CommitProbe, LostTransaction};
 use crate::routing::read_consistency::wait_for_catch_up;
 use crate::session::registry::signals;
 use crate::session::relay::{enter_failed_transaction, transaction_lost_response};
-use crate::session::{ProxyPort, cancel, wait_for_epoch_end};
+use crate::session::{ProxyPort, wait_for_epoch_end};
 use crate::sql::footprint::LeftoverState;
 use crate::sql::setting_use::contains;
 use crate::sql::stored_settings::Effect;
@@ -57,18 +58,23 @@ impl BackendRef {
         port: &ProxyPort,
         work: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
-        let deadline = async {
-            sleep(INTERNAL_TIMEOUT).await;
-            // These statements write nothing, so there is no commit to interrupt.
-            if let Some(key) = &self.key {
-                Box::pin(cancel(port, &self.address, key)).await;
+        tokio::pin!(work);
+        let bounded = async {
+            if let Ok(result) = timeout(INTERNAL_TIMEOUT, &mut work).await {
+                return result;
             }
-            sleep(INTERNAL_TIMEOUT).await;
+            // These statements write nothing, so there is no commit to interrupt. The work must not
+            // complete meanwhile, or the request could hit a client's statement.
+            if let Some(key) = &self.key {
+                let sent = Box::pin(cancel(&port.connector, &self.address, key)).await;
+                sent.map_err(|Unconfirmed| Error::Connection(timed_out()))?;
+            }
+            let result = timeout(INTERNAL_TIMEOUT, &mut work).await;
+            result.unwrap_or_else(|_| Err(Error::Connection(timed_out())))
         };
         tokio::select! {
             biased;
-            result = work => result,
-            () = deadline => Err(Error::Connection(timed_out())),
+            result = bounded => result,
             () = wait_for_epoch_end(&port.cluster, self.epoch) => Err(Error::Connection(LoginFailure::ClientClosed)),
         }
     }
