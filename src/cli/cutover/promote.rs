@@ -463,10 +463,15 @@ async fn force(
     PromoteArgs { common, options, .. }: &PromoteArgs,
 ) -> Result<(), Failure> {
     // The members may merely be cut off from it.
-    if let Some(primary) = Servers::connect(local, side, &side.config().addresses).await?.primary()
-    {
+    let servers = Servers::connect(local, side, &side.config().addresses).await?;
+    if let Some(primary) = servers.primary() {
         let message = format!("{} of the source accepts writes", primary.session.address);
         return Err(Failure::refused(message, "promote without --accept-data-loss"));
+    }
+    if let Some(rejection) = servers.rejections.first() {
+        let message =
+            format!("a server of the source is running, and may be its primary: {rejection}");
+        return Err(Failure::refused(message, "stop it, or fix the login"));
     }
     let request = side.request(SourceAction::ForcePromote);
     side.await_ready(&v1::ChangeSourceRequest { dry_run: common.dry_run, ..request.clone() })

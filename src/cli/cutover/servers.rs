@@ -66,18 +66,31 @@ impl LocalMember {
     }
 
     pub async fn connect(&self, address: &str) -> Result<Server, Failure> {
+        self.try_connect(address).await?.map_err(|error| login_failure(address, &error))
+    }
+
+    /// The outer error is that of an invalid address.
+    async fn try_connect(
+        &self,
+        address: &str,
+    ) -> Result<Result<Server, connection::Error>, Failure> {
         let policy = match (self.requires_tls, self.allows_unverified) {
             (true, _) => LoginPolicy::Encrypted,
             (false, false) => LoginPolicy::Scram,
             (false, true) => LoginPolicy::Unverified,
         };
-        let failed = |error| Failure::refused(format!("{address}: {error}"), LOGIN_HINT);
-        let session =
-            SourceSession::open(&parse_address(address)?, &self.credentials.superuser, policy)
-                .await;
-        let session = Arc::new(session.map_err(failed)?);
-        Ok(Server { state: session.state().await.map_err(failed)?, session })
+        let address = parse_address(address)?;
+        let open = async {
+            let session =
+                Arc::new(SourceSession::open(&address, &self.credentials.superuser, policy).await?);
+            Ok(Server { state: session.state().await?, session })
+        };
+        Ok(open.await)
     }
+}
+
+fn login_failure(address: &str, error: &connection::Error) -> Failure {
+    Failure::refused(format!("{address}: {error}"), LOGIN_HINT)
 }
 
 /// A server that has answered.
@@ -91,6 +104,8 @@ pub(super) struct Servers {
     pub reached: Vec<Server>,
     /// Why each other server did not answer.
     pub errors: Vec<String>,
+    /// Those of the errors that PostgreSQL has sent. Such a server is running, in an unknown role.
+    pub rejections: Vec<String>,
 }
 
 impl Servers {
@@ -100,13 +115,15 @@ impl Servers {
         side: &CutoverSide,
         addresses: &[String],
     ) -> Result<Self, Failure> {
-        let mut all = Self { reached: Vec::new(), errors: Vec::new() };
+        let mut all = Self { reached: Vec::new(), errors: Vec::new(), rejections: Vec::new() };
         let mut expected = Some(side.status.system_id.clone()).filter(|id| !id.is_empty());
         for address in addresses {
-            let server = match local.connect(address).await {
+            let server = match local.try_connect(address).await? {
                 Ok(server) => server,
-                Err(failure) => {
-                    all.errors.push(failure.summary());
+                Err(error) => {
+                    let text = login_failure(address, &error).summary();
+                    all.rejections.extend(error.is_from_server().then(|| text.clone()));
+                    all.errors.push(text);
                     continue;
                 }
             };

@@ -79,6 +79,14 @@ pub enum Error {
 }
 
 impl Error {
+    /// Whether PostgreSQL has sent the error, and so is running.
+    pub fn is_from_server(&self) -> bool {
+        matches!(
+            self,
+            Self::TooManyConnections(_) | Self::CannotConnectNow(_) | Self::Server { .. }
+        )
+    }
+
     /// Whether the statement hit a limit of the server (SQLSTATE 54000), such as the transaction ID
     /// wraparound stop.
     pub fn is_limit_exceeded(&self) -> bool {

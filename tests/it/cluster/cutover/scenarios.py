@@ -444,6 +444,9 @@ def single_server():
 
     print("-- only a source that is down can be abandoned")
     refused("n1", "hactl cluster promote --accept-data-loss", "accepts writes")
+    run("pg1", f"sed -i '1i host all postgres all reject' {CONFIG}/rules; {PG_CTL} reload")
+    dry_run = "hactl cluster promote --accept-data-loss --dry-run"
+    until("one that rejects the login is not down", lambda: "is running" in attempt("n1", dry_run)[1], 30)
     hosts.crash("pg1")
     force = "hactl cluster promote --accept-data-loss"
     until("only the permit is in the way", lambda: "source.permit" in attempt("n1", force)[1], 30)
