@@ -102,8 +102,9 @@ impl PgDatabase {
             state.archive.backup.iter().flat_map(|status| status.problems.clone()).collect();
         let fallback = &state.replay_fallback;
         let rejection = plan.as_ref().and_then(|plan| {
-            let rejected =
-                state.settings_validation.rejection(&ServerSettings::from_spec(&plan.spec));
+            let rejected = state
+                .settings_validation
+                .rejection(&ServerSettings::from_spec(&plan.spec, state.segment_bytes));
             rejected.map(|rejection| rejection.reason).or(fallback.start_error.clone())
         });
         let has_parameters =

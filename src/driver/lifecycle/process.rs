@@ -224,6 +224,7 @@ impl PgDatabase {
         }
         self.prepare_tls().await;
         self.expire_collation_check(control.system_id).await?;
+        self.state.lock_unpoisoned().segment_bytes = control.segment_bytes;
         let mut files = self.config_files_at_start(role, self.standby_sync(), spec).await?;
         let mut replay_arguments = None;
         if let Some(plan) = plan {
@@ -263,7 +264,6 @@ impl PgDatabase {
         self.record_start(wanted);
         {
             let mut memory = self.state.lock_unpoisoned();
-            memory.segment_bytes = control.segment_bytes;
             memory.process.only_sealed = following.is_none() && plan.is_none();
             memory.process.following = following;
             memory.process.installed = Some(installed);

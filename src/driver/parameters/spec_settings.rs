@@ -39,7 +39,8 @@ impl PgDatabase {
 
     /// Returns the settings of `spec`, without `pg_stat_statements` if this node lacks it.
     pub(crate) fn wanted_settings(&self, spec: &ClusterSpec) -> ServerSettings {
-        let mut wanted = ServerSettings::from_spec(spec);
+        let segment_bytes = self.state.lock_unpoisoned().segment_bytes;
+        let mut wanted = ServerSettings::from_spec(spec, segment_bytes);
         if self.state.lock_unpoisoned().lacks_statistics_library
             && let Some(others) = without_statistics(&spec.parameters)
         {
@@ -49,6 +50,8 @@ impl PgDatabase {
     }
 
     async fn refresh_wanted_settings(&self, spec: &ClusterSpec) -> Result<ServerSettings> {
+        // A restarted daemon has not read it yet, and there may be no data directory.
+        _ = self.segment_bytes().await;
         if without_statistics(&spec.parameters).is_some() {
             let (binaries, pgdata) = (self.binaries.clone(), self.settings.layout.pgdata.clone());
             let is_missing = blocking(move || {

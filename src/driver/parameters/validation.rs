@@ -32,12 +32,23 @@ pub(crate) struct ServerSettings {
 }
 
 impl ServerSettings {
-    pub(crate) fn from_spec(spec: &ClusterSpec) -> Self {
+    /// `segment_bytes` is the WAL segment size of the data, or 0 if that is unknown. The cluster's
+    /// `initdb` options do not show that of adopted data.
+    pub(crate) fn from_spec(spec: &ClusterSpec, segment_bytes: u64) -> Self {
         let ClusterSpec { mut parameters, hba, ident, .. } = spec.clone();
+        let two_segments_mb = 2 * (segment_bytes.max(spec.initdb.wal_segment_bytes) >> 20);
         // PostgreSQL rounds `wal_keep_size` down to whole segments, so our default could keep none.
-        let two_segments_mb = 2 * (spec.initdb.wal_segment_bytes >> 20);
-        if two_segments_mb > quorate_postgres::config::conf::WAL_KEEP_MB {
-            parameters.entry("wal_keep_size".to_owned()).or_insert(format!("{two_segments_mb}MB"));
+        let mut defaults = vec![("wal_keep_size", quorate_postgres::config::conf::WAL_KEEP_MB)];
+        if segment_bytes > spec.initdb.wal_segment_bytes {
+            // Our `initdb` has not raised these, and the server does not start with less.
+            defaults.extend([("min_wal_size", 80), ("max_wal_size", 1024)]);
+        }
+        for (name, default_mb) in defaults {
+            if two_segments_mb > default_mb
+                && !parameters.keys().any(|k| k.eq_ignore_ascii_case(name))
+            {
+                parameters.insert(name.to_owned(), format!("{two_segments_mb}MB"));
+            }
         }
         Self { parameters, hba, ident }
     }

@@ -180,4 +180,11 @@ async fn data_incompatible_with_default_parameters_is_adopted() {
     let conn = cluster.superuser(0).await;
     assert_eq!(conn.must("SHOW wal_segment_size").await, "64MB");
     assert_eq!(conn.must(committed).await, "t");
+
+    // The default of 80 MB is less than two segments, and would keep the server from starting.
+    cluster.must(&["config", "set", "--unset", "min_wal_size", "--yes"]).await;
+    until("the floor applies", HEAL_TIMEOUT, || async {
+        (conn.must("SHOW min_wal_size").await == "128MB").then_some(())
+    })
+    .await;
 }
