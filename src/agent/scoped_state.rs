@@ -10,7 +10,8 @@ use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::spec::SettingsReport;
 use quorate_domain::state::alarm::NoticeCode;
 use quorate_domain::state::observation::{
-    ClientAvailability, ClientSlot, Fencing, ReloadResult, RestoredData, SealedState,
+    CLIENT_SLOTS_MAX, ClientAvailability, ClientSlot, DeclinedSwitchover, Fencing, ReloadResult,
+    RestoredData, SealedState,
 };
 use quorate_domain::state::source::UncopiedData;
 use quorate_domain::state::upgrade::{LossRecord, UpgradeProgress};
@@ -56,8 +57,8 @@ pub(super) struct PostmasterState {
     pub settings: SettingsReport,
     /// Digest of the parameter catalog, as last read.
     pub catalog_digest: Option<u64>,
-    /// Replication slots that belong to clients. `None` until maintenance has listed them.
-    pub slots: Option<Vec<ClientSlot>>,
+    /// Replication slots that belong to clients, as maintenance has last listed them.
+    pub slots: Vec<ClientSlot>,
     /// Names of the first few unlogged tables that were found on a primary.
     pub unlogged_tables: Vec<String>,
     /// Whether those tables keep their rows in a clean restart in place.
@@ -88,6 +89,15 @@ pub(super) struct PostmasterState {
     /// Set while a primary is stopping: the epoch that it served, and whether PostgreSQL exited on
     /// its own.
     pub ending: Option<(Epoch, bool)>,
+}
+
+impl PostmasterState {
+    /// Checks whether maintenance has yet to list one of the `current` slots. A full list says itself
+    /// that it may be incomplete.
+    pub fn has_unlisted(&self, current: &[String]) -> bool {
+        self.slots.len() < CLIENT_SLOTS_MAX
+            && current.iter().any(|name| self.slots.iter().all(|slot| slot.name != *name))
+    }
 }
 
 /// In-memory findings about the data directory, such as a failed rewind, that are not in the member
@@ -154,7 +164,10 @@ pub(super) struct EpochMemory {
     pub restored: Option<RestoredData>,
     /// The member's progress in a major version upgrade.
     pub upgrade: Option<UpgradeProgress>,
-    /// What the member had when it last stopped for a demotion.
+    pub declined: Option<DeclinedSwitchover>,
+    /// The last epoch that ended with a restart in place that keeps the rows of unlogged tables.
+    pub unlogged_epoch: Option<Epoch>,
+    /// The protected kinds of data that the member had when it last stopped for a demotion.
     pub uncopied: Option<(Epoch, UncopiedData)>,
     /// Whether the data from before an upgrade was last found on disk.
     pub old_data_found: bool,

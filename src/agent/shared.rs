@@ -452,8 +452,8 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
                 catalog_digest: inner.postmaster.catalog_digest,
                 ..inner.postmaster.settings.clone()
             },
-            slots: inner.postmaster.slots.clone().unwrap_or_default(),
-            has_unlisted_slots: server.has_client_slots && inner.postmaster.slots.is_none(),
+            slots: inner.postmaster.slots.clone(),
+            has_unlisted_slots: inner.postmaster.has_unlisted(&server.client_slots),
             oldest: server.oldest,
             load: server.load,
             connectivity: Connectivity {
@@ -465,8 +465,10 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
                     .unwrap_or_default(),
             },
             abandoned_copy: inner.record.abandoned_copy.clone(),
+            declined: inner.epoch_memory.declined.clone(),
             unlogged_tables: inner.postmaster.unlogged_tables.clone(),
             keeps_unlogged: inner.postmaster.keeps_unlogged,
+            unlogged_epoch: inner.epoch_memory.unlogged_epoch,
             uncopied: inner.epoch_memory.uncopied,
             source: inner.source.clone(),
             upgrade_losses: inner.postmaster.upgrade_losses.clone(),

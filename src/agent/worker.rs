@@ -196,6 +196,8 @@ struct RunningServer {
     /// Time of the next maintenance run, and the inputs of the last one.
     maintenance_at: BootTime,
     maintenance_inputs: Option<MaintenanceInputs>,
+    /// Start of the last maintenance run that succeeded.
+    maintained_at: BootTime,
     /// Whether the last seal found no WAL beyond the replay LSN.
     is_sealed_without_tail: bool,
     /// The lineage to report when the promotion starts, if it is known in advance.
@@ -210,8 +212,8 @@ struct RunningServer {
 }
 
 /// Inputs of a periodic maintenance run: whether the member is primary, the revision of the cluster
-/// configuration, and the reachability of the other members.
-type MaintenanceInputs = (bool, u64, Vec<(MemberName, bool)>);
+/// configuration, the reachability of the other members, and the names of a primary's client slots.
+type MaintenanceInputs = (bool, u64, Vec<(MemberName, bool)>, Vec<String>);
 
 /// Progress of sealing a standby, which stops its WAL reception and waits for replay to end.
 #[derive(Debug, Clone, Copy)]

@@ -35,6 +35,7 @@ mod standby_need;
 mod successors;
 mod sync;
 mod timing;
+mod unlogged;
 mod upgrade;
 mod version;
 mod zones;
@@ -65,7 +66,7 @@ pub use replay::ReplayQuorum;
 pub(crate) use replay::standbys_needed;
 pub use restart::{check_restart, settings_are_known};
 pub use restore::check_restore;
-pub use slots::{resumable_slots, slots_missing_on};
+pub use slots::{endangered_slots, resumable_slots, slots_missing_on};
 pub use standby_need::{StandbyNeed, commits_wait_for};
 pub use successors::{Successor, successors};
 pub use upgrade::{check_revert, check_upgrade, way_back_members};
@@ -83,8 +84,8 @@ pub const FAILED_PROMOTION_TTL: Duration = Duration::from_secs(10);
 pub const TARGET_SEAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a failover waits for a primary that restarts in place.
 pub const PRIMARY_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long an upgrade waits for a stalled shutdown or a slow start of the only member that has the
-/// rows of unlogged tables. After that, the member counts as failed.
+/// How long the only member that has the rows of unlogged tables may take for its start, for its
+/// promotion, and in an upgrade for a stalled shutdown. After that, the member counts as failed.
 pub const UNLOGGED_HOLDER_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long the first grant after an upgrade waits for the former primary to start.
 pub const UPGRADED_PRIMARY_TIMEOUT: Duration = Duration::from_secs(5);

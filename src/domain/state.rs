@@ -733,7 +733,12 @@ pub struct ClusterPause {
 #[serde(rename_all = "snake_case")]
 pub enum OperationKind {
     /// Stop the primary cleanly and promote a standby.
-    Switchover { target: MemberName },
+    Switchover {
+        target: MemberName,
+        /// Whether the primary keeps running if the target lacks a logical slot by the time of its stop.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        requires_slots: bool,
+    },
     /// Replace a failed primary.
     Failover {
         /// New primary; `None` picks the best candidate.

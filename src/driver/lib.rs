@@ -57,7 +57,7 @@ use quorate_agent::driver::{
 };
 use quorate_agent::hooks::Hooks;
 use quorate_agent::steps::following::FollowProgress;
-use quorate_agent::steps::{MonotonicTime, PreCheckpoint, WalsenderState};
+use quorate_agent::steps::{self, MonotonicTime, PreCheckpoint, WalsenderState};
 use quorate_domain::member::commits::CommitEvidence;
 use quorate_domain::member::data_identity::{ExternalVolume, VolumeIdentity};
 use quorate_domain::member::desired::{StandbyDuty, Upstream};
@@ -630,6 +630,14 @@ impl PrimaryRole for PgDatabase {
         asked: &StillRequested,
     ) -> Result<()> {
         PgDatabase::stop_for_switchover(self, target, resumable_slots, asked).await
+    }
+
+    async fn list_logical_slots(&self) -> Result<BTreeSet<String>> {
+        self.list_logical_slots().await
+    }
+
+    async fn has_stopped_cleanly(&self) -> bool {
+        steps::Postmaster::is_shut_down(self).await == Ok(true)
     }
 
     async fn uncopied_data(&self, wanted: UncopiedData) -> Result<UncopiedData> {

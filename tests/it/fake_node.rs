@@ -227,6 +227,8 @@ fn report(condition: MemberCondition) -> MemberReport {
         old_data: None,
         unlogged_tables: Vec::new(),
         keeps_unlogged: false,
+        unlogged_epoch: None,
+        declined: None,
         uncopied: None,
         source: None,
         upgrade_losses: None,

@@ -173,19 +173,24 @@ async fn listeners_survive_a_switchover() {
     panic!("every switchover disconnected a listener");
 }
 
+/// Starts a proxy at the address of `node`, for whose transactions a switchover waits a minute.
+fn start_standalone_proxy(cluster: &Cluster, node: &Node) -> ChildGuard {
+    let endpoints: Vec<String> = cluster.nodes.iter().map(|n| format!("\"{}\"", n.api())).collect();
+    let keys = format!("[proxy]\nlisten = \"{}\"\ndrain_ms = 60000\n", node.host);
+    let section = proxy_section().replacen("[proxy]\n", &keys, 1);
+    let file = cluster.dir().join("proxy.toml");
+    write_file(&file, &format!("endpoints = [{}]\n{section}", endpoints.join(", ")), 0o644);
+    let mut standalone = node.hanode(&["proxy", "--config", file.to_str().expect("UTF-8")]);
+    ChildGuard::start(&mut standalone)
+}
+
 /// The primary waits for a proxy on an application host even though no node runs one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_switchover_waits_for_a_slow_transaction() {
     let options = Options::default();
     let cluster = Cluster::start("a_switchover_waits", &options).await;
     let (first, second) = (cluster.primary().await, cluster.standbys().await[0]);
-    let endpoints: Vec<String> = cluster.nodes.iter().map(|n| format!("\"{}\"", n.api())).collect();
-    let keys = format!("[proxy]\nlisten = \"{}\"\ndrain_ms = 60000\n", first.host);
-    let section = proxy_section().replacen("[proxy]\n", &keys, 1);
-    let file = cluster.dir().join("proxy.toml");
-    write_file(&file, &format!("endpoints = [{}]\n{section}", endpoints.join(", ")), 0o644);
-    let mut standalone = first.hanode(&["proxy", "--config", file.to_str().expect("UTF-8")]);
-    let mut standalone = ChildGuard::start(&mut standalone);
+    let mut standalone = start_standalone_proxy(&cluster, first);
     let (_idle, slow) =
         (connect_client(port(first, RW)).await, connect_client(port(first, RW)).await);
     cluster

@@ -132,6 +132,17 @@ pub trait PrimaryRole: Send + Sync + 'static {
         still_requested: &StillRequested,
     ) -> impl Future<Output = Result<()>> + Send;
 
+    /// Lists the usable logical slots of the running primary's clients.
+    fn list_logical_slots(&self) -> impl Future<Output = Result<BTreeSet<String>>> + Send {
+        async { Ok(BTreeSet::new()) }
+    }
+
+    /// Checks whether the stopped server is known to have written its shutdown checkpoint. The call
+    /// has its own deadline.
+    fn has_stopped_cleanly(&self) -> impl Future<Output = bool> + Send {
+        async { false }
+    }
+
     /// Returns which of the `wanted` kinds the stopped data directory has.
     fn uncopied_data(
         &self,

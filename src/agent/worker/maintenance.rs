@@ -27,6 +27,9 @@ use crate::state_poll::AgentSnapshot;
 
 /// Interval of maintenance while a standby lacks a usable copy of a logical slot.
 const SLOT_COPY_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which a standby's copies of logical slots count as usable while its maintenance fails.
+/// A promotion drops them soon after that.
+const SLOT_COPY_TTL: Duration = Duration::from_secs(15);
 
 /// Alarms that apply only to a primary.
 const PRIMARY_ALARMS: &[AlarmCode] = &[
@@ -100,7 +103,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let reachability = |o: &PeerStatus| {
             (o.member.clone(), o.has_reported && o.since_last_report < MAINTENANCE_INTERVAL)
         };
-        let inputs = (primary, state.spec_revision, others.iter().map(reachability).collect());
+        let (peers, slots) =
+            (others.iter().map(reachability).collect(), self.shared.database.server().client_slots);
+        let inputs = (primary, state.spec_revision, peers, slots);
         if now < self.running.maintenance_at
             && self.running.maintenance_inputs.as_ref() == Some(&inputs)
         {
@@ -127,7 +132,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                     && result.slots.iter().any(|slot| slot.logical && !slot.copied);
                 let interval = if is_copying { SLOT_COPY_INTERVAL } else { MAINTENANCE_INTERVAL };
                 self.running.maintenance_at = next_tick(now, interval);
-                self.running.maintenance_inputs = Some(inputs);
+                (self.running.maintenance_inputs, self.running.maintained_at) = (Some(inputs), now);
                 let restart = result.restart.take();
                 self.publish_maintenance(state, &process, result).await;
                 if let Some(reason) = restart.filter(|_| !primary && now >= self.restart_at) {
@@ -139,6 +144,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             Err(error) => {
                 self.running.maintenance_at = now.plus(MAINTENANCE_INTERVAL);
                 self.shared.set_problem("maintenance", Some(error.to_string()));
+                if !primary && now.since(self.running.maintained_at) >= SLOT_COPY_TTL {
+                    let slots = &mut self.shared.lock().postmaster.slots;
+                    slots.iter_mut().for_each(|slot| slot.copied &= !slot.logical);
+                }
             }
         }
         StepDelay::For(TICK_INTERVAL)
@@ -250,7 +259,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.report_settings(settings);
         let is_open = matches!(process, ProcessState::Primary { writes_open: true, .. });
         self.report_upgrade_losses(state, is_open).await;
-        self.shared.lock().postmaster.slots = Some(slots);
+        self.shared.lock().postmaster.slots = slots;
         self.shared.lock().postmaster.unlogged_tables = unlogged_tables;
         self.shared.lock().postmaster.keeps_unlogged = keeps_unlogged;
     }

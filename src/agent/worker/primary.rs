@@ -100,7 +100,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let followed = state.source.as_ref().and_then(|source| source.promoted_from);
         self.shared.database.set_imported_epoch(adopted.max(state.restored_after).max(followed));
         let work = self.shared.database.promote(epoch, sync, &state.spec);
-        let lineage = self.with_timeout("promotion", state.promotion_deadline(), work).await?;
+        let deadline = state.promotion_deadline(self.shared.lock().epoch_memory.unlogged_epoch);
+        let lineage = self.with_timeout("promotion", deadline, work).await?;
         // After a restart of the agent, only the cluster's state has the announcement.
         let is_recorded = state.lineage.last().is_some_and(|last| last.epoch == epoch);
         let expected = announced.as_ref().or(is_recorded.then_some(&state.lineage));

@@ -1,6 +1,7 @@
 //! Ends a member's term (epoch) as primary, stops PostgreSQL's process tree, and shuts the member
 //! down.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,8 +9,10 @@ use quorate_agent_rpc::Transport;
 use quorate_domain::member::desired::{DesiredState, desired_on};
 use quorate_domain::member::reconcile::{EndReason, ProcessState};
 use quorate_domain::mutant::{Mutant, without};
-use quorate_domain::state::ClusterState;
+use quorate_domain::plan::endangered_slots;
+use quorate_domain::state::observation::DeclinedSwitchover;
 use quorate_domain::state::source::SourceStage;
+use quorate_domain::state::{ClusterState, Operation, OperationKind};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
 use quorate_types::backoff;
@@ -18,7 +21,7 @@ use tracing::warn;
 
 use super::{
     BACKOFF_MIN, FINAL_REPORT_TIMEOUT, LONG_OP_TIMEOUT, RunningServer, SHORT_OP_TIMEOUT, StepDelay,
-    Worker,
+    TICK_INTERVAL, Worker,
 };
 use crate::driver::{Database, Error, ExitProof, ProcessTree, StillRequested};
 use crate::shared::MemberRuntime;
@@ -27,6 +30,9 @@ use crate::steps::stop::UNLOGGED_SHUTDOWN_TIMEOUT;
 /// Maximum backoff before restarting a server that keeps crashing. A change of the desired state or
 /// the spec ends it early.
 const CRASH_BACKOFF_MAX: Duration = Duration::from_secs(30);
+
+/// Clients are waiting while the slots are listed.
+const SLOT_LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Failed attempts to record that PostgreSQL has exited, after which a stopping agent exits anyway.
 const STOP_ATTEMPTS: u32 = 5;
@@ -122,6 +128,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 Some(DesiredState::Primary(duty)) if duty.epoch == epoch && duty.handover.as_ref() == Some(&to)
             )
         });
+        if self.has_declined(state) {
+            return StepDelay::For(TICK_INTERVAL);
+        }
         let resumable_slots = match self.await_proxies(epoch).await {
             Ok(slots) => slots,
             Err(error) => return self.handle_outcome(Err(error)),
@@ -138,7 +147,16 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if let Err(error) = self.recheck_upgrade(state).await {
             return self.handle_outcome(Err(error));
         }
-        let timeout = match *target == self.shared.member.name {
+        self.recheck_slots(state, &resumable_slots).await;
+        if self.has_declined(state) {
+            return StepDelay::For(TICK_INTERVAL);
+        }
+        let is_in_place = *target == self.shared.member.name;
+        // An upgrade records its unlogged tables in the cluster's state.
+        let keeps_unlogged = is_in_place
+            && state.operation.as_ref().is_some_and(|op| op.kind.is_restart())
+            && self.shared.lock().postmaster.keeps_unlogged;
+        let timeout = match is_in_place {
             true => LONG_OP_TIMEOUT + UNLOGGED_SHUTDOWN_TIMEOUT,
             false => LONG_OP_TIMEOUT,
         };
@@ -156,11 +174,53 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         // Before the exit is reported, because the leader then decides.
         self.find_uncopied_data(epoch, state).await;
+        if keeps_unlogged && self.shared.database.has_stopped_cleanly().await {
+            self.shared.lock().epoch_memory.unlogged_epoch = Some(epoch);
+        }
         self.mark_stopping(false);
         self.prove_exit().await
     }
 
-    /// Records what a primary that has stopped for a demotion has of the data that it must not lose.
+    /// Declines the switchover if it would lose a logical slot after all. The leader has compared the
+    /// slots only at its start, which can be minutes ago.
+    async fn recheck_slots(&self, state: &ClusterState, resumable: &BTreeSet<String>) {
+        let Some(Operation {
+            id,
+            kind: OperationKind::Switchover { requires_slots: true, .. },
+            ..
+        }) = state.operation
+        else {
+            return;
+        };
+        let listed = self.shared.lock().postmaster.slots.clone();
+        // A server that does not respond may be the reason for the switchover.
+        let current =
+            match RT::timeout(SLOT_LIST_TIMEOUT, self.shared.database.list_logical_slots()).await {
+                Ok(Ok(current)) => current,
+                _ => listed
+                    .iter()
+                    .filter(|slot| slot.logical)
+                    .map(|slot| slot.name.clone())
+                    .collect(),
+            };
+        let slots = endangered_slots(state, &current, &listed, resumable);
+        if !slots.is_empty() {
+            warn!(
+                ?slots,
+                "not stopping: the target has no usable copy of logical replication slots"
+            );
+            let declined = Some(DeclinedSwitchover { operation: id, slots });
+            self.shared.update(|inner| inner.epoch_memory.declined = declined);
+        }
+    }
+
+    /// The leader ends a declined operation at any moment, so the primary must not stop for it later.
+    fn has_declined(&self, state: &ClusterState) -> bool {
+        let declined = self.shared.lock().epoch_memory.declined.as_ref().map(|it| it.operation);
+        state.operation.as_ref().is_some_and(|op| Some(op.id) == declined)
+    }
+
+    /// Records the protected kinds of data that a primary has after its stop for a demotion.
     async fn find_uncopied_data(&self, epoch: Epoch, state: &ClusterState) {
         let Some(SourceStage::Demoting { protected, .. }) = state.source_stage() else { return };
         let work = self.shared.database.uncopied_data(protected);

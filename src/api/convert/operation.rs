@@ -100,7 +100,7 @@ pub(super) fn kind(kind: &OperationKind) -> OperationDetails {
     let about =
         |kind, member: &dyn ToString| OperationDetails { member: member.to_string(), ..of(kind) };
     match kind {
-        OperationKind::Switchover { target } => {
+        OperationKind::Switchover { target, .. } => {
             OperationDetails { target: target.to_string(), ..of(K::Switchover) }
         }
         OperationKind::Failover { target, accept_data_loss } => OperationDetails {

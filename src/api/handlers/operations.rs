@@ -198,8 +198,12 @@ impl Operations {
             failover_forecast,
         };
         if !request.dry_run {
-            let change =
-                Change::StartSwitchover { expect_epoch: committed.epoch, target, by: by.clone() };
+            let change = Change::StartSwitchover {
+                expect_epoch: committed.epoch,
+                target,
+                by: by.clone(),
+                requires_slots: slots.is_rechecked(state.level),
+            };
             let started = v1::Operation {
                 kind: v1::OperationKind::Switchover.into(),
                 target: response.target.clone(),

@@ -192,7 +192,7 @@ async fn check_data(
     checks::refuse_any(&checks::members(local, new, &inventory).await?)
 }
 
-/// What is left to check once the old primary has stopped.
+/// The checks that remain once the old primary has stopped.
 enum FinalCheck {
     None,
     NewCollations(ComparedCollations),

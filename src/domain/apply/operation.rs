@@ -78,9 +78,9 @@ fn start(
     scheduled: Option<u64>,
 ) -> Result<CommandReply, Rejection> {
     match change {
-        Change::StartSwitchover { expect_epoch, target, by } => {
+        Change::StartSwitchover { expect_epoch, target, by, requires_slots } => {
             let request = OperationRequest { scheduled, ..OperationRequest::immediate(by) };
-            start_switchover(state, at, *expect_epoch, target, &request)
+            start_switchover(state, at, *expect_epoch, target, *requires_slots, &request)
         }
         Change::StartRestart { expect_epoch, restart, deadline_ms, by } => {
             let request = OperationRequest { by, deadline_ms: *deadline_ms, scheduled };
@@ -256,6 +256,7 @@ fn start_switchover(
     at: WallMillis,
     epoch: Epoch,
     target: &MemberName,
+    requires_slots: bool,
     request: &OperationRequest<'_>,
 ) -> Result<CommandReply, Rejection> {
     expect_no_operation(state)?;
@@ -268,7 +269,8 @@ fn start_switchover(
     }
     expect_not_drained(state, target)?;
     expect_active(state, epoch)?;
-    Ok(begin_operation(state, at, OperationKind::Switchover { target: target.clone() }, request))
+    let kind = OperationKind::Switchover { target: target.clone(), requires_slots };
+    Ok(begin_operation(state, at, kind, request))
 }
 
 fn start_failover(

@@ -312,6 +312,7 @@ fn operations_run_one_at_a_time() {
         expect_epoch: Epoch(epoch),
         target: m(target),
         by: "test".to_owned(),
+        requires_slots: false,
     };
     let failover = |epoch, target: Option<&str>, accept_data_loss| Change::StartFailover {
         expect_epoch: Epoch(epoch),
@@ -377,6 +378,7 @@ fn a_switchover_that_ends_with_another_primary_has_failed() {
         expect_epoch: Epoch(2),
         target: m("b"),
         by: "test".to_owned(),
+        requires_slots: false,
     });
     bench.close(CloseReason::Switchover, true);
     let back = grant(&bench, "a", vec![holder("a", 3, 2, 300, 2)], any(3, 1, "b c"));
@@ -415,6 +417,7 @@ fn histories_are_bounded() {
             expect_epoch: Epoch(2),
             target: m("b"),
             by: "x".repeat(4000),
+            requires_slots: false,
         });
         bench.ok(Change::FinishOperation {
             operation: id,

@@ -47,7 +47,7 @@ pub fn announced_lineage(
 /// Its restart can then wait, instead of competing with the promotion for CPU and disk.
 pub fn can_restart_later(state: &ClusterState, member: &MemberName) -> bool {
     let is_replaced = state.operation.as_ref().is_none_or(|operation| {
-        matches!(&operation.kind, OperationKind::Switchover { target } if target != member)
+        matches!(&operation.kind, OperationKind::Switchover { target, .. } if target != member)
     });
     let is_dispensable = state.syncs.first().is_some_and(|sync| {
         sync.w > 0 && sync.members.len() > sync.w as usize && !sync.members.contains(member)

@@ -43,6 +43,7 @@ impl PlanPass<'_> {
             expect_epoch: tenure.epoch,
             target,
             by: REQUESTER.to_owned(),
+            requires_slots: false,
         })
     }
 }

@@ -2,7 +2,7 @@
 
 use quorate_types::{BootTime, GuardId, MemberName};
 
-use super::operation::check_switchover;
+use super::operation::{SlotPolicy, check_switchover};
 use super::restart::check_restart;
 use super::{Finding, OperationProblem, PlanPass, fresh_report};
 use crate::member::standby_cluster::StandbyClusterMember;
@@ -190,7 +190,8 @@ impl PlanPass<'_> {
         match action {
             ScheduledAction::Switchover { target } => {
                 let target = check_switchover(state, observations, target.as_ref(), now)?;
-                Ok(Change::StartSwitchover { expect_epoch, target, by })
+                let requires_slots = SlotPolicy::Required.is_rechecked(observations.level);
+                Ok(Change::StartSwitchover { expect_epoch, target, by, requires_slots })
             }
             ScheduledAction::Restart { member, pending_only, in_place } => {
                 let restart = check_restart(
@@ -212,7 +213,7 @@ pub fn describe_progress(state: &ClusterState, observed: &Observations, op: &Ope
     let condition = |m: &MemberName| observed.members.get(m).map(|o| &o.report.condition);
     match &op.kind {
         OperationKind::Later { .. } => String::new(),
-        OperationKind::Switchover { target } => match state.open_tenure() {
+        OperationKind::Switchover { target, .. } => match state.open_tenure() {
             Some(t) if t.epoch == op.epoch => format!("waiting for {} to stop", t.member),
             Some(t) => format!("promoting {}", t.member),
             None => format!("waiting until {target} can be promoted"),

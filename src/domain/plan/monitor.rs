@@ -95,7 +95,7 @@ impl PlanPass<'_> {
     ) -> Option<Change> {
         let (_, seen) = self.observed.epoch_seen.filter(|(e, _)| *e == tenure.epoch)?;
         let overdue = match tenure.stage {
-            TenureStage::Granted => self.now.since(seen) >= self.state.promotion_deadline(),
+            TenureStage::Granted => self.now.since(seen) >= self.promotion_deadline(tenure),
             TenureStage::Promoted => self.is_stuck_at_barrier(tenure, self.now.since(seen)),
             TenureStage::Active { .. } => false,
         };
@@ -105,6 +105,10 @@ impl PlanPass<'_> {
         findings.push(promoting(tenure, "timed out, so the promotion is aborted"));
         let reason = CloseReason::GivenUp;
         Some(Change::Close { expect_epoch: tenure.epoch, reason, stopped: false })
+    }
+
+    fn promotion_deadline(&self, tenure: &Tenure) -> Duration {
+        self.state.promotion_deadline(self.unlogged_epoch(&tenure.member))
     }
 
     /// Checks whether a new primary's barrier stays unacknowledged although enough standbys of its
@@ -120,7 +124,7 @@ impl PlanPass<'_> {
         };
         let is_overdue = match current.w as usize {
             // No connection starts the timeout, so it follows that of the promotion.
-            0 => since_grant >= self.state.promotion_deadline() + PROMOTION_DEADLINE,
+            0 => since_grant >= self.promotion_deadline(tenure) + PROMOTION_DEADLINE,
             w => current.members.iter().filter(connected_long_enough).count() >= w,
         };
         is_overdue && !passed

@@ -57,7 +57,16 @@ impl PlanPass<'_> {
         }
         let target = op.kind.handover_target()?;
         let waited = self.since_handover(op).unwrap_or_default();
+        let declined = self.fresh_report(&tenure.member).and_then(|o| o.report.declined.as_ref());
+        let declined = declined.filter(|declined| declined.operation == op.id);
         let problem = match self.fresh_report(target) {
+            _ if declined.is_some() => declined.map(|declined| {
+                format!(
+                    "{target} has no usable copy of logical replication slots, so the primary was \
+                     not stopped: {}",
+                    format_slot_names(declined.slots.iter())
+                )
+            }),
             _ if waited >= stop_deadline(op) => {
                 Some(format!("the primary did not stop within {} s", waited.as_secs()))
             }
@@ -344,6 +353,13 @@ pub enum SlotPolicy {
     /// Client replication slots that the switchover target lacks are lost, and their clients must
     /// start over.
     AllowLoss,
+}
+
+impl SlotPolicy {
+    /// Whether the primary compares the slots again just before it stops.
+    pub fn is_rechecked(self, level: FeatureLevel) -> bool {
+        self == Self::Required && level >= FeatureLevel::FOURTH
+    }
 }
 
 /// Checks that no cluster-wide operation is running, and the cluster is neither paused nor following.

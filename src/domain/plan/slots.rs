@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use quorate_types::{BootTime, MemberName};
 
 use super::{PlanPass, fresh_report};
+use crate::member::logical_slots::is_table_sync_slot;
 use crate::state::ClusterState;
 use crate::state::feature_level::FeatureLevel;
-use crate::state::observation::{ClientSlot, MemberCondition, Observations};
+use crate::state::observation::{CLIENT_SLOTS_MAX, ClientSlot, MemberCondition, Observations};
 
 /// Maximum number of replication slot names listed in a message about slots that a switchover
 /// target lacks.
@@ -51,6 +52,22 @@ pub fn resumable_slots(
     &copied(primary) & &copied(target.filter(|target| Some(*target) != primary))
 }
 
+/// Returns those of a stopping primary's `current` logical slots that should survive its switchover
+/// and are not `resumable`. A slot that is not `listed` is new: the operator was not told of its loss.
+pub fn endangered_slots(
+    state: &ClusterState,
+    current: &BTreeSet<String>,
+    listed: &[ClientSlot],
+    resumable: &BTreeSet<String>,
+) -> Vec<String> {
+    let should_survive = |name: &&String| {
+        listed.iter().find(|slot| slot.name == **name).is_none_or(|slot| {
+            slot.copied || (state.spec.failover_slots && is_table_sync_slot(name))
+        })
+    };
+    current.difference(resumable).filter(should_survive).take(CLIENT_SLOTS_MAX).cloned().collect()
+}
+
 impl PlanPass<'_> {
     /// Whether another standby has a usable copy of a logical slot and `member` has none. The
     /// standbys are compared with each other, because the primary may be gone.
@@ -71,8 +88,8 @@ impl PlanPass<'_> {
 }
 
 /// Formats slot names for a message, truncating long lists.
-pub(super) fn format_slot_names<'a>(slots: impl Iterator<Item = &'a ClientSlot>) -> String {
-    let names: Vec<String> = slots.map(ToString::to_string).collect();
+pub(super) fn format_slot_names(slots: impl Iterator<Item = impl ToString>) -> String {
+    let names: Vec<String> = slots.map(|slot| slot.to_string()).collect();
     let more = names.len().saturating_sub(NAMES_MAX);
     let shown = names.iter().take(NAMES_MAX).map(String::as_str).collect::<Vec<_>>().join(", ");
     if more == 0 { shown } else { format!("{shown} and {more} more") }

@@ -1,7 +1,6 @@
 //! Plans a major version upgrade and its reversal. See [`crate::state::upgrade`].
 
 mod assessment;
-mod unlogged;
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -24,7 +23,7 @@ use crate::state::{ClusterState, Operation, OperationOutcome};
 
 /// How long a member that the upgrade needs may be unreachable while writes are paused. It covers a
 /// restart of its daemon.
-const PAUSED_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const PAUSED_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a reversal waits for a member with the old data.
 const REVERT_REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -34,7 +33,7 @@ impl PlanPass<'_> {
         (progress.operation == operation).then_some(&progress.step)
     }
 
-    fn unreachable_for(&self, member: &MemberName) -> Duration {
+    pub(super) fn unreachable_for(&self, member: &MemberName) -> Duration {
         let last = self.observed.members.get(member).map_or(self.ledger.elected(), |o| o.at);
         self.now.since(self.clamp_to_election(Some(last)))
     }

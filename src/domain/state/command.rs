@@ -142,6 +142,9 @@ pub enum Change {
         target: MemberName,
         /// User who requested the switchover.
         by: String,
+        /// See [`super::OperationKind::Switchover`]. Needs `FeatureLevel::FOURTH`.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        requires_slots: bool,
     },
     /// Starts a manual failover. Stops renewing the current primary's lease, if there is a primary.
     StartFailover {

@@ -190,13 +190,19 @@ pub struct MemberReport {
     /// The last reinitialization that failed and left the member with its old data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub abandoned_copy: Option<AbandonedCopy>,
+    /// The last switchover for which the primary has refused to stop.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub declined: Option<DeclinedSwitchover>,
     /// On a primary: the first few unlogged tables, as `database.schema.table`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unlogged_tables: Vec<String>,
     /// Whether those tables keep their rows in a clean restart in place.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_unlogged: bool,
-    /// What the primary of that epoch had when it stopped for a demotion, of the protected data.
+    /// The last epoch that this member ended with such a restart. Only it has those rows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unlogged_epoch: Option<Epoch>,
+    /// The protected kinds of data that the primary of that epoch had when it stopped for a demotion.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uncopied: Option<(Epoch, super::source::UncopiedData)>,
     /// The state of the cluster's source, if it has one.
@@ -304,6 +310,14 @@ pub struct AbandonedCopy {
     pub operation: u64,
     /// The errors of `pg_basebackup`.
     pub error: String,
+}
+
+/// A switchover that would have lost logical slots.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeclinedSwitchover {
+    pub operation: u64,
+    /// The names of those slots.
+    pub slots: Vec<String>,
 }
 
 /// Result of a configuration reload.

@@ -78,7 +78,7 @@ impl OperationKind {
     /// Returns the member that the primary must now hand over to, if any.
     pub fn handover_target(&self) -> Option<&MemberName> {
         match self {
-            Self::Switchover { target } => Some(target),
+            Self::Switchover { target, .. } => Some(target),
             Self::RestartPrimary { member } => Some(member),
             Self::RollingRestart { target, .. } => target.as_ref(),
             Self::Upgrade(upgrade) if upgrade.stage != UpgradeStage::Checking => {
@@ -87,6 +87,11 @@ impl OperationKind {
             Self::RevertUpgrade(revert) => revert.primary.as_ref(),
             _ => None,
         }
+    }
+
+    /// Checks whether the operation restarts the primary on its unchanged data, sooner or later.
+    pub fn is_restart(&self) -> bool {
+        matches!(self, Self::RestartPrimary { .. } | Self::RollingRestart { .. })
     }
 
     /// Returns the affected member if this operation is a job, meaning that it affects one member

@@ -84,7 +84,11 @@ mod tests {
 
     fn switchover(id: &str, content: u64) -> Change {
         let (expect_epoch, target, by) = (Epoch(2), m("b"), "x".to_owned());
-        with_token(id, content, Change::StartSwitchover { expect_epoch, target, by })
+        with_token(
+            id,
+            content,
+            Change::StartSwitchover { expect_epoch, target, by, requires_slots: false },
+        )
     }
 
     #[test]

@@ -61,8 +61,8 @@ pub struct ServerDetails {
     pub oldest: Option<OpenTransaction>,
     /// On a primary: its connections and transactions.
     pub load: Option<ClientLoad>,
-    /// On a primary: whether any replication slot belongs to a client.
-    pub has_client_slots: bool,
+    /// On a primary: the names of the usable replication slots that belong to clients.
+    pub client_slots: Vec<String>,
 }
 
 /// A replication connection, as shown in `pg_stat_replication`.

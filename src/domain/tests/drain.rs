@@ -64,7 +64,12 @@ fn shutting_down(mut report: MemberReport, ms: u64) -> MemberReport {
 }
 
 fn switchover(target: &str, by: &str) -> Change {
-    Change::StartSwitchover { expect_epoch: Epoch(2), target: m(target), by: by.to_owned() }
+    Change::StartSwitchover {
+        expect_epoch: Epoch(2),
+        target: m(target),
+        by: by.to_owned(),
+        requires_slots: false,
+    }
 }
 
 #[test]

@@ -75,7 +75,12 @@ fn a_standby_is_restarted_once() {
     assert_eq!(leader.plan(&bench).proposal, None, "the guard instance has not changed yet");
     // One job per member, and no other operation that involves the member.
     assert_eq!(bench.rejected(standby_restart("b")).rule().name, "operation.one-a-member");
-    let to_b = Change::StartSwitchover { expect_epoch: Epoch(2), target: m("b"), by: by() };
+    let to_b = Change::StartSwitchover {
+        expect_epoch: Epoch(2),
+        target: m("b"),
+        by: by(),
+        requires_slots: false,
+    };
     assert_eq!(bench.rejected(to_b).rule().name, "operation.one-a-member");
     // The member goes down and returns with a new guard. The restart completes only once it
     // streams.
@@ -198,6 +203,55 @@ fn a_primary_that_restarts_is_granted_the_next_epoch() {
     never.0.ok(promotion(&never.0, 600));
     never.0.ok(activation(&never.0));
     assert!(matches!(last_outcome(&never.0), OperationOutcome::Failed { .. }));
+}
+
+#[test]
+fn a_slow_primary_is_awaited_if_only_it_has_the_rows_of_unlogged_tables() {
+    let (mut bench, mut leader) = healthy_cluster("a b c", 1);
+    bench.ok(start_restart(Restart::Primary { member: m("a") }));
+    leader.plan(&bench);
+    bench.close(CloseReason::Switchover, true);
+    let starting = |unlogged_epoch| MemberReport {
+        condition: MemberCondition::Starting,
+        unlogged_epoch,
+        ..ended_report("a", 2, false)
+    };
+    let plan = |bench: &Bench, leader: &mut TestLeader, a| {
+        leader.receive("a", a);
+        leader.receive("b", sealed_report(&sealed("b", 3, 2, 500)));
+        leader.receive("c", sealed_report(&sealed("c", 3, 2, 500)));
+        leader.plan(bench).proposal
+    };
+    let rows = Some(Epoch(2));
+    assert_eq!(plan(&bench, &mut leader, starting(rows)), None);
+    leader.advance_ms(120_000);
+    bench.wall.0 += 120_000;
+    for other in [None, Some(Epoch(1))] {
+        assert_eq!(grantee(plan(&bench, &mut leader, starting(other))), "b");
+    }
+    let timed_out = plan(&bench, &mut leader, starting(rows)).unwrap();
+    assert!(matches!(timed_out, Change::FinishOperation { .. }), "{timed_out:?}");
+    bench.ok(timed_out);
+    assert_eq!(plan(&bench, &mut leader, starting(rows)), None);
+
+    let mut later = bench.clone();
+    later.wall.0 += 600_000;
+    assert_eq!(grantee(plan(&later, &mut leader, starting(rows))), "b");
+    let mut overridden = bench.clone();
+    overridden.ok(Change::StartFailover {
+        expect_epoch: Epoch(2),
+        target: None,
+        accept_data_loss: false,
+        primary_is_down: false,
+        by: by(),
+    });
+    assert_eq!(grantee(plan(&overridden, &mut leader.clone(), starting(rows))), "b");
+
+    let ready = MemberReport { unlogged_epoch: rows, ..sealed_report(&holder("a", 3, 2, 500, 2)) };
+    let grant = plan(&bench, &mut leader, ready);
+    assert_eq!(grantee(grant.clone()), "a");
+    bench.ok(grant.unwrap());
+    assert!(bench.state().promotion_deadline(rows) > bench.state().promotion_deadline(None));
 }
 
 #[test]
@@ -493,7 +547,12 @@ fn pause_prevents_close_and_grant() {
     let all = rolling(&bench, &leader);
     bench.ok(Change::Pause { until: None, by: by() });
     assert_eq!(rules(&leader.plan(&bench)), ["cluster.paused"]);
-    let switchover = Change::StartSwitchover { expect_epoch: Epoch(2), target: m("b"), by: by() };
+    let switchover = Change::StartSwitchover {
+        expect_epoch: Epoch(2),
+        target: m("b"),
+        by: by(),
+        requires_slots: false,
+    };
     assert_eq!(bench.rejected(switchover).rule().name, "cluster.paused");
     assert_eq!(bench.rejected(all).rule().name, "cluster.paused");
     // A standby may be restarted, because that promotes no member.

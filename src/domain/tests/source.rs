@@ -92,7 +92,7 @@ fn no_operation_gives_a_following_cluster_a_primary() {
     let request = UpgradeRequest { to: 18, ..UpgradeRequest::default() };
     for change in [
         Change::BeginBootstrap { member: m("a") },
-        Change::StartSwitchover { expect_epoch, target: m("a"), by: by() },
+        Change::StartSwitchover { expect_epoch, target: m("a"), by: by(), requires_slots: false },
         Change::StartFailover {
             expect_epoch,
             target: None,

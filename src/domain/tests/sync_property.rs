@@ -512,7 +512,12 @@ impl RandomCommand {
             },
             16 | 17 => Change::BeginSyncChange { expect_epoch, expect_syncs, to },
             18 => Change::FinishSyncChange { expect_epoch, expect_syncs },
-            19 => Change::StartSwitchover { expect_epoch, target: pick, by: String::new() },
+            19 => Change::StartSwitchover {
+                expect_epoch,
+                target: pick,
+                by: String::new(),
+                requires_slots: false,
+            },
             20 => Change::StartFailover {
                 expect_epoch,
                 target: (self.w > 0).then_some(pick),

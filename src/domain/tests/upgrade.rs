@@ -445,7 +445,7 @@ fn a_primary_with_unlogged_tables_is_awaited_after_the_commit_and_after_an_abort
         later.wall.0 += 600_000;
         assert_eq!(grantee(leader.plan(&later).proposal), "b");
         later.ok(leader.plan(&later).proposal.unwrap());
-        assert_eq!(later.state().promotion_deadline(), crate::plan::PROMOTION_DEADLINE);
+        assert_eq!(later.state().promotion_deadline(None), crate::plan::PROMOTION_DEADLINE);
         leader.receive("a", sealed_report(&seal("a")));
         assert_eq!(grantee(leader.plan(&bench).proposal), "a");
 

@@ -25,6 +25,7 @@ use tracing::warn;
 use crate::error::{self, Result};
 use crate::monitoring::unlogged::UnloggedRelations;
 use crate::server::{CheckpointSession, PgServer};
+use crate::slots::external::usable_client_slots;
 use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking};
 
 /// Number of times that listeners are told that all notifications are sent. A commit of the write
@@ -88,6 +89,15 @@ impl PgDatabase {
                 return;
             }
         }
+    }
+
+    /// See [`quorate_agent::driver::PrimaryRole::list_logical_slots`].
+    pub(crate) async fn list_logical_slots(&self) -> Result<BTreeSet<String>> {
+        self.running()?;
+        let mut session = self.take_worker_session();
+        let status = session.primary_status().await.map_err(error::sql)?;
+        self.worker_session.put(session);
+        Ok(usable_client_slots(&status).filter(|s| !s.physical).map(|s| s.name.clone()).collect())
     }
 
     /// See [`quorate_agent::driver::PrimaryRole::uncopied_data`].

@@ -19,7 +19,7 @@ use quorate_types::MemberName;
 use quorate_types::lock::MutexExt;
 
 use crate::error::{self, Result};
-use crate::slots::external::has_client_slots;
+use crate::slots::external::usable_client_slots;
 use crate::{PgDatabase, awake};
 
 /// Wait events of a startup process that has replayed all local WAL (PostgreSQL manual, table
@@ -175,7 +175,7 @@ impl RoleStatus {
             streams,
             oldest,
             load: Some(load),
-            has_client_slots: has_client_slots(status),
+            client_slots: usable_client_slots(status).map(|slot| slot.name.clone()).collect(),
             ..ServerDetails::default()
         }
     }

@@ -20,6 +20,7 @@ use quorate_postgres::sql::connection;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::sql::status::{PrimaryStatus, SlotEntry};
 use quorate_types::lock::MutexExt;
+use quorate_types::pg_status::ReplicationSlot;
 use quorate_types::{Lsn, SystemId};
 use serde::{Deserialize, Serialize};
 
@@ -223,8 +224,15 @@ fn client_slots(own: &[SlotEntry], in_recovery: bool, copies: bool) -> Vec<Clien
     own.iter().filter(theirs).filter(used).take(CLIENT_SLOTS_MAX).map(slot).collect()
 }
 
-pub(crate) fn has_client_slots(status: &PrimaryStatus) -> bool {
-    status.slots.values().any(|s| !s.temporary && !s.name.starts_with(SLOT_PREFIX))
+/// Returns the slots that [`client_slots`] would list, from a cheaper query.
+pub(crate) fn usable_client_slots(
+    status: &PrimaryStatus,
+) -> impl Iterator<Item = &ReplicationSlot> {
+    status.slots.values().filter(|s| {
+        let is_usable =
+            s.wal_status.as_deref() != Some("lost") && (!s.physical || s.restart_lsn.is_some());
+        is_usable && !s.temporary && !s.name.starts_with(SLOT_PREFIX)
+    })
 }
 
 impl PgDatabase {
@@ -236,7 +244,7 @@ impl PgDatabase {
         status: &PrimaryStatus,
         duty: &MaintenanceInput,
     ) -> Result<Vec<ClientSlot>> {
-        if !has_client_slots(status) {
+        if usable_client_slots(status).next().is_none() {
             return Ok(Vec::new());
         }
         let own = session.slot_entries().await.map_err(error::sql)?;

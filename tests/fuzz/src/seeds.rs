@@ -70,7 +70,12 @@ fn command(change: Change) -> Command {
 fn commands(all: &mut Vec<Seed>) {
     let epoch = Epoch(2);
     let changes = [
-        Change::StartSwitchover { expect_epoch: epoch, target: name("b"), by: "api".to_owned() },
+        Change::StartSwitchover {
+            expect_epoch: epoch,
+            target: name("b"),
+            by: "api".to_owned(),
+            requires_slots: false,
+        },
         Change::FinishSyncChange { expect_epoch: epoch, expect_syncs: running().syncs },
         Change::CreateCluster { spec: running().spec },
     ];

@@ -5,6 +5,7 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use quorate_harness::{
     Cluster, Conn, HEAL_TIMEOUT, Node, Options, SUPERUSER_PASSWORD, postgres_program, superuser,
@@ -233,4 +234,35 @@ async fn restart_in_place_keeps_unlogged_tables() {
     conn.must("CREATE INDEX ON cart USING gist (point)").await;
     drop(conn);
     await_output(&cluster, &dry_run, &["public.cart"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: make test-slow"]
+async fn a_slow_restart_in_place_keeps_unlogged_tables() {
+    let cluster = Cluster::start("unlogged_slow_restart", &Options::default()).await;
+    cluster.wait_healthy().await;
+    let primary = cluster.primary().await;
+    connect(primary, "postgres").await.must("CREATE UNLOGGED TABLE cart AS SELECT 1").await;
+    await_output(&cluster, &["restart", "--rolling", "--dry-run"], &["public.cart"]).await;
+    let old = primary.tree().init;
+    let delay_start = async {
+        let postmaster = loop {
+            let new = primary.find_tree().filter(|tree| tree.init != old);
+            let mut processes = new.iter().flat_map(|tree| tree.processes());
+            if let Some(process) = processes.find(|process| process.inner_pid() == Some(2)) {
+                break process;
+            }
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        };
+        postmaster.freeze().await;
+        // Longer than the operation's deadline.
+        tokio::time::sleep(Duration::from_secs(70)).await;
+        postmaster.thaw();
+    };
+    let restart = ["restart", "--in-place", &primary.member, "--yes", "--no-wait"];
+    let delay_start = tokio::time::timeout(HEAL_TIMEOUT + Duration::from_secs(70), delay_start);
+    tokio::join!(cluster.must(&restart), delay_start).1.expect("the server starts");
+    cluster.wait_healthy().await;
+    assert_eq!(cluster.primary().await.member, primary.member);
+    assert_eq!(connect(primary, "postgres").await.must("SELECT count(*) FROM cart").await, "1");
 }

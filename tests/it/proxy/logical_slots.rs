@@ -10,7 +10,7 @@ use quorate_harness::{
     PrivateNetwork, STEP_TIMEOUT, SupervisedClient, postgres_program, superuser, until,
 };
 
-use super::{RW, port};
+use super::{RW, connect_client, port, start_standalone_proxy};
 
 const SLOTS: [&str; 5] = ["direct", "proxied", "idle", "late", "absent"];
 /// The IDs of rows that only a lost primary had. The writers' IDs are positive.
@@ -225,4 +225,49 @@ fn logical_consumers_miss_no_row() {
             assert!(!is_doubted("direct") && !is_doubted("proxied"), "{event}");
         }
     });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn switchover_is_aborted_for_a_slot_that_is_created_while_it_waits() {
+    let options =
+        Options { parameters: vec!["wal_level = \"logical\"".to_owned()], ..Options::default() };
+    let cluster = &Cluster::start("late_slot", &options).await;
+    cluster.wait_for_feature_level().await;
+    cluster.must(&["config", "set", "failover_slots=true", "--yes"]).await;
+    cluster.wait_healthy().await;
+    let (primary, target) = (cluster.primary().await, cluster.standbys().await[0]);
+    let _proxy = start_standalone_proxy(cluster, primary);
+    let admin = cluster.superuser(primary.index).await;
+    let client = connect_client(port(primary, RW)).await;
+    until("the leader knows the proxy", STEP_TIMEOUT, || async {
+        cluster.hactl(&["clients", "-o", "json"]).await.stdout.contains("\"process\"").then_some(())
+    })
+    .await;
+    client.must("BEGIN; SELECT 1").await;
+    let create = async {
+        until("the switchover waits for the transaction", STEP_TIMEOUT, || async {
+            cluster.hactl(&["status"]).await.stdout.contains("open transactions").then_some(())
+        })
+        .await;
+        admin.must("SELECT pg_create_logical_replication_slot('late', 'test_decoding')").await;
+        client.must("COMMIT").await;
+    };
+    let (switched, ()) = tokio::join!(cluster.switchover(&target.member), create);
+    assert!(switched.code != 0 && switched.stderr.contains("not stopped: late"), "{switched:?}");
+    assert_eq!(admin.must("SELECT pg_is_in_recovery()").await, "f");
+    assert_eq!(client.must("SELECT 1").await, "1");
+
+    eprintln!("-- a copy that its standby can no longer maintain does not count");
+    wait_for_copies(cluster, &["late"]).await;
+    let obstacle = target.member_dir().join("logical-slots.json.quorate-tmp");
+    std::fs::create_dir(&obstacle).expect("create the directory");
+    until("the copy is unusable", HEAL_TIMEOUT, || async {
+        admin.must("SELECT txid_current()").await;
+        target.metrics().await?.contains("slot=\"late\"} 0").then_some(())
+    })
+    .await;
+    std::fs::remove_dir(&obstacle).expect("remove the directory");
+    wait_for_copies(cluster, &["late"]).await;
+    let switched = cluster.switchover(&target.member).await;
+    assert_eq!(switched.code, 0, "{switched:?}");
 }

@@ -330,7 +330,12 @@ async fn switchover(
     check_and_propose(controller, clock, cluster, |committed, view, now| {
         let checked = plan::check_switchover(committed, &view.observations, target.as_ref(), now);
         let target = checked.map_err(|problems| join_problems(&problems))?;
-        Ok(Change::StartSwitchover { expect_epoch: committed.epoch, target, by: actor() })
+        Ok(Change::StartSwitchover {
+            expect_epoch: committed.epoch,
+            target,
+            by: actor(),
+            requires_slots: false,
+        })
     })
     .await
 }

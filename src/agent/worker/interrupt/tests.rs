@@ -297,6 +297,7 @@ async fn switchover_interrupts_maintenance() {
                 expect_epoch: Epoch(2),
                 target: m("b"),
                 by: "test".to_owned(),
+                requires_slots: false,
             });
             harness.publish();
         })

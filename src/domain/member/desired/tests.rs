@@ -47,6 +47,7 @@ fn desired_state_follows_cluster_life_cycle() {
         expect_epoch: Epoch(2),
         target: m("b"),
         by: "test".to_owned(),
+        requires_slots: false,
     });
     assert_eq!(desired_states(&bench), ["primary 2 to b", "follow a 2", "register"]);
     bench.close(CloseReason::Switchover, true);

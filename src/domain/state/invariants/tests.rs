@@ -128,7 +128,12 @@ fn change(bench: &Bench, (kind, who, bits, number, fits, flag): Dice) -> Change 
             Change::BeginSyncChange { expect_epoch: epoch, expect_syncs: syncs, to: sync(epoch) }
         }
         34..=35 => Change::FinishSyncChange { expect_epoch: epoch, expect_syncs: syncs },
-        36 => Change::StartSwitchover { expect_epoch: epoch, target: member, by: "x".to_owned() },
+        36 => Change::StartSwitchover {
+            expect_epoch: epoch,
+            target: member,
+            by: "x".to_owned(),
+            requires_slots: false,
+        },
         37 => Change::StartFailover {
             expect_epoch: epoch,
             target: flag.then_some(member),

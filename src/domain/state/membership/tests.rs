@@ -70,7 +70,7 @@ fn invalid_removals_are_rejected() {
 
     let mut busy = Bench::active("a b c", 1);
     let (expect_epoch, target) = (Epoch(2), m("b"));
-    busy.ok(Change::StartSwitchover { expect_epoch, target, by: by() });
+    busy.ok(Change::StartSwitchover { expect_epoch, target, by: by(), requires_slots: false });
     assert_eq!(rule(&mut busy, begin("c")), "operation.one-at-a-time");
 
     let mut stale = Bench::active("a b c", 1);

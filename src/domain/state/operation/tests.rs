@@ -17,7 +17,12 @@ use crate::state::observation::{ClientSlot, MemberCondition, MemberReport};
 use crate::state::{CloseReason, OperationKind, OperationOutcome};
 
 fn switchover(target: &str) -> Change {
-    Change::StartSwitchover { expect_epoch: Epoch(2), target: m(target), by: "test".to_owned() }
+    Change::StartSwitchover {
+        expect_epoch: Epoch(2),
+        target: m(target),
+        by: "test".to_owned(),
+        requires_slots: false,
+    }
 }
 
 #[test]

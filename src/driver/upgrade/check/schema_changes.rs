@@ -24,7 +24,7 @@ use crate::{PgDatabase, error};
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Schema {
     computed: BTreeSet<ComputedObject>,
-    /// What users have created or changed in the system schemas.
+    /// The objects that users have created or changed in the system schemas.
     system: BTreeSet<String>,
 }
 

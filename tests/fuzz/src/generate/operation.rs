@@ -45,6 +45,7 @@ pub fn operation(input: &mut FuzzInput<'_>, state: &ClusterState, current: Epoch
                     expect_epoch: current,
                     target: member(input),
                     by: input.text(),
+                    requires_slots: false,
                 },
                 1 => Change::StartRestart {
                     expect_epoch: current,
@@ -74,6 +75,7 @@ pub fn operation(input: &mut FuzzInput<'_>, state: &ClusterState, current: Epoch
             expect_epoch: current,
             target: member(input),
             by: input.text(),
+            requires_slots: false,
         },
     }
 }

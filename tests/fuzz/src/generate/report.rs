@@ -80,6 +80,8 @@ pub fn report(
         old_data: upgrade::old_data(input, state),
         unlogged_tables: Vec::new(),
         keeps_unlogged: false,
+        unlogged_epoch: None,
+        declined: None,
         uncopied: None,
         source: None,
         upgrade_losses: None,

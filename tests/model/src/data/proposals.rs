@@ -319,8 +319,12 @@ impl InternTables {
         for target in self.names.clone() {
             let by = String::new();
             let text = format!("operator: switchover to {target}");
-            let change =
-                Change::StartSwitchover { expect_epoch, target: target.clone(), by: by.clone() };
+            let change = Change::StartSwitchover {
+                expect_epoch,
+                target: target.clone(),
+                by: by.clone(),
+                requires_slots: false,
+            };
             self.propose(id, change, ProposalKind::Operation, &text, out);
             if epoch_to_u8(expect_epoch) < self.bounds.last_epoch {
                 let text = format!("operator: failover to {target}");

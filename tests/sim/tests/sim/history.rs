@@ -37,7 +37,7 @@ fn events_are_returned_once_and_counted() {
     assert_eq!(reader.new_events(&state), vec![]);
     // The first primary does not count as a failover.
     assert_eq!(reader.counts().failovers, 0);
-    let kind = OperationKind::Switchover { target: m("m1") };
+    let kind = OperationKind::Switchover { target: m("m1"), requires_slots: false };
     let by = "operator".to_owned();
     push_event(&mut state, 2, EventKind::OperationStarted { operation: 7, kind, by });
     push_event(&mut state, 3, EventKind::Activated { member: m("m1") });
