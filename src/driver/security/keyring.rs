@@ -184,15 +184,16 @@ impl PgDatabase {
         let target = self.target();
         let renew = |login: &Login| internal_roles::reset_password_sql(login);
         let mut changes = vec![renew(&wanted.replication), renew(&wanted.rewind)];
-        // Leave the superuser's password alone if the operator has changed it.
-        let is_unchanged = match self.settings.local_access.superuser_peer_auth {
-            true => remote::has_password(&target, &previous.superuser, LOGIN_TIMEOUT).await,
-            false => {
-                remote::test_rewind_login(&target, &previous.superuser, LOGIN_TIMEOUT).await.is_ok()
-            }
+        let login = match self.settings.local_access.superuser_peer_auth {
+            true => remote::test_password(&target, &previous.superuser, LOGIN_TIMEOUT).await,
+            false => remote::test_rewind_login(&target, &previous.superuser, LOGIN_TIMEOUT).await,
         };
-        if is_unchanged {
-            changes.push(renew(&wanted.superuser));
+        match login {
+            Ok(()) => changes.push(renew(&wanted.superuser)),
+            // The operator has changed the superuser's password or login, so it is left alone.
+            Err(connection::Error::Server { .. }) => {}
+            // The old password may still be valid, so the rotation is repeated.
+            Err(error) => return Err(error::sql(error)),
         }
         session.query(&changes.concat()).await.map_err(error::sql)?;
         info!("rotated the passwords of the internal roles to match the new secret");

@@ -271,17 +271,20 @@ pub async fn test_rewind_login(
     query(&config, NoTls, WAL_POSITION_SQL, timeout).await.map(drop)
 }
 
-/// Checks whether the superuser has this password, on a local server that otherwise admits it by
-/// peer authentication.
-pub async fn has_password(target: &LocalTarget, login: &Login, timeout: Duration) -> bool {
+/// Tests the superuser's password on a local server that otherwise admits it by peer authentication.
+pub async fn test_password(
+    target: &LocalTarget,
+    login: &Login,
+    timeout: Duration,
+) -> Result<(), Error> {
     /// SQLSTATE of a missing database, which the server reports only after authentication.
     const INVALID_CATALOG_NAME: &str = "3D000";
     let mut config = config(login);
     let database = crate::config::hba::PASSWORD_TEST_DATABASE;
     config.host_path(&target.socket_dir).port(target.port).dbname(database);
     match query(&config, NoTls, "SELECT 1", timeout).await {
-        Err(Error::Server { code, .. }) => code == INVALID_CATALOG_NAME,
-        result => result.is_ok(),
+        Err(Error::Server { code, .. }) if code == INVALID_CATALOG_NAME => Ok(()),
+        result => result.map(drop),
     }
 }
 

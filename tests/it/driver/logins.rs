@@ -8,6 +8,7 @@ use quorate_agent::driver::{
     StandbyRole,
 };
 use quorate_domain::member::health::{HealthProbe, HealthProbeResult};
+use quorate_postgres::auth::credentials::{Credentials, Login, Password};
 use quorate_postgres::auth::login_fallback::LoginFallback;
 use quorate_postgres::sql::connection::{self, LocalTarget};
 use quorate_postgres::sql::session::SqlSession;
@@ -232,6 +233,20 @@ async fn login_trigger_does_not_block_switchover() {
     assert!(!matches!(clients, HealthProbeResult::Refused(_)), "{clients:?}");
 }
 
+async fn take_all_connections(target: &LocalTarget) -> Vec<SqlSession> {
+    let mut taken = Vec::new();
+    loop {
+        let mut session = SqlSession::new(target.clone(), TEST_TIMEOUT);
+        match session.query("SELECT 1").await {
+            Ok(_) => taken.push(session),
+            Err(connection::Error::TooManyConnections(_)) => break,
+            Err(e) => panic!("{e}"),
+        }
+        assert!(taken.len() < 100, "the connection limit was never reached");
+    }
+    taken
+}
+
 /// A server with no free connection slot, even for the agent, is still shut down cleanly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stop_works_without_a_free_connection() {
@@ -243,16 +258,7 @@ async fn stop_works_without_a_free_connection() {
     let MemberPair { primary, standby, .. } = pair;
     drop(primary);
     let primary = DriverMember::new(settings).await;
-    let mut taken = Vec::new();
-    loop {
-        let mut session = SqlSession::new(target.clone(), TEST_TIMEOUT);
-        match session.query("SELECT 1").await {
-            Ok(_) => taken.push(session),
-            Err(connection::Error::TooManyConnections(_)) => break,
-            Err(e) => panic!("{e}"),
-        }
-        assert!(taken.len() < 100, "the connection limit was never reached");
-    }
+    let _taken = take_all_connections(&target).await;
     primary.db.reattach().await.unwrap().expect("the server is running");
     primary.db.stop_for_switchover(&standby.name, &[].into(), &always_requested()).await.unwrap();
     assert!(matches!(
@@ -279,4 +285,34 @@ async fn the_login_database_is_found_among_many() {
         json_populate_record(d, json_build_object('oid', n, 'datname', n)) copy WHERE d.datname = 'postgres'";
     session.query(older).await.unwrap();
     assert_eq!(login_database_state(&mut session).await.unwrap().0, LoginDatabaseState::Open);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rotation_does_not_skip_a_superuser_whose_login_cannot_be_tested() {
+    let env = DriverEnv::new();
+    let (a, ..) = first_primary(&env).await;
+    let duty = MaintenanceInput { active: true, ..maintenance_duty(&[]) };
+    a.db.maintain(&duty).await.unwrap();
+    let mut admin = a.session();
+    let stored = "SELECT rolpassword FROM pg_authid WHERE oid = 10";
+    let before = admin.row(stored).await.unwrap().text("rolpassword").unwrap().to_owned();
+    let former = a.settings.keyring.logins.active();
+    let renew =
+        |login: &Login| Login::new(login.user(), Password::new("rotated").unwrap()).unwrap();
+    let wanted = Credentials {
+        superuser: renew(&former.superuser),
+        replication: renew(&former.replication),
+        rewind: renew(&former.rewind),
+    };
+    let names = quorate_config::Secret::new("0123456789abcdef0123456789abcdef").unwrap();
+    let taken = take_all_connections(admin.target()).await;
+    a.settings.keyring.update((wanted.clone(), Some((*former).clone())), &names, None);
+    _ = a.db.maintain(&duty).await;
+    drop(taken);
+    eventually("the primary rotates the passwords", || async {
+        a.db.maintain(&duty).await.ok()?;
+        (*a.settings.keyring.logins.active() == wanted).then_some(())
+    })
+    .await;
+    assert_ne!(admin.row(stored).await.unwrap().text("rolpassword").unwrap(), before);
 }
