@@ -4,6 +4,7 @@ use quorate_agent_rpc::Transport;
 use quorate_domain::member::desired::StandbyDuty;
 use quorate_domain::member::member_record::DataMark;
 use quorate_domain::member::reconcile::ProcessState;
+use quorate_domain::plan::UNLOGGED_HOLDER_TIMEOUT;
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::alarm::NoticeCode;
 use quorate_domain::state::observation::{DataDirState, MemberCondition, SealedState};
@@ -118,10 +119,15 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         self.update_record(|r| r.promised = r.promised.max(promise)).await?;
         self.shared.update(|inner| inner.forget_upgrade_readiness());
+        // The start saves each unlogged file, and the leader waits less long for a member that has failed.
+        let timeout = match self.shared.lock().epoch_memory.unlogged_epoch == Some(state.epoch) {
+            true => UNLOGGED_HOLDER_TIMEOUT,
+            false => LONG_OP_TIMEOUT,
+        };
         let started = self
             .with_timeout(
                 "starting PostgreSQL",
-                LONG_OP_TIMEOUT,
+                timeout,
                 self.shared.database.start(&mode, &state.spec),
             )
             .await;

@@ -96,7 +96,9 @@ pub fn prepare_start(pgdata: &Path, control: &ControlData, user: &OsUser) -> Res
         // `pg_checksums` would have skipped the saved files.
         let checkpoint =
             format!("{} {} {}", control.checkpoint, control.timeline, control.checksum_version);
-        if control.state.is_standby() && pending_checkpoint(&dir)?.as_ref() == Some(&checkpoint) {
+        // The state is still that of the primary if an earlier start has timed out while saving.
+        let is_unchanged = control.state.is_standby() || control.state == DbState::ShutDown;
+        if is_unchanged && pending_checkpoint(&dir)?.as_ref() == Some(&checkpoint) {
             return Ok(true);
         }
         remove_saved(pgdata)?;

@@ -8,8 +8,12 @@ use quorate_agent::driver::{
     Maintenance, MaintenanceInput, Monitoring, PrimaryRole, ProcessControl,
 };
 use quorate_domain::protocol::lineage::Lineage;
+use quorate_postgres::data_dir::unlogged;
+use quorate_postgres::process::binaries::Binaries;
+use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::sql::connection::LocalTarget;
 use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::tools::controldata;
 use quorate_types::Epoch;
 
 use super::harness::*;
@@ -92,27 +96,43 @@ async fn only_a_clean_restart_keeps_unlogged_tables() {
     a.promote_and_open(&guard, 4, &sync_config(4, &[])).await;
     assert_rows(&a, 2000).await;
 
-    eprintln!("-- a crash of the primary");
+    eprintln!(
+        "-- a start that has timed out has saved the files, which the next one must not repeat"
+    );
+    stop(&a).await;
+    let user = OsUser::resolve(None).unwrap();
+    let binaries = Binaries::find(a.settings.bin_dir.as_deref(), None, &user).await.unwrap();
+    let control = controldata::read(&binaries, &user, pgdata).await.unwrap();
+    assert!(unlogged::prepare_start(pgdata, &control, &user).unwrap());
+    let marker = saved_dir(&a).join("marker");
+    fs::write(&marker, "").unwrap();
+    a.start_sealed(5).await;
+    assert!(marker.exists(), "the files were saved again");
     a.kill_and_prove().await;
     start_as_primary(&a, 5).await;
+    assert_rows(&a, 2000).await;
+
+    eprintln!("-- a crash of the primary");
+    a.kill_and_prove().await;
+    start_as_primary(&a, 6).await;
     assert_rows(&a, 0).await;
 
     eprintln!("-- only some files can be moved back");
     run(&a, INSERT).await;
     stop(&a).await;
-    let guard = a.start_sealed(6).await;
-    a.seal(6).await;
+    let guard = a.start_sealed(7).await;
+    a.seal(7).await;
     fs::remove_file(saved_dir(&a).join(index)).unwrap();
     a.arm(&guard).await;
-    a.db.promote(Epoch(6), &sync_config(6, &[]), &spec()).await.unwrap_err();
+    a.db.promote(Epoch(7), &sync_config(7, &[]), &spec()).await.unwrap_err();
     a.kill_and_prove().await;
-    start_as_primary(&a, 7).await;
+    start_as_primary(&a, 8).await;
     assert_rows(&a, 0).await;
 
     eprintln!("-- a GiST index");
     run(&a, &format!("CREATE INDEX ON public.u USING gist (at); {INSERT}")).await;
     stop(&a).await;
-    start_as_primary(&a, 8).await;
+    start_as_primary(&a, 9).await;
     run(&a, INSERT).await;
     assert_rows(&a, 1000).await;
 }
