@@ -14,6 +14,33 @@ use super::side::CutoverSide;
 use crate::failure::Failure;
 use crate::render::output;
 
+/// The comparison that remains once the old primary has stopped.
+pub(super) enum FinalCheck {
+    /// The hosts have the same libraries, or the result of comparing them before the stop.
+    NewCollations(Option<ComparedCollations>),
+    /// An earlier run has stopped the primary.
+    AllCollations,
+}
+
+impl FinalCheck {
+    /// Checks that the `successors` may continue from the `demoted` cluster.
+    pub async fn run(
+        &self,
+        local: &LocalMember,
+        demoted: &CutoverSide,
+        successors: &[String],
+    ) -> Result<(), Failure> {
+        match self {
+            Self::NewCollations(None) => Ok(()),
+            Self::NewCollations(Some(compared)) => {
+                let end = demoted.source().end_lsn.parse().ok();
+                compared.verify(local, demoted, successors, end).await
+            }
+            Self::AllCollations => compare_demoted(local, demoted, successors).await,
+        }
+    }
+}
+
 /// The result of comparing hosts whose collation libraries differ.
 pub(super) struct ComparedCollations {
     /// The providers of those libraries.
@@ -83,7 +110,7 @@ impl ComparedCollations {
 }
 
 /// Compares the `successors` with the members of a cluster that an earlier run has demoted.
-pub(super) async fn compare_demoted(
+async fn compare_demoted(
     local: &LocalMember,
     demoted: &CutoverSide,
     successors: &[String],

@@ -8,7 +8,7 @@ use quorate_postgres::source::inventory::Inventory;
 use quorate_types::Lsn;
 use tokio::time::{Instant, sleep};
 
-use super::collations::{ComparedCollations, compare_demoted, located};
+use super::collations::{ComparedCollations, FinalCheck, located};
 use super::manager::Manager;
 use super::servers::{LocalMember, Server, Servers};
 use super::side::{CutoverSide, POLL_INTERVAL};
@@ -120,8 +120,8 @@ async fn return_to_foreign(
     let Some((candidates, servers)) = await_candidates(side, local, &mut manager).await? else {
         return Ok(());
     };
-    let (is_resumed, mut collations) = (side.stage() != SourceStage::Promoted, None);
-    if !is_resumed {
+    let check = if side.stage() == SourceStage::Promoted {
+        let mut collations = None;
         // The prompt and the wait can take long.
         check_demotion(side, local, &manager, options).await?;
         if let Some(primary) = side.primary() {
@@ -130,7 +130,10 @@ async fn return_to_foreign(
         }
         side.await_ready(&request(side, options)).await?;
         manager.check_again(side).await?;
-    }
+        FinalCheck::NewCollations(collations)
+    } else {
+        FinalCheck::AllCollations
+    };
     release(side, options).await?;
     let round = side.source().round;
     side.wait_for("the source to replay the last WAL record", |side| {
@@ -142,12 +145,7 @@ async fn return_to_foreign(
     if side.source().round != round {
         return Err(Failure::refused("another cutover has intervened", "see `hactl status`"));
     }
-    if let Some(collations) = collations {
-        let end = side.source().end_lsn.parse().ok();
-        collations.verify(local, side, &candidates, end).await.map_err(with_resume_hint)?;
-    } else if is_resumed {
-        compare_demoted(local, side, &candidates).await.map_err(with_resume_hint)?;
-    }
+    check.run(local, side, &candidates).await.map_err(with_resume_hint)?;
     let holder = permit::take(side).await.map_err(with_resume_hint)?;
     if let Err(failure) = fence::set(&servers.reached, false).await {
         _ = permit::give_back(side, &holder).await;

@@ -42,12 +42,15 @@ pub(crate) struct PromoteArgs {
     /// restarts its primary as a standby in fast mode
     #[arg(long, value_name = "COMMAND", conflicts_with_all = ["token", "accept_data_loss", "source_config"])]
     stop_command: Option<String>,
+    /// With --accept-data-loss: state that no server which is starting or rejects the login is a primary
+    #[arg(long, requires = "accept_data_loss")]
+    primary_is_down: bool,
     #[command(flatten)]
     options: CutoverOptions,
 }
 
 pub(crate) async fn run(mut context: CommandContext, args: &PromoteArgs) -> Result<(), Failure> {
-    let PromoteArgs { common, stop_command, options } = args;
+    let PromoteArgs { common, stop_command, options, .. } = args;
     let (name, file) = (common.name.as_deref(), &common.file.config);
     let found = find_source(&mut context, name, file, options, stop_command.is_some()).await?;
     let Some((mut side, kind)) = found else {
@@ -99,7 +102,7 @@ async fn replace_foreign(
     side: &mut CutoverSide,
     local: &LocalMember,
     kind: SourceKind,
-    PromoteArgs { common, stop_command, options }: &PromoteArgs,
+    PromoteArgs { common, stop_command, options, .. }: &PromoteArgs,
 ) -> Result<(), Failure> {
     let config = side.config();
     let mut manager =
@@ -460,7 +463,7 @@ async fn force(
     side: &mut CutoverSide,
     local: &LocalMember,
     kind: SourceKind,
-    PromoteArgs { common, options, .. }: &PromoteArgs,
+    PromoteArgs { common, options, primary_is_down, .. }: &PromoteArgs,
 ) -> Result<(), Failure> {
     // The members may merely be cut off from it.
     let servers = Servers::connect(local, side, &side.config().addresses).await?;
@@ -468,10 +471,13 @@ async fn force(
         let message = format!("{} of the source accepts writes", primary.session.address);
         return Err(Failure::refused(message, "promote without --accept-data-loss"));
     }
-    if let Some(rejection) = servers.rejections.first() {
+    if let Some(rejection) = servers.rejections.first().filter(|_| !primary_is_down) {
         let message =
             format!("a server of the source is running, and may be its primary: {rejection}");
-        return Err(Failure::refused(message, "stop it, or fix the login"));
+        return Err(Failure::refused(
+            message,
+            "stop it or fix the login; if it is a standby, add --primary-is-down",
+        ));
     }
     let request = side.request(SourceAction::ForcePromote);
     side.await_ready(&v1::ChangeSourceRequest { dry_run: common.dry_run, ..request.clone() })

@@ -12,7 +12,7 @@ use quorate_pb::v1::{self, SourceAction, SourceStage};
 use quorate_postgres::source::{SourceSession, access};
 use tokio::time::Instant;
 
-use super::collations::{ComparedCollations, compare_demoted};
+use super::collations::{ComparedCollations, FinalCheck};
 use super::servers::LocalMember;
 use super::side::CutoverSide;
 use super::{CutoverOptions, SourceKind, checks, demote, import, promote};
@@ -174,7 +174,7 @@ pub(super) async fn switch_over(
         }
     }
     let check = match is_running {
-        true => collations.map_or(FinalCheck::None, FinalCheck::NewCollations),
+        true => FinalCheck::NewCollations(collations),
         false => FinalCheck::AllCollations,
     };
     hand_over([old, new], local, options, &check).await
@@ -190,14 +190,6 @@ async fn check_data(
     let inventory = primary.inventory().await?;
     checks::refuse_any(&checks::losses(&inventory, options.discard_unlogged))?;
     checks::refuse_any(&checks::members(local, new, &inventory).await?)
-}
-
-/// The checks that remain once the old primary has stopped.
-enum FinalCheck {
-    None,
-    NewCollations(ComparedCollations),
-    /// An earlier run has stopped it.
-    AllCollations,
 }
 
 /// Demotes one site and promotes the other.
@@ -236,26 +228,19 @@ async fn final_wal(
     check: &FinalCheck,
 ) -> Result<(String, u64), Failure> {
     require_successor(old, new)?;
-    let (end, members) = (old.source().end_lsn, new.member_addresses());
-    let checked = match check {
-        FinalCheck::None => Ok(()),
-        FinalCheck::NewCollations(compared) => {
-            compared.verify(local, new, &members, end.parse().ok()).await
+    if matches!(check, FinalCheck::AllCollations) {
+        // A member that rejects clients for its collations must not pass as one that is down.
+        for member in new.own_members() {
+            checks::connect_if_running(local, member).await?;
         }
-        FinalCheck::AllCollations => {
-            // A member that rejects clients for its collations must not pass as one that is down.
-            for member in new.own_members() {
-                checks::connect_if_running(local, member).await?;
-            }
-            compare_demoted(local, old, &members).await
-        }
-    };
+    }
+    let checked = check.run(local, old, &new.member_addresses()).await;
     checked.map_err(|failure| {
         let (problem, site) = (failure.summary(), &old.control_plane);
         let way_back = "`hactl cluster promote --accept-data-loss` there loses nothing";
         Failure::refused(format!("{problem}; to return to {site}, {way_back}"), "")
     })?;
-    Ok((end, old.status.epoch))
+    Ok((old.source().end_lsn, old.status.epoch))
 }
 
 /// The configuration with which a site takes the primary over.

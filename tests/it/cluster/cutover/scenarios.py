@@ -447,6 +447,7 @@ def single_server():
     run("pg1", f"sed -i '1i host all postgres all reject' {CONFIG}/rules; {PG_CTL} reload")
     dry_run = "hactl cluster promote --accept-data-loss --dry-run"
     until("one that rejects the login is not down", lambda: "is running" in attempt("n1", dry_run)[1], 30)
+    assert "is running" not in attempt("n1", f"{dry_run} --primary-is-down")[1]
     hosts.crash("pg1")
     force = "hactl cluster promote --accept-data-loss"
     until("only the permit is in the way", lambda: "source.permit" in attempt("n1", force)[1], 30)
