@@ -409,7 +409,11 @@ impl CommitGuard {
             let hold = self.hold(None, sent + DELIVERY_TIMEOUT);
             self.cancel = Some(ForwardedCancel { hold, sent, may_be_absorbed });
         }
-        server.send(key).await.map_err(|unconfirmed| unconfirmed.into_response(may_commit))?;
+        tokio::select! {
+            sent = server.send(key) => sent.map_err(|late| late.into_response(may_commit))?,
+            // The session leaves that backend anyway.
+            () = self.connector.cluster.wait_for_epoch_end(self.epoch) => {}
+        }
         if let Some(cancel) = self.cancel.as_ref().filter(|_| is_guarded) {
             self.hold(Some(cancel.hold), Instant::now() + OUTCOME_TIMEOUT);
         }
