@@ -289,9 +289,9 @@ pub struct DrainReply {
     /// Whether a proxy has listeners, which must get their last notifications before the shutdown.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_listeners: bool,
-    /// Logical slots whose consumers can resume at the switchover's target.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub resumable_slots: BTreeSet<String>,
+    /// Logical slots whose consumers can resume at the switchover's target, if that is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resumable_slots: Option<BTreeSet<String>>,
 }
 
 /// Long-polls for the committed state of clusters.

@@ -69,14 +69,11 @@ impl LeaderMemory {
         state: &ControlState,
         cluster: &ClusterName,
         now: BootTime,
-    ) -> BTreeSet<String> {
+    ) -> Option<BTreeSet<String>> {
         let mut inner = self.lock();
-        let slots = inner.as_mut().and_then(|leadership| {
-            leadership.confirm(cluster);
-            let observed = leadership.observations.get(cluster)?;
-            Some(plan::resumable_slots(state.cluster(cluster)?, observed, now))
-        });
-        slots.unwrap_or_default()
+        let leadership = inner.as_mut()?;
+        leadership.confirm(cluster);
+        plan::resumable_slots(state.cluster(cluster)?, leadership.observations.get(cluster)?, now)
     }
 
     /// Tells a member whose node has been shutting down for `age` whether it can stop.

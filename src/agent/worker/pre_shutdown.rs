@@ -138,7 +138,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     ///
     /// # Errors
     /// Fails if another action supersedes the wait.
-    pub(super) async fn await_proxies(&mut self, epoch: Epoch) -> Result<BTreeSet<String>, Error> {
+    pub(super) async fn await_proxies(
+        &mut self,
+        epoch: Epoch,
+    ) -> Result<Option<BTreeSet<String>>, Error> {
         let started = self.shared.clock.now();
         let waited = self.drain(epoch, started).await;
         self.report_shutdown_wait(None);
@@ -152,7 +155,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         Ok(resumable_slots)
     }
 
-    async fn drain(&mut self, epoch: Epoch, started: BootTime) -> Result<BTreeSet<String>, Error> {
+    async fn drain(
+        &mut self,
+        epoch: Epoch,
+        started: BootTime,
+    ) -> Result<Option<BTreeSet<String>>, Error> {
         let mut drain = ProxyDrain::new(epoch, started, DRAIN_LIMITS);
         loop {
             // The synchronous standbys can change meanwhile, and the commits being drained must not

@@ -37,7 +37,7 @@ pub(super) struct ProxyDrain {
     /// Whether the leader has reported listeners.
     pub(super) has_listeners: bool,
     /// The logical slots whose consumers can resume at the target, as of the leader's last reply.
-    pub(super) resumable_slots: BTreeSet<String>,
+    pub(super) resumable_slots: Option<BTreeSet<String>>,
     failing_since: Option<BootTime>,
     /// When the leader may have changed.
     leader_changed_at: Option<BootTime>,
@@ -51,7 +51,7 @@ impl ProxyDrain {
             limits,
             saw_proxies: false,
             has_listeners: false,
-            resumable_slots: BTreeSet::new(),
+            resumable_slots: None,
             failing_since: None,
             leader_changed_at: None,
         }
@@ -81,8 +81,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let reply = self.client.drain(&request, REQUEST_TIMEOUT).await;
         let now = self.shared.clock.now();
         drain.has_listeners |= reply.as_ref().is_ok_and(|reply| reply.has_listeners);
-        drain.resumable_slots =
-            reply.as_ref().map(|reply| reply.resumable_slots.clone()).unwrap_or_default();
+        drain.resumable_slots = reply.as_ref().ok().and_then(|reply| reply.resumable_slots.clone());
         match reply {
             Ok(reply) if !reply.proxies.is_empty() => {
                 (drain.saw_proxies, drain.failing_since) = (true, None);

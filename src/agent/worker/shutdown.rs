@@ -147,10 +147,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if let Err(error) = self.recheck_upgrade(state).await {
             return self.handle_outcome(Err(error));
         }
-        self.recheck_slots(state, &resumable_slots).await;
-        if self.has_declined(state) {
+        if !self.keeps_slots(state, resumable_slots.as_ref()).await {
             return StepDelay::For(TICK_INTERVAL);
         }
+        let resumable_slots = resumable_slots.unwrap_or_default();
         let is_in_place = *target == self.shared.member.name;
         // An upgrade records its unlogged tables in the cluster's state.
         let keeps_unlogged = is_in_place
@@ -181,43 +181,50 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.prove_exit().await
     }
 
-    /// Declines the switchover if it would lose a logical slot after all. The leader has compared the
-    /// slots only at its start, which can be minutes ago.
-    async fn recheck_slots(&self, state: &ClusterState, resumable: &BTreeSet<String>) {
-        let Some(Operation {
-            id,
-            kind: OperationKind::Switchover { requires_slots: true, .. },
-            ..
-        }) = state.operation
-        else {
-            return;
+    /// Checks that the switchover loses no logical slot after all, and declines it if it would. The
+    /// leader has compared the slots only at its start, which can be minutes ago.
+    async fn keeps_slots(
+        &self,
+        state: &ClusterState,
+        resumable: Option<&BTreeSet<String>>,
+    ) -> bool {
+        let is_required = |op: &&Operation| {
+            matches!(op.kind, OperationKind::Switchover { requires_slots: true, .. })
         };
+        let Some(op) = state.operation.as_ref().filter(is_required) else { return true };
+        // The failover that would follow the node's shutdown loses the slots too.
+        if self.shared.lock().handover.is_some() {
+            return true;
+        }
         let listed = self.shared.lock().postmaster.slots.clone();
-        // A server that does not respond may be the reason for the switchover.
-        let current =
-            match RT::timeout(SLOT_LIST_TIMEOUT, self.shared.database.list_logical_slots()).await {
-                Ok(Ok(current)) => current,
-                _ => listed
-                    .iter()
-                    .filter(|slot| slot.logical)
-                    .map(|slot| slot.name.clone())
-                    .collect(),
-            };
-        let slots = endangered_slots(state, &current, &listed, resumable);
-        if !slots.is_empty() {
+        let list = self.shared.database.list_logical_slots();
+        let current = match RT::timeout(SLOT_LIST_TIMEOUT, list).await {
+            Ok(Ok(current)) => current,
+            // A server that does not respond may be the reason for the switchover.
+            _ => listed.iter().filter(|slot| slot.logical).map(|slot| slot.name.clone()).collect(),
+        };
+        let slots =
+            endangered_slots(state, &current, &listed, resumable.unwrap_or(&BTreeSet::new()));
+        if slots.is_empty() {
+            return true;
+        }
+        // Otherwise the leader is asked again.
+        if resumable.is_some() {
             warn!(
                 ?slots,
                 "not stopping: the target has no usable copy of logical replication slots"
             );
-            let declined = Some(DeclinedSwitchover { operation: id, slots });
+            let declined = Some(DeclinedSwitchover { operation: op.id, epoch: op.epoch, slots });
             self.shared.update(|inner| inner.epoch_memory.declined = declined);
         }
+        false
     }
 
     /// The leader ends a declined operation at any moment, so the primary must not stop for it later.
     fn has_declined(&self, state: &ClusterState) -> bool {
-        let declined = self.shared.lock().epoch_memory.declined.as_ref().map(|it| it.operation);
-        state.operation.as_ref().is_some_and(|op| Some(op.id) == declined)
+        let inner = self.shared.lock();
+        (inner.epoch_memory.declined.as_ref().zip(state.operation.as_ref()))
+            .is_some_and(|(declined, op)| declined.is(op))
     }
 
     /// Records the protected kinds of data that a primary has after its stop for a demotion.

@@ -3,7 +3,7 @@
 
 use quorate_types::MemberName;
 
-use super::{Finding, PlanPass, check_switchover, successors};
+use super::{Finding, OperationProblem, PlanPass, SlotPolicy, check_switchover_with, successors};
 use crate::state::Tenure;
 use crate::state::command::Change;
 use crate::state::observation::PrimaryView;
@@ -32,11 +32,21 @@ impl PlanPass<'_> {
         {
             return None;
         }
+        let may_switch = |name: &MemberName| {
+            let check = |slots| check_switchover_with(state, observed, Some(name), slots, now);
+            match check(SlotPolicy::Required) {
+                // A primary in trouble may never list them.
+                Err(problems) if problems == [OperationProblem::SlotsUnlisted] => {
+                    check(SlotPolicy::AllowLoss).is_ok()
+                }
+                checked => checked.is_ok(),
+            }
+        };
         let target =
             successors(state, observed, now).into_iter().map(|s| s.member).find(|name| {
                 state.keeps_zone_rule(name, &tenure.member)
                     && state.can_commit(name, is_up)
-                    && check_switchover(state, observed, Some(name), now).is_ok()
+                    && may_switch(name)
             })?;
         findings.push(Finding::SwitchingOver { target: target.clone() });
         Some(Change::StartSwitchover {

@@ -99,18 +99,14 @@ impl DrainStatus<'_> {
         })
     }
 
-    fn slot_policy(&self, primary: &MemberName) -> SlotPolicy {
-        // The failover that would follow the shutdown loses the slots too.
-        match self.shutdown_age(primary) {
-            Some(age) if age >= SHUTDOWN_TARGET_TIMEOUT / 2 => SlotPolicy::AllowLoss,
-            _ => SlotPolicy::Required,
-        }
-    }
-
     /// Returns the member that can replace `primary` now, or the reasons against each standby.
     fn target(&self, primary: &MemberName) -> Result<MemberName, String> {
         let Self { state, observed, now, .. } = *self;
-        let slots = self.slot_policy(primary);
+        // The failover that would follow the shutdown loses the slots too.
+        let slots = match self.shutdown_age(primary) {
+            Some(age) if age >= SHUTDOWN_TARGET_TIMEOUT / 2 => SlotPolicy::AllowLoss,
+            _ => SlotPolicy::Required,
+        };
         check_switchover_with(state, observed, None, slots, now).map_err(|mut problems| {
             if problems == [OperationProblem::NoTarget] {
                 let standbys = successors(state, observed, now).into_iter();
@@ -290,7 +286,7 @@ impl<'a> PlanPass<'a> {
             Ok(target) => {
                 findings.push(Finding::SwitchingOver { target: target.clone() });
                 let by = status.requester(primary);
-                let requires_slots = status.slot_policy(primary).is_rechecked(self.observed.level);
+                let requires_slots = SlotPolicy::Required.is_rechecked(self.observed.level);
                 Some(Change::StartSwitchover {
                     expect_epoch: tenure.epoch,
                     target,

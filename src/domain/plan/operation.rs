@@ -58,7 +58,7 @@ impl PlanPass<'_> {
         let target = op.kind.handover_target()?;
         let waited = self.since_handover(op).unwrap_or_default();
         let declined = self.fresh_report(&tenure.member).and_then(|o| o.report.declined.as_ref());
-        let declined = declined.filter(|declined| declined.operation == op.id);
+        let declined = declined.filter(|declined| declined.is(op));
         let problem = match self.fresh_report(target) {
             _ if declined.is_some() => declined.map(|declined| {
                 format!(

@@ -36,20 +36,22 @@ pub fn slots_missing_on<'a>(
 }
 
 /// Returns the logical slots whose consumers can resume at the target of the running switchover.
+/// `None` if a report is missing.
 pub fn resumable_slots(
     state: &ClusterState,
     observed: &Observations,
     now: BootTime,
-) -> BTreeSet<String> {
-    let copied = |member: Option<&MemberName>| -> BTreeSet<String> {
-        let report = member.and_then(|member| fresh_report(observed, member, now));
-        let slots = report.into_iter().flat_map(|o| &o.report.slots);
-        slots.filter(|s| s.logical && s.copied).map(|s| s.name.clone()).collect()
+) -> Option<BTreeSet<String>> {
+    let copied = |member: &MemberName| -> Option<BTreeSet<String>> {
+        let slots = fresh_report(observed, member, now)?.report.slots.iter();
+        Some(slots.filter(|s| s.logical && s.copied).map(|s| s.name.clone()).collect())
     };
-    let primary = state.active_primary();
-    let target = state.operation.as_ref().and_then(|op| op.kind.handover_target());
-    // An upgrade and a demotion begin as a restart, and their consumers need all changes from here.
-    &copied(primary) & &copied(target.filter(|target| Some(*target) != primary))
+    let primary = state.active_primary()?;
+    match state.operation.as_ref().and_then(|op| op.kind.handover_target()) {
+        Some(target) if target != primary => Some(&copied(primary)? & &copied(target)?),
+        // An upgrade and a demotion begin as a restart, and their consumers need all changes from here.
+        _ => Some(BTreeSet::new()),
+    }
 }
 
 /// Returns those of a stopping primary's `current` logical slots that should survive its switchover

@@ -316,8 +316,16 @@ pub struct AbandonedCopy {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeclinedSwitchover {
     pub operation: u64,
+    /// A recovered control plane can reuse the ID, but not the epoch.
+    pub epoch: Epoch,
     /// The names of those slots.
     pub slots: Vec<String>,
+}
+
+impl DeclinedSwitchover {
+    pub fn is(&self, operation: &super::Operation) -> bool {
+        (self.operation, self.epoch) == (operation.id, operation.epoch)
+    }
 }
 
 /// Result of a configuration reload.

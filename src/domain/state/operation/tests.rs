@@ -329,13 +329,14 @@ fn a_consumer_can_resume_only_at_a_target_with_a_usable_copy() {
     let resumable =
         |state, leader: &TestLeader| resumable_slots(state, &leader.observed, leader.now);
     bench.ok(switchover("c"));
-    assert_eq!(resumable(bench.state(), &leader), ["app".to_owned()].into());
+    assert_eq!(resumable(bench.state(), &leader), Some(["app".to_owned()].into()));
+    assert_eq!(resumable(bench.state(), &TestLeader::new()), None, "no member has reported");
 
     let mut restart = bench.state().clone();
     restart.operation.as_mut().unwrap().kind = OperationKind::RestartPrimary { member: m("a") };
-    assert_eq!(resumable(&restart, &leader), [].into());
+    assert_eq!(resumable(&restart, &leader), Some([].into()));
     leader.advance_ms(60_000);
-    assert_eq!(resumable(bench.state(), &leader), [].into(), "the reports are outdated");
+    assert_eq!(resumable(bench.state(), &leader), None, "the reports are outdated");
 }
 
 #[test]
