@@ -173,15 +173,12 @@ impl Stream {
     }
 
     /// Re-registers the socket with this thread's runtime, which avoids cross-thread wakeups.
-    /// Returns `None` if the peer has disconnected. A TLS stream stays where it is.
+    /// Returns `None` if the peer has disconnected or has sent anything, which the new runtime would
+    /// not see at once. A TLS stream stays where it is.
     pub(crate) fn move_to_this_thread(self) -> Option<Self> {
         let Self::Plain(stream) = self else { return Some(self) };
         let stream = stream.into_std().ok()?;
-        match stream.peek(&mut [0]) {
-            Ok(0) => return None,
-            Err(error) if error.kind() != io::ErrorKind::WouldBlock => return None,
-            _ => {}
-        }
+        stream.peek(&mut [0]).err().filter(|error| error.kind() == io::ErrorKind::WouldBlock)?;
         Some(Self::Plain(TcpStream::from_std(stream).ok()?))
     }
 

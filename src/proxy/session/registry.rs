@@ -268,7 +268,10 @@ impl SessionRegistry {
         done.as_mut().enable();
         control.send_signal(signals::CANCEL);
         // The session may end meanwhile.
-        let _ = timeout(CANCEL_TIMEOUT, done).await;
+        if timeout(CANCEL_TIMEOUT, done).await.is_err() && !control.killed.load(Ordering::SeqCst) {
+            // The client may send its next query now, which a request that is still pending would hit.
+            control.signals.fetch_and(!signals::CANCEL, Ordering::SeqCst);
+        }
         true
     }
 

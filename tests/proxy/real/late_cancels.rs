@@ -134,3 +134,26 @@ async fn late_cancel_of_an_inspection_does_not_hit_a_client() {
     locker.batch_execute("COMMIT").await.expect("unlock");
     assert_eq!(fixture.deliver_during_next(&client).await, "done");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cancel_that_expires_during_an_inspection_does_not_hit_the_next_statement() {
+    let pool = PoolFixture::start("SELECT", |_| {}).await;
+    let (client, locker) = (pool.client("SELECT 1").await, pool.primary.superuser().await);
+    client
+        .batch_execute("BEGIN; SET work_mem = '5MB'; CREATE TEMP TABLE t ()")
+        .await
+        .expect("begin");
+    locker.batch_execute("BEGIN; LOCK pg_proc").await.expect("lock");
+    client.batch_execute("COMMIT").await.expect("commit");
+    until("the inspection waits", async || {
+        query_value(&locker, "SELECT count(*)::text FROM pg_locks WHERE NOT granted").await != "0"
+    })
+    .await;
+    send_cancel(pool.port, &client.cancel_token()).await;
+    let unlock = async {
+        // The statement must have reached the proxy.
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        locker.batch_execute("COMMIT").await.expect("unlock");
+    };
+    assert_eq!(tokio::join!(value_or_sqlstate(&client, "SELECT 'done'"), unlock).0, "done");
+}

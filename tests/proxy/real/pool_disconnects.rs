@@ -118,3 +118,20 @@ async fn terminated_backend_error_is_passed_through() {
         assert!(code == "57P01" && text.contains("administrator command"), "{code} {text}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_error_of_a_backend_that_exited_while_free_reaches_no_client() {
+    let pooled = PoolFixture::start("SELECT", |settings| {
+        settings.server_encryption = ServerEncryption::Disable;
+    })
+    .await;
+    if query_value(&pooled.admin, "SHOW server_version_num").await.as_str() < "14" {
+        return;
+    }
+    // They are on different threads.
+    let (next, first) = (pooled.client("SELECT 1").await, pooled.client("SELECT 1").await);
+    first.batch_execute("SET idle_session_timeout = '300ms'").await.expect("set the timeout");
+    drop(first);
+    pooled.until_backends(0, "true").await;
+    assert_eq!(value_or_sqlstate(&next, "SELECT 'done'").await, "done");
+}

@@ -325,7 +325,15 @@ impl Attachment<'_> {
             false => AttachmentEnd::Session(LoginFailure::ServerError(error.clone())),
         };
         if !matches!(sqlstate(&error), "" | ADMIN_SHUTDOWN | CRASH_SHUTDOWN) {
-            return server_error;
+            // An error during the reset may be meant for the previous client, like an idle timeout.
+            self.client.reset_failures = self.client.reset_failures.saturating_add(1);
+            let may_retry =
+                self.exchange.resetting > 0 && self.client.reset_failures < RESET_ATTEMPTS;
+            return if may_retry && self.requeue_batch() {
+                AttachmentEnd::Discard
+            } else {
+                server_error
+            };
         }
         // A fatal error comes after the replies to everything that has run, so the batch has not.
         if !error.is_empty() && self.exchange.resetting > 0 && self.requeue_batch() {
