@@ -127,6 +127,7 @@ pub async fn run_scheduler(
         backed_up_tablespaces: BTreeSet::new(),
         backup_needed_since: None,
         survey_problems: Vec::new(),
+        expiry: None,
         backup: None,
         backup_failure: None,
         test_restore: None,
@@ -176,6 +177,8 @@ struct BackupScheduler {
     /// Problems found by the last survey of the backup repositories. They are reported until the
     /// next one.
     survey_problems: Vec<String>,
+    /// The schedule of retention, with the timeline on which this member was primary.
+    expiry: Option<(quorate_types::Timeline, expirer::ExpirySchedule)>,
     /// The running base backup. It yields an error message if it fails.
     backup: Option<JoinHandle<Option<String>>>,
     backup_failure: Option<BackupFailure>,

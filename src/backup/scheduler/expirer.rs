@@ -1,13 +1,14 @@
 //! The primary's background task that applies retention.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quorate_types::lock::MutexExt as _;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
 use super::OpenRepository;
@@ -18,6 +19,16 @@ use crate::wal::now;
 const FIRST_EXPIRY_DELAY: Duration = Duration::from_secs(3600);
 /// Interval between expiry runs. Each run reads the manifests of all backups.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+
+/// When the next expiry is due. It outlives the task, which every error of the scheduler restarts.
+#[derive(Clone)]
+pub(super) struct ExpirySchedule(Arc<Mutex<Instant>>);
+
+impl ExpirySchedule {
+    pub(super) fn after_promotion() -> Self {
+        Self(Arc::new(Mutex::new(Instant::now() + FIRST_EXPIRY_DELAY)))
+    }
+}
 
 /// Expires old backups periodically. Dropping it, when the member stops being the primary, aborts
 /// the task.
@@ -30,10 +41,15 @@ pub(super) struct Expirer {
 impl Expirer {
     /// Starts the task that expires old backups. It keeps what `rules` require, and the last
     /// verified backup.
-    pub(super) fn start(repository: OpenRepository, rules: RetentionRules) -> Self {
+    pub(super) fn start(
+        repository: OpenRepository,
+        rules: RetentionRules,
+        schedule: ExpirySchedule,
+    ) -> Self {
         let (report, problem) = watch::channel(None);
         let has_removed = Arc::<AtomicBool>::default();
-        let task = tokio::spawn(run_expiry(repository, rules, report, Arc::clone(&has_removed)));
+        let task =
+            tokio::spawn(run_expiry(repository, rules, schedule, report, Arc::clone(&has_removed)));
         Self { task, problem, has_removed }
     }
 
@@ -58,11 +74,13 @@ impl Drop for Expirer {
 async fn run_expiry(
     repository: OpenRepository,
     rules: RetentionRules,
+    schedule: ExpirySchedule,
     report: watch::Sender<Option<String>>,
     has_removed: Arc<AtomicBool>,
 ) -> Infallible {
-    sleep(FIRST_EXPIRY_DELAY).await;
     loop {
+        let due = *schedule.0.lock_unpoisoned();
+        sleep_until(due).await;
         let result =
             retention::expire_backups(&repository.repositories, &repository.cipher, &rules, now())
                 .await;
@@ -82,13 +100,15 @@ async fn run_expiry(
             swept => info!(swept, "removed leftovers of interrupted writes, and empty directories"),
         }
         // A failure raises an alarm, which should not outlast its cause by hours.
-        sleep(if result.is_ok() { EXPIRY_INTERVAL } else { FIRST_EXPIRY_DELAY }).await;
+        let interval = if result.is_ok() { EXPIRY_INTERVAL } else { FIRST_EXPIRY_DELAY };
+        *schedule.0.lock_unpoisoned() = Instant::now() + interval;
     }
 }
 
 #[cfg(test)]
 mod tests {
     use quorate_types::WallMillis;
+    use tokio::time::sleep;
 
     use super::*;
     use crate::retention::expire::tests::one_day;
@@ -104,8 +124,15 @@ mod tests {
         }
         let test_restore = TestRestoreRecord::passed(&ids[0], WallMillis(2));
         test_restore.create(&repository.repositories, &repository.cipher).await.unwrap();
-        let expirer = Expirer::start(repository.clone(), RetentionRules::default());
-        sleep(FIRST_EXPIRY_DELAY + EXPIRY_INTERVAL / 2).await;
+        let schedule = ExpirySchedule::after_promotion();
+        let start =
+            || Expirer::start(repository.clone(), RetentionRules::default(), schedule.clone());
+        // Restarts do not postpone the expiry.
+        let mut expirer = start();
+        for _ in 0..4 {
+            expirer = start();
+            sleep(FIRST_EXPIRY_DELAY * 3 / 4).await;
+        }
         assert_eq!(repository.suspect_backups().await, [ids[1].clone()].into());
         assert_eq!(expirer.problem(), None);
         std::fs::write(dir.path().join("backup").join(&ids[2]), "damaged").unwrap();

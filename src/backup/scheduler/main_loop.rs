@@ -175,7 +175,12 @@ impl BackupScheduler {
             (self.status.coverage.from, state.surveying) = (None, JoinSet::new());
             self.announce_change();
         }
-        state.maintenance.start_retention(&self.policy, timeline, source.segment_bytes);
+        state.maintenance.start_retention(
+            &self.policy,
+            timeline,
+            source.segment_bytes,
+            &mut self.expiry,
+        );
         state.maintenance.start_upgrade_sync(&self.member);
         if state.listing.is_empty() && state.last_listing.elapsed() >= self.policy.intervals.listing
         {

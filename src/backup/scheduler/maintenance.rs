@@ -3,7 +3,7 @@
 
 use quorate_types::Timeline;
 
-use super::expirer::Expirer;
+use super::expirer::{Expirer, ExpirySchedule};
 use super::repository_sync::RepositorySync;
 use super::upgrade::UpgradeSync;
 use super::{BackupMember, BackupPolicy, BackupScheduler, OpenRepository};
@@ -33,6 +33,7 @@ impl Maintenance {
         policy: &BackupPolicy,
         timeline: Timeline,
         segment_bytes: u64,
+        schedule: &mut Option<(Timeline, ExpirySchedule)>,
     ) {
         if self.expirer.as_ref().is_none_or(|(of, _)| *of != timeline) {
             let rules = RetentionRules {
@@ -42,7 +43,11 @@ impl Maintenance {
                 segment_bytes: Some(segment_bytes),
                 ..RetentionRules::default()
             };
-            self.expirer = Some((timeline, Expirer::start(self.repository.clone(), rules)));
+            schedule.take_if(|(of, _)| *of != timeline);
+            let (_, due) =
+                schedule.get_or_insert_with(|| (timeline, ExpirySchedule::after_promotion()));
+            self.expirer =
+                Some((timeline, Expirer::start(self.repository.clone(), rules, due.clone())));
         }
     }
 
