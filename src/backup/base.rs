@@ -70,10 +70,10 @@ pub enum Error {
     #[error(transparent)]
     Unreadable(#[from] ReadError),
     /// A pack (a repository object with data blocks) that this backup shares with earlier ones was
-    /// deleted.
+    /// deleted, or found damaged.
     #[error(
-        "{pack} was deleted from the repository during the base backup. Hint: run `hactl backup \
-         now` again"
+        "{pack} was deleted from the repository or found damaged during the base backup. Hint: run \
+         `hactl backup now` again"
     )]
     Removed { pack: String },
     /// The backup was canceled.
@@ -100,9 +100,8 @@ pub struct BackupJob {
     /// Whether to also read files that are unchanged since the last backup. This detects pages
     /// corrupted by the disk.
     pub read_all: bool,
-    /// Whether to store all data again without deduplication, for use after a restore has found
-    /// damage.
-    pub no_dedup: bool,
+    /// When a test restore found damage. If set, no data that was stored before then is reused.
+    pub full_since: Option<WallMillis>,
     /// The data from before an upgrade, whose blocks the first backup reuses.
     pub predecessor: Option<Predecessor>,
 }
@@ -128,14 +127,23 @@ pub async fn take_backup(
     progress: &Arc<Progress>,
 ) -> Result<BackupSummary, Error> {
     let server = BackupSession::new(&client).await?;
-    let (mut dedup, packs) =
-        DedupIndex::load(repositories, cipher, job.predecessor.as_ref()).await?;
-    if job.no_dedup {
-        dedup.clear();
-    }
+    let load =
+        |full_since| DedupIndex::load(repositories, cipher, job.predecessor.as_ref(), full_since);
+    let loaded_at = crate::wal::now();
+    let (mut dedup, mut packs) = load(job.full_since).await?;
     let databases = server.databases().await?;
     let started = server.start(&job.label, job.fast).await?;
-    let databases = DatabaseCheck::new(job, &server, databases, started.start);
+    let mut databases = DatabaseCheck::new(job, &server, databases, started.start);
+    // A backup that begins after a failed test restore counts as the full one, and its checkpoint can
+    // take an hour.
+    let tests = crate::test_restore::read(repositories, cipher).await?;
+    if let Some(failed) =
+        tests.last().filter(|test| test.damage.is_some() && test.ended >= loaded_at)
+    {
+        let reloaded;
+        (reloaded, databases) = databases.follow(&server, load(Some(failed.ended))).await?;
+        (dedup, packs) = reloaded?;
+    }
     let (data, tablespace_dir, user) =
         (job.data.clone(), server.tablespace_dir.clone(), job.user.clone());
     let found = tokio::task::spawn_blocking(move || scan::scan(&data, &tablespace_dir, &user));
@@ -191,7 +199,7 @@ pub async fn take_backup(
     entries.push(ManifestEntry { path: control, mode: 0o600, kind });
     let packs = std::mem::take(&mut *run.packs.lock_unpoisoned());
     let packs = referenced_packs(&mut entries, packs);
-    let stored = pack::list_with(repositories, &pack::systems(&packs)).await?;
+    let stored = dedup::usable_packs(repositories, cipher, &pack::systems(&packs)).await?;
     let gone = packs.iter().find(|pack| stored.get(&pack.id) != Some(&pack.bytes));
     if let Some(gone) = gone {
         return Err(Error::Removed { pack: pack::name(&gone.id) });

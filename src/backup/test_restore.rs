@@ -243,8 +243,9 @@ pub fn evaluate(
         let due = due.map(|(_, interval)| later(last.ended, interval));
         return TestRestoreVerdict { verified, due, ..TestRestoreVerdict::default() };
     };
-    // A new full backup shows whether the backup or the data itself is damaged.
-    let newer_backup = newest.filter(|newest| newest.began > last.began);
+    // A new full backup shows whether the backup or the data itself is damaged. One that began during
+    // the test is an incremental one.
+    let newer_backup = newest.filter(|newest| newest.began > last.ended);
     let is_first_failure = records.iter().rev().nth(1).is_none_or(|before| before.damage.is_none());
     let next = match (is_first_failure, newer_backup.is_some()) {
         (true, false) => "a full base backup will be taken next",
@@ -314,6 +315,8 @@ mod tests {
             // After a failure, a full backup is taken immediately and then tested immediately.
             (vec![good(20), bad(130)], Some(120), Some("b20"), true, None),
             (vec![good(20), bad(130)], Some(140), Some("b20"), false, Some(145)),
+            // A backup that began during the test is an incremental one.
+            (vec![good(20), bad(130)], Some(132), Some("b20"), true, None),
             // The full backup failed too, so the normal interval applies from now on.
             (vec![bad(130), bad(150)], Some(140), None, false, None),
             (vec![bad(130), bad(150)], Some(240), None, false, Some(255)),

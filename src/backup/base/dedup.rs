@@ -1,10 +1,11 @@
 //! Deduplication index: the file parts (runs of up to 256 blocks) stored by the last backup and by
 //! any interrupted backup after it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use futures_util::{StreamExt as _, stream};
+use quorate_types::WallMillis;
 use quorate_types::lock::MutexExt;
 use tracing::warn;
 
@@ -67,11 +68,13 @@ impl PackTable {
 
 impl DedupIndex {
     /// Builds the deduplication index from the backup repositories. Unreadable data counts as
-    /// absent and is uploaded again.
+    /// absent and is uploaded again. With `full_since`, it has only what interrupted backups have
+    /// stored after that time.
     pub async fn load(
         repositories: &Repositories,
         cipher: &Cipher,
         predecessor: Option<&Predecessor>,
+        full_since: Option<WallMillis>,
     ) -> Result<(Self, PackTable), Error> {
         let (mut dedup, mut packs) = (Self::default(), PackTable::default());
         let backups = BackupList::read(repositories, cipher).await?;
@@ -90,22 +93,16 @@ impl DedupIndex {
         };
         dedup.newest = complete.last().or(previous.as_ref().map(|m| &m.summary.id)).cloned();
         let earlier = previous.as_ref().map(|m| pack::systems(&m.list.packs)).unwrap_or_default();
-        let mut stored = pack::list_with(repositories, &earlier).await?;
-        let mut lost = lost_objects(repositories, cipher).await?;
-        for system in &earlier {
-            let names = lost_objects(&repositories.for_system(system), cipher).await?;
-            lost.extend(names.iter().map(|name| pack::qualify(name, system)));
-        }
-        stored.retain(|id, _| !lost.contains(&pack::name(id)));
-        if let Some(manifest) = previous {
+        let mut stored = usable_packs(repositories, cipher, &earlier).await?;
+        if let Some(since) = full_since {
+            // IDs count in seconds.
+            let first = super::id_time(WallMillis(since.0.saturating_add(1000)));
+            stored.retain(|id, _| *id >= first && is_interrupted(id, &complete));
+        } else if let Some(manifest) = previous {
             dedup.add_manifest(manifest, &stored, &mut packs);
         }
         let after = dedup.newest.clone().unwrap_or_default();
-        let interrupted = stored.range(after..).filter(|(id, _)| {
-            let backup = id.rsplit_once('-').map_or("", |(backup, _)| backup);
-            pack::split_system(id).1.is_none()
-                && !complete.iter().any(|complete| complete == backup)
-        });
+        let interrupted = stored.range(after..).filter(|(id, _)| is_interrupted(id, &complete));
         let interrupted: Vec<_> = interrupted.map(|(id, bytes)| (id.clone(), *bytes)).collect();
         let found = stream::iter(interrupted).map(|(id, bytes)| async move {
             (bytes, pack::contents(repositories, cipher, &id, bytes, None).await)
@@ -178,11 +175,6 @@ impl DedupIndex {
         }
     }
 
-    /// Clears the deduplication index, so that all data is uploaded again.
-    pub fn clear(&mut self) {
-        (self.files, self.newer) = Default::default();
-    }
-
     /// Returns the location of the latest stored version of a file part.
     pub fn part(&self, path: &FilePath, nth: usize) -> Option<PackSlot> {
         let newer = self.newer.get(path).and_then(|parts| parts.get(&u32::try_from(nth).ok()?));
@@ -200,6 +192,29 @@ impl DedupIndex {
         let same = stamp.is_some() && file.stamp == stamp && file.bytes == bytes;
         same.then_some(file.parts)
     }
+}
+
+/// Checks whether a pack is of this system, and belongs to none of the `complete` backups.
+fn is_interrupted(pack: &str, complete: &[String]) -> bool {
+    let backup = pack.rsplit_once('-').map_or("", |(backup, _)| backup);
+    pack::split_system(pack).1.is_none() && !complete.iter().any(|complete| complete == backup)
+}
+
+/// Returns the sizes of the packs that a backup may refer to: those of this system and of the
+/// `earlier` ones that the last check has not found damaged.
+pub(super) async fn usable_packs(
+    repositories: &Repositories,
+    cipher: &Cipher,
+    earlier: &BTreeSet<String>,
+) -> Result<BTreeMap<String, u64>, Error> {
+    let mut stored = pack::list_with(repositories, earlier).await?;
+    let mut lost = lost_objects(repositories, cipher).await?;
+    for system in earlier {
+        let names = lost_objects(&repositories.for_system(system), cipher).await?;
+        lost.extend(names.iter().map(|name| pack::qualify(name, system)));
+    }
+    stored.retain(|id, _| !lost.contains(&pack::name(id)));
+    Ok(stored)
 }
 
 /// Cache of the most recently loaded tables of contents of packs (repository objects with data

@@ -140,7 +140,7 @@ pub async fn take_base_backup(
     // After a failed test restore, nothing is reused from earlier backups.
     let test_restores = test_restore::read(&repository.repositories, &repository.cipher).await?;
     let backups = BackupList::read(&repository.repositories, &repository.cipher).await?;
-    let no_dedup = test_restore::evaluate(&test_restores, backups.newest(), None).needs_full_backup;
+    let is_full = test_restore::evaluate(&test_restores, backups.newest(), None).needs_full_backup;
     let job = base::BackupJob {
         data: member.data.clone(),
         user: member.user.clone(),
@@ -149,7 +149,7 @@ pub async fn take_base_backup(
         threads: policy.threads,
         bytes_per_second: policy.bytes_per_second,
         read_all: false,
-        no_dedup,
+        full_since: test_restores.last().filter(|_| is_full).map(|failed| failed.ended),
         predecessor: match backups.newest() {
             None => shared_packs::predecessor(member, repository).await?,
             Some(_) => None,
@@ -181,7 +181,7 @@ pub async fn take_base_backup(
         id = summary.id,
         bytes = summary.data_bytes,
         new_bytes = summary.new_bytes,
-        full = no_dedup,
+        full = is_full,
         "base backup completed"
     );
     Ok(summary)

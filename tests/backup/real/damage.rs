@@ -7,7 +7,7 @@ use std::fs;
 use std::panic::AssertUnwindSafe;
 
 use futures_util::FutureExt as _;
-use quorate_backup::check::{self, Options};
+use quorate_backup::check::Options;
 use quorate_backup::repositories::{self, OpenRepository};
 use quorate_backup::restore::{Catalog, RestorePlan, WallMicros};
 use quorate_backup::test_restore::{self, RepositorySelection, TestRestoreRecord, Verification};

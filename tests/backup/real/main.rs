@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use quorate_backup::base::{self, BackupSummary, Progress};
 use quorate_backup::restore::{self, RecoverySettings, RecoveryTarget, TargetAction};
-use quorate_backup::{Cipher, Repositories};
+use quorate_backup::{Cipher, Repositories, check};
 use quorate_servers::archived_postgres::{Postgres, create_server_dir, path_str, run};
 use quorate_types::{Timeline, WallMillis};
 
@@ -76,7 +76,7 @@ fn backup_job(server: &Postgres) -> base::BackupJob {
         threads: 2,
         bytes_per_second: None,
         read_all: false,
-        no_dedup: false,
+        full_since: None,
         predecessor: None,
     }
 }
@@ -305,6 +305,69 @@ async fn standby_backup_and_restore_resume_after_interruption() {
     });
     let refused = result.unwrap_err().to_string();
     assert!(refused.contains("promoted"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_backup_resumes_without_data_from_before_the_failed_test() {
+    let (a, store) = (Postgres::primary(), TestRepository::new());
+    a.psql("CREATE TABLE t AS SELECT g, md5(g::text) || md5(g || 'x') || md5(g || 'y') FROM generate_series(1, 200000) g");
+    let first = store.take_backup(&backup_job(&a), &a).await.unwrap();
+    let before = store.pack_bytes();
+    let full = base::BackupJob { full_since: Some(quorate_backup::wal::now()), ..backup_job(&a) };
+    // Backup IDs count in seconds.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let slow = base::BackupJob { bytes_per_second: Some(40 << 20), threads: 1, ..full.clone() };
+    let written = async {
+        while store.pack_bytes() == before {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::select! {
+        result = store.take_backup(&slow, &a) => panic!("{result:?}"),
+        () = written => {}
+    }
+    let resumed = store.take_backup(&full, &a).await.unwrap();
+    assert!(resumed.new_bytes < first.new_bytes * 3 / 4, "{resumed:?} after {first:?}");
+    let needed = base::required_objects(&store.repositories, &store.cipher, &resumed.id).await;
+    assert!(needed.unwrap().unwrap().iter().all(|name| !name.contains(&first.id)));
+    wait_for_archiver(&a);
+    let into = a.root.path().join("restored");
+    store.restore(&restore_job(&a, &resumed, into.clone())).await.unwrap();
+    assert_eq!(start_and_verify(&a, into), table_digests(&a));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_fails_if_a_check_finds_one_of_its_packs_damaged_meanwhile() {
+    let (a, dir) = (Postgres::primary(), quorate_testkit::scratch::dir());
+    let repositories = Repositories::directory(dir.path()).unwrap();
+    let member = outage::member(&a);
+    let opened =
+        quorate_backup::repositories::open_repository(&member, &repositories).await.unwrap();
+    let take = async |job: base::BackupJob, progress: &Arc<Progress>| {
+        let client = a.client().await;
+        base::take_backup(&job, client, &opened.repositories, &opened.cipher, progress).await
+    };
+    let system = take(backup_job(&a), &Arc::default()).await.unwrap().system;
+    let packs =
+        std::fs::read_dir(dir.path().join(format!("main/{system}/pack"))).unwrap().flatten();
+    let largest = packs.max_by_key(|pack| pack.metadata().unwrap().len()).unwrap().path();
+
+    a.psql("CREATE TABLE t AS SELECT generate_series(1, 100000)");
+    let (slow, progress) =
+        (base::BackupJob { bytes_per_second: Some(8 << 20), ..backup_job(&a) }, Arc::default());
+    let mut running = Box::pin(take(slow, &progress));
+    tokio::select! {
+        result = &mut running => panic!("{result:?}"),
+        () = wait_for_progress(&progress, 1) => {}
+    }
+    let pack = std::fs::File::options().write(true).open(largest).unwrap();
+    pack.write_all_at(b"damage", pack.metadata().unwrap().len() / 2).unwrap();
+    let options = check::Options::all(&opened.repositories, Duration::ZERO);
+    let report = check::check(&opened, &options, &Default::default()).await.unwrap();
+    assert_eq!(report.broken_backups.len(), 1, "{report:?}");
+    let result = running.await;
+    assert!(matches!(result, Err(base::Error::Removed { .. })), "{result:?}");
+    take(backup_job(&a), &Arc::default()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
