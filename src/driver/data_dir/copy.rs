@@ -335,6 +335,7 @@ impl PgDatabase {
                 tablespaces: theirs.keys().copied().zip(ours).collect(),
                 bytes: 0,
                 stalled_attempts: 0,
+                outdated_passes: 0,
             };
             created.finish();
             Ok((layout, CopyDirs { source_tablespaces: theirs, own, is_resumed: false }))

@@ -27,6 +27,9 @@ use crate::process::proc_stats::read_as_owner;
 pub(crate) const RESUME_BYTES_MIN: u64 = 32 << 20;
 /// Number of consecutive attempts that add no data, after which a clone starts over.
 const STALLED_ATTEMPTS_MAX: u32 = 8;
+/// Number of outdated comparisons after which a clone starts over. `pg_basebackup` tolerates most such
+/// changes.
+const OUTDATED_PASSES_MAX: u32 = 2;
 /// Maximum wait for the threads and processes of an earlier attempt to exit.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -45,6 +48,9 @@ pub struct PartialCopy {
     pub bytes: u64,
     /// Number of consecutive attempts that added no data.
     pub stalled_attempts: u32,
+    /// Number of complete comparisons during which a database changed.
+    #[serde(default)]
+    pub outdated_passes: u32,
 }
 
 /// The staging directories that this process is writing to.
@@ -163,6 +169,8 @@ impl Layout {
         copy.stalled_attempts =
             if bytes > copy.bytes { 0 } else { copy.stalled_attempts.saturating_add(1) };
         copy.bytes = copy.bytes.max(bytes);
-        (bytes >= RESUME_BYTES_MIN && copy.stalled_attempts < STALLED_ATTEMPTS_MAX).then_some(copy)
+        let is_stuck = copy.stalled_attempts >= STALLED_ATTEMPTS_MAX
+            || copy.outdated_passes >= OUTDATED_PASSES_MAX;
+        (bytes >= RESUME_BYTES_MIN && !is_stuck).then_some(copy)
     }
 }

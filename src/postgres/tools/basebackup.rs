@@ -223,9 +223,18 @@ async fn copy_new(
     };
     let (start, timeline, end) = match job.partial.clone().zip(job.resume_from.clone()) {
         Some((partial, remote)) if job.custom_command.is_none() => {
+            let outdated =
+                PartialCopy { outdated_passes: partial.outdated_passes + 1, ..partial.clone() };
+            let (layout, owner) = (layout.clone(), user.clone());
             let (binaries, user, job) = (binaries.clone(), user.clone(), job.clone());
             let resume = Resume { binaries, user, dir: new.clone(), job, partial, remote };
-            resume.run(lock.clone(), on_progress).await?
+            let resumed = resume.run(lock.clone(), on_progress).await;
+            if matches!(resumed, Err(resume::Error::DatabaseChanged)) {
+                let recorded =
+                    spawn_blocking(move || layout.record_partial_copy(&outdated, &owner));
+                recorded.await.map_err(|e| Error::Unfinished(e.to_string()))??;
+            }
+            resumed?
         }
         _ => run_program(binaries, user, &new, job, on_progress).await?,
     };

@@ -46,6 +46,8 @@ pub enum Error {
     /// The source changed in a way that only invalidates this attempt.
     #[error("{0}")]
     Interrupted(&'static str),
+    #[error("a database was created, altered or dropped meanwhile")]
+    DatabaseChanged,
     #[error("{0}")]
     Unsupported(&'static str),
 }
@@ -60,7 +62,11 @@ impl Error {
                 TRANSIENT.iter().any(|class| code.starts_with(class))
             }
             Self::Run(os_user::Error::Spawn { .. }) | Self::File(_) | Self::Unsupported(_) => false,
-            Self::Sql(_) | Self::Run(_) | Self::Checksum { .. } | Self::Interrupted(_) => true,
+            Self::Sql(_)
+            | Self::Run(_)
+            | Self::Checksum { .. }
+            | Self::Interrupted(_)
+            | Self::DatabaseChanged => true,
         }
     }
 }

@@ -226,3 +226,36 @@ async fn clone_resumes_from_a_standby_if_the_primary_is_damaged() {
     assert!(sent.load(Relaxed) <= total * 3 / 10, "{sent:?} of {total}");
     assert_exact(&c, &a, &duty).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: make test-slow"]
+async fn clone_starts_over_if_databases_change_during_every_comparison() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    let (total, duty) = (load(&a).await, a.follow_duty(2, &lineage));
+    let b = env.member("b").await;
+    interrupt(&b, &a, &duty, total * 7 / 10).await;
+    let change = async {
+        for limit in 1.. {
+            run(
+                &a,
+                &format!(
+                    "ALTER DATABASE template1 CONNECTION LIMIT {limit}; SELECT pg_sleep(0.01)"
+                ),
+            )
+            .await;
+        }
+    };
+    let clone = async || b.db.clone_from(&duty, &spec(), Arc::new(|_, _| {})).await;
+    let attempts = async {
+        for _ in 0..2 {
+            let error = clone().await.unwrap_err();
+            assert!(error.to_string().contains("a database"), "{error}");
+        }
+        clone().await.unwrap();
+    };
+    tokio::select! {
+        () = attempts => {}
+        () = change => unreachable!(),
+    }
+}

@@ -193,9 +193,7 @@ impl Source {
     pub(super) async fn check_databases(&self) -> Result<(), Error> {
         match self.value::<String>(DATABASES_SQL).await? == self.start.databases {
             true => Ok(()),
-            false => {
-                Err(Error::Interrupted("a database was created, altered or dropped meanwhile"))
-            }
+            false => Err(Error::DatabaseChanged),
         }
     }
 
