@@ -119,6 +119,15 @@ pub(crate) async fn run(mut context: CommandContext, args: &RestoreArgs) -> Resu
     consent.ask_for_name(&question, &cluster)?;
 
     restore.stage(&context.format).await?;
+    // That can take hours, and the operator has agreed to replace only the data of that time.
+    let now = context.client.status(&cluster).await?.clusters.pop().unwrap_or_default();
+    if (&now.system_id, now.restored_after_timeline)
+        != (&status.system_id, status.restored_after_timeline)
+    {
+        let message =
+            format!("cluster {cluster} was upgraded or restored meanwhile, and is not changed");
+        return Err(Failure::refused(message, "check `hactl history`, and run the command again"));
+    }
 
     let request = v1::RestoreRequest { dry_run: false, ..request };
     let started = context.client.restore(request).await?.operation;

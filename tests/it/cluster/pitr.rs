@@ -1,9 +1,11 @@
 //! Tests of in-place point-in-time recovery (PITR) of a whole cluster, including to an abandoned
 //! timeline.
 
+use std::process::Stdio;
+
 use quorate_harness::config::POOL_PORT;
 use quorate_harness::{
-    Cluster, Conn, Endpoint, HEAL_TIMEOUT, HactlOutput, Options, application, restored, until,
+    Cluster, Conn, Endpoint, HEAL_TIMEOUT, HactlOutput, Options, Proc, application, restored, until,
 };
 
 /// Restores the cluster in place from this member's node.
@@ -113,4 +115,33 @@ async fn cluster_is_restored_in_place_to_a_point_in_time() {
         ["restore", "--in-place", "--config", file, "--cluster", "main", "--time", &now, "--yes"];
     let refused = cluster.hactl(&restore).await;
     assert!(refused.code != 0 && refused.stderr.contains("would skip rows"), "{refused:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_does_not_replace_one_that_has_overtaken_it() {
+    let repository = restored::repository_dir();
+    let member = vec![restored::backup_section(repository.path(), 0)];
+    let cluster = Cluster::start("overtaken", &Options { member, ..Options::default() }).await;
+    let (primary, slow) = (cluster.primary().await, cluster.standbys().await[0]);
+    let [file, slow_file] = [primary, slow].map(|node| node.config().display().to_string());
+    cluster.must(&["backup", "now", "--fast", "--config", &file]).await;
+    let conn = cluster.superuser(primary.index).await;
+    conn.must("CREATE TABLE story AS SELECT 'a' AS word").await;
+    let time = conn.must("SELECT clock_timestamp() FROM pg_sleep(0.01)").await;
+    conn.must("INSERT INTO story VALUES ('b')").await;
+    restored::wait_for_archive(&cluster).await;
+
+    let arguments = ["restore", "--in-place", "--config", &slow_file, "--time", &time, "--yes"];
+    let mut command = cluster.hactl_command(&arguments);
+    let child = command.stderr(Stdio::piped()).stdout(Stdio::null()).spawn().expect("run hactl");
+    let process = Proc::find(child.id() as i32).expect("find hactl");
+    let staged = slow.data_dir().with_added_extension("restored");
+    until("it has begun", HEAL_TIMEOUT, || async { staged.exists().then_some(()) }).await;
+    process.freeze().await;
+    restore(&cluster, &primary.member, &["--time", &time]).await;
+    cluster.superuser(primary.index).await.must("INSERT INTO story VALUES ('x')").await;
+    process.thaw();
+    let output = tokio::task::block_in_place(|| child.wait_with_output()).expect("wait for hactl");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("meanwhile"), "{output:?}");
+    wait_for_rows(&cluster, "a x").await;
 }
