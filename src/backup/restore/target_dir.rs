@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use quorate_host::disk::space;
 use quorate_host::fs::{self, File, OpenOptions, TryLockError};
 use quorate_postgres::data_dir::external_dirs;
+use quorate_postgres::data_dir::layout::RESTORE_MARKER;
 use quorate_postgres::process::proc_stats::{postgres_processes, read_as_owner, running_data_dirs};
 
 use super::{Error, RestoreJob};
@@ -17,8 +18,6 @@ use crate::base::Progress;
 use crate::base::manifest::{EntryKind, FilePath, Manifest, ManifestEntry};
 use crate::base::scan::CONTROL_FILE;
 
-/// Marker file of an unfinished restore. Only another restore can use such a directory.
-const MARKER_FILE: &str = "quorate.restore";
 /// Temporary name of the control file until everything else is restored.
 const STAGED_CONTROL_FILE: &str = "global/pg_control.restored";
 /// Maximum wait for a canceled restore to release the directory.
@@ -89,7 +88,7 @@ fn validate_target(job: &RestoreJob, manifest: &Manifest) -> Result<(), Error> {
             format!("the directory is in use by process {process}: stop PostgreSQL first"),
         );
     }
-    if !has(MARKER_FILE) && !names.is_empty() {
+    if !has(RESTORE_MARKER) && !names.is_empty() {
         let control = data.join(CONTROL_FILE);
         let mut system = [0; 8];
         let opened = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(&control);
@@ -233,7 +232,7 @@ fn external_links(job: &RestoreJob, manifest: &Manifest) -> BTreeMap<PathBuf, Pa
 /// Locks the restore's target directory through its marker file. The threads of a canceled restore
 /// exit soon, and must not write after this restore has begun.
 fn lock_directory(job: &RestoreJob) -> Result<File, Error> {
-    let (path, started) = (job.data.join(MARKER_FILE), Instant::now());
+    let (path, started) = (job.data.join(RESTORE_MARKER), Instant::now());
     loop {
         let file = open(job, &path, 0o600)?;
         match file.try_lock() {
@@ -260,7 +259,7 @@ fn lock_directory(job: &RestoreJob) -> Result<File, Error> {
 
 /// Checks whether a restore into this directory was started and has not completed.
 pub fn is_unfinished(data: &Path) -> bool {
-    data.join(MARKER_FILE).exists() && !data.join(CONTROL_FILE).exists()
+    data.join(RESTORE_MARKER).exists() && !data.join(CONTROL_FILE).exists()
 }
 
 /// Creates the top-level directories of a restore for the files' owner, who may lack the permission
@@ -406,7 +405,7 @@ fn remove_unknown_entries(
                     fs::read_link(&path).is_ok_and(|old| FilePath::from_path(&old) == *to)
                 }
                 None if is_linked && !is_own(&name) => continue,
-                None => relative.as_os_str() == MARKER_FILE,
+                None => relative.as_os_str() == RESTORE_MARKER,
             };
             if metadata.is_dir() && metadata.uid() == owner && !allows(OWNER_DIR_MODE) {
                 let mode = fs::Permissions::from_mode(metadata.mode() | OWNER_DIR_MODE);
@@ -452,7 +451,7 @@ pub fn finalize(
     let (from, to) = (data.join(STAGED_CONTROL_FILE), data.join(CONTROL_FILE));
     fs::rename(&from, &to).map_err(Error::at(&from))?;
     sync(&data.join("global"))?;
-    ignore_not_found(data, fs::remove_file(data.join(MARKER_FILE)))?;
+    ignore_not_found(data, fs::remove_file(data.join(RESTORE_MARKER)))?;
     sync(data)
 }
 

@@ -22,7 +22,9 @@ use quorate_domain::member::desired::{StandbyDuty, Upstream};
 use quorate_domain::member::member_record::DataMark;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::observation::DataDirState;
+use quorate_host::fs;
 use quorate_host::runtime::BootRuntime;
+use quorate_postgres::data_dir::layout::RESTORE_MARKER;
 use quorate_postgres::data_dir::volume;
 use quorate_postgres::process::distribution::server_package;
 use quorate_postgres::sql::remote::{RemoteServer, UpstreamInfo, WalPosition};
@@ -85,8 +87,12 @@ impl PgDatabase {
             }
             DataDirectory::Absent | DataDirectory::Empty => DataDirState::Empty,
             DataDirectory::Foreign { why: reason } => {
-                let path = layout.pgdata.display();
-                return Err(Error::Host(format!("{path} is not a data directory: {reason}")));
+                let (path, marker) = (layout.pgdata.display(), layout.pgdata.join(RESTORE_MARKER));
+                let hint = match blocking(move || fs::exists(marker)).await? {
+                    Ok(true) => "; a restore into it is unfinished: empty it if none is running",
+                    _ => "",
+                };
+                return Err(Error::Host(format!("{path} is not a data directory: {reason}{hint}")));
             }
             DataDirectory::OtherVersion { found } => {
                 return Err(Error::Host(format!(

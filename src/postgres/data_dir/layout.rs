@@ -30,6 +30,8 @@ const SIBLING_DIRS: &[&str] = &[".aside-", ".new", ".own", ".restored", ".upgrad
 /// Maximum length of the socket directory's path: Linux allows 107 bytes for the whole address, and
 /// PostgreSQL appends `/.s.PGSQL.<port>`.
 const SOCKET_DIR_BYTES_MAX: usize = 90;
+/// Marker file of an unfinished restore. Only another restore can use such a directory.
+pub const RESTORE_MARKER: &str = "quorate.restore";
 
 /// Errors from validating or creating the directories of a PostgreSQL instance.
 #[derive(Debug, thiserror::Error)]
