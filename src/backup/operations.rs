@@ -28,6 +28,7 @@ pub mod resume;
 pub mod source;
 pub(crate) mod spool;
 pub mod standby_cluster;
+pub(crate) mod tablespace_guard;
 pub(crate) mod work_dir;
 
 pub use context::BackupContext;

@@ -31,6 +31,7 @@ use crate::member::BackupMember;
 use crate::member::node_config::SUPERUSER;
 use crate::operations::recover::{self, PORT, RecoveryJob, RecoveryProgress, recover_with};
 use crate::operations::replay_end::{ReplayEnd, find_unreplayed};
+use crate::operations::tablespace_guard::is_blocked_replay;
 use crate::operations::work_dir;
 use crate::repositories::OpenRepository;
 use crate::restore::{self, RecoveryTarget, select_backup};
@@ -583,7 +584,7 @@ const LOCAL_FAILURES: [&str; 5] = [
 ];
 
 fn is_local_failure(log: &str) -> bool {
-    LOCAL_FAILURES.iter().any(|words| log.contains(words))
+    LOCAL_FAILURES.iter().any(|words| log.contains(words)) || is_blocked_replay(log)
 }
 
 /// Returns one line that explains why PostgreSQL failed to start.

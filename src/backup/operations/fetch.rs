@@ -20,6 +20,7 @@ use tokio::net::UnixListener;
 use super::drop_scan::DropScan;
 use super::limits::ReplayLimits;
 use super::recover::{RecoveryJob, RecoveryProgress};
+use super::tablespace_guard::TablespaceGuard;
 use crate::wal::WalFetcher;
 
 const FOUND: u8 = b'+';
@@ -159,7 +160,7 @@ pub(crate) async fn serve_member(
     job: &RecoveryJob<'_>,
     progress: &RecoveryProgress,
 ) -> io::Result<()> {
-    serve(listener, fetcher, job, progress, true, None).await
+    serve(listener, fetcher, job, progress, true, None, None).await
 }
 
 /// Leads a server that seeks the latest timeline to that of `history` and no further. It probes
@@ -191,6 +192,7 @@ pub(super) async fn serve(
     progress: &RecoveryProgress,
     follows: bool,
     limits: Option<&ReplayLimits>,
+    mut tablespaces: Option<&mut TablespaceGuard<'_>>,
 ) -> io::Result<()> {
     let (mut has_replayed, mut drop_scan) = (false, DropScan::default());
     let mut is_ahead = false;
@@ -239,6 +241,9 @@ pub(super) async fn serve(
                 let file = open_fetched(&path)?;
                 let head = format!("+{}\n", file.metadata()?.len());
                 let _ = fs::nonblocking::remove_file(&path).await;
+                if let Some((guard, segment)) = tablespaces.as_mut().zip(segment) {
+                    guard.examine(segment, &file).await?;
+                }
                 if let Some(segment) = segment
                     && let Some(stop) =
                         drop_scan.check(job, progress, &mut fetcher, segment, &file).await?

@@ -5,8 +5,8 @@
 //! ([`recover_and_truncate`], [`recover_and_pause`]). Only the test start before the promotion of a
 //! standby cluster remains a standby.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Read as _};
+use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock};
@@ -16,11 +16,10 @@ use futures_util::future::BoxFuture;
 use quorate_host::fs;
 use quorate_postgres::auth::credentials::{Login, Password};
 use quorate_postgres::auth::login_fallback::{DEFAULT_DATABASE, LoginFallback};
-use quorate_postgres::data_dir::{external_dirs, standalone};
+use quorate_postgres::data_dir::standalone;
 use quorate_postgres::files;
 use quorate_postgres::process::binaries::Binaries;
 use quorate_postgres::process::os_user::{Command, OsUser};
-use quorate_postgres::process::proc_stats::running_data_dirs;
 use quorate_postgres::sql::connection::{Error as SqlError, LocalTarget as Server};
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::controldata;
@@ -35,6 +34,7 @@ use super::invalid_databases::{self, InvalidDatabase};
 use super::limits::ReplayLimits;
 use super::paused::PausedRestore;
 use super::replay_end::{ReplayEnd, find_unreplayed};
+use super::tablespace_guard::TablespaceGuard;
 use super::{fetch, spool, work_dir};
 use crate::member::node_config::SUPERUSER;
 use crate::repositories::OpenRepository;
@@ -279,36 +279,6 @@ fn ended_before_target(log: &str) -> Option<Lsn> {
     after.split_whitespace().next()?.parse().ok().filter(|_| ended)
 }
 
-/// Returns the tablespace directories that other servers of the same cluster have on this machine
-/// and this data directory lacks. If the WAL creates such a tablespace, PostgreSQL would write into
-/// their files.
-fn foreign_tablespaces(data: &Path, others: BTreeSet<PathBuf>) -> BTreeSet<PathBuf> {
-    let system = |data: &Path| {
-        let (mut system, mut options) = ([0; 8], fs::OpenOptions::new());
-        let control =
-            options.read(true).custom_flags(libc::O_NONBLOCK).open(data.join("global/pg_control"));
-        control.and_then(|mut file| file.read_exact(&mut system)).ok().map(|()| system)
-    };
-    let (own, own_system) = (external_dirs::find_all(data).unwrap_or_default(), system(data));
-    let others =
-        others.into_iter().filter(|other| own_system.is_some() && system(other) == own_system);
-    let theirs = others.flat_map(|other| external_dirs::find_all(&other).unwrap_or_default());
-    let is_new = |one: &external_dirs::ExternalDir| {
-        one.tablespace.is_some() && own.iter().all(|own| own.tablespace != one.tablespace)
-    };
-    // Only the directories that PostgreSQL created: the location may contain anything else, even
-    // this data directory.
-    let inside = theirs.filter(is_new).filter_map(|one| fs::read_dir(one.dir).ok()).flatten();
-    let is_version_dir =
-        |entry: &fs::DirEntry| entry.file_name().as_encoded_bytes().starts_with(b"PG_");
-    inside
-        .flatten()
-        .filter(is_version_dir)
-        .map(|entry| entry.path())
-        .filter(|dir| dir.is_dir())
-        .collect()
-}
-
 /// Replays WAL to the target and truncates it there, so that the server has nothing more to replay
 /// when started as a standby. Returns the end LSN.
 ///
@@ -532,10 +502,7 @@ async fn replay_once<'a, T>(
     if isolation_dir.is_some() {
         server = server.isolated();
     }
-    let others = running_data_dirs().into_iter().chain(job.others.iter().cloned()).collect();
-    let hidden =
-        job.user.run_as(|| foreign_tablespaces(job.data, others)).map_err(file_error(job.data))?;
-    server = hidden.iter().fold(server, |server, dir| server.hide_dir(dir));
+    let mut tablespaces = TablespaceGuard::new(job, follows).map_err(file_error(job.data))?;
     let (exited, abort) = (AtomicBool::new(false), Notify::new());
     let serving = async {
         let ended = server.run_until(abort.notified()).await;
@@ -571,14 +538,18 @@ async fn replay_once<'a, T>(
     // The server is terminated when its future is dropped.
     let (ended, result) = tokio::select! {
         both = async { tokio::join!(serving, working) } => both,
-        failed = fetch::serve(listener, log, job, progress, follows, checked) => {
+        failed = fetch::serve(listener, log, job, progress, follows, checked, Some(&mut tablespaces)) => {
             let reason = failed.err().map_or_else(String::new, |error| error.to_string());
             return Err(Error::Recovery { reason, log: String::new() });
         }
     };
+    let cause = ended.as_ref().ok().and_then(|ended| tablespaces.explain(&ended.stderr));
+    // The agent may take over a follower's directory as soon as its server has stopped.
+    if !follows {
+        tablespaces.finish().map_err(file_error(job.data))?;
+    }
     let (reason, log) = match (result, ended) {
         (Ok(output), _) => {
-            // The agent may take over a follower's directory as soon as its server has stopped.
             if !follows {
                 let mut required = limits.parameters();
                 required.retain(|(name, _)| *name != "max_worker_processes");
@@ -590,14 +561,13 @@ async fn replay_once<'a, T>(
         (Err(reason), Ok(ended)) => (reason, ended.stderr),
         (Err(_), Err(error)) => (error.to_string(), String::new()),
     };
-    Err(explain_replay_failure(job, progress, &hidden, reason, &log))
+    Err(explain_replay_failure(job, progress, cause.unwrap_or(reason), &log))
 }
 
-/// Builds the error of a failed replay from the server log. `hidden` are other servers' tablespaces.
+/// Builds the error of a failed replay from the server log.
 fn explain_replay_failure(
     job: &RecoveryJob<'_>,
     progress: &RecoveryProgress,
-    hidden: &BTreeSet<PathBuf>,
     reason: String,
     log: &str,
 ) -> Error {
@@ -616,14 +586,6 @@ fn explain_replay_failure(
                  shared_preload_libraries="
                     .to_owned(),
             );
-        }
-        if !hidden.is_empty() && log.contains("Read-only file system") {
-            let dirs: Vec<_> = hidden.iter().map(|dir| dir.display().to_string()).collect();
-            hint = Some(format!(
-                "the WAL creates a tablespace in {}, which another server uses: take a new base \
-                 backup, or restore on another host",
-                dirs.join(" or ")
-            ));
         }
     }
     let lines: Vec<_> = log.lines().collect();

@@ -40,7 +40,9 @@ pub(crate) fn clear(user: &OsUser, dir: &Path, kept: Option<&str>) -> io::Result
         for entry in entries {
             let entry = entry?;
             match entry.file_type()?.is_dir() {
-                true => fs::remove_dir_all(entry.path())?,
+                true => fs::remove_dir_all(entry.path()).or_else(|_| {
+                    make_writable(&entry.path()).and_then(|()| fs::remove_dir_all(entry.path()))
+                })?,
                 false if kept.is_some_and(|kept| entry.file_name() == kept) => {}
                 false => fs::remove_file(entry.path())?,
             }
@@ -48,6 +50,18 @@ pub(crate) fn clear(user: &OsUser, dir: &Path, kept: Option<&str>) -> io::Result
         Ok(())
     };
     user.run_as(clear).flatten()
+}
+
+/// A replay that was interrupted can leave `pg_tblspc` read-only.
+fn make_writable(dir: &Path) -> io::Result<()> {
+    fs::set_permissions(dir, std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            make_writable(&entry.path())?;
+        }
+    }
+    Ok(())
 }
 
 /// Removes a directory and its contents.
@@ -82,6 +96,8 @@ mod tests {
         }
         user.run_as(|| fs::create_dir_all(dir.join("a/b"))).unwrap().unwrap();
         user.run_as(|| fs::write(dir.join("lock"), "")).unwrap().unwrap();
+        let read_only = std::os::unix::fs::PermissionsExt::from_mode(0o500);
+        user.run_as(|| fs::set_permissions(dir.join("a"), read_only)).unwrap().unwrap();
         clear(&user, &dir, Some("lock")).unwrap();
         assert!(dir.join("lock").exists() && !dir.join("a").exists());
         remove(&user, &dir).unwrap();

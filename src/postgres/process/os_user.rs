@@ -225,7 +225,6 @@ pub struct Command {
     progress: Option<ProgressSign>,
     stdin: Vec<u8>,
     isolated: bool,
-    hidden_dirs: Vec<std::ffi::CString>,
     supervised: bool,
     dir: PathBuf,
 }
@@ -255,7 +254,6 @@ impl Command {
             progress: None,
             stdin: Vec::new(),
             isolated: false,
-            hidden_dirs: Vec::new(),
             supervised: false,
             dir: PathBuf::from("/"),
         }
@@ -288,14 +286,6 @@ impl Command {
     #[must_use]
     pub fn isolated(mut self) -> Self {
         self.isolated = true;
-        self
-    }
-
-    /// Hides `dir` from the program behind an empty read-only mount. It fails to start if the
-    /// system does not permit that.
-    #[must_use]
-    pub fn hide_dir(mut self, dir: &Path) -> Self {
-        self.hidden_dirs.extend(std::ffi::CString::new(dir.as_os_str().as_encoded_bytes()));
         self
     }
 
@@ -401,7 +391,7 @@ impl Command {
         let signal = if self.supervised { libc::SIGTERM } else { libc::SIGKILL };
         // SAFETY: the function makes a single system call.
         unsafe { command.pre_exec(quorate_host::priority::leave_session) };
-        become_user(&mut command, &self.user, self.isolated, self.hidden_dirs, self.supervised);
+        become_user(&mut command, &self.user, self.isolated, self.supervised);
         let mut child = command
             .spawn()
             .map_err(|source| Error::Spawn { program: self.program.clone(), source })?;
@@ -464,37 +454,21 @@ fn become_user(
     command: &mut tokio::process::Command,
     user: &OsUser,
     isolated: bool,
-    hidden: Vec<std::ffi::CString>,
     supervised: bool,
 ) {
     let (needs_switch, uid, gid, groups) =
         (user.needs_switch, user.uid, user.gid, user.groups.clone());
     let parent = i32::try_from(std::process::id()).unwrap_or_default();
-    // A non-root user needs a user namespace to be allowed to unshare the others.
+    // A non-root user needs a user namespace to be allowed to unshare the network.
     let user_namespace = if needs_switch { 0 } else { libc::CLONE_NEWUSER };
-    let network = if isolated { libc::CLONE_NEWNET } else { 0 };
-    let namespaces = network | if hidden.is_empty() { 0 } else { libc::CLONE_NEWNS };
     let prepare = move || {
         // SAFETY: only async-signal-safe system calls between fork and exec; the lists were
         // allocated before the fork.
         unsafe {
             let parent = if supervised { super::supervisor::interpose(parent)? } else { parent };
             libc::umask(0o077);
-            if namespaces != 0 && libc::unshare(namespaces | user_namespace) != 0 {
+            if isolated && libc::unshare(libc::CLONE_NEWNET | user_namespace) != 0 {
                 return Err(std::io::Error::last_os_error());
-            }
-            let (none, empty) = (std::ptr::null(), c"tmpfs".as_ptr());
-            // Do this first, so that the mounts below do not propagate to other processes.
-            let propagation = libc::MS_REC | libc::MS_SLAVE;
-            if !hidden.is_empty()
-                && libc::mount(none, c"/".as_ptr(), none, propagation, none.cast()) != 0
-            {
-                return Err(std::io::Error::last_os_error());
-            }
-            for dir in &hidden {
-                if libc::mount(empty, dir.as_ptr(), empty, libc::MS_RDONLY, none.cast()) != 0 {
-                    return Err(std::io::Error::last_os_error());
-                }
             }
             if isolated {
                 lower_thread_priority();

@@ -16,7 +16,7 @@ use super::record::Record;
 pub struct InvalidWal(pub Lsn);
 
 /// A record whose last byte has not been seen yet.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct PartialRecord {
     /// `None` if the record began before the first page. It is then skipped.
     start: Option<u64>,
@@ -27,7 +27,7 @@ struct PartialRecord {
 }
 
 /// The state of decoding between two calls of [`WalDecoder::decode`].
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct WalDecoder {
     position: u64,
     /// Whether `position` may be in the middle of a record that was not seen.

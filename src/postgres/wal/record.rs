@@ -3,10 +3,11 @@
 use quorate_domain::spec::MAJOR_MAX;
 use quorate_types::Lsn;
 
-use super::layout::{RECORD_HEADER_BYTES, RM_DBASE, RM_XLOG, field, word};
+use super::layout::{RECORD_HEADER_BYTES, RM_DBASE, RM_TBLSPC, RM_XLOG, field, word};
 
 const XLOG_CHECKPOINT_SHUTDOWN: u8 = 0x00;
 const XLOG_SWITCH: u8 = 0x40;
+const XLOG_TBLSPC_CREATE: u8 = 0x00;
 
 const XLR_BLOCK_ID_DATA_SHORT: u8 = 255;
 const XLR_BLOCK_ID_DATA_LONG: u8 = 254;
@@ -52,6 +53,10 @@ impl Record {
     /// Whether the rest of the segment is padding.
     pub fn is_segment_switch(&self) -> bool {
         (self.resource_manager, self.info) == (RM_XLOG, XLOG_SWITCH)
+    }
+
+    pub fn creates_tablespace(&self) -> bool {
+        (self.resource_manager, self.info) == (RM_TBLSPC, XLOG_TBLSPC_CREATE)
     }
 
     /// A move to another tablespace writes the same record, but without a transaction ID.

@@ -396,6 +396,44 @@ async fn restore_reaches_every_target_kind_and_spares_member_files() {
     assert!(list.stdout.contains("DAMAGED") && list.stdout.contains(&page), "{list:?}");
 }
 
+/// Replay replaces the link to such a tablespace with one to its original location.
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_spares_a_tablespace_that_was_created_as_its_backup_began() {
+    let dir = restored::repository_dir();
+    let member = vec![restored::backup_section(dir.path(), 0)];
+    let options = Options { nodes: 1, member, ..Options::default() };
+    let cluster = &Cluster::start("tablespace_in_backup", &options).await;
+    let conn = cluster.superuser(0).await;
+    conn.must("CREATE TABLE dirty AS SELECT generate_series(1, 100000)").await;
+    let create = async {
+        let sql = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'CheckpointWriteDelay'";
+        until("the backup's checkpoint has begun", HEAL_TIMEOUT, || async {
+            (conn.must(sql).await == "1").then_some(())
+        })
+        .await;
+        let location = tablespace_dir(dir.path(), "one");
+        conn.must(&format!("CREATE TABLESPACE one LOCATION '{location}'")).await;
+        conn.must("CREATE TABLE late TABLESPACE one AS SELECT 'old' AS state").await;
+        cluster.must(&["config", "set", "checkpoint_completion_target=0", "--yes"]).await;
+    };
+    let (taken, ()) = tokio::join!(on_primary(cluster, &["backup", "now"]), create);
+    assert_eq!(taken.code, 0, "{taken:?}");
+    let lsn = conn.must("SELECT pg_current_wal_insert_lsn()").await;
+    conn.must("UPDATE late SET state = 'new'").await;
+    conn.must("CHECKPOINT").await;
+    restored::wait_for_archive(cluster).await;
+    let file = conn.must("SELECT pg_relation_filepath('late')").await;
+    let read = || std::fs::read(cluster.nodes[0].data_dir().join(&file)).expect("read the table");
+    let before = read();
+
+    let [into, below] = ["restored", "spaces"].map(|name| dir.path().join(name));
+    let (into, below) = (into.to_str().expect("UTF-8"), below.to_str().expect("UTF-8"));
+    let restore = ["restore", "--into", into, "--tablespaces", below, "--lsn", &lsn, "--before"];
+    let refused = on_primary(cluster, &restore).await;
+    assert!(read() == before, "the restore has changed the member's table");
+    assert!(refused.code == 1 && refused.stderr.contains("another server uses"), "{refused:?}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn unreachable_repository_retains_wal_only_up_to_the_limit() {
     let dir = restored::repository_dir();

@@ -17,14 +17,13 @@ use super::copy::{add_tablespace, pgdata_in};
 use crate::files;
 use crate::wal::Segment;
 use crate::wal::decoder::{InvalidWal, WalDecoder};
-use crate::wal::layout::{self, RECORD_HEADER_BYTES, RM_TBLSPC, RM_XLOG};
+use crate::wal::layout::{self, RECORD_HEADER_BYTES, RM_XLOG};
 use crate::wal::reader::{self, WalReader};
 use crate::wal::record::Record;
 use crate::wal::timeline_history::{self, TimelineHistory};
 
-// Record types, as resource manager ID and `xl_info`.
+/// The type of a no-op record, as resource manager ID and `xl_info`.
 const XLOG_NOOP: (u8, u8) = (RM_XLOG, 0x20);
-const XLOG_TBLSPC_CREATE: (u8, u8) = (RM_TBLSPC, 0x00);
 /// Enough for the whole record that creates a tablespace, whose path is shorter than 1 kB.
 const KEPT_BYTES: usize = 2048;
 
@@ -81,7 +80,7 @@ impl WalCopy {
                 reader::Error::File(error) => error.into(),
             })?;
             next = record.end.0;
-            if (record.resource_manager, record.info) == XLOG_TBLSPC_CREATE {
+            if record.creates_tablespace() {
                 created.push(self.replace_record(record)?);
             }
         }
