@@ -143,7 +143,7 @@ impl Bench {
             threads: THREADS,
             bytes_per_second: None,
             read_all: true,
-            no_dedup: false,
+            full_since: None,
             predecessor: None,
         };
         self.runtime.block_on(async {

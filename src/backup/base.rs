@@ -134,14 +134,9 @@ pub async fn take_backup(
     let databases = server.databases().await?;
     let started = server.start(&job.label, job.fast).await?;
     let mut databases = DatabaseCheck::new(job, &server, databases, started.start);
-    // A backup that begins after a failed test restore counts as the full one, and its checkpoint can
-    // take an hour.
-    let tests = crate::test_restore::read(repositories, cipher).await?;
-    if let Some(failed) =
-        tests.last().filter(|test| test.damage.is_some() && test.ended >= loaded_at)
-    {
+    if let Some(failed) = test_failed_since(repositories, cipher, loaded_at).await? {
         let reloaded;
-        (reloaded, databases) = databases.follow(&server, load(Some(failed.ended))).await?;
+        (reloaded, databases) = databases.follow(&server, load(Some(failed))).await?;
         (dedup, packs) = reloaded?;
     }
     let (data, tablespace_dir, user) =
@@ -233,6 +228,17 @@ pub async fn take_backup(
     let manifest = Manifest { summary, list };
     manifest.create(repositories, cipher).await?;
     Ok(manifest.summary)
+}
+
+/// Returns when the last test restore failed, if that was after `time`. A backup that begins after
+/// that counts as the full one, and its checkpoint can take an hour.
+async fn test_failed_since(
+    repositories: &Repositories,
+    cipher: &Cipher,
+    time: WallMillis,
+) -> Result<Option<WallMillis>, Error> {
+    let last = crate::test_restore::read(repositories, cipher).await?.pop();
+    Ok(last.filter(|test| test.damage.is_some() && test.ended >= time).map(|test| test.ended))
 }
 
 /// Runs the threads that read and upload the data files.

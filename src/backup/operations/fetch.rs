@@ -227,6 +227,7 @@ pub(super) async fn serve(
         // The client may have been killed, so write errors are ignored.
         let fetched =
             if follows { fetcher.get_incremental(name).await } else { fetcher.get(name).await };
+        let guarded = tablespaces.as_mut().zip(segment);
         let _ = match fetched {
             Ok(Some(path)) => {
                 if let Some(segment) = segment {
@@ -241,8 +242,8 @@ pub(super) async fn serve(
                 let file = open_fetched(&path)?;
                 let head = format!("+{}\n", file.metadata()?.len());
                 let _ = fs::nonblocking::remove_file(&path).await;
-                if let Some((guard, segment)) = tablespaces.as_mut().zip(segment) {
-                    guard.examine(segment, &file).await?;
+                if let Some((guard, segment)) = guarded {
+                    guard.examine(segment, (!is_stale).then_some(&file)).await?;
                 }
                 if let Some(segment) = segment
                     && let Some(stop) =
@@ -261,7 +262,12 @@ pub(super) async fn serve(
                     head.and(tokio::io::copy_buf(&mut content, &mut stream).await.map(drop))
                 }
             }
-            Ok(None) => stream.write_all(&[NOT_FOUND]).await,
+            Ok(None) => {
+                if let Some((guard, segment)) = guarded {
+                    guard.examine(segment, None).await?;
+                }
+                stream.write_all(&[NOT_FOUND]).await
+            }
             Err(error) if follows => {
                 progress.record_error(&error);
                 stream.write_all(&[NOT_FOUND]).await

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use quorate_host::fs::{self, File};
 use quorate_postgres::data_dir::external_dirs::{self, ExternalDir};
 use quorate_postgres::data_dir::tablespace_block::{self, LINKS_DIR};
+use quorate_postgres::tools::controldata::{stored_checkpoint, stored_system_id};
 use quorate_postgres::wal::Segment;
 use quorate_postgres::wal::decoder::WalDecoder;
 use quorate_postgres::wal::layout::{PAGE_BYTES, page_start};
@@ -25,6 +26,9 @@ use super::recover::RecoveryJob;
 
 /// Enough for the whole record that creates a tablespace, whose path is shorter than 1 kB.
 const KEPT_BYTES: usize = 2048;
+
+/// These versions delete the files in the location before they create the link.
+const UNBLOCKABLE_VERSIONS: [&str; 5] = ["13.0", "13.1", "13.2", "13.3", "13.4"];
 
 /// Guards one run of a server. If that is abandoned, the block remains, because the server may still run.
 pub(super) struct TablespaceGuard<'a> {
@@ -39,7 +43,9 @@ pub(super) struct TablespaceGuard<'a> {
 impl<'a> TablespaceGuard<'a> {
     /// A server that `follows` also replays WAL that this process does not see.
     pub(super) fn new(job: &'a RecoveryJob<'a>, follows: bool) -> io::Result<Self> {
-        let known = job.others.iter().cloned().collect();
+        // The server cannot write into the files of another user's cluster.
+        let known =
+            job.others.iter().filter(|dir| stored_system_id(dir).is_ok()).cloned().collect();
         let neighbors = tablespace_block::find_neighbors(job.data, &known);
         let mut guard = Self { job, neighbors, decoders: Vec::new(), is_blocking: false };
         // An earlier process may have been killed while it was blocking.
@@ -47,12 +53,20 @@ impl<'a> TablespaceGuard<'a> {
         Ok(guard)
     }
 
-    /// Examines `file` before the server receives it.
-    pub(super) async fn examine(&mut self, segment: Segment, file: &File) -> io::Result<()> {
+    /// Examines a segment before the server replays it: the `served` file, or else that in `pg_wal`.
+    pub(super) async fn examine(
+        &mut self,
+        segment: Segment,
+        served: Option<&File>,
+    ) -> io::Result<()> {
         if self.is_blocking || self.neighbors.is_empty() {
             return Ok(());
         }
-        let (file, bytes) = (file.try_clone()?, self.job.segment_bytes);
+        let file = match served {
+            Some(file) => Some(file.try_clone()?),
+            None => self.open_local(segment)?,
+        };
+        let (Some(file), bytes) = (file, self.job.segment_bytes) else { return Ok(()) };
         let start = segment.start(bytes);
         self.decoders.retain(|decoder| decoder.position() == start);
         self.decoders.truncate(1);
@@ -62,9 +76,24 @@ impl<'a> TablespaceGuard<'a> {
         self.decoders.extend(next);
         let is_shared = |record: &Record| self.neighbors.iter().any(|dir| may_use(dir, record));
         if !created.is_empty() && self.job.user.run_as(|| created.iter().any(is_shared))? {
+            let version = self.job.binaries.version().full;
+            if UNBLOCKABLE_VERSIONS.contains(&version.as_str()) {
+                return Err(io::Error::other(format!(
+                    "PostgreSQL {version} would empty a tablespace that another server uses: install a \
+                     later minor version, or restore on another host"
+                )));
+            }
             self.set_blocked(true)?;
         }
         Ok(())
+    }
+
+    fn open_local(&self, segment: Segment) -> io::Result<Option<File>> {
+        let path = self.job.data.join("pg_wal").join(segment.file_name(self.job.segment_bytes));
+        let open = || fs::OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path);
+        let is_whole =
+            |file: &File| file.metadata().is_ok_and(|it| it.len() == self.job.segment_bytes);
+        Ok(self.job.user.run_as(open)?.ok().filter(is_whole))
     }
 
     /// Returns the cause of a failed replay, if that is the block.
@@ -126,7 +155,7 @@ fn scan(
     Ok((created, Some(decoder)))
 }
 
-/// Checks whether the server in `data` uses the location that `record` names, or has yet to replay it.
+/// Checks whether the server in `data` uses the location that `record` names, or may have yet to replay it.
 fn may_use(data: &Path, record: &Record) -> bool {
     // The record has the OID, and then the path.
     let path = record.main_data().and_then(|data| data.get(4..)?.split(|byte| *byte == 0).next());
@@ -134,7 +163,9 @@ fn may_use(data: &Path, record: &Record) -> bool {
     // PostgreSQL creates no location. An empty one is inside the data directory.
     let Ok(location) = fs::canonicalize(location) else { return false };
     let is_there = |dir: &Path| fs::canonicalize(dir).is_ok_and(|dir| dir == location);
-    if !matches!(fs::exists(data.join("standby.signal")), Ok(false)) {
+    let is_standby = !matches!(fs::exists(data.join("standby.signal")), Ok(false));
+    if is_standby && !matches!(stored_checkpoint(data), Ok(Some(replayed)) if replayed > record.lsn)
+    {
         return true;
     }
     let is_used =

@@ -12,8 +12,8 @@ use quorate_domain::member::commits::LOST_COMMITS;
 use quorate_host::fs;
 use quorate_types::{WallMillis, calendar};
 
-use crate::data_dir::external_dirs;
 use crate::data_dir::layout::{Error, Layout};
+use crate::data_dir::{external_dirs, tablespace_block};
 use crate::files;
 use crate::process::os_user::OsUser;
 
@@ -168,6 +168,8 @@ impl Layout {
             return Ok(());
         }
         let shared = self.used_by_others(&self.list_aside_names()?, path)?;
+        // An interrupted replay may have left the links read-only.
+        _ = user.with_file_rights(|| tablespace_block::set_blocked(path, false));
         external_dirs::remove(self, path, &shared, user)?;
         Ok(external_dirs::remove_any(path)?)
     }

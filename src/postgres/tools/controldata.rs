@@ -291,6 +291,17 @@ pub fn stored_system_id(pgdata: &Path) -> Result<Option<SystemId>, files::Error>
     Ok(content.first_chunk().map(|bytes| SystemId(u64::from_ne_bytes(*bytes))))
 }
 
+/// Returns the LSN of a data directory's last checkpoint or restartpoint, like [`stored_system_id`].
+pub fn stored_checkpoint(pgdata: &Path) -> Result<Option<Lsn>, files::Error> {
+    /// Offset of `checkPoint` in `ControlFileData`.
+    const OFFSET: usize = 32;
+    let content = read_raw(pgdata)?.unwrap_or_default();
+    Ok(content
+        .get(OFFSET..)
+        .and_then(<[u8]>::first_chunk)
+        .map(|bytes| Lsn(u64::from_ne_bytes(*bytes))))
+}
+
 /// The result of inspecting a data directory's path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DataDirectory {

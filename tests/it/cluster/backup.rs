@@ -432,6 +432,12 @@ async fn restore_spares_a_tablespace_that_was_created_as_its_backup_began() {
     let refused = on_primary(cluster, &restore).await;
     assert!(read() == before, "the restore has changed the member's table");
     assert!(refused.code == 1 && refused.stderr.contains("another server uses"), "{refused:?}");
+
+    eprintln!("-- the location is free once the member has dropped the tablespace");
+    conn.must("DROP TABLE late").await;
+    conn.must("DROP TABLESPACE one").await;
+    let done = on_primary(cluster, &restore).await;
+    assert_eq!(done.code, 0, "{done:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
