@@ -401,14 +401,17 @@ async fn restore_reaches_every_target_kind_and_spares_member_files() {
 async fn restore_spares_a_tablespace_that_was_created_as_its_backup_began() {
     let dir = restored::repository_dir();
     let member = vec![restored::backup_section(dir.path(), 0)];
-    let options = Options { nodes: 1, member, ..Options::default() };
+    let parameters = vec!["log_checkpoints = true".to_owned()];
+    let options = Options { nodes: 1, member, parameters, ..Options::default() };
     let cluster = &Cluster::start("tablespace_in_backup", &options).await;
     let conn = cluster.superuser(0).await;
     conn.must("CREATE TABLE dirty AS SELECT generate_series(1, 100000)").await;
     let create = async {
-        let sql = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'CheckpointWriteDelay'";
         until("the backup's checkpoint has begun", HEAL_TIMEOUT, || async {
-            (conn.must(sql).await == "1").then_some(())
+            cluster.nodes[0]
+                .postgres_log()
+                .contains("checkpoint starting: force wait")
+                .then_some(())
         })
         .await;
         let location = tablespace_dir(dir.path(), "one");
