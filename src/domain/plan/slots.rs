@@ -62,10 +62,10 @@ pub fn endangered_slots(
     listed: &[ClientSlot],
     resumable: &BTreeSet<String>,
 ) -> Vec<String> {
-    let should_survive = |name: &&String| {
-        listed.iter().find(|slot| slot.name == **name).is_none_or(|slot| {
-            slot.copied || (state.spec.failover_slots && is_table_sync_slot(name))
-        })
+    let should_survive = |name: &&String| match listed.iter().find(|slot| slot.name == **name) {
+        Some(slot) => slot.copied || (state.spec.failover_slots && is_table_sync_slot(name)),
+        // A full list omits old slots too.
+        None => listed.len() < CLIENT_SLOTS_MAX,
     };
     current.difference(resumable).filter(should_survive).take(CLIENT_SLOTS_MAX).cloned().collect()
 }

@@ -340,6 +340,30 @@ fn a_consumer_can_resume_only_at_a_target_with_a_usable_copy() {
 }
 
 #[test]
+fn only_new_and_synchronized_slots_keep_a_primary_from_stopping() {
+    let (bench, _) = healthy_cluster("a b", 1);
+    let slot = |name: &str, copied| ClientSlot {
+        name: name.to_owned(),
+        logical: true,
+        copied,
+        needs_restart: false,
+    };
+    let current = ["copied", "lapsed", "local", "new"].map(str::to_owned).into();
+    let mut listed = vec![slot("copied", true), slot("lapsed", true), slot("local", false)];
+    let endangered = |listed: &[ClientSlot]| {
+        crate::plan::endangered_slots(
+            bench.state(),
+            &current,
+            listed,
+            &["copied".to_owned()].into(),
+        )
+    };
+    assert_eq!(endangered(&listed), ["lapsed", "new"]);
+    listed.resize(crate::state::observation::CLIENT_SLOTS_MAX, slot("other", false));
+    assert_eq!(endangered(&listed), ["lapsed"]);
+}
+
+#[test]
 fn switchover_waits_for_the_initial_copy_of_a_table() {
     let (bench, mut leader) = healthy_cluster("a b", 1);
     let (mut state, name) = (bench.state().clone(), "pg_1_sync_2_3".to_owned());
