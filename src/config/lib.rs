@@ -88,6 +88,13 @@ pub const RUN_AS_DEFAULT: &str = "postgres";
 
 /// Name of the status file that the backup process writes to a member's state directory.
 pub const BACKUP_STATUS_FILE: &str = "backup.json";
+
+/// Returns the file beside a member's backup `status_file` that exists while WAL from before the
+/// upgrade `operation` could not be archived.
+pub fn unarchived_wal_marker(status_file: &Path, operation: u64) -> PathBuf {
+    status_file.with_file_name(format!("unarchived-wal-{operation}"))
+}
+
 /// Name of the file that records the status of the operator's custom base backup command.
 pub const COMMAND_STATUS_FILE: &str = "backup-command.json";
 

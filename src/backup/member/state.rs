@@ -143,7 +143,7 @@ impl MemberState {
     /// Returns the state for another system identifier. Keys and secrets stay valid if an upgrade
     /// joins the two. Blocks.
     fn carry_over(mut self, member: &BackupMember, system: &str) -> Self {
-        let upgrades = KnownUpgrades::load(member);
+        let upgrades = KnownUpgrades::load(member).unwrap_or_default();
         if !upgrades.includes(system) || !upgrades.includes(&self.system) {
             return Self::default();
         }

@@ -40,10 +40,13 @@ fn path(member: &BackupMember) -> PathBuf {
 }
 
 impl KnownUpgrades {
-    /// Reads a member's file. If it is unreadable, the next status replaces it. Blocks.
-    pub(crate) fn load(member: &BackupMember) -> Self {
-        let text = atomic_file::read(&path(member)).ok().flatten();
-        text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
+    /// Reads a member's file. If its content is invalid, the next status replaces it. Blocks.
+    pub(crate) fn load(member: &BackupMember) -> io::Result<Self> {
+        let text = match atomic_file::read(&path(member)) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
+            text => text?,
+        };
+        Ok(text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default())
     }
 
     /// Adds the cluster's system identifier and last upgrade to a member's file. Blocks.
@@ -53,7 +56,7 @@ impl KnownUpgrades {
         last: Option<UpgradeRecord>,
         primary_since: Option<u64>,
     ) -> io::Result<()> {
-        let before = Self::load(member);
+        let before = Self::load(member)?;
         let mut known = Self { system: system.to_owned(), primary_since, ..before.clone() };
         last.into_iter().for_each(|upgrade| known.add(upgrade));
         if !system.is_empty() && !known.includes(system) {
@@ -68,7 +71,7 @@ impl KnownUpgrades {
 
     /// Records in a member's file that backups may share packs across an upgrade. Blocks.
     pub(crate) fn allow_reuse(member: &BackupMember) -> io::Result<()> {
-        let mut known = Self::load(member);
+        let mut known = Self::load(member)?;
         match std::mem::replace(&mut known.reuses_backups, true) {
             true => Ok(()),
             false => atomic_file::write(&path(member), &serde_json::to_string(&known)?, 0o600),
@@ -117,7 +120,8 @@ impl KnownUpgrades {
 
 impl BackupMember {
     pub(crate) async fn known_upgrades(&self) -> Result<KnownUpgrades, Error> {
-        self.blocking(KnownUpgrades::load).await
+        let loaded = self.blocking(KnownUpgrades::load).await?;
+        loaded.map_err(|error| Error::Refused(format!("could not read {FILE}: {error}")))
     }
 
     /// Returns the paths at which the agent keeps the files of an upgrade.

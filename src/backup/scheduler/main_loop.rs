@@ -115,6 +115,9 @@ impl BackupScheduler {
         self.status.problems.clone_from(&self.survey_problems);
 
         self.run_role_steps(state, wal_status, tick, is_announced).await?;
+        if self.old_wal_retry_at.is_some_and(|at| at <= tick) {
+            self.archive_old_wal(&state.repository, &state.source).await?;
+        }
         self.collect_listing(state);
         state.ownership.collect()?;
         state.ownership.start_if_due(tick, is_primary, self.status.log_until);

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use quorate_domain::state::backup::BackupCoverage;
-use quorate_host::fs;
+use quorate_host::{atomic_file, fs};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -53,7 +53,7 @@ impl BackupScheduler {
     }
 
     /// Archives the WAL from before the upgrade that created the repository's system, unless this
-    /// member has already seen later WAL in the repositories.
+    /// member has already seen later WAL in the repositories and no earlier attempt has failed.
     pub(super) async fn archive_old_wal(
         &mut self,
         repository: &OpenRepository,
@@ -64,36 +64,50 @@ impl BackupScheduler {
         self.is_upgraded = origin.is_some();
         let reusable = known.reusable_origin(repository.repositories.system());
         self.reused_system = reusable.map(|upgrade| upgrade.old_system.clone());
-        let seen = self.status.log_until;
-        let is_pending = |upgrade: &&UpgradeRecord| {
-            seen.is_none_or(|(timeline, _)| timeline <= upgrade.timeline)
-        };
-        let Some(upgrade) = origin.filter(is_pending) else { return Ok(()) };
-        let wal = self.member.upgrade_paths(upgrade.operation).await?.old_dir().join("pg_wal");
-        // A member that was re-cloned has no old data.
-        if !fs::nonblocking::exists(&wal).await.unwrap_or(true) {
+        self.old_wal_retry_at = None;
+        let Some(upgrade) = origin else { return Ok(()) };
+        // While it exists, the agent keeps the old data.
+        let marker =
+            quorate_config::unarchived_wal_marker(&self.member.status_file, upgrade.operation);
+        let seen = self.status.log_until.filter(|(timeline, _)| *timeline <= upgrade.timeline);
+        if seen != self.status.log_until && !fs::nonblocking::exists(&marker).await.unwrap_or(true)
+        {
             return Ok(());
         }
+        let wal = self.member.upgrade_paths(upgrade.operation).await?.old_dir().join("pg_wal");
         let old = repository.skip_unreachable().for_system(&upgrade.old_system);
-        match upload_old_wal(&old, &WalSource { wal, ..source.clone() }, upgrade, seen).await {
+        // A member that was re-cloned has no old data.
+        let uploaded = match fs::nonblocking::exists(&wal).await {
+            Ok(false) => Ok(true),
+            _ => upload_old_wal(&old, &WalSource { wal, ..source.clone() }, upgrade, seen).await,
+        };
+        match uploaded {
+            Ok(true) => {
+                _ = fs::nonblocking::remove_file(&marker).await;
+                return Ok(());
+            }
+            Ok(false) => {}
             // An unreadable file must not stop the archiving of new WAL. The catalog shows the gap.
             Err(error @ (Error::Refused(_) | Error::Damaged { .. } | Error::Conflict { .. })) => {
                 warn!(%error, "could not archive the last WAL from before the upgrade");
-                Ok(())
             }
-            result => result,
+            Err(error) => return Err(error),
         }
+        self.old_wal_retry_at = Some(Instant::now() + RETRY_BACKOFF_MAX);
+        let written = self.member.blocking(move |_| atomic_file::write(&marker, "", 0o600)).await?;
+        written.map_err(|error| Error::Refused(format!("could not record unarchived WAL: {error}")))
     }
 }
 
+/// Returns whether the archive has all of it now.
 async fn upload_old_wal(
     old: &OpenRepository,
     source: &WalSource,
     upgrade: &UpgradeRecord,
     seen: Option<TimelineLsn>,
-) -> Result<(), Error> {
+) -> Result<bool, Error> {
     if old.repositories.folders("").await?.is_empty() {
-        return Ok(());
+        return Ok(true);
     }
     let (timeline, end) = (upgrade.timeline, upgrade.old_wal_end(source.segment_bytes));
     let (repositories, cipher) = (old.repositories.clone(), old.cipher.clone());
@@ -103,7 +117,7 @@ async fn upload_old_wal(
         uploader.upload_next(end).await?;
     }
     let (to, end) = ((&old.repositories, &old.cipher), (timeline, end));
-    wal::backfill_wal(to, source, Some(end), seen, end).await.map(drop)
+    wal::backfill_wal(to, source, Some(end), seen, end).await
 }
 
 /// The primary's background task that keeps the records, the package and the keys of all the

@@ -35,7 +35,8 @@ impl PgDatabase {
             for operation in paths::list_operations(&layout)? {
                 if operation < retained.unknown_from && !retained.all.contains(&operation) {
                     let wal = UpgradePaths::new(&layout, operation).old_dir().join("pg_wal");
-                    found.extend(why_needed(&wal, &status_file)?.map(|why| (operation, why)));
+                    let why = why_needed(&wal, &status_file, operation)?;
+                    found.extend(why.map(|why| (operation, why)));
                 }
             }
             Ok::<_, files::Error>(found)
@@ -44,7 +45,11 @@ impl PgDatabase {
     }
 }
 
-fn why_needed(wal: &Path, status_file: &Path) -> std::result::Result<Option<String>, files::Error> {
+fn why_needed(
+    wal: &Path,
+    status_file: &Path,
+    operation: u64,
+) -> std::result::Result<Option<String>, files::Error> {
     let statuses = wal.join("archive_status");
     let entries = match fs::read_dir(&statuses) {
         Ok(entries) => entries,
@@ -65,6 +70,15 @@ fn why_needed(wal: &Path, status_file: &Path) -> std::result::Result<Option<Stri
     let status =
         atomic_file::read(status_file).map_err(|e| files::Error::new("read", status_file, e))?;
     let status = status.and_then(|text| serde_json::from_str::<BackupStatus>(&text).ok());
+    // It is read second, because it is written before the status shows later WAL.
+    let marker = quorate_config::unarchived_wal_marker(status_file, operation);
+    if files::exists(&marker)? {
+        return Ok(Some(format!(
+            "could not archive the WAL in {}; see the log, or delete {} to give that WAL up",
+            wal.display(),
+            marker.display()
+        )));
+    }
     let Some((archived, _)) = status.and_then(|status| status.log_until) else { return Ok(None) };
     // The backup process could not upload WAL whose history is unreadable.
     let last = timeline_history::newest(wal).ok().flatten().map_or(Timeline(1), |h| h.timeline);
@@ -89,7 +103,7 @@ mod tests {
     fn old_wal_is_needed_until_both_archives_have_it() {
         let dir = tempfile::tempdir().unwrap();
         let (wal, status_file) = (dir.path().join("pg_wal"), dir.path().join("backup.json"));
-        let needed = || why_needed(&wal, &status_file).unwrap();
+        let needed = || why_needed(&wal, &status_file, 7).unwrap();
         assert_eq!(needed(), None);
         fs::create_dir_all(wal.join("archive_status")).unwrap();
         fs::write(wal.join("00000002.history"), "1\t0/3000000\tpromotion\n").unwrap();
@@ -101,6 +115,8 @@ mod tests {
             fs::write(&status_file, serde_json::to_string(&status).unwrap()).unwrap();
             assert_eq!(needed().is_some(), is_needed);
         }
+        fs::write(quorate_config::unarchived_wal_marker(&status_file, 7), "").unwrap();
+        assert!(needed().unwrap().contains("could not archive"));
         fs::write(wal.join("archive_status/000000020000000000000004.ready"), "").unwrap();
         assert!(needed().unwrap().contains("did not archive 1 WAL files"));
     }

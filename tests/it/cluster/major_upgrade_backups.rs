@@ -1,6 +1,7 @@
 //! Backups, PITR and standby clusters across a major version upgrade.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use quorate_harness::{
@@ -127,6 +128,18 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_else(|| panic!("{value} is not a string"))
 }
 
+/// Changes the permissions of `pg_wal` in the data directories from before an upgrade.
+fn set_old_wal_mode(cluster: &Cluster, mode: u32) {
+    for node in cluster.member_nodes() {
+        let siblings = fs::read_dir(node.data_dir().with_file_name("")).expect("list").flatten();
+        let old = siblings
+            .map(|entry| entry.path())
+            .find(|path| path.extension() == Some("old".as_ref()));
+        let wal = old.expect("the old data is kept").join("pg_wal");
+        fs::set_permissions(wal, fs::Permissions::from_mode(mode)).expect("change the mode");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn old_key_restores_times_before_and_after_an_upgrade() {
     let options = Options { nodes: 2, ..Options::default() };
@@ -145,14 +158,22 @@ async fn old_key_restores_times_before_and_after_an_upgrade() {
     let after = this.mark("after").await;
     this.mark("last").await;
     this.fixture.wait_for_finalization().await;
+    set_old_wal_mode(cluster, 0);
     processes.iter().for_each(|process| process.thaw());
 
-    eprintln!("-- a base backup follows, and the recovery window has no gap");
+    eprintln!(
+        "-- a base backup follows, and the recovery window has no gap once the old WAL is readable"
+    );
     let list = this.wait_for_new_backup().await;
     restored::wait_for_archive(cluster).await;
     let (new, old) = (&list[0], &list[1]);
     let upgraded_at = &new["created_by"]["at"];
-    assert_eq!((&old["to_unix_ms"], &old["current"]), (upgraded_at, &Value::Bool(false)), "{list}");
+    assert!(old["to_unix_ms"] != *upgraded_at && old["current"] == false, "{list}");
+    set_old_wal_mode(cluster, 0o700);
+    until("the old WAL is archived", HEAL_TIMEOUT, || async {
+        (this.list().await[1]["to_unix_ms"] == *upgraded_at).then_some(())
+    })
+    .await;
     until("the package is stored", HEAL_TIMEOUT, || async {
         (this.list().await[0]["from_unix_ms"] == *upgraded_at).then_some(())
     })
