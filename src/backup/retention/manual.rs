@@ -225,8 +225,13 @@ mod tests {
     async fn a_backup_with_lost_data_replaces_no_intact_one() {
         let dir = tempfile::tempdir().unwrap();
         let (repository, ids) = three_days(dir.path()).await;
-        let broken_backups = [ids[1].clone(), ids[2].clone()].into();
-        let report = crate::check::CheckReport { broken_backups, ..Default::default() };
+        // The check has listed the backups just before the last one was completed.
+        let report = crate::check::CheckReport {
+            ended: WallMillis(3 * GRACE_MS),
+            broken_backups: [ids[1].clone()].into(),
+            lost: [format!("pack/{}-000000", ids[2])].into(),
+            ..Default::default()
+        };
         let name = format!("{}1", crate::test_restore::CHECK_PREFIX);
         let ciphertext = repository.cipher.encrypt(&name, &serde_json::to_vec(&report).unwrap());
         repository.repositories.create(&name, ciphertext.into()).await.unwrap();

@@ -7,7 +7,7 @@ use quorate_domain::state::backup::BackupCoverage;
 use quorate_types::{Lsn, WallMillis};
 
 use super::{CHECK_PREFIX, FOLDER, TestRestoreRecord, TestRestoreVerdict, evaluate, read_record};
-use crate::base::BackupSummary;
+use crate::base::{self, BackupList, BackupSummary};
 use crate::check::{CheckReport, RepositoryReport};
 use crate::wal::{TimelineLsn, WalChunk, WalRange};
 use crate::{Cipher, Error, Repositories};
@@ -15,6 +15,9 @@ use crate::{Cipher, Error, Repositories};
 /// How long repaired damage in a backup repository remains an alarm, unless a later check finds no
 /// damage.
 const REPAIRED_ALARM_TTL: Duration = Duration::from_secs(24 * 3600);
+
+/// Margin for clock skew when a backup's times are compared with a check's.
+const CLOCK_SKEW_MS: u64 = 3_600_000;
 
 /// The recent test restores and the last repository check.
 #[derive(Debug, Clone, Default)]
@@ -29,6 +32,8 @@ pub struct Verification {
     /// once.
     cached_test_restores: BTreeMap<String, TestRestoreRecord>,
     cached_check: String,
+    /// The backups that have been compared with the lost objects of that check.
+    compared_backups: BTreeSet<String>,
 }
 
 impl Verification {
@@ -70,9 +75,42 @@ impl Verification {
             Some(name) if name == self.cached_check => {}
             Some(name) => {
                 self.check = read_record(repositories, cipher, &name).await?;
+                self.compared_backups.clear();
                 self.cached_check = if self.check.is_some() { name } else { String::new() };
             }
             None => (self.check, self.cached_check) = (None, String::new()),
+        }
+        self.add_concurrent_backups(repositories, cipher).await
+    }
+
+    /// Adds the broken backups that were completed too late for the check to list them, and too
+    /// early to know its report.
+    async fn add_concurrent_backups(
+        &mut self,
+        repositories: &Repositories,
+        cipher: &Cipher,
+    ) -> Result<(), Error> {
+        let has_lost_packs =
+            |c: &&mut CheckReport| c.lost.iter().any(|name| name.starts_with("pack/"));
+        let Some(check) = self.check.as_mut().filter(has_lost_packs) else { return Ok(()) };
+        for BackupSummary { id, began, ended, .. } in
+            BackupList::read(repositories, cipher).await?.readable
+        {
+            let is_concurrent = began.0 <= check.ended.0.saturating_add(CLOCK_SKEW_MS)
+                && check.began.0 <= ended.0.saturating_add(CLOCK_SKEW_MS);
+            if !is_concurrent
+                || check.broken_backups.contains(&id)
+                || self.compared_backups.contains(&id)
+            {
+                continue;
+            }
+            let is_broken = match base::required_objects(repositories, cipher, &id).await {
+                Ok(needed) => needed.into_iter().flatten().any(|name| check.lost.contains(&name)),
+                Err(Error::Damaged { .. }) => true,
+                Err(error) => return Err(error),
+            };
+            check.broken_backups.extend(is_broken.then(|| id.clone()));
+            self.compared_backups.insert(id);
         }
         Ok(())
     }
