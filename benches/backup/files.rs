@@ -143,7 +143,6 @@ impl Bench {
             threads: THREADS,
             bytes_per_second: None,
             read_all: true,
-            full_since: None,
             predecessor: None,
         };
         self.runtime.block_on(async {

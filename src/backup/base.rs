@@ -100,8 +100,6 @@ pub struct BackupJob {
     /// Whether to also read files that are unchanged since the last backup. This detects pages
     /// corrupted by the disk.
     pub read_all: bool,
-    /// When a test restore found damage. If set, no data that was stored before then is reused.
-    pub full_since: Option<WallMillis>,
     /// The data from before an upgrade, whose blocks the first backup reuses.
     pub predecessor: Option<Predecessor>,
 }
@@ -127,18 +125,13 @@ pub async fn take_backup(
     progress: &Arc<Progress>,
 ) -> Result<BackupSummary, Error> {
     let server = BackupSession::new(&client).await?;
-    let load =
-        |full_since| DedupIndex::load(repositories, cipher, job.predecessor.as_ref(), full_since);
-    let loaded_at = crate::wal::now();
-    let (mut dedup, mut packs) = load(job.full_since).await?;
     let databases = server.databases().await?;
     let started = server.start(&job.label, job.fast).await?;
-    let mut databases = DatabaseCheck::new(job, &server, databases, started.start);
-    if let Some(failed) = test_failed_since(repositories, cipher, loaded_at).await? {
-        let reloaded;
-        (reloaded, databases) = databases.follow(&server, load(Some(failed))).await?;
-        (dedup, packs) = reloaded?;
-    }
+    let databases = DatabaseCheck::new(job, &server, databases, started.start);
+    // A test restore can fail during the checkpoint, and this backup then counts as the full one.
+    let load = DedupIndex::load(repositories, cipher, job.predecessor.as_ref());
+    let (loaded, databases) = databases.follow(&server, load).await?;
+    let (dedup, packs) = loaded?;
     let (data, tablespace_dir, user) =
         (job.data.clone(), server.tablespace_dir.clone(), job.user.clone());
     let found = tokio::task::spawn_blocking(move || scan::scan(&data, &tablespace_dir, &user));
@@ -228,17 +221,6 @@ pub async fn take_backup(
     let manifest = Manifest { summary, list };
     manifest.create(repositories, cipher).await?;
     Ok(manifest.summary)
-}
-
-/// Returns when the last test restore failed, if that was after `time`. A backup that begins after
-/// that counts as the full one, and its checkpoint can take an hour.
-async fn test_failed_since(
-    repositories: &Repositories,
-    cipher: &Cipher,
-    time: WallMillis,
-) -> Result<Option<WallMillis>, Error> {
-    let last = crate::test_restore::read(repositories, cipher).await?.pop();
-    Ok(last.filter(|test| test.damage.is_some() && test.ended >= time).map(|test| test.ended))
 }
 
 /// Runs the threads that read and upload the data files.

@@ -7,13 +7,13 @@ use std::sync::{Arc, Mutex};
 use futures_util::{StreamExt as _, stream};
 use quorate_types::WallMillis;
 use quorate_types::lock::MutexExt;
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::file_index::FileIndex;
 use super::manifest::{BackupList, EntryKind, FilePath, FileStamp, Manifest, Pack, PackSlot};
 use super::pack::{self, PackContents};
 use super::predecessor::Predecessor;
-use crate::test_restore::lost_objects;
+use crate::test_restore::{self, lost_objects};
 use crate::{Cipher, Error, Repositories};
 
 /// Number of packs (repository objects with data blocks) of an interrupted backup that are read
@@ -68,16 +68,18 @@ impl PackTable {
 
 impl DedupIndex {
     /// Builds the deduplication index from the backup repositories. Unreadable data counts as
-    /// absent and is uploaded again. With `full_since`, it has only what interrupted backups have
-    /// stored after that time.
+    /// absent and is uploaded again. After a failed test restore, it has only what interrupted
+    /// backups have stored since.
     pub async fn load(
         repositories: &Repositories,
         cipher: &Cipher,
         predecessor: Option<&Predecessor>,
-        full_since: Option<WallMillis>,
     ) -> Result<(Self, PackTable), Error> {
         let (mut dedup, mut packs) = (Self::default(), PackTable::default());
         let backups = BackupList::read(repositories, cipher).await?;
+        let tests = test_restore::read(repositories, cipher).await?;
+        let is_full = test_restore::evaluate(&tests, backups.newest(), None).needs_full_backup;
+        let full_since = tests.last().filter(|_| is_full).map(|failed| failed.ended);
         let complete: Vec<String> = backups.readable.into_iter().map(|b| b.id).collect();
         let previous = match (complete.last(), predecessor) {
             (Some(newest), _) => Manifest::read(repositories, cipher, newest).await,
@@ -95,6 +97,7 @@ impl DedupIndex {
         let earlier = previous.as_ref().map(|m| pack::systems(&m.list.packs)).unwrap_or_default();
         let mut stored = usable_packs(repositories, cipher, &earlier).await?;
         if let Some(since) = full_since {
+            info!("taking a full backup, because the last test restore has failed");
             // IDs count in seconds.
             let first = super::id_time(WallMillis(since.0.saturating_add(1000)));
             stored.retain(|id, _| *id >= first && is_interrupted(id, &complete));

@@ -15,7 +15,7 @@ use crate::base::{self, BackupList, Progress};
 use crate::restore::{RecoveryTarget, select_backup};
 use crate::upgrade::shared_packs;
 use crate::wal::now;
-use crate::{Error, Repositories, test_restore};
+use crate::{Error, Repositories};
 
 /// Timeout and poll interval of the wait for a new backup's WAL.
 const WAL_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -137,10 +137,7 @@ pub async fn take_base_backup(
     // A backup only reads to find what it can reuse, so it need not wait for a repository that is
     // down.
     let repository = &repository.skip_unreachable();
-    // After a failed test restore, nothing is reused from earlier backups.
-    let test_restores = test_restore::read(&repository.repositories, &repository.cipher).await?;
     let backups = BackupList::read(&repository.repositories, &repository.cipher).await?;
-    let is_full = test_restore::evaluate(&test_restores, backups.newest(), None).needs_full_backup;
     let job = base::BackupJob {
         data: member.data.clone(),
         user: member.user.clone(),
@@ -149,7 +146,6 @@ pub async fn take_base_backup(
         threads: policy.threads,
         bytes_per_second: policy.bytes_per_second,
         read_all: false,
-        full_since: test_restores.last().filter(|_| is_full).map(|failed| failed.ended),
         predecessor: match backups.newest() {
             None => shared_packs::predecessor(member, repository).await?,
             Some(_) => None,
@@ -181,7 +177,6 @@ pub async fn take_base_backup(
         id = summary.id,
         bytes = summary.data_bytes,
         new_bytes = summary.new_bytes,
-        full = is_full,
         "base backup completed"
     );
     Ok(summary)

@@ -76,7 +76,6 @@ fn backup_job(server: &Postgres) -> base::BackupJob {
         threads: 2,
         bytes_per_second: None,
         read_all: false,
-        full_since: None,
         predecessor: None,
     }
 }
@@ -313,7 +312,20 @@ async fn a_full_backup_resumes_without_data_from_before_the_failed_test() {
     a.psql("CREATE TABLE t AS SELECT g, md5(g::text) || md5(g || 'x') || md5(g || 'y') FROM generate_series(1, 200000) g");
     let first = store.take_backup(&backup_job(&a), &a).await.unwrap();
     let before = store.pack_bytes();
-    let full = base::BackupJob { full_since: Some(quorate_backup::wal::now()), ..backup_job(&a) };
+    let failed = quorate_backup::test_restore::TestRestoreRecord {
+        backup: first.id.clone(),
+        member: "a".to_owned(),
+        began: first.ended,
+        ended: quorate_backup::wal::now(),
+        until: (first.stop_timeline, first.stop),
+        checked: Vec::new(),
+        damage: Some("a page is damaged".to_owned()),
+        repositories: store.repositories.names(),
+        verified_repositories: Vec::new(),
+        skipped: None,
+    };
+    failed.create(&store.repositories, &store.cipher).await.unwrap();
+    let full = backup_job(&a);
     // Backup IDs count in seconds.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let slow = base::BackupJob { bytes_per_second: Some(40 << 20), threads: 1, ..full.clone() };
