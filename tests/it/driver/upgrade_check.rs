@@ -277,6 +277,18 @@ mod major_upgrade {
         run(&a, "jobs", &["SELECT pg_create_logical_replication_slot('early', 'pgoutput')"]).await;
         let _consumer = start_consumer(&a, from).await;
 
+        // Up to version 14, a server removes the files that it finds there.
+        let statistics = a.settings.layout.pgdata.join("pg_stat_tmp/db_999999.stat");
+        std::fs::write(&statistics, "").unwrap();
+        if to < 15 {
+            let dir = statistics.with_file_name("");
+            run(
+                &a,
+                "shop",
+                &[&format!("ALTER SYSTEM SET stats_temp_directory = '{}'", dir.display())],
+            )
+            .await;
+        }
         let mut bad_rule = spec.clone();
         bad_rule.hba.push("host all all all md5 no_such_option=1".into());
         let found = check(&a, CheckScope { rehearses: true, ..scope(1, to) }, &bad_rule).await;
@@ -286,6 +298,7 @@ mod major_upgrade {
 
         let real = CheckScope { check_only: false, accept_slot_loss: true, ..scope(2, to) };
         assert_eq!(check(&a, real, &spec).await.obstacles, [""; 0]);
+        assert!(statistics.exists());
         run(&a, "shop", &["INSERT INTO public.t VALUES (1)"]).await;
         a.stop_for_switchover(&a.name).await;
         a.prove_stopped().await;

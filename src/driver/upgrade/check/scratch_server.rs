@@ -107,6 +107,8 @@ impl PgDatabase {
             .arg(dir)
             .arg(format!("--port={PORT}"))
             .args(paths)
+            // The member's own server may use an absolute path. Version 15 has no such parameter.
+            .args((binaries.major() < 15).then_some("--stats_temp_directory=pg_stat_tmp"))
             .args(OVERRIDES.iter().map(|setting| format!("--{setting}")));
         let fallback = LoginFallback::new(binaries.major());
         let target = LocalTarget { socket_dir, port: PORT, fallback, ..self.target() };
