@@ -188,10 +188,10 @@ impl PgDatabase {
             true => remote::test_password(&target, &previous.superuser, LOGIN_TIMEOUT).await,
             false => remote::test_rewind_login(&target, &previous.superuser, LOGIN_TIMEOUT).await,
         };
-        match login {
-            Ok(()) => changes.push(renew(&wanted.superuser)),
+        match accepts_password(login) {
+            Ok(true) => changes.push(renew(&wanted.superuser)),
             // The operator has changed the superuser's password or login, so it is left alone.
-            Err(connection::Error::Server { .. }) => {}
+            Ok(false) => {}
             // The old password may still be valid, so the rotation is repeated.
             Err(error) => return Err(error::sql(error)),
         }
@@ -263,6 +263,19 @@ impl PgDatabase {
     }
 }
 
+/// Returns whether a login has passed authentication, or its error if that is unknown.
+fn accepts_password(
+    login: std::result::Result<(), connection::Error>,
+) -> std::result::Result<bool, connection::Error> {
+    let Err(connection::Error::Server { code, .. }) = &login else { return login.map(|()| true) };
+    match code.get(..2) {
+        Some("28") => Ok(false),
+        // A missing or closed database and a missing privilege are reported after authentication.
+        Some("3D" | "42" | "55") => Ok(true),
+        _ => login.map(|()| true),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use quorate_postgres::auth::credentials::Password;
@@ -272,6 +285,17 @@ mod tests {
     fn credentials(password: &str) -> Credentials {
         let login = |user: &str| Login::new(user, Password::new(password).unwrap()).unwrap();
         Credentials { superuser: login("s"), replication: login("r"), rewind: login("w") }
+    }
+
+    #[test]
+    fn only_a_refused_authentication_shows_that_a_password_has_changed() {
+        let after = |code: &str| {
+            let error = connection::Error::Server { code: code.to_owned(), message: String::new() };
+            accepts_password(Err(error)).ok()
+        };
+        assert_eq!(["28P01", "28000"].map(after), [Some(false); 2]);
+        assert_eq!(["3D000", "42501", "55000"].map(after), [Some(true); 3]);
+        assert_eq!(["53200", "57014"].map(after), [None; 2]);
     }
 
     #[test]
