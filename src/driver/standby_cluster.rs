@@ -266,6 +266,9 @@ impl PgDatabase {
             return Ok(Some("trying to serve reads with the cluster's parameters".to_owned()));
         }
         self.maintain_tablespace_block(session, true).await?;
+        if let Some(hazard) = self.tablespace_hazard() {
+            return Ok(Some(hazard));
+        }
         let status = session.standby_status().await.map_err(error::sql)?;
         self.maintain_stream(plan, status.receiver_status.as_deref() == Some("streaming"));
         if status.replay_paused {

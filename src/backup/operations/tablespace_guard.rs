@@ -27,9 +27,6 @@ use super::recover::RecoveryJob;
 /// Enough for the whole record that creates a tablespace, whose path is shorter than 1 kB.
 const KEPT_BYTES: usize = 2048;
 
-/// These versions delete the files in the location before they create the link.
-const UNBLOCKABLE_VERSIONS: [&str; 5] = ["13.0", "13.1", "13.2", "13.3", "13.4"];
-
 /// Guards one run of a server. If that is abandoned, the block remains, because the server may still run.
 pub(super) struct TablespaceGuard<'a> {
     job: &'a RecoveryJob<'a>,
@@ -76,13 +73,6 @@ impl<'a> TablespaceGuard<'a> {
         self.decoders.extend(next);
         let is_shared = |record: &Record| self.neighbors.iter().any(|dir| may_use(dir, record));
         if !created.is_empty() && self.job.user.run_as(|| created.iter().any(is_shared))? {
-            let version = self.job.binaries.version().full;
-            if UNBLOCKABLE_VERSIONS.contains(&version.as_str()) {
-                return Err(io::Error::other(format!(
-                    "PostgreSQL {version} would empty a tablespace that another server uses: install a \
-                     later minor version, or restore on another host"
-                )));
-            }
             self.set_blocked(true)?;
         }
         Ok(())
@@ -106,6 +96,9 @@ impl<'a> TablespaceGuard<'a> {
     }
 
     fn set_blocked(&mut self, is_blocked: bool) -> io::Result<()> {
+        if is_blocked {
+            tablespace_block::check_version(self.job.binaries)?;
+        }
         let data = self.job.data;
         self.job.user.run_as(|| tablespace_block::set_blocked(data, is_blocked))??;
         self.is_blocking = is_blocked;

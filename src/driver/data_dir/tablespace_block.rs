@@ -81,6 +81,13 @@ impl PgDatabase {
         Ok(())
     }
 
+    /// Returns why the member must not replay another cluster's WAL in spite of the block.
+    pub(crate) fn tablespace_hazard(&self) -> Option<String> {
+        let neighbor = self.state.lock_unpoisoned().tablespace_block.neighbor.clone()?;
+        let error = tablespace_block::check_version(&self.binaries).err()?;
+        Some(format!("{} has the same data, and {error}", neighbor.display()))
+    }
+
     /// Also called when the server has exited, because a rewind or restore changes the links.
     pub(crate) async fn unblock_tablespaces(&self) {
         let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());

@@ -258,6 +258,11 @@ impl PgDatabase {
         };
         arguments.extend(Box::pin(self.stale_subscription_arguments()).await?);
         self.update_tablespace_block(plan.is_some() || self.shares_wal()).await?;
+        if let Some(hazard) =
+            self.tablespace_hazard().filter(|_| plan.is_some() || self.follows_source())
+        {
+            return Err(Error::Host(hazard));
+        }
 
         self.reset_process_cache();
         self.record_log_offsets().await?;

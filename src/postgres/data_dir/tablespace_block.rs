@@ -13,6 +13,7 @@ use quorate_host::fs::{self, Permissions};
 
 use super::external_dirs::{find_all, version_dir};
 use super::tablespace_users::file_id;
+use crate::process::binaries::Binaries;
 use crate::process::proc_stats::running_data_dirs;
 use crate::tools::controldata::stored_system_id;
 
@@ -30,6 +31,18 @@ pub fn find_neighbors(pgdata: &Path, known: &BTreeSet<PathBuf>) -> BTreeSet<Path
     let mut all = &running_data_dirs() | known;
     all.retain(|dir| file_id(dir).ok() != own_id && is_neighbor(dir));
     all
+}
+
+/// Fails for the versions that delete the files in a location before they create the link.
+pub fn check_version(binaries: &Binaries) -> io::Result<()> {
+    let version = binaries.version().full;
+    if !["13.0", "13.1", "13.2", "13.3", "13.4"].contains(&version.as_str()) {
+        return Ok(());
+    }
+    Err(io::Error::other(format!(
+        "PostgreSQL {version} could empty a tablespace that another server uses: install a later \
+         minor version, or use another host"
+    )))
 }
 
 /// Blocks or permits new tablespaces. Call it as PostgreSQL's OS user.
