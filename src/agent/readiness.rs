@@ -179,7 +179,11 @@ async fn run_checks<RT: Runtime, D: Database, C: Clock>(
             let mut checks: BTreeSet<_> =
                 found.databases.into_iter().map(ReadinessCheck::Database).collect();
             if server.is_standby {
-                checks.extend([ReadinessCheck::Replay, ReadinessCheck::Write]);
+                checks.extend([
+                    ReadinessCheck::Replay,
+                    ReadinessCheck::Write,
+                    ReadinessCheck::Reload,
+                ]);
             }
             // Until a promotion, the internal roles may have another cluster's passwords.
             if server.is_standby && state.followed_source().is_none() {

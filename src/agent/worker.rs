@@ -196,8 +196,8 @@ struct RunningServer {
     /// Time of the next maintenance run, and the inputs of the last one.
     maintenance_at: BootTime,
     maintenance_inputs: Option<MaintenanceInputs>,
-    /// Start of the last maintenance run that succeeded.
-    maintained_at: BootTime,
+    /// Start of the last maintenance run that succeeded, or of the wait for the first.
+    maintained_at: Option<BootTime>,
     /// Whether the last seal found no WAL beyond the replay LSN.
     is_sealed_without_tail: bool,
     /// The lineage to report when the promotion starts, if it is known in advance.
@@ -599,6 +599,13 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 // Standbys may need a moment, so this is not a failure and has no backoff.
                 match outcome {
                     Err(Error::TimedOut { .. } | Error::NotReady(_)) => {
+                        // A standby can be down for days, while slots and alarms still need care.
+                        if state.active_primary().is_some()
+                            && self.is_maintenance_overdue()
+                            && self.shared.clock.now() >= self.running.maintenance_at
+                        {
+                            self.run_maintenance(state, snapshot).await;
+                        }
                         return StepDelay::For(NOT_READY_DELAY);
                     }
                     other => other,

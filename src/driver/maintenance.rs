@@ -136,8 +136,10 @@ impl PgDatabase {
         result.slots = self.client_slots(&mut session, &status, duty).await?;
         Box::pin(self.maintain_logical_slots(&mut session, &status, duty, &mut result)).await?;
         result.alarms.extend(self.wal_retention_alarms(&mut session, &status, replay).await?);
-        result.settings = self.settings_report(&mut session, duty).await?;
-        if status.in_recovery && standby_paused {
+        result.settings = self.settings_report(&mut session, duty, &mut result.problems).await?;
+        if let Some(hazard) = self.tablespace_hazard().filter(|_| self.follows_source()) {
+            result.restart = Some(hazard);
+        } else if status.in_recovery && standby_paused {
             result.restart = self.insufficient_setting(&mut session).await?;
         } else if let Some(standby) = standby.filter(|_| !streams) {
             result.restart = Box::pin(self.stuck_replay(&standby)).await;

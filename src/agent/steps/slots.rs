@@ -193,7 +193,10 @@ fn choose_action(
     let absent = peer.since_last_report.max(abandoned);
     let absent = absent >= Duration::from_millis(duty.spec.slot_ttl_ms)
         || (duty.out_of_space && absent > DISK_FULL_SLOT_TTL);
-    if absent && idle >= DROP_IDLE_MIN {
+    // The wait for synchronous standbys would create it again.
+    let is_awaited = slot.wal_status.is_none()
+        && duty.sync.as_ref().is_some_and(|sync| sync.members.contains(&peer.member));
+    if absent && idle >= DROP_IDLE_MIN && !is_awaited {
         SlotAction::Drop
     } else if slot.wal_status.as_deref() == Some("lost") {
         // A lost slot retains nothing. Recreated for an unreachable member, it would retain WAL to

@@ -16,7 +16,7 @@ use quorate_domain::state::source::source_name;
 use quorate_host::clock::{Clock, next_tick};
 use quorate_host::runtime::Runtime;
 use quorate_types::disk_space::SpaceLevel;
-use quorate_types::{Epoch, Lsn, MemberName};
+use quorate_types::{BootTime, Epoch, Lsn, MemberName};
 
 use super::{MAINTENANCE_INTERVAL, SHORT_OP_TIMEOUT, StepDelay, TICK_INTERVAL, Worker};
 use crate::driver::{
@@ -27,9 +27,9 @@ use crate::state_poll::AgentSnapshot;
 
 /// Interval of maintenance while a standby lacks a usable copy of a logical slot.
 const SLOT_COPY_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for which a standby's copies of logical slots count as usable while its maintenance fails.
-/// A promotion drops them soon after that.
-const SLOT_COPY_TTL: Duration = Duration::from_secs(15);
+/// Time for which the findings of maintenance count as current. Soon after it, a promotion drops a
+/// standby's copies of logical slots.
+const MAINTENANCE_TTL: Duration = Duration::from_secs(15);
 
 /// Alarms that apply only to a primary.
 const PRIMARY_ALARMS: &[AlarmCode] = &[
@@ -132,7 +132,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                     && result.slots.iter().any(|slot| slot.logical && !slot.copied);
                 let interval = if is_copying { SLOT_COPY_INTERVAL } else { MAINTENANCE_INTERVAL };
                 self.running.maintenance_at = next_tick(now, interval);
-                (self.running.maintenance_inputs, self.running.maintained_at) = (Some(inputs), now);
+                self.running.maintenance_inputs = Some(inputs);
+                self.running.maintained_at = Some(now);
                 let restart = result.restart.take();
                 self.publish_maintenance(state, &process, result).await;
                 if let Some(reason) = restart.filter(|_| !primary && now >= self.restart_at) {
@@ -140,17 +141,29 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 }
             }
             Err(Error::NotReady(_)) if self.is_superseded() => return StepDelay::None,
-            Err(Error::NotReady(_)) => self.running.maintenance_at = next_tick(now, TICK_INTERVAL),
-            Err(error) => {
-                self.running.maintenance_at = now.plus(MAINTENANCE_INTERVAL);
-                self.shared.set_problem("maintenance", Some(error.to_string()));
-                if !primary && now.since(self.running.maintained_at) >= SLOT_COPY_TTL {
-                    let slots = &mut self.shared.lock().postmaster.slots;
-                    slots.iter_mut().for_each(|slot| slot.copied &= !slot.logical);
-                }
-            }
+            Err(error) => self.record_maintenance_failure(&error, primary, now),
         }
         StepDelay::For(TICK_INTERVAL)
+    }
+
+    fn record_maintenance_failure(&mut self, error: &Error, primary: bool, started: BootTime) {
+        let is_overdue = self.is_maintenance_overdue();
+        if matches!(error, Error::NotReady(_)) && !is_overdue {
+            self.running.maintenance_at = next_tick(started, TICK_INTERVAL);
+            return;
+        }
+        self.running.maintenance_at = started.plus(MAINTENANCE_INTERVAL);
+        self.shared.set_problem("maintenance", Some(error.to_string()));
+        if !primary && is_overdue {
+            let slots = &mut self.shared.lock().postmaster.slots;
+            slots.iter_mut().for_each(|slot| slot.copied &= !slot.logical);
+        }
+    }
+
+    /// Whether no run has succeeded for [`MAINTENANCE_TTL`], counted from the first call at most.
+    pub(super) fn is_maintenance_overdue(&mut self) -> bool {
+        let now = self.shared.clock.now();
+        now.since(*self.running.maintained_at.get_or_insert(now)) >= MAINTENANCE_TTL
     }
 
     fn maintenance_input(

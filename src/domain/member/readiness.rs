@@ -45,6 +45,8 @@ pub enum ReadinessCheck {
     Replay,
     /// Checks that PostgreSQL can create and write a file in the data directory and in `pg_wal`.
     Write,
+    /// Checks that PostgreSQL would reload its configuration files, which a seal and a promotion need.
+    Reload,
     /// Checks that a new replication connection to the named member succeeds.
     Replication(MemberName),
     /// Checks that the named database opens, with its collation versions and its extension files.
@@ -57,6 +59,7 @@ impl ReadinessCheck {
         match self {
             Self::Replay => "replay".to_owned(),
             Self::Write => "write".to_owned(),
+            Self::Reload => "reload".to_owned(),
             Self::Replication(peer) => format!("{REPLICATION_PREFIX}{peer}"),
             Self::Database(name) => format!("{DATABASE_PREFIX}{name}"),
         }
@@ -65,7 +68,7 @@ impl ReadinessCheck {
     fn interval(&self) -> Duration {
         Duration::from_secs(match self {
             Self::Replay => 3,
-            Self::Write => 10,
+            Self::Write | Self::Reload => 10,
             Self::Replication(_) => 20,
             Self::Database(_) => 30,
         })

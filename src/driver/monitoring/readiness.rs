@@ -12,6 +12,7 @@ use quorate_domain::member::readiness::{CheckResult, NO_ANSWER, ReadinessCheck};
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::cause::CauseKind;
 use quorate_postgres::config::dry_start;
+use quorate_postgres::config::pg_settings::{self, RELOAD_IGNORED};
 use quorate_postgres::files;
 use quorate_postgres::process::binaries::{self, Binaries};
 use quorate_postgres::process::os_user;
@@ -131,6 +132,10 @@ impl PgDatabase {
             ReadinessCheck::Replay => CheckResult::Passed,
             ReadinessCheck::Write => {
                 verdict("PostgreSQL cannot write a file", self.probe_writes().await)
+            }
+            ReadinessCheck::Reload => {
+                let mut session = SqlSession::new(self.target(), STATEMENT_TIMEOUT);
+                verdict(RELOAD_IGNORED, pg_settings::reload_obstacle(&mut session).await)
             }
             ReadinessCheck::Replication(peer) => match state.members.get(peer) {
                 Some(member) => match self.connect_to_peer(&member.address).await {

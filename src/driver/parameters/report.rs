@@ -33,6 +33,7 @@ impl PgDatabase {
         &self,
         session: &mut SqlSession,
         duty: &MaintenanceInput,
+        problems: &mut Vec<String>,
     ) -> Result<SettingsReport> {
         let wanted = KnownGoodSettings::new(duty.revision, self.wanted_settings(&duty.spec));
         let mut report = SettingsReport { major: self.binaries.major(), ..Default::default() };
@@ -50,7 +51,7 @@ impl PgDatabase {
             // The server has started from this data.
             self.update_settings_record(|kept| kept.given_up = None).await?;
         }
-        self.await_loaded(session).await?;
+        let obstacle = self.await_loaded(session).await?;
         let view = pg_settings::active_settings(session).await.map_err(error::sql)?;
         (report.preloaded, report.encrypts) = (view.preloaded, view.ssl_enabled);
         let (buffers, workers) = (view.shared_buffers_mb, view.max_parallel_workers);
@@ -65,6 +66,10 @@ impl PgDatabase {
         report.pending.extend(overridden_settings(&wanted.settings));
         self.explain_missing_sockets(&mut report.pending);
         report.pending.truncate(PENDING_SETTINGS_MAX);
+        if let Some(obstacle) = obstacle {
+            problems.push(format!("{}: {obstacle}", pg_settings::RELOAD_IGNORED));
+            return Ok(report.bounded());
+        }
         self.check_loaded_settings(session, &running).await?;
         let good = {
             let memory = self.state.lock_unpoisoned();
@@ -84,19 +89,25 @@ impl PgDatabase {
     }
 
     /// Waits until this SQL session has loaded the latest configuration files, because each session
-    /// tracks pending restarts separately.
-    async fn await_loaded(&self, session: &mut SqlSession) -> Result<()> {
+    /// tracks pending restarts separately. Returns the error in them that prevents it, if any.
+    async fn await_loaded(&self, session: &mut SqlSession) -> Result<Option<String>> {
         let requested_us = self.state.lock_unpoisoned().process.reloaded_us;
         let started = Instant::now();
         while pg_settings::conf_load_time_us(session).await.map_err(error::sql)? < requested_us {
             if started.elapsed() >= RELOAD_TIMEOUT {
+                let obstacle = pg_settings::reload_obstacle(session).await.map_err(error::sql)?;
+                if obstacle.is_some() {
+                    return Ok(obstacle);
+                }
+                // PostgreSQL may have ignored the reload because of an error that is corrected now.
+                self.state.lock_unpoisoned().process.reload_due = true;
                 return Err(Error::NotReady(
                     "the configuration reload has not finished yet".to_owned(),
                 ));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Returns the settings that had to be raised above their configured values at startup, because

@@ -261,29 +261,42 @@ impl PgDatabase {
         result: &mut MaintenanceResult,
     ) -> Result<()> {
         let address = {
-            let memory = &mut *self.state.lock_unpoisoned();
-            let due = memory
-                .process
-                .external_slots
-                .checked_at
-                .is_none_or(|at| at.elapsed() >= SYNC_INTERVAL);
-            match memory.process.following.as_ref().filter(|_| due) {
-                Some(following) => following.address().to_owned(),
-                None => {
-                    result.alarms.extend(memory.process.external_slots.alarms.iter().cloned());
-                    return Ok(());
-                }
-            }
+            let process = &self.state.lock_unpoisoned().process;
+            let due =
+                process.external_slots.checked_at.is_none_or(|at| at.elapsed() >= SYNC_INTERVAL);
+            process
+                .following
+                .as_ref()
+                .filter(|_| due)
+                .map(|following| following.address().to_owned())
         };
-        // If the primary does not respond, change nothing and retry later.
-        let primary = match self.is_source(&address) {
+        if let Some(address) = address {
+            self.update_mirror(session, &address, replay, duty, &mut result.problems).await?;
+        }
+        let memory = self.state.lock_unpoisoned();
+        result.alarms.extend(memory.process.external_slots.alarms.iter().cloned());
+        Ok(())
+    }
+
+    async fn update_mirror(
+        &self,
+        session: &mut SqlSession,
+        address: &str,
+        replay: Lsn,
+        duty: &MaintenanceInput,
+        problems: &mut Vec<String>,
+    ) -> Result<()> {
+        let primary = match self.is_source(address) {
             // The source's slots belong to its own standbys.
             true => Ok(Vec::new()),
-            false => self.remote(&address)?.slot_entries(QUERY_TIMEOUT).await,
+            false => self.remote(address)?.slot_entries(QUERY_TIMEOUT).await,
         };
-        let Ok(primary) = primary else {
+        // If the primary does not respond, only a full disk is a reason to change anything.
+        let is_listed = primary.is_ok();
+        if !is_listed && !duty.out_of_space {
             return Ok(());
-        };
+        }
+        let primary = primary.unwrap_or_default();
         let own = session.slot_entries().await.map_err(error::sql)?;
         let max_slots = session.setting("max_replication_slots").await.map_err(error::sql)?;
         let max_slots = max_slots.and_then(|n| n.parse().ok()).unwrap_or(usize::MAX);
@@ -308,7 +321,9 @@ impl PgDatabase {
             self.state.lock_unpoisoned().process.slots.idle_for(name, now)
         });
         let logical = self.managed_logical_slots();
-        steps.retain(|(name, _)| !logical.contains(name));
+        steps.retain(|(name, step)| {
+            !logical.contains(name) && (is_listed || *step == MirrorAction::DropCopy)
+        });
         // Record the slots before creating them: an unrecorded one would never be dropped.
         let created = steps.iter().filter(|(_, step)| *step == MirrorAction::Create);
         managed.slots.extend(created.map(|(name, _)| (name.clone(), SlotOrigin::Copy)));
@@ -322,7 +337,7 @@ impl PgDatabase {
                     let problem = format!(
                         "could not synchronize replication slot {name} from the primary: {e}"
                     );
-                    result.problems.push(problem);
+                    problems.push(problem);
                     continue;
                 }
             }
@@ -331,10 +346,13 @@ impl PgDatabase {
             }
         }
         self.save_managed_slots(&managed).await?;
+        if !is_listed {
+            return Ok(());
+        }
         let mut uncopied = uncopied(&own, &primary);
         if !uncopied.is_empty() || own.iter().any(|slot| slot.synced) {
             // PostgreSQL does not synchronize slots from a standby.
-            let from = self.remote(&address)?.upstream_info(QUERY_TIMEOUT).await;
+            let from = self.remote(address)?.upstream_info(QUERY_TIMEOUT).await;
             uncopied.retain(|_| from.as_ref().is_ok_and(|from| !from.in_recovery));
             if from.is_ok_and(|from| from.in_recovery) {
                 alarms.extend(own.iter().filter(|slot| slot.synced).map(|s| frozen_alarm(&s.name)));
@@ -343,7 +361,6 @@ impl PgDatabase {
             let before = &self.state.lock_unpoisoned().process.external_slots.unsynced;
             alarms.extend(uncopied.intersection(before).map(|name| unsynced_alarm(name)));
         }
-        result.alarms.extend(alarms.iter().cloned());
         let state = &mut self.state.lock_unpoisoned().process.external_slots;
         (state.checked_at, state.alarms, state.unsynced) = (Some(Instant::now()), alarms, uncopied);
         Ok(())

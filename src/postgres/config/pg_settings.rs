@@ -12,6 +12,19 @@ use crate::sql::session::SqlSession;
 /// Maximum number of configuration file errors read from the server per query.
 const ERRORS_MAX: usize = 50;
 
+/// The consequence of a [`reload_obstacle`].
+pub const RELOAD_IGNORED: &str = "PostgreSQL ignores every reload, and would not start again";
+
+/// Returns an error for which PostgreSQL applies nothing of its configuration files: a syntax error, an
+/// unknown parameter or a missing file.
+pub async fn reload_obstacle(session: &mut SqlSession) -> Result<Option<String>, Error> {
+    let sql = "SELECT min(concat(name || ', ', sourcefile, ' line ', sourceline, ': ', error)) \
+               FILTER (WHERE error IS NOT NULL) AS problem FROM pg_show_all_file_settings() \
+               HAVING NOT bool_or(applied)";
+    let rows = session.query(sql).await?;
+    rows.first().map_or(Ok(None), |row| Ok(row.optional("problem")?.map(str::to_owned)))
+}
+
 /// A setting whose change needs a restart.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingChange {

@@ -615,3 +615,51 @@ async fn impostor_cannot_acknowledge_commits_with_private_names() {
     b.start(StartMode::Following(duty)).await;
     tokio::time::timeout(TEST_TIMEOUT, commit).await.unwrap().unwrap().unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_file_that_postgresql_cannot_reload_does_not_stop_maintenance() {
+    let env = DriverEnv::new();
+    let (a, ..) = first_primary(&env).await;
+    let duty = MaintenanceInput { active: true, ..maintenance_duty(&[]) };
+    assert_eq!(run_maintenance(&a, &duty).await.settings.revision, 1);
+    let base = a.settings.layout.pgdata.join("postgresql.base.conf");
+    let intact = fs::read_to_string(&base).unwrap();
+    fs::write(&base, format!("{intact}\nwork_mme = 1\n")).unwrap();
+    // Its repair requests a reload.
+    fs::write(a.settings.layout.pgdata.join("pg_ident.conf"), "edited root postgres\n").unwrap();
+    for _ in 0..3 {
+        let result = retry_until_ready("maintenance", || a.db.maintain(&duty)).await;
+        assert!(result.problems.concat().contains("work_mme"), "{result:?}");
+    }
+    fs::write(&base, intact).unwrap();
+    eventually("the files are loaded", || async {
+        let result = a.db.maintain(&duty).await.ok()?;
+        (result.settings.revision == 1 && result.problems.is_empty()).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: make test-slow"]
+async fn a_full_standby_drops_its_copies_although_the_primary_refuses_queries() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    let b = env.member("b").await;
+    b.clone_and_start(&a.follow_duty(2, &lineage)).await;
+    b.wait_for_streaming(2).await;
+    a.value("pg_create_physical_replication_slot('tool', true)").await;
+    let duty = maintenance_duty(&["a"]);
+    eventually("the slot is copied", || async {
+        b.db.maintain(&duty).await.ok()?;
+        slot(&b, "tool").await
+    })
+    .await;
+    let _taken = a.fill_connection_slots().await;
+    let full = MaintenanceInput { out_of_space: true, ..duty };
+    // A slot must have been idle for a minute.
+    quorate_harness::until("the copy is dropped", Duration::from_secs(120), || async {
+        b.db.maintain(&full).await.ok()?;
+        slot(&b, "tool").await.is_none().then_some(())
+    })
+    .await;
+}
