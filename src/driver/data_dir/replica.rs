@@ -88,11 +88,15 @@ impl PgDatabase {
             DataDirectory::Absent | DataDirectory::Empty => DataDirState::Empty,
             DataDirectory::Foreign { why: reason } => {
                 let (path, marker) = (layout.pgdata.display(), layout.pgdata.join(RESTORE_MARKER));
-                let hint = match blocking(move || fs::exists(marker)).await? {
-                    Ok(true) => "; a restore into it is unfinished: empty it if none is running",
-                    _ => "",
-                };
-                return Err(Error::Host(format!("{path} is not a data directory: {reason}{hint}")));
+                // A restore holds a lock on its marker.
+                let probe = move || fs::open(marker).map(|file| file.try_lock_shared());
+                return Err(match blocking(probe).await? {
+                    Ok(Ok(())) => Error::Failed(format!(
+                        "a restore into {path} was interrupted; repeat it, or run `hactl reinit`"
+                    )),
+                    Ok(Err(_)) => Error::Host(format!("a restore is writing into {path}")),
+                    Err(_) => Error::Host(format!("{path} is not a data directory: {reason}")),
+                });
             }
             DataDirectory::OtherVersion { found } => {
                 return Err(Error::Host(format!(

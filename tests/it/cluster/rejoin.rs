@@ -399,3 +399,69 @@ async fn delayed_standby_takes_only_the_backups_that_others_miss() {
     )
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: make test-slow"]
+async fn a_primary_that_waits_for_its_standby_raises_alarms_after_a_restart_of_its_daemon() {
+    let cluster = vec!["write_quorum_min = 1".to_owned()];
+    let options =
+        Options { witnesses: 1, dedicated_controllers: true, cluster, ..Options::default() };
+    let cluster = Cluster::start("unconfirmed", &options).await;
+    cluster.wait_healthy().await;
+    let (primary, standby) = (cluster.primary().await, cluster.standbys().await[0]);
+    standby.kill_everything().await;
+    primary.kill_daemon().await;
+    primary.start();
+    let conn = cluster.superuser(primary.index).await;
+    // The first may still be found before the primary has a lease again.
+    for name in ["max_files_per_process", "max_pred_locks_per_transaction"] {
+        conn.must(&format!("ALTER SYSTEM SET {name} = 99")).await;
+        conn.must("SELECT pg_reload_conf()").await;
+        until("maintenance reports the setting", HEAL_TIMEOUT, || async {
+            cluster.hactl(&["status"]).await.stdout.contains(name).then_some(())
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_with_an_abandoned_restore_can_be_reinitialized() {
+    let cluster = Cluster::start("abandoned_restore", &Options::default()).await;
+    cluster.wait_healthy().await;
+    let standby = cluster.standbys().await[0];
+    standby.stop().await;
+    fs::remove_file(standby.data_dir().join("global/pg_control")).unwrap();
+    let marker = fs::File::create(standby.data_dir().join("quorate.restore")).unwrap();
+    marker.lock().unwrap();
+    standby.start();
+    let await_problem = async |text: &str| {
+        until(text, HEAL_TIMEOUT, || async {
+            cluster.hactl(&["status", "-o", "json"]).await.stdout.contains(text).then_some(())
+        })
+        .await;
+    };
+    await_problem("a restore is writing").await;
+    drop(marker);
+    await_problem("was interrupted").await;
+    cluster.must(&["reinit", &standby.member, "--yes"]).await;
+    cluster.wait_healthy().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_switchover_goes_to_a_standby_that_cannot_reload_its_files() {
+    let cluster = Cluster::start("unreloadable", &Options::default()).await;
+    cluster.wait_healthy().await;
+    let standby = cluster.standbys().await[0];
+    let path = standby.data_dir().join("postgresql.base.conf");
+    let intact = fs::read_to_string(&path).unwrap();
+    let dry_run = ["switchover", "--to", &standby.member, "--dry-run"];
+    for (text, is_refused) in [(format!("{intact}\nwork_mme = 1\n"), true), (intact, false)] {
+        fs::write(&path, text).unwrap();
+        until("the dry run shows the state of the file", STEP_TIMEOUT, || async {
+            let checked = cluster.hactl(&dry_run).await;
+            (checked.stdout.contains("work_mme") == is_refused && (checked.code != 0) == is_refused)
+                .then_some(())
+        })
+        .await;
+    }
+}
