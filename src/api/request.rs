@@ -77,6 +77,22 @@ pub(super) fn check_epoch(expected: u64, committed: &ClusterState) -> Result<(),
     }
 }
 
+/// Refuses an API request that expects other data than the cluster has. An empty string expects none.
+pub(super) fn check_system_id(
+    expected: Option<&str>,
+    committed: &ClusterState,
+) -> Result<(), Error> {
+    let actual = committed.system_id.map(|id| id.to_string()).unwrap_or_default();
+    match expected.filter(|expected| *expected != actual) {
+        None => Ok(()),
+        Some(expected) => Err(Error::Field {
+            field: "expect_system_id",
+            value: expected.to_owned(),
+            problem: "the cluster has other data by now; check `hactl status`".to_owned(),
+        }),
+    }
+}
+
 /// Validates an operation's deadline in milliseconds. 0 selects the default of its kind.
 pub(super) fn deadline(deadline_ms: u64) -> Result<u64, Error> {
     if deadline_ms <= DEADLINE_MS_MAX {

@@ -103,6 +103,19 @@ async fn request_with_a_stale_epoch_is_refused() {
     let pause =
         v1::PauseRequest { cluster: "main".to_owned(), expect_epoch: 2, ..Default::default() };
     assert_eq!(rules(&api.pause(pause).await.unwrap_err()), ["epoch.current"]);
+    let (cluster, expect_epoch) = ("main".to_owned(), 2);
+    let failover = v1::FailoverRequest {
+        cluster: cluster.clone(),
+        accept_data_loss: true,
+        expect_epoch,
+        ..Default::default()
+    };
+    assert_eq!(rules(&api.failover(failover).await.unwrap_err()), ["epoch.current"]);
+    let remove = v1::RemoveClusterRequest { cluster, force: true, ..Default::default() };
+    let stale = v1::RemoveClusterRequest { expect_epoch, ..remove.clone() };
+    assert_eq!(rules(&api.remove_cluster(stale).await.unwrap_err()), ["epoch.current"]);
+    let other = v1::RemoveClusterRequest { expect_system_id: Some(String::new()), ..remove };
+    assert!(api.remove_cluster(other).await.unwrap_err().message().contains("expect_system_id"));
     api.switchover(at_epoch(3)).await.unwrap();
 }
 

@@ -26,7 +26,7 @@ fn hactl(endpoint: &str, args: &str) -> Command {
 }
 
 /// A child process whose stdin, stdout and stderr are one pseudo-terminal.
-struct Terminal {
+pub(crate) struct Terminal {
     child: Child,
     keyboard: File,
     output: Arc<Mutex<Vec<u8>>>,
@@ -34,7 +34,7 @@ struct Terminal {
 }
 
 impl Terminal {
-    fn run(mut command: Command, columns: u16) -> Terminal {
+    pub(crate) fn run(mut command: Command, columns: u16) -> Terminal {
         let (mut ours, mut theirs) = (0, 0);
         let size = libc::winsize { ws_row: 24, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
         // SAFETY: openpty writes two descriptors, which are owned from here on.
@@ -82,7 +82,7 @@ impl Terminal {
     }
 
     /// Waits until `part` appears on the screen.
-    async fn wait_for_text(&self, part: &str) {
+    pub(crate) async fn wait_for_text(&self, part: &str) {
         let mut last = String::new();
         let what = format!("{part:?} on the screen");
         let check = || {
@@ -92,12 +92,12 @@ impl Terminal {
         poll_until(&what, STEP_TIMEOUT, check).await;
     }
 
-    fn type_text(&mut self, text: &str) {
+    pub(crate) fn type_text(&mut self, text: &str) {
         self.keyboard.write_all(text.as_bytes()).expect("write to the terminal");
     }
 
     /// Waits for the exit and returns its status with all output.
-    async fn finish(mut self) -> (ExitStatus, String) {
+    pub(crate) async fn finish(mut self) -> (ExitStatus, String) {
         let ended = || self.child.try_wait().expect("poll the child process");
         let mut ended = ended;
         let status = poll_until("hactl exits", STEP_TIMEOUT, &mut ended).await;
@@ -375,4 +375,25 @@ async fn top_shows_clusters_runs_commands_and_restores_the_terminal() {
     let (code, out, err) = piped(&endpoint, "top").await;
     assert_eq!((code, out.as_str()), (Some(2), ""), "{err}");
     assert!(err.contains("hactl status --watch"), "{err}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn consent_to_a_failover_does_not_apply_to_the_next_primary() {
+    let cluster = quorate_harness::Cluster::start("stale_consent", &Default::default()).await;
+    cluster.wait_healthy().await;
+    let mut prompts =
+        [&["failover", "--accept-data-loss"][..], &["cluster", "remove", "main", "--force"]]
+            .map(|arguments| Terminal::run(cluster.hactl_command(arguments), 200));
+    for prompt in &prompts {
+        prompt.wait_for_text("?").await;
+    }
+    let switched = cluster.switchover(&cluster.standbys().await[0].member).await;
+    assert_eq!(switched.code, 0, "{switched:?}");
+    let epoch = cluster.wait_healthy().await.epoch();
+    prompts.iter_mut().for_each(|prompt| prompt.type_text("main\n"));
+    for prompt in prompts {
+        let (status, text) = prompt.finish().await;
+        assert!(!status.success() && text.contains("epoch"), "{text}");
+    }
+    assert_eq!(cluster.wait_healthy().await.epoch(), epoch);
 }

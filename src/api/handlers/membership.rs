@@ -120,6 +120,8 @@ impl Operations {
         let by = request::requested_by(&request.requested_by)?;
         let state = self.confirmed_state().await?;
         let committed = find_cluster(&state, &cluster)?;
+        request::check_epoch(request.expect_epoch, committed)?;
+        request::check_system_id(request.expect_system_id.as_deref(), committed)?;
         self.await_reports(&cluster, None).await;
         let view = self.source.view();
         let not_down = plan::members_not_down(committed, &observations(&view, &cluster), view.now);

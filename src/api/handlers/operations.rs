@@ -232,7 +232,9 @@ impl Operations {
         if primary_is_down {
             auth::require_role(Role::Admin, "declaring the primary down")?;
         }
-        let fingerprint = v1::FailoverRequest { wait: false, timeout_ms: 0, ..request.clone() };
+        // A retry may reach a leader of an earlier release, which drops `expect_epoch`.
+        let fingerprint =
+            v1::FailoverRequest { wait: false, timeout_ms: 0, expect_epoch: 0, ..request.clone() };
         let token = request::token(&request.request_id, "failover", &fingerprint)?;
         let state = self.confirmed_state().await?;
         if primary_is_down && state.level < FeatureLevel::THIRD {
@@ -245,6 +247,7 @@ impl Operations {
             let (target, operation) = (started.target.clone(), Some(started));
             return Ok(v1::FailoverResponse { operation, target, ..Default::default() });
         }
+        request::check_epoch(request.expect_epoch, committed)?;
 
         self.await_reports(&cluster, None).await;
         self.await_first_renewal(&cluster).await;

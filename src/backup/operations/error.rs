@@ -72,6 +72,8 @@ pub enum Refusal {
     TimelineNotNewest { archived: Timeline, local: Timeline },
     #[error("the repositories have a different history for timeline {0}")]
     TimelineConflict(Timeline),
+    #[error("the repositories have passed to another owner in the meantime")]
+    OwnerChanged,
 
     #[error("a switchover has demoted cluster {cluster}, and may have promoted the other one")]
     SwitchoverPending { cluster: String },
@@ -173,6 +175,7 @@ impl Refusal {
                 "run `hactl cluster adopt` first, and wait until `hactl status` shows a primary"
             }
             Self::NoData { .. } => "run the command on the primary's node",
+            Self::OwnerChanged => "run the command again to see the current owner",
             Self::TimelineNotNewest { .. } | Self::TimelineConflict(_) => {
                 "if the cluster that wrote that timeline is gone, restore again; otherwise give \
                  this cluster another path in `address`"

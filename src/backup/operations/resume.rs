@@ -101,6 +101,11 @@ impl<'a> BackupTransfer<'a> {
     /// [`Self::check`] first.
     pub async fn execute(self) -> Result<(), Error> {
         let Self { previous_owner, new_owner, context, secrets, history, repository, .. } = self;
+        // The operator has agreed to take them from the previous owner only.
+        let owner = repository.repositories.owner().await.map_err(failed)?;
+        if owner.is_none_or(|owner| owner != previous_owner && owner != new_owner) {
+            return Err(Refusal::OwnerChanged.into());
+        }
         // Rewrap the key first: that step alone takes nothing from the previous owner.
         if let Some(key) = &context.key {
             Keys::import_printed(&repository.repositories, key, &secret_bytes(&secrets))

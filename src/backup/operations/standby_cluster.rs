@@ -123,6 +123,7 @@ impl<'a> LocalClusterMember<'a> {
             requested_by: requested_by.to_owned(),
             dry_run: true,
             alone: true,
+            ..Default::default()
         }
     }
 
@@ -684,7 +685,8 @@ impl<'a> Demotion<'a> {
         // may also have removed it.
         let deposed = !local.owning_control_plane().is_empty()
             && local.owning_control_plane() != control_plane;
-        let exists = cluster_exists(client, &local).await?;
+        let found = find_promoted(client, &local).await?;
+        let exists = found.is_some();
         // A repository that has missed this cluster's promotion would not get its last WAL.
         if exists && local.owning_control_plane().is_empty() {
             return Err(Refusal::NotArchiving { control_plane: control_plane.to_owned() }.into());
@@ -705,6 +707,9 @@ impl<'a> Demotion<'a> {
         }
         let request = v1::RemoveClusterRequest {
             cluster: cluster.clone(),
+            // This site may be promoted again while the prompt is open.
+            expect_epoch: found.as_ref().map_or(0, |found| found.epoch),
+            expect_system_id: found.map(|found| found.system_id),
             force: true,
             requested_by,
             dry_run: true,
@@ -793,10 +798,10 @@ async fn prepare_repositories(
 
 /// Checks whether the control plane has the cluster. Refuses if it is a standby cluster, which
 /// awaits its members, or if the member has other data.
-async fn cluster_exists(
+async fn find_promoted(
     client: &mut Client,
     local: &LocalClusterMember<'_>,
-) -> Result<bool, Error> {
+) -> Result<Option<v1::Cluster>, Error> {
     let (status, cluster) = (client.status("").await?, &local.cluster);
     let found = status.clusters.iter().find(|c| c.name == *cluster);
     match found.map(v1::Cluster::phase) {
@@ -807,7 +812,7 @@ async fn cluster_exists(
             let why = "it has another system identifier".to_owned();
             Err(Refusal::FormerVersion { member: local.member.name.to_string(), why }.into())
         }
-        found => Ok(found.is_some()),
+        _ => Ok(found.cloned()),
     }
 }
 

@@ -202,8 +202,12 @@ async fn remove(mut context: CommandContext, args: &RemoveArgs) -> Result<(), Fa
     if !args.dry_run {
         args.consent.require_promptable()?;
     }
+    let seen = context.client.status(&args.name).await?.clusters.pop().unwrap_or_default();
     let request = v1::RemoveClusterRequest {
         cluster: args.name.clone(),
+        // The cluster may be created again while the prompt is open.
+        expect_epoch: seen.epoch,
+        expect_system_id: Some(seen.system_id),
         force: args.force,
         requested_by: requested_by(),
         dry_run: true,

@@ -85,10 +85,7 @@ pub(crate) async fn switchover(
         args.consent.require_promptable()?;
     }
     let cluster = context.cluster().await?;
-    let expect_epoch = match check_primary(&mut context, &cluster, args.primary.as_deref()).await? {
-        Some(epoch) => epoch,
-        None => context.client.status(&cluster).await?.clusters.first().map_or(0, |c| c.epoch),
-    };
+    let expect_epoch = current_epoch(&mut context, &cluster, args.primary.as_deref()).await?;
     let request = v1::SwitchoverRequest {
         cluster: cluster.clone(),
         // A primary that is promoted while this command waits must not be demoted by it.
@@ -144,18 +141,18 @@ pub(crate) async fn switchover(
     await_operation(context, operation, &args.wait, promotion_result).await
 }
 
-/// Checks that the member given as `--primary`, if any, is the primary, and returns its epoch
-/// (timeline ID).
-async fn check_primary(
+/// Returns the cluster's epoch (timeline ID), and checks that the member given as `--primary`, if
+/// any, is the primary.
+async fn current_epoch(
     context: &mut CommandContext,
     cluster: &str,
     expected: Option<&str>,
-) -> Result<Option<u64>, Failure> {
-    let Some(expected) = expected else { return Ok(None) };
-    let status = context.client.status(cluster).await?;
+) -> Result<u64, Failure> {
+    let status = context.client.status(cluster).await?.clusters.pop().unwrap_or_default();
+    let Some(expected) = expected else { return Ok(status.epoch) };
     // The tenure also names a primary that has failed.
-    let message = match status.clusters.first().and_then(|cluster| cluster.tenure.as_ref()) {
-        Some(tenure) if tenure.member == expected => return Ok(Some(tenure.epoch)),
+    let message = match &status.tenure {
+        Some(tenure) if tenure.member == expected => return Ok(status.epoch),
         Some(tenure) => {
             format!("the primary of cluster {cluster} is {}, not {expected}", tenure.member)
         }
@@ -224,9 +221,10 @@ pub(crate) async fn failover(
         args.consent.require_promptable()?;
     }
     let cluster = context.cluster().await?;
-    check_primary(&mut context, &cluster, args.primary.as_deref()).await?;
+    let expect_epoch = current_epoch(&mut context, &cluster, args.primary.as_deref()).await?;
     let request = v1::FailoverRequest {
         cluster: cluster.clone(),
+        expect_epoch,
         target: args.to.clone().unwrap_or_default(),
         accept_data_loss: args.accept_data_loss,
         primary_is_down: args.primary_is_down,
@@ -258,8 +256,14 @@ pub(crate) async fn failover(
         } else {
             args.consent.ask_for_name(&format!("{question}{risks}"), &cluster)?;
         }
-        // The request cannot name the primary, which may have changed while the prompt was open.
-        check_primary(&mut context, &cluster, args.primary.as_deref()).await?;
+        // Nodes of earlier releases ignore `expect_epoch`.
+        if current_epoch(&mut context, &cluster, args.primary.as_deref()).await? != expect_epoch {
+            let message =
+                format!("cluster {cluster} has left epoch {expect_epoch} in the meantime");
+            let hint =
+                format!("check `hactl status {cluster}`; if promotions keep failing, add --yes");
+            return Err(Failure::refused(message, hint));
+        }
     }
     let request = v1::FailoverRequest { dry_run: false, ..request };
     let operation = context.client.failover(request).await?.operation;

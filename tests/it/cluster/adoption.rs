@@ -85,6 +85,20 @@ async fn adopts_a_single_debian_server() {
     assert!(dry.stdout.contains("not imported: max_connections = 77: the cluster"), "{dry:?}");
     let step = format!("disabled on b: write `disabled` to {}", path(&debian.start_conf()));
     assert!(dry.stdout.contains(&step), "{dry:?}");
+    let mut client = quorate_client::Client::new(&[cluster.nodes[0].api()], HEAL_TIMEOUT).unwrap();
+    for (expect_member, expect_system_id) in
+        [("a".to_owned(), id.clone()), ("b".into(), "1".into())]
+    {
+        let request = quorate_pb::v1::AdoptClusterRequest {
+            cluster: CLUSTER.to_owned(),
+            expect_member,
+            expect_system_id,
+            dry_run: true,
+            ..Default::default()
+        };
+        let refused = client.adopt_cluster(&request).await.unwrap_err().to_string();
+        assert!(refused.contains("run the command again"), "{refused}");
+    }
     let output = cluster.hactl(&["cluster", "adopt", "-y"]).await;
     assert_eq!(output.code, 0, "{output:?}");
     let status = cluster.wait_healthy().await;

@@ -72,7 +72,13 @@ impl Operations {
         };
 
         let mut response = describe(&adoption, data, &observed);
-        let spec = merge_stored_spec(&state, &cluster, committed, data, &mut response);
+        check_expected_data(&request, &response)?;
+        let mut spec = merge_stored_spec(&state, &cluster, committed, data, &mut response);
+        if request.protect_archive
+            && let Err(text) = import::protect_archive(&committed.spec, &mut spec, data)
+        {
+            rejections.push(problem(&adoption.member, text));
+        }
         let mut imported = import::plan_import(&spec, member_count(committed), state.level, data);
         if data.source.is_foreign {
             let members = committed.members.iter();
@@ -156,6 +162,23 @@ fn uninitialized_cluster<'a>(
          /etc/quorate/hanode.toml`"
     );
     Err(Rejection::WrongPhase { phase }.into())
+}
+
+/// Refuses other data than a dry run has shown to the caller.
+fn check_expected_data(
+    request: &v1::AdoptClusterRequest,
+    found: &v1::AdoptClusterResponse,
+) -> Result<(), Error> {
+    for (field, value, found) in [
+        ("expect_member", &request.expect_member, &found.member),
+        ("expect_system_id", &request.expect_system_id, &found.system_id),
+    ] {
+        if !value.is_empty() && value != found {
+            let problem = format!("it is {found} by now; run the command again");
+            return Err(Error::Field { field, value: value.clone(), problem });
+        }
+    }
+    Ok(())
 }
 
 fn problem(member: &MemberName, problem: String) -> Rejection {

@@ -266,6 +266,8 @@ impl StandbyClusterTask {
         let requester = format!("the promotion in {new_owner}");
         let request = v1::RemoveClusterRequest {
             cluster: cluster.name,
+            expect_epoch: cluster.epoch,
+            expect_system_id: Some(cluster.system_id),
             force: true,
             requested_by: requester.chars().take(REQUESTER_CHARS_MAX).collect(),
             dry_run: false,

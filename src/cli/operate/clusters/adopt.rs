@@ -49,7 +49,8 @@ pub(super) async fn run(mut context: CommandContext, args: &AdoptArgs) -> Result
         primary: args.primary.clone().unwrap_or_default(),
         requested_by: requested_by(),
         dry_run: true,
-        alone: false,
+        protect_archive: true,
+        ..Default::default()
     };
     let checked = check(&mut context, &request).await?;
     if args.dry_run {
@@ -64,7 +65,12 @@ pub(super) async fn run(mut context: CommandContext, args: &AdoptArgs) -> Result
         output::note(&import_text(&checked))?;
     }
     args.consent.ask(&format!("Adopt the data of {} as cluster {cluster}?", checked.member))?;
-    let request = v1::AdoptClusterRequest { dry_run: false, ..request };
+    let request = v1::AdoptClusterRequest {
+        dry_run: false,
+        expect_member: checked.member,
+        expect_system_id: checked.system_id,
+        ..request
+    };
     // The leader first waits for the members to inspect their data again.
     let mut patient = context.client.clone().with_limit(context.timeout);
     let response = patient.adopt_cluster(&request).await?;

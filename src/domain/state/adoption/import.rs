@@ -115,6 +115,38 @@ pub fn plan_import(
     import
 }
 
+/// Keeps restored `data` from archiving WAL unless the operator's `own` configuration asks for it. A
+/// copy of a running cluster would add its timelines to that one's archive. `merged` is that
+/// configuration with the one that the data brings.
+///
+/// # Errors
+/// The operator has to decide.
+pub fn protect_archive(
+    own: &ClusterSpec,
+    merged: &mut ClusterSpec,
+    data: &AdoptableData,
+) -> Result<(), String> {
+    const MODE: &str = "archive_mode";
+    let is_on = |name| {
+        parameter(merged, name).or(data.parameters.get(name)).is_some_and(|v| strength(name, v) > 0)
+    };
+    let archives = is_on(MODE) && (is_on("archive_command") || is_on("archive_library"));
+    if !(data.source.is_restored && archives) {
+        return Ok(());
+    }
+    let mode = parameter(own, MODE).ok_or(
+        "the restored data would write into the WAL archive of the cluster that it comes from; run \
+         `hactl config set archive_mode=off --no-wait --no-validate` for a copy, or the same with \
+         archive_mode=on if that cluster is gone",
+    )?;
+    // The merge replaces a value that the old cluster was created with.
+    if strength(MODE, mode) == 0 {
+        merged.parameters.retain(|name, _| !name.eq_ignore_ascii_case(MODE));
+        merged.parameters.insert(MODE.to_owned(), mode.clone());
+    }
+    Ok(())
+}
+
 /// Lists the settings in which a cluster with `spec` would protect the data less than its server does.
 pub fn weakened_settings(spec: &ClusterSpec, data: &AdoptableData) -> Vec<String> {
     let found =

@@ -64,6 +64,7 @@ impl WriteSession {
             cluster: self.cluster.to_string(),
             target: candidate.clone(),
             accept_data_loss: false,
+            expect_epoch: before.epoch,
             requested_by: self.by.clone(),
             request_id: request_id()?,
             ..Default::default()
