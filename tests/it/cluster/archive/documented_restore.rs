@@ -3,11 +3,14 @@
 use std::path::Path;
 use std::process::Command;
 
+use quorate_backup::Repositories;
+use quorate_backup::repositories::OpenRepository;
 use quorate_harness::{
     Cluster, HEAL_TIMEOUT, Mode, Node, Options, postgres_program, restored, until,
 };
 
 use super::wal_archive::TestArchive;
+use crate::terminal::Terminal;
 
 /// Returns the shell blocks of a manual section, each with its first line, which says where to run
 /// it.
@@ -213,6 +216,59 @@ async fn documented_pitr_from_archive_works() {
     assert_eq!(conn.must("SELECT subenabled FROM pg_subscription").await, "f");
 }
 
+/// Changes the owner of the repository in `dir` while the prompt of `hactl backup resume` is open.
+async fn assert_resume_notices_another_owner(cluster: &Cluster, dir: &Path, key: &Path) {
+    let printed = std::fs::read_to_string(key).expect("read the key");
+    let [key, config] = [key, &cluster.nodes[0].config()].map(|path| path.display().to_string());
+    let arguments = ["backup", "resume", "--key-file", &key, "--config", &config];
+    let mut prompt = Terminal::run(cluster.hactl_command(&arguments), 300);
+    prompt.wait_for_text("IT STOPS").await;
+    let system = "SELECT system_identifier FROM pg_control_system()";
+    let prefix = format!("main/{}", cluster.superuser(0).await.must(system).await);
+    let repository = Repositories::directory(&dir.join("site")).expect("open").with_prefix(&prefix);
+    let opened = OpenRepository::read(&repository, Some(&printed), &[]).await;
+    let repository = opened.expect("read the keys").repositories;
+    let owner = repository.owner().await.expect("read the owner").expect("an owner");
+    repository.release_ownership(owner).await.expect("release the repository");
+    prompt.type_text("main\n");
+    let (status, text) = prompt.finish().await;
+    assert!(!status.success() && text.contains("another owner"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn documented_pitr_leaves_the_tablespaces_of_the_member_alone() {
+    let store = TestArchive::new();
+    let options = Options { nodes: 1, parameters: store.parameters(), ..Options::default() };
+    let cluster = &Cluster::start("documented_tablespace", &options).await;
+    store.take_base_backup(cluster).await;
+    let (conn, location) = (cluster.superuser(0).await, store.run_dir().join("space"));
+    let at = Substitutions { store: &store, node: &cluster.nodes[0], time: "" };
+    at.shell("", &format!("install -d -o postgres {}", location.display())).await;
+    conn.must(&format!("CREATE TABLESPACE s LOCATION '{}'", location.display())).await;
+    conn.must("CREATE TABLE late TABLESPACE s AS SELECT 'old' AS state").await;
+    let time = conn.must("SELECT clock_timestamp() FROM pg_sleep(0.01)").await;
+    conn.must("UPDATE late SET state = 'new'").await;
+    store.wait_until_archived(cluster).await;
+    conn.must("CHECKPOINT").await;
+    let file = at.node.data_dir().join(conn.must("SELECT pg_relation_filepath('late')").await);
+    let before = std::fs::read(&file).expect("read the table");
+
+    let manual = read_manual("reference/backup-tools.md");
+    let recipe = shell_blocks(&manual, "## Point-in-time recovery (PITR)").remove(0).1;
+    // Its loop would wait forever for a server that has exited.
+    let start = recipe.iter().take_while(|line| !line.starts_with("until "));
+    let start = start.copied().collect::<Vec<_>>().join("\n");
+    let finish = "for _ in $(seq 200); do grep -qE 'is shut down|ready to accept' /tmp/restored.log && break; \
+                  sleep 0.1; done; runuser -u postgres -- $bin/pg_ctl stop -D $new || true";
+    Substitutions { time: &time, ..at }.shell("set +e", &format!("{start}\n{finish}")).await;
+    assert!(
+        std::fs::read(&file).expect("read the table") == before,
+        "the member's table has changed"
+    );
+    let log = std::fs::read_to_string(store.run_dir().join("restored.log")).expect("read the log");
+    assert!(log.contains("could not create symbolic link"), "{log}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn documented_restore_after_total_loss_works() {
     let (store, dir) = (TestArchive::new(), restored::repository_dir());
@@ -221,7 +277,11 @@ async fn documented_restore_after_total_loss_works() {
     let old = Options {
         member_names: "xy",
         data_dir: "pgdata",
-        parameters: vec!["work_mem = \"9MB\"".to_owned(), "wal_level = \"logical\"".to_owned()],
+        parameters: [
+            vec!["work_mem = \"9MB\"".to_owned(), "wal_level = \"logical\"".to_owned()],
+            store.parameters(),
+        ]
+        .concat(),
         ..options.clone()
     };
     let lost = Cluster::start("lost_cluster", &old).await;
@@ -247,8 +307,14 @@ async fn documented_restore_after_total_loss_works() {
     let manual = read_manual("disaster-recovery.md");
     let steps = shell_blocks(&manual, "## After all nodes are lost");
     assert_eq!(steps.len(), 5, "the number of steps in the manual has changed");
-    run_blocks(&new, &store, "", "", &steps[..4]).await;
+    run_blocks(&new, &store, "", "", &steps[..3]).await;
+    // For all that the new cluster knows, the old one still writes into its WAL archive.
+    let refused = new.hactl(&["cluster", "adopt", "--primary", "a", "--yes"]).await;
+    assert!(refused.code == 1 && refused.stderr.contains("WAL archive"), "{refused:?}");
+    new.must(&["config", "set", "archive_mode=off", "--no-wait", "--no-validate", "--yes"]).await;
+    run_blocks(&new, &store, "", "", &steps[3..4]).await;
     new.wait_healthy().await;
+    assert_eq!(new.superuser(0).await.must("SHOW archive_mode").await, "off");
     for node in &new.nodes {
         wait_for_checksums(&new, node, &sums).await;
         let conn = new.superuser(node.index).await;
@@ -267,6 +333,7 @@ async fn documented_restore_after_total_loss_works() {
         status.stdout.contains("hactl backup resume").then_some(())
     })
     .await;
+    assert_resume_notices_another_owner(&new, dir.path(), &key).await;
     run_blocks(&new, &store, "", "", &steps[4..]).await;
 
     eprintln!("-- the new secret decrypts the backups of both clusters");
