@@ -117,7 +117,6 @@ pub async fn run_scheduler(
         written_status: None,
         system: None,
         is_upgraded: false,
-        old_wal_retry_at: None,
         reused_system: None,
         archiver: None,
         cluster_token: None,
@@ -154,8 +153,6 @@ struct BackupScheduler {
     system: Option<String>,
     /// Whether a major version upgrade has created the server's data.
     is_upgraded: bool,
-    /// When to try again to archive the WAL from before that upgrade.
-    old_wal_retry_at: Option<Instant>,
     /// The system identifier from before that upgrade, if its backups may be reused.
     reused_system: Option<String>,
     /// The WAL archiver, present on the primary. It outlives the connection to PostgreSQL, to

@@ -106,6 +106,10 @@ impl KnownUpgrades {
         self.upgrades.iter().filter(move |upgrade| upgrade.counterpart(system).is_some())
     }
 
+    pub(crate) fn all(&self) -> &[UpgradeRecord] {
+        &self.upgrades
+    }
+
     /// Returns the upgrade that created `system`.
     pub(crate) fn origin(&self, system: &str) -> Option<&UpgradeRecord> {
         self.upgrades.iter().find(|upgrade| upgrade.new_system == system)

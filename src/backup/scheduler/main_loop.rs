@@ -29,6 +29,7 @@ struct LoopState {
     last_listing: Instant,
     /// The background task that is surveying the backup repositories.
     surveying: JoinSet<Result<RepositorySurvey, Error>>,
+    _old_wal_retries: JoinSet<()>,
     ownership: OwnershipCheck,
     releases: ReleaseSchedule,
     source: WalSource,
@@ -86,12 +87,13 @@ impl BackupScheduler {
             user: self.member.user.clone(),
             segment_bytes,
         };
-        self.archive_old_wal(&repository, &source).await?;
+        let old_wal_retries = self.archive_old_wal(&repository, &source).await?;
         let intervals = self.policy.intervals;
         Ok(LoopState {
             releases: ReleaseSchedule::new(intervals, segment_bytes),
             ownership: OwnershipCheck::new(Arc::clone(&watch), intervals, self.status.log_until),
             surveying: JoinSet::new(),
+            _old_wal_retries: old_wal_retries,
             listing: JoinSet::new(),
             last_listing: Instant::now(),
             maintenance: Maintenance::start(background_repository.clone()),
@@ -115,9 +117,6 @@ impl BackupScheduler {
         self.status.problems.clone_from(&self.survey_problems);
 
         self.run_role_steps(state, wal_status, tick, is_announced).await?;
-        if self.old_wal_retry_at.is_some_and(|at| at <= tick) {
-            self.archive_old_wal(&state.repository, &state.source).await?;
-        }
         self.collect_listing(state);
         state.ownership.collect()?;
         state.ownership.start_if_due(tick, is_primary, self.status.log_until);

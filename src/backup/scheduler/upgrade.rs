@@ -4,6 +4,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use quorate_config::unarchived_wal_marker;
 use quorate_domain::state::backup::BackupCoverage;
 use quorate_host::{atomic_file, fs};
 use tokio::sync::watch;
@@ -53,59 +54,85 @@ impl BackupScheduler {
     }
 
     /// Archives the WAL from before the upgrade that created the repository's system, unless this
-    /// member has already seen later WAL in the repositories and no earlier attempt has failed.
+    /// member has already seen later WAL in the repositories. Returns the task that repeats what has
+    /// failed, now or earlier.
     pub(super) async fn archive_old_wal(
         &mut self,
         repository: &OpenRepository,
         source: &WalSource,
-    ) -> Result<(), Error> {
+    ) -> Result<JoinSet<()>, Error> {
         let known = self.member.known_upgrades().await?;
         let origin = known.origin(repository.repositories.system());
         self.is_upgraded = origin.is_some();
         let reusable = known.reusable_origin(repository.repositories.system());
         self.reused_system = reusable.map(|upgrade| upgrade.old_system.clone());
-        self.old_wal_retry_at = None;
-        let Some(upgrade) = origin else { return Ok(()) };
-        // While it exists, the agent keeps the old data.
-        let marker =
-            quorate_config::unarchived_wal_marker(&self.member.status_file, upgrade.operation);
-        let seen = self.status.log_until.filter(|(timeline, _)| *timeline <= upgrade.timeline);
-        if seen != self.status.log_until && !fs::nonblocking::exists(&marker).await.unwrap_or(true)
-        {
-            return Ok(());
-        }
-        let wal = self.member.upgrade_paths(upgrade.operation).await?.old_dir().join("pg_wal");
-        let old = repository.skip_unreachable().for_system(&upgrade.old_system);
-        // A member that was re-cloned has no old data.
-        let uploaded = match fs::nonblocking::exists(&wal).await {
-            Ok(false) => Ok(true),
-            _ => upload_old_wal(&old, &WalSource { wal, ..source.clone() }, upgrade, seen).await,
+        let seen = self.status.log_until;
+        let is_pending = |upgrade: &&UpgradeRecord| {
+            seen.is_none_or(|(timeline, _)| timeline <= upgrade.timeline)
         };
-        match uploaded {
-            Ok(true) => {
-                _ = fs::nonblocking::remove_file(&marker).await;
-                return Ok(());
+        if let Some(upgrade) = origin.filter(is_pending) {
+            let is_archived = match upload_old_wal(&self.member, repository, source, upgrade, seen)
+                .await
+            {
+                // An unreadable file must not stop the archiving of new WAL.
+                Err(
+                    error @ (Error::Refused(_) | Error::Damaged { .. } | Error::Conflict { .. }),
+                ) => {
+                    warn!(%error, "could not archive the last WAL from before the upgrade");
+                    false
+                }
+                result => result?,
+            };
+            let marker = unarchived_wal_marker(&self.member.status_file, upgrade.operation);
+            if !is_archived && !fs::nonblocking::exists(&marker).await.unwrap_or(false) {
+                let write = self.member.blocking(move |_| atomic_file::write(&marker, "", 0o600));
+                let refuse =
+                    |error| Error::Refused(format!("could not record unarchived WAL: {error}"));
+                write.await?.map_err(refuse)?;
             }
-            Ok(false) => {}
-            // An unreadable file must not stop the archiving of new WAL. The catalog shows the gap.
-            Err(error @ (Error::Refused(_) | Error::Damaged { .. } | Error::Conflict { .. })) => {
-                warn!(%error, "could not archive the last WAL from before the upgrade");
-            }
-            Err(error) => return Err(error),
         }
-        self.old_wal_retry_at = Some(Instant::now() + RETRY_BACKOFF_MAX);
-        let written = self.member.blocking(move |_| atomic_file::write(&marker, "", 0o600)).await?;
-        written.map_err(|error| Error::Refused(format!("could not record unarchived WAL: {error}")))
+        let mut retries = JoinSet::new();
+        for upgrade in known.all() {
+            let (member, repository) = (self.member.clone(), repository.clone());
+            retries.spawn(retry_old_wal(member, repository, source.clone(), upgrade.clone()));
+        }
+        Ok(retries)
     }
 }
 
-/// Returns whether the archive has all of it now.
+/// Uploads the WAL from before an upgrade for as long as its marker makes the agent keep it.
+async fn retry_old_wal(
+    member: BackupMember,
+    repository: OpenRepository,
+    source: WalSource,
+    upgrade: UpgradeRecord,
+) {
+    let marker = unarchived_wal_marker(&member.status_file, upgrade.operation);
+    while fs::nonblocking::exists(&marker).await.unwrap_or(true) {
+        match upload_old_wal(&member, &repository, &source, &upgrade, None).await {
+            Ok(true) => _ = fs::nonblocking::remove_file(&marker).await,
+            Ok(false) => {}
+            Err(error) => warn!(%error, "could not archive the last WAL from before the upgrade"),
+        }
+        sleep(RETRY_BACKOFF_MAX).await;
+    }
+}
+
+/// Returns whether the archive has all the WAL that the member has kept from before `upgrade`.
 async fn upload_old_wal(
-    old: &OpenRepository,
+    member: &BackupMember,
+    repository: &OpenRepository,
     source: &WalSource,
     upgrade: &UpgradeRecord,
     seen: Option<TimelineLsn>,
 ) -> Result<bool, Error> {
+    let wal = member.upgrade_paths(upgrade.operation).await?.old_dir().join("pg_wal");
+    // A member that was re-cloned has no old data.
+    if !fs::nonblocking::exists(&wal).await.unwrap_or(true) {
+        return Ok(true);
+    }
+    let source = &WalSource { wal, ..source.clone() };
+    let old = repository.skip_unreachable().for_system(&upgrade.old_system);
     if old.repositories.folders("").await?.is_empty() {
         return Ok(true);
     }
