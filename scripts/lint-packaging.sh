@@ -23,6 +23,10 @@ for values in instances=3 instances=2,antiAffinity=preferred \
   # The linter ignores the chart's own checks.
   helm template db "$chart" --set "image.repository=quorate,$values" >/dev/null
 done
+copy=image.repository=quorate,bootstrap.restore.enabled=true,bootstrap.restore.repository.address=s3://bucket
+[[ $(helm template db "$chart" --set "$copy") == *'archive_mode = "off"'* ]] || die "a copy keeps archive_mode"
+[[ $(helm template db "$chart" --set "$copy,parameters.archive_mode=on" 2>&1) == *"WAL archive of the original"* ]] ||
+  die "a copy may set archive_mode"
 
 # ansible-lint writes a cache beside the playbook.
 work=$(mktemp -d)

@@ -17,11 +17,13 @@ set_password() {
 
 # A hook could not do this: with --wait, Helm runs it only once the pods are ready.
 finish_restore() {
+  local lost=
+  if [ "${ORIGINAL_IS_LOST:-}" = true ]; then lost=yes; fi
   until [ "$(hactl status -o json | jq -r '.clusters[0].phase')" = running ]; do
-    hactl cluster adopt --yes --primary "$POD_NAME" || sleep 5
+    hactl cluster adopt --yes --primary "$POD_NAME" ${lost:+--original-is-lost} || sleep 5
   done
   until set_password; do sleep 5; done
-  if [ "${ORIGINAL_IS_LOST:-}" = true ]; then
+  if [ -n "$lost" ]; then
     until hactl backup resume --yes ${KEY_FILE:+--key-file "$KEY_FILE"}; do sleep 5; done
     until hactl backup now --fast; do sleep 30; done
   fi

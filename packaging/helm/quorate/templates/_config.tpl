@@ -26,6 +26,10 @@ hba = {{ toJson $values.hba }}
 
 [{{ $prefix }}parameters]
 {{- include "quorate.options" $values.parameters }}
+{{- $restore := ($values.bootstrap).restore | default dict }}
+{{- if and $restore.enabled (not $restore.originalIsLost) (kindIs "invalid" ($values.parameters).archive_mode) }}
+archive_mode = "off"
+{{- end }}
 {{- with $values.preloadLibraries }}
 shared_preload_libraries = {{ join "," . | toJson }}
 {{- end }}

@@ -32,6 +32,8 @@
 {{- fail (printf "the restored cluster would take over the backups in %s: set bootstrap.restore.originalIsLost, or for a copy, move that address from backup.repository to bootstrap.restore.repository" $source) }}
 {{- else if and (not $isSame) $restore.originalIsLost }}
 {{- fail "bootstrap.restore.originalIsLost continues the backups in backup.repository, but the restore reads another repository: unset it" }}
+{{- else if and (not $isSame) (not (has ((.Values.parameters).archive_mode | default "off" | toString | lower) (list "off" "false" "no" "0"))) }}
+{{- fail "the copy could write into the WAL archive of the original: unset parameters.archive_mode while bootstrap.restore is enabled, and give the copy its own archive afterward" }}
 {{- end }}
 {{- end }}
 {{- /* Kubernetes would refuse the StatefulSet only after the hook has removed members. */}}

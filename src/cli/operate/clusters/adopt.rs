@@ -25,6 +25,10 @@ pub(crate) struct AdoptArgs {
     /// The member that has the primary's data, if that cannot be determined
     #[arg(long, value_name = "MEMBER")]
     primary: Option<String>,
+    /// State that restored data has lost its original cluster, and may continue that one's own WAL
+    /// archive
+    #[arg(long)]
+    original_is_lost: bool,
     /// Show the import and run the checks without changing anything. The servers may still run
     #[arg(long)]
     dry_run: bool,
@@ -49,7 +53,7 @@ pub(super) async fn run(mut context: CommandContext, args: &AdoptArgs) -> Result
         primary: args.primary.clone().unwrap_or_default(),
         requested_by: requested_by(),
         dry_run: true,
-        protect_archive: true,
+        protect_archive: !args.original_is_lost,
         ..Default::default()
     };
     let checked = check(&mut context, &request).await?;

@@ -136,8 +136,8 @@ pub fn protect_archive(
     }
     let mode = parameter(own, MODE).ok_or(
         "the restored data would write into the WAL archive of the cluster that it comes from; run \
-         `hactl config set archive_mode=off --no-wait --no-validate` for a copy, or the same with \
-         archive_mode=on if that cluster is gone",
+         `hactl config set archive_mode=off --no-wait --no-validate` for a copy, or add \
+         --original-is-lost if that cluster is gone",
     )?;
     // The merge replaces a value that the old cluster was created with.
     if strength(MODE, mode) == 0 {
