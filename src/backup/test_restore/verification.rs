@@ -105,7 +105,9 @@ impl Verification {
                 continue;
             }
             let is_broken = match base::required_objects(repositories, cipher, &id).await {
-                Ok(needed) => needed.into_iter().flatten().any(|name| check.lost.contains(&name)),
+                Ok(Some(needed)) => needed.iter().any(|name| check.lost.contains(name)),
+                // Its repository may have become unreachable.
+                Ok(None) => continue,
                 Err(Error::Damaged { .. }) => true,
                 Err(error) => return Err(error),
             };
