@@ -72,7 +72,7 @@ pub enum Refusal {
     TimelineNotNewest { archived: Timeline, local: Timeline },
     #[error("the repositories have a different history for timeline {0}")]
     TimelineConflict(Timeline),
-    #[error("the repositories have passed to another owner in the meantime")]
+    #[error("the repositories have passed to another owner in the meantime; run the command again")]
     OwnerChanged,
 
     #[error("a switchover has demoted cluster {cluster}, and may have promoted the other one")]
@@ -156,7 +156,7 @@ impl Refusal {
                 "an idle cluster archives its WAL every 10 minutes: omit the target to restore every archived \
                  commit, or run SELECT pg_switch_wal() on the primary and try again"
             }
-            Self::UnreachableTarget { may_be_idle: false, .. } => "",
+            Self::UnreachableTarget { may_be_idle: false, .. } | Self::OwnerChanged => "",
             Self::InPlaceAcrossUpgrade { .. } => {
                 "restore it with --into and adopt it as a cluster (see docs/disaster-recovery.md)"
             }
@@ -175,7 +175,6 @@ impl Refusal {
                 "run `hactl cluster adopt` first, and wait until `hactl status` shows a primary"
             }
             Self::NoData { .. } => "run the command on the primary's node",
-            Self::OwnerChanged => "run the command again to see the current owner",
             Self::TimelineNotNewest { .. } | Self::TimelineConflict(_) => {
                 "if the cluster that wrote that timeline is gone, restore again; otherwise give \
                  this cluster another path in `address`"

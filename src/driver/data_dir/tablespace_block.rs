@@ -85,7 +85,7 @@ impl PgDatabase {
     pub(crate) fn tablespace_hazard(&self) -> Option<String> {
         let neighbor = self.state.lock_unpoisoned().tablespace_block.neighbor.clone()?;
         let error = tablespace_block::check_version(&self.binaries).err()?;
-        Some(format!("{} has the same data, and {error}", neighbor.display()))
+        Some(format!("{} has the same data, and {error}; then restart hanode", neighbor.display()))
     }
 
     /// Also called when the server has exited, because a rewind or restore changes the links.
