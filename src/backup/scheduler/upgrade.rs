@@ -134,7 +134,9 @@ async fn upload_old_wal(
     let source = &WalSource { wal, ..source.clone() };
     let old = repository.skip_unreachable().for_system(&upgrade.old_system);
     if old.repositories.folders("").await?.is_empty() {
-        return Ok(true);
+        // An unreachable repository may be the only one with the old backups.
+        let all = repository.repositories.quorum_only(false).for_system(&upgrade.old_system);
+        return Ok(all.folders("").await.is_ok_and(|folders| folders.is_empty()));
     }
     let (timeline, end) = (upgrade.timeline, upgrade.old_wal_end(source.segment_bytes));
     let (repositories, cipher) = (old.repositories.clone(), old.cipher.clone());

@@ -74,7 +74,7 @@ fn why_needed(
     let marker = quorate_config::unarchived_wal_marker(status_file, operation);
     if files::exists(&marker)? {
         return Ok(Some(format!(
-            "could not archive the WAL in {}; see the log, or delete {} to give that WAL up",
+            "could not archive the WAL in {}; see the log, or delete {} to discard that WAL",
             wal.display(),
             marker.display()
         )));

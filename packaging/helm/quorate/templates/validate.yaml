@@ -33,7 +33,7 @@
 {{- else if and (not $isSame) $restore.originalIsLost }}
 {{- fail "bootstrap.restore.originalIsLost continues the backups in backup.repository, but the restore reads another repository: unset it" }}
 {{- else if and (not $isSame) (not (has ((.Values.parameters).archive_mode | default "off" | toString | lower) (list "off" "false" "no" "0"))) }}
-{{- fail "the copy could write into the WAL archive of the original: unset parameters.archive_mode while bootstrap.restore is enabled, and give the copy its own archive afterward" }}
+{{- fail "the copy could write into the WAL archive of the original: unset parameters.archive_mode, or set bootstrap.restore.enabled=false if the restore has finished" }}
 {{- end }}
 {{- end }}
 {{- /* Kubernetes would refuse the StatefulSet only after the hook has removed members. */}}

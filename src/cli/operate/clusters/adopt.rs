@@ -25,8 +25,8 @@ pub(crate) struct AdoptArgs {
     /// The member that has the primary's data, if that cannot be determined
     #[arg(long, value_name = "MEMBER")]
     primary: Option<String>,
-    /// State that restored data has lost its original cluster, and may continue that one's own WAL
-    /// archive
+    /// Let restored data continue the original cluster's `archive_command` or `archive_library`.
+    /// Never use it while the original runs
     #[arg(long)]
     original_is_lost: bool,
     /// Show the import and run the checks without changing anything. The servers may still run
