@@ -77,20 +77,15 @@ pub(super) fn check_epoch(expected: u64, committed: &ClusterState) -> Result<(),
     }
 }
 
-/// Refuses an API request that expects other data than the cluster has. An empty string expects none.
-pub(super) fn check_system_id(
+/// Refuses an API request whose `field` expects something other than the `actual` value.
+pub(super) fn check_expected(
+    field: &'static str,
     expected: Option<&str>,
-    committed: &ClusterState,
+    actual: &str,
 ) -> Result<(), Error> {
-    let actual = committed.system_id.map(|id| id.to_string()).unwrap_or_default();
-    match expected.filter(|expected| *expected != actual) {
-        None => Ok(()),
-        Some(expected) => Err(Error::Field {
-            field: "expect_system_id",
-            value: expected.to_owned(),
-            problem: "the cluster has other data by now; check `hactl status`".to_owned(),
-        }),
-    }
+    let Some(expected) = expected.filter(|expected| *expected != actual) else { return Ok(()) };
+    let problem = format!("it is {actual:?} by now; run the command again");
+    Err(Error::Field { field, value: expected.to_owned(), problem })
 }
 
 /// Validates an operation's deadline in milliseconds. 0 selects the default of its kind.

@@ -120,7 +120,9 @@ pub async fn read(
     repositories: &Repositories,
     cipher: &Cipher,
 ) -> Result<Vec<TestRestoreRecord>, Error> {
-    Ok(Verification::read(repositories, cipher).await?.test_restores)
+    let mut verification = Verification::default();
+    verification.refresh_records(repositories, cipher).await?;
+    Ok(verification.test_restores)
 }
 
 /// The objects that the last check found damaged or missing in every repository. A new backup must

@@ -121,7 +121,12 @@ impl Operations {
         let state = self.confirmed_state().await?;
         let committed = find_cluster(&state, &cluster)?;
         request::check_epoch(request.expect_epoch, committed)?;
-        request::check_system_id(request.expect_system_id.as_deref(), committed)?;
+        let system_id = committed.system_id.map(|id| id.to_string()).unwrap_or_default();
+        request::check_expected(
+            "expect_system_id",
+            request.expect_system_id.as_deref(),
+            &system_id,
+        )?;
         self.await_reports(&cluster, None).await;
         let view = self.source.view();
         let not_down = plan::members_not_down(committed, &observations(&view, &cluster), view.now);

@@ -796,7 +796,7 @@ async fn prepare_repositories(
     }
 }
 
-/// Checks whether the control plane has the cluster. Refuses if it is a standby cluster, which
+/// Returns the cluster if the control plane has it. Refuses if it is a standby cluster, which
 /// awaits its members, or if the member has other data.
 async fn find_promoted(
     client: &mut Client,

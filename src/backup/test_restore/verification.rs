@@ -48,12 +48,21 @@ impl Verification {
         Ok(verification)
     }
 
-    /// Reads the test restore records that are not cached yet, at the cost of one repository
-    /// listing.
+    /// Reads what is not cached yet. That costs one repository listing, and one of the backups while
+    /// packs are lost.
     ///
     /// # Errors
     /// No repository responds.
     pub async fn refresh(
+        &mut self,
+        repositories: &Repositories,
+        cipher: &Cipher,
+    ) -> Result<(), Error> {
+        self.refresh_records(repositories, cipher).await?;
+        self.add_concurrent_backups(&repositories.skip_unreachable(), cipher).await
+    }
+
+    pub(super) async fn refresh_records(
         &mut self,
         repositories: &Repositories,
         cipher: &Cipher,
@@ -80,7 +89,7 @@ impl Verification {
             }
             None => (self.check, self.cached_check) = (None, String::new()),
         }
-        self.add_concurrent_backups(repositories, cipher).await
+        Ok(())
     }
 
     /// Adds the broken backups that were completed too late for the check to list them, and too

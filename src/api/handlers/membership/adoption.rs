@@ -173,10 +173,7 @@ fn check_expected_data(
         ("expect_member", &request.expect_member, &found.member),
         ("expect_system_id", &request.expect_system_id, &found.system_id),
     ] {
-        if !value.is_empty() && value != found {
-            let problem = format!("it is {found} by now; run the command again");
-            return Err(Error::Field { field, value: value.clone(), problem });
-        }
+        request::check_expected(field, (!value.is_empty()).then_some(value), found)?;
     }
     Ok(())
 }
