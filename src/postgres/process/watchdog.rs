@@ -43,16 +43,19 @@ impl Watchdog {
     }
 
     /// Completes when the work has timed out.
+    ///
+    /// The timeout passes in steps, and a suspension of this process counts as one. Otherwise a
+    /// program that exited meanwhile would time out before its exit is noticed.
     pub(crate) async fn expired(&self) {
-        let Some(sign) = self.sign else { return sleep(self.timeout).await };
         let (mut before, mut idle_samples) = (0, 0);
         while idle_samples < SAMPLES {
             sleep(self.timeout / SAMPLES).await;
-            let now = match sign {
-                ProgressSign::Activity => {
+            let now = match self.sign {
+                None => 0,
+                Some(ProgressSign::Activity) => {
                     self.pid.get().map_or(0, |p| proc_stats::tree_activity(*p))
                 }
-                ProgressSign::Output => self.outputs.load(Ordering::Relaxed),
+                Some(ProgressSign::Output) => self.outputs.load(Ordering::Relaxed),
             };
             idle_samples = if now == before { idle_samples + 1 } else { 0 };
             before = now;
@@ -62,9 +65,21 @@ impl Watchdog {
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::timeout;
+
     use super::*;
 
     const HOUR: Duration = Duration::from_secs(3600);
+
+    #[tokio::test(start_paused = true)]
+    async fn a_suspension_of_this_process_does_not_use_up_the_timeout() {
+        let watchdog = Watchdog::new(HOUR, None);
+        let mut expired = std::pin::pin!(watchdog.expired());
+        assert!(timeout(Duration::from_secs(1), &mut expired).await.is_err());
+        tokio::time::advance(2 * HOUR).await;
+        assert!(timeout(HOUR / 2, &mut expired).await.is_err());
+        timeout(HOUR / 2, expired).await.unwrap();
+    }
 
     #[tokio::test(start_paused = true)]
     async fn output_restarts_the_timeout_only_on_request() {
@@ -80,7 +95,7 @@ mod tests {
             tokio::select! {
                 () = work => {
                     assert!(survives);
-                    tokio::time::timeout(2 * HOUR, expired).await.unwrap();
+                    timeout(2 * HOUR, expired).await.unwrap();
                 }
                 () = &mut expired => assert!(!survives),
             }
