@@ -111,6 +111,13 @@ async fn request_with_a_stale_epoch_is_refused() {
         ..Default::default()
     };
     assert_eq!(rules(&api.failover(failover).await.unwrap_err()), ["epoch.current"]);
+    let restore = v1::RestoreRequest {
+        cluster: cluster.clone(),
+        member: "b".to_owned(),
+        expect_epoch,
+        ..Default::default()
+    };
+    assert_eq!(rules(&api.restore(restore).await.unwrap_err()), ["epoch.current"]);
     let remove = v1::RemoveClusterRequest { cluster, force: true, ..Default::default() };
     let stale = v1::RemoveClusterRequest { expect_epoch, ..remove.clone() };
     assert_eq!(rules(&api.remove_cluster(stale).await.unwrap_err()), ["epoch.current"]);

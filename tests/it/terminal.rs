@@ -97,10 +97,13 @@ impl Terminal {
     }
 
     /// Waits for the exit and returns its status with all output.
-    pub(crate) async fn finish(mut self) -> (ExitStatus, String) {
+    pub(crate) async fn finish(self) -> (ExitStatus, String) {
+        self.finish_within(STEP_TIMEOUT).await
+    }
+
+    pub(crate) async fn finish_within(mut self, timeout: Duration) -> (ExitStatus, String) {
         let ended = || self.child.try_wait().expect("poll the child process");
-        let mut ended = ended;
-        let status = poll_until("hactl exits", STEP_TIMEOUT, &mut ended).await;
+        let status = poll_until("hactl exits", timeout, ended).await;
         self.reader.join().expect("the task does not panic");
         let text = String::from_utf8_lossy(&self.output.lock().unwrap()).replace("\r\n", "\n");
         (status, text)

@@ -264,6 +264,7 @@ impl Operations {
         if started.is_some() {
             return Ok(v1::RestoreResponse { operation: started, problems: Vec::new() });
         }
+        request::check_epoch(request.expect_epoch, committed)?;
         check_for_older_data(&committed.spec.parameters).map_err(|p| Error::Spec(vec![p]))?;
         self.await_reports(&cluster, Some(&member)).await;
         let now = self.source.view().now;

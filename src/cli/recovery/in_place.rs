@@ -129,7 +129,7 @@ pub(crate) async fn run(mut context: CommandContext, args: &RestoreArgs) -> Resu
         return Err(Failure::refused(message, "check `hactl history`, and run the command again"));
     }
 
-    let request = v1::RestoreRequest { dry_run: false, ..request };
+    let request = v1::RestoreRequest { dry_run: false, expect_epoch: now.epoch, ..request };
     let started = context.client.restore(request).await?.operation;
     await_operation(context, started, wait, |finished| {
         let took = finished.ended_unix_ms.saturating_sub(finished.started_unix_ms);

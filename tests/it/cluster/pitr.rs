@@ -1,12 +1,12 @@
 //! Tests of in-place point-in-time recovery (PITR) of a whole cluster, including to an abandoned
 //! timeline.
 
-use std::process::Stdio;
-
 use quorate_harness::config::POOL_PORT;
 use quorate_harness::{
-    Cluster, Conn, Endpoint, HEAL_TIMEOUT, HactlOutput, Options, Proc, application, restored, until,
+    Cluster, Conn, Endpoint, HEAL_TIMEOUT, HactlOutput, Options, application, restored, until,
 };
+
+use crate::terminal::Terminal;
 
 /// Restores the cluster in place from this member's node.
 async fn restore(cluster: &Cluster, member: &str, target: &[&str]) -> HactlOutput {
@@ -131,17 +131,13 @@ async fn a_restore_does_not_replace_one_that_has_overtaken_it() {
     conn.must("INSERT INTO story VALUES ('b')").await;
     restored::wait_for_archive(&cluster).await;
 
-    let arguments = ["restore", "--in-place", "--config", &slow_file, "--time", &time, "--yes"];
-    let mut command = cluster.hactl_command(&arguments);
-    let child = command.stderr(Stdio::piped()).stdout(Stdio::null()).spawn().expect("run hactl");
-    let process = Proc::find(child.id() as i32).expect("find hactl");
-    let staged = slow.data_dir().with_added_extension("restored");
-    until("it has begun", HEAL_TIMEOUT, || async { staged.exists().then_some(()) }).await;
-    process.freeze().await;
+    let arguments = ["restore", "--in-place", "--config", &slow_file, "--time", &time];
+    let mut prompt = Terminal::run(cluster.hactl_command(&arguments), 300);
+    prompt.wait_for_text("to confirm").await;
     restore(&cluster, &primary.member, &["--time", &time]).await;
     cluster.superuser(primary.index).await.must("INSERT INTO story VALUES ('x')").await;
-    process.thaw();
-    let output = tokio::task::block_in_place(|| child.wait_with_output()).expect("wait for hactl");
-    assert!(String::from_utf8_lossy(&output.stderr).contains("meanwhile"), "{output:?}");
+    prompt.type_text("main\n");
+    let (status, text) = prompt.finish_within(HEAL_TIMEOUT).await;
+    assert!(!status.success() && text.contains("meanwhile"), "{text}");
     wait_for_rows(&cluster, "a x").await;
 }
