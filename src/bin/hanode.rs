@@ -247,6 +247,8 @@ fn proxy(file: &std::path::Path) -> anyhow::Result<()> {
 /// Runs the backup process. A failure for one member must not stop the others.
 fn backup(file: &std::path::Path) -> anyhow::Result<()> {
     let config = Config::load(file)?;
+    // A copy has the original's repositories.
+    quorate_host::vm_resume::exit_on_resume()?;
     quorate_config::check_hardware(&config)?;
     telemetry::start(config.node.log_format);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

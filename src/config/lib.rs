@@ -64,7 +64,9 @@ pub use proxy::settings::{
 pub use proxy::{ApiCredentials, ProxyClusterConfig, ProxyConfig, ProxyHostConfig};
 pub use secret::rotation::{NodeSecrets, known_secrets};
 pub use secret::{Password, PasswordRole, SECRET_CHARS_MIN, Secret, read_private};
-pub use validate::hardware::{HardwareError, check_hardware};
+pub use validate::hardware::{
+    HardwareError, UnrecordedHardware, check_hardware, recorded_generation,
+};
 pub use validate::host_check::{check_data_dirs, check_machine, check_repositories};
 pub use validate::{absent_addresses, machine_warnings};
 

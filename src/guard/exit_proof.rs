@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::fcntl::{Flock, FlockArg};
-use quorate_host::clock::boot_now;
+use quorate_host::clock::{boot_id, boot_now};
 use quorate_host::fs;
 use quorate_types::BootTime;
 
@@ -80,7 +80,7 @@ fn prove_unless_locked(
     let read = || GuardRecord::read(run_dir).map_err(io_error(RECORD_FILE));
     let Some(mut record) = read()? else { return Ok(TreeExitProof::NeverRan) };
 
-    if record.boot_id != sys::boot_id().map_err(io_error(RECORD_FILE))? {
+    if record.boot_id != boot_id().map_err(io_error(RECORD_FILE))? {
         return Ok(if record.init_pid.is_some() {
             TreeExitProof::Empty
         } else {

@@ -40,7 +40,7 @@ impl GuardRecord {
         let gone = || io::Error::other("could not find this process in /proc");
         Ok(GuardRecord {
             guard_id,
-            boot_id: sys::boot_id()?,
+            boot_id: quorate_host::clock::boot_id()?,
             pid_namespace: sys::pid_namespace()?,
             guard_pid,
             guard_starttime: sys::start_ticks(guard_pid)?.ok_or_else(gone)?,

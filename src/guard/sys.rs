@@ -167,11 +167,6 @@ pub fn start_ticks(pid: i32) -> io::Result<Option<u64>> {
     })
 }
 
-/// Returns the kernel's boot ID.
-pub fn boot_id() -> io::Result<String> {
-    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
-}
-
 /// Returns the identifier of this process's PID namespace.
 pub fn pid_namespace() -> io::Result<String> {
     let link = fs::read_link("/proc/self/ns/pid")?;

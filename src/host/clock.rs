@@ -41,6 +41,11 @@ impl Clock for BootClock {
     }
 }
 
+/// Returns the kernel's boot ID, which tells the [`BootTime`]s of different boots apart.
+pub fn boot_id() -> std::io::Result<String> {
+    Ok(crate::fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
+}
+
 /// Returns the next multiple of `interval` after `now`.
 pub fn next_tick(now: BootTime, interval: Duration) -> BootTime {
     let earliest = now.plus(TICK_DELAY_MIN.min(interval / 2)).as_nanos();

@@ -17,5 +17,6 @@ pub mod runtime;
 pub mod secret_file;
 pub mod systemd;
 mod timers;
+pub mod vm_resume;
 pub mod watch;
 pub mod workers;

@@ -1,6 +1,7 @@
 //! One node of a test cluster: its files, its daemon and its member's process tree.
 
 use std::fs::File;
+use std::io::Write as _;
 use std::os::fd::RawFd;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -212,6 +213,22 @@ impl Node {
         std::fs::write(dir.join("product_uuid"), format!("{uuid}\n")).expect("write the UUID");
     }
 
+    /// Appends a record to the kernel log that the node's processes see. The first call replaces the
+    /// host's log, from the next start on.
+    pub fn write_kernel_log(&self, record: &str) {
+        let log = File::options().create(true).append(true).open(self.kernel_log());
+        let written = log.and_then(|mut log| log.write_all(format!("{record}\n").as_bytes()));
+        written.expect("write the kernel log");
+    }
+
+    pub fn clear_kernel_log(&self) {
+        std::fs::write(self.kernel_log(), "").expect("clear the kernel log");
+    }
+
+    fn kernel_log(&self) -> PathBuf {
+        self.root.join(format!("{}.kmsg", self.name))
+    }
+
     fn device_classes(&self) -> PathBuf {
         self.root.join(format!("{}.class", self.name))
     }
@@ -271,10 +288,10 @@ impl Node {
             let (disk, mount_point) = (self.private_disk(), self.private_disk_mount_point());
             crate::isolation::bind_privately(&mut command, &disk, &mount_point);
         }
-        if self.device_classes().exists() {
+        let hardware = [(self.device_classes(), "/sys/class"), (self.kernel_log(), "/dev/kmsg")];
+        for (source, target) in hardware.into_iter().filter(|(source, _)| source.exists()) {
             command.env_remove("container").env_remove("KUBERNETES_SERVICE_HOST");
-            let target = Path::new("/sys/class");
-            crate::isolation::bind_privately(&mut command, &self.device_classes(), target);
+            crate::isolation::bind_privately(&mut command, &source, Path::new(target));
         }
         let namespace = self.namespace;
         // SAFETY: setsid and setns are async-signal-safe, and the descriptor is open in the child.

@@ -5,8 +5,11 @@
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use quorate_domain::protocol::hardware::{HardwareChange, HardwareUuid, RECORD_FILE};
-use quorate_host::{atomic_file, container, fs};
+use quorate_domain::protocol::hardware::{
+    GENERATION_FILE, HardwareChange, HardwareUuid, UUID_FILE, VmGeneration,
+};
+use quorate_host::vm_resume::{KERNEL_LOG, KernelLog};
+use quorate_host::{atomic_file, clock, container, fs};
 use quorate_types::NodeName;
 
 use crate::Config;
@@ -17,20 +20,31 @@ const UUID_PATH: &str = "/sys/class/dmi/id/product_uuid";
 #[derive(Debug, thiserror::Error)]
 pub enum HardwareError {
     #[error(
-        "node {node} {change}. If this machine is a copy, do not use Quorate on it. If the node \
-         has moved here, turn the old machine off and run `rm {path}`"
+        "node {node} {change}. If this machine is a copy, do not use Quorate on it. If it is the \
+         node now, turn off any other copy and run `rm {path}`"
     )]
     Changed { node: NodeName, change: HardwareChange, path: PathBuf },
     #[error("could not read {path}: {source}")]
     Unreadable { path: PathBuf, source: io::Error },
 }
 
-/// Compares this machine's UUID with the saved one. Returns it if none is saved yet.
-pub fn check_hardware(config: &Config) -> Result<Option<HardwareUuid>, HardwareError> {
-    // A container sees the UUID of its host, and is expected to move.
+/// The facts about this machine that the node's data directory has no record of yet.
+#[derive(Debug, Default)]
+pub struct UnrecordedHardware {
+    pub uuid: Option<HardwareUuid>,
+    pub generation: Option<VmGeneration>,
+}
+
+/// Compares this machine with the one that the node's data directory records.
+pub fn check_hardware(config: &Config) -> Result<UnrecordedHardware, HardwareError> {
+    // A container sees the hardware of its host, and is expected to move.
     if container::is_inside() {
-        return Ok(None);
+        return Ok(UnrecordedHardware::default());
     }
+    Ok(UnrecordedHardware { generation: check_generation(config)?, uuid: check_uuid(config)? })
+}
+
+fn check_uuid(config: &Config) -> Result<Option<HardwareUuid>, HardwareError> {
     let found = match fs::read_to_string(UUID_PATH) {
         Ok(text) => HardwareUuid::parse(&text),
         Err(error) if error.kind() == ErrorKind::NotFound => None,
@@ -38,22 +52,57 @@ pub fn check_hardware(config: &Config) -> Result<Option<HardwareUuid>, HardwareE
         Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(None),
         Err(source) => return Err(HardwareError::Unreadable { path: UUID_PATH.into(), source }),
     };
-    let path = config.node.data_dir.join(RECORD_FILE);
-    let recorded = match read_record(&path) {
-        Ok(Some(recorded)) => recorded,
-        Ok(None) => return Ok(found),
-        Err(source) => return Err(HardwareError::Unreadable { path, source }),
-    };
-    match HardwareChange::detect(recorded, found) {
-        Some(change) => {
-            Err(HardwareError::Changed { node: config.node.name.clone(), change, path })
-        }
-        None => Ok(None),
+    match read_record(&config.node.data_dir.join(UUID_FILE), HardwareUuid::parse)? {
+        Some(recorded) => refuse(config, HardwareChange::of_uuid(recorded, found)).map(|()| None),
+        None => Ok(found),
     }
 }
 
-fn read_record(path: &Path) -> io::Result<Option<HardwareUuid>> {
+fn check_generation(config: &Config) -> Result<Option<VmGeneration>, HardwareError> {
+    let found = KernelLog::open().map(read_generation).transpose();
+    let found =
+        found.map_err(|source| HardwareError::Unreadable { path: KERNEL_LOG.into(), source })?;
+    match recorded_generation(config) {
+        Ok(Some(recorded)) => {
+            let found = found.unwrap_or(VmGeneration::Booted);
+            refuse(config, HardwareChange::of_generation(&recorded, &found)).map(|()| None)
+        }
+        Ok(None) => Ok(found),
+        // A user who may not read the node's files cannot act as the node.
+        Err(HardwareError::Unreadable { source, .. })
+            if source.kind() == ErrorKind::PermissionDenied =>
+        {
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns the generation that the node's data directory records.
+pub fn recorded_generation(config: &Config) -> Result<Option<VmGeneration>, HardwareError> {
+    read_record(&config.node.data_dir.join(GENERATION_FILE), |text| serde_json::from_str(text).ok())
+}
+
+fn read_generation(mut log: KernelLog) -> io::Result<VmGeneration> {
+    Ok(match log.last_resume()? {
+        Some(sequence) => VmGeneration::Resumed { boot_id: clock::boot_id()?, sequence },
+        None => VmGeneration::Booted,
+    })
+}
+
+fn refuse(config: &Config, change: Option<HardwareChange>) -> Result<(), HardwareError> {
+    let Some(change) = change else { return Ok(()) };
+    let path = config.node.data_dir.join(change.file());
+    Err(HardwareError::Changed { node: config.node.name.clone(), change, path })
+}
+
+fn read_record<T>(
+    path: &Path,
+    parse: impl FnOnce(&str) -> Option<T>,
+) -> Result<Option<T>, HardwareError> {
     let invalid =
-        || io::Error::other("invalid UUID; delete this file unless the machine is a copy");
-    atomic_file::read(path)?.map(|text| HardwareUuid::parse(&text).ok_or_else(invalid)).transpose()
+        || io::Error::other("invalid content; delete this file unless the machine is a copy");
+    atomic_file::read(path)
+        .and_then(|text| text.map(|text| parse(&text).ok_or_else(invalid)).transpose())
+        .map_err(|source| HardwareError::Unreadable { path: path.to_owned(), source })
 }

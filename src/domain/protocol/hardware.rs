@@ -1,14 +1,17 @@
-//! Tells a copy of a machine from its original by the UUID in the firmware.
+//! Tells a copy of a machine from its original by what the hypervisor reports.
 //!
-//! That UUID is not on the disk, and hypervisors give each clone a new one. It reveals the copies
-//! that [`super::machine`] cannot: those with the original's address, and those of a whole cluster.
+//! A clone that boots has a new UUID in its firmware. One that resumes with the original's memory
+//! does not read that again, but its kernel learns of the resume. Both reveal the copies that
+//! [`super::machine`] cannot: those with the original's address, and those of a whole cluster.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 /// The file in a node's data directory with the UUID of the machine that may use that directory.
-pub const RECORD_FILE: &str = "hardware-uuid";
+pub const UUID_FILE: &str = "hardware-uuid";
+/// The file in a node's data directory with its [`VmGeneration`].
+pub const GENERATION_FILE: &str = "vm-generation";
 
 /// A machine's SMBIOS system UUID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,25 +37,55 @@ impl fmt::Display for HardwareUuid {
     }
 }
 
-/// A node's data directory on another machine than the one that it names.
+/// The last time that a machine resumed with the memory of a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum VmGeneration {
+    /// The kernel log shows no resume.
+    Booted,
+    /// The resume is the record with this sequence number in the kernel log of this boot.
+    Resumed { boot_id: String, sequence: u64 },
+    /// Saved after a resume, because a reboot or newer records remove it from the kernel log.
+    Refused,
+}
+
+/// Why a machine may not use a node's data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HardwareChange {
-    recorded: HardwareUuid,
-    found: Option<HardwareUuid>,
+#[serde(untagged)]
+pub enum HardwareChange {
+    /// `found` is `None` on a machine without a UUID.
+    OtherUuid { recorded: HardwareUuid, found: Option<HardwareUuid> },
+    /// The machine is a copy or was reverted, and cannot tell which.
+    Resumed,
 }
 
 impl HardwareChange {
-    /// `found` is `None` on a machine without a UUID.
-    pub fn detect(recorded: HardwareUuid, found: Option<HardwareUuid>) -> Option<Self> {
+    pub fn of_uuid(recorded: HardwareUuid, found: Option<HardwareUuid>) -> Option<Self> {
         let is_same = [Some(recorded), Some(recorded.in_other_byte_order())].contains(&found);
-        (!is_same).then_some(Self { recorded, found })
+        (!is_same).then_some(Self::OtherUuid { recorded, found })
+    }
+
+    pub fn of_generation(recorded: &VmGeneration, found: &VmGeneration) -> Option<Self> {
+        let is_new = ![recorded, &VmGeneration::Booted].contains(&found);
+        (is_new || *recorded == VmGeneration::Refused).then_some(Self::Resumed)
+    }
+
+    /// Returns the file in the node's data directory that an operator deletes to accept the machine.
+    pub fn file(self) -> &'static str {
+        match self {
+            Self::OtherUuid { .. } => UUID_FILE,
+            Self::Resumed => GENERATION_FILE,
+        }
     }
 }
 
 impl fmt::Display for HardwareChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "last ran on the machine with UUID {}, ", self.recorded)?;
-        match self.found {
+        let Self::OtherUuid { recorded, found } = self else {
+            return f.write_str("was resumed from a snapshot");
+        };
+        write!(f, "last ran on the machine with UUID {recorded}, ")?;
+        match found {
             Some(found) => write!(f, "not {found}"),
             None => f.write_str("not on one without a UUID"),
         }
@@ -77,8 +110,27 @@ mod tests {
             ("4210a3c5-7d1e-4b62-9f08-5c3e2a6b7d02", true),
             ("", true),
         ] {
-            let change = HardwareChange::detect(recorded, HardwareUuid::parse(found));
+            let change = HardwareChange::of_uuid(recorded, HardwareUuid::parse(found));
             assert_eq!(change.is_some(), is_change, "{found}");
+        }
+    }
+
+    #[test]
+    fn only_the_resume_before_the_first_start_is_accepted() {
+        use VmGeneration::{Booted, Refused};
+        let resumed =
+            |boot: &str, sequence| VmGeneration::Resumed { boot_id: boot.to_owned(), sequence };
+        for (recorded, found, is_change) in [
+            (Booted, Booted, false),
+            (Booted, resumed("a", 7), true),
+            (resumed("a", 7), resumed("a", 7), false),
+            (resumed("a", 7), Booted, false),
+            (resumed("a", 7), resumed("a", 8), true),
+            (resumed("a", 7), resumed("b", 7), true),
+            (Refused, Booted, true),
+        ] {
+            let change = HardwareChange::of_generation(&recorded, &found);
+            assert_eq!(change.is_some(), is_change, "{recorded:?} to {found:?}");
         }
     }
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use quorate_types::{NodeId, NodeName};
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::hardware::{HardwareChange, RECORD_FILE};
+use crate::protocol::hardware::HardwareChange;
 use crate::state::feature_level::FeatureLevel;
 use crate::{ClusterState, ControlState};
 
@@ -100,11 +100,11 @@ impl RefusedMachine {
             MachineRefusal::OtherDaemon | MachineRefusal::Unverified => {
                 format!("check that the controllers reach this machine at {address}")
             }
-            MachineRefusal::OtherHardware(_) => {
-                format!("turn the old machine off, and delete {RECORD_FILE} in node.data_dir")
+            MachineRefusal::OtherHardware(change) => {
+                format!("turn off any other copy, and delete {} in node.data_dir", change.file())
             }
         };
-        format!("if it is a copy, stop hanode on it; if {node} has moved there, {otherwise}")
+        format!("if it is a copy, stop hanode on it; if it is {node} now, {otherwise}")
     }
 }
 

@@ -6,6 +6,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::{Signal, kill};
@@ -40,13 +41,16 @@ pub async fn stop(config: &Config, timeout: Duration) -> Result<(), Error> {
     // A proxy outlives a daemon that was terminated or killed.
     proxy_processes::stop_all(&config.file).await;
     interrupt_and_wait(&config.node.run_dir.join(daemon::PID_FILE), timeout).await?;
-    for member in &config.members {
-        let dir = config.guard_dir(member);
-        quorate_guard::prove_empty(&dir, true, timeout)
-            .await
-            .map_err(|source| Error::Tree { member: member.key(), source })?;
-    }
-    Ok(())
+    kill_members(config, timeout).await
+}
+
+/// Kills the PostgreSQL processes of all members, even if those of one do not exit.
+pub(crate) async fn kill_members(config: &Config, timeout: Duration) -> Result<(), Error> {
+    let kills = config.members.iter().map(|member| async move {
+        let proof = quorate_guard::prove_empty(&config.guard_dir(member), true, timeout).await;
+        proof.map(drop).map_err(|source| Error::Tree { member: member.key(), source })
+    });
+    join_all(kills).await.into_iter().collect()
 }
 
 /// Sends SIGINT to the process that holds the lock on a PID file, and waits until the lock is free.

@@ -54,6 +54,8 @@ impl Cluster {
         for node in &self.nodes {
             std::fs::remove_file(node.log_path()).expect("remove the daemon log");
             std::fs::remove_dir_all(node.log_dir()).expect("remove the server logs");
+            // The template outlives a snapshot of the machine that runs the tests.
+            _ = std::fs::remove_file(node.state_dir().join("vm-generation"));
         }
     }
 }

@@ -159,6 +159,66 @@ async fn a_copy_with_the_originals_address_starts_only_once_it_is_confirmed() {
     assert_eq!(std::fs::read_to_string(&record).unwrap().trim(), COPY);
 }
 
+/// A machine that resumes with a snapshot's memory has the original's UUID, address and guard.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_machine_that_resumes_from_a_snapshot_stops_until_it_is_confirmed() {
+    if Path::new("/run/systemd/container").exists() || !Path::new("/dev/kmsg").exists() {
+        quorate_testkit::skip!("a container's hardware is not checked");
+    }
+    let resume = |node: &Node, sequence: u32| {
+        let message = "random: crng reseeded due to virtual machine fork";
+        node.write_kernel_log(&format!("5,{sequence},1270013,-;{message}"));
+    };
+    let repository = restored::repository_dir();
+    let member = vec![restored::backup_section(repository.path(), 0)];
+    let cluster = &Cluster::start("resumed", &Options { member, ..Options::default() }).await;
+    let node = cluster.primary().await;
+    let record = node.state_dir().join("vm-generation");
+
+    eprintln!("-- the machine was created from a snapshot before the node was installed");
+    node.terminate_daemon().await;
+    _ = std::fs::remove_file(&record);
+    resume(node, 341);
+    node.start();
+    cluster.wait_healthy().await;
+
+    eprintln!("-- the primary resumes, and must not report a stop of its original");
+    let history = || async { cluster.hactl(&["history", "-n", "100"]).await.stdout };
+    let (tree, known) = (node.tree(), history().await.lines().count());
+    let backups = poll_until("backups run", STEP_TIMEOUT, || node.backup_scheduler()).await;
+    resume(node, 900);
+    assert!(!node.wait_for_exit(STEP_TIMEOUT).await.success());
+    poll_until("backups stop", STEP_TIMEOUT, || (!backups.is_alive()).then_some(())).await;
+    // Like systemd, restart the daemon whenever it exits.
+    let events = until("an alarm is raised, and a standby takes over", HEAL_TIMEOUT, || async {
+        node.start();
+        assert!(!node.wait_for_exit(STEP_TIMEOUT).await.success());
+        let events = history().await.lines().skip(known).collect::<Vec<_>>().join("\n");
+        let expected = ["was resumed from a snapshot", "is accepting writes"];
+        expected.iter().all(|text| events.contains(text)).then_some(events)
+    })
+    .await;
+    assert!(!events.contains("confirmed its shutdown"), "{events}");
+    tree.wait_for_exit(STEP_TIMEOUT).await;
+
+    eprintln!("-- the refusal outlasts the kernel log, as after a reboot");
+    node.clear_kernel_log();
+    node.start();
+    assert!(!node.wait_for_exit(STEP_TIMEOUT).await.success());
+    assert!(node.daemon_log().contains(&format!("rm {}", record.display())));
+    std::fs::remove_file(&record).unwrap();
+    node.start();
+    cluster.wait_healthy().await;
+
+    eprintln!("-- a standby resumes while its daemon is stopped");
+    let tree = node.tree();
+    node.terminate_daemon().await;
+    resume(node, 12);
+    node.start();
+    assert!(!node.wait_for_exit(STEP_TIMEOUT).await.success());
+    tree.wait_for_exit(STEP_TIMEOUT).await;
+}
+
 /// A copy that resumes with the primary's memory has its guard, and differs only in its IP address.
 #[test]
 fn a_running_primary_gets_no_lease_at_another_address() {
