@@ -287,6 +287,8 @@ struct ProcessCache {
     logins: security::logins::LoginState,
     /// Cached list of `synchronous_commit` settings below `on`, and when they were last checked.
     weakened: maintenance::WeakCommitCache,
+    /// The alarms of each maintenance check at its last success.
+    last_alarms: maintenance::LastAlarms,
     /// Unlogged tables, by database.
     unlogged: monitoring::unlogged::Scans,
     /// The last search of their files, and when it expires.

@@ -3,6 +3,8 @@
 //! Defines the order of the tasks, and holds the checks for weak `synchronous_commit` settings and
 //! for logical slots. On a healthy server a round costs two statements and a few small file reads.
 
+mod round;
+
 use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{MaintenanceInput, MaintenanceResult};
@@ -15,6 +17,8 @@ use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::sql::status::PrimaryStatus;
 use quorate_types::lock::MutexExt;
 
+pub(super) use self::round::LastAlarms;
+use self::round::Round;
 use crate::error::{self, Result};
 use crate::lifecycle::subscriptions;
 use crate::parameters::conf::ConfigFiles;
@@ -84,86 +88,114 @@ impl PgDatabase {
             true => Some(session.standby_status().await.map_err(error::sql)?),
             false => None,
         };
-        Box::pin(self.maintain_tablespace_block(&mut session, self.shares_wal())).await?;
-        let mut result = MaintenanceResult::default();
+        let mut round = Round::new(self);
+        let block = Box::pin(self.maintain_tablespace_block(&mut session, self.shares_wal())).await;
+        round.step("keep replay out of shared tablespaces", block)?;
         let replay = standby.as_ref().and_then(|s| s.replay);
-        self.maintain_slots(&mut session, &status, replay, duty, &mut result).await;
+        self.maintain_slots(&mut session, &status, replay, duty, &mut round.result).await;
 
         if standby.as_ref().is_some_and(|s| s.receive.is_some() && s.receive <= s.replay) {
-            self.add_sender_timeout().await?;
+            round.step("set the replication timeout", self.add_sender_timeout().await)?;
         }
         let standby_paused = standby.as_ref().is_some_and(|s| s.replay_paused);
         let streams =
             standby.as_ref().is_some_and(|s| s.receiver_status.as_deref() == Some("streaming"));
         if streams || !status.in_recovery {
             self.discard_saved_unlogged_tables();
-            self.unmark_stale_subscriptions(duty).await?;
+            round.step("unmark subscriptions", self.unmark_stale_subscriptions(duty).await)?;
         }
         if duty.active && !status.in_recovery && !status.read_only {
             // Opening for writes has lifted the block, unless the path is on the command line or
             // from ALTER SYSTEM.
-            self.unblock_subscriptions().await?;
+            round.step("start subscriptions", self.unblock_subscriptions().await)?;
         }
         if let Some(files) = self.steady_files(streams) {
-            self.reconfigure(&mut session, &files).await?;
-            self.state.lock_unpoisoned().process.conf_once_streaming = None;
+            let outcome = self.reconfigure(&mut session, &files).await;
+            if round.step("slow down connection attempts", outcome)?.is_some() {
+                self.state.lock_unpoisoned().process.conf_once_streaming = None;
+            }
         }
-        result.alarms.extend(self.repair_settings(&mut session, &status, duty).await?);
-        result.alarms.extend(hazards::unsupported_build(&mut session).await?);
+        let repaired = self.repair_settings(&mut session, &status, duty).await;
+        round.check("check the managed settings", repaired)?;
+        round.check("check the file format", hazards::unsupported_build(&mut session).await)?;
         if !status.in_recovery {
-            result.alarms.extend(self.weak_commit_alarms(&mut session, duty).await?);
-            if duty.spec.synchronous != SynchronousMode::Async && !duty.peers.is_empty() {
-                result.alarms.extend(hazards::asynchronous_subscriptions(&mut session).await?);
-            }
-            let stale = Box::pin(subscriptions::stale_alarms(&mut session, duty.active)).await;
-            result.alarms.extend(stale.map_err(error::sql)?);
-            result.alarms.extend(hazards::wraparound(&mut session).await?);
-            result.alarms.extend(hazards::harmful_parameters(&duty.spec.parameters));
-            let stale = Box::pin(self.stale_object_alarms(&mut session, duty.active)).await?;
-            result.alarms.extend(stale);
-            let major = self.binaries.major();
-            result.alarms.extend(logical_slots(&mut session, &status, major, duty).await?);
-            result.alarms.extend(self.impostor_alarms());
-            result.alarms.extend(self.canceled_commits().await);
+            Box::pin(self.collect_primary_alarms(&mut session, &status, duty, &mut round)).await?;
         }
+
+        // Switchovers rely on the slots, settings and unlogged tables, so a failure to read those
+        // ends the round.
+        let result = &mut round.result;
         match replay {
-            Some(replay) => {
-                self.mirror_external_slots(&mut session, replay, duty, &mut result).await?;
-            }
+            Some(replay) => self.mirror_external_slots(&mut session, replay, duty, result).await?,
             None if !status.in_recovery => self.record_external_slots(&status).await?,
             None => {}
         }
         result.slots = self.client_slots(&mut session, &status, duty).await?;
-        Box::pin(self.maintain_logical_slots(&mut session, &status, duty, &mut result)).await?;
-        result.alarms.extend(self.wal_retention_alarms(&mut session, &status, replay).await?);
+        Box::pin(self.maintain_logical_slots(&mut session, &status, duty, result)).await?;
         result.settings = self.settings_report(&mut session, duty, &mut result.problems).await?;
+
+        let retained = self.wal_retention_alarms(&mut session, &status, replay).await;
+        round.check("check the retained WAL", retained)?;
         if let Some(hazard) = self.tablespace_hazard().filter(|_| self.follows_source()) {
-            result.restart = Some(hazard);
+            round.result.restart = Some(hazard);
         } else if status.in_recovery && standby_paused {
-            result.restart = self.insufficient_setting(&mut session).await?;
+            let cause = self.insufficient_setting(&mut session).await;
+            round.result.restart = round.step("check why replay has paused", cause)?.flatten();
         } else if let Some(standby) = standby.filter(|_| !streams) {
-            result.restart = Box::pin(self.stuck_replay(&standby)).await;
+            round.result.restart = Box::pin(self.stuck_replay(&standby)).await;
         }
         if status.in_recovery {
-            self.adopt_rotated_passwords().await?;
+            round.step("use the rotated passwords", self.adopt_rotated_passwords().await)?;
         } else {
             if duty.active {
                 self.schedule_analyze(&mut session, duty).await;
-                self.rotate_passwords(&mut session).await?;
-                self.list_unlogged_tables(&mut session, &mut result).await?;
-                result.alarms.extend(self.maintain_logins(&mut session).await?);
+                // The repair would set the new passwords one by one, and standbys take the first
+                // for all of them.
+                let logins = async {
+                    self.rotate_passwords(&mut session).await?;
+                    self.maintain_logins(&mut session).await
+                };
+                round.check("maintain the internal roles", logins.await)?;
+                self.list_unlogged_tables(&mut session, &mut round.result).await?;
             }
-            result.alarms.extend(self.maintain_objects(duty, &result.settings));
+            round.result.alarms.extend(self.maintain_objects(duty, &round.result.settings));
         }
-        result.alarms.extend(self.settings_alarms(&result.settings, duty));
-        result.alarms.extend(self.alter_system_alarms(duty).await?);
-        result.alarms.extend(self.uncopyable_file().await?);
+        round.result.alarms.extend(self.settings_alarms(&round.result.settings, duty));
+        round.check("read the ALTER SYSTEM settings", self.alter_system_alarms(duty).await)?;
+        round.check("check that the files can be copied", self.uncopyable_file().await)?;
+        round.check("check the next start", self.restart_alarm(&mut session).await)?;
+        let mut result = round.result;
         result.alarms.extend(self.listen_address_alarm());
         result.alarms.extend(self.virtual_ip_alarm());
-        result.alarms.extend(self.restart_alarm(&mut session).await?);
         self.worker_session.put(session);
         result.notices = self.state.lock_unpoisoned().notices.drain(..).collect();
         Ok(result)
+    }
+
+    /// Runs the checks that apply only to a primary.
+    async fn collect_primary_alarms(
+        &self,
+        session: &mut SqlSession,
+        status: &PrimaryStatus,
+        duty: &MaintenanceInput,
+        round: &mut Round<'_>,
+    ) -> Result<()> {
+        round.check("check synchronous_commit", self.weak_commit_alarms(session, duty).await)?;
+        if duty.spec.synchronous != SynchronousMode::Async && !duty.peers.is_empty() {
+            round
+                .check("check subscriptions", hazards::asynchronous_subscriptions(session).await)?;
+        }
+        let stale = Box::pin(subscriptions::stale_alarms(session, duty.active)).await;
+        round.check("check for stale subscriptions", stale.map_err(error::sql))?;
+        round.check("check for wraparound", hazards::wraparound(session).await)?;
+        let stale = Box::pin(self.stale_object_alarms(session, duty.active)).await;
+        round.check("check for stale indexes", stale)?;
+        let lost = logical_slots(session, status, self.binaries.major(), duty).await;
+        round.check("check the logical slots", lost)?;
+        round.result.alarms.extend(hazards::harmful_parameters(&duty.spec.parameters));
+        round.result.alarms.extend(self.impostor_alarms());
+        round.result.alarms.extend(self.canceled_commits().await);
+        Ok(())
     }
 
     /// Returns the files that end a standby's rapid connection attempts, once that is due.

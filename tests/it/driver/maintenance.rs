@@ -663,3 +663,29 @@ async fn a_full_standby_drops_its_copies_although_the_primary_refuses_queries() 
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_check_keeps_its_alarms_and_stops_no_other() {
+    let env = DriverEnv::new();
+    let (a, ..) = first_primary(&env).await;
+    let (mut session, duty) = (a.session(), maintenance_duty(&["b"]));
+    let subscribe = "CREATE SUBSCRIPTION feed CONNECTION '' PUBLICATION none WITH (connect = off)";
+    session.query(subscribe).await.unwrap();
+    let has_alarm = |round: &MaintenanceResult, subject: &str| {
+        round.alarms.iter().any(|alarm| alarm.subject.starts_with(subject))
+    };
+    assert!(has_alarm(&run_maintenance(&a, &duty).await, "subscription feed"));
+
+    session.query("SELECT pg_create_physical_replication_slot('tool', true)").await.unwrap();
+    session.query("ALTER SYSTEM SET work_mem = '5MB'").await.unwrap();
+    session.query("BEGIN; LOCK pg_subscription").await.unwrap();
+    let round = run_maintenance(&a, &duty).await;
+    assert!(round.problems.iter().any(|text| text.contains("subscriptions")), "{round:?}");
+    assert!(has_alarm(&round, "subscription feed"), "unknown is not absent: {round:?}");
+    assert!(has_alarm(&round, "postgresql.auto.conf"), "{round:?}");
+    assert!(round.slots.iter().any(|slot| slot.name == "tool"), "{round:?}");
+
+    session.query("ALTER SUBSCRIPTION feed SET (synchronous_commit = on); COMMIT").await.unwrap();
+    let round = run_maintenance(&a, &duty).await;
+    assert!(round.problems.is_empty() && !has_alarm(&round, "subscription feed"), "{round:?}");
+}
