@@ -20,7 +20,7 @@ use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_host::runtime::{Runtime, first_of};
 use quorate_types::pg_status::StandbyStatus;
 use quorate_types::{Epoch, Timeline};
-use tracing::{error, info};
+use tracing::{error, info, warn};
 
 use super::settings::apply_primary_settings;
 use super::walsenders::WalsenderConfig;
@@ -33,8 +33,8 @@ const PROMOTE_TIMEOUT: Duration = Duration::from_secs(5);
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks for the end of recovery.
 const PROMOTE_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// Timeout for a standby's walsenders to exit after they were terminated for its promotion.
-const WALSENDER_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a promotion waits for the sessions that it has terminated.
+const SESSION_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Reason that a promotion failed or had the wrong result.
@@ -91,12 +91,12 @@ pub async fn promote<RT: Runtime, D: Driver>(
     let before = asynchronous.as_ref().unwrap_or(sync);
     apply_primary_settings::<RT, D>(driver, server, epoch, before, true).await?;
     server.exclude_clients().await?;
-    let (exit_timeout, timeout) = match driver.restores_unlogged() {
+    let timeout = match driver.restores_unlogged() {
         // PostgreSQL syncs each of the tables. The caller's deadline may be shorter.
-        true => (UNLOGGED_HOLDER_TIMEOUT, UNLOGGED_HOLDER_TIMEOUT),
-        false => (WALSENDER_EXIT_TIMEOUT, PROMOTE_TIMEOUT),
+        true => UNLOGGED_HOLDER_TIMEOUT,
+        false => PROMOTE_TIMEOUT,
     };
-    terminate_walsenders::<RT, _>(server, exit_timeout).await?;
+    terminate_walsenders::<RT, _>(server, timeout).await?;
     for member in &sync.members {
         // Its walreceiver requests the slot within milliseconds of the promotion.
         driver.create_slot(server, member, true).await?;
@@ -199,8 +199,13 @@ pub async fn promote_to_timeline<RT: Runtime, S: Server>(
     }
     // Terminate the sessions that connected between the first pass and the end of recovery. An
     // earlier call may have been interrupted just before this step.
-    let now = server.clock_us().await?;
+    let (now, started) = (server.clock_us().await?, server.now());
     while server.terminate_clients(Some(now)).await? > 0 {
+        // A backend can be busy for minutes before it notices the signal, but runs no other statement.
+        if server.now().since(started) >= SESSION_EXIT_TIMEOUT {
+            warn!("terminated sessions have not exited yet; continuing the promotion");
+            break;
+        }
         RT::sleep(PROMOTE_POLL_INTERVAL).await;
     }
     server.lineage(wanted).await?.ok_or(Error::NoHistory(wanted))

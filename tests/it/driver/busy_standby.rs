@@ -3,9 +3,10 @@
 use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{
-    DataStorage, Error, Maintenance, Monitoring, RewindOutcome, StandbyRole, StartMode,
+    DataStorage, Error, Maintenance, Monitoring, PrimaryRole, RewindOutcome, StandbyRole, StartMode,
 };
 use quorate_harness::HangingDisk;
+use quorate_postgres::sql::session::SqlSession;
 use quorate_types::Epoch;
 
 use super::faults::{FrozenProcess, find_pid};
@@ -102,4 +103,38 @@ async fn a_seal_that_waits_for_the_disk_is_only_not_ready() {
     assert!(matches!(outcome, Err(Error::NotReady(_))), "{outcome:?}");
     assert_eq!(b.seal(3).await.wal_epoch, Epoch(2));
     b.kill_and_prove().await;
+}
+
+/// A backend does not notice its termination during JIT compilation, or in some C functions. A
+/// walsender may be waiting for the disk.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_that_are_slow_to_exit_do_not_fail_a_promotion() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    a.session().query("CREATE DATABASE reports").await.unwrap();
+    let b = env.member("b").await;
+    let guard = b.clone_and_start(&a.follow_duty(2, &lineage)).await;
+    b.wait_for_streaming(2).await;
+    let mut reader = SqlSession::new(b.session().target().with_database("reports"), TEST_TIMEOUT);
+    reader.query("SET application_name = report").await.unwrap();
+    let frozen = FrozenProcess::new(find_pid(&b, " reports "));
+    let c = env.member("c").await;
+    b.session().create_slot("quorate_c", true).await.unwrap();
+    c.clone_and_start(&a.follow_duty(2, &lineage)).await;
+    c.follow(&b.follow_duty(2, &lineage)).await;
+    b.wait_until("EXISTS (SELECT FROM pg_stat_replication WHERE state = 'streaming')").await;
+    let walsender = FrozenProcess::new(find_pid(&b, "walsender"));
+    a.kill_and_prove().await;
+    b.seal(3).await;
+    b.arm(&guard).await;
+    let (config, spec) = (sync_config(3, &[]), spec());
+    let thaw = async {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        drop(walsender);
+    };
+    // The agent does not retry a promotion.
+    tokio::join!(b.db.promote(Epoch(3), &config, &spec), thaw).0.unwrap();
+
+    drop(frozen);
+    b.wait_until("NOT EXISTS (SELECT FROM pg_stat_activity WHERE datname = 'reports')").await;
 }
