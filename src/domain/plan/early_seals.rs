@@ -47,7 +47,7 @@ impl PlanPass<'_> {
         let (selection, within_lag_of) = match self.select(&all, GrantProof::Quorum) {
             Ok(selection) => (selection, None),
             Err(_) => {
-                let end = self.primary_end().filter(|_| self.all_sealed(&all))?;
+                let end = self.lost_primary_end().filter(|_| self.all_sealed(&all))?;
                 (self.select(&all, GrantProof::WithinLagOf(end)).ok()?, Some(end))
             }
         };

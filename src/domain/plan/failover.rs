@@ -9,6 +9,8 @@ use quorate_types::{Lsn, MemberName};
 
 use super::operation::failover_deadline;
 use super::ranking::{CandidateSelection, catching_up};
+use super::unlogged::has_failed;
+use super::upgrade::PAUSED_REPORT_TIMEOUT;
 use super::{
     DATA_LOSS_DELAY, FAILOVER_TARGET_TIMEOUT, Finding, PRIMARY_RESTART_TIMEOUT, PlanPass,
     TARGET_SEAL_TIMEOUT, UPGRADED_PRIMARY_TIMEOUT,
@@ -246,7 +248,7 @@ impl PlanPass<'_> {
         if let Some((selection, within_lag_of)) = self.select_with_early_seals(&counted, waited) {
             return next(selection, within_lag_of);
         }
-        if let Some(end) = self.primary_end()
+        if let Some(end) = self.lost_primary_end()
             && (waited >= DATA_LOSS_DELAY || self.all_sealed(&counted))
         {
             match self.select(&counted, GrantProof::WithinLagOf(end)) {
@@ -267,6 +269,22 @@ impl PlanPass<'_> {
         }
         let sealed = all.iter().map(|s| s.member.clone()).collect();
         Err(Box::new(Finding::AwaitingCandidates { refusal, sealed }))
+    }
+
+    /// Returns the LSN against which `max_lag_bytes` applies. It does not while a switchover runs and
+    /// its old primary restarts: if that was killed during its shutdown, only it has the last commits.
+    pub(super) fn lost_primary_end(&self) -> Option<Lsn> {
+        let tenure = self.state.tenure.as_ref()?;
+        let holder = &tenure.member;
+        let is_switchover = tenure.closed.as_ref()?.reason == CloseReason::Switchover
+            && self.state.operation.as_ref().is_some_and(|op| op.kind.handover_target().is_some());
+        let is_restarting = self.current_seal(holder).is_none()
+            && match self.fresh_report(holder) {
+                Some(observed) => !has_failed(&observed.report),
+                // A new Raft leader may receive the standbys' reports first.
+                None => self.unreachable_for(holder) < PAUSED_REPORT_TIMEOUT,
+            };
+        self.primary_end().filter(|_| !(is_switchover && is_restarting))
     }
 
     /// Chooses the next primary when the operator accepts data loss. Data that counts in quorums is

@@ -87,7 +87,7 @@ impl PlanPass<'_> {
 }
 
 /// A member is also down while it swaps its data directory or removes scratch files.
-fn has_failed(report: &MemberReport) -> bool {
+pub(super) fn has_failed(report: &MemberReport) -> bool {
     match report.condition {
         MemberCondition::Starting | MemberCondition::Standby(_) | MemberCondition::Unknown => false,
         MemberCondition::Down => report.problems_with_causes().any(|(_, cause)| {

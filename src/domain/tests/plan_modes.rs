@@ -465,6 +465,42 @@ fn async_failover_loses_at_most_max_lag_bytes() {
     assert_eq!(stake.uncovered.len(), 1);
 }
 
+/// A shutdown that was killed leaves commits that only the old primary has.
+#[test]
+fn async_switchover_waits_for_the_restarting_primary_despite_max_lag_bytes() {
+    let standbys = [("b", 200), ("c", 400)];
+    for is_reporting in [true, false] {
+        let mut scenario = Scenario::new("a b c", async_with_max_lag(1000));
+        scenario.primary_lsn = 50_000;
+        scenario.steps(3, &standbys);
+        scenario.bench.ok(Change::StartSwitchover {
+            expect_epoch: Epoch(2),
+            target: m("b"),
+            by: "test".to_owned(),
+            requires_slots: false,
+        });
+        scenario.bench.close(CloseReason::Switchover, true);
+        // A new Raft leader receives the standbys' reports first.
+        scenario.leader = TestLeader::new();
+        scenario.report_sealed(&standbys);
+        assert_eq!(scenario.leader.plan(&scenario.bench).proposal, None);
+        scenario.leader.advance_ms(10_000);
+        scenario.report_sealed(&standbys);
+        if is_reporting {
+            scenario.leader.receive("a", standby("a", 2, 0));
+            assert_eq!(scenario.leader.plan(&scenario.bench).proposal, None);
+            scenario.leader.receive("a", sealed_report(&holder("a", 3, 2, 50_000, 2)));
+        }
+        let plan = scenario.leader.plan(&scenario.bench);
+        let within_lag_of = match plan.proposal {
+            Some(Change::Grant(grant)) => grant.within_lag_of,
+            Some(Change::CatchUp(_)) => None,
+            _ => panic!("{:?}", plan.findings),
+        };
+        assert_eq!(within_lag_of.is_none(), is_reporting);
+    }
+}
+
 #[test]
 fn async_failover_is_refused_if_lag_is_too_high_or_unknown() {
     let mut scenario = Scenario::new("a b c", async_with_max_lag(1000));
