@@ -106,6 +106,12 @@ impl ProcessSnapshot {
         writer: ProcessActivity::Unknown,
         disk_writes: None,
     };
+
+    /// Whether a probe has no `backend`, while logins are pending.
+    fn is_reconnecting(&self, backend: ProcessActivity) -> bool {
+        matches!(backend, ProcessActivity::Unknown | ProcessActivity::Gone)
+            && !self.new_backends.is_empty()
+    }
 }
 
 /// Time limits of the health checks.
@@ -333,6 +339,13 @@ impl HealthMonitor {
             }
             let sample = match probe {
                 HealthProbe::New => connect_progress(snapshot),
+                // Its new connection waits like the others, as for a lock on a catalog.
+                HealthProbe::Held if snapshot.is_reconnecting(snapshot.held) => {
+                    connect_progress(snapshot)
+                }
+                HealthProbe::Write if snapshot.is_reconnecting(snapshot.writer) => {
+                    connect_progress(snapshot)
+                }
                 // If the backend has exited, a new connection is being opened.
                 HealthProbe::Held if snapshot.held == ProcessActivity::Gone => {
                     process_progress(snapshot.postmaster)

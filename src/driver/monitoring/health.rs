@@ -96,7 +96,13 @@ impl PgDatabase {
         }
         let answer = match result {
             Ok(answer) => answer,
-            Err(e) => return to_probe_result(e.into()),
+            Err(e) => {
+                // A new login could wait for the catalog lock that has caused this error.
+                if session.is_open() {
+                    probes.held.put(session);
+                }
+                return to_probe_result(e.into());
+            }
         };
         if let HealthProbeResult::Ok { flushed: Some(flushed) } = answer {
             self.track_probed_commits(flushed);

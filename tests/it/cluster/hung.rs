@@ -84,6 +84,25 @@ async fn frozen_node_disk_causes_failover() {
     freeze_disk("frozen_node_disk", false).await;
 }
 
+/// `VACUUM FULL` of a catalog blocks all logins, including those of the health probes.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_catalog_lock_causes_no_failover() {
+    let cluster = Cluster::start("catalog_lock", &Options::default()).await;
+    let before = cluster.wait_healthy().await;
+    let node = cluster.primary().await;
+    let conn = cluster.superuser(node.index).await;
+    conn.must(
+        "BEGIN; LOCK pg_authid; SELECT count(pg_terminate_backend(pid)) \
+         FROM pg_stat_get_activity(NULL) WHERE application_name = 'quorate' AND pid <> pg_backend_pid()",
+    )
+    .await;
+    cluster.wait_for_alarm(&node.member, "held-connection", true).await;
+    // Longer than a probe may show no sign of progress. There is no event to wait for.
+    tokio::time::sleep(Duration::from_secs(33)).await;
+    conn.must("COMMIT").await;
+    assert_eq!(cluster.wait_healthy().await.epoch(), before.epoch());
+}
+
 /// Problems of a server that still serves its clients are reported, but cause no failover.
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_checkpointer_and_exhausted_connections_cause_no_failover() {
