@@ -186,10 +186,13 @@ impl RemoteServer {
         status::slot_entries(&self.query(status::SLOT_ENTRIES, timeout).await?)
     }
 
-    /// Returns the sizes in bytes of the data directory without WAL (key `None`) and of each
-    /// external tablespace (by OID). Files created or removed meanwhile may be missed.
+    /// Returns the bytes that a base backup copies from the data directory (key `None`) and from each
+    /// external tablespace (by OID), without WAL. Files created or removed meanwhile may be missed.
     pub async fn data_bytes(&self, timeout: Duration) -> Result<BTreeMap<Option<u32>, u64>, Error> {
         // A strict function returns no rows for NULL, so nothing is listed below a regular file.
+        // SQL cannot tell a directory from a link, which is not copied, so only those with data are
+        // entered. Nor are temporary files copied, unlogged relations, or another version's files in a
+        // tablespace.
         const SQL: &str = "\
 WITH RECURSIVE tree(path, dir, size) AS (
  SELECT '.', true, 0::bigint
@@ -198,9 +201,16 @@ WITH RECURSIVE tree(path, dir, size) AS (
  FROM tree t
  CROSS JOIN LATERAL pg_ls_dir(CASE WHEN t.dir THEN t.path END, true, false) AS f(name)
  CROSS JOIN LATERAL pg_stat_file(t.path || '/' || f.name, true) s
- WHERE s.size IS NOT NULL AND t.path || '/' || f.name <> './pg_wal')
-SELECT CASE WHEN split_part(path, '/', 2) = 'pg_tblspc' THEN split_part(path, '/', 3) END AS oid,
- sum(size)::bigint AS n FROM tree WHERE NOT dir GROUP BY 1";
+ WHERE s.size IS NOT NULL AND f.name !~ '^(pgsql_tmp|t[0-9]+_[0-9])'
+  AND (t.path <> '.' OR NOT s.isdir OR f.name IN ('base', 'global', 'pg_commit_ts', 'pg_logical',
+   'pg_multixact', 'pg_tblspc', 'pg_twophase', 'pg_xact'))
+  AND (t.path !~ '^./pg_tblspc/[0-9]+$'
+   OR starts_with(f.name, concat('PG_', current_setting('server_version_num')::int / 10000, '_')))
+), copied AS (
+ SELECT regexp_replace(path, '(_fsm|_vm|_init)?([.][0-9]+)?$', '') AS relation, sum(size) AS size
+ FROM tree WHERE NOT dir GROUP BY 1 HAVING NOT bool_or(path ~ '/[0-9]+_init$'))
+SELECT CASE WHEN split_part(relation, '/', 2) = 'pg_tblspc' THEN split_part(relation, '/', 3) END AS oid,
+ sum(size)::bigint AS n FROM copied GROUP BY 1";
         let rows = self.query(SQL, timeout).await?;
         let size = |row: &Row| Ok((row.parse_optional("oid")?, row.parse("n")?));
         rows.iter().map(size).collect()

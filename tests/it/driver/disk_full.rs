@@ -1,5 +1,6 @@
 //! Tests of a member with a full disk: writes that must still succeed, and clones that do not fit.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 
 use quorate_agent::driver::{DataStorage, DiskUsage, Error, ProcessControl, StandbyRole};
@@ -131,4 +132,39 @@ async fn scratch_work_is_canceled_before_the_disk_is_full() {
     assert!(matches!(canceled, Err(scratch_space::Error::Bytes { .. })), "{canceled:?}");
     scratch_space::require_for_file(&path, 20 << 20).unwrap();
     scratch_space::require_for_file(&path, 30 << 20).unwrap_err();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_clone_needs_no_space_for_what_is_not_copied() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    let (duty, pgdata) = (a.follow_duty(2, &lineage), &a.settings.layout.pgdata);
+    let tables = "CREATE UNLOGGED TABLE public.cache (); CREATE TABLE public.kept ()";
+    a.session().query(tables).await.unwrap();
+    let logs = pgdata.with_file_name("logs");
+    std::fs::create_dir(&logs).unwrap();
+    std::os::unix::fs::symlink(&logs, pgdata.join("pg_log")).unwrap();
+    std::fs::create_dir_all(pgdata.join("base/pgsql_tmp")).unwrap();
+    let space = pgdata.with_file_name("disk/space");
+    std::fs::create_dir_all(space.join("PG_12_201909212/1")).unwrap();
+    let owner = std::fs::metadata(pgdata).unwrap();
+    for dir in space.ancestors().take(2) {
+        std::os::unix::fs::chown(dir, Some(owner.uid()), Some(owner.gid())).unwrap();
+    }
+    a.session()
+        .query(&format!("CREATE TABLESPACE s LOCATION '{}'", space.display()))
+        .await
+        .unwrap();
+    for file in [
+        format!("{}/PG_12_201909212/1/20000", space.display()),
+        "pg_log/old.log".to_owned(),
+        "base/pgsql_tmp/pgsql_tmp1.0".to_owned(),
+        "base/1/t3_20000".to_owned(),
+        a.value("pg_relation_filepath('public.cache') || '.1'").await,
+        a.value("pg_relation_filepath('public.kept') || '.1'").await,
+    ] {
+        std::fs::File::create(pgdata.join(file)).unwrap().set_len(1 << 40).unwrap();
+    }
+    let estimate = env.member("b").await.db.space_for_copy(&duty).await.unwrap();
+    assert_eq!(estimate.needed_bytes >> 40, 1, "{estimate:?}");
 }
