@@ -53,7 +53,6 @@ pub(super) const STATELESS_EXTENSIONS: &[&str] = &[
     "file_fdw",
     "fuzzystrmatch",
     "h3",
-    "hll",
     "hstore",
     "insert_username",
     "intarray",

@@ -25,6 +25,7 @@ use super::statements::{
 use crate::reasons::{DiscardReason, PinReason};
 use crate::session::snapshot::{ALTERED_REASON, IS_ALTERED, TRANSACTION_SETTINGS};
 use crate::sql::prepared;
+use crate::sql::statement_effects::BOUND_TO_BACKEND;
 use crate::sql::stored_settings::{Effect, TRIGRAM_LIMIT};
 
 /// Maximum number of digests (hashes of all setting values) that a pooled session remembers to
@@ -259,6 +260,8 @@ impl Inspection<'_> {
                     || stored.has_changed_since_capture(&names.mentions));
             has_computed = names.computes_local_name
                 || stored.had_recently(&Effect::ComputesLocalName, &names.mentions);
+            // The digest leaves out the settings that need a privilege.
+            names.saw_builtin |= stored.has_changed_builtin(&names.mentions);
             if stored.had_recently(&Effect::SetsTrigramLimit, &names.mentions) {
                 names.add(TRIGRAM_LIMIT.as_bytes(), true);
                 names.saw_builtin = true;
@@ -268,6 +271,10 @@ impl Inspection<'_> {
             if self.server.epoch.is_some() && unseen.existed_after(self.used_since) {
                 trace.pin_reason.get_or_insert((PinReason::UnknownSetting, UnseenCode::REASON));
             }
+        }
+        // Neither a reset nor the server library reaches this state.
+        if stored.had_recently(&Effect::BindsBackend, &trace.names.mentions) {
+            trace.pin_reason = Some((PinReason::ReplicationFunction, BOUND_TO_BACKEND));
         }
         trace.names.mentions.covered_by = stored.number;
         has_computed

@@ -171,7 +171,8 @@ impl PooledClient {
             names.note_resets(SettingUse::of_statement(text).may_reset);
             let stored = self.connector.group.stored_settings.lock_unpoisoned();
             is_needed |= session.startup.detached().any(|(name, _)| {
-                names.may_reset(name) || stored.as_ref().is_some_and(|code| code.may_reset(name))
+                names.may_reset(name)
+                    || stored.as_ref().is_some_and(|code| code.needs_at_login(name))
             });
         }
         is_needed
@@ -203,7 +204,7 @@ impl PooledClient {
         let varying = group.varying_settings.lock_unpoisoned();
         let wanted = detachable.iter().filter(|(name, _)| {
             varying.names.contains(*name)
-                && !stored.may_reset(name)
+                && !stored.needs_at_login(name)
                 && !session.trace.names.may_reset(name)
         });
         if wanted.clone().eq(detached.iter()) {

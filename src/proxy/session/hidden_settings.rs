@@ -25,7 +25,8 @@ use crate::pool::{DatabaseScans, UnseenCode};
 use crate::routing::cluster::ClusterHandle;
 use crate::session::{DedicatedSession, MigrationState, ProxyPort, wait_for_epoch_end};
 use crate::sql::setting_names::{COMPUTED_NAME, SettingNames};
-use crate::sql::stored_settings::StoredSettings;
+use crate::sql::statement_effects::BOUND_TO_BACKEND;
+use crate::sql::stored_settings::{Effect, StoredSettings};
 
 /// How long one scan serves the sessions that move to or from a server.
 const SCAN_TTL: Duration = Duration::from_secs(5);
@@ -188,6 +189,9 @@ pub(super) async fn verify(
     }
     if stored.computes_name(&names.mentions) {
         return Err(unmovable(COMPUTED_NAME));
+    }
+    if stored.had_ever(&Effect::BindsBackend, &names.mentions) {
+        return Err(unmovable(BOUND_TO_BACKEND));
     }
     match names.is_captured(stored) {
         true => Ok(()),

@@ -31,6 +31,48 @@ const SAFE_TYPES: &[&str] = &[
     "regrole",
     "regtype",
 ];
+/// First words of the usual built-in types, and the other words that follow a declared name.
+const BUILTIN_DECLARATIONS: &[&str] = &[
+    "alias",
+    "bigint",
+    "bool",
+    "boolean",
+    "bytea",
+    "char",
+    "character",
+    "cursor",
+    "date",
+    "decimal",
+    "double",
+    "float",
+    "float4",
+    "float8",
+    "inet",
+    "int",
+    "int2",
+    "int4",
+    "int8",
+    "integer",
+    "interval",
+    "json",
+    "jsonb",
+    "name",
+    "no",
+    "numeric",
+    "oid",
+    "real",
+    "record",
+    "refcursor",
+    "regclass",
+    "scroll",
+    "smallint",
+    "text",
+    "time",
+    "timestamp",
+    "timestamptz",
+    "uuid",
+    "varchar",
+];
 /// Number of assignments against the order of the text, as in a loop, that are followed.
 const PASSES: usize = 3;
 /// Maximum number of tokens in which the end of a call is looked for.
@@ -42,6 +84,31 @@ pub(super) fn keeps_state(body: &[u8]) -> bool {
     let hints = ["listen", "prepare", "temp", "hold", "deallocate"];
     contains(body, "advisory_lock")
         || hints.iter().any(|word| contains(body, word)) && has_stateful_command(body, true)
+}
+
+/// Checks whether the type of a variable may depend on `search_path`. PL/pgSQL looks it up once per
+/// backend, and not even `DISCARD ALL` undoes that.
+pub(super) fn declares_unqualified_type(body: &[u8]) -> bool {
+    let is_unqualified = |declaration: &[Token<'_>]| {
+        let words = declaration.iter().skip(1).skip_while(|word| word.is("constant"));
+        let words: Vec<_> = words.take(6).collect();
+        match words[..] {
+            // The type of `table.column`.
+            [_, dot, _, percent, kind, ..] if dot.is(".") && percent.is("%") => kind.is("type"),
+            [_, dot, ..] if dot.is(".") => false,
+            [_, percent, ..] if percent.is("%") => true,
+            [name, ..] => !name.is_any(BUILTIN_DECLARATIONS),
+            [] => false,
+        }
+    };
+    contains(body, "declare")
+        && lexers(body).any(|lexer| {
+            let tokens: Vec<_> = lexer.collect();
+            let sections = tokens.split(|token| token.is("declare")).skip(1);
+            sections
+                .filter_map(|section| section.split(|token| token.is("begin")).next())
+                .any(|section| section.split(|token| token.is(";")).any(is_unqualified))
+        })
 }
 
 fn has_stateful_command(code: &[u8], is_outermost: bool) -> bool {
@@ -205,6 +272,21 @@ mod tests {
             ("UPDATE t SET temp = 1, step = 'prepare'", false),
         ] {
             assert_eq!(keeps_state(format!("BEGIN {code}; END").as_bytes()), is_kept, "{code}");
+        }
+    }
+
+    #[test]
+    fn only_unqualified_types_depend_on_the_search_path() {
+        for (declarations, expected) in [
+            ("n int := 1; t CONSTANT text = 'x'; c CURSOR FOR TABLE orders;", false),
+            ("r app.orders%ROWTYPE; p app.orders.price%TYPE; s app.state;", false),
+            ("n int; r orders%ROWTYPE;", true),
+            ("p orders.price%TYPE;", true),
+            ("s CONSTANT state[] := '{}';", true),
+            ("BEGIN DECLARE r orders;", true),
+        ] {
+            let body = format!("DECLARE {declarations} BEGIN PERFORM f(); END");
+            assert_eq!(declares_unqualified_type(body.as_bytes()), expected, "{declarations}");
         }
     }
 }

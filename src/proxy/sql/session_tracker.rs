@@ -12,7 +12,7 @@ use crate::reasons::PinReason;
 use crate::sql::last_statement::LastStatement;
 use crate::sql::mentions::Key;
 use crate::sql::setting_names::{COMPUTED_NAME, SettingNames};
-use crate::sql::statement_effects::StatementEffect;
+use crate::sql::statement_effects::{BOUND_TO_BACKEND, StatementEffect};
 use crate::sql::stored_settings::LOCK_FUNCTIONS;
 
 /// The OID of `set_config`.
@@ -297,10 +297,7 @@ impl SessionTracker {
             self.check_names();
         }
         if effect.binds_backend {
-            self.pin_reason = Some((
-                PinReason::ReplicationFunction,
-                "it has called a replication or backup function",
-            ));
+            self.pin_reason = Some((PinReason::ReplicationFunction, BOUND_TO_BACKEND));
         }
         if effect.loads_library {
             self.pin_reason = Some((PinReason::Library, "it has loaded a library"));

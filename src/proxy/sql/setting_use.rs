@@ -204,6 +204,9 @@ impl SettingUse {
                 } else if is_first && depth > 0 && token.is("load") {
                     // The library's code is unknown.
                     self.computes_name |= rest.first().is_none_or(|next| !next.is_any(&[":", "="]));
+                } else if token.is("update") && names_pg_settings(rest) {
+                    // Like `set_config` with its column `name`.
+                    self.change(Some(b""), false);
                 } else if depth == 1 && is_executor(token) {
                     self.scan_execute(rest, &assembled);
                 } else if let [open, rest @ ..] = rest
@@ -303,6 +306,12 @@ impl SettingUse {
         self.assembles_sql |= expression.any(|token| token.is("|"))
             || code.windows(2).any(|pair| pair[0] == b'%' && pair[1] != b'L');
     }
+}
+
+/// Checks whether the words after `UPDATE` name the view whose rule calls `set_config`.
+fn names_pg_settings(tokens: &[Token<'_>]) -> bool {
+    let is_view = |token: &Token<'_>| token.name().as_deref() == Some(b"pg_settings");
+    tokens.iter().take_while(|token| !token.is_any(&["set", ";"])).take(8).any(is_view)
 }
 
 fn first_word(code: &[u8]) -> Option<Token<'_>> {

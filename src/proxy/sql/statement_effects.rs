@@ -202,9 +202,12 @@ pub(super) fn is_common_call(name: &[u8]) -> bool {
     STATELESS_CALLS.binary_search_by(|known| known.as_bytes().cmp(name)).is_ok()
 }
 
+/// Why a session that has called one of [`BINDS_BACKEND`] cannot move.
+pub(crate) const BOUND_TO_BACKEND: &str = "it has called a replication or backup function";
+
 /// Sorted names of the replication and backup functions that tie a session to its backend. See
 /// [`StatementEffect::binds_backend`].
-const BINDS_BACKEND: &[&str] = &[
+pub(super) const BINDS_BACKEND: &[&str] = &[
     "pg_backup_start",
     "pg_copy_logical_replication_slot",
     "pg_copy_physical_replication_slot",
@@ -290,7 +293,7 @@ impl StatementEffect {
                 effect.commits |= commits || effect.rolls_back;
                 effect.rolls_back |= word.is("rollback") || word.is("abort");
                 effect.changes_session |= !word.is_in(STATELESS_COMMANDS);
-                updates = word.is("update");
+                updates = false;
                 effect.advances_sequence |= std::mem::replace(&mut inserts, word.is("insert"));
                 effect.names_statements |= word.is("prepare") || word.is("deallocate");
                 effect.loads_library |= word.is("load");
@@ -300,6 +303,7 @@ impl StatementEffect {
             effect.outlasts_rollback |= word.is_first && word.is("prepare")
                 || has_code && word.is_in(&["execute", "prepare"]);
             effect.executes |= may_execute && word.is("execute");
+            updates |= word.is("update");
             if word.is_called && !is_name {
                 let function = word.without_schema();
                 effect.changes_session |= !word.is_in(STATELESS_CALLS);

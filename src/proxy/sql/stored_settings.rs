@@ -9,10 +9,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::task::coop::consume_budget;
 
-use super::function_body::{executes_argument, keeps_state};
+use super::function_body::{declares_unqualified_type, executes_argument, keeps_state};
 use super::mentions::{Key, Mentions, for_each_key};
 use super::setting_names::{SUPERUSER_ONLY, custom_name};
 use super::setting_use::{ALL, SettingUse, contains};
+use super::statement_effects::BINDS_BACKEND;
 use crate::auth::local_catalog::unhex;
 use crate::session::relay::Row;
 use crate::session::snapshot::TRANSACTION_SETTINGS;
@@ -53,6 +54,9 @@ pub(crate) const TRIGRAM_LIMIT: &str = "pg_trgm.similarity_threshold";
 /// The OIDs of the functions that take a session-level advisory lock.
 pub(super) const LOCK_FUNCTIONS: [u32; 8] = [2880, 2881, 2882, 2883, 2886, 2887, 2888, 2889];
 
+/// The OIDs of the functions in [`BINDS_BACKEND`]. [`query`] has them too.
+const BINDING_FUNCTIONS: [u32; 9] = [2172, 3779, 3786, 4220, 4221, 4222, 4223, 4224, 6006];
+
 static SCANS: AtomicU64 = AtomicU64::new(0);
 
 /// Orders the catalog scans of this process. The default is the latest one.
@@ -86,6 +90,8 @@ pub(crate) enum Effect {
     ChangesParsing,
     /// See [`keeps_state`].
     KeepsState,
+    /// Calls one of [`BINDS_BACKEND`].
+    BindsBackend,
     /// Runs SQL or compiled code that cannot be examined.
     Unknown,
     /// Changes [`TRIGRAM_LIMIT`].
@@ -98,7 +104,10 @@ impl Effect {
     /// Many extensions have such a function. It counts only where it is named, or all dynamic SQL in
     /// their databases would have the effect.
     fn needs_name(&self) -> bool {
-        matches!(self, Self::Unknown | Self::SetsTrigramLimit | Self::UsesWatchedDomain)
+        matches!(
+            self,
+            Self::Unknown | Self::BindsBackend | Self::SetsTrigramLimit | Self::UsesWatchedDomain
+        )
     }
 
     fn is_lasting(&self) -> bool {
@@ -121,7 +130,8 @@ pub(crate) struct StoredSettings {
     /// The custom settings that stored code names.
     pub(crate) names: BTreeSet<String>,
     effects: BTreeMap<Effect, Keys>,
-    may_reset: BTreeSet<String>,
+    /// See [`Self::needs_at_login`].
+    login_settings: BTreeSet<String>,
 }
 
 impl StoredSettings {
@@ -140,6 +150,11 @@ impl StoredSettings {
                         && ["routines", "triggers", "time_stamp"].into_iter().any(has);
                     stored.add_if(uses_domain, Effect::UsesWatchedDomain, key);
                     stored.add_if(keeps_state(&content), Effect::KeepsState, key);
+                    let binds = has("pg_") && BINDS_BACKEND.iter().copied().any(has);
+                    stored.add_if(binds, Effect::BindsBackend, key);
+                    if declares_unqualified_type(&content) {
+                        stored.login_settings.insert("search_path".to_owned());
+                    }
                     let found = SettingUse::of_function(&content);
                     functions.push((key, content));
                     found
@@ -149,9 +164,8 @@ impl StoredSettings {
                     continue;
                 }
                 b"tree" => {
-                    let locks = calls(&text)
-                        .any(|(oid, _)| oid.parse().is_ok_and(|oid| LOCK_FUNCTIONS.contains(&oid)));
-                    stored.add_if(locks, Effect::KeepsState, key);
+                    stored.add_if(calls_any(&text, &LOCK_FUNCTIONS), Effect::KeepsState, key);
+                    stored.add_if(calls_any(&text, &BINDING_FUNCTIONS), Effect::BindsBackend, key);
                     scan_tree(&text)
                 }
                 b"clause" => {
@@ -227,7 +241,7 @@ impl StoredSettings {
         self.add_if(found.runs_any_sql, Effect::UsesWatchedDomain, key);
         for name in found.may_reset.into_iter().chain(found.runs_any_sql.then(|| ALL.to_owned())) {
             self.add_if(true, Effect::Resets(name.clone()), key);
-            self.may_reset.insert(name);
+            self.login_settings.insert(name);
         }
     }
 
@@ -257,7 +271,8 @@ impl StoredSettings {
         self.leads_to(effect, mentions.since_capture(), mentions.covered_by)
     }
 
-    fn had_ever(&self, effect: &Effect, mentions: &Mentions) -> bool {
+    /// Checks whether a session may ever have had an effect.
+    pub(crate) fn had_ever(&self, effect: &Effect, mentions: &Mentions) -> bool {
         self.leads_to(effect, mentions.all(), mentions.covered_by)
     }
 
@@ -283,6 +298,14 @@ impl StoredSettings {
         })
     }
 
+    /// Checks whether stored code may have changed a built-in setting since the state was read.
+    pub(crate) fn has_changed_builtin(&self, mentions: &Mentions) -> bool {
+        self.effects.keys().any(|effect| {
+            matches!(effect, Effect::Changes(name) if !name.contains('.'))
+                && self.had_recently(effect, mentions)
+        })
+    }
+
     /// Checks whether stored code may have changed a session since its state was read.
     pub(crate) fn has_changed_since_capture(&self, mentions: &Mentions) -> bool {
         self.effects.keys().any(|effect| effect.is_lasting() && self.had_recently(effect, mentions))
@@ -300,9 +323,10 @@ impl StoredSettings {
             .any(|name| self.had_recently(&Effect::Resets((*name).to_owned()), mentions))
     }
 
-    /// Checks whether stored code may return a setting to its default.
-    pub(crate) fn may_reset(&self, name: &str) -> bool {
-        self.may_reset.contains(name) || self.may_reset.contains(ALL)
+    /// Checks whether a backend must have logged in with the client's startup value of a setting,
+    /// because stored code may reset it, or keeps what it has looked up with it.
+    pub(crate) fn needs_at_login(&self, name: &str) -> bool {
+        self.login_settings.contains(name) || self.login_settings.contains(ALL)
     }
 }
 
@@ -322,6 +346,10 @@ fn add_users(keys: &mut Keys, edges: &[(Key, Key)]) {
 fn calls(tree: &str) -> impl Iterator<Item = (&str, &str)> {
     tree.match_indices(":funcid ")
         .filter_map(|(at, marker)| tree[at + marker.len()..].split_once(' '))
+}
+
+fn calls_any(tree: &str, functions: &[u32]) -> bool {
+    calls(tree).any(|(oid, _)| oid.parse().is_ok_and(|oid| functions.contains(&oid)))
 }
 
 fn parse_key(text: &[u8]) -> Key {

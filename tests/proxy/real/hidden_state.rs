@@ -201,6 +201,101 @@ async fn a_session_does_not_outlive_a_lock_from_stored_code() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_replication_origin_from_stored_code_stays_with_its_client() {
+    let objects = "SELECT pg_replication_origin_create('o'); \
+        GRANT EXECUTE ON FUNCTION pg_replication_origin_session_setup, \
+          pg_replication_origin_session_is_setup TO app; \
+        CREATE FUNCTION replay() RETURNS void LANGUAGE plpgsql AS \
+          $$BEGIN PERFORM pg_replication_origin_session_setup('o'); END$$; \
+        CREATE VIEW replays AS SELECT pg_replication_origin_session_setup('o')::text; \
+        GRANT SELECT ON replays TO app";
+    let is_setup = "SELECT pg_replication_origin_session_is_setup()";
+    for primary in [Some(Postgres::primary()), primary_with_library()].into_iter().flatten() {
+        let pooled = PoolFixture::start_on(primary, "", |_| {}).await;
+        pooled.administer(objects).await;
+        let is_released = async || {
+            let take = "SELECT pg_replication_origin_session_setup('o'), \
+                pg_replication_origin_session_reset()";
+            pooled.admin.batch_execute(take).await.is_ok()
+        };
+        for (epoch, sql) in (1..).zip(["SELECT replay()", "TABLE replays"]) {
+            let (other, client) = (pooled.client("SELECT").await, pooled.client(sql).await);
+            assert_eq!(value_or_sqlstate(&other, is_setup).await, "f", "{sql}");
+            assert_eq!(value_or_sqlstate(&client, is_setup).await, "t", "{sql}");
+            drop(client);
+            until("the origin is released", is_released).await;
+
+            drop(pooled.client(sql).await);
+            assert_eq!(value_or_sqlstate(&other, is_setup).await, "f", "{sql}, client has left");
+            until("the origin is released", is_released).await;
+
+            let dedicated = connect_app(pooled.proxy.rw).await;
+            run(&dedicated, sql).await;
+            switch_over(&pooled, epoch).await;
+            assert_ends(&dedicated, sql).await;
+            until("the origin is released", is_released).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_privileged_setting_from_stored_code_is_not_lost() {
+    let pooled = PoolFixture::start("", |_| {}).await;
+    let function = "CREATE FUNCTION begin_batch() RETURNS void LANGUAGE plpgsql SECURITY DEFINER \
+        AS $$BEGIN SET temp_file_limit = '3GB'; END$$";
+    pooled.administer(function).await;
+    let client = pooled.client("SELECT").await;
+    for sql in ["RESET work_mem", "SELECT begin_batch()"] {
+        run(&client, sql).await;
+        pooled.interpose().await;
+    }
+    assert_eq!(value_or_sqlstate(&client, "SHOW temp_file_limit").await, "3GB");
+}
+
+/// PL/pgSQL looks up the types of a function's variables once per backend.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_function_gets_the_types_of_its_callers_startup_search_path() {
+    let schema = "CREATE SCHEMA a CREATE TABLE orders (net int, tax int); \
+        CREATE SCHEMA b CREATE TABLE orders (tax int, net int); \
+        INSERT INTO a.orders VALUES (100, 19); INSERT INTO b.orders VALUES (19, 100); \
+        SET search_path = a; \
+        CREATE FUNCTION public.net() RETURNS int LANGUAGE plpgsql AS \
+          'DECLARE r orders%ROWTYPE; BEGIN SELECT * INTO r FROM orders; RETURN r.net; END'";
+    for primary in [Some(Postgres::primary()), primary_with_library()].into_iter().flatten() {
+        let pooled = PoolFixture::start_on(primary, "", |_| {}).await;
+        pooled.administer("GRANT CREATE ON DATABASE postgres TO app").await;
+        run(&direct(&pooled).await, schema).await;
+        let a = connect_with(pooled.port, "-c search_path=a").await;
+        let b = connect_with(pooled.port, "-c search_path=b").await;
+        for client in [&a, &b].repeat(4) {
+            assert_eq!(value_or_sqlstate(client, "SELECT public.net()").await, "100");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_update_of_pg_settings_migrates() {
+    let update = "UPDATE pg_catalog.pg_settings SET setting = '3MB' WHERE name = 'work_mem'";
+    let schema = format!(
+        "CREATE TABLE jobs (); CREATE FUNCTION tune() RETURNS trigger LANGUAGE plpgsql AS \
+           $$BEGIN {update}; RETURN NULL; END$$; \
+         CREATE TRIGGER tune AFTER INSERT ON jobs EXECUTE FUNCTION tune()"
+    );
+    let pooled = PoolFixture::start(&schema, |_| {}).await;
+    let mut clients = Vec::new();
+    for sql in ["INSERT INTO jobs DEFAULT VALUES", &format!("WITH x AS (SELECT) {update}")] {
+        clients.push(connect_app(pooled.proxy.rw).await);
+        run(&clients[clients.len() - 1], sql).await;
+    }
+    switch_over(&pooled, 1).await;
+    let values = [
+        value_or_sqlstate(&clients[0], "SHOW work_mem").await,
+        value_or_sqlstate(&clients[1], "SHOW work_mem").await,
+    ];
+    assert_eq!(values, ["3MB", "3MB"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_startup_value_is_not_replaced_silently() {
     let pooled = PoolFixture::start("", |_| {}).await;
     let mut clients = Vec::new();
