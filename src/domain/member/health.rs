@@ -88,6 +88,8 @@ pub struct ProcessSnapshot {
     pub postmaster: ProcessActivity,
     /// Live children that the postmaster has forked since the new-connection probe started.
     pub new_backends: Vec<ProcessActivity>,
+    /// Whether one of those waits for a lock that a session holds, such as on a catalog.
+    pub has_lock_waiter: bool,
     /// Scheduling state of the backend that serves the health probes' long-lived connection.
     pub held: ProcessActivity,
     /// Scheduling state of the backend that runs the write probe.
@@ -102,15 +104,15 @@ impl ProcessSnapshot {
     pub const UNKNOWN: ProcessSnapshot = ProcessSnapshot {
         postmaster: ProcessActivity::Unknown,
         new_backends: Vec::new(),
+        has_lock_waiter: false,
         held: ProcessActivity::Unknown,
         writer: ProcessActivity::Unknown,
         disk_writes: None,
     };
 
-    /// Whether a probe has no `backend`, while logins are pending.
-    fn is_reconnecting(&self, backend: ProcessActivity) -> bool {
-        matches!(backend, ProcessActivity::Unknown | ProcessActivity::Gone)
-            && !self.new_backends.is_empty()
+    /// Whether a probe has no `backend`, and a lock keeps it from logging in.
+    fn is_locked_out(&self, backend: ProcessActivity) -> bool {
+        self.has_lock_waiter && matches!(backend, ProcessActivity::Unknown | ProcessActivity::Gone)
     }
 }
 
@@ -339,11 +341,10 @@ impl HealthMonitor {
             }
             let sample = match probe {
                 HealthProbe::New => connect_progress(snapshot),
-                // Its new connection waits like the others, as for a lock on a catalog.
-                HealthProbe::Held if snapshot.is_reconnecting(snapshot.held) => {
+                HealthProbe::Held if snapshot.is_locked_out(snapshot.held) => {
                     connect_progress(snapshot)
                 }
-                HealthProbe::Write if snapshot.is_reconnecting(snapshot.writer) => {
+                HealthProbe::Write if snapshot.is_locked_out(snapshot.writer) => {
                     connect_progress(snapshot)
                 }
                 // If the backend has exited, a new connection is being opened.

@@ -188,9 +188,16 @@ impl PgDatabase {
             let memory = self.probes.memory.lock_unpoisoned();
             (memory.held, memory.writer, memory.device.flatten())
         };
+        let (pids, new_backends): (Vec<_>, _) =
+            since.map(|at| new_children(postmaster, at)).unwrap_or_default().into_iter().unzip();
+        let has_lock_waiter = !pids.is_empty() && {
+            let search = crate::blocking(move || pids.into_iter().any(titles::awaits_lock));
+            matches!(tokio::time::timeout(TITLE_SEARCH_TIMEOUT, search).await, Ok(Ok(true)))
+        };
         ProcessSnapshot {
             postmaster: to_activity(proc_stats::sample_process(postmaster)),
-            new_backends: since.map(|at| new_children(postmaster, at)).unwrap_or_default(),
+            new_backends,
+            has_lock_waiter,
             held: self.child_activity(postmaster, held),
             writer: self.child_activity(postmaster, writer),
             disk_writes: device.and_then(BlockDevice::completed_writes),
@@ -265,7 +272,8 @@ async fn held(
     probes: &HealthProbes,
     timeout: Duration,
 ) -> std::result::Result<HealthProbeResult, Error> {
-    if !session.is_open() {
+    let has_pid = probes.memory.lock_unpoisoned().held.is_some();
+    if !session.is_open() || !has_pid {
         // Until the connection is open, the postmaster is the process that must make progress.
         probes.memory.lock_unpoisoned().held = None;
         let pid = probe::backend_pid(session, timeout).await?;
@@ -289,12 +297,13 @@ fn to_probe_result(outcome: ProbeOutcome) -> HealthProbeResult {
     }
 }
 
-/// Returns the activity of the processes that the postmaster has started since `at`.
-fn new_children(postmaster: i32, at: BootTime) -> Vec<ProcessActivity> {
+/// Returns the PID and activity of the processes that the postmaster has started since `at`.
+fn new_children(postmaster: i32, at: BootTime) -> Vec<(i32, ProcessActivity)> {
     let at = proc_stats::ticks(at);
     let children = proc_stats::children(postmaster).unwrap_or_default();
-    let processes = children.into_iter().map(proc_stats::sample_process);
-    processes.filter(|p| matches!(p, Ok(Some(p)) if p.started >= at)).map(to_activity).collect()
+    let processes = children.into_iter().map(|pid| (pid, proc_stats::sample_process(pid)));
+    let new = processes.filter(|(_, sample)| matches!(sample, Ok(Some(p)) if p.started >= at));
+    new.map(|(pid, sample)| (pid, to_activity(sample))).collect()
 }
 
 fn to_activity(process: std::io::Result<Option<ProcessSample>>) -> ProcessActivity {

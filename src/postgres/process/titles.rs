@@ -31,3 +31,8 @@ pub fn checkpointer(postmaster: i32) -> Option<i32> {
     let pid = children(postmaster, "checkpointer").ok()?.next()?;
     Some(proc_stats::sample_process(pid).ok()??.inner_pid)
 }
+
+/// Checks whether a process waits for a heavyweight lock. That needs `update_process_title`.
+pub fn awaits_lock(pid: i32) -> bool {
+    read(pid).trim_end_matches([' ', '\0']).ends_with(" waiting")
+}

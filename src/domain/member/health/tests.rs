@@ -195,6 +195,7 @@ impl HealthHarness {
         ProcessSnapshot {
             postmaster: self.activity(server.postmaster),
             new_backends: server.new_backends.iter().map(|n| self.activity(*n)).collect(),
+            has_lock_waiter: false,
             held: self.activity(server.held),
             writer: self.activity(server.writer),
             disk_writes: server.disk_progresses.then_some(self.ticks),
@@ -603,4 +604,24 @@ fn write_alarm_lasts_while_syncs_are_slow() {
         !alarms.is_empty()
     });
     assert_eq!(raised, [false, true, true, true, true, true, false]);
+}
+
+#[test]
+fn probes_that_cannot_log_in_are_excused_only_by_a_lock() {
+    let asleep = ProcessActivity::Sleeping { work: 0, for_disk: false };
+    for has_lock_waiter in [true, false] {
+        let snapshot = ProcessSnapshot {
+            postmaster: asleep,
+            new_backends: vec![asleep],
+            has_lock_waiter,
+            ..ProcessSnapshot::UNKNOWN
+        };
+        let limits = HealthLimits::with_stall_timeout(Duration::from_millis(STALL_TIMEOUT_MS));
+        let at = |second| BootTime::from_nanos(0).plus(Duration::from_secs(second));
+        let mut monitor = HealthMonitor::new(limits);
+        HealthProbe::ALL.into_iter().for_each(|probe| monitor.record_start(probe, at(1)));
+        (1..=60).for_each(|second| monitor.record_snapshot(&snapshot, at(second)));
+        let (verdict, _) = monitor.evaluate(at(60));
+        assert_eq!(verdict == HealthVerdict::Degraded, has_lock_waiter, "{verdict:?}");
+    }
 }

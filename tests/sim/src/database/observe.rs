@@ -144,6 +144,7 @@ impl SimDatabase {
         ProcessSnapshot {
             postmaster: activity(stopped.all || stopped.postmaster),
             new_backends: Vec::new(),
+            has_lock_waiter: false,
             held: activity(stopped.all),
             writer,
             disk_writes: Some(if disk.hung { 0 } else { work }),
