@@ -202,13 +202,11 @@ async fn a_session_does_not_outlive_a_lock_from_stored_code() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replication_origin_from_stored_code_stays_with_its_client() {
-    let objects = "SELECT pg_replication_origin_create('o'); \
-        GRANT EXECUTE ON FUNCTION pg_replication_origin_session_setup, \
-          pg_replication_origin_session_is_setup TO app; \
+    // PostgreSQL 13 lets only a superuser use origins.
+    let objects = "SELECT pg_replication_origin_create('o'); ALTER ROLE app SUPERUSER; \
         CREATE FUNCTION replay() RETURNS void LANGUAGE plpgsql AS \
           $$BEGIN PERFORM pg_replication_origin_session_setup('o'); END$$; \
-        CREATE VIEW replays AS SELECT pg_replication_origin_session_setup('o')::text; \
-        GRANT SELECT ON replays TO app";
+        CREATE VIEW replays AS SELECT pg_replication_origin_session_setup('o')::text";
     let is_setup = "SELECT pg_replication_origin_session_is_setup()";
     for primary in [Some(Postgres::primary()), primary_with_library()].into_iter().flatten() {
         let pooled = PoolFixture::start_on(primary, "", |_| {}).await;
