@@ -10,8 +10,8 @@ use quorate_domain::protocol::lineage::Lineage;
 use quorate_domain::spec::SettingsReport;
 use quorate_domain::state::alarm::NoticeCode;
 use quorate_domain::state::observation::{
-    CLIENT_SLOTS_MAX, ClientAvailability, ClientSlot, DeclinedSwitchover, Fencing, ReloadResult,
-    RestoredData, SealedState,
+    CLIENT_SLOTS_MAX, ClientAvailability, ClientSlot, DeclinedSwitchover, Fencing, LastCommit,
+    ReloadResult, RestoredData, SealedState,
 };
 use quorate_domain::state::source::UncopiedData;
 use quorate_domain::state::upgrade::{LossRecord, UpgradeProgress};
@@ -167,6 +167,7 @@ pub(super) struct EpochMemory {
     pub declined: Option<DeclinedSwitchover>,
     /// The last epoch that ended with a restart in place that keeps the rows of unlogged tables.
     pub unlogged_epoch: Option<Epoch>,
+    pub last_commit: Option<LastCommit>,
     /// The protected kinds of data that the member had when it last stopped for a demotion.
     pub uncopied: Option<(Epoch, UncopiedData)>,
     /// Whether the data from before an upgrade was last found on disk.

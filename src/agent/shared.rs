@@ -469,6 +469,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             unlogged_tables: inner.postmaster.unlogged_tables.clone(),
             keeps_unlogged: inner.postmaster.keeps_unlogged,
             unlogged_epoch: inner.epoch_memory.unlogged_epoch,
+            last_commit: inner.epoch_memory.last_commit,
             uncopied: inner.epoch_memory.uncopied,
             source: inner.source.clone(),
             upgrade_losses: inner.postmaster.upgrade_losses.clone(),

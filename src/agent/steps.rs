@@ -271,6 +271,7 @@ pub trait Postmaster: Sync {
     type Clock: Clock + Clone;
     /// SQL session that runs the checkpoints before a clean shutdown.
     type Checkpoints: Checkpoints;
+    type ShutdownSession: ShutdownSession;
 
     fn clock(&self) -> Self::Clock;
 
@@ -318,6 +319,9 @@ pub trait Postmaster: Sync {
         false
     }
 
+    /// Opens the session for the coming shutdown; `None` on a standby, or if the login fails.
+    fn open_shutdown_session(&self) -> impl Future<Output = Option<Self::ShutdownSession>> + Send;
+
     /// Requests a fast shutdown, which does not wait for clients.
     fn begin_stop(&self) -> impl Future<Output = Result<()>> + Send;
 
@@ -335,6 +339,17 @@ pub trait Postmaster: Sync {
 pub trait Checkpoints: Send + 'static {
     /// Runs one checkpoint with a timeout. Returns `false` if no session can be opened.
     fn checkpoint(&mut self, timeout: Duration) -> impl Future<Output = Result<bool>> + Send;
+}
+
+/// A session that lasts until a fast shutdown begins its checkpoint.
+pub trait ShutdownSession: Send {
+    /// Flushes the WAL buffers, if the session still exists. The call has its own deadline.
+    fn flush_wal(&mut self) -> impl Future<Output = ()> + Send;
+}
+
+/// For a server whose shutdown never waits for a session.
+impl ShutdownSession for std::convert::Infallible {
+    async fn flush_wal(&mut self) {}
 }
 
 /// Builds the error for a step that timed out, whose outcome is unknown.

@@ -130,6 +130,7 @@ pub fn report(name: &str, condition: MemberCondition) -> MemberReport {
         keeps_unlogged: false,
         unlogged_epoch: None,
         declined: None,
+        last_commit: None,
         uncopied: None,
         source: None,
         upgrade_losses: None,

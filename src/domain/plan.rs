@@ -17,6 +17,7 @@ mod finding;
 mod health;
 mod jobs;
 mod monitor;
+mod old_primary;
 mod operation;
 mod partition;
 mod postponement;

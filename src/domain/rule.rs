@@ -207,6 +207,8 @@ rules! {
 "switchover.target-sessions" => Refused "fix the cause of its alarm, or name another standby";
     "switchover.target-version" =>
         Refused "upgrade its node to the newer version, or choose another standby";
+    "switchover.last-commits" =>
+        Refused "no action is needed; after 30 s the switchover continues without those commits";
     "switchover.target-sealed" =>
         Refused "no action is needed; if the target does not respond in time, the best remaining \
              standby is promoted";

@@ -642,6 +642,10 @@ impl PrimaryRole for PgDatabase {
         steps::Postmaster::is_shut_down(self).await == Ok(true)
     }
 
+    async fn last_commit_end(&self) -> Result<Lsn> {
+        self.last_commit_end().await
+    }
+
     async fn uncopied_data(&self, wanted: UncopiedData) -> Result<UncopiedData> {
         self.uncopied_data(wanted).await
     }

@@ -187,6 +187,21 @@ impl steps::Checkpoints for CheckpointSession {
     }
 }
 
+/// A SQL session in a walsender.
+pub struct WalsenderSession(pub(crate) SqlSession);
+
+impl steps::ShutdownSession for WalsenderSession {
+    async fn flush_wal(&mut self) {
+        if self.0.is_open()
+            && let Err(error) = self.0.emit_barrier_locally().await
+            // The shutdown checkpoint has begun, which flushes the WAL itself.
+            && !matches!(error, connection::Error::ConnectionLost(_))
+        {
+            warn!(%error, "could not flush the WAL during the shutdown");
+        }
+    }
+}
+
 /// Gives the failover steps in `agent::steps` access to a member's database and the current cluster
 /// configuration.
 pub(super) struct StepDriver<'a> {

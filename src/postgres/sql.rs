@@ -16,4 +16,5 @@ pub mod session;
 pub mod slot_xmin;
 pub mod source_probe;
 pub mod status;
+mod walsender_session;
 pub mod xid_bound;

@@ -8,6 +8,7 @@ pub mod abandoned_record;
 pub mod archive_status;
 pub mod database_copy;
 pub mod decoder;
+pub mod last_commit;
 pub mod layout;
 pub mod logical_changes;
 pub mod preallocated;

@@ -229,6 +229,7 @@ fn report(condition: MemberCondition) -> MemberReport {
         keeps_unlogged: false,
         unlogged_epoch: None,
         declined: None,
+        last_commit: None,
         uncopied: None,
         source: None,
         upgrade_losses: None,

@@ -11,7 +11,7 @@ use quorate_domain::protocol::sync_config::SyncConfig;
 use quorate_domain::state::ClusterSpec;
 use quorate_domain::state::source::UncopiedData;
 use quorate_host::watch;
-use quorate_types::{Epoch, MemberName};
+use quorate_types::{Epoch, Lsn, MemberName};
 
 use super::Result;
 
@@ -141,6 +141,11 @@ pub trait PrimaryRole: Send + Sync + 'static {
     /// has its own deadline.
     fn has_stopped_cleanly(&self) -> impl Future<Output = bool> + Send {
         async { false }
+    }
+
+    /// Returns an LSN up to which the WAL of the stopped primary has all its commits.
+    fn last_commit_end(&self) -> impl Future<Output = Result<Lsn>> + Send {
+        async { Ok(Lsn(0)) }
     }
 
     /// Returns which of the `wanted` kinds the stopped data directory has.

@@ -3,6 +3,10 @@
 //! If the primary accepts a connection, it is not stopped until the target has acknowledged a fresh
 //! WAL record. A stuck standby delays the shutdown by about one second at most. The potentially
 //! slow checkpoints run earlier, as a separate step.
+//!
+//! The WAL writer exits as the shutdown begins, without a last flush. If the checkpoint is then held
+//! up, asynchronous commits stay in the WAL buffers, and a kill would lose them. A session that
+//! outlasts the others flushes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +19,7 @@ use quorate_types::pg_status::Walsender;
 use quorate_types::{Lsn, MemberName};
 use tracing::{info, warn};
 
-use super::{Postmaster, Result, Server, timed_out};
+use super::{Postmaster, Result, Server, ShutdownSession as _, timed_out};
 use crate::driver::{Error, StillRequested};
 
 /// Timeout for the switchover target to acknowledge a fresh WAL record before the primary shuts
@@ -100,6 +104,8 @@ pub async fn stop_for_switchover<RT: Runtime, P: Postmaster, S: Server>(
         true => await_standbys::<RT, P, S>(postmaster, server, target, resumable_slots).await?,
         false => ShutdownObstacles::default(),
     };
+    // Not earlier, because it would look like a lagging replication client.
+    let session = postmaster.open_shutdown_session().await;
     server.await_listeners().await;
     if !still_wanted() {
         // The operation ended during the wait, so the primary keeps running.
@@ -126,13 +132,14 @@ pub async fn stop_for_switchover<RT: Runtime, P: Postmaster, S: Server>(
         true if keeps_unlogged => (UNLOGGED_SHUTDOWN_TIMEOUT, SHUTDOWN_STALL_TIMEOUT),
         _ => (SWITCHOVER_SHUTDOWN_TIMEOUT, SHUTDOWN_STALL_TIMEOUT),
     };
-    await_stop(postmaster, limit, stall_limit).await
+    await_stop(postmaster, session, limit, stall_limit).await
 }
 
 /// Shuts the server down cleanly within `limit`, and kills it if that fails.
 pub async fn stop(postmaster: &impl Postmaster, limit: Duration) -> Result<()> {
+    let session = postmaster.open_shutdown_session().await;
     match postmaster.begin_stop().await {
-        Ok(()) => await_stop(postmaster, limit, SHUTDOWN_STALL_TIMEOUT).await,
+        Ok(()) => await_stop(postmaster, session, limit, SHUTDOWN_STALL_TIMEOUT).await,
         Err(_) => postmaster.kill_and_wait().await,
     }
 }
@@ -214,14 +221,15 @@ impl ShutdownObstacles {
 
 /// Waits for the postmaster to exit after a stop request. Kills the process tree if the shutdown
 /// exceeds `limit`, or makes no progress for `stall_limit`.
-async fn await_stop(
-    postmaster: &impl Postmaster,
+async fn await_stop<P: Postmaster>(
+    postmaster: &P,
+    session: Option<P::ShutdownSession>,
     limit: Duration,
     stall_limit: Duration,
 ) -> Result<()> {
     let stopped = {
         let _stopping = StoppingGuard::new(postmaster.stopping());
-        await_exit(postmaster, limit, stall_limit).await?
+        await_exit(postmaster, session, limit, stall_limit).await?
     };
     if stopped {
         return Ok(());
@@ -250,8 +258,9 @@ impl ChildrenSample {
 }
 
 /// Returns `true` when the postmaster exits, or `false` if the shutdown stalls.
-async fn await_exit(
-    postmaster: &impl Postmaster,
+async fn await_exit<P: Postmaster>(
+    postmaster: &P,
+    mut session: Option<P::ShutdownSession>,
     limit: Duration,
     stall_limit: Duration,
 ) -> Result<bool> {
@@ -273,6 +282,12 @@ async fn await_exit(
                 .is_some_and(|(now, before)| now.are_exiting(before, clock.now().since(started)));
             if now.has_progressed(&progress) || are_exiting {
                 progressed_at = clock.now();
+            }
+            // A session can complete one more commit before it exits.
+            let may_have_committed =
+                children.zip(before).is_none_or(|(now, before)| now.count != before.count);
+            if let Some(session) = session.as_mut().filter(|_| may_have_committed) {
+                session.flush_wal().await;
             }
             (progress, checked_at) = (now, clock.now());
         }

@@ -10,7 +10,7 @@ use quorate_domain::member::desired::{DesiredState, desired_on};
 use quorate_domain::member::reconcile::{EndReason, ProcessState};
 use quorate_domain::mutant::{Mutant, without};
 use quorate_domain::plan::endangered_slots;
-use quorate_domain::state::observation::DeclinedSwitchover;
+use quorate_domain::state::observation::{DeclinedSwitchover, LastCommit};
 use quorate_domain::state::source::SourceStage;
 use quorate_domain::state::{ClusterState, Operation, OperationKind};
 use quorate_host::clock::Clock;
@@ -33,6 +33,9 @@ const CRASH_BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// Clients are waiting while the slots are listed.
 const SLOT_LIST_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Clients are waiting while the WAL is read, and the lease is running out.
+const LAST_COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Failed attempts to record that PostgreSQL has exited, after which a stopping agent exits anyway.
 const STOP_ATTEMPTS: u32 = 5;
@@ -173,6 +176,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             warn!(%epoch, %error, "clean shutdown failed");
         }
         // Before the exit is reported, because the leader then decides.
+        self.find_last_commit(epoch).await;
         self.find_uncopied_data(epoch, state).await;
         if keeps_unlogged && self.shared.database.has_stopped_cleanly().await {
             self.shared.lock().epoch_memory.unlogged_epoch = Some(epoch);
@@ -225,6 +229,16 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let inner = self.shared.lock();
         (inner.epoch_memory.declined.as_ref().zip(state.operation.as_ref()))
             .is_some_and(|(declined, op)| declined.is(op))
+    }
+
+    /// Records how much WAL the next primary needs.
+    async fn find_last_commit(&self, epoch: Epoch) {
+        let work = self.shared.database.last_commit_end();
+        let found = self.with_timeout("finding the last commit", LAST_COMMIT_TIMEOUT, work).await;
+        if let Err(error) = &found {
+            warn!(%error, "the switchover will wait for this member to restart");
+        }
+        self.shared.lock().epoch_memory.last_commit = Some(LastCommit { epoch, end: found.ok() });
     }
 
     /// Records the protected kinds of data that a primary has after its stop for a demotion.

@@ -10,19 +10,17 @@ pub(crate) mod reader;
 use quorate_postgres::wal::layout::{
     RM_DBASE, RM_HEAP, RM_LOGICAL_MESSAGE, RM_TBLSPC, RM_XACT, RM_XLOG, field,
 };
-use quorate_postgres::wal::record::{BlockReference, Record};
+use quorate_postgres::wal::record::{
+    BlockReference, Record, XLOG_XACT_ABORT, XLOG_XACT_ABORT_PREPARED, XLOG_XACT_COMMIT,
+    XLOG_XACT_COMMIT_PREPARED, XLOG_XACT_OPMASK,
+};
 use quorate_types::Lsn;
 
-use super::coverage::record::{
-    XLOG_CHECKPOINT_SHUTDOWN, XLOG_END_OF_RECOVERY, XLOG_XACT_COMMIT, XLOG_XACT_COMMIT_PREPARED,
-    XLOG_XACT_OPMASK, leading_time,
-};
+use super::coverage::record::{XLOG_CHECKPOINT_SHUTDOWN, XLOG_END_OF_RECOVERY, leading_time};
 use super::idle::is_probe;
 use crate::restore::{RecoveryTarget, WallMicros};
 
 const XLOG_RESTORE_POINT: u8 = 0x70;
-const XLOG_XACT_ABORT: u8 = 0x20;
-const XLOG_XACT_ABORT_PREPARED: u8 = 0x40;
 const XLOG_XACT_HAS_INFO: u8 = 0x80;
 const XLOG_HEAP_DELETE: u8 = 0x10;
 const XLOG_HEAP_INPLACE: u8 = 0x70;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_postgres::sql::probe;
 use quorate_postgres::wal::layout::{RM_LOGICAL_MESSAGE, RM_STANDBY, RM_XACT, RM_XLOG, field};
-use quorate_postgres::wal::record::Record;
+use quorate_postgres::wal::record::{Record, XLOG_XACT_COMMIT, XLOG_XACT_OPMASK};
 use quorate_types::{Lsn, Timeline};
 
 use super::WalSource;
@@ -27,8 +27,6 @@ const XLOG_CHECKPOINT_ONLINE: u8 = 0x10;
 /// Marks the start of an online checkpoint since PostgreSQL 17. Unused before.
 const XLOG_CHECKPOINT_REDO: u8 = 0xE0;
 const XLOG_RUNNING_XACTS: u8 = 0x10;
-const XLOG_XACT_OPMASK: u8 = 0x70;
-const XLOG_XACT_COMMIT: u8 = 0x00;
 /// Size of `xl_logical_message` without its text.
 const MESSAGE_HEADER_BYTES: usize = 24;
 

@@ -9,8 +9,6 @@ use quorate_types::{Lsn, MemberName};
 
 use super::operation::failover_deadline;
 use super::ranking::{CandidateSelection, catching_up};
-use super::unlogged::has_failed;
-use super::upgrade::PAUSED_REPORT_TIMEOUT;
 use super::{
     DATA_LOSS_DELAY, FAILOVER_TARGET_TIMEOUT, Finding, PRIMARY_RESTART_TIMEOUT, PlanPass,
     TARGET_SEAL_TIMEOUT, UPGRADED_PRIMARY_TIMEOUT,
@@ -230,7 +228,8 @@ impl PlanPass<'_> {
         let next = |selection: CandidateSelection, within_lag_of: Option<Lsn>| match selection {
             CandidateSelection::CatchUp(order) => Ok(FailoverStep::CatchUp(order)),
             CandidateSelection::Grant { evidence, chosen } => {
-                match self.awaited_better_candidate(&chosen.member) {
+                let awaited = self.awaited_old_primary(&chosen);
+                match awaited.or_else(|| self.awaited_better_candidate(&chosen.member)) {
                     Some(finding) => Err(Box::new(finding)),
                     None => Ok(FailoverStep::Grant(GrantChoice {
                         within_lag_of,
@@ -275,16 +274,9 @@ impl PlanPass<'_> {
     /// its old primary restarts: if that was killed during its shutdown, only it has the last commits.
     pub(super) fn lost_primary_end(&self) -> Option<Lsn> {
         let tenure = self.state.tenure.as_ref()?;
-        let holder = &tenure.member;
         let is_switchover = tenure.closed.as_ref()?.reason == CloseReason::Switchover
             && self.state.operation.as_ref().is_some_and(|op| op.kind.handover_target().is_some());
-        let is_restarting = self.current_seal(holder).is_none()
-            && match self.fresh_report(holder) {
-                Some(observed) => !has_failed(&observed.report),
-                // A new Raft leader may receive the standbys' reports first.
-                None => self.unreachable_for(holder) < PAUSED_REPORT_TIMEOUT,
-            };
-        self.primary_end().filter(|_| !(is_switchover && is_restarting))
+        self.primary_end().filter(|_| !(is_switchover && self.is_old_primary_restarting()))
     }
 
     /// Chooses the next primary when the operator accepts data loss. Data that counts in quorums is

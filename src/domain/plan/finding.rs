@@ -109,6 +109,11 @@ pub enum Finding {
     AwaitingTarget {
         member: MemberName,
     },
+    /// Waiting for the restart of the old primary, whose last commits the candidate may lack.
+    AwaitingOldPrimary {
+        member: MemberName,
+        candidate: MemberName,
+    },
     /// The failover waits for the crashed primary itself to return, because too many recent
     /// failovers followed PostgreSQL crashes.
     CrashLimit {
@@ -265,6 +270,7 @@ impl Finding {
             Finding::AwaitingCandidates { refusal, .. } => refusal.rule(),
             Finding::AwaitingSource { .. } => rule!("source.primary"),
             Finding::AwaitingTarget { .. } => rule!("switchover.target-sealed"),
+            Finding::AwaitingOldPrimary { .. } => rule!("switchover.last-commits"),
             Finding::CrashLimit { .. } => rule!("takeover.crash-bound"),
             Finding::CatchingUp { .. } => rule!("takeover.catch-up"),
             Finding::Granting { .. } => rule!("takeover.grant"),
@@ -338,6 +344,7 @@ impl Finding {
             | Finding::HolderCannotCommit { member }
             | Finding::AwaitingPeers { member, .. }
             | Finding::AwaitingTarget { member }
+            | Finding::AwaitingOldPrimary { member, .. }
             | Finding::CrashLimit { member, .. }
             | Finding::CatchingUp { member, .. }
             | Finding::Granting { member, .. }
@@ -473,6 +480,9 @@ impl fmt::Display for Finding {
                 write!(f, " (stopped streaming for the failover: {})", MemberName::list(sealed))
             }
             Finding::AwaitingSource { text } => f.write_str(text),
+            Finding::AwaitingOldPrimary { member, candidate } => {
+                write!(f, "waiting for {member} to restart: {candidate} may lack its last commits")
+            }
             Finding::AwaitingTarget { member } => {
                 write!(
                     f,

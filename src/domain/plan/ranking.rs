@@ -208,9 +208,7 @@ impl PlanPass<'_> {
         self.check_restarted(sealed)?;
         let mut candidates: Vec<&SealedState> = sealed.iter().filter(|s| !s.no_room).collect();
         candidates.sort_by_key(|s| (self.handicap(&s.member), Reverse(s.wal_end())));
-        // Without the read quorum, leaving WAL behind loses commits. Only a member that cannot be
-        // promoted at all justifies that.
-        let lossless = proof == GrantProof::Quorum;
+        // Only a member that cannot be promoted at all justifies the loss of its commits.
         let hopeless = self.handicap(&longest.member) > Handicap::Unreachable;
         // Each candidate gets one attempt to reach this end of WAL, in their order.
         let tried =
@@ -220,6 +218,7 @@ impl PlanPass<'_> {
             let witnesses: Vec<SealedState> =
                 sealed.iter().filter(|s| s.wal_end() <= next.wal_end()).cloned().collect();
             let direct = grant(&witnesses).ok();
+            let lossless = proof == GrantProof::Quorum && !self.may_lack_last_commit(next);
             if (direct.is_none() || !lossless)
                 && last_tried.is_none_or(|last| rank > last)
                 && let Some(order) = self.catch_up_order(next, longest)

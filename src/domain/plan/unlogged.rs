@@ -6,16 +6,14 @@ use std::time::Duration;
 
 use quorate_types::{Epoch, MemberName, WallMillis};
 
-use super::upgrade::PAUSED_REPORT_TIMEOUT;
+use super::old_primary::RestartProgress;
 use super::{PRIMARY_RESTART_TIMEOUT, PROMOTION_DEADLINE, PlanPass, UNLOGGED_HOLDER_TIMEOUT};
-use crate::state::cause::CauseKind;
-use crate::state::observation::{MemberCondition, MemberReport};
 use crate::state::{CloseReason, ClusterState, OperationKind};
 
 impl ClusterState {
     /// Returns the time after which a promotion is aborted. PostgreSQL syncs every unlogged relation
     /// as it is promoted, and an abort would empty them. The argument is the promoted member's
-    /// [`MemberReport::unlogged_epoch`].
+    /// `MemberReport::unlogged_epoch`.
     pub fn promotion_deadline(&self, unlogged_epoch: Option<Epoch>) -> Duration {
         if unlogged_epoch.map(Epoch::next) == Some(self.epoch) {
             return UNLOGGED_HOLDER_TIMEOUT;
@@ -42,16 +40,15 @@ impl PlanPass<'_> {
         // A clock that was set back must not prolong the wait.
         let waited = Duration::from_millis(self.wall.0.abs_diff(since.0));
         let holder = &self.state.tenure.as_ref()?.member;
-        let timeout = match self.fresh_report(holder) {
-            // A new Raft leader may receive the standbys' reports first.
-            None if self.unreachable_for(holder) >= PAUSED_REPORT_TIMEOUT => return None,
-            Some(observed) if has_failed(&observed.report) => PRIMARY_RESTART_TIMEOUT,
-            _ => UNLOGGED_HOLDER_TIMEOUT,
+        let timeout = match self.old_primary_restart()? {
+            RestartProgress::Unreachable => return None,
+            RestartProgress::Failed => PRIMARY_RESTART_TIMEOUT,
+            RestartProgress::Expected => UNLOGGED_HOLDER_TIMEOUT,
         };
         (waited < timeout).then_some(holder)
     }
 
-    /// Returns the [`MemberReport::unlogged_epoch`] that `member` last reported.
+    /// Returns the `MemberReport::unlogged_epoch` that `member` last reported.
     pub(super) fn unlogged_epoch(&self, member: &MemberName) -> Option<Epoch> {
         self.observed.members.get(member)?.report.unlogged_epoch
     }
@@ -83,16 +80,5 @@ impl PlanPass<'_> {
             .is_some_and(|op| op.kind.handover_target() != Some(&tenure.member));
         let has_rows = self.unlogged_epoch(&tenure.member) == Some(tenure.epoch);
         (has_rows && !is_overridden).then_some(tenure.closed.as_ref()?.at)
-    }
-}
-
-/// A member is also down while it swaps its data directory or removes scratch files.
-pub(super) fn has_failed(report: &MemberReport) -> bool {
-    match report.condition {
-        MemberCondition::Starting | MemberCondition::Standby(_) | MemberCondition::Unknown => false,
-        MemberCondition::Down => report.problems_with_causes().any(|(_, cause)| {
-            !matches!(cause.kind, CauseKind::ConfigurationDiffers | CauseKind::PreparingShutdown)
-        }),
-        _ => true,
     }
 }

@@ -202,6 +202,9 @@ pub struct MemberReport {
     /// The last epoch that this member ended with such a restart. Only it has those rows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unlogged_epoch: Option<Epoch>,
+    /// From the member's last stop for a switchover.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_commit: Option<LastCommit>,
     /// The protected kinds of data that the primary of that epoch had when it stopped for a demotion.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uncopied: Option<(Epoch, super::source::UncopiedData)>,
@@ -326,6 +329,14 @@ impl DeclinedSwitchover {
     pub fn is(&self, operation: &super::Operation) -> bool {
         (self.operation, self.epoch) == (operation.id, operation.epoch)
     }
+}
+
+/// The last commit of a primary that has stopped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastCommit {
+    pub epoch: Epoch,
+    /// An LSN at or after its end; `None` if the WAL could not be read.
+    pub end: Option<Lsn>,
 }
 
 /// Result of a configuration reload.

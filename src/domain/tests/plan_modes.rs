@@ -12,7 +12,7 @@ use crate::state::alarm::AlarmCode;
 use crate::state::command::{Change, Grant};
 use crate::state::event::EventKind;
 use crate::state::feature_level::FeatureLevel;
-use crate::state::observation::{MemberCondition, MemberReport};
+use crate::state::observation::{LastCommit, MemberCondition, MemberReport};
 use crate::state::{CloseReason, ClusterSpec, SynchronousMode, Tags};
 
 /// A test cluster whose first member is the active primary of epoch 2. The planner makes every
@@ -498,6 +498,61 @@ fn async_switchover_waits_for_the_restarting_primary_despite_max_lag_bytes() {
             _ => panic!("{:?}", plan.findings),
         };
         assert_eq!(within_lag_of.is_none(), is_reporting);
+    }
+}
+
+/// Returns a cluster whose primary has stopped for a switchover to b, with its last commit at `end`.
+/// Both standbys are sealed at LSN 400.
+fn stopped_for_switchover(end: Option<u64>) -> (Scenario, Option<LastCommit>) {
+    let mut scenario = Scenario::new("a b c", |_| ());
+    scenario.steps(3, &[("b", 0), ("c", 0)]);
+    scenario.leader.observed.level = FeatureLevel::THIRD;
+    scenario.bench.ok(Change::StartSwitchover {
+        expect_epoch: Epoch(2),
+        target: m("b"),
+        by: "test".to_owned(),
+        requires_slots: false,
+    });
+    scenario.bench.close(CloseReason::Switchover, true);
+    let last_commit = Some(LastCommit { epoch: Epoch(2), end: end.map(Lsn) });
+    scenario.leader.receive("a", MemberReport { last_commit, ..standby("a", 2, 0) });
+    scenario.report_sealed(&[("b", 100), ("c", 100)]);
+    (scenario, last_commit)
+}
+
+#[test]
+fn switchover_fetches_the_commits_that_only_the_old_primary_has() {
+    assert_eq!(stopped_for_switchover(Some(400)).0.fail_over().member, m("b"));
+    for end in [Some(401), None] {
+        let (mut scenario, last_commit) = stopped_for_switchover(end);
+        let plan = scenario.leader.plan(&scenario.bench);
+        assert_eq!(
+            (rules(&plan).last(), &plan.proposal),
+            (Some(&"switchover.last-commits"), &None)
+        );
+        let seal = sealed_report(&holder("a", 3, 2, 500, 2));
+        scenario.leader.receive("a", MemberReport { last_commit, ..seal });
+        let order = scenario.leader.plan(&scenario.bench).proposal.unwrap();
+        assert!(matches!(&order, Change::CatchUp(order) if order.member == m("b")), "{order:?}");
+        scenario.bench.ok(order);
+        scenario.report_sealed(&[("b", 0)]);
+        assert_eq!(scenario.fail_over().member, m("b"));
+    }
+}
+
+#[test]
+fn switchover_stops_waiting_for_an_old_primary_that_does_not_return() {
+    for (waited_ms, is_reporting) in [(5_000, false), (30_000, true)] {
+        let (mut scenario, last_commit) = stopped_for_switchover(Some(401));
+        for (step_ms, is_granted) in [(waited_ms - 1, false), (1, true)] {
+            scenario.leader.advance_ms(step_ms);
+            scenario.report_sealed(&[("b", 100), ("c", 100)]);
+            if is_reporting {
+                scenario.leader.receive("a", MemberReport { last_commit, ..standby("a", 2, 0) });
+            }
+            let proposal = scenario.leader.plan(&scenario.bench).proposal;
+            assert_eq!(matches!(proposal, Some(Change::Grant(_))), is_granted, "{proposal:?}");
+        }
     }
 }
 

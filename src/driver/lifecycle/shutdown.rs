@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use quorate_agent::driver::{PendingShutdown, RedoDistance, StillRequested};
+use quorate_agent::driver::{Error, PendingShutdown, RedoDistance, StillRequested};
 use quorate_agent::steps::{CheckpointSample, Postmaster, PreCheckpoint, pre_checkpoint, stop};
 use quorate_domain::plan::ReplayQuorum;
 use quorate_domain::state::source::{SourceStage, UncopiedData};
@@ -16,15 +16,16 @@ use quorate_postgres::sql::notifications;
 use quorate_postgres::sql::probe::last_checkpoint;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_postgres::tools::controldata;
-use quorate_types::MemberName;
+use quorate_postgres::wal::last_commit::last_commit_end;
 use quorate_types::lock::MutexExt;
 use quorate_types::pg_status::Walsender;
+use quorate_types::{Lsn, MemberName};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use crate::error::{self, Result};
 use crate::monitoring::unlogged::UnloggedRelations;
-use crate::server::{CheckpointSession, PgServer};
+use crate::server::{CheckpointSession, PgServer, WalsenderSession};
 use crate::slots::external::usable_client_slots;
 use crate::{PgDatabase, STATEMENT_TIMEOUT, blocking};
 
@@ -117,6 +118,23 @@ impl PgDatabase {
         .await?
     }
 
+    /// See [`quorate_agent::driver::PrimaryRole::last_commit_end`].
+    pub(crate) async fn last_commit_end(&self) -> Result<Lsn> {
+        let pgdata = self.settings.layout.pgdata.clone();
+        let read = move || {
+            Ok((controldata::is_shut_down(&pgdata)?, controldata::stored_checkpoint(&pgdata)?))
+        };
+        let (is_shut_down, checkpoint) = blocking(read).await?.map_err(error::file)?;
+        let checkpoint =
+            checkpoint.ok_or_else(|| Error::Failed("the control file is truncated".to_owned()))?;
+        if is_shut_down {
+            return Ok(checkpoint);
+        }
+        let (wal, segment_bytes) = (self.settings.layout.wal_dir(), self.segment_bytes().await?);
+        let found = blocking(move || last_commit_end(&wal, segment_bytes, checkpoint)).await?;
+        found.map_err(|error| Error::Failed(error.to_string()))
+    }
+
     pub(crate) async fn stop_for_switchover(
         &self,
         target: &MemberName,
@@ -147,6 +165,7 @@ impl PgDatabase {
 impl Postmaster for PgDatabase {
     type Clock = BootClock;
     type Checkpoints = CheckpointSession;
+    type ShutdownSession = WalsenderSession;
 
     fn clock(&self) -> BootClock {
         BootClock
@@ -205,6 +224,18 @@ impl Postmaster for PgDatabase {
 
     fn must_keep_unlogged(&self) -> bool {
         self.state.lock_unpoisoned().process.upgrades_unlogged
+    }
+
+    async fn open_shutdown_session(&self) -> Option<WalsenderSession> {
+        if !self.state.lock_unpoisoned().process.known_status.primary {
+            return None;
+        }
+        let opened =
+            Box::pin(SqlSession::open_as_walsender(self.target(), STATEMENT_TIMEOUT)).await;
+        if let Err(error) = &opened {
+            warn!(%error, "could not connect; a shutdown that stalls can lose asynchronous commits");
+        }
+        opened.ok().map(WalsenderSession)
     }
 
     async fn begin_stop(&self) -> Result<()> {

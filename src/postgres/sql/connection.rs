@@ -6,7 +6,7 @@
 //! connection that timed out is dropped, because the response may still arrive.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -16,6 +16,7 @@ use quorate_host::fs;
 use quorate_types::Lsn;
 use quorate_types::lock::MutexExt as _;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::UnixStream;
 use tokio::task::JoinHandle;
 use tokio_postgres::config::Host;
 use tokio_postgres::error::SqlState;
@@ -29,6 +30,7 @@ use crate::auth::login_fallback::{
     self, AGENT_ROLE, LoginFallback, LoginMethod, LoginRole, RejectedPart,
 };
 use crate::process::sockets::socket_path;
+use crate::sql::walsender_session;
 
 /// `application_name` of our own connections.
 pub const APPLICATION_NAME: &str = "quorate";
@@ -143,9 +145,11 @@ pub struct LocalTarget {
 
 /// The purpose of a SQL session: Quorate's own work, or probing client logins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum SessionPurpose {
+pub(super) enum SessionPurpose {
     /// A session for Quorate's own work, which must succeed even if client sessions fail.
     Internal,
+    /// The same in a walsender: see [`walsender_session`].
+    Walsender,
     /// A probe of whether ordinary clients can connect.
     ClientProbe,
 }
@@ -187,7 +191,7 @@ impl LocalTarget {
             |major: u32, option: &str| (self.fallback.major() >= major).then(|| option.to_owned());
         options.extend(since(14, "idle_session_timeout=0"));
         options.extend(since(17, "transaction_timeout=0"));
-        if purpose == SessionPurpose::Internal {
+        if purpose != SessionPurpose::ClientProbe {
             // Preloaded libraries and login triggers can fail at session start.
             options.extend(
                 ["session_preload_libraries=", "local_preload_libraries="].map(str::to_owned),
@@ -259,6 +263,20 @@ impl Connection {
         Self::open_with_fallback(target, SessionPurpose::Internal, timeout).await
     }
 
+    /// Opens a connection even if superusers occupy every connection slot. It must be closed soon,
+    /// because it may be a walsender, which the steps of a failover terminate or wait for.
+    pub async fn open_briefly(target: &LocalTarget, timeout: Duration) -> Result<Self, Error> {
+        let started = Instant::now();
+        match Self::open(target, timeout).await {
+            Err(full @ Error::TooManyConnections(_)) => {
+                let remaining = timeout.saturating_sub(started.elapsed());
+                let opened = Self::open_with_fallback(target, SessionPurpose::Walsender, remaining);
+                Box::pin(opened).await.map_err(|_| full)
+            }
+            result => result,
+        }
+    }
+
     /// Opens a connection with a normal client's startup, including preloaded libraries and login
     /// triggers. If it is rejected, so are clients.
     pub async fn open_as_client(target: &LocalTarget, timeout: Duration) -> Result<Self, Error> {
@@ -275,7 +293,7 @@ impl Connection {
         }
     }
 
-    async fn open_with_fallback(
+    pub(super) async fn open_with_fallback(
         target: &LocalTarget,
         purpose: SessionPurpose,
         timeout: Duration,
@@ -293,7 +311,12 @@ impl Connection {
                 continue;
             }
             let remaining = timeout.saturating_sub(started.elapsed());
-            match Self::dial(&target.config(&method, purpose), NoTls, remaining).await {
+            let config = target.config(&method, purpose);
+            let dialed = match purpose {
+                SessionPurpose::Walsender => Self::dial_walsender(target, &config, remaining).await,
+                _ => Self::dial(&config, NoTls, remaining).await,
+            };
+            match dialed {
                 Ok(connection) => {
                     if target.fallback.record_login(method.role) {
                         let reasons: Vec<_> =
@@ -331,14 +354,20 @@ impl Connection {
             let ([Host::Unix(dir)], [port]) = (config.get_hosts(), config.get_ports()) else {
                 return Self::start(config.connect(tls).await?).await;
             };
-            let stream =
-                fs::connect_stream(&socket_path(dir, *port)).map_err(|e| match e.kind() {
-                    // connect(2) returns EAGAIN for a Unix socket whose backlog is full.
-                    std::io::ErrorKind::WouldBlock => Error::QueueFull,
-                    _ => Error::ConnectionLost(format!("error connecting to server: {e}")),
-                })?;
-            Self::start(config.connect_raw(stream, NoTls).await?).await
+            Self::start(config.connect_raw(connect_socket(dir, *port)?, NoTls).await?).await
         };
+        tokio::time::timeout(timeout, Box::pin(opening))
+            .await
+            .unwrap_or(Err(Error::Timeout(timeout)))
+    }
+
+    async fn dial_walsender(
+        target: &LocalTarget,
+        config: &Config,
+        timeout: Duration,
+    ) -> Result<Self, Error> {
+        let stream = walsender_session::relay(connect_socket(&target.socket_dir, target.port)?);
+        let opening = async { Self::start(config.connect_raw(stream, NoTls).await?).await };
         tokio::time::timeout(timeout, Box::pin(opening))
             .await
             .unwrap_or(Err(Error::Timeout(timeout)))
@@ -425,6 +454,14 @@ impl Connection {
     pub fn take_notices(&self) -> Vec<String> {
         self.notices.lock_unpoisoned().drain(..).collect()
     }
+}
+
+fn connect_socket(dir: &Path, port: u16) -> Result<UnixStream, Error> {
+    fs::connect_stream(&socket_path(dir, port)).map_err(|e| match e.kind() {
+        // connect(2) returns EAGAIN for a Unix socket whose backlog is full.
+        std::io::ErrorKind::WouldBlock => Error::QueueFull,
+        _ => Error::ConnectionLost(format!("error connecting to server: {e}")),
+    })
 }
 
 /// A result row in text format.

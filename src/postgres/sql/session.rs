@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use quorate_pgwire::quote;
 use quorate_types::{Lsn, Timeline};
 
-use crate::sql::connection::{Connection, Error, LocalTarget, PreparedQuery, Row};
+use crate::sql::connection::{Connection, Error, LocalTarget, PreparedQuery, Row, SessionPurpose};
 use crate::sql::xid_bound::DECLARE_OWN_XID;
 
 /// Condition on `pg_stat_get_activity` that excludes our own connections: those of this session's
@@ -45,6 +45,12 @@ impl SqlSession {
     /// `timeout` is the default timeout for each call.
     pub fn new(target: LocalTarget, timeout: Duration) -> Self {
         Self { target, connection: None, timeout }
+    }
+
+    /// Opens a session that a fast shutdown terminates only when all others have exited.
+    pub async fn open_as_walsender(target: LocalTarget, timeout: Duration) -> Result<Self, Error> {
+        let opened = Connection::open_with_fallback(&target, SessionPurpose::Walsender, timeout);
+        Ok(Self { connection: Some(opened.await?), target, timeout })
     }
 
     pub fn target(&self) -> &LocalTarget {

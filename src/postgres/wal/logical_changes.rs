@@ -13,13 +13,10 @@ use quorate_types::Lsn;
 use crate::wal::decoder::{InvalidWal, WalDecoder};
 use crate::wal::layout::{RM_HEAP, RM_HEAP2, RM_LOGICAL_MESSAGE, RM_XACT, word};
 use crate::wal::reader::{Error, WalReader};
-use crate::wal::record::Record;
+use crate::wal::record::{
+    Record, XLOG_XACT_ABORT, XLOG_XACT_ABORT_PREPARED, XLOG_XACT_COMMIT, XLOG_XACT_COMMIT_PREPARED,
+};
 
-// Record types of transactions.
-const COMMIT: u8 = 0x00;
-const ABORT: u8 = 0x20;
-const COMMIT_PREPARED: u8 = 0x30;
-const ABORT_PREPARED: u8 = 0x40;
 // Record types of `RM_HEAP2`.
 const MULTI_INSERT: u8 = 0x50;
 const NEW_CID: u8 = 0x70;
@@ -127,7 +124,14 @@ impl ChangeScan {
                 }
                 is_change && is_transactional
             }
-            (RM_XACT, COMMIT | ABORT | COMMIT_PREPARED | ABORT_PREPARED, _) => {
+            (
+                RM_XACT,
+                XLOG_XACT_COMMIT
+                | XLOG_XACT_ABORT
+                | XLOG_XACT_COMMIT_PREPARED
+                | XLOG_XACT_ABORT_PREPARED,
+                _,
+            ) => {
                 return self.end_transaction(record, data);
             }
             _ => false,
@@ -150,8 +154,8 @@ impl ChangeScan {
             }
         }
         let is_sent = match record.info & TYPE_MASK {
-            COMMIT => has_changes,
-            ABORT => false,
+            XLOG_XACT_COMMIT => has_changes,
+            XLOG_XACT_ABORT => false,
             // A two-phase consumer waits for the outcome of a prepared transaction.
             _ => database.is_none_or(|database| database == self.database),
         };

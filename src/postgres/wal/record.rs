@@ -3,11 +3,19 @@
 use quorate_domain::spec::MAJOR_MAX;
 use quorate_types::Lsn;
 
-use super::layout::{RECORD_HEADER_BYTES, RM_DBASE, RM_TBLSPC, RM_XLOG, field, word};
+use super::layout::{RECORD_HEADER_BYTES, RM_DBASE, RM_TBLSPC, RM_XACT, RM_XLOG, field, word};
 
 const XLOG_CHECKPOINT_SHUTDOWN: u8 = 0x00;
 const XLOG_SWITCH: u8 = 0x40;
 const XLOG_TBLSPC_CREATE: u8 = 0x00;
+
+// Record types of transactions.
+pub const XLOG_XACT_COMMIT: u8 = 0x00;
+const XLOG_XACT_PREPARE: u8 = 0x10;
+pub const XLOG_XACT_ABORT: u8 = 0x20;
+pub const XLOG_XACT_COMMIT_PREPARED: u8 = 0x30;
+pub const XLOG_XACT_ABORT_PREPARED: u8 = 0x40;
+pub const XLOG_XACT_OPMASK: u8 = 0x70;
 
 const XLR_BLOCK_ID_DATA_SHORT: u8 = 255;
 const XLR_BLOCK_ID_DATA_LONG: u8 = 254;
@@ -53,6 +61,19 @@ impl Record {
     /// Whether the rest of the segment is padding.
     pub fn is_segment_switch(&self) -> bool {
         (self.resource_manager, self.info) == (RM_XLOG, XLOG_SWITCH)
+    }
+
+    /// Whether the record is a commit or a step of a two-phase commit, whose client is told that it
+    /// is durable.
+    pub fn is_acknowledged_to_client(&self) -> bool {
+        self.resource_manager == RM_XACT
+            && matches!(
+                self.info & XLOG_XACT_OPMASK,
+                XLOG_XACT_COMMIT
+                    | XLOG_XACT_PREPARE
+                    | XLOG_XACT_COMMIT_PREPARED
+                    | XLOG_XACT_ABORT_PREPARED
+            )
     }
 
     pub fn creates_tablespace(&self) -> bool {

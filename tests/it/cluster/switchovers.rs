@@ -232,3 +232,33 @@ async fn switchover_with_a_frozen_standby() {
         cluster.verify_rows(writers, since).await;
     }
 }
+
+/// The old primary is killed while its last commits are still in the WAL buffers, and it cannot send
+/// them either.
+#[tokio::test(flavor = "multi_thread")]
+async fn switchover_keeps_asynchronous_commits_if_the_shutdown_stalls() {
+    let cluster = Cluster::start("shutdown_stalls", &Options::default()).await;
+    cluster.wait_for_feature_level().await;
+    let (old, target) = (cluster.primary().await, cluster.standbys().await[0]);
+    let conn = cluster.superuser(old.index).await;
+    conn.must("CREATE TABLE quick (i int)").await;
+    conn.must("SET synchronous_commit = off").await;
+    let processes = old.tree().processes();
+    let titled = |part: &'static str| processes.iter().filter(move |p| p.title().contains(part));
+    let walsenders: Vec<_> = titled("walsender").collect();
+    titled("walwriter").next().expect("a WAL writer").freeze().await;
+
+    let write = async {
+        let mut acknowledged = 0;
+        while conn.rows(&format!("INSERT INTO quick VALUES ({acknowledged})")).await.is_ok() {
+            acknowledged += 1;
+        }
+        // The shutdown has begun, and waits for the WAL writer.
+        walsenders.iter().for_each(|walsender| walsender.signal(libc::SIGSTOP));
+        acknowledged
+    };
+    let (acknowledged, _) = tokio::join!(write, cluster.switchover(&target.member));
+    let conn = cluster.superuser(target.index).await;
+    let kept = format!("SELECT count(*), pg_is_in_recovery() FROM quick WHERE i < {acknowledged}");
+    assert_eq!(conn.rows(&kept).await.unwrap(), [[acknowledged.to_string(), "f".to_owned()]]);
+}

@@ -270,6 +270,19 @@ async fn stop_works_without_a_free_connection() {
     assert_eq!(primary.seal(3).await, standby.seal(3).await);
 }
 
+/// Applications that log in as a superuser also take the reserved connection slots.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn promotion_works_without_a_free_connection() {
+    let env = DriverEnv::new();
+    let mut pair = MemberPair::new(&env).await;
+    pair.standby.seal(2).await;
+    pair.standby.follow(&pair.duty).await;
+    pair.standby.wait_for_streaming(2).await;
+    // The promotion does not terminate these, so they stand for clients that reconnect at once.
+    let _taken = take_all_connections(pair.standby.session().target()).await;
+    pair.switch_over().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_login_database_is_found_among_many() {
     use quorate_postgres::auth::internal_roles::{LoginDatabaseState, login_database_state};

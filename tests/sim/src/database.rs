@@ -330,6 +330,10 @@ impl PrimaryRole for SimDatabase {
     ) -> Result<()> {
         SimDatabase::hand_over(self, target, resumable_slots, asked).await
     }
+
+    async fn last_commit_end(&self) -> Result<Lsn> {
+        Ok(self.last_commit_end())
+    }
 }
 
 impl StandbyRole for SimDatabase {

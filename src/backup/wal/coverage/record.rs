@@ -2,7 +2,9 @@
 
 use quorate_postgres::wal::decoder::{InvalidWal, WalDecoder};
 use quorate_postgres::wal::layout::{PageHeader, RM_XACT, RM_XLOG, field};
-use quorate_postgres::wal::record::Record;
+use quorate_postgres::wal::record::{
+    Record, XLOG_XACT_COMMIT, XLOG_XACT_COMMIT_PREPARED, XLOG_XACT_OPMASK,
+};
 use quorate_types::{Lsn, Timeline};
 
 use crate::restore::WallMicros;
@@ -13,9 +15,6 @@ const PREFIX_BYTES: usize = 64;
 
 pub(crate) const XLOG_CHECKPOINT_SHUTDOWN: u8 = 0x00;
 pub(crate) const XLOG_END_OF_RECOVERY: u8 = 0x90;
-pub(crate) const XLOG_XACT_OPMASK: u8 = 0x70;
-pub(crate) const XLOG_XACT_COMMIT: u8 = 0x00;
-pub(crate) const XLOG_XACT_COMMIT_PREPARED: u8 = 0x30;
 /// PostgreSQL's timestamp epoch, 2000-01-01, in microseconds since 1970.
 const POSTGRES_EPOCH_MICROS: u64 = 946_684_800_000_000;
 

@@ -82,6 +82,7 @@ pub fn report(
         keeps_unlogged: false,
         unlogged_epoch: None,
         declined: None,
+        last_commit: None,
         uncopied: None,
         source: None,
         upgrade_losses: None,

@@ -2,6 +2,7 @@
 //! production's.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
@@ -10,8 +11,9 @@ use quorate_agent::steps::{
     CheckpointSample, Checkpoints, Postmaster, PreCheckpoint, pre_checkpoint, stop,
 };
 use quorate_domain::plan::ReplayQuorum;
-use quorate_types::MemberName;
 use quorate_types::pg_status::Walsender;
+use quorate_types::{Lsn, MemberName};
+use quorate_world::pg::wal::RecordKind;
 use quorate_world::pg::{DbState, ShutdownMode};
 use quorate_world::schedule::TriggerEvent;
 
@@ -50,6 +52,14 @@ impl SimDatabase {
             .await
     }
 
+    pub(super) fn last_commit_end(&self) -> Lsn {
+        let inner = self.machine.lock();
+        let Some(dir) = inner.host.server.dir() else { return Lsn(0) };
+        let records = dir.wal.timelines().last().map_or(&[][..], |(_, wal)| wal.records());
+        let commit = records.iter().rfind(|r| matches!(r.kind, RecordKind::Commit { .. }));
+        commit.map_or(Lsn(0), |record| record.end).max(dir.control.checkpoint)
+    }
+
     pub(super) async fn stop(&self) -> Result<()> {
         match self.running() {
             Ok(_) => stop::stop(self, STOP_TIMEOUT).await,
@@ -61,6 +71,7 @@ impl SimDatabase {
 impl Postmaster for SimDatabase {
     type Clock = SimClock;
     type Checkpoints = Machine;
+    type ShutdownSession = Infallible;
 
     fn clock(&self) -> SimClock {
         quorate_world::exec::MachineClock(self.machine.id())
@@ -89,6 +100,10 @@ impl Postmaster for SimDatabase {
 
     fn stopping(&self) -> &AtomicBool {
         &self.stopping
+    }
+
+    async fn open_shutdown_session(&self) -> Option<Infallible> {
+        None
     }
 
     async fn begin_stop(&self) -> Result<()> {
