@@ -451,6 +451,37 @@ mod tests {
     }
 
     #[test]
+    fn a_restored_copy_archives_only_to_a_destination_of_its_own() {
+        for name in ["archive_command", "archive_library"] {
+            let mut data = server();
+            data.source.is_restored = true;
+            data.parameters.insert("archive_mode".into(), "on".into());
+            data.parameters.insert(name.into(), "original".into());
+            for case @ (mode, configured, in_effect, is_allowed) in [
+                (None, None, "original", false),
+                (None, Some("copy"), "copy", false),
+                (Some("on"), None, "original", false),
+                (Some("on"), Some("original"), "original", false),
+                // The merge replaces a value that the original was created with.
+                (Some("on"), Some("initial"), "original", false),
+                (Some("on"), Some("copy"), "copy", true),
+                (Some("on"), Some(""), "", true),
+                (Some("off"), Some("original"), "original", true),
+            ] {
+                let (mut own, mut merged) = (spec(&["a"]), spec(&["a"]));
+                for (key, value) in [("archive_mode", mode), (name, configured)] {
+                    own.parameters.extend(value.map(|value| (key.to_owned(), value.to_owned())));
+                }
+                merged.parameters.insert("archive_mode".into(), "on".into());
+                merged.parameters.insert(name.into(), in_effect.into());
+                let result = protect_archive(&own, &mut merged, &data);
+                assert_eq!(result.is_ok(), is_allowed, "{name}: {case:?}");
+                assert_eq!(merged.parameters["archive_mode"], mode.unwrap_or("on"));
+            }
+        }
+    }
+
+    #[test]
     fn weaker_durability_is_refused() {
         let mut data = server();
         (data.source.write_quorum, data.source.write_quorum_min) = (1, 1);

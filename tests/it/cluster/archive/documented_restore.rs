@@ -311,6 +311,10 @@ async fn documented_restore_after_total_loss_works() {
     // For all that the new cluster knows, the old one still writes into its WAL archive.
     let refused = new.hactl(&["cluster", "adopt", "--primary", "a", "--yes"]).await;
     assert!(refused.code == 1 && refused.stderr.contains("WAL archive"), "{refused:?}");
+    // Node files that were copied from the old cluster turn archiving on too.
+    new.must(&["config", "set", "archive_mode=on", "--no-wait", "--no-validate", "--yes"]).await;
+    let refused = new.hactl(&["cluster", "adopt", "--primary", "a", "--yes"]).await;
+    assert!(refused.code == 1 && refused.stderr.contains("archive_command"), "{refused:?}");
     new.must(&["cluster", "adopt", "--primary", "a", "--original-is-lost", "--dry-run"]).await;
     new.must(&["config", "set", "archive_mode=off", "--no-wait", "--no-validate", "--yes"]).await;
     run_blocks(&new, &store, "", "", &steps[3..4]).await;
