@@ -632,6 +632,29 @@ async fn damage_to_any_object_is_survived_or_refused() {
         .unwrap();
     assert!(!needs.contains(&pack));
     fixture.cluster.restore_files(&repository, &new.id).await.unwrap();
+
+    eprintln!("-- nor after the only backup that needed it was expired");
+    // Its packs remain, and look like those of an interrupted backup.
+    fixture.cluster.commit().await;
+    let expired = fixture.cluster.back_up().await;
+    let stored = repository.repositories.list("pack", "").await.unwrap();
+    let mut damaged: BTreeSet<_> = stored.into_iter().map(|object| object.name).collect();
+    damaged.retain(|name| name.starts_with(&format!("pack/{}-", expired.id)));
+    for name in &damaged {
+        for index in [0, 1] {
+            Corruption::Flip(20).apply(&fixture.cluster.path(index, name));
+        }
+    }
+    assert!(check(true).await.broken_backups.contains(&expired.id));
+    retention::manual::expire(&repository, &expired.id).await.unwrap();
+    for _ in 0..2 {
+        assert!(check(true).await.lost.is_disjoint(&damaged), "no backup needs these packs");
+    }
+    let next = fixture.cluster.back_up().await;
+    let needs = base::required_objects(&repository.repositories, &repository.cipher, &next.id);
+    let needs = needs.await.unwrap().unwrap();
+    assert!(!needs.iter().any(|name| damaged.contains(name)), "{needs:?}");
+    fixture.cluster.restore_files(&repository, &next.id).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
