@@ -3,6 +3,7 @@
 use quorate_types::{Epoch, Lsn};
 
 use crate::fixture::*;
+use crate::member::collations::CollationVerdict;
 use crate::member::data_identity::DurableLsn;
 use crate::protocol::lineage::Lineage;
 use crate::protocol::zones::CrossZoneCommit;
@@ -395,6 +396,31 @@ fn hold_needs_members_that_could_commit() {
         let (state, observations) = (&state, &leader.observed);
         let live = LiveStatus { state, observations, lease_age: None, now: leader.now };
         assert_eq!(live.check_source_step(&hold, false).is_ok(), is_allowed, "{zones:?} {nosync}");
+    }
+}
+
+/// A member whose differing library is not in use reports `Unknown`, and may be promoted.
+#[test]
+fn hold_is_refused_while_a_member_has_other_collations() {
+    let bench = following();
+    let hold = SourceStep::Hold { after: None, timeout_ms: TIMEOUT_MS };
+    for (verdict, rule) in [
+        (None, None),
+        (Some(CollationVerdict::Equal), None),
+        (Some(CollationVerdict::Unknown), None),
+        (Some(CollationVerdict::Mismatch), Some("source.collation")),
+    ] {
+        let mut leader = TestLeader::new();
+        for (name, collations) in [("a", Some(CollationVerdict::Equal)), ("b", verdict)] {
+            let source = Some(source_report(&bench, &[true]));
+            let mut report = MemberReport { source, ..standby(name, 1, END.lsn.0) };
+            report.service.collations = collations;
+            leader.receive(name, report);
+        }
+        let (state, observations) = (bench.state(), &leader.observed);
+        let live = LiveStatus { state, observations, lease_age: None, now: leader.now };
+        let refusal = live.check_source_step(&hold, false).err();
+        assert_eq!(refusal.map(|refusal| refusal.rule().name), rule, "{verdict:?}");
     }
 }
 

@@ -612,6 +612,8 @@ def other_collations():
 
     sql("pg1", f"ALTER FUNCTION pg_collation_actual_version RENAME TO real_version; {differing}")
     await_rejection()
+    dry_run = f"{promote_with(STOP)} --dry-run"
+    until("the Raft leader refuses a cutover", lambda: "source.collation" in attempt("n1", dry_run)[1], 30)
     sql("pg1", f"{version} 'SELECT real_version($1)'")
     until("the member serves reads again", lambda: reads_from_standby("n1"))
     run("pg1", login)
