@@ -69,7 +69,6 @@ BEGIN
     WHEN 'mutex' THEN RAISE NOTICE 'locked: %', pg_try_advisory_lock(NEW.argument::int);
     WHEN 'channel' THEN LISTEN news;
     WHEN 'number' THEN PERFORM nextval('public.numbers');
-    WHEN 'seed' THEN PERFORM setseed(0.5);
     WHEN 'plan' THEN
         BEGIN
             EXECUTE 'PREPARE by_trigger AS SELECT 1';
@@ -86,6 +85,7 @@ CREATE VIEW enters_b AS SELECT set_config('app.tenant', 'b', false) AS tenant;
 CREATE VIEW raises_memory AS SELECT set_config('work_mem', '9MB', false) AS memory;
 CREATE VIEW takes_mutex AS SELECT pg_try_advisory_lock(1) AS locked;
 CREATE VIEW tries_mutex AS SELECT pg_try_advisory_xact_lock(2) AS locked;
+CREATE VIEW sets_seed AS SELECT setseed(0.5)::text AS seeded;
 CREATE VIEW takes_number AS SELECT nextval('numbers') AS n;
 CREATE VIEW number_state AS SELECT last_value, is_called FROM numbers;
 CREATE VIEW sleeps AS SELECT pg_sleep(3600)::text AS slept;

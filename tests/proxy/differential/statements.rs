@@ -202,7 +202,7 @@ const SEQUENCES: &[Template] = &[
 ];
 
 const SEED: &[Template] =
-    &[sql("SELECT setseed(0.5), random()").pins(), sql("INSERT INTO effects VALUES ('seed', '')")];
+    &[sql("SELECT setseed(0.5), random()").pins(), sql("SELECT * FROM sets_seed").pins()];
 
 const READ_ONLY: &[Template] = &[
     sql("BEGIN {|ISOLATION LEVEL REPEATABLE READ }READ ONLY"),

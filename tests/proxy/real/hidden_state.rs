@@ -250,23 +250,20 @@ async fn a_privileged_setting_from_stored_code_is_not_lost() {
     assert_eq!(value_or_sqlstate(&client, "SHOW temp_file_limit").await, "3GB");
 }
 
-/// PL/pgSQL looks up the types of a function's variables once per backend.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_function_gets_the_types_of_its_callers_startup_search_path() {
-    let schema = "CREATE SCHEMA a CREATE TABLE orders (net int, tax int); \
-        CREATE SCHEMA b CREATE TABLE orders (tax int, net int); \
-        INSERT INTO a.orders VALUES (100, 19); INSERT INTO b.orders VALUES (19, 100); \
-        SET search_path = a; \
-        CREATE FUNCTION public.net() RETURNS int LANGUAGE plpgsql AS \
-          'DECLARE r orders%ROWTYPE; BEGIN SELECT * INTO r FROM orders; RETURN r.net; END'";
+async fn a_seed_from_stored_code_stays_with_its_client() {
+    let schema = "CREATE VIEW seeds AS SELECT setseed(0.5)::text; \
+        CREATE FUNCTION seed() RETURNS void LANGUAGE plpgsql AS 'BEGIN PERFORM setseed(0.5); END'";
     for primary in [Some(Postgres::primary()), primary_with_library()].into_iter().flatten() {
-        let pooled = PoolFixture::start_on(primary, "", |_| {}).await;
-        pooled.administer("GRANT CREATE ON DATABASE postgres TO app").await;
-        run(&direct(&pooled).await, schema).await;
-        let a = connect_with(pooled.port, "-c search_path=a").await;
-        let b = connect_with(pooled.port, "-c search_path=b").await;
-        for client in [&a, &b].repeat(4) {
-            assert_eq!(value_or_sqlstate(client, "SELECT public.net()").await, "100");
+        let pooled = PoolFixture::start_on(primary, schema, |_| {}).await;
+        for sql in ["SELECT seed()", "TABLE seeds"] {
+            let mut numbers = Vec::new();
+            for client in [direct(&pooled).await, pooled.client("SELECT").await] {
+                run(&client, sql).await;
+                pooled.interpose().await;
+                numbers.push(value_or_sqlstate(&client, "SELECT random()").await);
+            }
+            assert_eq!(numbers[0], numbers[1], "{sql}");
         }
     }
 }

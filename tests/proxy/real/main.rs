@@ -26,6 +26,7 @@ mod recovery;
 mod sessions;
 mod settings;
 mod tls;
+mod variable_types;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

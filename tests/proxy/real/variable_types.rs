@@ -1,0 +1,170 @@
+//! PL/pgSQL looks up the types of a function's variables once per backend. A client must not get
+//! those of another client's `search_path`.
+
+use std::collections::BTreeSet;
+
+use super::*;
+use crate::pool_fixture::{PoolFixture, primary_with_library, value_or_sqlstate};
+use crate::settings::{connect_with, run};
+
+/// `net` returns 100 with the row type of the caller's schema, and 19 with the other.
+const SCHEMA: &str = "CREATE SCHEMA a CREATE TABLE orders (price int, tax int); \
+    CREATE SCHEMA b CREATE TABLE orders (tax int, price int); \
+    INSERT INTO a.orders VALUES (100, 19); INSERT INTO b.orders VALUES (19, 100); \
+    GRANT USAGE ON SCHEMA a, b TO app; GRANT SELECT ON a.orders, b.orders TO app; \
+    SET search_path = a; \
+    CREATE FUNCTION public.net() RETURNS int LANGUAGE plpgsql AS \
+      'DECLARE r orders%ROWTYPE; BEGIN SELECT * INTO r FROM orders; RETURN r.price; END'; \
+    CREATE FUNCTION public.net_of_a() RETURNS int LANGUAGE plpgsql SET search_path = a AS \
+      'DECLARE r orders%ROWTYPE; BEGIN SELECT * INTO r FROM orders; RETURN r.price; END'; \
+    CREATE FUNCTION public.net_of_b() RETURNS int LANGUAGE plpgsql SET search_path = b AS \
+      'BEGIN RETURN public.net(); END'; \
+    CREATE VIEW public.nets AS SELECT public.net(); GRANT SELECT ON public.nets TO app; \
+    RESET search_path";
+/// Not part of [`SCHEMA`], because it may reset the path, which separates startup values anyway.
+const ENTER: &str = "CREATE FUNCTION public.enter(text, bool) RETURNS text LANGUAGE sql AS \
+    $$SELECT set_config('search_path', $1, $2)$$";
+const NET: &str = "SELECT public.net()";
+
+fn primaries() -> impl Iterator<Item = Postgres> {
+    [Some(Postgres::primary()), primary_with_library()].into_iter().flatten()
+}
+
+async fn start(primary: Postgres) -> PoolFixture {
+    let pooled = PoolFixture::start_on(primary, "", |_| {}).await;
+    pooled.administer(SCHEMA).await;
+    pooled
+}
+
+async fn net_in_transaction(client: &Client, change: &str) -> String {
+    run(client, "BEGIN").await;
+    run(client, change).await;
+    let net = value_or_sqlstate(client, NET).await;
+    run(client, "COMMIT").await;
+    net
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn types_follow_the_startup_search_path() {
+    for primary in primaries() {
+        let pooled = start(primary).await;
+        let a = connect_with(pooled.port, "-c search_path=a").await;
+        let b = connect_with(pooled.port, "-c search_path=b").await;
+        for client in [&a, &b].repeat(4) {
+            assert_eq!(value_or_sqlstate(client, NET).await, "100");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn types_follow_the_search_path_of_the_session() {
+    for primary in primaries() {
+        let pooled = start(primary).await;
+        pooled.administer(ENTER).await;
+        for change in [
+            "SET search_path = #",
+            "SET SCHEMA '#'",
+            "SELECT set_config('search_path', '#', false)",
+            "SELECT public.enter('#', false)",
+            "SET search_path = #; SELECT public.net()",
+        ] {
+            let a = pooled.client(&change.replace('#', "a")).await;
+            let b = pooled.client(&change.replace('#', "b")).await;
+            for sql in [NET, "TABLE public.nets"] {
+                for client in [&a, &b].repeat(2) {
+                    assert_eq!(value_or_sqlstate(client, sql).await, "100", "{change}: {sql}");
+                }
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn types_follow_the_search_path_of_the_transaction() {
+    for primary in primaries() {
+        let pooled = start(primary).await;
+        pooled.administer(ENTER).await;
+        for change in [
+            "SET LOCAL search_path = #",
+            "SELECT set_config('search_path', '#', true)",
+            "SELECT public.enter('#', true)",
+        ] {
+            let (a, b) = (connect_app(pooled.port).await, connect_app(pooled.port).await);
+            for (client, schema) in [(&a, "a"), (&b, "b")].repeat(2) {
+                let net = net_in_transaction(client, &change.replace('#', schema)).await;
+                assert_eq!(net, "100", "{change}");
+            }
+        }
+
+        eprintln!("-- the transaction begins with the path of the previous client");
+        let set = "SET search_path = a";
+        let (stays, switches) = (pooled.client(set).await, pooled.client(set).await);
+        assert_eq!(value_or_sqlstate(&stays, NET).await, "100");
+        assert_eq!(net_in_transaction(&switches, "SET LOCAL search_path = b").await, "100");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn types_follow_the_set_clause_of_a_calling_function() {
+    for primary in primaries() {
+        let pooled = start(primary).await;
+        let set = "SET search_path = a";
+        let (one, two) = (pooled.client(set).await, pooled.client(set).await);
+        for (client, sql) in [(&one, NET), (&two, "SELECT public.net_of_b()")].repeat(2) {
+            assert_eq!(value_or_sqlstate(client, sql).await, "100", "{sql}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_with_different_paths_take_turns_on_one_connection() {
+    for primary in primaries() {
+        let pooled = start(primary).await;
+        let work = async |set: &str| {
+            let client = pooled.client(set).await;
+            for _ in 0..10 {
+                assert_eq!(value_or_sqlstate(&client, NET).await, "100", "{set}");
+            }
+        };
+        let (a, b) = ("SET search_path = a", "SET search_path = b");
+        tokio::join!(work(a), work(b), work(a), work(b));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_that_set_the_same_path_reuse_a_backend() {
+    let backend = "SELECT pg_backend_pid() WHERE public.net() = 100";
+    for primary in primaries() {
+        let pooled = start(primary).await;
+        let (mut clients, mut backends) = (Vec::new(), BTreeSet::new());
+        for _ in 0..3 {
+            let client = pooled.client("SET client_min_messages = warning").await;
+            for sql in ["SELECT version()", "SET search_path = a"] {
+                run(&client, sql).await;
+            }
+            clients.push(client);
+            for client in &clients {
+                run(client, "BEGIN").await;
+                let pid = value_or_sqlstate(client, backend).await;
+                backends.insert(pid.parse::<u32>().expect("parse the process ID"));
+                run(client, "COMMIT").await;
+            }
+        }
+        assert_eq!(backends.len(), 1, "{backends:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_function_with_its_own_path_does_not_separate_clients() {
+    let backend = "SELECT pg_backend_pid() WHERE public.net_of_a() = 100";
+    for primary in primaries() {
+        let pooled = start(primary).await;
+        let a = connect_with(pooled.port, "-c search_path=a").await;
+        let b = connect_with(pooled.port, "-c search_path=b").await;
+        until("the clients share a backend", async || {
+            let pid = value_or_sqlstate(&a, backend).await;
+            !pid.is_empty() && pid == value_or_sqlstate(&b, backend).await
+        })
+        .await;
+    }
+}
