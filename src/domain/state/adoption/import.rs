@@ -115,9 +115,9 @@ pub fn plan_import(
     import
 }
 
-/// Keeps restored `data` from archiving WAL unless the operator's `own` configuration asks for it. A
-/// copy of a running cluster would add its timelines to that one's archive. `merged` is that
-/// configuration with the one that the data brings.
+/// Keeps restored `data` from archiving WAL unless the operator's `own` configuration asks for it, and
+/// names another destination. A copy of a running cluster would add its timelines to that one's
+/// archive. `merged` is that configuration with the one that the data brings.
 ///
 /// # Errors
 /// The operator has to decide.
@@ -127,24 +127,39 @@ pub fn protect_archive(
     data: &AdoptableData,
 ) -> Result<(), String> {
     const MODE: &str = "archive_mode";
-    let is_on = |name| {
-        parameter(merged, name).or(data.parameters.get(name)).is_some_and(|v| strength(name, v) > 0)
+    const DESTINATIONS: [&str; 2] = ["archive_command", "archive_library"];
+    let enabled = |name: &str| {
+        let value = parameter(merged, name).or(data.parameters.get(name));
+        value.filter(|value| strength(name, value) > 0).cloned()
     };
-    let archives = is_on(MODE) && (is_on("archive_command") || is_on("archive_library"));
+    let archives =
+        enabled(MODE).is_some() && DESTINATIONS.into_iter().any(|name| enabled(name).is_some());
     if !(data.source.is_restored && archives) {
         return Ok(());
     }
-    let mode = parameter(own, MODE).ok_or(
-        "the restored data would write into the WAL archive of the cluster that it comes from; run \
-         `hactl config set archive_mode=off --no-wait --no-validate` for a copy, or add \
-         --original-is-lost if that cluster is gone",
-    )?;
-    // The merge replaces a value that the old cluster was created with.
-    if strength(MODE, mode) == 0 {
-        merged.parameters.retain(|name, _| !name.eq_ignore_ascii_case(MODE));
-        merged.parameters.insert(MODE.to_owned(), mode.clone());
-    }
-    Ok(())
+    // The new nodes' files are often copies of the original's, so an equal value is no choice.
+    let destination = DESTINATIONS.into_iter().find(|&name| {
+        enabled(name).is_some_and(|value| {
+            parameter(own, name) != Some(&value) || data.parameters.get(name) == Some(&value)
+        })
+    });
+    let inherited = match (parameter(own, MODE), destination) {
+        // The merge replaces a value that the old cluster was created with.
+        (Some(mode), _) if strength(MODE, mode) == 0 => {
+            merged.parameters.retain(|name, _| !name.eq_ignore_ascii_case(MODE));
+            merged.parameters.insert(MODE.to_owned(), mode.clone());
+            return Ok(());
+        }
+        (Some(_), None) => return Ok(()),
+        (None, None) => MODE,
+        (_, Some(name)) => name,
+    };
+    // The value is not shown, because a command can contain a password.
+    Err(format!(
+        "the restored data has the {inherited} of the cluster that it comes from, and could write \
+         into its WAL archive; run `hactl config set archive_mode=off --no-wait --no-validate` for \
+         a copy, or add --original-is-lost if that cluster is gone"
+    ))
 }
 
 /// Lists the settings in which a cluster with `spec` would protect the data less than its server does.
