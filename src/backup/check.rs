@@ -18,7 +18,7 @@ pub use self::report::{BadCopy, CheckReport, CopyProblem, RepositoryReport, Time
 pub(crate) use self::retained::RetainedObjects;
 pub use self::sample::Sample;
 use self::scan::Scan;
-use crate::base::{self, BackupList, Progress};
+use crate::base::{self, BackupList, Progress, pack};
 use crate::repositories::OpenRepository;
 use crate::restore::{Catalog, KnownDamage, RangeEnd, RecoveryTarget, select_backup_in_ranges};
 use crate::test_restore::Verification;
@@ -84,7 +84,8 @@ pub async fn check(
     let verification = Verification::read(&available.repositories, &repo.cipher).await?;
     let (seen_before, previous) = (verification.wal_end(), verification.check);
     let retained = RetainedObjects::read(&available.repositories, &repo.cipher).await?;
-    let mut scan = Scan::begin(repo, options, &retained, progress).await?;
+    let lost_packs = previous.as_ref().map(CheckReport::lost_packs).unwrap_or_default();
+    let mut scan = Scan::begin(repo, options, &retained, lost_packs, progress).await?;
     scan.run().await;
     repo.keys.require_newest()?;
 
@@ -106,10 +107,15 @@ pub async fn check(
     }
     report.broken_backups =
         damage.broken.into_iter().filter(|id| retained.has_backup(id)).collect();
-    // A backup that was expired during the check has taken its packs with it.
+    let mut unusable = scan.earlier_lost_packs;
+    unusable.extend(report.lost_packs());
+    // No data is lost with the packs of a backup that was expired during the check.
     if report.broken_backups.is_empty() {
         report.lost.retain(|name| !name.starts_with("pack/"));
     }
+    unusable.retain(|name| !report.lost.contains(name));
+    // A pack is forgotten only once every repository shows that it was removed.
+    report.unusable_packs = still_stored(&repo.repositories, &unusable).await.unwrap_or(unusable);
     // The problems are compared with the stored report by their text. Rewording one would make a
     // known loss count as new after an upgrade.
     let is_known = |old: &&CheckReport| {
@@ -149,6 +155,28 @@ pub async fn check(
         }
     }
     Ok(report)
+}
+
+/// Returns those of `packs` that a repository still has. Fails unless all repositories respond.
+async fn still_stored(
+    repositories: &Repositories,
+    packs: &BTreeSet<String>,
+) -> Result<BTreeSet<String>, Error> {
+    let systems: BTreeSet<_> = packs.iter().map(|name| pack::split_system(name).1).collect();
+    let mut stored = BTreeSet::new();
+    for system in systems {
+        let holder = system.map(|system| repositories.for_system(system));
+        for object in holder.as_ref().unwrap_or(repositories).list("pack", "").await? {
+            let name = match system {
+                Some(system) => pack::qualify(&object.name, system),
+                None => object.name,
+            };
+            if packs.contains(&name) {
+                stored.insert(name);
+            }
+        }
+    }
+    Ok(stored)
 }
 
 /// Determines how the given bad repository objects affect what can be restored.

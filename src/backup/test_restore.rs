@@ -125,7 +125,7 @@ pub async fn read(
     Ok(verification.test_restores)
 }
 
-/// The objects that the last check found damaged or missing in every repository. A new backup must
+/// The objects that checks have found damaged or missing in every repository. A new backup must
 /// not refer to them.
 ///
 /// # Errors
@@ -137,7 +137,7 @@ pub async fn lost_objects(
     let Some(name) = check_names(repositories).await?.pop() else { return Ok(BTreeSet::new()) };
     let report: Option<crate::check::CheckReport> =
         read_record(&repositories.skip_unreachable(), cipher, &name).await?;
-    Ok(report.map(|report| report.lost).unwrap_or_default())
+    Ok(report.map(|report| &report.lost | &report.unusable_packs).unwrap_or_default())
 }
 
 /// Reads and decrypts a record. Returns `None` if it is missing or damaged.

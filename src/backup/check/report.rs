@@ -23,6 +23,10 @@ pub struct CheckReport {
     pub repositories: Vec<RepositoryReport>,
     /// The objects that no repository has intact.
     pub lost: BTreeSet<String>,
+    /// Lost packs that are still stored, but are not in `lost` because no listed backup is known to
+    /// need them. A running or later backup must not refer to them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub unusable_packs: BTreeSet<String>,
     /// Time when the latest lost object or WAL problem was discovered.
     pub lost_since: Option<WallMillis>,
     /// Backups that need a lost object.
@@ -161,6 +165,12 @@ impl CheckReport {
     /// Returns the archived WAL objects that no repository has intact.
     pub fn lost_wal(&self) -> impl Iterator<Item = WalChunk> {
         self.lost.iter().filter_map(|name| WalChunk::parse(name))
+    }
+
+    /// Returns the packs that no repository has intact, whether or not a backup needs them.
+    pub fn lost_packs(&self) -> BTreeSet<String> {
+        let needed = self.lost.iter().filter(|name| name.starts_with("pack/"));
+        needed.chain(&self.unusable_packs).cloned().collect()
     }
 
     /// Describes in one line what no repository has, or returns `None` if nothing is lost.

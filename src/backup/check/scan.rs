@@ -88,6 +88,8 @@ pub(super) struct Scan<'a> {
     pub(super) lost: BTreeSet<String>,
     /// The objects that no responding repository has intact.
     pub(super) undecided: BTreeSet<String>,
+    /// The packs that earlier checks found lost, and that this one has not found intact.
+    pub(super) earlier_lost_packs: BTreeSet<String>,
     pub(super) segment_bytes: Option<u64>,
     listed_at: Instant,
 }
@@ -97,6 +99,7 @@ impl<'a> Scan<'a> {
         repo: &'a OpenRepository,
         options: &'a Options,
         retained: &'a RetainedObjects,
+        earlier_lost_packs: BTreeSet<String>,
         progress: &'a Progress,
     ) -> Result<Self, Error> {
         let names = repo.repositories.names();
@@ -138,6 +141,7 @@ impl<'a> Scan<'a> {
             repositories,
             lost,
             undecided,
+            earlier_lost_packs,
             segment_bytes,
             listed_at,
         })
@@ -164,6 +168,7 @@ impl<'a> Scan<'a> {
             let other_bytes = others.map(|(bytes, _)| bytes).sum();
             packs.retain(|name| {
                 essential.contains(name)
+                    || self.earlier_lost_packs.contains(name)
                     || !sizes.get(name).is_some_and(|(_, listed_by)| self.is_in_all(listed_by))
                     || !sample.skips(name, other_bytes)
             });
@@ -382,6 +387,9 @@ impl<'a> Scan<'a> {
     /// Adds one object's outcome to the check results. Returns the total size of its intact copies.
     fn record(&mut self, ObjectOutcome { name, valid, copies, is_certain }: ObjectOutcome) -> u64 {
         let is_bad = copies.iter().any(|(_, copy)| matches!(copy, CopyState::Bad(..)));
+        if valid.is_some() {
+            self.earlier_lost_packs.remove(&name);
+        }
         let mut is_late = false;
         match valid {
             Some(ValidObject::Wal { uploaded, segment_bytes }) => {

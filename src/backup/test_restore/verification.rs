@@ -99,9 +99,11 @@ impl Verification {
         repositories: &Repositories,
         cipher: &Cipher,
     ) -> Result<(), Error> {
-        let has_lost_packs =
-            |c: &&mut CheckReport| c.lost.iter().any(|name| name.starts_with("pack/"));
-        let Some(check) = self.check.as_mut().filter(has_lost_packs) else { return Ok(()) };
+        let Some(check) = self.check.as_mut() else { return Ok(()) };
+        let lost_packs = check.lost_packs();
+        if lost_packs.is_empty() {
+            return Ok(());
+        }
         for BackupSummary { id, began, ended, .. } in
             BackupList::read(repositories, cipher).await?.readable
         {
@@ -114,7 +116,7 @@ impl Verification {
                 continue;
             }
             let is_broken = match base::required_objects(repositories, cipher, &id).await {
-                Ok(Some(needed)) => needed.iter().any(|name| check.lost.contains(name)),
+                Ok(Some(needed)) => needed.iter().any(|name| lost_packs.contains(name)),
                 // Its repository may have become unreachable.
                 Ok(None) => continue,
                 Err(Error::Damaged { .. }) => true,

@@ -655,6 +655,9 @@ async fn damage_to_any_object_is_survived_or_refused() {
     let needs = needs.await.unwrap().unwrap();
     assert!(!needs.iter().any(|name| damaged.contains(name)), "{needs:?}");
     fixture.cluster.restore_files(&repository, &next.id).await.unwrap();
+    assert_eq!(check(true).await.unusable_packs, damaged);
+    repository.repositories.remove(&Vec::from_iter(damaged)).await.unwrap();
+    assert_eq!(check(true).await.unusable_packs, BTreeSet::new());
 }
 
 #[tokio::test(flavor = "multi_thread")]
