@@ -117,6 +117,7 @@ rules! {
     "source.permit" => Refused "`hactl status` lists the unfinished commands";
     "source.unreplicated" => Refused "drop the slots, and make the tables logged or use --discard-unlogged";
     "source.archive" => Refused "fix archive_command; `hactl doctor` has the details";
+    "source.collation" => Refused "use the same operating system release on both sides, or remove that member; `hactl doctor` names the collation";
     "source.valid" => Invalid "";
     "source.demoted" => Refused "stop that server, and keep it from starting as a primary";
     "source.lag" => Refused "wait until replay has caught up; `hactl status` shows the lag";

@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_types::{Lsn, MemberName};
 
 use super::{Finding, PlanPass, SWITCHOVER_LAG_BYTES_MAX};
+use crate::member::collations::CollationVerdict;
 use crate::member::data_identity::DurableLsn;
 use crate::member::standby_cluster::StandbyCluster;
 use crate::mutant::{Mutant, without};
@@ -91,7 +92,10 @@ impl<'a> LiveStatus<'a> {
         unconfirmed: bool,
     ) -> Result<(), SourceRefusal> {
         match step {
-            SourceStep::Hold { after, .. } => self.check_hold(*after),
+            SourceStep::Hold { after, .. } => {
+                self.check_collations()?;
+                self.check_hold(*after)
+            }
             SourceStep::Demote { .. } => {
                 self.check_demotion(unconfirmed)?;
                 self.check_archiver()
@@ -172,6 +176,19 @@ impl<'a> LiveStatus<'a> {
             None => "could not look for unlogged tables and logical replication slots",
         };
         Err(SourceRefusal::Uncopied { why: format!("{primary} {what}") })
+    }
+
+    /// Refuses if a member has found that it sorts text unlike the source. An unknown verdict is no
+    /// reason: members also report it for a differing library that no database uses.
+    fn check_collations(&self) -> Result<(), SourceRefusal> {
+        let differs = |name: &&MemberName| {
+            self.fresh_report(name)
+                .is_some_and(|o| o.report.service.collations == Some(CollationVerdict::Mismatch))
+        };
+        match self.state.members.keys().find(differs) {
+            Some(member) => Err(SourceRefusal::CollationMismatch { member: member.clone() }),
+            None => Ok(()),
+        }
     }
 
     /// Checks that enough members have caught up with `target` for a short pause, and that one of

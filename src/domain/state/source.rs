@@ -329,6 +329,11 @@ pub enum SourceRefusal {
     Unarchived { why: String },
     #[error("data that is not replicated would be lost: {why}")]
     Uncopied { why: String },
+    #[error(
+        "{member} has another version of a collation that is in use, so its indexes could give \
+         wrong results"
+    )]
+    CollationMismatch { member: MemberName },
 }
 
 impl SourceRefusal {
@@ -343,6 +348,7 @@ impl SourceRefusal {
             Self::Permitted { .. } => rule!("source.permit"),
             Self::Unarchived { .. } => rule!("source.archive"),
             Self::Uncopied { .. } => rule!("source.unreplicated"),
+            Self::CollationMismatch { .. } => rule!("source.collation"),
         }
     }
 }
