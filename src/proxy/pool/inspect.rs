@@ -276,6 +276,7 @@ impl Inspection<'_> {
         if stored.had_recently(&Effect::BindsBackend, &trace.names.mentions) {
             trace.pin_reason = Some((PinReason::ReplicationFunction, BOUND_TO_BACKEND));
         }
+        trace.is_seeded |= stored.had_recently(&Effect::Seeds, &trace.names.mentions);
         trace.names.mentions.covered_by = stored.number;
         has_computed
     }

@@ -42,7 +42,9 @@ pub(crate) const PLANNER_SETTINGS: &str = "SELECT set_config('enable_nestloop', 
 
 /// Returns the query for [`StoredSettings::analyze`]. It needs `search_path = pg_catalog`.
 pub(crate) fn query(can_read_pg_proc: bool) -> String {
-    let rest = include_str!("stored_settings.sql");
+    let groups: [&[u32]; 4] = [&SETTING_FUNCTIONS, &LOCK_FUNCTIONS, &BINDING_FUNCTIONS, &[SETSEED]];
+    let oids: Vec<String> = groups.into_iter().flatten().map(u32::to_string).collect();
+    let rest = include_str!("stored_settings.sql").replace("{functions}", &oids.join("|"));
     match can_read_pg_proc {
         true => format!("WITH {rest}"),
         false => format!("WITH {PG_PROC_SUBSTITUTE}, {rest}"),
@@ -54,8 +56,12 @@ pub(crate) const TRIGRAM_LIMIT: &str = "pg_trgm.similarity_threshold";
 /// The OIDs of the functions that take a session-level advisory lock.
 pub(super) const LOCK_FUNCTIONS: [u32; 8] = [2880, 2881, 2882, 2883, 2886, 2887, 2888, 2889];
 
-/// The OIDs of the functions in [`BINDS_BACKEND`]. [`query`] has them too.
+/// The OIDs of the functions in [`BINDS_BACKEND`].
 const BINDING_FUNCTIONS: [u32; 9] = [2172, 3779, 3786, 4220, 4221, 4222, 4223, 4224, 6006];
+/// The OIDs of the functions that [`scan_tree`] examines.
+const SETTING_FUNCTIONS: [u32; 3] = [2077, 2078, 3294];
+/// The OID of `setseed`.
+const SETSEED: u32 = 1599;
 
 static SCANS: AtomicU64 = AtomicU64::new(0);
 
@@ -92,6 +98,8 @@ pub(crate) enum Effect {
     KeepsState,
     /// Calls one of [`BINDS_BACKEND`].
     BindsBackend,
+    /// Calls `setseed`, or runs `SET seed`.
+    Seeds,
     /// Runs SQL or compiled code that cannot be examined.
     Unknown,
     /// Changes [`TRIGRAM_LIMIT`].
@@ -106,7 +114,11 @@ impl Effect {
     fn needs_name(&self) -> bool {
         matches!(
             self,
-            Self::Unknown | Self::BindsBackend | Self::SetsTrigramLimit | Self::UsesWatchedDomain
+            Self::Unknown
+                | Self::BindsBackend
+                | Self::Seeds
+                | Self::SetsTrigramLimit
+                | Self::UsesWatchedDomain
         )
     }
 
@@ -116,6 +128,7 @@ impl Effect {
             Self::ChangesParsing
                 | Self::ComputesLocalName
                 | Self::Resets(_)
+                | Self::Seeds
                 | Self::UsesWatchedDomain
         )
     }
@@ -152,6 +165,7 @@ impl StoredSettings {
                     stored.add_if(keeps_state(&content), Effect::KeepsState, key);
                     let binds = has("pg_") && BINDS_BACKEND.iter().copied().any(has);
                     stored.add_if(binds, Effect::BindsBackend, key);
+                    stored.add_if(has("setseed"), Effect::Seeds, key);
                     if declares_unqualified_type(&content) {
                         stored.login_settings.insert("search_path".to_owned());
                     }
@@ -166,6 +180,7 @@ impl StoredSettings {
                 b"tree" => {
                     stored.add_if(calls_any(&text, &LOCK_FUNCTIONS), Effect::KeepsState, key);
                     stored.add_if(calls_any(&text, &BINDING_FUNCTIONS), Effect::BindsBackend, key);
+                    stored.add_if(calls_any(&text, &[SETSEED]), Effect::Seeds, key);
                     scan_tree(&text)
                 }
                 b"clause" => {
@@ -224,6 +239,7 @@ impl StoredSettings {
             Effect::ChangesParsing,
             key,
         );
+        self.add_if(found.changed.contains("seed"), Effect::Seeds, key);
         self.add_names(found.custom);
         for name in found.changed {
             let is_lasting = !matches!(&*name, "constraints" | "transaction")

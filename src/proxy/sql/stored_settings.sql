@@ -25,8 +25,7 @@ part(class, id, key, tree) AS (
     FROM pg_event_trigger
   OFFSET 0
 ), object(class, id, key, tree) AS (
-  SELECT class, id, key, CASE WHEN strpos(tree, ':funcid 207') > 0 OR strpos(tree, ':funcid 288') > 0
-    OR tree ~ ':funcid (2172|3294|3779|3786|422[0-4]|6006) ' THEN tree END FROM part
+  SELECT class, id, key, CASE WHEN tree ~ ':funcid ({functions}) ' THEN tree END FROM part
 ), dependency AS (
   SELECT DISTINCT classid, objid, refclassid, refobjid FROM pg_depend
     WHERE objid >= 16384 AND refclassid IN ('pg_proc'::regclass, 'pg_class'::regclass)

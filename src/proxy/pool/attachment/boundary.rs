@@ -138,6 +138,12 @@ impl Attachment<'_> {
     pub(super) async fn inspect(&mut self, is_final: bool) -> Result<(), Error> {
         let pending = self.take_verdict();
         let session = &mut self.client.session;
+        // The server library does not count a seed as a reason to inspect.
+        if let Some(scan) = self.server.catalog.latest()
+            && scan.settings.had_recently(&Effect::Seeds, &session.trace.names.mentions)
+        {
+            session.trace.is_seeded = true;
+        }
         if session.trace.pin_reason.is_some()
             && self.server.backend.library.is_uneventful()
             && self.server.backend.custom_names().is_some()
