@@ -19,6 +19,7 @@
 //!   library        reads the reports of the optional server library, which make most of that unnecessary
 //!   catalog        what the code in a database can leave in a session
 //!   placeholders   custom settings that no reset removes
+//!   cached_types   variable types of functions, which no reset removes either
 //!   reset          turns a backend's session into that of another client
 //!   internal       the proxy's own statements
 //!   routing        read/write splitting
@@ -34,6 +35,7 @@ mod affinity;
 mod allocator;
 mod allowance;
 mod attachment;
+mod cached_types;
 mod catalog;
 mod client;
 mod connect;

@@ -60,6 +60,8 @@ labeled! {
         StartupParameters = "startup_parameters",
         /// It has a custom setting that must be NULL for the next client.
         CustomSetting = "custom_setting",
+        /// Its functions may have the variable types of another `search_path`.
+        SearchPath = "search_path",
         /// A `postgres_fdw` connection.
         ForeignConnection = "foreign_connection",
         /// An extension that may keep session state.

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use super::admin::PoolCounters;
 use super::affinity;
+use super::cached_types::TypeOrigin;
 use super::catalog::{PoolCatalogs, ScanRegistry};
 use super::discards::Discards;
 use super::group::{GroupMembership, PoolGroup};
@@ -77,6 +78,8 @@ pub(super) struct ConnectionRequest {
     pub(super) needs_unused: bool,
     /// The custom settings that the backend may have from earlier clients; `None` for any.
     pub(super) placeholders: Option<Arc<BTreeSet<String>>>,
+    /// The types that the backend's functions may have cached; `None` for any.
+    pub(super) types: Option<TypeOrigin>,
 }
 
 impl ConnectionRequest {
@@ -86,6 +89,9 @@ impl ConnectionRequest {
         let reason = match (server.class == self.class, self.needs_unused) {
             (false, _) => DiscardReason::StartupParameters,
             (true, true) => DiscardReason::UnknownState,
+            (true, false) if !server.backend.types.suit(self.types.as_ref()) => {
+                DiscardReason::SearchPath
+            }
             (true, false) => DiscardReason::CustomSetting,
         };
         (server.epoch == self.epoch).then_some(reason)
@@ -95,6 +101,7 @@ impl ConnectionRequest {
         server.class == self.class
             && server.epoch == self.epoch
             && !(self.needs_unused && server.last_client.is_some())
+            && server.backend.types.suit(self.types.as_ref())
             && self
                 .placeholders
                 .as_ref()

@@ -239,6 +239,10 @@ impl<'a> Attachment<'a> {
         if (self.is_held && !goes_first) || self.is_epoch_over() {
             return Err(AttachmentEnd::Release);
         }
+        // The pool may have learned more while the client was waiting.
+        if !self.client.accepts_types(&self.server.backend.types) {
+            return Err(AttachmentEnd::Release);
+        }
         if self.server.last_client.is_none() {
             Box::pin(self.prepare_unused_backend()).await?;
         }

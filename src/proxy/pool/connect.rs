@@ -11,6 +11,7 @@ use quorate_pgwire::protocol::field;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::allocator::{Allocation, ConnectionRequest, Pool, Pools};
+use super::cached_types::TypeOrigin;
 use super::group::PoolGroup;
 use super::server::{
     CLOSE_TIMEOUT, ConnectTarget, ConnectionClass, NewSession, PooledServer, terminate,
@@ -69,6 +70,8 @@ pub(super) struct PoolConnector {
     pub(super) is_listener: bool,
     /// The custom settings that exist in the client's session.
     pub(super) placeholders: Arc<BTreeSet<String>>,
+    /// See [`ConnectionRequest::types`].
+    pub(super) types: Option<TypeOrigin>,
 }
 
 impl PoolConnector {
@@ -88,6 +91,7 @@ impl PoolConnector {
             needs_unused: false,
             is_listener: false,
             placeholders: Arc::default(),
+            types: None,
         }
     }
 
@@ -124,6 +128,7 @@ impl PoolConnector {
             can_open,
             needs_unused: self.needs_unused && can_open,
             placeholders: Some(self.placeholders.clone()),
+            types: self.types.clone(),
         }
     }
 

@@ -433,6 +433,7 @@ async fn wait_for_local_standby(
         can_open: false,
         needs_unused: false,
         placeholders: None,
+        types: None,
     };
     let Allocation::Server(server) =
         timeout(CATCH_UP_TIMEOUT, pools.acquire(pool, request)).await.ok()??

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
+use super::cached_types::CachedTypes;
 use super::catalog::ChangeWatch;
 use super::internal::PreparedSet;
 use super::library::ServerLibrary;
@@ -160,6 +161,7 @@ pub(super) struct BackendState {
     /// Whether an earlier client may have left cached function plans.
     pub(super) has_inherited_plans: bool,
     pub(super) placeholders: Placeholders,
+    pub(super) types: CachedTypes,
     /// Messages that follow the proxy's statements, to show the client's in `pg_stat_activity`.
     pub(super) activity: Vec<u8>,
 }

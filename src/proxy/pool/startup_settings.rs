@@ -171,8 +171,7 @@ impl PooledClient {
             names.note_resets(SettingUse::of_statement(text).may_reset);
             let stored = self.connector.group.stored_settings.lock_unpoisoned();
             is_needed |= session.startup.detached().any(|(name, _)| {
-                names.may_reset(name)
-                    || stored.as_ref().is_some_and(|code| code.needs_at_login(name))
+                names.may_reset(name) || stored.as_ref().is_some_and(|code| code.may_reset(name))
             });
         }
         is_needed
@@ -204,7 +203,7 @@ impl PooledClient {
         let varying = group.varying_settings.lock_unpoisoned();
         let wanted = detachable.iter().filter(|(name, _)| {
             varying.names.contains(*name)
-                && !stored.needs_at_login(name)
+                && !stored.may_reset(name)
                 && !session.trace.names.may_reset(name)
         });
         if wanted.clone().eq(detached.iter()) {

@@ -35,6 +35,7 @@ fn request(start: &StartupMessage) -> ConnectionRequest {
         can_open: true,
         needs_unused: false,
         placeholders: None,
+        types: None,
     }
 }
 

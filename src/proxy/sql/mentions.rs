@@ -115,7 +115,7 @@ impl<'a> KeyReader<'a> {
 }
 
 /// Reports the keys of a statement, or with a `depth` of 1 those of a function body.
-pub(super) fn for_each_key(text: &[u8], depth: u8, found: &mut dyn FnMut(Key)) {
+pub(crate) fn for_each_key(text: &[u8], depth: u8, found: &mut dyn FnMut(Key)) {
     let has_code = depth > 0 && lexers(text).flatten().any(|token| is_executor(&token));
     for lexer in lexers(text) {
         // A fragment of dynamic SQL may belong to a write.

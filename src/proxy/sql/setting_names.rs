@@ -58,6 +58,10 @@ pub(crate) struct SettingNames {
     has_changed_constants: bool,
     /// The prepared statements that make such a change.
     changing_constants: BTreeSet<Box<[u8]>>,
+    /// Whether the client has sent [`SettingUse::changes_path`] since the latest capture.
+    pub(crate) changes_path: bool,
+    /// The prepared statements that make such a change.
+    changing_path: BTreeSet<Box<[u8]>>,
     /// Whether the client's own text has changed one of [`SUPERUSER_ONLY`].
     pub(crate) changes_superuser_only: bool,
     /// Whether the client's own text may have changed a setting with a computed name.
@@ -124,6 +128,7 @@ impl SettingNames {
         }
         self.changing_constants
             .extend(statement.filter(|_| found.changes_constants()).map(Box::from));
+        self.changing_path.extend(statement.filter(|_| found.changes_path).map(Box::from));
         self.merge(found);
         for string in lexers(text).flatten().filter_map(|token| token.string()) {
             self.guess(&string);
@@ -146,6 +151,7 @@ impl SettingNames {
         self.changes_superuser_only |=
             SUPERUSER_ONLY.iter().any(|name| found.changed.contains(*name));
         self.changes_parsing |= found.changes_parsing;
+        self.changes_path |= found.changes_path;
         self.has_changed_constants |= found.changes_constants();
         self.is_changing_constants |= found.changes_constants()
             || found.computes_name
@@ -173,11 +179,13 @@ impl SettingNames {
     pub(crate) fn retain_statements(&mut self, exists: impl Fn(&[u8]) -> bool) {
         self.parameters.retain(|name, _| exists(name));
         self.changing_constants.retain(|name| exists(name));
+        self.changing_path.retain(|name| exists(name));
     }
 
     /// Returns whether the unnamed statement took the name of a setting as a parameter.
     pub(super) fn forget_unnamed(&mut self) -> bool {
         self.changing_constants.remove(&b""[..]);
+        self.changing_path.remove(&b""[..]);
         self.parameters.remove(&b""[..]).is_some()
     }
 
@@ -187,6 +195,8 @@ impl SettingNames {
         self.mentions.ran_prepared = true;
         self.is_changing_constants |=
             self.has_changed_constants && super::setting_use::contains(text, "execute");
+        self.changes_path |=
+            !self.changing_path.is_empty() && super::setting_use::contains(text, "execute");
         self.computes_name |= !self.parameters.is_empty()
             && lexers(text).any(|lexer| {
                 let names = lexer.skip_while(|token| !token.is("execute"));
@@ -200,6 +210,7 @@ impl SettingNames {
         let (mut values, mut found) = (Vec::new(), SettingUse::default());
         read_parameters(rest, &mut values);
         self.is_changing_constants |= self.changing_constants.contains(truncate_name(statement));
+        self.changes_path |= self.changing_path.contains(truncate_name(statement));
         let has_null = values.contains(&None);
         for NameParameter { number, is_local } in
             self.parameters.get(truncate_name(statement)).into_iter().flatten()
@@ -223,6 +234,7 @@ impl SettingNames {
     /// Records that the values of all names have been read from the server.
     pub(crate) fn mark_captured(&mut self) {
         self.captured.clone_from(&self.names);
+        self.changes_path = false;
         self.mentions.captured();
     }
 

@@ -46,6 +46,8 @@ pub(crate) struct SettingUse {
     pub(crate) name_parameters: BTreeSet<NameParameter>,
     /// It changes how statements are parsed, and the server may not report that.
     pub(crate) changes_parsing: bool,
+    /// It may change `search_path`, even if only for the transaction.
+    pub(crate) changes_path: bool,
     /// It changes a setting with a computed name beyond the transaction.
     pub(crate) computes_name: bool,
     /// It changes a setting with a computed name for the transaction only.
@@ -153,6 +155,8 @@ impl SettingUse {
                 || (is_local || self.changed.contains(name))
                     && AFFECT_PARSING_REPORTED.contains(&name)
         });
+        // The empty name stands for any row of `pg_settings`.
+        self.changes_path |= matches!(name.as_deref(), Some("search_path" | "schema" | "" | ALL));
         self.changed.extend(name.clone().filter(|_| !is_local));
         name
     }

@@ -235,7 +235,7 @@ pub(crate) struct StatementEffect {
     /// Calls `nextval`, or inserts rows.
     pub(super) advances_sequence: bool,
     /// Calls `setseed`, or runs `SET seed`.
-    pub(super) seeds: bool,
+    pub(crate) seeds: bool,
     /// Calls a replication or backup function whose state belongs to the backend and cannot be
     /// listed.
     pub(super) binds_backend: bool,
@@ -247,7 +247,7 @@ pub(crate) struct StatementEffect {
     pub(crate) executes: bool,
     pub(super) loads_library: bool,
     /// May change session state that a rollback does not restore, such as advisory locks.
-    pub(super) outlasts_rollback: bool,
+    pub(crate) outlasts_rollback: bool,
 }
 
 impl BitOrAssign for StatementEffect {

@@ -100,6 +100,11 @@ pub(crate) enum Effect {
     BindsBackend,
     /// Calls `setseed`, or runs `SET seed`.
     Seeds,
+    /// Keeps types that it has looked up with the caller's `search_path`. See
+    /// [`declares_unqualified_type`].
+    CachesTypes,
+    /// Changes `search_path`, possibly only for a time.
+    ChangesSearchPath,
     /// Runs SQL or compiled code that cannot be examined.
     Unknown,
     /// Changes [`TRIGRAM_LIMIT`].
@@ -116,6 +121,7 @@ impl Effect {
             self,
             Self::Unknown
                 | Self::BindsBackend
+                | Self::ChangesSearchPath
                 | Self::Seeds
                 | Self::SetsTrigramLimit
                 | Self::UsesWatchedDomain
@@ -125,7 +131,9 @@ impl Effect {
     fn is_lasting(&self) -> bool {
         !matches!(
             self,
-            Self::ChangesParsing
+            Self::CachesTypes
+                | Self::ChangesParsing
+                | Self::ChangesSearchPath
                 | Self::ComputesLocalName
                 | Self::Resets(_)
                 | Self::Seeds
@@ -143,8 +151,7 @@ pub(crate) struct StoredSettings {
     /// The custom settings that stored code names.
     pub(crate) names: BTreeSet<String>,
     effects: BTreeMap<Effect, Keys>,
-    /// See [`Self::needs_at_login`].
-    login_settings: BTreeSet<String>,
+    may_reset: BTreeSet<String>,
 }
 
 impl StoredSettings {
@@ -152,12 +159,13 @@ impl StoredSettings {
     /// yields often, because the thread serves other clients.
     pub(crate) async fn analyze(rows: Vec<Row>, stateful: &BTreeSet<String>) -> Self {
         let (mut stored, mut functions, mut edges) = (Self::default(), Vec::new(), Vec::new());
+        let mut with_own_path = Vec::new();
         for row in rows {
             let [Some(kind), Some(key), Some(content)] = &row[..] else { continue };
             let [key, content] = [key, content].map(|hex| unhex(hex).unwrap_or_default());
             let (key, text) = (parse_key(&key), String::from_utf8_lossy(&content));
             let found = match &kind[..] {
-                b"code" => {
+                b"code" | b"code with path" => {
                     let has = |word| contains(&content, word);
                     let uses_domain = has("information_schema")
                         && ["routines", "triggers", "time_stamp"].into_iter().any(has);
@@ -166,9 +174,8 @@ impl StoredSettings {
                     let binds = has("pg_") && BINDS_BACKEND.iter().copied().any(has);
                     stored.add_if(binds, Effect::BindsBackend, key);
                     stored.add_if(has("setseed"), Effect::Seeds, key);
-                    if declares_unqualified_type(&content) {
-                        stored.login_settings.insert("search_path".to_owned());
-                    }
+                    let caches = kind == b"code" && declares_unqualified_type(&content);
+                    stored.add_if(caches, Effect::CachesTypes, key);
                     let found = SettingUse::of_function(&content);
                     functions.push((key, content));
                     found
@@ -186,6 +193,7 @@ impl StoredSettings {
                 b"clause" => {
                     let mut found = SettingUse::default();
                     found.change(content.split(|b| *b == b'=').next(), true);
+                    with_own_path.extend(std::mem::take(&mut found.changes_path).then_some(key));
                     found
                 }
                 b"library" => {
@@ -212,6 +220,12 @@ impl StoredSettings {
         }
         edges.sort_unstable();
         edges.dedup();
+        // A SET clause ends with its function, so it matters only to the code that this one calls.
+        let mut caching = stored.effects.get(&Effect::CachesTypes).cloned().unwrap_or_default();
+        add_users(&mut caching, &edges);
+        for key in with_own_path {
+            stored.add_if(caching.contains_key(&key), Effect::ChangesSearchPath, key);
+        }
         for (effect, keys) in &mut stored.effects {
             keys.extend((!effect.needs_name()).then_some((Key::ANYTHING, ScanNumber::NEVER)));
             add_users(keys, &edges);
@@ -240,6 +254,7 @@ impl StoredSettings {
             key,
         );
         self.add_if(found.changed.contains("seed"), Effect::Seeds, key);
+        self.add_if(found.changes_path, Effect::ChangesSearchPath, key);
         self.add_names(found.custom);
         for name in found.changed {
             let is_lasting = !matches!(&*name, "constraints" | "transaction")
@@ -257,7 +272,7 @@ impl StoredSettings {
         self.add_if(found.runs_any_sql, Effect::UsesWatchedDomain, key);
         for name in found.may_reset.into_iter().chain(found.runs_any_sql.then(|| ALL.to_owned())) {
             self.add_if(true, Effect::Resets(name.clone()), key);
-            self.login_settings.insert(name);
+            self.may_reset.insert(name);
         }
     }
 
@@ -339,10 +354,19 @@ impl StoredSettings {
             .any(|name| self.had_recently(&Effect::Resets((*name).to_owned()), mentions))
     }
 
-    /// Checks whether a backend must have logged in with the client's startup value of a setting,
-    /// because stored code may reset it, or keeps what it has looked up with it.
-    pub(crate) fn needs_at_login(&self, name: &str) -> bool {
-        self.login_settings.contains(name) || self.login_settings.contains(ALL)
+    /// Checks whether stored code may return a setting to its default.
+    pub(crate) fn may_reset(&self, name: &str) -> bool {
+        self.may_reset.contains(name) || self.may_reset.contains(ALL)
+    }
+
+    /// Checks whether the use of a name can have an effect.
+    pub(crate) fn can_have(&self, effect: &Effect, key: Key) -> bool {
+        self.effects.get(effect).is_some_and(|keys| keys.contains_key(&key))
+    }
+
+    /// Returns the number of names that lead to an effect, or did in an earlier scan.
+    pub(crate) fn count_keys(&self, effect: &Effect) -> usize {
+        self.effects.get(effect).map_or(0, Keys::len)
     }
 }
 

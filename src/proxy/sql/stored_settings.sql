@@ -41,7 +41,8 @@ part(class, id, key, tree) AS (
         WHERE confupdtype IN ('c', 'n', 'd') OR confdeltype IN ('c', 'n', 'd')
     ) link(parent, child) WHERE (a.oid, b.oid) = (parent, child)
 ), found(kind, key, content) AS (
-  SELECT 'code', 'f' || proname, prosrc FROM pg_proc WHERE oid >= 16384 AND prolang NOT IN (12, 13)
+  SELECT CASE WHEN EXISTS (SELECT FROM unnest(proconfig) c WHERE c ~ '^search_path=.' AND c !~* '[$]user')
+    THEN 'code with path' ELSE 'code' END, 'f' || proname, prosrc FROM pg_proc WHERE oid >= 16384 AND prolang NOT IN (12, 13)
   UNION ALL SELECT 'code', 'f' || proname, 'set_config(' FROM pg_proc WHERE oid >= 16384 AND prosrc = 'set_config_by_name'
   UNION ALL SELECT 'code', key, refobjid::regclass::text FROM object JOIN dependency ON (classid, objid) = (class, id)
     WHERE refobjid < 16384 AND refclassid = 'pg_class'::regclass

@@ -15,6 +15,7 @@ use super::{Attachment, AttachmentEnd, ClientPhase};
 use crate::auth::login::{LoginFailure, server_lost};
 use crate::backend::cancel::{Unconfirmed, cancel};
 use crate::frontend::startup::CancelKey;
+use crate::pool::cached_types::{self, SearchPath};
 use crate::pool::catalog::{self, PendingVerdict};
 use crate::pool::client::ResumeTransaction;
 use crate::pool::inspect::Inspection;
@@ -137,6 +138,7 @@ impl Attachment<'_> {
     /// Brings the record of the session's state up to date.
     pub(super) async fn inspect(&mut self, is_final: bool) -> Result<(), Error> {
         let pending = self.take_verdict();
+        let earlier_path = SearchPath::of(&self.client.session);
         let session = &mut self.client.session;
         // The server library does not count a seed as a reason to inspect.
         if let Some(scan) = self.server.catalog.latest()
@@ -181,6 +183,8 @@ impl Attachment<'_> {
         }
         self.server.backend.activity.clear();
         self.server.backend.is_uninspected = is_unchanged;
+        let ran_ddl = self.exchange.observed.ddl;
+        cached_types::record(&mut self.server, self.client, &earlier_path, ran_ddl);
         let session = &mut self.client.session;
         let names = &mut session.trace.names;
         if let Some(scan) = self.server.catalog.latest()

@@ -356,8 +356,14 @@ impl Attachment<'_> {
             if self.lingers_until.take().is_none() && !self.claim() {
                 return Err(ForwardEvent::Release);
             }
+            let types = &self.server.backend.types;
+            if self.uninspected_since.is_some()
+                && types.needs_inspection_before(&self.client.wire.unread)
+            {
+                return Err(ForwardEvent::TransactionEnd);
+            }
             if self.client.session.mobility == Mobility::Free
-                && self.client.needs_other_connection()
+                && (self.client.needs_other_connection() || !self.client.accepts_types(types))
             {
                 return Err(ForwardEvent::Release);
             }
@@ -405,6 +411,7 @@ impl Attachment<'_> {
             || self.server.epoch.is_none()
             || self.is_held
             || self.is_inspection_due
+            || self.server.backend.types.are_foreign_to(self.client.id)
             || (self.client.session.mobility == Mobility::Free
                 && (is_wanted || slot.status.is_retired()))
     }

@@ -1,0 +1,209 @@
+//! Keeps the variable types of one client's `search_path` from reaching a client with another.
+//!
+//! PL/pgSQL looks them up when a backend first calls a function, and no reset undoes that. So a
+//! backend that may have called such a function is marked with the path, and runs only transactions
+//! that begin with it. If the path is not certain, the backend is closed after its client.
+
+use std::sync::atomic::Ordering;
+
+use quorate_pgwire::frames::{self, HEADER_BYTES};
+use quorate_pgwire::protocol::frontend;
+use quorate_pgwire::sql::{lexers, split_cstring, truncate_name};
+use quorate_types::lock::MutexExt;
+
+use super::client::PooledClient;
+use super::server::PooledServer;
+use super::session_state::SessionState;
+use crate::reasons::DiscardReason;
+use crate::sql::mentions::{Key, for_each_key};
+use crate::sql::setting_use::{SettingUse, contains};
+use crate::sql::statement_effects::StatementEffect;
+use crate::sql::stored_settings::{Effect, StoredSettings};
+
+/// Commands that call no function.
+const SETTING_COMMANDS: &[&str] = &["set", "reset", "show", "discard"];
+/// Number of bytes of a request that are searched for a command that changes the path.
+const PREFIX_MAX: usize = 256;
+
+/// The session state that decides which schemas are searched. `None` stands for the default of the
+/// connection's class.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct SearchPath {
+    setting: Option<Vec<u8>>,
+    /// Replaces `$user`, and may lack the privilege to use a schema.
+    role: Option<Vec<u8>>,
+}
+
+impl SearchPath {
+    pub(super) fn of(session: &SessionState) -> Self {
+        let setting = session.settings.iter().find(|(name, _)| name == b"search_path");
+        Self { setting: setting.map(|(_, value)| value.clone()), role: session.role.clone() }
+    }
+}
+
+/// The path with which types were looked up, and by whom.
+#[derive(Debug, Clone)]
+pub(super) struct TypeOrigin {
+    path: SearchPath,
+    /// `None` for any clients.
+    client: Option<u64>,
+}
+
+/// The types that the functions of a backend may have cached.
+#[derive(Debug, Default)]
+pub(super) struct CachedTypes {
+    origin: Option<TypeOrigin>,
+    /// The number of names that led to such functions at the backend's latest inspection.
+    known_names: Option<usize>,
+}
+
+impl CachedTypes {
+    pub(super) fn suit(&self, required: Option<&TypeOrigin>) -> bool {
+        self.origin.as_ref().zip(required).is_none_or(|(own, required)| {
+            own.path == required.path && required.client.is_none_or(|id| own.client == Some(id))
+        })
+    }
+
+    /// Whether they come from another client, so that each transaction has to be checked.
+    pub(super) fn are_foreign_to(&self, client: u64) -> bool {
+        self.origin.as_ref().is_some_and(|origin| origin.client != Some(client))
+    }
+
+    /// Whether a request may change the path. Without an inspection before it, the earlier calls
+    /// would count as made with either path.
+    pub(super) fn needs_inspection_before(&self, input: &[u8]) -> bool {
+        let prefix = &input[..input.len().min(PREFIX_MAX)];
+        self.known_names.is_some_and(|count| count > 0)
+            && (contains(prefix, "search_path") || contains(prefix, "discard all"))
+    }
+}
+
+/// Records the types that a client may have cached since its previous inspection, which found
+/// `earlier_path`.
+pub(super) fn record(
+    server: &mut PooledServer,
+    client: &PooledClient,
+    earlier_path: &SearchPath,
+    ran_ddl: bool,
+) {
+    let Some(scan) = server.catalog.latest() else { return };
+    let (stored, names) = (&scan.settings, &client.session.trace.names);
+    let count = stored.count_keys(&Effect::CachesTypes);
+    let has_grown = server.backend.types.known_names.replace(count).is_some_and(|old| old < count);
+    // With the server library, the backend may have called a new function before any scan.
+    if has_grown && server.backend.library.is_active() && !server.keys.are_outdated() {
+        server.slot.status.retire();
+    }
+    let has_called = stored.had_recently(&Effect::CachesTypes, &names.mentions);
+    // `CREATE FUNCTION` compiles the function too.
+    if count == 0 || !(has_called || ran_ddl) {
+        return;
+    }
+    let path = SearchPath::of(&client.session);
+    let has_switched =
+        names.changes_path || stored.had_recently(&Effect::ChangesSearchPath, &names.mentions);
+    if has_switched && has_called {
+        client.connector.group.switches_path.store(true, Ordering::Relaxed);
+    }
+    let types = &mut server.backend.types;
+    let is_mixed = has_switched
+        || path != *earlier_path
+        || types.origin.as_ref().is_some_and(|origin| origin.path != path);
+    let only_client = (!types.are_foreign_to(client.id)).then_some(client.id);
+    types.origin = Some(TypeOrigin { path, client: only_client });
+    server.taint = server.taint.or(is_mixed.then_some(DiscardReason::SearchPath));
+}
+
+impl PooledClient {
+    /// Returns the cached types that the client's next transaction can use; `None` for any.
+    pub(super) fn required_types(&self) -> Option<TypeOrigin> {
+        let group = &self.connector.group;
+        let stored = group.stored_settings.lock_unpoisoned().clone();
+        let stored = stored.filter(|stored| stored.count_keys(&Effect::CachesTypes) > 0)?;
+        let (texts, is_complete) = first_batch_texts(&self.wire.unread, &self.session);
+        // A new client still has the default path, and must not cost a backend to set its own.
+        if is_complete
+            && self.resume.is_none()
+            && self.session.channels.is_empty()
+            && texts.iter().all(|text| runs_anywhere(text, &stored))
+        {
+            return None;
+        }
+        // A transaction cannot move once it has begun, so any one may be the next to switch.
+        let may_switch = group.switches_path.load(Ordering::Relaxed)
+            || texts.iter().any(|text| {
+                SettingUse::of_statement(text).changes_path
+                    || reaches(text, &stored, &[Effect::ChangesSearchPath])
+            });
+        Some(TypeOrigin {
+            path: SearchPath::of(&self.session),
+            client: may_switch.then_some(self.id),
+        })
+    }
+
+    /// Checks whether the client's next transaction can run on a backend with these types.
+    pub(super) fn accepts_types(&self, types: &CachedTypes) -> bool {
+        types.origin.is_none() || types.suit(self.required_types().as_ref())
+    }
+}
+
+/// Returns the SQL texts of the first batch of messages, and whether it runs nothing else.
+fn first_batch_texts<'a>(mut input: &'a [u8], session: &'a SessionState) -> (Vec<&'a [u8]>, bool) {
+    let (mut texts, mut parsed) = (Vec::new(), None);
+    while let Ok(Some((tag, length))) = frames::parse_header(input) {
+        let Some(body) = input.get(HEADER_BYTES..length) else { break };
+        let (first, rest) = split_cstring(body);
+        let second = split_cstring(rest).0;
+        match tag {
+            frontend::QUERY => {
+                texts.push(first);
+                return (texts, true);
+            }
+            frontend::SYNC => return (texts, true),
+            frontend::PARSE => {
+                parsed = Some(first);
+                texts.push(second);
+            }
+            frontend::BIND if parsed != Some(second) => {
+                let Some(statement) = session.statements.get(truncate_name(second)) else { break };
+                texts.push(statement.source.text());
+            }
+            frontend::FUNCTION_CALL => break,
+            _ => {}
+        }
+        input = &input[length..];
+    }
+    (texts, false)
+}
+
+/// Checks that a text uses no cached types, and leaves neither an open transaction nor a pin in
+/// which later statements could.
+fn runs_anywhere(text: &[u8], stored: &StoredSettings) -> bool {
+    let mut has_query = false;
+    for lexer in lexers(text) {
+        let mut is_first = true;
+        for token in lexer {
+            let is_query = token.is("select");
+            let is_allowed = is_query || token.is(";") || token.is_any(SETTING_COMMANDS);
+            if is_first && !is_allowed || token.is("into") {
+                return false;
+            }
+            has_query |= is_query;
+            is_first = token.is(";");
+        }
+    }
+    if !has_query {
+        return true;
+    }
+    let effects = [Effect::CachesTypes, Effect::KeepsState, Effect::BindsBackend, Effect::Seeds];
+    let own = StatementEffect::from_text(text);
+    !(own.outlasts_rollback || own.seeds || reaches(text, stored, &effects))
+}
+
+/// Checks whether a text may run stored code that has one of these effects.
+fn reaches(text: &[u8], stored: &StoredSettings, effects: &[Effect]) -> bool {
+    let has_effect = |key: Key| effects.iter().any(|effect| stored.can_have(effect, key));
+    let mut is_reached = has_effect(Key::IMPLICIT);
+    for_each_key(text, 0, &mut |key| is_reached |= has_effect(key));
+    is_reached
+}
