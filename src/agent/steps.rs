@@ -118,8 +118,8 @@ pub trait Server: Send {
         async { Ok(()) }
     }
 
-    /// Terminates one walsender, if it exists.
-    fn terminate_walsender(&mut self, pid: i32) -> impl Future<Output = Result<()>> + Send;
+    /// Terminates those of the walsenders that exist.
+    fn terminate_walsenders(&mut self, pids: &[i32]) -> impl Future<Output = Result<()>> + Send;
 
     /// Requests a promotion without waiting for it.
     fn request_promotion(&mut self) -> impl Future<Output = Result<()>> + Send;
@@ -325,6 +325,11 @@ pub trait Postmaster: Sync {
     /// Requests a fast shutdown, which does not wait for clients.
     fn begin_stop(&self) -> impl Future<Output = Result<()>> + Send;
 
+    /// Terminates the walsenders without SQL. Returns whether there were any.
+    fn terminate_all_walsenders(&self) -> impl Future<Output = bool> + Send {
+        async { false }
+    }
+
     /// Waits up to `wait` for the postmaster to exit. Returns whether it has.
     fn exits_within(&self, wait: Duration) -> impl Future<Output = bool> + Send;
 
@@ -341,14 +346,20 @@ pub trait Checkpoints: Send + 'static {
     fn checkpoint(&mut self, timeout: Duration) -> impl Future<Output = Result<bool>> + Send;
 }
 
-/// A session that lasts until a fast shutdown begins its checkpoint.
+/// A session that a fast shutdown terminates only when all others have exited.
 pub trait ShutdownSession: Send {
-    /// Flushes the WAL buffers, if the session still exists. The call has its own deadline.
+    fn is_open(&self) -> bool;
+
+    /// Flushes the WAL buffers. The call has its own deadline.
     fn flush_wal(&mut self) -> impl Future<Output = ()> + Send;
 }
 
 /// For a server whose shutdown never waits for a session.
 impl ShutdownSession for std::convert::Infallible {
+    fn is_open(&self) -> bool {
+        false
+    }
+
     async fn flush_wal(&mut self) {}
 }
 

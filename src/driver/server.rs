@@ -124,8 +124,8 @@ impl steps::Server for PgServer<'_> {
         Box::pin(database.exclude_clients(self.session)).await
     }
 
-    async fn terminate_walsender(&mut self, pid: i32) -> Result<()> {
-        self.session.terminate_walsender(pid).await.map(drop).map_err(error::sql)
+    async fn terminate_walsenders(&mut self, pids: &[i32]) -> Result<()> {
+        self.session.terminate_walsenders(pids).await.map_err(error::sql)
     }
 
     async fn request_promotion(&mut self) -> Result<()> {
@@ -191,10 +191,12 @@ impl steps::Checkpoints for CheckpointSession {
 pub struct WalsenderSession(pub(crate) SqlSession);
 
 impl steps::ShutdownSession for WalsenderSession {
+    fn is_open(&self) -> bool {
+        self.0.is_open()
+    }
+
     async fn flush_wal(&mut self) {
-        if self.0.is_open()
-            && let Err(error) = self.0.emit_barrier_locally().await
-            // The shutdown checkpoint has begun, which flushes the WAL itself.
+        if let Err(error) = self.0.flush_wal_buffers().await
             && !matches!(error, connection::Error::ConnectionLost(_))
         {
             warn!(%error, "could not flush the WAL during the shutdown");

@@ -17,4 +17,5 @@ pub mod start;
 mod supervisor;
 pub mod titles;
 pub mod wal_receiver;
+pub mod walsenders;
 pub mod watchdog;

@@ -149,16 +149,14 @@ async fn terminate_walsenders<RT: Runtime, S: Server>(
     timeout: Duration,
 ) -> Result<()> {
     let started = server.now();
-    let old = server.primary_status().await?.walsenders;
-    for walsender in &old {
-        server.terminate_walsender(walsender.pid).await?;
-    }
+    let old: Vec<i32> = server.primary_status().await?.walsenders.iter().map(|w| w.pid).collect();
     if old.is_empty() {
         return Ok(());
     }
+    server.terminate_walsenders(&old).await?;
     loop {
         let now = server.primary_status().await?.walsenders;
-        if !now.iter().any(|n| old.iter().any(|o| o.pid == n.pid)) {
+        if !now.iter().any(|walsender| old.contains(&walsender.pid)) {
             return Ok(());
         }
         if server.now().since(started) >= timeout {

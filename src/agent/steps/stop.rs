@@ -34,6 +34,8 @@ const SHUTDOWN_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit of the shutdown checkpoint in a switchover. Clients are waiting, and the primary has run
 /// checkpoints in advance.
 const SWITCHOVER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
+/// Additional time for a stalled shutdown whose walsenders were terminated.
+const UNBLOCKED_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Shutdown timeout of a server with unlogged tables, which only the shutdown checkpoint writes.
 pub(crate) const UNLOGGED_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Interval between checks of the shutdown checkpoint's progress.
@@ -113,14 +115,13 @@ pub async fn stop_for_switchover<RT: Runtime, P: Postmaster, S: Server>(
             "the switchover was canceled; the primary keeps running".to_owned(),
         ));
     }
-    for pid in obstacles.lagging {
+    for pid in &obstacles.lagging {
         warn!(pid, "replication client lags or is not responding; terminating its walsender");
-        server.terminate_walsender(pid).await?;
     }
-    for pid in obstacles.consumers {
+    for pid in &obstacles.consumers {
         info!(pid, "disconnecting a logical consumer, which can resume at the next primary");
-        server.terminate_walsender(pid).await?;
     }
+    server.terminate_walsenders(&[obstacles.lagging, obstacles.consumers].concat()).await?;
     // The shutdown would terminate the agent's sessions anyway.
     server.close_session();
     postmaster.begin_stop().await?;
@@ -223,13 +224,15 @@ impl ShutdownObstacles {
 /// exceeds `limit`, or makes no progress for `stall_limit`.
 async fn await_stop<P: Postmaster>(
     postmaster: &P,
-    session: Option<P::ShutdownSession>,
+    mut session: Option<P::ShutdownSession>,
     limit: Duration,
     stall_limit: Duration,
 ) -> Result<()> {
     let stopped = {
         let _stopping = StoppingGuard::new(postmaster.stopping());
-        await_exit(postmaster, session, limit, stall_limit).await?
+        await_exit(postmaster, &mut session, limit, stall_limit).await?
+            || session.is_none_or(|session| !session.is_open())
+                && unblock_checkpoint(postmaster).await?
     };
     if stopped {
         return Ok(());
@@ -239,6 +242,16 @@ async fn await_stop<P: Postmaster>(
         Error::TimedOut { .. } => timed_out("shutting down PostgreSQL", SHUTDOWN_STALL_TIMEOUT),
         other => other,
     })
+}
+
+/// Terminates the walsenders of a stalled shutdown, and returns whether the postmaster then exits. The
+/// checkpoint flushes the WAL only after each of them has reacted, which one with a full socket cannot.
+async fn unblock_checkpoint(postmaster: &impl Postmaster) -> Result<bool> {
+    if postmaster.is_shut_down().await? || !postmaster.terminate_all_walsenders().await {
+        return Ok(false);
+    }
+    warn!("shutdown has stalled; terminated the walsenders");
+    await_exit(postmaster, &mut None, UNBLOCKED_SHUTDOWN_TIMEOUT, UNBLOCKED_SHUTDOWN_TIMEOUT).await
 }
 
 /// The number of the postmaster's children, and their total CPU time in clock ticks.
@@ -260,7 +273,7 @@ impl ChildrenSample {
 /// Returns `true` when the postmaster exits, or `false` if the shutdown stalls.
 async fn await_exit<P: Postmaster>(
     postmaster: &P,
-    mut session: Option<P::ShutdownSession>,
+    session: &mut Option<P::ShutdownSession>,
     limit: Duration,
     stall_limit: Duration,
 ) -> Result<bool> {
@@ -286,7 +299,7 @@ async fn await_exit<P: Postmaster>(
             // A session can complete one more commit before it exits.
             let may_have_committed =
                 children.zip(before).is_none_or(|(now, before)| now.count != before.count);
-            if let Some(session) = session.as_mut().filter(|_| may_have_committed) {
+            if let Some(session) = session.as_mut().filter(|s| may_have_committed && s.is_open()) {
                 session.flush_wal().await;
             }
             (progress, checked_at) = (now, clock.now());

@@ -193,7 +193,7 @@ pub async fn refresh_walsenders<RT: Runtime, S: Server>(
                         pid = walsender.pid,
                         "walsender has not loaded synchronous_standby_names; terminating it"
                     );
-                    server.terminate_walsender(walsender.pid).await?;
+                    server.terminate_walsenders(&[walsender.pid]).await?;
                     terminated.push(walsender.pid);
                 }
             }

@@ -4,13 +4,16 @@
 //! so the old primary reports where its last commit ends. If the candidate lacks that WAL, the grant
 //! waits for the old primary to restart, and the candidate fetches the WAL from it.
 
-use quorate_types::{Epoch, Lsn};
+use std::time::Duration;
+
+use quorate_types::{Epoch, Lsn, WallMillis};
 
 use super::upgrade::PAUSED_REPORT_TIMEOUT;
 use super::{Finding, PRIMARY_RESTART_TIMEOUT, PlanPass};
 use crate::state::cause::CauseKind;
 use crate::state::observation::{LastCommit, MemberCondition, MemberReport, SealedState};
-use crate::state::{CloseReason, Operation};
+use crate::state::source::SourceRefusal;
+use crate::state::{CloseReason, Operation, OperationKind, Tenure};
 
 /// What the leader knows about the restart of the last epoch's primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,12 +51,34 @@ impl PlanPass<'_> {
     /// Returns a finding if the grant to `chosen` should wait for the old primary's WAL.
     pub(super) fn awaited_old_primary(&self, chosen: &SealedState) -> Option<Finding> {
         let member = self.state.tenure.as_ref()?.member.clone();
-        let (_, closed) = self.observed.closed_seen?;
         let is_awaited = self.may_lack_last_commit(chosen)
             && self.is_old_primary_restarting()
-            && self.now.since(closed) < PRIMARY_RESTART_TIMEOUT
+            && self.restart_duration()? < PRIMARY_RESTART_TIMEOUT
             && !self.state.operation.as_ref().is_some_and(Operation::accepts_loss);
         is_awaited.then(|| Finding::AwaitingOldPrimary { member, candidate: chosen.member.clone() })
+    }
+
+    /// Checks that a cluster that is being demoted has no commit beyond the `evidence`.
+    pub(super) fn check_last_commit(&self, evidence: &[SealedState]) -> Result<(), SourceRefusal> {
+        let Some(Tenure { member, .. }) = &self.state.tenure else { return Ok(()) };
+        match evidence.iter().any(|s| s.member == *member || !self.may_lack_last_commit(s)) {
+            true => Ok(()),
+            false => Err(SourceRefusal::MissingWal {
+                why: format!("no standby is known to have the last commits of {member}"),
+            }),
+        }
+    }
+
+    /// Returns how long the old primary has had for its restart. An upgrade keeps it down until it
+    /// is aborted.
+    fn restart_duration(&self) -> Option<Duration> {
+        let closed = self.now.since(self.observed.closed_seen?.1);
+        let aborted = self.state.finished.back().filter(|last| {
+            last.operation.epoch == self.state.epoch
+                && matches!(last.operation.kind, OperationKind::Upgrade(_))
+        });
+        let since = |at: WallMillis| Duration::from_millis(self.wall.0.abs_diff(at.0));
+        Some(aborted.map_or(closed, |last| closed.min(since(last.at))))
     }
 
     /// Returns an upper bound on the end of the last commit, if the primary stopped for a switchover.
@@ -77,7 +102,12 @@ fn has_failed(report: &MemberReport) -> bool {
     match report.condition {
         MemberCondition::Starting | MemberCondition::Standby(_) | MemberCondition::Unknown => false,
         MemberCondition::Down => report.problems_with_causes().any(|(_, cause)| {
-            !matches!(cause.kind, CauseKind::ConfigurationDiffers | CauseKind::PreparingShutdown)
+            !matches!(
+                cause.kind,
+                CauseKind::ConfigurationDiffers
+                    | CauseKind::HostCheckFailed
+                    | CauseKind::PreparingShutdown
+            )
         }),
         _ => true,
     }

@@ -207,7 +207,11 @@ impl PlanPass<'_> {
         let longest = candidate::choose(self.state, &ranked_seals, preferred.as_ref(), proof)?;
         self.check_restarted(sealed)?;
         let mut candidates: Vec<&SealedState> = sealed.iter().filter(|s| !s.no_room).collect();
-        candidates.sort_by_key(|s| (self.handicap(&s.member), Reverse(s.wal_end())));
+        // The old primary would otherwise take precedence over the target that has waited for it.
+        let must_catch_up =
+            |s: &SealedState| preferred.as_ref() == Some(&s.member) && self.may_lack_last_commit(s);
+        candidates
+            .sort_by_key(|s| (self.handicap(&s.member), !must_catch_up(s), Reverse(s.wal_end())));
         // Only a member that cannot be promoted at all justifies the loss of its commits.
         let hopeless = self.handicap(&longest.member) > Handicap::Unreachable;
         // Each candidate gets one attempt to reach this end of WAL, in their order.

@@ -318,7 +318,8 @@ impl PlanPass<'_> {
             .live_status()
             .check_uncopied(&tenure.member, protected)
             .and_then(|()| check_release(self.state, &evidence, replayed))
-            .and_then(|end| self.live_status().check_archived(&tenure.member, end.lsn));
+            .and_then(|end| self.live_status().check_archived(&tenure.member, end.lsn))
+            .and_then(|()| self.check_last_commit(&evidence));
         let Err(refusal) = checked else {
             findings
                 .push(Finding::AwaitingSource { text: "the source can be promoted".to_owned() });

@@ -3,16 +3,17 @@
 use quorate_types::{Epoch, Lsn};
 
 use crate::fixture::{
-    Bench, TestLeader, activation, any, grant, holder, m, primary, promotion, register, rules,
-    sealed, sealed_report, standby, tagged, without_seq, without_status,
+    Bench, TestLeader, activation, any, grant, holder, m, primary, promotion, register, report,
+    rules, sealed, sealed_report, standby, tagged, without_seq, without_status,
 };
 use crate::protocol::candidate::CandidateRefusal;
 use crate::protocol::sync_config::SyncConfig;
 use crate::state::alarm::AlarmCode;
+use crate::state::cause::{Cause, CauseKind};
 use crate::state::command::{Change, Grant};
 use crate::state::event::EventKind;
 use crate::state::feature_level::FeatureLevel;
-use crate::state::observation::{LastCommit, MemberCondition, MemberReport};
+use crate::state::observation::{LastCommit, MemberCondition, MemberReport, SealedState};
 use crate::state::{CloseReason, ClusterSpec, SynchronousMode, Tags};
 
 /// A test cluster whose first member is the active primary of epoch 2. The planner makes every
@@ -530,13 +531,27 @@ fn switchover_fetches_the_commits_that_only_the_old_primary_has() {
             (rules(&plan).last(), &plan.proposal),
             (Some(&"switchover.last-commits"), &None)
         );
-        let seal = sealed_report(&holder("a", 3, 2, 500, 2));
+        let lineage = scenario.bench.state().lineage.clone();
+        let seal = sealed_report(&SealedState { lineage, ..holder("a", 3, 2, 500, 2) });
         scenario.leader.receive("a", MemberReport { last_commit, ..seal });
         let order = scenario.leader.plan(&scenario.bench).proposal.unwrap();
         assert!(matches!(&order, Change::CatchUp(order) if order.member == m("b")), "{order:?}");
         scenario.bench.ok(order);
         scenario.report_sealed(&[("b", 0)]);
         assert_eq!(scenario.fail_over().member, m("b"));
+    }
+}
+
+#[test]
+fn only_a_failed_start_ends_the_wait_for_the_old_primary() {
+    for (kind, is_granted) in [(CauseKind::HostCheckFailed, false), (CauseKind::Other, true)] {
+        let (mut scenario, last_commit) = stopped_for_switchover(Some(401));
+        let (problems, problem_causes) = (vec![String::new()], vec![Cause::new(kind, "")]);
+        let down = report("a", MemberCondition::Down);
+        scenario
+            .leader
+            .receive("a", MemberReport { last_commit, problems, problem_causes, ..down });
+        assert_eq!(scenario.leader.plan(&scenario.bench).proposal.is_some(), is_granted);
     }
 }
 

@@ -12,7 +12,7 @@ use crate::state::backup::BackupCoverage;
 use crate::state::command::Change;
 use crate::state::feature_level::FeatureLevel;
 use crate::state::live_status::LiveStatus;
-use crate::state::observation::{MemberCondition, MemberReport};
+use crate::state::observation::{LastCommit, MemberCondition, MemberReport};
 use crate::state::source::{
     FollowerWal, SourceChange, SourceConfig, SourceNote, SourceReport, SourceServerState,
     SourceStage, SourceStep, UncopiedData,
@@ -326,6 +326,30 @@ fn release_needs_a_primary_without_protected_data() {
     assert!(matches!(step_of(plan(Some((epoch, tables)))), SourceStep::Release { .. }));
     for uncopied in [None, Some((Epoch(epoch.0 - 1), tables)), Some((epoch, slots))] {
         assert!(matches!(step_of(plan(uncopied)), SourceStep::Abort { .. }), "{uncopied:?}");
+    }
+}
+
+#[test]
+fn the_source_is_not_released_without_the_last_commit_of_the_primary() {
+    let mut bench = Bench::active("a b c", 1);
+    bench.control.level = FeatureLevel::FOURTH;
+    bench.ok(change(&bench, configure()));
+    let (epoch, protected) = (bench.state().epoch, UncopiedData::NONE);
+    let (expect_epoch, timeout_ms) = (epoch, TIMEOUT_MS);
+    let step = SourceStep::Demote { expect_epoch, timeout_ms, unconfirmed: false, protected };
+    bench.ok(change(&bench, step));
+    bench.close(CloseReason::Switchover, true);
+    for (end, is_released) in [(160, true), (161, false)] {
+        let mut leader = TestLeader::new();
+        let last_commit = Some(LastCommit { epoch, end: Some(Lsn(end)) });
+        leader.receive("a", MemberReport { last_commit, ..report("a", MemberCondition::Down) });
+        let mut source = source_report(&bench, &[false]);
+        source.servers.values_mut().for_each(|s| s.end = DurableLsn { epoch, lsn: Lsn(160) });
+        for name in ["b", "c"] {
+            let seal = sealed_report(&sealed(name, epoch.next().0, epoch.0, 160));
+            leader.receive(name, MemberReport { source: Some(source.clone()), ..seal });
+        }
+        assert_eq!(leader.plan(&bench).proposal.is_some(), is_released);
     }
 }
 

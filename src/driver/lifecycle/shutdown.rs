@@ -11,7 +11,7 @@ use quorate_domain::state::source::{SourceStage, UncopiedData};
 use quorate_host::clock::BootClock;
 use quorate_host::runtime::BootRuntime;
 use quorate_postgres::data_dir::{slot_image, unlogged};
-use quorate_postgres::process::proc_stats;
+use quorate_postgres::process::{proc_stats, walsenders};
 use quorate_postgres::sql::notifications;
 use quorate_postgres::sql::probe::last_checkpoint;
 use quorate_postgres::sql::session::SqlSession;
@@ -39,6 +39,7 @@ const LISTENER_PAUSE_MAX: Duration = Duration::from_millis(750);
 /// Time for which the write probe then waits for the shutdown.
 const WRITE_PROBE_DELAY: Duration = Duration::from_millis(750);
 const CHILDREN_SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
+const SECOND_SIGNAL_DELAY: Duration = Duration::from_millis(100);
 
 impl PgDatabase {
     /// See [`quorate_agent::driver::PrimaryRole::await_replay`].
@@ -240,6 +241,17 @@ impl Postmaster for PgDatabase {
 
     async fn begin_stop(&self) -> Result<()> {
         self.running()?.signal(libc::SIGINT).await.map_err(error::guard)
+    }
+
+    async fn terminate_all_walsenders(&self) -> bool {
+        let Some(postmaster) = self.postmaster_pid().await else { return false };
+        let terminate = blocking(move || {
+            let count = walsenders::terminate_all(postmaster).ok()?;
+            // One with a full socket blocks while it sends the error.
+            std::thread::sleep(SECOND_SIGNAL_DELAY);
+            walsenders::terminate_all(postmaster).ok().map(|_| count)
+        });
+        matches!(timeout(CHILDREN_SAMPLE_TIMEOUT, terminate).await, Ok(Ok(Some(1..))))
     }
 
     async fn exits_within(&self, wait: Duration) -> bool {

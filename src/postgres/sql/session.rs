@@ -26,6 +26,8 @@ const NOT_SITE_PROBE: &str = "CASE WHEN a.application_name = 'quorate' \
 /// How long the WAL writer gets to flush a record: three times the default `wal_writer_delay`.
 const WAL_WRITER_TIMEOUT: Duration = Duration::from_millis(600);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const WALSENDER_EXIT_TIMEOUT: Duration = Duration::from_millis(100);
+const WALSENDER_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A persistent, reconnecting SQL session with the local server. It is not shared, so that one
 /// task's statement never waits for another's.
@@ -280,13 +282,29 @@ impl SqlSession {
         self.row(sql).await?.parse("us")
     }
 
-    /// Terminates a walsender. Returns whether it existed.
-    pub async fn terminate_walsender(&mut self, pid: i32) -> Result<bool, Error> {
+    /// Terminates walsenders, and waits briefly for them to exit. One with a full socket blocks while
+    /// it sends the error, until it is signaled again.
+    pub async fn terminate_walsenders(&mut self, pids: &[i32]) -> Result<(), Error> {
         let sql = format!(
             "SELECT count(pg_terminate_backend(pid)) AS n FROM pg_stat_get_wal_senders() \
-             WHERE pid = {pid}"
+             WHERE pid = ANY (ARRAY{pids:?}::int[])"
         );
-        Ok(self.row(&sql).await?.parse::<u64>("n")? > 0)
+        let started = Instant::now();
+        while !pids.is_empty()
+            && self.row(&sql).await?.parse::<u64>("n")? > 0
+            && started.elapsed() < WALSENDER_EXIT_TIMEOUT
+        {
+            tokio::time::sleep(WALSENDER_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Flushes the WAL buffers without a commit, which the proxies' listeners would take for one that
+    /// they may have missed. It wastes the rest of the segment.
+    pub async fn flush_wal_buffers(&mut self) -> Result<(), Error> {
+        let sql =
+            "SELECT pg_switch_wal() WHERE pg_current_wal_insert_lsn() > pg_current_wal_flush_lsn()";
+        self.query(sql).await.map(drop)
     }
 
     /// Creates a physical slot on a primary or a standby, and returns whether it was created. With

@@ -135,6 +135,7 @@ async fn frozen_standby_does_not_block_a_switchover() {
 
     // Another standby is frozen: the switchover proceeds.
     let frozen = FrozenProcess::new(find_pid(&c, "walreceiver"));
+    fill_replication_sockets(&a).await;
     a.stop_for_switchover(&b.name).await;
     assert!(
         matches!(&*a.db.tree().borrow(), ProcessTree::Exiting { how } if how.contains("code 0"))
@@ -144,6 +145,36 @@ async fn frozen_standby_does_not_block_a_switchover() {
     a.start_sealed(3).await;
     assert_eq!(a.seal(3).await, b.seal(3).await);
     assert_eq!(b.row_count("t").await, Some(3));
+}
+
+/// Writes more WAL than the socket of a frozen standby holds.
+async fn fill_replication_sockets(primary: &DriverMember) {
+    let sql = "SELECT pg_logical_emit_message(true, 'test', repeat('x', 20000000))";
+    let mut session = primary.session();
+    session.query(sql).await.unwrap();
+    let mut before = None;
+    loop {
+        let walsenders = session.primary_status().await.unwrap().walsenders;
+        let sent = Some(walsenders.iter().map(|w| w.sent).min());
+        if std::mem::replace(&mut before, sent) == sent {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
+
+/// PostgreSQL flushes asynchronous commits only after every walsender has reacted to the shutdown.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn blocked_walsender_does_not_cost_the_shutdown_checkpoint() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    let b = env.member("b").await;
+    b.clone_and_start(&a.follow_duty(2, &lineage)).await;
+    b.wait_for_streaming(2).await;
+    let _frozen = FrozenProcess::new(find_pid(&b, "walreceiver"));
+    fill_replication_sockets(&a).await;
+    a.db.stop().await.unwrap();
+    assert!(a.db.has_stopped_cleanly().await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

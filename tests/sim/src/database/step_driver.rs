@@ -232,13 +232,16 @@ impl steps::Server for SimSession<'_> {
         terminated.await
     }
 
-    async fn terminate_walsender(&mut self, pid: i32) -> Result<()> {
-        let ended = self.0.sql(|server, now| {
-            server.status()?;
-            server.terminate(now, pid as Pid);
-            Ok(())
-        });
-        ended.await
+    async fn terminate_walsenders(&mut self, pids: &[i32]) -> Result<()> {
+        for pid in pids {
+            let ended = self.0.sql(|server, now| {
+                server.status()?;
+                server.terminate(now, *pid as Pid);
+                Ok(())
+            });
+            ended.await?;
+        }
+        Ok(())
     }
 
     async fn request_promotion(&mut self) -> Result<()> {
