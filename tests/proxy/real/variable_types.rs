@@ -25,6 +25,7 @@ const SCHEMA: &str = "CREATE SCHEMA a CREATE TABLE orders (price int, tax int); 
 const ENTER: &str = "CREATE FUNCTION public.enter(text, bool) RETURNS text LANGUAGE sql AS \
     $$SELECT set_config('search_path', $1, $2)$$";
 const NET: &str = "SELECT public.net()";
+const BACKEND_OF_NET: &str = "SELECT pg_backend_pid() WHERE public.net() = 100";
 
 fn primaries() -> impl Iterator<Item = Postgres> {
     [Some(Postgres::primary()), primary_with_library()].into_iter().flatten()
@@ -42,6 +43,22 @@ async fn net_in_transaction(client: &Client, change: &str) -> String {
     let net = value_or_sqlstate(client, NET).await;
     run(client, "COMMIT").await;
     net
+}
+
+/// Counts the backends on which clients take turns to call `net` between other requests.
+async fn count_backends(clients: &[Client], before: &[&str], after: &[&str]) -> usize {
+    let mut backends = BTreeSet::new();
+    for client in clients.iter().chain(clients) {
+        for sql in before {
+            run(client, sql).await;
+        }
+        let pid = value_or_sqlstate(client, BACKEND_OF_NET).await;
+        backends.insert(pid.parse::<u32>().expect("parse the process ID"));
+        for sql in after {
+            run(client, sql).await;
+        }
+    }
+    backends.len()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -133,7 +150,6 @@ async fn clients_with_different_paths_take_turns_on_one_connection() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_that_set_the_same_path_reuse_a_backend() {
-    let backend = "SELECT pg_backend_pid() WHERE public.net() = 100";
     for primary in primaries() {
         let pooled = start(primary).await;
         let (mut clients, mut backends) = (Vec::new(), BTreeSet::new());
@@ -145,7 +161,7 @@ async fn clients_that_set_the_same_path_reuse_a_backend() {
             clients.push(client);
             for client in &clients {
                 run(client, "BEGIN").await;
-                let pid = value_or_sqlstate(client, backend).await;
+                let pid = value_or_sqlstate(client, BACKEND_OF_NET).await;
                 backends.insert(pid.parse::<u32>().expect("parse the process ID"));
                 run(client, "COMMIT").await;
             }
@@ -166,5 +182,112 @@ async fn a_function_with_its_own_path_does_not_separate_clients() {
             !pid.is_empty() && pid == value_or_sqlstate(&b, backend).await
         })
         .await;
+    }
+}
+
+/// An inspection counts all prepared statements of a session as run once one of them has.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_prepared_statement_does_not_adopt_the_types_of_another_path() {
+    for primary in primaries() {
+        let pooled = start(primary).await;
+        pooled.administer("ALTER ROLE app SET search_path = b").await;
+        for set in ["SET search_path = b", "RESET search_path"] {
+            let (a, b) = (pooled.client("SET search_path = a").await, pooled.client(set).await);
+            let net = b.prepare(NET).await.expect("prepare the call");
+            let ping = b.prepare("SELECT 1").await.expect("prepare the ping");
+            assert_eq!(value_or_sqlstate(&a, NET).await, "100", "{set}");
+            b.query_one(&ping, &[]).await.expect("run the ping");
+            // The session is inspected, and keeps its connection.
+            run(&b, "SET work_mem = '5MB'").await;
+            let row = b.query_one(&net, &[]).await.expect("run the call");
+            assert_eq!(row.get::<_, i32>(0), 100, "{set}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn types_follow_a_pipelined_change_of_the_path() {
+    for primary in primaries() {
+        let pooled = start(primary).await;
+        let set = "SET search_path = a";
+        let (stays, switches) = (pooled.client(set).await, pooled.client(set).await);
+        for client in [&stays, &switches] {
+            assert_eq!(value_or_sqlstate(client, NET).await, "100");
+        }
+        let ((), net) =
+            tokio::join!(run(&switches, "SET search_path = b"), value_or_sqlstate(&switches, NET));
+        assert_eq!(net, "100");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn types_follow_the_path_once_a_second_schema_has_their_name() {
+    for primary in primaries() {
+        let pooled = start(primary).await;
+        pooled.administer("ALTER TABLE b.orders RENAME TO drafts").await;
+        let a = pooled.client("SET search_path = a").await;
+        assert_eq!(value_or_sqlstate(&a, NET).await, "100");
+        pooled.interpose().await;
+        pooled.administer("ALTER TABLE b.drafts RENAME TO orders").await;
+        let b = pooled.client("SET search_path = b").await;
+        for client in [&b, &a].repeat(2) {
+            assert_eq!(value_or_sqlstate(client, NET).await, "100");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn types_that_only_one_schema_has_do_not_separate_clients() {
+    for primary in primaries() {
+        let pooled = start(primary).await;
+        pooled.administer("DROP SCHEMA b CASCADE").await;
+        let clients = [connect_app(pooled.port).await, connect_app(pooled.port).await];
+        for (before, after) in [
+            (["BEGIN", "SELECT set_config('search_path', 'a', true)"], "COMMIT"),
+            (["BEGIN", "SET search_path = a"], "COMMIT"),
+            (["SELECT 1", "SET search_path = a"], "RESET ALL"),
+        ] {
+            assert_eq!(count_backends(&clients, &before, &[after]).await, 1, "{before:?}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_that_reset_their_session_reuse_a_backend() {
+    let roles = "ALTER ROLE app SET search_path = a; CREATE ROLE tenant ROLE app; \
+        GRANT USAGE ON SCHEMA a TO tenant; GRANT SELECT ON a.orders TO tenant";
+    for primary in primaries() {
+        let pooled = start(primary).await;
+        pooled.administer(roles).await;
+        let clients = [connect_app(pooled.port).await, connect_app(pooled.port).await];
+        for (before, after) in [
+            ("SELECT 1", "RESET ALL"),
+            ("SET search_path = public, a", "RESET ALL"),
+            ("SET ROLE tenant", "RESET ROLE"),
+        ] {
+            assert_eq!(count_backends(&clients, &[before], &[after]).await, 1, "{before}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_spellings_of_a_path_share_a_backend() {
+    for primary in primaries() {
+        let pooled = start(primary).await;
+        let clients = [
+            pooled.client("SET search_path = a, public").await,
+            pooled.client("SELECT set_config('search_path', 'A,public', false)").await,
+        ];
+        assert_eq!(count_backends(&clients, &[], &[]).await, 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_set_clause_with_the_user_schema_does_not_close_the_backend() {
+    for primary in primaries() {
+        let pooled = start(primary).await;
+        pooled.administer("ALTER FUNCTION public.net() SET search_path = \"$user\", a").await;
+        let clients = [connect_app(pooled.port).await, connect_app(pooled.port).await];
+        assert_eq!(count_backends(&clients, &[], &[]).await, 1);
     }
 }
