@@ -27,7 +27,7 @@ const PREFIX_MAX: usize = 256;
 
 /// The session state that decides which schemas are searched. `None` stands for the default of the
 /// connection's class.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct SearchPath {
     setting: Option<Vec<u8>>,
     /// Replaces `$user`, and may lack the privilege to use a schema.
@@ -38,6 +38,10 @@ impl SearchPath {
     pub(super) fn of(session: &SessionState) -> Self {
         let setting = session.settings.iter().find(|(name, _)| name == b"search_path");
         Self { setting: setting.map(|(_, value)| value.clone()), role: session.role.clone() }
+    }
+
+    fn is_default(&self) -> bool {
+        *self == Self::default()
     }
 }
 
@@ -53,6 +57,8 @@ pub(super) struct TypeOrigin {
 #[derive(Debug, Default)]
 pub(super) struct CachedTypes {
     origin: Option<TypeOrigin>,
+    /// Whether they include another client's, from a path that is not certain.
+    suit_no_one: bool,
     /// The number of names that led to such functions at the backend's latest inspection.
     known_names: Option<usize>,
 }
@@ -60,7 +66,9 @@ pub(super) struct CachedTypes {
 impl CachedTypes {
     pub(super) fn suit(&self, required: Option<&TypeOrigin>) -> bool {
         self.origin.as_ref().zip(required).is_none_or(|(own, required)| {
-            own.path == required.path && required.client.is_none_or(|id| own.client == Some(id))
+            !self.suit_no_one
+                && own.path == required.path
+                && required.client.is_none_or(|id| own.client == Some(id))
         })
     }
 
@@ -109,8 +117,9 @@ pub(super) fn record(
     let is_mixed = has_switched
         || path != *earlier_path
         || types.origin.as_ref().is_some_and(|origin| origin.path != path);
-    let only_client = (!types.are_foreign_to(client.id)).then_some(client.id);
-    types.origin = Some(TypeOrigin { path, client: only_client });
+    let is_foreign = types.are_foreign_to(client.id);
+    types.suit_no_one |= is_mixed && is_foreign;
+    types.origin = Some(TypeOrigin { path, client: (!is_foreign).then_some(client.id) });
     server.taint = server.taint.or(is_mixed.then_some(DiscardReason::SearchPath));
 }
 
@@ -121,11 +130,12 @@ impl PooledClient {
         let stored = group.stored_settings.lock_unpoisoned().clone();
         let stored = stored.filter(|stored| stored.count_keys(&Effect::CachesTypes) > 0)?;
         let (texts, is_complete) = first_batch_texts(&self.wire.unread, &self.session);
+        let path = SearchPath::of(&self.session);
         // A new client still has the default path, and must not cost a backend to set its own.
         if is_complete
             && self.resume.is_none()
             && self.session.channels.is_empty()
-            && texts.iter().all(|text| runs_anywhere(text, &stored))
+            && texts.iter().all(|text| runs_anywhere(text, &path, &stored))
         {
             return None;
         }
@@ -135,10 +145,7 @@ impl PooledClient {
                 SettingUse::of_statement(text).changes_path
                     || reaches(text, &stored, &[Effect::ChangesSearchPath])
             });
-        Some(TypeOrigin {
-            path: SearchPath::of(&self.session),
-            client: may_switch.then_some(self.id),
-        })
+        Some(TypeOrigin { path, client: may_switch.then_some(self.id) })
     }
 
     /// Checks whether the client's next transaction can run on a backend with these types.
@@ -177,8 +184,8 @@ fn first_batch_texts<'a>(mut input: &'a [u8], session: &'a SessionState) -> (Vec
 }
 
 /// Checks that a text uses no cached types, and leaves neither an open transaction nor a pin in
-/// which later statements could.
-fn runs_anywhere(text: &[u8], stored: &StoredSettings) -> bool {
+/// which later statements could. A query qualifies only until the session has a path of its own.
+fn runs_anywhere(text: &[u8], path: &SearchPath, stored: &StoredSettings) -> bool {
     let mut has_query = false;
     for lexer in lexers(text) {
         let mut is_first = true;
@@ -195,9 +202,17 @@ fn runs_anywhere(text: &[u8], stored: &StoredSettings) -> bool {
     if !has_query {
         return true;
     }
-    let effects = [Effect::CachesTypes, Effect::KeepsState, Effect::BindsBackend, Effect::Seeds];
+    let effects = [
+        Effect::CachesTypes,
+        Effect::KeepsState,
+        Effect::BindsBackend,
+        Effect::Seeds,
+        Effect::ComputesName,
+        Effect::Unknown,
+    ];
     let own = StatementEffect::from_text(text);
-    !(own.outlasts_rollback || own.seeds || reaches(text, stored, &effects))
+    let pins = own.outlasts_rollback || own.seeds || SettingUse::of_statement(text).computes_name;
+    path.is_default() && !pins && !reaches(text, stored, &effects)
 }
 
 /// Checks whether a text may run stored code that has one of these effects.
