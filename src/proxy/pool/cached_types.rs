@@ -59,8 +59,8 @@ pub(super) struct CachedTypes {
     origin: Option<TypeOrigin>,
     /// Whether they include another client's, from a path that is not certain.
     suit_no_one: bool,
-    /// The number of names that led to such functions at the backend's latest inspection.
-    known_names: Option<usize>,
+    /// Whether the database had no such function at the backend's latest inspection.
+    are_impossible: bool,
 }
 
 impl CachedTypes {
@@ -81,8 +81,7 @@ impl CachedTypes {
     /// would count as made with either path.
     pub(super) fn needs_inspection_before(&self, input: &[u8]) -> bool {
         let prefix = &input[..input.len().min(PREFIX_MAX)];
-        self.known_names.is_some_and(|count| count > 0)
-            && (contains(prefix, "search_path") || contains(prefix, "discard all"))
+        !self.are_impossible && (contains(prefix, "search_path") || contains(prefix, "discard all"))
     }
 }
 
@@ -96,15 +95,10 @@ pub(super) fn record(
 ) {
     let Some(scan) = server.catalog.latest() else { return };
     let (stored, names) = (&scan.settings, &client.session.trace.names);
-    let count = stored.count_keys(&Effect::CachesTypes);
-    let has_grown = server.backend.types.known_names.replace(count).is_some_and(|old| old < count);
-    // With the server library, the backend may have called a new function before any scan.
-    if has_grown && server.backend.library.is_active() && !server.keys.are_outdated() {
-        server.slot.status.retire();
-    }
+    server.backend.types.are_impossible = stored.count_keys(&Effect::CachesTypes) == 0;
     let has_called = stored.had_recently(&Effect::CachesTypes, &names.mentions);
     // `CREATE FUNCTION` compiles the function too.
-    if count == 0 || !(has_called || ran_ddl) {
+    if server.backend.types.are_impossible || !(has_called || ran_ddl) {
         return;
     }
     let path = SearchPath::of(&client.session);

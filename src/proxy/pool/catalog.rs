@@ -26,7 +26,7 @@ use super::server::{ConnectionClass, PooledServer};
 use super::session_state::BackendState;
 use crate::message_stream::MessageStream;
 use crate::session::relay::Row;
-use crate::sql::stored_settings::StoredSettings;
+use crate::sql::stored_settings::{Effect, StoredSettings};
 
 pub(super) use changes::ChangeWatch;
 pub(super) use proof::{PendingVerdict, Proofs, release_after_lookup};
@@ -122,6 +122,7 @@ SELECT concat(count(*), '/', sum(hashtext(version))) FROM (
   UNION ALL SELECT concat(oid, '/', xmin) FROM pg_cast WHERE oid::int8 >= 16384
   UNION ALL SELECT concat(oid, '/', xmin) FROM pg_type WHERE typtype = 'd'
   UNION ALL SELECT concat(oid, '/', xmin) FROM pg_event_trigger
+  UNION ALL SELECT typname::text FROM ({shared_types}) shared
   UNION ALL SELECT concat(relname, '/', part.version) FROM (
     SELECT ev_class, xmin FROM pg_rewrite WHERE oid >= 16384
     UNION ALL SELECT polrelid, xmin FROM pg_policy
@@ -240,7 +241,7 @@ pub(super) async fn scan_since(
     since: Instant,
     for_client: &mut Vec<u8>,
 ) -> Result<Arc<CatalogScan>, Error> {
-    let PooledServer { wire, backend, slot, epoch, catalog, .. } = server;
+    let PooledServer { wire, backend, slot, epoch, catalog, keys, .. } = server;
     if let Some(scan) = catalog.verified_since(since) {
         return Ok(scan);
     }
@@ -254,6 +255,8 @@ pub(super) async fn scan_since(
     if epoch.is_some() && previous.as_ref().is_some_and(|old| !Arc::ptr_eq(old, &scan)) {
         scans.read_code_version(wire, backend, true, for_client).await?;
     }
+    let caching = |scan: &CatalogScan| scan.settings.count_keys(&Effect::CachesTypes);
+    let has_new_caching = previous.as_deref().is_some_and(|old| caching(old) < caching(&scan));
     if !scan.stateful.is_empty() && previous.is_none_or(|old| old.stateful != scan.stateful) {
         warn!(
             database = ?slot.pool.group.database,
@@ -262,11 +265,17 @@ pub(super) async fn scan_since(
              if they do not, list them in assume_stateless_extensions"
         );
     }
-    let mut shared = slot.pool.group.stored_settings.lock_unpoisoned();
+    let group = &slot.pool.group;
+    let mut shared = group.stored_settings.lock_unpoisoned();
     if epoch.is_some() || shared.is_none() {
         *shared = Some(scan.settings.clone());
     }
     *catalog.latest.lock_unpoisoned() = Some(VerifiedScan { scan: scan.clone(), verified });
+    drop(shared);
+    // Any backend may have called such a function without being marked for it.
+    if has_new_caching && !keys.are_outdated() {
+        slot.pools.reconnect(&group.cluster, Some(&group.user), Some(&group.database));
+    }
     Ok(scan)
 }
 

@@ -31,62 +31,6 @@ const SAFE_TYPES: &[&str] = &[
     "regrole",
     "regtype",
 ];
-/// First words of the usual built-in types, and the other words that follow a declared name.
-const BUILTIN_DECLARATIONS: &[&str] = &[
-    "alias",
-    "bigint",
-    "bit",
-    "bool",
-    "boolean",
-    "bytea",
-    "char",
-    "character",
-    "cidr",
-    "cursor",
-    "date",
-    "daterange",
-    "decimal",
-    "double",
-    "float",
-    "float4",
-    "float8",
-    "inet",
-    "int",
-    "int2",
-    "int4",
-    "int8",
-    "integer",
-    "interval",
-    "json",
-    "jsonb",
-    "money",
-    "name",
-    "no",
-    "numeric",
-    "oid",
-    "pg_lsn",
-    "real",
-    "record",
-    "refcursor",
-    "regclass",
-    "regproc",
-    "regtype",
-    "scroll",
-    "smallint",
-    "text",
-    "time",
-    "timestamp",
-    "timestamptz",
-    "timetz",
-    "tsquery",
-    "tsrange",
-    "tstzrange",
-    "tsvector",
-    "uuid",
-    "varchar",
-    "xid",
-    "xml",
-];
 /// Number of assignments against the order of the text, as in a loop, that are followed.
 const PASSES: usize = 3;
 /// Maximum number of tokens in which the end of a call is looked for.
@@ -100,29 +44,32 @@ pub(super) fn keeps_state(body: &[u8]) -> bool {
         || hints.iter().any(|word| contains(body, word)) && has_stateful_command(body, true)
 }
 
-/// Checks whether the type of a variable may depend on `search_path`. PL/pgSQL looks it up once per
-/// backend, and not even `DISCARD ALL` undoes that.
-pub(super) fn declares_unqualified_type(body: &[u8]) -> bool {
-    let is_unqualified = |declaration: &[Token<'_>]| {
+/// Returns the names in the types of a function's variables that have no schema. PL/pgSQL looks them
+/// up once per backend, and not even `DISCARD ALL` undoes that.
+pub(super) fn unqualified_types(body: &[u8]) -> Vec<Vec<u8>> {
+    let unqualified = |declaration: &[Token<'_>]| {
         let words = declaration.iter().skip(1).skip_while(|word| word.is("constant"));
-        let words: Vec<_> = words.take(6).collect();
-        match words[..] {
+        let words: Vec<_> = words.take(5).collect();
+        let is_unqualified = match words[..] {
             // The type of `table.column`.
-            [_, dot, _, percent, kind, ..] if dot.is(".") && percent.is("%") => kind.is("type"),
-            [_, dot, ..] if dot.is(".") => false,
-            [_, percent, ..] if percent.is("%") => true,
-            [name, ..] => !name.is_any(BUILTIN_DECLARATIONS),
-            [] => false,
-        }
+            [_, dot, _, percent, kind] if dot.is(".") && percent.is("%") => kind.is("type"),
+            [_, dot, ..] => !dot.is("."),
+            _ => true,
+        };
+        words.first()?.name().filter(|_| is_unqualified).map(Vec::from)
     };
-    contains(body, "declare")
-        && lexers(body).any(|lexer| {
-            let tokens: Vec<_> = lexer.collect();
-            let sections = tokens.split(|token| token.is("declare")).skip(1);
-            sections
-                .filter_map(|section| section.split(|token| token.is("begin")).next())
-                .any(|section| section.split(|token| token.is(";")).any(is_unqualified))
-        })
+    let mut names = Vec::new();
+    if !contains(body, "declare") {
+        return names;
+    }
+    for lexer in lexers(body) {
+        let tokens: Vec<_> = lexer.collect();
+        for rest in tokens.split(|token| token.is("declare")).skip(1) {
+            let section = rest.split(|token| token.is("begin")).next().unwrap_or_default();
+            names.extend(section.split(|token| token.is(";")).filter_map(unqualified));
+        }
+    }
+    names
 }
 
 fn has_stateful_command(code: &[u8], is_outermost: bool) -> bool {
@@ -292,15 +239,16 @@ mod tests {
     #[test]
     fn only_unqualified_types_depend_on_the_search_path() {
         for (declarations, expected) in [
-            ("n int := 1; t CONSTANT text = 'x'; c CURSOR FOR TABLE orders;", false),
-            ("r app.orders%ROWTYPE; p app.orders.price%TYPE; s app.state;", false),
-            ("n int; r orders%ROWTYPE;", true),
-            ("p orders.price%TYPE;", true),
-            ("s CONSTANT state[] := '{}';", true),
+            ("orders int := 1; t CONSTANT text = 'x'; c CURSOR FOR TABLE orders;", false),
+            ("r app.orders%ROWTYPE; p app.orders.price%TYPE; s app.orders;", false),
+            ("n int; r Orders%ROWTYPE;", true),
+            ("p \"orders\".price%TYPE;", true),
+            ("s CONSTANT orders[] := '{}';", true),
             ("BEGIN DECLARE r orders;", true),
         ] {
             let body = format!("DECLARE {declarations} BEGIN PERFORM f(); END");
-            assert_eq!(declares_unqualified_type(body.as_bytes()), expected, "{declarations}");
+            let names = unqualified_types(body.as_bytes());
+            assert_eq!(names.contains(&b"orders".to_vec()), expected, "{declarations}");
         }
     }
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::task::coop::consume_budget;
 
-use super::function_body::{declares_unqualified_type, executes_argument, keeps_state};
+use super::function_body::{executes_argument, keeps_state, unqualified_types};
 use super::mentions::{Key, Mentions, for_each_key};
 use super::setting_names::{SUPERUSER_ONLY, custom_name};
 use super::setting_use::{ALL, SettingUse, contains};
@@ -35,6 +35,12 @@ pub(crate) const PG_PROC_SUBSTITUTE: &str = r"pg_proc(oid, xmin, proname, prolan
     pg_identify_object_as_address(1255, objid, 0) a,
     pg_get_functiondef(CASE WHEN a.type <> 'aggregate' THEN objid END) code)";
 
+/// Query for the names that types or tables have in several schemas, apart from temporary ones.
+/// `typarray` is 0 for an array type.
+pub(crate) const SHARED_TYPES_QUERY: &str = "SELECT typname FROM pg_type WHERE oid >= 16384 AND typarray <> 0 \
+     AND typnamespace NOT IN (SELECT oid FROM pg_namespace WHERE starts_with(nspname, 'pg_')) \
+     GROUP BY typname HAVING count(*) > 1";
+
 /// Must precede [`query`] in its transaction. With the outdated statistics that follow a migration,
 /// nested loops would take quadratic time. Plain index scans would hide the entries of dropped objects.
 pub(crate) const PLANNER_SETTINGS: &str = "SELECT set_config('enable_nestloop', 'off', true), set_config('enable_hashjoin', 'on', true), \
@@ -44,7 +50,9 @@ pub(crate) const PLANNER_SETTINGS: &str = "SELECT set_config('enable_nestloop', 
 pub(crate) fn query(can_read_pg_proc: bool) -> String {
     let groups: [&[u32]; 4] = [&SETTING_FUNCTIONS, &LOCK_FUNCTIONS, &BINDING_FUNCTIONS, &[SETSEED]];
     let oids: Vec<String> = groups.into_iter().flatten().map(u32::to_string).collect();
-    let rest = include_str!("stored_settings.sql").replace("{functions}", &oids.join("|"));
+    let rest = include_str!("stored_settings.sql")
+        .replace("{functions}", &oids.join("|"))
+        .replace("{shared_types}", SHARED_TYPES_QUERY);
     match can_read_pg_proc {
         true => format!("WITH {rest}"),
         false => format!("WITH {PG_PROC_SUBSTITUTE}, {rest}"),
@@ -100,8 +108,8 @@ pub(crate) enum Effect {
     BindsBackend,
     /// Calls `setseed`, or runs `SET seed`.
     Seeds,
-    /// Keeps types that it has looked up with the caller's `search_path`. See
-    /// [`declares_unqualified_type`].
+    /// Keeps a type that depends on the caller's `search_path`, because several schemas have its
+    /// name. See [`unqualified_types`].
     CachesTypes,
     /// Changes `search_path`, possibly only for a time.
     ChangesSearchPath,
@@ -159,7 +167,8 @@ impl StoredSettings {
     /// yields often, because the thread serves other clients.
     pub(crate) async fn analyze(rows: Vec<Row>, stateful: &BTreeSet<String>) -> Self {
         let (mut stored, mut functions, mut edges) = (Self::default(), Vec::new(), Vec::new());
-        let mut with_own_path = Vec::new();
+        let mut with_own_path = BTreeSet::new();
+        let (mut declared, mut shared_types) = (Vec::new(), BTreeSet::new());
         for row in rows {
             let [Some(kind), Some(key), Some(content)] = &row[..] else { continue };
             let [key, content] = [key, content].map(|hex| unhex(hex).unwrap_or_default());
@@ -174,8 +183,10 @@ impl StoredSettings {
                     let binds = has("pg_") && BINDS_BACKEND.iter().copied().any(has);
                     stored.add_if(binds, Effect::BindsBackend, key);
                     stored.add_if(has("setseed"), Effect::Seeds, key);
-                    let caches = kind == b"code" && declares_unqualified_type(&content);
-                    stored.add_if(caches, Effect::CachesTypes, key);
+                    if kind == b"code" {
+                        let names = unqualified_types(&content);
+                        declared.extend(names.iter().map(|name| (Key::new(b'r', name), key)));
+                    }
                     let found = SettingUse::of_function(&content);
                     functions.push((key, content));
                     found
@@ -196,6 +207,10 @@ impl StoredSettings {
                     with_own_path.extend(std::mem::take(&mut found.changes_path).then_some(key));
                     found
                 }
+                b"shared type" => {
+                    shared_types.insert(key);
+                    continue;
+                }
                 b"library" => {
                     stored.add_if(stateful.contains(&*text), Effect::Unknown, key);
                     let sets_limit = text == "pg_trgm" && key == Key::new(b'f', b"set_limit");
@@ -211,6 +226,9 @@ impl StoredSettings {
             stored.add(key, found);
             consume_budget().await;
         }
+        for (name, function) in declared {
+            stored.add_if(shared_types.contains(&name), Effect::CachesTypes, function);
+        }
         if stored.effects.is_empty() {
             return stored;
         }
@@ -223,8 +241,9 @@ impl StoredSettings {
         // A SET clause ends with its function, so it matters only to the code that this one calls.
         let mut caching = stored.effects.get(&Effect::CachesTypes).cloned().unwrap_or_default();
         add_users(&mut caching, &edges);
-        for key in with_own_path {
-            stored.add_if(caching.contains_key(&key), Effect::ChangesSearchPath, key);
+        for (used, user) in &edges {
+            let calls_caching = with_own_path.contains(user) && caching.contains_key(used);
+            stored.add_if(calls_caching, Effect::ChangesSearchPath, *user);
         }
         for (effect, keys) in &mut stored.effects {
             keys.extend((!effect.needs_name()).then_some((Key::ANYTHING, ScanNumber::NEVER)));

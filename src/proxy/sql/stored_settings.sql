@@ -52,6 +52,7 @@ part(class, id, key, tree) AS (
     LEFT JOIN pg_depend d ON (classid, objid, deptype) = ('pg_proc'::regclass, p.oid, 'e')
     LEFT JOIN pg_extension e ON e.oid = refobjid WHERE p.oid >= 16384 AND prolang = 13 AND provolatile = 'v'
   UNION ALL SELECT 'clause', 'f' || proname, unnest(proconfig) FROM pg_proc WHERE oid >= 16384
+  UNION ALL SELECT 'shared type', 'r' || typname, '' FROM ({shared_types}) shared
   UNION ALL SELECT 'tree', key, tree FROM object WHERE tree IS NOT NULL
   UNION ALL SELECT 'edge', source, target FROM edge
 )

@@ -502,7 +502,8 @@ impl Attachment<'_> {
         let is_in_slice = client.is_eager
             && self.is_in_slice(now)
             && slot.pool.is_wanted.load(Ordering::Relaxed)
-            && !slot.pool.is_urgent.load(Ordering::Relaxed);
+            && !slot.pool.is_urgent.load(Ordering::Relaxed)
+            && !slot.status.is_retired();
         let pause = match has_inserted
             && client.connector.group.uses_lastval()
             && !slot.status.is_retired()

@@ -19,7 +19,9 @@ use crate::pool::internal::{self, Error, InternalBatch, column};
 use crate::pool::library::load_for_stamp;
 use crate::pool::session_state::BackendState;
 use crate::recovery::{CodeVersion, VersionKind};
-use crate::sql::stored_settings::{self, PG_PROC_SUBSTITUTE, PLANNER_SETTINGS, StoredSettings};
+use crate::sql::stored_settings::{
+    self, PG_PROC_SUBSTITUTE, PLANNER_SETTINGS, SHARED_TYPES_QUERY, StoredSettings,
+};
 
 /// The scans of the databases that have clients, by cluster and database.
 #[derive(Debug)]
@@ -136,7 +138,8 @@ impl DatabaseScans {
         };
         let stored = self.latest.lock_unpoisoned().as_ref().map(|scan| scan.settings.clone());
         allow_refusal(self.unseen_code.update(wire, backend, stored.as_deref(), for_client).await)?;
-        let sql = with(FUNCTION_VERSIONS, FINGERPRINT_QUERY);
+        let sql = with(FUNCTION_VERSIONS, FINGERPRINT_QUERY)
+            .replace("{shared_types}", SHARED_TYPES_QUERY);
         let fingerprint = query(wire, backend, &[&sql], for_client).await?;
         let known = [self.latest.lock_unpoisoned().clone(), previous];
         if let Some(scan) = known.into_iter().flatten().find(|scan| scan.fingerprint == fingerprint)
