@@ -14,6 +14,7 @@ use quorate_types::lock::MutexExt;
 use super::client::PooledClient;
 use super::server::PooledServer;
 use super::session_state::SessionState;
+use super::startup_settings::schemas;
 use crate::reasons::DiscardReason;
 use crate::sql::mentions::{Key, for_each_key};
 use crate::sql::setting_use::{SettingUse, contains};
@@ -24,6 +25,8 @@ use crate::sql::stored_settings::{Effect, StoredSettings};
 const SETTING_COMMANDS: &[&str] = &["set", "reset", "show", "discard"];
 /// Number of bytes of a request that are searched for a command that changes the path.
 const PREFIX_MAX: usize = 256;
+/// The same for pipelined requests.
+const PIPELINE_MAX: usize = 4096;
 
 /// The session state that decides which schemas are searched. `None` stands for the default of the
 /// connection's class.
@@ -37,7 +40,13 @@ pub(super) struct SearchPath {
 impl SearchPath {
     pub(super) fn of(session: &SessionState) -> Self {
         let setting = session.settings.iter().find(|(name, _)| name == b"search_path");
-        Self { setting: setting.map(|(_, value)| value.clone()), role: session.role.clone() }
+        // `a,b` and `a, b` are the same path.
+        let setting =
+            setting.map(|(_, value)| match str::from_utf8(value).ok().and_then(schemas) {
+                Some(names) => names.join(",").into_bytes(),
+                None => value.clone(),
+            });
+        Self { setting, role: session.role.clone() }
     }
 
     fn is_default(&self) -> bool {
@@ -72,16 +81,33 @@ impl CachedTypes {
         })
     }
 
-    /// Whether they come from another client, so that each transaction has to be checked.
-    pub(super) fn are_foreign_to(&self, client: u64) -> bool {
+    fn are_foreign_to(&self, client: u64) -> bool {
         self.origin.as_ref().is_some_and(|origin| origin.client != Some(client))
     }
 
-    /// Whether a request may change the path. Without an inspection before it, the earlier calls
-    /// would count as made with either path.
-    pub(super) fn needs_inspection_before(&self, input: &[u8]) -> bool {
-        let prefix = &input[..input.len().min(PREFIX_MAX)];
-        !self.are_impossible && (contains(prefix, "search_path") || contains(prefix, "discard all"))
+    /// Whether they are known to come from the path that a session has.
+    fn have_path_of(&self, session: &SessionState) -> bool {
+        !self.suit_no_one
+            && self.origin.as_ref().is_some_and(|origin| origin.path == SearchPath::of(session))
+    }
+
+    /// Whether the client's next request may change the path. Without an inspection before it, the
+    /// earlier calls would count as made with either path.
+    pub(super) fn need_inspection_before(&self, client: &PooledClient) -> bool {
+        !self.are_impossible && client.may_change_path(PREFIX_MAX)
+    }
+
+    /// Whether the client's input may change the path, so that the requests behind that must not
+    /// reach another client's types unchecked.
+    pub(super) fn need_inspection_after(&self, client: &PooledClient) -> bool {
+        self.are_foreign_to(client.id) && client.may_change_path(PIPELINE_MAX)
+    }
+
+    /// Whether they may not suit a pipelined transaction of the client.
+    pub(super) fn need_boundary(&self, client: &PooledClient) -> bool {
+        self.are_foreign_to(client.id)
+            && (client.connector.group.switches_path.load(Ordering::Relaxed)
+                || !self.have_path_of(&client.session))
     }
 }
 
@@ -144,7 +170,18 @@ impl PooledClient {
 
     /// Checks whether the client's next transaction can run on a backend with these types.
     pub(super) fn accepts_types(&self, types: &CachedTypes) -> bool {
-        types.origin.is_none() || types.suit(self.required_types().as_ref())
+        types.origin.is_none()
+            || !types.are_foreign_to(self.id) && types.have_path_of(&self.session)
+            || types.suit(self.required_types().as_ref())
+    }
+
+    /// Searches the first `length` bytes of the input for a command that changes the path.
+    fn may_change_path(&self, length: usize) -> bool {
+        let prefix = &self.wire.unread[..self.wire.unread.len().min(length)];
+        let has_any = |words: [&str; 2]| words.iter().any(|word| contains(prefix, word));
+        // This finds `RESET ROLE` too.
+        has_any(["search_path", "set role"])
+            || has_any(["reset all", "discard all"]) && !SearchPath::of(&self.session).is_default()
     }
 }
 

@@ -229,7 +229,7 @@ pub(super) fn set_statement(name: &str, value: &str, is_local: bool) -> String {
 }
 
 /// Splits a `search_path` into literals; `None` if it is empty or has unusual names.
-fn schemas(path: &str) -> Option<Vec<String>> {
+pub(super) fn schemas(path: &str) -> Option<Vec<String>> {
     let schema = |part: &str| {
         let quoted = part.strip_prefix('"').and_then(|part| part.strip_suffix('"'));
         let name = quoted.map_or_else(|| part.to_ascii_lowercase(), str::to_owned);

@@ -156,7 +156,7 @@ impl SettingUse {
                     && AFFECT_PARSING_REPORTED.contains(&name)
         });
         // The empty name stands for any row of `pg_settings`.
-        self.changes_path |= matches!(name.as_deref(), Some("search_path" | "schema" | "" | ALL));
+        self.changes_path |= matches!(name.as_deref(), Some("search_path" | "schema" | ""));
         self.changed.extend(name.clone().filter(|_| !is_local));
         name
     }

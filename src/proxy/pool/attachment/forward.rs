@@ -357,9 +357,7 @@ impl Attachment<'_> {
                 return Err(ForwardEvent::Release);
             }
             let types = &self.server.backend.types;
-            if self.uninspected_since.is_some()
-                && types.needs_inspection_before(&self.client.wire.unread)
-            {
+            if self.uninspected_since.is_some() && types.need_inspection_before(self.client) {
                 return Err(ForwardEvent::TransactionEnd);
             }
             if self.client.session.mobility == Mobility::Free
@@ -411,12 +409,14 @@ impl Attachment<'_> {
             || self.server.epoch.is_none()
             || self.is_held
             || self.is_inspection_due
-            || self.server.backend.types.are_foreign_to(self.client.id)
             || (self.client.session.mobility == Mobility::Free
-                && (is_wanted || slot.status.is_retired()))
+                && (is_wanted
+                    || slot.status.is_retired()
+                    || self.server.backend.types.need_boundary(self.client)))
     }
 
     fn send(&mut self, cx: &mut Context<'_>, out: &mut Vec<u8>) -> Result<(), ForwardEvent> {
+        self.is_inspection_due |= self.server.backend.types.need_inspection_after(self.client);
         let one_batch = self.wants_boundary();
         if !self.client.wire.unread.is_empty() {
             self.open_request();
