@@ -7,7 +7,7 @@ use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_agent::driver::{
     DataStorage, Error, MaintenanceInput, Monitoring, PeerStatus, PrimaryRole, ProcessControl,
@@ -23,7 +23,7 @@ use quorate_driver::{PgDatabase, Settings};
 use quorate_harness::free_port;
 use quorate_host::clock::boot_now;
 use quorate_postgres::auth::login_fallback::LoginFallback;
-use quorate_postgres::sql::connection::LocalTarget;
+use quorate_postgres::sql::connection::{self, LocalTarget};
 use quorate_postgres::sql::session::SqlSession;
 use quorate_testkit::template::Template;
 use quorate_types::{Epoch, GuardId, MemberName, SystemId};
@@ -288,6 +288,21 @@ impl DriverMember {
         }
     }
 
+    /// Terminates the agent's sessions, and takes every connection slot. A promotion does not
+    /// terminate the new sessions, so they stand for superusers that reconnect at once.
+    pub async fn displace_agent(&self) -> Vec<SqlSession> {
+        let sql = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
+                   WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()";
+        let (mut admin, started) = (self.session(), Instant::now());
+        while !admin.query(sql).await.unwrap().is_empty() {
+            assert!(started.elapsed() < TEST_TIMEOUT, "the agent's sessions do not exit");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        let mut taken = take_all_connections(admin.target()).await;
+        taken.push(admin);
+        taken
+    }
+
     pub async fn start(&self, mode: StartMode) -> GuardId {
         let guard = self.start_unchecked(mode).await;
         assert_eq!(*self.db.tree().borrow(), ProcessTree::Running);
@@ -425,6 +440,21 @@ impl DriverMember {
         let rows = self.session().query(&format!("SELECT count(*) AS n FROM public.{table}")).await;
         rows.ok()?.first()?.parse("n").ok()
     }
+}
+
+/// Takes every free connection slot, including the reserved ones.
+pub async fn take_all_connections(target: &LocalTarget) -> Vec<SqlSession> {
+    let mut taken = Vec::new();
+    loop {
+        let mut session = SqlSession::new(target.clone(), TEST_TIMEOUT);
+        match session.query("SELECT 1").await {
+            Ok(_) => taken.push(session),
+            Err(connection::Error::TooManyConnections(_)) => break,
+            Err(e) => panic!("{e}"),
+        }
+        assert!(taken.len() < 100, "the connection limit was never reached");
+    }
+    taken
 }
 
 /// Checks whether the server still waits for the login that [`DriverMember::begin_login`] began.

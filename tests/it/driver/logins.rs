@@ -233,20 +233,6 @@ async fn login_trigger_does_not_block_switchover() {
     assert!(!matches!(clients, HealthProbeResult::Refused(_)), "{clients:?}");
 }
 
-async fn take_all_connections(target: &LocalTarget) -> Vec<SqlSession> {
-    let mut taken = Vec::new();
-    loop {
-        let mut session = SqlSession::new(target.clone(), TEST_TIMEOUT);
-        match session.query("SELECT 1").await {
-            Ok(_) => taken.push(session),
-            Err(connection::Error::TooManyConnections(_)) => break,
-            Err(e) => panic!("{e}"),
-        }
-        assert!(taken.len() < 100, "the connection limit was never reached");
-    }
-    taken
-}
-
 /// A server with no free connection slot, even for the agent, is still shut down cleanly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stop_works_without_a_free_connection() {
@@ -270,16 +256,19 @@ async fn stop_works_without_a_free_connection() {
     assert_eq!(primary.seal(3).await, standby.seal(3).await);
 }
 
-/// Applications that log in as a superuser also take the reserved connection slots.
+/// Applications that log in as a superuser also take the reserved connection slots, and the slot of
+/// any session that the agent closes after an error or a cancellation.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn promotion_works_without_a_free_connection() {
     let env = DriverEnv::new();
     let mut pair = MemberPair::new(&env).await;
-    pair.standby.seal(2).await;
-    pair.standby.follow(&pair.duty).await;
-    pair.standby.wait_for_streaming(2).await;
-    // The promotion does not terminate these, so they stand for clients that reconnect at once.
-    let _taken = take_all_connections(pair.standby.session().target()).await;
+    let _taken = pair.standby.displace_agent().await;
+    pair.switch_over().await;
+
+    let db = &pair.primary.db;
+    retry_until_ready("observe", || db.observe()).await;
+    let streams = db.server().streams;
+    assert!(streams.iter().all(|stream| stream.name != "quorate"), "{streams:?}");
     pair.switch_over().await;
 }
 
