@@ -269,6 +269,11 @@ async fn promotion_works_without_a_free_connection() {
     retry_until_ready("observe", || db.observe()).await;
     let streams = db.server().streams;
     assert!(streams.iter().all(|stream| stream.name != "quorate"), "{streams:?}");
+    // A primary confirms its first synchronous standby only after this check.
+    eventually("a commit waits", || async {
+        retry_until_ready("commit", || db.commits_wait()).await.then_some(())
+    })
+    .await;
     pair.switch_over().await;
 }
 

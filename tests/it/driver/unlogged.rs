@@ -169,6 +169,22 @@ async fn no_client_reads_an_unlogged_index_while_its_file_is_moved_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restart_keeps_unlogged_tables_without_a_free_connection() {
+    let env = DriverEnv::new();
+    let (a, ..) = first_primary(&env).await;
+    run(&a, &format!("{CREATE}; {INSERT}")).await;
+    stop(&a).await;
+    let guard = a.start_sealed(3).await;
+    a.seal(3).await;
+    a.arm(&guard).await;
+    let taken = a.displace_agent().await;
+    let (config, spec) = (sync_config(3, &[]), spec());
+    retry_until_ready("promote", || a.db.promote(Epoch(3), &config, &spec)).await;
+    drop(taken);
+    assert_eq!(eventually("a connection slot is free", || a.row_count("u")).await, 1000);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn library_with_an_unknown_background_worker_empties_unlogged_tables() {
     let env = DriverEnv::new();
     let (a, ..) = first_primary(&env).await;
