@@ -5,16 +5,16 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::task::Poll;
 
 use quorate_agent::driver::{
-    Maintenance, MaintenanceInput, Monitoring, PrimaryRole, ProcessControl, ProcessTree,
-    StandbyRole, StartMode, StillRequested,
+    DataStorage, Maintenance, MaintenanceInput, Monitoring, PrimaryRole, ProcessControl,
+    ProcessTree, StandbyRole, StartMode, StillRequested,
 };
 use quorate_domain::member::desired::{StandbyDuty, Upstream};
-use quorate_domain::member::logical_slots::{ConsumerCheck, WalGap};
+use quorate_domain::member::logical_slots::{ConsumerCheck, CopyRecord, WalGap};
 use quorate_domain::protocol::lineage::{Lineage, LineageEntry};
 use quorate_domain::state::ClusterSpec;
 use quorate_harness::postgres_program;
 use quorate_postgres::sql::session::SqlSession;
-use quorate_types::Epoch;
+use quorate_types::{Epoch, Lsn};
 use tokio::process::{Child, Command};
 
 use super::faults::{FrozenProcess, find_pid};
@@ -163,6 +163,33 @@ async fn consumer_that_is_ahead_is_stopped_after_a_daemon_crash() {
     a.db.observe().await.unwrap();
     let _consumer = resume_at(&a, &ahead, "").await;
     await_alarm(&a, "feed was dropped").await;
+}
+
+/// The check of the copies is repeated on the primary if it has timed out before the promotion.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_check_of_copies_terminates_an_abandoned_job_but_no_consumer() {
+    let env = DriverEnv::new();
+    let (a, lineage) = promoted_with(&env, "").await;
+    // A temporary slot stays in use, like one that a job takes minutes to advance.
+    let mut job = a.session();
+    let hold = "SELECT pg_create_logical_replication_slot('held', 'test_decoding', true)";
+    job.query(hold).await.unwrap();
+    let _consumer = resume_at(&a, "0/0", "").await;
+    let consumer_pid = "SELECT active_pid FROM pg_replication_slots WHERE slot_name = 'feed'";
+    let before = a.value(consumer_pid).await;
+    let usable = CopyRecord {
+        floor: Some(Lsn(0)),
+        protected_us: i64::MAX,
+        ..CopyRecord::new(Lsn(u64::MAX))
+    };
+    let system_id = a.db.load_record().await.unwrap().unwrap().system_id;
+    let file =
+        serde_json::json!({ "system_id": system_id, "slots": { "feed": usable, "held": usable } });
+    std::fs::write(a.settings.state_dir.join("logical-slots.json"), file.to_string()).unwrap();
+
+    let a = restart_daemon(a, &lineage).await;
+    a.wait_until("NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = 'held')").await;
+    assert_eq!(a.value(consumer_pid).await, before);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
