@@ -24,7 +24,7 @@ use crate::protocol::candidate::CandidateRefusal;
 use crate::protocol::lineage::Lineage;
 use crate::state::command::{Change, Rejection};
 use crate::state::feature_level::FeatureLevel;
-use crate::state::observation::{DataDirState, MemberReport, SealedState};
+use crate::state::observation::{DataDirState, LastCommit, MemberReport, SealedState};
 use crate::state::upgrade::{
     Assessment, MemberCheck, MemberStep, Package, Readiness, StopCheckpoint, UpgradeChange,
     UpgradeProgress, UpgradeRefusal, UpgradeRequest,
@@ -398,6 +398,22 @@ fn a_kept_back_member_can_be_released_when_the_cluster_needs_it() {
     bench.ok(promotion(&bench, 1200));
     bench.ok(finish);
     assert!(bench.state().may_acknowledge(&m("c"), &m("b")));
+}
+
+#[test]
+fn a_late_abort_waits_for_the_commits_that_only_the_primary_has() {
+    let (mut bench, mut leader) = converting(None);
+    leader.plan(&bench);
+    leader.advance_ms(60_000);
+    bench.ok(Change::CancelOperation { operation: ID, by: "test".to_owned() });
+    let last_commit = Some(LastCommit { epoch: Epoch(2), end: Some(Lsn(END + 1)) });
+    leader.receive("a", MemberReport { last_commit, ..ended_report("a", 2, false) });
+    for name in ["b", "c"] {
+        leader.receive(name, sealed_report(&old_seal(name, 3, END)));
+    }
+    assert_eq!(leader.plan(&bench).proposal, None);
+    bench.wall.0 += 30_000;
+    assert_eq!(grantee(leader.plan(&bench).proposal), "b");
 }
 
 #[test]

@@ -105,6 +105,23 @@ async fn a_seal_that_waits_for_the_disk_is_only_not_ready() {
     b.kill_and_prove().await;
 }
 
+/// A subscriber copies a table through a walsender.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_walsender_in_a_transaction_does_not_hold_up_replay() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    let b = env.member("b").await;
+    b.clone_and_start(&a.follow_duty(2, &lineage)).await;
+    b.wait_for_streaming(2).await;
+    let opened = SqlSession::open_as_walsender(b.session().target().clone(), TEST_TIMEOUT);
+    let mut copy = opened.await.unwrap();
+    copy.query("SET application_name = copy").await.unwrap();
+    copy.query("BEGIN; TABLE public.t").await.unwrap();
+    a.session().query("TRUNCATE public.t").await.unwrap();
+    b.wait_until("EXISTS (SELECT FROM pg_locks WHERE NOT granted)").await;
+    b.db.seal(Epoch(3), &spec()).await.unwrap();
+}
+
 /// A backend does not notice its termination during JIT compilation, or in some C functions. A
 /// walsender may be waiting for the disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

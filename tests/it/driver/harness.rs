@@ -23,6 +23,8 @@ use quorate_driver::{PgDatabase, Settings};
 use quorate_harness::free_port;
 use quorate_host::clock::boot_now;
 use quorate_postgres::auth::login_fallback::LoginFallback;
+use quorate_postgres::process::binaries::data_major_version;
+use quorate_postgres::process::os_user::{Command, OsUser};
 use quorate_postgres::sql::connection::{self, LocalTarget};
 use quorate_postgres::sql::session::SqlSession;
 use quorate_testkit::template::Template;
@@ -406,6 +408,18 @@ impl DriverMember {
     pub async fn prove_stopped(&self) {
         retry_until_ready("proof", || self.db.prove_empty()).await;
         assert_eq!(*self.db.tree().borrow(), ProcessTree::None);
+    }
+
+    /// Turns off the data checksums of a cleanly stopped server. Returns a function that undoes this.
+    pub async fn disable_checksums(&self) -> impl FnOnce() {
+        let pgdata = &self.settings.layout.pgdata;
+        let control = pgdata.join("global/pg_control");
+        let original = std::fs::read(&control).unwrap();
+        let binaries = self.db.binaries_for(data_major_version(pgdata).unwrap()).await.unwrap();
+        let user = OsUser::resolve(None).unwrap();
+        let command = Command::new(&binaries.program("pg_checksums"), &user, TEST_TIMEOUT);
+        command.args(["--disable", "--no-sync"]).arg(pgdata).run_ok().await.unwrap();
+        move || std::fs::write(control, original).unwrap()
     }
 
     /// Evaluates an SQL expression in a new session. NULL gives an empty string.

@@ -226,6 +226,16 @@ async fn manually_promoted_standby_is_rewound() {
         );
 
         a.session().checkpoint(TEST_TIMEOUT).await.unwrap();
+        if clean_stop {
+            // The primary's control file would demand checksums of pages that have none.
+            let undo = b.disable_checksums().await;
+            let outcome = b.db.rewind(&duty, &spec).await.unwrap();
+            assert!(
+                matches!(&outcome, RewindOutcome::Impossible { reason } if reason.contains("checksums")),
+                "{outcome:?}"
+            );
+            undo();
+        }
         assert_eq!(b.db.rewind(&duty, &spec).await.unwrap(), RewindOutcome::Done);
         assert_eq!(timeline_files(&b, 3), Vec::<String>::new());
         assert_eq!(b.db.control_info().await.unwrap().primary_epoch, None);
