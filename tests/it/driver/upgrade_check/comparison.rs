@@ -157,6 +157,11 @@ async fn the_new_server_has_what_the_old_one_had() {
     let package = package.await.unwrap();
     assert!(publisher.accept().is_err(), "a scratch server has contacted the publisher");
     MajorUpgrade::fetch_package(db, 2, to, &package, &[]).await.unwrap();
+    // A standby can lack the checksums that the package has from the primary.
+    let undo = a.disable_checksums().await;
+    let refusal = MajorUpgrade::link_data(db, 2, to, &package).await.unwrap_err().to_string();
+    assert!(refusal.contains("data checksums"), "{refusal}");
+    undo();
     let shares_files = MajorUpgrade::link_data(db, 2, to, &package).await.unwrap();
     let (system_id, direction) = (package.system_id, SwapDirection::Forward { shares_files });
     let swap = DataSwap { operation: 2, system_id, epoch: package.epoch(), direction };
