@@ -424,3 +424,57 @@ async fn a_value_is_not_altered_by_the_client_encoding() {
     switch_over(&pooled, 1).await;
     assert_ends(&dedicated, "the dedicated session ends").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_migrates_only_without_dblink_connections() {
+    let pooled = PoolFixture::start("", |_| {}).await;
+    let remote =
+        format!("'host=127.0.0.1 port={} user=postgres dbname=postgres'", pooled.primary.port);
+    let objects = format!(
+        "CREATE SCHEMA links; CREATE EXTENSION dblink SCHEMA links; \
+         GRANT USAGE ON SCHEMA links TO app; GRANT ALL ON ALL FUNCTIONS IN SCHEMA links TO app; \
+         CREATE FUNCTION link() RETURNS void LANGUAGE plpgsql AS \
+           $$BEGIN PERFORM links.dblink_connect_u('k', {remote}); END$$; \
+         CREATE VIEW opens AS SELECT links.dblink_connect_u('k', {remote}); \
+         GRANT ALL ON opens TO app"
+    );
+    pooled.administer(&objects).await;
+    let _keeps_scans = connect_app(pooled.proxy.rw).await;
+    let named = format!("SELECT links.dblink_connect_u('k', {remote})");
+    let unnamed = format!("SELECT links.dblink_connect_u({remote})");
+    let (close, pid) = ("SELECT links.dblink_disconnect('k')", "SELECT pg_backend_pid()");
+    for (epoch, is_planned) in [(1, true), (2, false)] {
+        let mut sessions = Vec::new();
+        for (open, close) in [
+            (named.as_str(), close),
+            (unnamed.as_str(), "SELECT links.dblink_disconnect()"),
+            ("SELECT link()", close),
+            ("TABLE opens", close),
+        ] {
+            let holder = connect_app(pooled.proxy.rw).await;
+            let other = connect_app(pooled.proxy.rw).await;
+            for (client, sql) in [(&holder, open), (&holder, pid), (&other, open), (&other, close)]
+            {
+                run(client, sql).await;
+            }
+            let backend = value_or_sqlstate(&other, pid).await;
+            sessions.push((open, backend, holder, other));
+        }
+        if is_planned {
+            switch_over(&pooled, epoch).await;
+        } else {
+            // The comment shows that the state is being read. The next statement waits for that.
+            pooled.until_backends(2 * sessions.len(), &format!("query = '-- {pid}'")).await;
+            for (_, _, holder, other) in &sessions {
+                run(holder, "SELECT").await;
+                run(other, "SELECT").await;
+            }
+            pooled.proxy.set_routes(routes_with_primary(epoch + 1, &pooled.primary.endpoint()));
+        }
+        for (open, backend, holder, other) in sessions {
+            assert_ends(&holder, open).await;
+            until(open, async || value_or_sqlstate(&other, pid).await != backend).await;
+            run(&other, "SELECT").await;
+        }
+    }
+}
