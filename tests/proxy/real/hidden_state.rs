@@ -478,3 +478,59 @@ async fn a_session_migrates_only_without_dblink_connections() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reader_keeps_state_from_code_dropped_before_the_first_scan() {
+    let pooled = PoolFixture::start(ENTER, |_| {}).await;
+    let standbys = [pooled.primary.standby(), pooled.primary.standby()];
+    let _writer = connect_app(pooled.proxy.rw).await;
+    let reader = connect_reader(&pooled, &standbys[0]).await;
+    assert_reader_stays(&pooled, &standbys, &reader).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reader_keeps_state_from_short_lived_code_in_a_database_without_writers() {
+    let pooled = PoolFixture::start("", |_| {}).await;
+    let standbys = [pooled.primary.standby(), pooled.primary.standby()];
+    let scans = "SELECT pg_stat_get_numscans('pg_policy'::regclass)::text";
+    let before = query_value(&pooled.admin, scans).await;
+    let reader = connect_reader(&pooled, &standbys[0]).await;
+    until("the primary is scanned", async || query_value(&pooled.admin, scans).await != before)
+        .await;
+    pooled.administer(ENTER).await;
+    until_replayed(&pooled.primary, &standbys[0]).await;
+    assert_reader_stays(&pooled, &standbys, &reader).await;
+}
+
+fn routes_with_standbys(pooled: &PoolFixture, standbys: &[Postgres]) -> ClusterRoutes {
+    let standbys = standbys.iter().map(|standby| standby_route(standby.endpoint())).collect();
+    ClusterRoutes { standbys, ..routes_with_primary(1, &pooled.primary.endpoint()) }
+}
+
+async fn connect_reader(pooled: &PoolFixture, standby: &Postgres) -> Client {
+    pooled.proxy.set_routes(routes_with_standbys(pooled, std::slice::from_ref(standby)));
+    let reader = connect_app(pooled.proxy.ro).await;
+    assert_eq!(value_or_sqlstate(&reader, PORT_QUERY).await, standby.port.to_string());
+    reader
+}
+
+/// Has a reader on the first standby call `enter`, which is then dropped, and drains that standby.
+async fn assert_reader_stays(pooled: &PoolFixture, standbys: &[Postgres], reader: &Client) {
+    run(reader, "SELECT enter()").await;
+    pooled.administer("DROP FUNCTION enter").await;
+    for standby in standbys {
+        until_replayed(&pooled.primary, standby).await;
+    }
+    let departing = vec![standbys[0].endpoint().address];
+    let drained = ClusterRoutes { departing, ..routes_with_standbys(pooled, standbys) };
+    pooled.proxy.set_routes(drained.clone());
+    assert_eq!(value_or_sqlstate(reader, READ).await, "1");
+
+    let (later, next) = (connect_reader(pooled, &standbys[0]).await, standbys[1].port.to_string());
+    pooled.proxy.set_routes(drained);
+    until("a later session moves", async || value_or_sqlstate(&later, PORT_QUERY).await == next)
+        .await;
+    pooled.proxy.set_routes(routes_with_standbys(pooled, &standbys[1..]));
+    standbys[0].stop();
+    assert_ends(reader, "the session ends with its standby").await;
+}
