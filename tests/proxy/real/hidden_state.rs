@@ -534,3 +534,13 @@ async fn assert_reader_stays(pooled: &PoolFixture, standbys: &[Postgres], reader
     standbys[0].stop();
     assert_ends(reader, "the session ends with its standby").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn state_from_a_function_renamed_before_the_first_scan_is_not_lost() {
+    let pooled = PoolFixture::start(ENTER, |_| {}).await;
+    let client = connect_app(pooled.proxy.rw).await;
+    run(&client, "SELECT enter()").await;
+    pooled.administer("ALTER FUNCTION enter RENAME TO entered").await;
+    switch_over(&pooled, 1).await;
+    assert_ends(&client, "the session ends").await;
+}
