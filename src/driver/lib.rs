@@ -430,7 +430,7 @@ impl PgDatabase {
     /// Takes the cached SQL session for statements that make changes. Put it back once its
     /// statement has completed.
     fn take_worker_session(&self) -> SqlSession {
-        self.worker_session.take(|| self.target())
+        self.worker_session.take(|| self.target()).with_walsender_fallback()
     }
 
     /// Discards the cached state of data that was replaced by data of another major version, with

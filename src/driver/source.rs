@@ -176,7 +176,8 @@ impl SourceAccess for PgDatabase {
 
     async fn follower_wal(&self) -> Result<FollowerWal> {
         self.running()?;
-        let mut session = self.source_state.local_session.take(|| self.target());
+        let mut session =
+            self.source_state.local_session.take(|| self.target()).with_walsender_fallback();
         let status = session.standby_status().await.map_err(error::sql)?;
         self.source_state.local_session.put(session);
         let replay = status.replay.filter(|_| status.in_recovery);

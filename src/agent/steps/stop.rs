@@ -106,7 +106,6 @@ pub async fn stop_for_switchover<RT: Runtime, P: Postmaster, S: Server>(
         true => await_standbys::<RT, P, S>(postmaster, server, target, resumable_slots).await?,
         false => ShutdownObstacles::default(),
     };
-    // Not earlier, because it would look like a lagging replication client.
     let session = postmaster.open_shutdown_session().await;
     server.await_listeners().await;
     if !still_wanted() {

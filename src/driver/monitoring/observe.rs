@@ -40,7 +40,7 @@ impl PgDatabase {
         self.running()?;
         let last = self.state.lock_unpoisoned().process.known_status;
         self.state.lock_unpoisoned().process.commits.begin_status_query();
-        let mut session = self.observer_session.take(|| self.target());
+        let mut session = self.observer_session.take(|| self.target()).with_walsender_fallback();
         // This comes first, because the status query may hang.
         let is_checked = Box::pin(self.check_resumed_consumers(&mut session)).await;
         let mut result = query_status(&mut session, last.primary).await;

@@ -396,7 +396,8 @@ impl PgDatabase {
                    current_setting('quorate.read_only', true) AS read_only, \
                    current_setting('quorate.epoch', true) AS epoch";
         let query = async {
-            let connection = Connection::open_briefly(&self.target(), STATEMENT_TIMEOUT).await?;
+            let connection =
+                Connection::open_with_walsender_fallback(&self.target(), STATEMENT_TIMEOUT).await?;
             let rows = connection.query(sql, STATEMENT_TIMEOUT).await?;
             let row =
                 rows.first().ok_or_else(|| connection::Error::InvalidColumn("a row".to_owned()))?;

@@ -263,9 +263,12 @@ impl Connection {
         Self::open_with_fallback(target, SessionPurpose::Internal, timeout).await
     }
 
-    /// Opens a connection even if superusers occupy every connection slot. It must be closed soon,
-    /// because it may be a walsender, which the steps of a failover terminate or wait for.
-    pub async fn open_briefly(target: &LocalTarget, timeout: Duration) -> Result<Self, Error> {
+    /// Opens a connection even if superusers occupy every connection slot. It is then a
+    /// walsender. Standbys need those too, so this is only for work that availability depends on.
+    pub async fn open_with_walsender_fallback(
+        target: &LocalTarget,
+        timeout: Duration,
+    ) -> Result<Self, Error> {
         let started = Instant::now();
         match Self::open(target, timeout).await {
             Err(full @ Error::TooManyConnections(_)) => {

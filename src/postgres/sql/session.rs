@@ -35,6 +35,7 @@ pub struct SqlSession {
     target: LocalTarget,
     connection: Option<Connection>,
     timeout: Duration,
+    has_walsender_fallback: bool,
 }
 
 /// Extracts the row of a single-row result.
@@ -46,13 +47,20 @@ impl SqlSession {
     /// Creates a session that connects on the first statement and reconnects after any failure.
     /// `timeout` is the default timeout for each call.
     pub fn new(target: LocalTarget, timeout: Duration) -> Self {
-        Self { target, connection: None, timeout }
+        Self { target, connection: None, timeout, has_walsender_fallback: false }
+    }
+
+    /// Makes the session connect with [`Connection::open_with_walsender_fallback`].
+    #[must_use]
+    pub fn with_walsender_fallback(self) -> Self {
+        Self { has_walsender_fallback: true, ..self }
     }
 
     /// Opens a session that a fast shutdown terminates only when all others have exited.
     pub async fn open_as_walsender(target: LocalTarget, timeout: Duration) -> Result<Self, Error> {
         let opened = Connection::open_with_fallback(&target, SessionPurpose::Walsender, timeout);
-        Ok(Self { connection: Some(opened.await?), target, timeout })
+        let connection = Some(opened.await?);
+        Ok(Self { connection, ..Self::new(target, timeout) })
     }
 
     pub fn target(&self) -> &LocalTarget {
@@ -112,6 +120,11 @@ impl SqlSession {
                 let reused = existing.is_some();
                 let connection = match existing {
                     Some(open) => open,
+                    None if self.has_walsender_fallback => {
+                        let opened =
+                            Connection::open_with_walsender_fallback(&self.target, timeout);
+                        Box::pin(opened).await?
+                    }
                     None => Connection::open(&self.target, timeout).await?,
                 };
                 connection.take_notices();

@@ -81,6 +81,7 @@ LEFT JOIN LATERAL (SELECT pid, wait_event, wait_event_type FROM pg_stat_get_acti
  WHERE backend_type = 'startup') s ON true",
 )]);
 
+/// Omits the walsenders that only run our own SQL, which a failover must not terminate or wait for.
 const PRIMARY_STATUS_QUERY: PreparedQuery = PreparedQuery(&[
     (
         "server",
@@ -105,6 +106,8 @@ SELECT 'walsender' AS kind, w.pid, a.application_name, host(a.client_addr) AS cl
  (extract(epoch FROM w.reply_time) * 1000000)::bigint AS reply_us
 FROM pg_stat_get_wal_senders() w JOIN pg_stat_get_activity(NULL) a USING (pid)
 LEFT JOIN pg_get_replication_slots() s ON s.active_pid = w.pid
+WHERE (w.state = 'startup' AND a.datid IS NOT NULL AND a.application_name = 'quorate'
+ AND a.usesysid IN (10, (SELECT usesysid FROM pg_stat_get_activity(pg_backend_pid())))) IS NOT TRUE
 ORDER BY w.pid",
     ),
     (
