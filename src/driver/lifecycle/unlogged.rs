@@ -161,7 +161,8 @@ impl PgDatabase {
             fallback: LoginFallback::default(),
             ..self.target()
         };
-        let login = Connection::open(&target, STATEMENT_TIMEOUT).await;
+        // PostgreSQL looks for a connection slot before it applies the rules.
+        let login = Connection::open_with_walsender_fallback(&target, STATEMENT_TIMEOUT).await;
         matches!(login, Err(connection::Error::Server { code, .. }) if code == INVALID_AUTHORIZATION)
     }
 

@@ -20,8 +20,8 @@ const WAITER: &str = "SELECT pid FROM pg_stat_get_activity(NULL) \
 /// # Errors
 /// A connection or a statement fails, or takes longer than `timeout`.
 pub async fn is_seen(target: &LocalTarget, timeout: Duration) -> Result<bool, Error> {
-    let watcher = Connection::open(target, timeout).await?;
-    let committer = Connection::open(target, timeout).await?;
+    let watcher = Connection::open_with_walsender_fallback(target, timeout).await?;
+    let committer = Connection::open_with_walsender_fallback(target, timeout).await?;
     let watch = async {
         while watcher.query(WAITER, timeout).await?.is_empty() {}
         Ok(true)

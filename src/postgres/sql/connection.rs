@@ -274,7 +274,10 @@ impl Connection {
             Err(full @ Error::TooManyConnections(_)) => {
                 let remaining = timeout.saturating_sub(started.elapsed());
                 let opened = Self::open_with_fallback(target, SessionPurpose::Walsender, remaining);
-                Box::pin(opened).await.map_err(|_| full)
+                match Box::pin(opened).await {
+                    Err(Error::TooManyConnections(_)) => Err(full),
+                    result => result,
+                }
             }
             result => result,
         }
