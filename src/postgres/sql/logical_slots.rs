@@ -10,7 +10,7 @@ use quorate_types::{Lsn, hex};
 use crate::data_dir::slot_image::{self, SlotImage};
 use crate::sql::connection::{Error, Row};
 use crate::sql::remote::RemoteServer;
-use crate::sql::session::SqlSession;
+use crate::sql::session::{IS_OURS, SqlSession};
 use crate::sql::xid_bound::DECLARE_OWN_XID;
 use crate::wal::Segment;
 
@@ -192,10 +192,27 @@ impl SqlSession {
 
     /// Signals the processes that use these slots to exit. Does not wait for them.
     pub async fn terminate_slot_users(&mut self, names: &[&str]) -> Result<(), Error> {
+        self.terminate_slot_users_if(names, "true").await
+    }
+
+    /// Like [`Self::terminate_slot_users`], but only for our own sessions.
+    pub async fn terminate_slot_jobs(&mut self, names: &[&str]) -> Result<(), Error> {
+        let condition = format!(
+            "EXISTS (SELECT FROM pg_stat_get_activity(active_pid) a \
+             WHERE a.backend_type = 'client backend' AND {IS_OURS})"
+        );
+        self.terminate_slot_users_if(names, &condition).await
+    }
+
+    async fn terminate_slot_users_if(
+        &mut self,
+        names: &[&str],
+        condition: &str,
+    ) -> Result<(), Error> {
         let names: Vec<String> = names.iter().map(|name| quote::literal(name)).collect();
         let sql = format!(
             "SELECT pg_terminate_backend(active_pid) FROM pg_get_replication_slots() \
-             WHERE active_pid IS NOT NULL AND slot_name = ANY (ARRAY[{}]::name[])",
+             WHERE active_pid IS NOT NULL AND slot_name = ANY (ARRAY[{}]::name[]) AND {condition}",
             names.join(", ")
         );
         self.query(&sql).await.map(drop)

@@ -12,10 +12,10 @@ use quorate_types::{Lsn, Timeline};
 use crate::sql::connection::{Connection, Error, LocalTarget, PreparedQuery, Row, SessionPurpose};
 use crate::sql::xid_bound::DECLARE_OWN_XID;
 
-/// Condition on `pg_stat_get_activity` that excludes our own connections: those of this session's
+/// Condition on `pg_stat_get_activity` that selects our own connections: those of this session's
 /// role or of the bootstrap superuser (OID 10). The view `pg_stat_activity` is not used, because it
 /// joins catalogs that a standby may have locked.
-const NOT_OURS: &str = "a.pid <> pg_backend_pid() AND NOT (a.application_name = 'quorate' AND \
+pub(super) const IS_OURS: &str = "(a.application_name = 'quorate' AND \
      a.usesysid IN (10, (SELECT usesysid FROM pg_stat_get_activity(pg_backend_pid()))))";
 
 /// Condition that excludes the probes of another data center. Its clients wait until they have seen
@@ -284,7 +284,8 @@ impl SqlSession {
     async fn terminate(&mut self, condition: &str) -> Result<u64, Error> {
         let sql = format!(
             "SELECT count(pg_terminate_backend(a.pid)) AS n FROM pg_stat_get_activity(NULL) a \
-             WHERE a.backend_type = 'client backend' AND CASE WHEN {NOT_OURS} THEN {condition} END"
+             WHERE a.backend_type = 'client backend' \
+             AND CASE WHEN a.pid <> pg_backend_pid() AND NOT {IS_OURS} THEN {condition} END"
         );
         self.row(&sql).await?.parse("n")
     }

@@ -58,11 +58,11 @@ impl PgDatabase {
                 continue;
             }
             kept.insert(name.clone(), CopyRecord::original());
-            busy.extend((slot.active && own.primary_epoch.is_none()).then_some(name.as_str()));
+            busy.extend(slot.active.then_some(name.as_str()));
         }
         if !busy.is_empty() {
-            // A background job would keep the consumer out.
-            session.terminate_slot_users(&busy).await.map_err(error::sql)?;
+            // The backend of an aborted job keeps running, and would keep the consumer out.
+            session.terminate_slot_jobs(&busy).await.map_err(error::sql)?;
         }
         // This is written to disk later, because a promotion must not wait for that.
         let state = &mut self.state.lock_unpoisoned().logical_slots;
