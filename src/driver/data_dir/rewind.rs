@@ -24,6 +24,7 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::data_dir::disk_space;
+use crate::data_dir::replica::QUERY_TIMEOUT;
 use crate::error::{self, Result, timed_out};
 use crate::{PgDatabase, blocking};
 
@@ -105,13 +106,20 @@ impl PgDatabase {
         if let Some(pid) = blocking(move || layout.tablespace_sharer(&user)).await? {
             return Ok(Some(format!("process {pid} of another server uses the same tablespace")));
         }
+        let remote = self.remote_for_rejoin(&duty.address)?;
+        // `pg_rewind` copies the primary's control file, so every page that it keeps would be invalid.
+        if control.checksum_version == 0
+            && Box::pin(remote.has_checksums(QUERY_TIMEOUT)).await.map_err(error::sql)?
+        {
+            return Ok(Some("the primary has data checksums, and this member does not".to_owned()));
+        }
         let diverged_at = match duty.lineage.relation(own, Lsn(u64::MAX)) {
             WalRelation::Diverged { common } => Some(common),
             WalRelation::Prefix => None,
         };
         let job = rewind::RewindJob {
             source: self.source(&duty.address, crate::REWIND_USER).await?,
-            superuser: self.remote_for_rejoin(&duty.address)?.superuser,
+            superuser: remote.superuser,
             system_id: primary.system_id,
             diverged_at,
             lineage: duty.lineage.0.iter().map(|e| e.epoch.timeline()).collect(),

@@ -168,6 +168,12 @@ impl RemoteServer {
         single_row(self.query(SQL, timeout).await?)?.parse("major")
     }
 
+    /// Queries whether the server's data has page checksums.
+    pub async fn has_checksums(&self, timeout: Duration) -> Result<bool, Error> {
+        const SQL: &str = "SELECT current_setting('data_checksums') <> 'off' AS checksums";
+        single_row(self.query(SQL, timeout).await?)?.flag("checksums")
+    }
+
     /// Queries a physical slot. Returns `None` if it does not exist.
     pub async fn slot(&self, name: &str, timeout: Duration) -> Result<Option<RemoteSlot>, Error> {
         let sql = format!(
