@@ -100,8 +100,8 @@ impl MajorUpgrade for PgDatabase {
         Box::pin(self.fetch_package(operation, to, package, sources)).await
     }
 
-    async fn link_data(&self, operation: u64, _to: u32, package: &Package) -> Result<bool> {
-        Box::pin(self.link_data(operation, package)).await
+    async fn link_data(&self, operation: u64, to: u32, package: &Package) -> Result<bool> {
+        Box::pin(self.link_data(operation, to, package)).await
     }
 
     async fn swap_data(&self, swap: DataSwap) -> Result<bool> {

@@ -77,18 +77,44 @@ impl PgDatabase {
     }
 
     /// See [`quorate_agent::driver::MajorUpgrade::link_data`].
-    pub(crate) async fn link_data(&self, operation: u64, package: &Package) -> Result<bool> {
-        if !is_exact(self.stop_checkpoint().await?, package) {
+    pub(crate) async fn link_data(
+        &self,
+        operation: u64,
+        to: u32,
+        package: &Package,
+    ) -> Result<bool> {
+        self.ensure_stopped()?;
+        let control = controldata::read(&self.binaries, &self.user, &self.settings.layout.pgdata);
+        let control = control.await.map_err(error::control)?;
+        if !is_exact(control.stop_checkpoint(), package) {
             return Err(Error::Failed(format!(
                 "the data directory is not stopped at the old primary's checkpoint {}",
                 package.checkpoint.lsn
             )));
+        }
+        // Under the package's control file, every linked page would be invalid.
+        if control.checksum_version == 0 && self.package_has_checksums(operation, to).await? {
+            return Err(Error::Failed(
+                "the primary has data checksums, and this member does not; re-clone it with \
+                 `hactl reinit`"
+                    .to_owned(),
+            ));
         }
         let package = package.clone();
         let linked = self.change_upgrade_dirs(move |layout, user| {
             stage::link(layout, operation, &package, user)
         });
         Ok(linked.await? == LinkMode::HardLink)
+    }
+
+    async fn package_has_checksums(&self, operation: u64, to: u32) -> Result<bool> {
+        let paths = self.upgrade_paths(operation);
+        let staged = paths.staged_dir();
+        let is_staged = blocking(move || files::exists(&staged)).await?.map_err(error::file)?;
+        let dir = if is_staged { paths.staged_dir() } else { paths.unpacked_dir() };
+        let binaries = self.binaries_for(to).await?;
+        let control = controldata::read(&binaries, &self.user, &dir).await;
+        Ok(control.map_err(error::control)?.checksum_version != 0)
     }
 
     /// See [`quorate_agent::driver::MajorUpgrade::swap_data`].

@@ -55,7 +55,7 @@ impl UpgradePaths {
     }
 
     /// Returns the new data directory while it lacks the member's files.
-    pub(super) fn unpacked_dir(&self) -> PathBuf {
+    pub fn unpacked_dir(&self) -> PathBuf {
         self.path("unpacked")
     }
 
