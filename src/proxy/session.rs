@@ -888,6 +888,8 @@ impl DedicatedSession {
         let takes_mark = self.is_mark_due();
         if let Some(tracker) = &mut self.relay.tracker {
             tracker.names.add_stored();
+            let latest = self.migration.as_ref().and_then(|m| m.scanner.scans.latest_settings());
+            tracker.names.note_dblink(latest.as_deref());
             let messages = snapshot::query_messages(tracker, takes_mark);
             self.relay.query_state(messages);
             self.state_deadline = Some(Instant::now() + STATE_QUERY_TIMEOUT);

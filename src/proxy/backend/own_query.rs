@@ -10,7 +10,7 @@ use quorate_pgwire::protocol::{backend, field, frontend, target};
 use crate::auth::login::parse_data_row;
 use crate::session::commit_guard::Barrier;
 use crate::session::relay::{MAX_RESPONSE_BYTES, Row};
-use crate::session::snapshot::{ResultTypes, result_types};
+use crate::session::snapshot::{DBLINK_REASON, ResultTypes, result_types};
 
 /// Why the proxy runs a query of its own on a client's server connection.
 enum QueryPurpose {
@@ -106,6 +106,12 @@ impl OwnQuery {
                 backend::DATA_ROW => {
                     let values = parse_data_row(body).into_iter();
                     self.rows.push(values.map(|value| value.map(<[u8]>::to_vec)).collect());
+                }
+                // A `DO` block cannot return a row.
+                backend::NOTICE_RESPONSE
+                    if error_field(body, field::MESSAGE) == Some(DBLINK_REASON) =>
+                {
+                    self.rows.push(vec![Some(b"pin".to_vec()), Some(DBLINK_REASON.into())]);
                 }
                 backend::PARAMETER_STATUS | backend::NOTIFICATION_RESPONSE => {
                     for_client.extend_from_slice(whole);

@@ -62,7 +62,7 @@ fn unmovable(reason: &str) -> LoginFailure {
 /// Scans a database with the login of one of its sessions.
 #[derive(Debug)]
 pub(super) struct Scanner {
-    scans: Arc<DatabaseScans>,
+    pub(super) scans: Arc<DatabaseScans>,
     startup: StartupMessage,
     keys: Credentials,
     logged_in: Instant,

@@ -71,6 +71,23 @@ UNION ALL SELECT 'pin', 'it holds an advisory lock', '', '' FROM pg_catalog.pg_l
   WHERE locktype OPERATOR(pg_catalog.=) 'advisory' \
   AND pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid()";
 
+/// The notice of [`DBLINK_CHECK`], and the reason why its session cannot migrate.
+pub(crate) const DBLINK_REASON: &str = "it has a dblink connection";
+
+/// Raises a notice if the session has a dblink connection. The unnamed one is not listed. An empty
+/// command finds it, and does nothing there.
+const DBLINK_CHECK: &str = "\
+DO $$DECLARE home pg_catalog.text; has_named pg_catalog.bool; BEGIN \
+  SET LOCAL exit_on_error = off; \
+  SELECT extnamespace::pg_catalog.regnamespace INTO STRICT home FROM pg_catalog.pg_extension \
+    WHERE extname OPERATOR(pg_catalog.=) 'dblink'; \
+  EXECUTE pg_catalog.format('SELECT %s.dblink_get_connections() IS NOT NULL', home) INTO has_named; \
+  IF NOT has_named THEN \
+    EXECUTE pg_catalog.format('SELECT %s.dblink_exec(%L::pg_catalog.text, false)', home, ''); \
+  END IF; \
+  RAISE INFO 'it has a dblink connection'; \
+EXCEPTION WHEN no_data_found OR connection_does_not_exist OR insufficient_privilege THEN NULL; END$$";
+
 /// Builds the protocol messages that query a session's state, including its custom settings.
 pub(crate) fn query_messages(tracker: &SessionTracker, takes_mark: bool) -> Vec<u8> {
     let mut sql = STATE_QUERY.to_owned();
@@ -84,6 +101,17 @@ pub(crate) fn query_messages(tracker: &SessionTracker, takes_mark: bool) -> Vec<
     if takes_mark {
         sql.push_str(&format!(" UNION ALL SELECT 'mark', {}, '', ''", DeliveryMark::EXPRESSION));
     }
+    [
+        execute_messages(&sql),
+        if tracker.names.checks_dblink { execute_messages(DBLINK_CHECK) } else { Vec::new() },
+        if takes_mark { Vec::new() } else { tracker.last_statement.messages() },
+        message(frontend::SYNC, b""),
+    ]
+    .concat()
+}
+
+/// Returns the messages that run a statement and close it, without a Sync.
+fn execute_messages(sql: &str) -> Vec<u8> {
     let parse = [STATEMENT_NAME.as_bytes(), b"\0", sql.as_bytes(), b"\0\0\0"].concat();
     // Portal and statement names, with no formats or parameters.
     let bind =
@@ -97,8 +125,6 @@ pub(crate) fn query_messages(tracker: &SessionTracker, takes_mark: bool) -> Vec<
         message(frontend::EXECUTE, &execute),
         close(target::PORTAL),
         close(target::STATEMENT),
-        if takes_mark { Vec::new() } else { tracker.last_statement.messages() },
-        message(frontend::SYNC, b""),
     ]
     .concat()
 }

@@ -34,6 +34,9 @@ impl Key {
     pub(crate) const ANYTHING: Self = Self::new(b'?', b"");
     /// Code that a statement can use without a name: operators, casts and domains.
     pub(crate) const IMPLICIT: Self = Self::new(b'*', b"");
+    /// Calls of the functions that open a dblink connection.
+    pub(super) const DBLINK_CONNECT: [Self; 2] =
+        [Self::new(b'f', b"dblink_connect"), Self::new(b'f', b"dblink_connect_u")];
 
     /// The kind is `r` for any use, `w` for a write and `f` for a call. The hash is FNV-1a. It ends
     /// at the first non-ASCII byte, because the rest depends on the client's encoding.

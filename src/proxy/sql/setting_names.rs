@@ -11,7 +11,7 @@ use quorate_pgwire::sql::{lexers, split_cstring, truncate_name};
 
 use super::mentions::{Key, Mentions};
 use super::setting_use::{ALL, NameParameter, SettingUse};
-use super::stored_settings::StoredSettings;
+use super::stored_settings::{Effect, StoredSettings};
 
 /// Why a session with a setting of unknown name cannot move.
 pub(crate) const COMPUTED_NAME: &str = "it may have changed a setting whose name is computed";
@@ -77,6 +77,10 @@ pub(crate) struct SettingNames {
     pub(crate) stored: Option<Arc<StoredSettings>>,
     /// The names whose values the latest capture of such a session has read.
     captured: BTreeSet<String>,
+    /// Whether the captures of such a session look for dblink connections.
+    pub(crate) checks_dblink: bool,
+    /// Whether the latest one has.
+    has_checked_dblink: bool,
 }
 
 /// Returns the name in lower case, if it is valid for a custom setting.
@@ -231,9 +235,19 @@ impl SettingNames {
         self.computes_name |= stored.computes_name(&self.mentions);
     }
 
+    /// Sets [`Self::checks_dblink`] if the session may have opened a connection. `latest` is the
+    /// latest scan of its database.
+    pub(crate) fn note_dblink(&mut self, latest: Option<&StoredSettings>) {
+        let mut scans = self.stored.as_deref().into_iter().chain(latest);
+        let is_indirect = scans.any(|stored| stored.had_ever(&Effect::OpensDblink, &self.mentions));
+        let is_direct = self.mentions.all().any(|key| Key::DBLINK_CONNECT.contains(&key));
+        self.checks_dblink |= is_direct || is_indirect;
+    }
+
     /// Records that the values of all names have been read from the server.
     pub(crate) fn mark_captured(&mut self) {
         self.captured.clone_from(&self.names);
+        self.has_checked_dblink = self.checks_dblink;
         self.changes_path = false;
         self.mentions.captured();
     }
@@ -242,6 +256,7 @@ impl SettingNames {
     pub(crate) fn is_captured(&self, stored: &StoredSettings) -> bool {
         !stored.has_changed_since_capture(&self.mentions)
             && stored.changed_by(&self.mentions).all(|name| self.captured.contains(name))
+            && (self.has_checked_dblink || !stored.had_ever(&Effect::OpensDblink, &self.mentions))
     }
 }
 

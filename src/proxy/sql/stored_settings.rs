@@ -104,6 +104,8 @@ pub(crate) enum Effect {
     ChangesParsing,
     /// See [`keeps_state`].
     KeepsState,
+    /// Calls `dblink_connect` or `dblink_connect_u`.
+    OpensDblink,
     /// Calls one of [`BINDS_BACKEND`].
     BindsBackend,
     /// Calls `setseed`, or runs `SET seed`.
@@ -180,6 +182,7 @@ impl StoredSettings {
                         && ["routines", "triggers", "time_stamp"].into_iter().any(has);
                     stored.add_if(uses_domain, Effect::UsesWatchedDomain, key);
                     stored.add_if(keeps_state(&content), Effect::KeepsState, key);
+                    stored.add_if(has("dblink_connect"), Effect::OpensDblink, key);
                     let binds = has("pg_") && BINDS_BACKEND.iter().copied().any(has);
                     stored.add_if(binds, Effect::BindsBackend, key);
                     stored.add_if(has("setseed"), Effect::Seeds, key);
@@ -218,7 +221,9 @@ impl StoredSettings {
                     continue;
                 }
                 _ => {
-                    edges.push((parse_key(&content), key));
+                    let used = parse_key(&content);
+                    stored.add_if(Key::DBLINK_CONNECT.contains(&used), Effect::OpensDblink, key);
+                    edges.push((used, key));
                     continue;
                 }
             };

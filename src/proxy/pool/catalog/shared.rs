@@ -71,6 +71,11 @@ pub(crate) struct DatabaseScans {
 }
 
 impl DatabaseScans {
+    /// Returns the stored code of the latest scan, which may be outdated.
+    pub(crate) fn latest_settings(&self) -> Option<Arc<StoredSettings>> {
+        self.latest.lock_unpoisoned().as_ref().map(|scan| scan.settings.clone())
+    }
+
     /// Updates [`Self::code_version`], unless the server refuses. The caller sets the deadline.
     pub(in crate::pool) async fn read_code_version(
         &self,
@@ -136,7 +141,7 @@ impl DatabaseScans {
             true => sql.to_owned(),
             false => format!("WITH {substitute} {sql}"),
         };
-        let stored = self.latest.lock_unpoisoned().as_ref().map(|scan| scan.settings.clone());
+        let stored = self.latest_settings();
         allow_refusal(self.unseen_code.update(wire, backend, stored.as_deref(), for_client).await)?;
         let sql = with(FUNCTION_VERSIONS, FINGERPRINT_QUERY)
             .replace("{shared_types}", SHARED_TYPES_QUERY);
