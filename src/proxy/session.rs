@@ -270,7 +270,9 @@ async fn admit_client(
                 keys.track(&open.control);
             }
             let migration = keys.zip(identity).map(|(keys, identity)| {
-                let scanner = hidden_settings::Scanner::register(port, &startup, &keys);
+                let is_on_standby = target.epoch.is_none();
+                let scanner =
+                    hidden_settings::Scanner::register(port, &startup, &keys, is_on_standby);
                 Box::new(MigrationState { startup, keys, identity, scanner, state })
             });
             relay.tracker = migration.as_ref().map(|_| new_tracker(port));

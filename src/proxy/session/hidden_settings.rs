@@ -32,6 +32,8 @@ use crate::sql::stored_settings::{Effect, StoredSettings};
 const SCAN_TTL: Duration = Duration::from_secs(5);
 /// Maximum time for which the scan before a planned move delays a session.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time for which a session on a standby waits for a scan of the primary.
+const PRIMARY_SCAN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval of the background scans of a database, and their timeout.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -74,6 +76,7 @@ impl Scanner {
         port: &ProxyPort,
         startup: &StartupMessage,
         keys: &Credentials,
+        is_on_standby: bool,
     ) -> Arc<Self> {
         let scans = port.scans.of(&port.cluster.name, &startup.database());
         let scanner = Arc::new(Self {
@@ -84,7 +87,10 @@ impl Scanner {
         });
         let mut all = port.cluster.recent_scans.scanners.lock_unpoisoned();
         let scanners = all.entry(startup.database()).or_insert_with_key(|database| {
-            tokio::spawn(refresh(port.cluster.clone(), port.connector.clone(), database.clone()));
+            // Only a login at the primary takes the first census of the code.
+            let is_due = is_on_standby && scanner.scans.latest_settings().is_none();
+            let (cluster, connector) = (port.cluster.clone(), port.connector.clone());
+            tokio::spawn(refresh(cluster, connector, database.clone(), is_due));
             Vec::new()
         });
         if scanners.len() == scanners.capacity() {
@@ -104,24 +110,42 @@ impl Scanner {
         &self,
         connector: &BackendConnector,
         address: &str,
-        is_background: bool,
+        reads_code_version: bool,
     ) -> Result<Arc<StoredSettings>, LoginFailure> {
         let server = connector.connect_as(address, &self.startup, &self.keys).await?;
         let mut server = login::reauthenticate(server, &self.startup, &self.keys).await?.server;
         let stored = self.scan(&mut server).await;
-        if is_background {
+        if reads_code_version {
             self.scans.refresh_code_version(&mut server, true).await?;
         }
         let _ = server.send(&message(frontend::TERMINATE, b"")).await;
         stored
     }
+
+    /// Looks for [`UnseenCode`], which a scan of a standby cannot notice. A reader must be able to
+    /// move without a primary, so a failure is ignored.
+    async fn scan_primary(&self, port: &ProxyPort) {
+        let routes = port.cluster.snapshot();
+        if let Some(primary) = routes.primary() {
+            let scan = Box::pin(self.connect_and_scan(&port.connector, &primary.address, false));
+            let _ = timeout(PRIMARY_SCAN_TIMEOUT, scan).await;
+        }
+    }
 }
 
-/// Keeps the scan of a database current while it has sessions.
-async fn refresh(cluster: Arc<ClusterHandle>, connector: Arc<BackendConnector>, database: String) {
+/// Keeps the scan of a database current while it has sessions. With `is_due`, it begins at once.
+async fn refresh(
+    cluster: Arc<ClusterHandle>,
+    connector: Arc<BackendConnector>,
+    database: String,
+    mut is_due: bool,
+) {
     let mut refused = Weak::new();
     loop {
-        sleep(REFRESH_INTERVAL).await;
+        let has_waited = !std::mem::take(&mut is_due);
+        if has_waited {
+            sleep(REFRESH_INTERVAL).await;
+        }
         let newest = {
             let mut all = cluster.recent_scans.scanners.lock_unpoisoned();
             match all.get(&database).into_iter().flatten().rev().find_map(Weak::upgrade) {
@@ -133,8 +157,8 @@ async fn refresh(cluster: Arc<ClusterHandle>, connector: Arc<BackendConnector>, 
         let is_usable = !newest.keys.are_outdated() && refused.as_ptr() != Arc::as_ptr(&newest);
         let routes = cluster.snapshot();
         let Some(primary) = routes.primary().filter(|_| is_usable) else { continue };
-        let scanned =
-            timeout(REFRESH_INTERVAL, newest.connect_and_scan(&connector, &primary.address, true));
+        let scan = newest.connect_and_scan(&connector, &primary.address, has_waited);
+        let scanned = timeout(REFRESH_INTERVAL, scan);
         if matches!(scanned.await, Ok(Err(failure)) if failure.is_unauthorized()) {
             refused = Arc::downgrade(&newest);
         }
@@ -154,8 +178,14 @@ pub(super) async fn prepare_move(session: &mut DedicatedSession, port: &ProxyPor
     }
     let (address, shared) =
         (&session.backend.address, shared_scan(port, &session.backend.address, migration));
-    let scanned = shared
-        .get_or_try_init(|| migration.scanner.connect_and_scan(&port.connector, address, false));
+    let (scanner, is_on_standby) = (&migration.scanner, session.backend.epoch.is_none());
+    let scanned = shared.get_or_try_init(|| async move {
+        // After any scan, the code that the first census has listed counts as examined.
+        if is_on_standby && scanner.scans.latest_settings().is_none() {
+            scanner.scan_primary(port).await;
+        }
+        scanner.connect_and_scan(&port.connector, address, false).await
+    });
     let scanned = tokio::select! {
         scanned = timeout(PREPARE_TIMEOUT, scanned) => scanned,
         () = wait_for_epoch_end(&port.cluster, session.backend.epoch) => return,
@@ -177,6 +207,9 @@ pub(super) async fn verify(
 ) -> Result<(), LoginFailure> {
     if names.mentions.is_empty() {
         return Ok(());
+    }
+    if role == ServerRole::Standby {
+        migration.scanner.scan_primary(port).await;
     }
     // An earlier scan of a standby may lack DDL that the session has seen since.
     let shared = match role {
