@@ -142,6 +142,9 @@ impl DatabaseScans {
             false => format!("WITH {substitute} {sql}"),
         };
         let stored = self.latest_settings();
+        if stored.is_none() {
+            self.unseen_code.expire();
+        }
         allow_refusal(self.unseen_code.update(wire, backend, stored.as_deref(), for_client).await)?;
         let sql = with(FUNCTION_VERSIONS, FINGERPRINT_QUERY)
             .replace("{shared_types}", SHARED_TYPES_QUERY);

@@ -136,7 +136,9 @@ impl Census {
             now.has_unseen_since(old.users.get(id).map(|(_, group)| group))
                 && stored.is_none_or(|stored| stored.leaves_state(*function))
         });
-        let has_lost_code = stored.is_none() && has_retired_code;
+        let has_lost_name = (self.users.iter())
+            .any(|(id, (name, _))| old.users.get(id).is_some_and(|(before, _)| before != name));
+        let has_lost_code = stored.is_none() && (has_retired_code || has_lost_name);
         self.database == old.database && (had_code || had_user || has_lost_code)
     }
 }
@@ -162,6 +164,13 @@ impl UnseenCode {
     /// Checks whether statements after `time` may have run such code.
     pub(crate) fn existed_after(&self, time: Instant) -> bool {
         self.0.lock_unpoisoned().noticed > Some(time)
+    }
+
+    /// Has the next update take a census, because renaming a function does not change the totals.
+    pub(super) fn expire(&self) {
+        if let Some((_, census)) = &mut self.0.lock_unpoisoned().latest {
+            census.totals = Group::default();
+        }
     }
 
     /// Takes a census if the catalogs have changed. `stored` is the latest scan, and a new one must
