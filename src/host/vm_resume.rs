@@ -1,8 +1,8 @@
 //! Detects that this virtual machine has resumed with the memory of a snapshot.
 //!
-//! A hypervisor changes the VM generation ID when it reverts or clones a machine, but not in a live
-//! migration. Linux 5.18 and later then reseed their random number generator. The kernel log's
-//! record of that is the only sign that a process gets.
+//! A hypervisor changes the VM generation ID when it reverts or clones a machine. Most keep it in a
+//! live migration. Linux 5.18 and later reseed their random number generator after a change, and the
+//! kernel log's record of that is the only sign that a process gets.
 
 use std::io::{self, BufRead as _, BufReader, ErrorKind};
 use std::os::fd::AsFd as _;

@@ -42,6 +42,7 @@ use crate::recovery::{CommitProbe, ListenerState, LostServer, survives_promotion
 use crate::routing::cluster::{ClusterHandle, LoadGuard, ReadTarget, RouteSnapshot};
 use crate::routing::routes::ServerEndpoint;
 use crate::session::commit_guard::CommitGuard;
+use crate::session::hidden_settings::Scanner;
 use crate::session::registry::{ConnectionSlot, SessionRegistration, SessionRegistry, signals};
 use crate::session::relay::{Relay, RelayEvent, Row};
 use crate::session::snapshot::SessionSnapshot;
@@ -134,7 +135,7 @@ pub(crate) struct MigrationState {
     pub(crate) keys: Credentials,
     /// The role and the database of the session's last server connection.
     identity: LoginIdentity,
-    scanner: Arc<hidden_settings::Scanner>,
+    scanner: Arc<Scanner>,
     /// Session state as last reported by the server; `None` if unknown.
     pub(crate) state: Option<SessionSnapshot>,
 }
@@ -270,9 +271,7 @@ async fn admit_client(
                 keys.track(&open.control);
             }
             let migration = keys.zip(identity).map(|(keys, identity)| {
-                let is_on_standby = target.epoch.is_none();
-                let scanner =
-                    hidden_settings::Scanner::register(port, &startup, &keys, is_on_standby);
+                let scanner = Scanner::register(port, &startup, &keys, target.epoch.is_none());
                 Box::new(MigrationState { startup, keys, identity, scanner, state })
             });
             relay.tracker = migration.as_ref().map(|_| new_tracker(port));

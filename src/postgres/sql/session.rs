@@ -276,16 +276,26 @@ impl SqlSession {
         self.terminate(condition).await
     }
 
-    /// Terminates client sessions that are in a transaction, because they can delay replay.
+    /// Terminates client sessions that are in a transaction, because they can delay replay. That
+    /// includes walsenders that run SQL, as for a subscriber's copy of a table.
     pub async fn terminate_transactions(&mut self) -> Result<u64, Error> {
-        self.terminate("a.xact_start IS NOT NULL OR a.backend_xmin IS NOT NULL").await
+        // A walsender does not show its `xact_start`.
+        let condition = "a.backend_type = 'client backend' \
+             AND (a.xact_start IS NOT NULL OR a.backend_xmin IS NOT NULL) \
+             OR a.datid IS NOT NULL AND a.state <> 'idle' \
+             AND a.pid IN (SELECT pid FROM pg_stat_get_wal_senders() WHERE state = 'startup')";
+        self.terminate_processes(condition).await
     }
 
     async fn terminate(&mut self, condition: &str) -> Result<u64, Error> {
+        let condition = format!("CASE WHEN a.backend_type = 'client backend' THEN {condition} END");
+        self.terminate_processes(&condition).await
+    }
+
+    async fn terminate_processes(&mut self, condition: &str) -> Result<u64, Error> {
         let sql = format!(
             "SELECT count(pg_terminate_backend(a.pid)) AS n FROM pg_stat_get_activity(NULL) a \
-             WHERE a.backend_type = 'client backend' \
-             AND CASE WHEN a.pid <> pg_backend_pid() AND NOT {IS_OURS} THEN {condition} END"
+             WHERE CASE WHEN a.pid <> pg_backend_pid() AND NOT {IS_OURS} THEN {condition} END"
         );
         self.row(&sql).await?.parse("n")
     }

@@ -128,7 +128,7 @@ impl Scanner {
         let routes = port.cluster.snapshot();
         if let Some(primary) = routes.primary() {
             let scan = Box::pin(self.connect_and_scan(&port.connector, &primary.address, false));
-            let _ = timeout(PRIMARY_SCAN_TIMEOUT, scan).await;
+            let _ = timeout(PRIMARY_SCAN_TIMEOUT, self.scans.scan_once(scan)).await;
         }
     }
 }

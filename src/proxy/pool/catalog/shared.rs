@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
 use quorate_types::lock::MutexExt;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use super::unseen_code::UnseenCode;
 use super::{
@@ -53,6 +55,8 @@ impl ScanRegistry {
             let scans = Arc::new(DatabaseScans {
                 stateless_extensions: self.stateless_extensions.clone(),
                 latest: Mutex::default(),
+                turn: Semaphore::new(1),
+                last_turn: Mutex::default(),
                 code_version: entry.code_version.clone(),
                 unseen_code: entry.unseen_code.clone(),
             });
@@ -66,11 +70,27 @@ impl ScanRegistry {
 pub(crate) struct DatabaseScans {
     stateless_extensions: Arc<[String]>,
     latest: Mutex<Option<Arc<CatalogScan>>>,
+    /// See [`Self::scan_once`].
+    turn: Semaphore,
+    /// When its last completed scan began.
+    last_turn: Mutex<Option<Instant>>,
     pub(crate) code_version: Arc<CodeVersion>,
     pub(crate) unseen_code: Arc<UnseenCode>,
 }
 
 impl DatabaseScans {
+    /// Runs one `scan` at a time, and omits it if another has begun and ended since this call. Any
+    /// number of waiting sessions thus cost the server one connection and two scans.
+    pub(crate) async fn scan_once(&self, scan: impl Future) {
+        let requested = Instant::now();
+        let _turn = self.turn.acquire().await;
+        if *self.last_turn.lock_unpoisoned() <= Some(requested) {
+            let started = Instant::now();
+            scan.await;
+            *self.last_turn.lock_unpoisoned() = Some(started);
+        }
+    }
+
     /// Returns the stored code of the latest scan, which may be outdated.
     pub(crate) fn latest_settings(&self) -> Option<Arc<StoredSettings>> {
         self.latest.lock_unpoisoned().as_ref().map(|scan| scan.settings.clone())
@@ -200,5 +220,26 @@ async fn finish_unpooled<T>(
         Ok(value) => Ok(Some(value)),
         Err(Error::Statement(_)) => Ok(None),
         Err(Error::Connection(failure)) => Err(LoginFailure::TryNextServer(failure.to_string())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn waiting_sessions_share_the_next_scan() {
+        let (scans, count) = (ScanRegistry::new(&[]).of("main", "shop"), Cell::new(0));
+        let request = || {
+            scans.scan_once(async {
+                count.set(count.get() + 1);
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            })
+        };
+        tokio::join!(request(), request(), request(), request());
+        assert_eq!(count.get(), 2);
     }
 }
