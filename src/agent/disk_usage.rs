@@ -14,7 +14,6 @@ use quorate_host::runtime::{self, Runtime};
 use quorate_types::disk_space::{DiskSpace, Disks, SpaceLevel};
 
 use crate::driver::{Database, DiskUsage};
-use crate::problem_topic;
 use crate::shared::MemberContext;
 
 /// Intervals between disk usage scans: with enough free space, and with low space.
@@ -49,7 +48,7 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
         match result.map_err(|_| format!("timed out after {} s", SCAN_TIMEOUT.as_secs())) {
             Ok(Ok(scan)) => {
                 failed_scans = 0;
-                shared.set_problem(problem_topic::DISK_SCAN, None);
+                shared.set_problem("disks", None);
                 disk_alarms = apply_scan(&shared, scan, &mut levels);
             }
             Ok(Err(_)) | Err(_) if failed_scans < FAILED_SCANS_MAX => failed_scans += 1,
@@ -77,10 +76,7 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
 
 /// Marks disk usage as unknown, which counts as neither full nor empty.
 fn mark_unknown<D: Database, C: Clock>(shared: &MemberContext<D, C>, reason: &str) {
-    shared.set_problem(
-        problem_topic::DISK_SCAN,
-        Some(format!("could not determine free disk space: {reason}")),
-    );
+    shared.set_problem("disks", Some(format!("could not determine free disk space: {reason}")));
     shared.lock().disks = Disks::default();
 }
 
@@ -147,7 +143,7 @@ fn apply_scan<D: Database, C: Clock>(
     }
     // Data that awaits adoption is not managed by Quorate yet.
     let managed = shared.state().is_some_and(|state| state.phase == ClusterPhase::Running);
-    shared.set_problem(problem_topic::AUTOSTART_SCAN, starters_unclear.filter(|_| managed));
+    shared.set_problem("starters", starters_unclear.filter(|_| managed));
     if managed && !starters.is_empty() {
         let text = format!(
             "this host could start a second PostgreSQL server on {data_path}, at boot or as a \

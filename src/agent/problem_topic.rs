@@ -6,9 +6,6 @@ pub(crate) const PROMOTION: &str = "promotion";
 pub(crate) const COLLATIONS: &str = "collations";
 pub(crate) const EXIT: &str = "end";
 pub(crate) const CONFIGURATION: &str = "configuration";
-pub(crate) const DISK_SCAN: &str = "disks";
-/// The search for other services that would start PostgreSQL.
-pub(crate) const AUTOSTART_SCAN: &str = "starters";
 /// The replay and checkpoints that a shutdown waits for while clients are still served.
 pub(crate) const PRE_SHUTDOWN: &str = "handover";
 /// The proxies that a shutdown waits for. They hold new transactions meanwhile.
@@ -19,7 +16,6 @@ pub(crate) fn cause(topic: &str, text: &str) -> Cause {
         PROMOTION => CauseKind::PromotionFailed,
         EXIT => CauseKind::PostgresExited,
         CONFIGURATION => CauseKind::ConfigurationDiffers,
-        DISK_SCAN | AUTOSTART_SCAN => CauseKind::HostCheckFailed,
         PRE_SHUTDOWN => CauseKind::PreparingShutdown,
         _ => CauseKind::Other,
     };

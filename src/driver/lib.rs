@@ -227,6 +227,8 @@ struct ProcessCache {
     had_no_subscriptions: bool,
     /// The checkpoint that is written ahead of a clean shutdown.
     pre_checkpoint: Option<PreCheckpoint>,
+    /// The flush LSN after the last WAL record that a step has written.
+    last_barrier: Lsn,
     /// See [`quorate_agent::driver::PrimaryRole::set_has_listeners`].
     has_listeners: bool,
     /// The write probe waits until this time, because its commit would disconnect the listeners.

@@ -141,7 +141,11 @@ impl steps::Server for PgServer<'_> {
     }
 
     async fn emit_wal_record(&mut self) -> Result<Lsn> {
-        self.session.emit_barrier_locally().await.map_err(error::sql)
+        let flushed = self.session.emit_barrier_locally().await.map_err(error::sql)?;
+        if let Some(database) = self.database {
+            database.state.lock_unpoisoned().process.last_barrier = flushed;
+        }
+        Ok(flushed)
     }
 
     async fn await_listeners(&mut self) {

@@ -19,7 +19,7 @@ use quorate_types::pg_status::Walsender;
 use quorate_types::{Lsn, MemberName};
 use tracing::{info, warn};
 
-use super::{Postmaster, Result, Server, ShutdownSession as _, timed_out};
+use super::{Postmaster, Result, Server, ShutdownSession, timed_out};
 use crate::driver::{Error, StillRequested};
 
 /// Timeout for the switchover target to acknowledge a fresh WAL record before the primary shuts
@@ -34,8 +34,8 @@ const SHUTDOWN_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit of the shutdown checkpoint in a switchover. Clients are waiting, and the primary has run
 /// checkpoints in advance.
 const SWITCHOVER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
-/// Additional time for a stalled shutdown whose walsenders were terminated.
-const UNBLOCKED_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Additional time in which a stalled shutdown may flush its WAL, or send it to the standbys.
+const SAVE_WAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Shutdown timeout of a server with unlogged tables, which only the shutdown checkpoint writes.
 pub(crate) const UNLOGGED_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Interval between checks of the shutdown checkpoint's progress.
@@ -223,15 +223,13 @@ impl ShutdownObstacles {
 /// exceeds `limit`, or makes no progress for `stall_limit`.
 async fn await_stop<P: Postmaster>(
     postmaster: &P,
-    mut session: Option<P::ShutdownSession>,
+    session: Option<P::ShutdownSession>,
     limit: Duration,
     stall_limit: Duration,
 ) -> Result<()> {
     let stopped = {
         let _stopping = StoppingGuard::new(postmaster.stopping());
-        await_exit(postmaster, &mut session, limit, stall_limit).await?
-            || session.is_none_or(|session| !session.is_open())
-                && unblock_checkpoint(postmaster).await?
+        await_exit(postmaster, limit, stall_limit).await? || save_wal(postmaster, session).await?
     };
     if stopped {
         return Ok(());
@@ -243,14 +241,22 @@ async fn await_stop<P: Postmaster>(
     })
 }
 
-/// Terminates the walsenders of a stalled shutdown, and returns whether the postmaster then exits. The
-/// checkpoint flushes the WAL only after each of them has reacted, which one with a full socket cannot.
-async fn unblock_checkpoint(postmaster: &impl Postmaster) -> Result<bool> {
-    if postmaster.is_shut_down().await? || !postmaster.terminate_all_walsenders().await {
+/// Has a stalled shutdown flush its WAL buffers, and returns whether the postmaster then exits.
+async fn save_wal<P: Postmaster>(
+    postmaster: &P,
+    session: Option<P::ShutdownSession>,
+) -> Result<bool> {
+    if let Some(mut session) = session.filter(ShutdownSession::is_open) {
+        session.flush_wal().await;
+    } else if !postmaster.is_shut_down().await? && postmaster.terminate_all_walsenders().await {
+        // The checkpoint begins only after each has reacted, which one with a full socket cannot.
+        warn!(
+            "terminated the walsenders of a stalled shutdown; a kill can lose asynchronous commits"
+        );
+    } else {
         return Ok(false);
     }
-    warn!("shutdown has stalled; terminated the walsenders");
-    await_exit(postmaster, &mut None, UNBLOCKED_SHUTDOWN_TIMEOUT, UNBLOCKED_SHUTDOWN_TIMEOUT).await
+    await_exit(postmaster, SAVE_WAL_TIMEOUT, SAVE_WAL_TIMEOUT).await
 }
 
 /// The number of the postmaster's children, and their total CPU time in clock ticks.
@@ -270,9 +276,8 @@ impl ChildrenSample {
 }
 
 /// Returns `true` when the postmaster exits, or `false` if the shutdown stalls.
-async fn await_exit<P: Postmaster>(
-    postmaster: &P,
-    session: &mut Option<P::ShutdownSession>,
+async fn await_exit(
+    postmaster: &impl Postmaster,
     limit: Duration,
     stall_limit: Duration,
 ) -> Result<bool> {
@@ -294,12 +299,6 @@ async fn await_exit<P: Postmaster>(
                 .is_some_and(|(now, before)| now.are_exiting(before, clock.now().since(started)));
             if now.has_progressed(&progress) || are_exiting {
                 progressed_at = clock.now();
-            }
-            // A session can complete one more commit before it exits.
-            let may_have_committed =
-                children.zip(before).is_none_or(|(now, before)| now.count != before.count);
-            if let Some(session) = session.as_mut().filter(|s| may_have_committed && s.is_open()) {
-                session.flush_wal().await;
             }
             (progress, checked_at) = (now, clock.now());
         }

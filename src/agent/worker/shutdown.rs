@@ -175,8 +175,6 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
             warn!(%epoch, %error, "clean shutdown failed");
         }
-        // The leader would take the error of an earlier attempt for that of the restart.
-        self.shared.set_problem("action", None);
         // Before the exit is reported, because the leader then decides.
         self.find_last_commit(epoch).await;
         self.find_uncopied_data(epoch, state).await;

@@ -15,6 +15,9 @@ use crate::state::observation::{LastCommit, MemberCondition, MemberReport, Seale
 use crate::state::source::SourceRefusal;
 use crate::state::{CloseReason, Operation, OperationKind, Tenure};
 
+/// Time before which the restart of an old primary does not count as failed.
+const FAILED_RESTART_DELAY: Duration = Duration::from_secs(2);
+
 /// What the leader knows about the restart of the last epoch's primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RestartProgress {
@@ -39,7 +42,13 @@ impl PlanPass<'_> {
 
     /// Whether the last epoch's primary is about to report a seal.
     pub(super) fn is_old_primary_restarting(&self) -> bool {
-        self.old_primary_restart() == Some(RestartProgress::Expected)
+        let is_expected = match self.old_primary_restart() {
+            Some(RestartProgress::Expected) => true,
+            // Until its start begins, any earlier problem of the member looks like a failure.
+            Some(RestartProgress::Failed) => self.restart_duration() < Some(FAILED_RESTART_DELAY),
+            Some(RestartProgress::Unreachable) | None => false,
+        };
+        is_expected
             && self.state.tenure.as_ref().is_some_and(|t| self.current_seal(&t.member).is_none())
     }
 
@@ -102,12 +111,7 @@ fn has_failed(report: &MemberReport) -> bool {
     match report.condition {
         MemberCondition::Starting | MemberCondition::Standby(_) | MemberCondition::Unknown => false,
         MemberCondition::Down => report.problems_with_causes().any(|(_, cause)| {
-            !matches!(
-                cause.kind,
-                CauseKind::ConfigurationDiffers
-                    | CauseKind::HostCheckFailed
-                    | CauseKind::PreparingShutdown
-            )
+            !matches!(cause.kind, CauseKind::ConfigurationDiffers | CauseKind::PreparingShutdown)
         }),
         _ => true,
     }

@@ -28,8 +28,6 @@ pub enum CauseKind {
     ConfigurationDiffers,
     /// The primary serves clients while it prepares its shutdown, which can take long.
     PreparingShutdown,
-    /// A periodic check of the host has no result, which does not keep PostgreSQL from starting.
-    HostCheckFailed,
     /// A peer does not answer the TCP handshake.
     PeerUnreachable,
     /// A peer has reached `max_wal_senders`.

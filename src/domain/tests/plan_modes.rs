@@ -9,7 +9,6 @@ use crate::fixture::{
 use crate::protocol::candidate::CandidateRefusal;
 use crate::protocol::sync_config::SyncConfig;
 use crate::state::alarm::AlarmCode;
-use crate::state::cause::{Cause, CauseKind};
 use crate::state::command::{Change, Grant};
 use crate::state::event::EventKind;
 use crate::state::feature_level::FeatureLevel;
@@ -543,27 +542,18 @@ fn switchover_fetches_the_commits_that_only_the_old_primary_has() {
 }
 
 #[test]
-fn only_a_failed_start_ends_the_wait_for_the_old_primary() {
-    for (kind, is_granted) in [(CauseKind::HostCheckFailed, false), (CauseKind::Other, true)] {
-        let (mut scenario, last_commit) = stopped_for_switchover(Some(401));
-        let (problems, problem_causes) = (vec![String::new()], vec![Cause::new(kind, "")]);
-        let down = report("a", MemberCondition::Down);
-        scenario
-            .leader
-            .receive("a", MemberReport { last_commit, problems, problem_causes, ..down });
-        assert_eq!(scenario.leader.plan(&scenario.bench).proposal.is_some(), is_granted);
-    }
-}
-
-#[test]
 fn switchover_stops_waiting_for_an_old_primary_that_does_not_return() {
-    for (waited_ms, is_reporting) in [(5_000, false), (30_000, true)] {
+    let problems = vec!["a problem".to_owned()];
+    let failed = MemberReport { problems, ..report("a", MemberCondition::Down) };
+    for (waited_ms, latest) in
+        [(2_000, Some(failed)), (5_000, None), (30_000, Some(standby("a", 2, 0)))]
+    {
         let (mut scenario, last_commit) = stopped_for_switchover(Some(401));
         for (step_ms, is_granted) in [(waited_ms - 1, false), (1, true)] {
             scenario.leader.advance_ms(step_ms);
             scenario.report_sealed(&[("b", 100), ("c", 100)]);
-            if is_reporting {
-                scenario.leader.receive("a", MemberReport { last_commit, ..standby("a", 2, 0) });
+            if let Some(latest) = latest.clone() {
+                scenario.leader.receive("a", MemberReport { last_commit, ..latest });
             }
             let proposal = scenario.leader.plan(&scenario.bench).proposal;
             assert_eq!(matches!(proposal, Some(Change::Grant(_))), is_granted, "{proposal:?}");

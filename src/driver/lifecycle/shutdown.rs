@@ -132,7 +132,9 @@ impl PgDatabase {
             return Ok(checkpoint);
         }
         let (wal, segment_bytes) = (self.settings.layout.wal_dir(), self.segment_bytes().await?);
-        let found = blocking(move || last_commit_end(&wal, segment_bytes, checkpoint)).await?;
+        // Gigabytes of WAL can follow the checkpoint.
+        let from = checkpoint.max(self.state.lock_unpoisoned().process.last_barrier);
+        let found = blocking(move || last_commit_end(&wal, segment_bytes, from)).await?;
         found.map_err(|error| Error::Failed(error.to_string()))
     }
 
@@ -186,7 +188,9 @@ impl Postmaster for PgDatabase {
     }
 
     fn checkpoints(&self) -> CheckpointSession {
-        CheckpointSession(SqlSession::new(self.target(), STATEMENT_TIMEOUT))
+        CheckpointSession(
+            SqlSession::new(self.target(), STATEMENT_TIMEOUT).with_walsender_fallback(),
+        )
     }
 
     fn with_pre_checkpoint<T>(&self, f: impl FnOnce(&mut Option<PreCheckpoint>) -> T) -> T {
