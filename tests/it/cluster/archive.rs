@@ -2,6 +2,7 @@
 //! restored from it must have every acknowledged row.
 
 mod documented_restore;
+mod manual_promotion;
 mod pgbackrest;
 mod standalone;
 mod wal_archive;
