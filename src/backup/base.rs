@@ -59,6 +59,8 @@ pub enum Error {
     Server(String),
     #[error("the standby was promoted during the base backup. Hint: run `hactl backup now` again")]
     Promoted,
+    #[error(transparent)]
+    Unassigned(#[from] crate::member::assignment::UnassignedTimeline),
     #[error("during the base backup, {UNREPEATABLE_COPY}. Hint: run `hactl backup now` again")]
     DatabaseCopied,
     #[error(

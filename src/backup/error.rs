@@ -1,5 +1,7 @@
 //! The error type of repository operations.
 
+use quorate_types::Timeline;
+
 /// A failed repository operation.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -39,6 +41,13 @@ pub enum Error {
         /// and now runs the primary.
         leader: String,
     },
+    /// The repositories have a timeline that the primary does not descend from, and a restore would
+    /// follow it. The hint removes nothing, because the primary may have been replaced meanwhile.
+    #[error(
+        "timeline {0} in the backup repositories is not in the history of this primary. Hint: see \
+         docs/reference/backups.md#a-foreign-timeline"
+    )]
+    ForeignTimeline(Timeline),
     /// An object is corrupt, or was encrypted with another key.
     #[error("could not read {name}: {reason}")]
     Damaged {

@@ -122,11 +122,28 @@ async fn write_history(repositories: &Repositories, own: &TimelineHistory) -> Re
         |of: &TimelineHistory| of.entries.iter().map(|e| (e.timeline, e.end)).collect::<Vec<_>>();
     match history(repositories, own.timeline).await {
         Ok(Some(stored)) if ends(&stored) == ends(own) => Ok(()),
-        Ok(_) => repositories.create(&name, object).await,
+        Ok(Some(_)) => Err(Error::ForeignTimeline(own.timeline)),
+        Ok(None) => repositories.create(&name, object).await,
         Err(error @ Error::Damaged { .. }) => {
             warn!(%error, "replacing a damaged timeline history file in the repositories");
             repositories.overwrite(&name, &object).await
         }
+        Err(error) => Err(error),
+    }
+}
+
+/// Checks that the archived WAL of `ancestor` belongs to the history `own`, before it is continued.
+async fn verify_ancestor(
+    repositories: &Repositories,
+    own: &TimelineHistory,
+    ancestor: Timeline,
+) -> Result<(), Error> {
+    match history(repositories, ancestor).await {
+        Ok(Some(stored)) if stored.lineage().contradicts(&own.lineage()) => {
+            Err(Error::ForeignTimeline(ancestor))
+        }
+        // A restore of the new timeline does not need that file.
+        Ok(_) | Err(Error::Damaged { .. }) => Ok(()),
         Err(error) => Err(error),
     }
 }

@@ -10,6 +10,7 @@ use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 use tokio_postgres::{Client, Row};
 
 use super::Error;
+use crate::member::assignment::{ASSIGNMENT_SQL, Assignment};
 
 /// Timeout of an ordinary query in the SQL session of a base backup.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -103,7 +104,7 @@ impl<'a> BackupSession<'a> {
         let version: u32 = column(&row, 0)?;
         let catalog_version: u32 = column(&row, 3)?;
         let (checksums, page): (u32, usize) = (column(&row, 4)?, column(&row, 5)?);
-        Ok(Self {
+        let session = Self {
             client,
             version,
             standby: column(&row, 1)?,
@@ -113,7 +114,22 @@ impl<'a> BackupSession<'a> {
             checksums: checksums != 0 && page == super::part::BLOCK_BYTES,
             segment_pages: column(&row, 6)?,
             wal_segment_bytes: column(&row, 7)?,
-        })
+        };
+        session.assigned_timeline().await?;
+        Ok(session)
+    }
+
+    /// Returns the newest timeline whose changes the server's files can hold, if it is the cluster's.
+    async fn assigned_timeline(&self) -> Result<Timeline, Error> {
+        let sql = format!(
+            "SELECT greatest(r.min_recovery_end_timeline, c.timeline_id)::text, \
+             pg_is_in_recovery()::text, {ASSIGNMENT_SQL} \
+             FROM pg_control_recovery() r, pg_control_checkpoint() c"
+        );
+        let row = with_timeout(QUERY_TIMEOUT, self.client.query_one(&sql, &[])).await?;
+        let timeline = Timeline(column(&row, 0)?);
+        Assignment::parse(row.get(2)).check(column(&row, 1)?, timeline)?;
+        Ok(timeline)
     }
 
     pub async fn databases(&self) -> Result<BTreeSet<DatabaseRow>, Error> {
@@ -163,12 +179,11 @@ impl<'a> BackupSession<'a> {
             return Err(Error::Server(format!("invalid backup label: {label:?}")));
         };
         let sql = "SELECT floor(extract(epoch FROM clock_timestamp()) * 1000)::int8::text, \
-                   txid_snapshot_xmax(txid_current_snapshot())::text, \
-                   greatest(r.min_recovery_end_timeline, c.timeline_id)::text \
-                   FROM pg_control_recovery() r, pg_control_checkpoint() c";
+                   txid_snapshot_xmax(txid_current_snapshot())::text";
         let row = with_timeout(QUERY_TIMEOUT, self.client.query_one(sql, &[])).await?;
         // A primary stays on its timeline, but a standby's replay can switch to the next one.
-        let now = if self.standby { Timeline(column(&row, 2)?) } else { timeline };
+        let newest = self.assigned_timeline().await?;
+        let now = if self.standby { newest } else { timeline };
         Ok(BackupStop {
             at: WallMillis(column(&row, 0)?),
             label,

@@ -114,7 +114,6 @@ impl BackupScheduler {
         let is_announced = self.receive_changes(&state.watch).await?;
         let wal_status = self.query_wal_status(session).await?;
         let is_primary = wal_status.primary_lsn.is_some();
-        self.status.problems.clone_from(&self.survey_problems);
 
         self.run_role_steps(state, wal_status, tick, is_announced).await?;
         self.collect_listing(state);

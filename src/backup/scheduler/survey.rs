@@ -218,6 +218,9 @@ impl BackupScheduler {
             .extend(self.backup_failure.as_ref().map(|failure| failure.message.clone()));
         self.survey_problems.extend(backups.newest().and_then(BackupSummary::damage_message));
         let wal_range = wal_range?;
+        if wal_status.primary_lsn.is_some_and(|(timeline, _)| timeline < wal_range.timeline()) {
+            self.survey_problems.push(Error::ForeignTimeline(wal_range.timeline()).to_string());
+        }
         // Damage that ends the WAL early, or that affects an object a backup needs, calls for a new
         // backup.
         let usable = self.verification.usable(&backups.readable, &wal_range);

@@ -385,6 +385,7 @@ impl WalUploader {
             has_earlier_wal = archived.is_some();
             missing.push((timeline, archived, first, pair[1].start));
             if has_earlier_wal {
+                super::verify_ancestor(&self.repositories, history, timeline).await?;
                 break;
             }
         }

@@ -265,6 +265,9 @@ impl PgDatabase {
         {
             self.check_clone_source(duty, standby).await?;
         }
+        if from_backups {
+            self.check_restored_history(duty).await?;
+        }
         if copied.timeline > duty.epoch.timeline() {
             let found = copied.timeline;
             return Err(Error::Failed(format!(
@@ -282,6 +285,22 @@ impl PgDatabase {
         }
         self.forget_acknowledged().await;
         Ok(copied.control.system_id)
+    }
+
+    /// Checks that a clone from the backups has the primary's timeline history. An archive can hold
+    /// another timeline with the same ID, which streaming would overwrite with the primary's WAL.
+    async fn check_restored_history(&self, duty: &StandbyDuty) -> Result<()> {
+        let (wal, user) = (self.settings.layout.wal_dir(), self.user.clone());
+        let newest = blocking(move || user.run_as(|| timeline_history::newest(&wal))).await?;
+        let problem = match newest {
+            Ok(Ok(Some(history))) if history.lineage().contradicts(&duty.lineage) => {
+                "its timeline history differs from the primary's".to_owned()
+            }
+            Ok(Ok(_)) => return Ok(()),
+            Ok(Err(error)) => error.to_string(),
+            Err(error) => error.to_string(),
+        };
+        Err(Error::Failed(format!("discarded the clone: {problem}")))
     }
 
     /// Checks whether the clone's own files prove that it is a prefix of the primary's WAL. It then

@@ -593,6 +593,9 @@ fn add_role_settings(settings: &ManagedSettings, all: &mut BTreeMap<&str, String
             }
         }
     }
+    if !matches!(settings.role, ReplicationRole::Primary { .. }) {
+        all.extend(standby_archive_settings(&settings.operator));
+    }
     if syncs_slots(settings.major, &settings.operator) {
         all.extend(slot_sync_settings(settings));
     }
@@ -602,6 +605,27 @@ fn add_role_settings(settings: &ManagedSettings, all: &mut BTreeMap<&str, String
     all.insert("default_transaction_read_only", on(read_only));
     // Sessions can override the setting above. This one shows the value in the files.
     all.insert("quorate.read_only", on(read_only));
+}
+
+/// Returns the settings that keep a manually promoted standby from archiving. Its timeline has the ID
+/// of the next epoch, and a recovery from the archive would follow it. A promotion removes
+/// `standby.signal` before it writes any file of that timeline.
+fn standby_archive_settings(operator: &BTreeMap<String, String>) -> Vec<(&'static str, String)> {
+    let value = |name: &str| {
+        let mut set = operator.iter().filter(|(key, _)| key.eq_ignore_ascii_case(name));
+        set.next_back().map(|(_, value)| value.as_str()).filter(|value| !value.is_empty())
+    };
+    let mut all = Vec::new();
+    if let Some(command) = value("archive_command") {
+        all.push(("archive_command", format!("test -e standby.signal || exit 1; {command}")));
+    }
+    // A library cannot be made conditional.
+    let archives_as_standby =
+        value("archive_mode").is_some_and(|m| m.eq_ignore_ascii_case("always"));
+    if value("archive_library").is_some() && !archives_as_standby {
+        all.push(("archive_library", String::new()));
+    }
+    all
 }
 
 /// Returns the settings that keep a standby cluster from falling behind, and from affecting the

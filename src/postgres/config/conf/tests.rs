@@ -221,6 +221,28 @@ fn the_primary_is_read_only_until_it_is_active() {
 }
 
 #[test]
+fn only_the_primary_archives_after_a_promotion() {
+    let rendered = |role, operator: &[(&str, &str)], name| {
+        let operator = operator.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
+        let text = render(&ManagedSettings { operator, ..settings(role) }).unwrap();
+        value(&text, name).map(str::to_owned)
+    };
+    let sealed = |operator: &[_], name| {
+        rendered(ReplicationRole::Sealed { promised: Epoch(7) }, operator, name)
+    };
+    let (command, library) =
+        (("Archive_Command", "cp %p /a"), ("archive_library", "basic_archive"));
+    let guarded = "'test -e standby.signal || exit 1; cp %p /a'";
+    assert_eq!(sealed(&[command], "archive_command").as_deref(), Some(guarded));
+    // An empty command retains the WAL, and a guarded one would succeed.
+    assert_eq!(sealed(&[("archive_command", "")], "archive_command"), None);
+    assert_eq!(sealed(&[library], "archive_library").as_deref(), Some("''"));
+    assert_eq!(sealed(&[library, ("archive_mode", "always")], "archive_library"), None);
+    let primary = ReplicationRole::Primary { epoch: Epoch(7), read_only: true };
+    assert_eq!(rendered(primary, &[command], "archive_command"), None);
+}
+
+#[test]
 fn every_rendered_setting_is_managed() {
     let operators =
         ["recovery_min_apply_delay", "max_standby_streaming_delay", "max_standby_archive_delay"];

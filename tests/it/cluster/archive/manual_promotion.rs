@@ -103,15 +103,15 @@ async fn foreign_timeline_in_the_repository_is_reported_and_not_cloned() {
     promoted.daemon().signal(libc::SIGCONT);
     cluster.wait_for_event(&["promoted-by-hand"]).await;
     cluster.wait_healthy().await;
-    let hint = format!("remove timeline/{next:08X} and wal/{next:08X}/");
+    let problem = format!("timeline {next} in the backup repositories is not in the history");
     // As in an upgrade. The next process reads the repository when it starts.
     primary.backup_scheduler().expect("the backup process runs").signal(libc::SIGKILL);
-    wait_for_problem(primary, &hint).await;
+    wait_for_problem(primary, &problem).await;
 
     eprintln!("-- the cluster reaches that timeline ID, and a member is cloned");
     let output = cluster.switchover(&successor.member).await;
     assert_eq!(output.code, 0, "{output:?}");
-    wait_for_problem(successor, &hint).await;
+    wait_for_problem(successor, &problem).await;
     cluster.must(&["reinit", &promoted.member, "--yes"]).await;
     cluster.wait_healthy().await;
     assert!(promoted.daemon_log().contains("its timeline history differs"));
@@ -119,7 +119,7 @@ async fn foreign_timeline_in_the_repository_is_reported_and_not_cloned() {
     eprintln!("-- the next primary does not continue the foreign WAL");
     let output = cluster.switchover(&promoted.member).await;
     assert_eq!(output.code, 0, "{output:?}");
-    wait_for_problem(promoted, &hint).await;
+    wait_for_problem(promoted, &problem).await;
     std::fs::remove_dir_all(&objects[1]).expect("remove the WAL");
     std::fs::remove_file(&objects[0]).expect("remove the history");
     cluster.wait_for_rows(15).await;
