@@ -60,7 +60,7 @@ pub enum Error {
     #[error("the standby was promoted during the base backup. Hint: run `hactl backup now` again")]
     Promoted,
     #[error(transparent)]
-    Unassigned(#[from] crate::member::assignment::UnassignedTimeline),
+    Unassigned(#[from] quorate_postgres::sql::assignment::UnassignedTimeline),
     #[error("during the base backup, {UNREPEATABLE_COPY}. Hint: run `hactl backup now` again")]
     DatabaseCopied,
     #[error(

@@ -1,6 +1,5 @@
 //! The member whose backups are managed: its settings, its files and the state that it remembers.
 
-pub mod assignment;
 pub mod files;
 pub mod node_config;
 pub(crate) mod state;

@@ -1,6 +1,7 @@
 //! SQL connections to a server, and the queries that Quorate runs on them.
 
 pub mod analyze;
+pub mod assignment;
 pub mod collations;
 pub mod commit_wait;
 pub mod connection;

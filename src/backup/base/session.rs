@@ -6,11 +6,11 @@ use std::future::Future;
 use std::time::Duration;
 
 use quorate_postgres::data_dir::backup_label;
+use quorate_postgres::sql::assignment::{ASSIGNMENT_SQL, Assignment};
 use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 use tokio_postgres::{Client, Row};
 
 use super::Error;
-use crate::member::assignment::{ASSIGNMENT_SQL, Assignment};
 
 /// Timeout of an ordinary query in the SQL session of a base backup.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);

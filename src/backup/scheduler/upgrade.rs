@@ -71,18 +71,20 @@ impl BackupScheduler {
             seen.is_none_or(|(timeline, _)| timeline <= upgrade.timeline)
         };
         if let Some(upgrade) = origin.filter(is_pending) {
-            let is_archived = match upload_old_wal(&self.member, repository, source, upgrade, seen)
-                .await
-            {
-                // An unreadable file must not stop the archiving of new WAL.
-                Err(
-                    error @ (Error::Refused(_) | Error::Damaged { .. } | Error::Conflict { .. }),
-                ) => {
-                    warn!(%error, "could not archive the last WAL from before the upgrade");
-                    false
-                }
-                result => result?,
-            };
+            let is_archived =
+                match upload_old_wal(&self.member, repository, source, upgrade, seen).await {
+                    // An unreadable file must not stop the archiving of new WAL.
+                    Err(
+                        error @ (Error::Refused(_)
+                        | Error::Damaged { .. }
+                        | Error::Conflict { .. }
+                        | Error::ForeignTimeline(_)),
+                    ) => {
+                        warn!(%error, "could not archive the last WAL from before the upgrade");
+                        false
+                    }
+                    result => result?,
+                };
             let marker = unarchived_wal_marker(&self.member.status_file, upgrade.operation);
             if !is_archived && !fs::nonblocking::exists(&marker).await.unwrap_or(false) {
                 let write = self.member.blocking(move |_| atomic_file::write(&marker, "", 0o600));

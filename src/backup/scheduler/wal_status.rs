@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use quorate_postgres::sql::assignment::{ASSIGNMENT_SQL, Assignment};
 use quorate_postgres::sql::connection;
 use quorate_postgres::sql::session::SqlSession;
 use quorate_types::{Timeline, WallMillis};
 
 use super::{BackupScheduler, SchedulerError};
-use crate::member::assignment::{ASSIGNMENT_SQL, Assignment};
 use crate::wal::{TimelineLsn, now};
 
 /// The local PostgreSQL server's role and WAL position at one tick of the backup scheduler.

@@ -69,6 +69,7 @@ impl<'a> LiveStatus<'a> {
         source: &Source,
     ) -> Result<Option<(String, Lineage)>, SourceRefusal> {
         let servers = self.source_evidence().into_values().flat_map(|report| report.servers);
+        let servers = servers.filter(|(_, server)| !server.is_unassigned);
         let mut found: Vec<_> =
             servers.filter_map(|(address, s)| Some((s.end, address, s.lineage?))).collect();
         found.sort_by_key(|(end, ..)| *end);

@@ -281,6 +281,10 @@ pub struct SourceServerState {
     pub highest: Epoch,
     /// The timeline history of a primary; `None` for a standby.
     pub lineage: Option<Lineage>,
+    /// Whether it is a member of another Quorate cluster that was promoted manually. Its own
+    /// cluster discards that timeline, and reuses the ID.
+    #[serde(default)]
+    pub is_unassigned: bool,
 }
 
 /// The end of a following member's WAL.

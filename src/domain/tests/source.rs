@@ -59,7 +59,10 @@ fn fenced() -> Bench {
 fn source_report(bench: &Bench, primaries: &[bool]) -> SourceReport {
     let servers = ADDRESSES.into_iter().zip(primaries).map(|(address, is_primary)| {
         let lineage = is_primary.then(|| Lineage::root(END.epoch));
-        (address.to_owned(), SourceServerState { end: END, highest: END.epoch, lineage })
+        (
+            address.to_owned(),
+            SourceServerState { end: END, highest: END.epoch, lineage, is_unassigned: false },
+        )
     });
     let own = Some(FollowerWal {
         replayed: END,
@@ -71,7 +74,10 @@ fn source_report(bench: &Bench, primaries: &[bool]) -> SourceReport {
 }
 
 fn proposal(bench: &Bench, primaries: &[bool]) -> Option<Change> {
-    let source = source_report(bench, primaries);
+    proposal_for(bench, &source_report(bench, primaries))
+}
+
+fn proposal_for(bench: &Bench, source: &SourceReport) -> Option<Change> {
     let mut leader = TestLeader::new();
     for name in ["a", "b"] {
         let report = sealed_report(&sealed(name, 2, END.epoch.0, END.lsn.0));
@@ -162,6 +168,14 @@ fn neither_of_two_primaries_is_followed() {
     let bench = following();
     assert_eq!(proposal(&bench, &[true, true]), None);
     assert!(proposal(&bench, &[false, true]).is_some());
+}
+
+#[test]
+fn manually_promoted_member_of_the_source_is_not_followed() {
+    let bench = following();
+    let mut report = source_report(&bench, &[false, true]);
+    report.servers.values_mut().for_each(|server| server.is_unassigned = server.lineage.is_some());
+    assert_eq!(proposal_for(&bench, &report), None);
 }
 
 #[test]

@@ -593,9 +593,7 @@ fn add_role_settings(settings: &ManagedSettings, all: &mut BTreeMap<&str, String
             }
         }
     }
-    if !matches!(settings.role, ReplicationRole::Primary { .. }) {
-        all.extend(standby_archive_settings(&settings.operator));
-    }
+    all.extend(standby_archive_settings(settings));
     if syncs_slots(settings.major, &settings.operator) {
         all.extend(slot_sync_settings(settings));
     }
@@ -609,15 +607,29 @@ fn add_role_settings(settings: &ManagedSettings, all: &mut BTreeMap<&str, String
 
 /// Returns the settings that keep a manually promoted standby from archiving. Its timeline has the ID
 /// of the next epoch, and a recovery from the archive would follow it. A promotion removes
-/// `standby.signal` before it writes any file of that timeline.
-fn standby_archive_settings(operator: &BTreeMap<String, String>) -> Vec<(&'static str, String)> {
+/// `standby.signal` before it writes any file of that timeline. A cascading standby keeps that file,
+/// so the timeline in the file name is checked too.
+fn standby_archive_settings(
+    ManagedSettings { role, operator, .. }: &ManagedSettings,
+) -> Vec<(&'static str, String)> {
+    let newest = match role {
+        ReplicationRole::Primary { .. } => return Vec::new(),
+        // The promised epoch has not started yet.
+        ReplicationRole::Sealed { promised } | ReplicationRole::SealedIdle { promised } => {
+            promised.0.saturating_sub(1)
+        }
+        ReplicationRole::Standby { epoch, .. } | ReplicationRole::StandbyCluster { epoch, .. } => {
+            epoch.0
+        }
+    };
     let value = |name: &str| {
         let mut set = operator.iter().filter(|(key, _)| key.eq_ignore_ascii_case(name));
         set.next_back().map(|(_, value)| value.as_str()).filter(|value| !value.is_empty())
     };
     let mut all = Vec::new();
     if let Some(command) = value("archive_command") {
-        all.push(("archive_command", format!("test -e standby.signal || exit 1; {command}")));
+        let test = format!("test -e standby.signal -a $((0x$(printf %%.8s %f))) -le {newest}");
+        all.push(("archive_command", format!("{test} || exit 1; {command}")));
     }
     // A library cannot be made conditional.
     let archives_as_standby =

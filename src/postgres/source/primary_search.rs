@@ -66,6 +66,9 @@ enum Mismatch {
     /// Before PostgreSQL 14, a primary that is read-only by default looks like a standby.
     #[error("the server is read-only")]
     ReadOnly,
+    /// Such a timeline can have the same ID as the repositories'.
+    #[error("the server was promoted outside Quorate")]
+    Unassigned,
     #[error("the server is on timeline {theirs}, but the repositories are on timeline {ours}")]
     Timeline { theirs: String, ours: u32 },
 }
@@ -101,11 +104,12 @@ impl PrimarySearch {
             Ok(()) => self.identify(&conninfo).await,
             Err(reason) => Err(reason),
         };
-        let (reason, is_role_unknown) = match identified.map(|output| self.mismatch(&output)) {
-            Ok(None) => return Ok(FoundPrimary { address, conninfo }),
-            Ok(Some(mismatch)) => (mismatch.to_string(), mismatch == Mismatch::ReadOnly),
-            Err(reason) => (reason, self.is_running(&address).await),
-        };
+        let (reason, is_role_unknown) =
+            match identified.map(|output| mismatch(&output, &self.systems, self.timeline)) {
+                Ok(None) => return Ok(FoundPrimary { address, conninfo }),
+                Ok(Some(mismatch)) => (mismatch.to_string(), mismatch == Mismatch::ReadOnly),
+                Err(reason) => (reason, self.is_running(&address).await),
+            };
         Err(ProbeError { address, reason, is_role_unknown })
     }
 
@@ -141,7 +145,8 @@ impl PrimarySearch {
         conf::conninfo(parameters.into_iter().chain(encryption))
     }
 
-    /// Returns a line with the server's system identifier and timeline, followed by its role.
+    /// Returns a line with the server's system identifier and timeline, followed by its role, and by
+    /// the role that its agent has assigned if the timeline matters.
     async fn identify(&self, conninfo: &str) -> Result<String, String> {
         // With `target_session_attrs`, a standby would fail like a rejected login.
         let conninfo = format!("{conninfo} replication=true target_session_attrs=any");
@@ -151,30 +156,14 @@ impl PrimarySearch {
         };
         let psql = Command::new(&self.binaries.program("psql"), &self.user, QUERY_TIMEOUT)
             .args(["-XwAt", "-v", "ON_ERROR_STOP=1", "-d", &conninfo, "-c", "IDENTIFY_SYSTEM"])
-            .args(show_role);
+            .args(show_role)
+            .args(self.timeline.iter().flat_map(|_| ["-c", "SHOW quorate.role"]));
         let output = psql.run().await.map_err(|error| error.to_string())?;
         if output.success {
             return Ok(output.stdout);
         }
         let first = output.stderr.lines().next().unwrap_or(&output.status);
         Err(first.split_once(" failed: ").map_or(first, |(_, reason)| reason).to_owned())
-    }
-
-    /// Compares the output of [`Self::identify`] with the primary that is searched for.
-    fn mismatch(&self, output: &str) -> Option<Mismatch> {
-        let mut lines = output.lines();
-        let mut columns = lines.next().unwrap_or_default().split('|');
-        let system = columns.next().and_then(|text| text.parse().ok()).map(SystemId);
-        if !system.is_some_and(|system| self.systems.contains(&system)) {
-            return Some(Mismatch::System);
-        }
-        match (lines.next(), lines.next()) {
-            (Some("on"), Some("on")) => return Some(Mismatch::ReadOnly),
-            (Some("on"), _) => return Some(Mismatch::Standby),
-            _ => {}
-        }
-        let (theirs, Timeline(ours)) = (columns.next().unwrap_or_default(), self.timeline?);
-        (theirs != ours.to_string()).then(|| Mismatch::Timeline { theirs: theirs.to_owned(), ours })
     }
 
     /// Whether the server accepts connections. It need not be authentic, so it gets no password.
@@ -188,5 +177,42 @@ impl PrimarySearch {
         ]);
         let ping = Command::new(&self.binaries.program("pg_isready"), &self.user, QUERY_TIMEOUT);
         ping.args(["-d", &conninfo]).run().await.is_ok_and(|output| output.success)
+    }
+}
+
+/// Compares the output of [`PrimarySearch::identify`] with the primary that is searched for.
+fn mismatch(output: &str, systems: &[SystemId], timeline: Option<Timeline>) -> Option<Mismatch> {
+    let mut lines = output.lines();
+    let mut columns = lines.next().unwrap_or_default().split('|');
+    let system = columns.next().and_then(|text| text.parse().ok()).map(SystemId);
+    if !system.is_some_and(|system| systems.contains(&system)) {
+        return Some(Mismatch::System);
+    }
+    match (lines.next(), lines.next()) {
+        (Some("on"), Some("on")) => return Some(Mismatch::ReadOnly),
+        (Some("on"), _) => return Some(Mismatch::Standby),
+        _ => {}
+    }
+    let (theirs, Timeline(ours)) = (columns.next().unwrap_or_default(), timeline?);
+    if output.lines().last() != Some("primary") {
+        return Some(Mismatch::Unassigned);
+    }
+    (theirs != ours.to_string()).then(|| Mismatch::Timeline { theirs: theirs.to_owned(), ours })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn manually_promoted_server_is_not_streamed_from() {
+        let check = |roles: &str, timeline| {
+            mismatch(&format!("7|3|0/5000|\n{roles}\n"), &[SystemId(7)], timeline)
+        };
+        assert_eq!(check("off\nprimary", Some(Timeline(3))), None);
+        assert_eq!(check("off\noff\nprimary", Some(Timeline(3))), None);
+        assert_eq!(check("off\nstandby", Some(Timeline(3))), Some(Mismatch::Unassigned));
+        // A search for any writable server finds it.
+        assert_eq!(check("off", None), None);
     }
 }

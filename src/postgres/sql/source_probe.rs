@@ -8,15 +8,15 @@ use quorate_domain::state::source::SourceServerState;
 use quorate_pgwire::quote;
 use quorate_types::{Epoch, SystemId};
 
+use crate::sql::assignment::{ASSIGNMENT_SQL, Assignment};
 use crate::sql::connection::{Connection, Error, Row};
 use crate::sql::remote::RemoteServer;
 use crate::wal::timeline_history::{self, TimelineHistory};
 
-/// Only superusers and monitoring roles see a WAL receiver's timeline, so a standby's is read from
-/// the file names.
+/// The query after its first column. Only superusers and monitoring roles see a WAL receiver's
+/// timeline, so a standby's is read from the file names.
 const STATE_SQL: &str = "\
-SELECT s.system_identifier AS system_id, r.standby,
-  current_setting('quorate.role', true) IS NOT NULL AS is_member,
+  s.system_identifier AS system_id, r.standby,
   CASE WHEN r.standby THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END AS lsn,
   CASE WHEN r.standby THEN w.segment ELSE pg_walfile_name(pg_current_wal_flush_lsn()) END AS segment,
   w.newest, slot.active AS slot_active, coalesce(slot.wal_status = 'lost', false) AS slot_lost
@@ -62,9 +62,12 @@ impl SourceProbe {
 
     /// Queries the server's role and WAL, and the state of `slot`.
     pub async fn sample(&mut self, slot: &str) -> Result<SourceSample, Error> {
-        let row = self.row(&format!("{STATE_SQL}{}", quote::literal(slot))).await?;
+        let slot = quote::literal(slot);
+        let row =
+            self.row(&format!("SELECT {ASSIGNMENT_SQL} AS assignment, {STATE_SQL}{slot}")).await?;
+        let (is_standby, assignment) = (row.flag("standby")?, row.optional("assignment")?);
         let epoch = timeline_of(&row, "segment")?;
-        if !row.flag("standby")? && self.lineage.is_none() {
+        if !is_standby && self.lineage.is_none() {
             self.lineage = Some(self.read_lineage(epoch).await?);
         }
         Ok(SourceSample {
@@ -73,8 +76,10 @@ impl SourceProbe {
                 end: DurableLsn { epoch, lsn: row.lsn("lsn")? },
                 highest: timeline_of(&row, "newest")?,
                 lineage: self.lineage.clone(),
+                is_unassigned: !is_standby
+                    && Assignment::parse(assignment).check(false, epoch.timeline()).is_err(),
             },
-            is_member: row.flag("is_member")?,
+            is_member: assignment.is_some(),
             slot_active: row.optional("slot_active")?.map(|active| active == "t"),
             slot_lost: row.flag("slot_lost")?,
         })

@@ -9,7 +9,9 @@ use quorate_postgres::config::conf::ReplicationRole;
 use quorate_postgres::files;
 use quorate_postgres::process::os_user::Command;
 use quorate_postgres::sql::connection::{Connection, Error, LocalTarget};
+use quorate_postgres::sql::remote::RemoteServer;
 use quorate_postgres::sql::session::SqlSession;
+use quorate_postgres::sql::source_probe::SourceProbe;
 use quorate_postgres::wal::replay_progress;
 use quorate_types::{Epoch, Lsn};
 
@@ -264,4 +266,50 @@ async fn barrier_identifies_standbys_by_slot_not_by_name() {
     a.session.drop_slot("quorate_b").await.unwrap();
     assert!(a.session.create_slot("quorate_b", true).await.unwrap());
     a.session.advance_slot("quorate_b", lsn).await.unwrap();
+}
+
+/// With `archive_mode = always`, a standby archives its primary's WAL, but not the timeline that it
+/// receives from a manually promoted upstream. A following cluster recognizes that upstream too.
+#[tokio::test(flavor = "multi_thread")]
+async fn timeline_of_a_manually_promoted_upstream_is_recognized() {
+    let env = PgEnv::new().await;
+    let (mut a, id) = PgMember::bootstrap(&env, "a").await;
+    a.seal(2).await;
+    a.promote(2).await;
+    let mut b = PgMember::copy_of(&env, "b", &mut a, id, 2).await;
+    let mut c = PgMember::copy_of(&env, "c", &mut b, id, 2).await;
+    let archive = env.root.path().join("archive");
+    files::ensure_dir(&archive, 0o700, &env.user).unwrap();
+    c.stop(libc::SIGINT).await;
+    c.settings.operator.insert("archive_mode".into(), "always".into());
+    c.settings.operator.insert("archive_command".into(), format!("cp %p {}", archive.display()));
+    let role = c.role_following(&b, 2);
+    c.start(role).await;
+    let switch = "SELECT pg_walfile_name(pg_switch_wal()) AS name";
+    a.session.emit_barrier_locally().await.unwrap();
+    let segment = archive.join(a.session.row(switch).await.unwrap().text("name").unwrap());
+    eventually("the segment to be archived", || async { segment.exists().then_some(()) }).await;
+
+    b.session.query_with_timeout("SELECT pg_promote()", TEST_TIMEOUT).await.unwrap();
+    b.session.emit_barrier_locally().await.unwrap();
+    b.session.query(switch).await.unwrap();
+    let target = c.session.target().clone();
+    eventually("the new timeline to be refused", || {
+        let mut session = SqlSession::new(target.clone(), TEST_TIMEOUT);
+        let sql = "SELECT FROM pg_stat_archiver WHERE last_failed_wal LIKE '00000003%'";
+        async move { session.query(sql).await.unwrap().pop().map(drop) }
+    })
+    .await;
+
+    for (member, is_unassigned) in [(&a, false), (&b, true), (&c, false)] {
+        let remote = RemoteServer {
+            host: "127.0.0.1".into(),
+            port: member.settings.port,
+            login: env.credentials.rewind.clone(),
+            superuser: None,
+            encrypted: false,
+        };
+        let mut probe = SourceProbe::connect(&remote, TEST_TIMEOUT).await.unwrap();
+        assert_eq!(probe.sample("slot").await.unwrap().server.is_unassigned, is_unassigned);
+    }
 }

@@ -232,7 +232,7 @@ fn only_the_primary_archives_after_a_promotion() {
     };
     let (command, library) =
         (("Archive_Command", "cp %p /a"), ("archive_library", "basic_archive"));
-    let guarded = "'test -e standby.signal || exit 1; cp %p /a'";
+    let guarded = "'test -e standby.signal -a $((0x$(printf %%.8s %f))) -le 6 || exit 1; cp %p /a'";
     assert_eq!(sealed(&[command], "archive_command").as_deref(), Some(guarded));
     // An empty command retains the WAL, and a guarded one would succeed.
     assert_eq!(sealed(&[("archive_command", "")], "archive_command"), None);

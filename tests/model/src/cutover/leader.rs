@@ -114,7 +114,12 @@ fn report(round: u64, own: Wal, servers: [Option<Server>; 2]) -> SourceReport {
         let lineage = (role == Role::Primary).then(|| wal.lineage());
         Some((
             address.to_owned(),
-            SourceServerState { end: wal.end(), highest: wal.epoch(), lineage },
+            SourceServerState {
+                end: wal.end(),
+                highest: wal.epoch(),
+                lineage,
+                is_unassigned: false,
+            },
         ))
     });
     let own = FollowerWal {

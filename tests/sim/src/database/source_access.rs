@@ -29,6 +29,7 @@ pub(super) fn server_state(status: &SimStatus, dir: &DataDir) -> SourceServerSta
         end: DurableLsn { epoch: timeline.epoch(), lsn: status.replay },
         highest: highest(dir, timeline),
         lineage: (!status.in_recovery).then(|| lineage_of(dir, timeline)),
+        is_unassigned: false,
     }
 }
 

@@ -2,13 +2,13 @@
 //!
 //! PostgreSQL's own state does not show whether its timeline is the cluster's. A standby that is
 //! promoted manually takes the ID of the next epoch, and its cascading standbys follow it. Nothing of
-//! that timeline may reach a repository, where a restore would prefer it.
+//! that timeline may reach a backup repository or a standby cluster.
 
 use quorate_types::Timeline;
 
 /// SQL expression for the text that [`Assignment::parse`] reads. It is NULL on a server that is not
 /// a member.
-pub(crate) const ASSIGNMENT_SQL: &str =
+pub const ASSIGNMENT_SQL: &str =
     "current_setting('quorate.role', true) || ' ' || current_setting('quorate.epoch', true)";
 
 /// A server is on a timeline that no primary of the cluster has started.
@@ -19,8 +19,9 @@ pub(crate) const ASSIGNMENT_SQL: &str =
 )]
 pub struct UnassignedTimeline(Timeline);
 
+/// The role and the newest timeline that a server may have.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Assignment {
+pub struct Assignment {
     may_be_primary: bool,
     newest: Timeline,
 }
