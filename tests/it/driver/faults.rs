@@ -177,6 +177,37 @@ async fn blocked_walsender_does_not_cost_the_shutdown_checkpoint() {
     assert!(a.db.has_stopped_cleanly().await);
 }
 
+/// The process that has stalled the shutdown exits while the agent flushes the WAL. PostgreSQL then
+/// terminates the agent's session, and a blocked walsender holds up the checkpoint.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn interrupted_wal_flush_does_not_cost_the_shutdown_checkpoint() {
+    let env = DriverEnv::new();
+    let (a, _, lineage) = first_primary(&env).await;
+    let b = env.member("b").await;
+    b.clone_and_start(&a.follow_duty(2, &lineage)).await;
+    b.wait_for_streaming(2).await;
+    let _frozen = FrozenProcess::new(find_pid(&b, "walreceiver"));
+    fill_replication_sockets(&a).await;
+    // The flush calls this function first.
+    let marker = a.settings.layout.pgdata.join("flush_began");
+    let delay_flush = format!(
+        "ALTER FUNCTION pg_current_wal_insert_lsn RENAME TO original; \
+         CREATE FUNCTION pg_catalog.pg_current_wal_insert_lsn() RETURNS pg_lsn LANGUAGE sql AS \
+         $$ COPY (SELECT 1) TO '{}'; SELECT original() FROM pg_sleep(60) $$",
+        marker.display()
+    );
+    a.session().query(&delay_flush).await.unwrap();
+
+    let wal_writer = FrozenProcess::new(find_pid(&a, "walwriter"));
+    let interrupt_flush = async {
+        eventually("the flush begins", || async { marker.exists().then_some(()) }).await;
+        drop(wal_writer);
+    };
+    let (stopped, ()) = tokio::join!(a.db.stop(), interrupt_flush);
+    stopped.unwrap();
+    assert!(a.db.has_stopped_cleanly().await);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn barrier_terminates_only_a_hung_walsender_that_commits_do_not_need() {
     let env = DriverEnv::new();
