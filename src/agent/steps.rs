@@ -351,7 +351,7 @@ pub trait ShutdownSession: Send {
     fn is_open(&self) -> bool;
 
     /// Flushes the WAL buffers. The call has its own deadline.
-    fn flush_wal(&mut self) -> impl Future<Output = ()> + Send;
+    fn flush_wal(&mut self) -> impl Future<Output = Result<()>> + Send;
 }
 
 /// For a server whose shutdown never waits for a session.
@@ -360,7 +360,9 @@ impl ShutdownSession for std::convert::Infallible {
         false
     }
 
-    async fn flush_wal(&mut self) {}
+    async fn flush_wal(&mut self) -> Result<()> {
+        match *self {}
+    }
 }
 
 /// Builds the error for a step that timed out, whose outcome is unknown.

@@ -199,12 +199,8 @@ impl steps::ShutdownSession for WalsenderSession {
         self.0.is_open()
     }
 
-    async fn flush_wal(&mut self) {
-        if let Err(error) = self.0.flush_wal_buffers().await
-            && !matches!(error, connection::Error::ConnectionLost(_))
-        {
-            warn!(%error, "could not flush the WAL during the shutdown");
-        }
+    async fn flush_wal(&mut self) -> Result<()> {
+        self.0.flush_wal_buffers().await.map_err(error::sql)
     }
 }
 

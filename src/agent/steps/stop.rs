@@ -247,16 +247,25 @@ async fn save_wal<P: Postmaster>(
     session: Option<P::ShutdownSession>,
 ) -> Result<bool> {
     if let Some(mut session) = session.filter(ShutdownSession::is_open) {
-        session.flush_wal().await;
-    } else if !postmaster.is_shut_down().await? && postmaster.terminate_all_walsenders().await {
-        // The checkpoint begins only after each has reacted, which one with a full socket cannot.
-        warn!(
-            "terminated the walsenders of a stalled shutdown; a kill can lose asynchronous commits"
-        );
-    } else {
+        if let Err(error) = session.flush_wal().await {
+            warn!(%error, "could not flush the WAL during the shutdown");
+            // The session is terminated when the checkpoint is next, so wait even without walsenders.
+            unblock_checkpoint(postmaster).await?;
+        }
+    } else if !unblock_checkpoint(postmaster).await? {
         return Ok(false);
     }
     await_exit(postmaster, SAVE_WAL_TIMEOUT, SAVE_WAL_TIMEOUT).await
+}
+
+/// Terminates the walsenders unless the shutdown checkpoint is written, and returns whether it did.
+/// The checkpoint begins only after each has reacted, which one with a full socket cannot.
+async fn unblock_checkpoint(postmaster: &impl Postmaster) -> Result<bool> {
+    if postmaster.is_shut_down().await? || !postmaster.terminate_all_walsenders().await {
+        return Ok(false);
+    }
+    warn!("terminated the walsenders of a stalled shutdown; a kill can lose asynchronous commits");
+    Ok(true)
 }
 
 /// The number of the postmaster's children, and their total CPU time in clock ticks.
