@@ -233,19 +233,21 @@ async fn login_trigger_does_not_block_switchover() {
     assert!(!matches!(clients, HealthProbeResult::Refused(_)), "{clients:?}");
 }
 
-/// A server with no free connection slot, even for the agent, is still shut down cleanly.
+/// A server with no free connection slot or walsender, even for the agent, is still shut down cleanly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stop_works_without_a_free_connection() {
     let env = DriverEnv::new();
-    let pair = MemberPair::new(&env).await;
-    let settings = pair.primary.settings.clone();
-    let target = pair.primary.session().target().clone();
-    // A restarted agent has no open session.
-    let MemberPair { primary, standby, .. } = pair;
-    drop(primary);
-    let primary = DriverMember::new(settings).await;
-    let _taken = take_all_connections(&target).await;
-    primary.db.reattach().await.unwrap().expect("the server is running");
+    let MemberPair { primary, standby, .. } = MemberPair::new(&env).await;
+    let target = primary.session().target().clone();
+    let mut taken = primary.displace_agent().await;
+    loop {
+        match SqlSession::open_as_walsender(target.clone(), TEST_TIMEOUT).await {
+            Ok(session) => taken.push(session),
+            Err(connection::Error::TooManyConnections(_)) => break,
+            Err(e) => panic!("{e}"),
+        }
+    }
+    primary.db.list_logical_slots().await.expect_err("the agent cannot connect");
     primary.db.stop_for_switchover(&standby.name, &[].into(), &always_requested()).await.unwrap();
     assert!(matches!(
         &*primary.db.tree().borrow(),
