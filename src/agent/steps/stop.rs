@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::future::join;
 use quorate_domain::plan::{ARCHIVER_DRAIN_TIMEOUT, ReplayQuorum, UNLOGGED_HOLDER_TIMEOUT};
 use quorate_host::clock::Clock;
 use quorate_host::runtime::Runtime;
@@ -102,11 +103,14 @@ pub async fn stop_for_switchover<RT: Runtime, P: Postmaster, S: Server>(
         && !postmaster.must_keep_unlogged()
         && postmaster.may_keep_unlogged().await;
     // Without a connection, skip this wait. The shutdown itself also waits for the standbys.
-    let obstacles = match server.accepts_sessions().await? {
-        true => await_standbys::<RT, P, S>(postmaster, server, target, resumable_slots).await?,
-        false => ShutdownObstacles::default(),
+    let (obstacles, session) = if server.accepts_sessions().await? {
+        // Writes are paused, so the login overlaps with the wait.
+        let standbys = await_standbys::<RT, P, S>(postmaster, server, target, resumable_slots);
+        let (obstacles, session) = join(standbys, postmaster.open_shutdown_session()).await;
+        (obstacles?, session)
+    } else {
+        (ShutdownObstacles::default(), postmaster.open_shutdown_session().await)
     };
-    let session = postmaster.open_shutdown_session().await;
     server.await_listeners().await;
     if !still_wanted() {
         // The operation ended during the wait, so the primary keeps running.
