@@ -6,12 +6,9 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use nix::errno::Errno;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use quorate_host::fs;
 
-use super::{proc_stats, titles};
+use super::{proc_stats, signals, titles};
 
 /// The logins to look for. One whose client has sent no startup packet yet is in both scopes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,10 +55,7 @@ impl PendingLogins {
 
     /// Sends SIGTERM to the logins that [`Self::update`] has just kept.
     pub fn terminate(&self) -> io::Result<()> {
-        self.pids.iter().try_for_each(|pid| match kill(Pid::from_raw(*pid), Signal::SIGTERM) {
-            Ok(()) | Err(Errno::ESRCH) => Ok(()),
-            Err(error) => Err(error.into()),
-        })
+        self.pids.iter().try_for_each(|pid| signals::terminate(*pid).map(drop))
     }
 
     pub fn is_empty(&self) -> bool {

@@ -2,11 +2,7 @@
 
 use std::io;
 
-use nix::errno::Errno;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-
-use super::{proc_stats, titles};
+use super::{proc_stats, signals, titles};
 
 /// Sends SIGTERM to the WAL receiver of `postmaster`. Returns `true` if there is none, nor a child
 /// that is too young to tell. Reading a process title can block.
@@ -21,10 +17,7 @@ pub fn stop(postmaster: i32) -> io::Result<bool> {
         let found = is_receiver(&titles::read(child));
         is_stopped &= !found.unwrap_or(!was_asleep);
         if found == Some(true) {
-            match kill(Pid::from_raw(child), Signal::SIGTERM) {
-                Ok(()) | Err(Errno::ESRCH) => {}
-                Err(error) => return Err(error.into()),
-            }
+            signals::terminate(child)?;
         }
     }
     Ok(is_stopped)

@@ -2,11 +2,7 @@
 
 use std::io;
 
-use nix::errno::Errno;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-
-use super::titles;
+use super::{signals, titles};
 
 /// Sends SIGTERM to every walsender of `postmaster`, and returns how many there are. Reading a process
 /// title can block.
@@ -16,11 +12,7 @@ use super::titles;
 pub fn terminate_all(postmaster: i32) -> io::Result<usize> {
     let mut count = 0;
     for walsender in titles::children(postmaster, "walsender")? {
-        match kill(Pid::from_raw(walsender), Signal::SIGTERM) {
-            Ok(()) => count += 1,
-            Err(Errno::ESRCH) => {}
-            Err(error) => return Err(error.into()),
-        }
+        count += usize::from(signals::terminate(walsender)?);
     }
     Ok(count)
 }

@@ -1,0 +1,16 @@
+//! Signals the postmaster's children, which can exit at any time.
+
+use std::io;
+
+use nix::errno::Errno;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+/// Sends SIGTERM to a process. Returns whether it still existed.
+pub(super) fn terminate(pid: i32) -> io::Result<bool> {
+    match kill(Pid::from_raw(pid), Signal::SIGTERM) {
+        Ok(()) => Ok(true),
+        Err(Errno::ESRCH) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
