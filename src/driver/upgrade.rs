@@ -21,7 +21,7 @@ use quorate_domain::state::upgrade::{
 };
 use quorate_domain::status::upgrade_losses::UpgradeLosses;
 use quorate_postgres::process::binaries::Binaries;
-use quorate_postgres::tools::controldata;
+use quorate_postgres::tools::controldata::{self, ControlData};
 use quorate_postgres::upgrade::convert::ConversionOptions;
 use quorate_postgres::upgrade::paths::UpgradePaths;
 use quorate_types::SystemId;
@@ -49,9 +49,14 @@ impl PgDatabase {
 
     /// See [`MajorUpgrade::stop_checkpoint`].
     pub(crate) async fn stop_checkpoint(&self) -> Result<Option<StopCheckpoint>> {
+        Ok(self.stopped_control_data().await?.stop_checkpoint())
+    }
+
+    /// Reads `pg_control`. Fails unless the server is stopped.
+    async fn stopped_control_data(&self) -> Result<ControlData> {
         self.ensure_stopped()?;
         let control = controldata::read(&self.binaries, &self.user, &self.settings.layout.pgdata);
-        Ok(control.await.map_err(error::control)?.stop_checkpoint())
+        control.await.map_err(error::control)
     }
 }
 

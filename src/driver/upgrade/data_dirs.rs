@@ -83,9 +83,7 @@ impl PgDatabase {
         to: u32,
         package: &Package,
     ) -> Result<bool> {
-        self.ensure_stopped()?;
-        let control = controldata::read(&self.binaries, &self.user, &self.settings.layout.pgdata);
-        let control = control.await.map_err(error::control)?;
+        let control = self.stopped_control_data().await?;
         if !is_exact(control.stop_checkpoint(), package) {
             return Err(Error::Failed(format!(
                 "the data directory is not stopped at the old primary's checkpoint {}",
