@@ -465,6 +465,17 @@ fn async_failover_loses_at_most_max_lag_bytes() {
     assert_eq!(stake.uncovered.len(), 1);
 }
 
+/// Starts a switchover to b, and closes epoch 2 for it.
+fn close_for_switchover(bench: &mut Bench) {
+    bench.ok(Change::StartSwitchover {
+        expect_epoch: Epoch(2),
+        target: m("b"),
+        by: "test".to_owned(),
+        requires_slots: false,
+    });
+    bench.close(CloseReason::Switchover, true);
+}
+
 /// A shutdown that was killed leaves commits that only the old primary has.
 #[test]
 fn async_switchover_waits_for_the_restarting_primary_despite_max_lag_bytes() {
@@ -473,13 +484,7 @@ fn async_switchover_waits_for_the_restarting_primary_despite_max_lag_bytes() {
         let mut scenario = Scenario::new("a b c", async_with_max_lag(1000));
         scenario.primary_lsn = 50_000;
         scenario.steps(3, &standbys);
-        scenario.bench.ok(Change::StartSwitchover {
-            expect_epoch: Epoch(2),
-            target: m("b"),
-            by: "test".to_owned(),
-            requires_slots: false,
-        });
-        scenario.bench.close(CloseReason::Switchover, true);
+        close_for_switchover(&mut scenario.bench);
         // A new Raft leader receives the standbys' reports first.
         scenario.leader = TestLeader::new();
         scenario.report_sealed(&standbys);
@@ -507,13 +512,7 @@ fn stopped_for_switchover(end: Option<u64>) -> (Scenario, Option<LastCommit>) {
     let mut scenario = Scenario::new("a b c", |_| ());
     scenario.steps(3, &[("b", 0), ("c", 0)]);
     scenario.leader.observed.level = FeatureLevel::THIRD;
-    scenario.bench.ok(Change::StartSwitchover {
-        expect_epoch: Epoch(2),
-        target: m("b"),
-        by: "test".to_owned(),
-        requires_slots: false,
-    });
-    scenario.bench.close(CloseReason::Switchover, true);
+    close_for_switchover(&mut scenario.bench);
     let last_commit = Some(LastCommit { epoch: Epoch(2), end: end.map(Lsn) });
     scenario.leader.receive("a", MemberReport { last_commit, ..standby("a", 2, 0) });
     scenario.report_sealed(&[("b", 100), ("c", 100)]);
