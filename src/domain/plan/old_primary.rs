@@ -18,7 +18,7 @@ use crate::state::{CloseReason, Operation, OperationKind, Tenure};
 /// Time before which the restart of an old primary does not count as failed.
 const FAILED_RESTART_DELAY: Duration = Duration::from_secs(2);
 
-/// What the leader knows about the restart of the last epoch's primary.
+/// The restart of the last epoch's primary, as the leader observes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RestartProgress {
     /// It is restarting, or has restarted.

@@ -148,7 +148,7 @@ pub struct LocalTarget {
 pub(super) enum SessionPurpose {
     /// A session for Quorate's own work, which must succeed even if client sessions fail.
     Internal,
-    /// The same in a walsender: see [`walsender_session`].
+    /// An internal session that runs in a walsender: see [`walsender_session`].
     Walsender,
     /// A probe of whether ordinary clients can connect.
     ClientProbe,

@@ -82,6 +82,7 @@ LEFT JOIN LATERAL (SELECT pid, wait_event, wait_event_type FROM pg_stat_get_acti
 )]);
 
 /// Omits the walsenders that only run our own SQL, which a failover must not terminate or wait for.
+/// The condition must agree with [`super::session::IS_OURS`].
 const PRIMARY_STATUS_QUERY: PreparedQuery = PreparedQuery(&[
     (
         "server",

@@ -25,7 +25,7 @@ use crate::sql::stored_settings::{Effect, StoredSettings};
 const SETTING_COMMANDS: &[&str] = &["set", "reset", "show", "discard"];
 /// Number of bytes of a request that are searched for a command that changes the path.
 const PREFIX_MAX: usize = 256;
-/// The same for pipelined requests.
+/// Number of bytes of pipelined requests that are searched for a command that changes the path.
 const PIPELINE_MAX: usize = 4096;
 
 /// The session state that decides which schemas are searched. `None` stands for the default of the
