@@ -12,7 +12,7 @@ mod load;
 mod machines;
 mod network;
 mod operations;
-mod read_quorum;
+pub(crate) mod read_quorum;
 mod roles;
 
 use std::collections::BTreeMap;
@@ -218,8 +218,9 @@ impl FaultInjector {
         let observer = &self.0.observer;
         let newest = observer.observed().newest.clone();
         let Some(cluster) = newest.state.cluster(&cluster_name()) else { return };
-        if read_quorum::is_lost_by_wipe(cluster, node, self.0.nodes[node].databases()) {
-            observer.observed().read_quorum_lost = true;
+        let machines = self.0.nodes[node].databases();
+        if let Some(epoch) = read_quorum::epoch_lost_by_wipe(cluster, node, machines) {
+            observer.observed().read_quorum_lost = Some(epoch);
             observer.log_fault(index, Some(node), || "makes a read quorum impossible".to_owned());
         }
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use quorate_agent::ManagedMember;
 use quorate_host::watch;
 use quorate_types::lock::MutexExt;
-use quorate_types::{BootTime, ClusterName};
+use quorate_types::{BootTime, ClusterName, Epoch};
 use quorate_world::check::RunChecker;
 use quorate_world::exec::{self, MachineId, World};
 use quorate_world::net::{LinkQuality, Network};
@@ -49,8 +49,8 @@ pub struct Observed {
     pub newest: Arc<AppliedState>,
     /// Human-readable record of events.
     pub event_log: EventLog,
-    /// Whether a wipe has made a read quorum impossible, so that a failover needs the operator.
-    pub read_quorum_lost: bool,
+    /// The epoch whose read quorum a wipe has made impossible.
+    pub read_quorum_lost: Option<Epoch>,
 }
 
 type Listener = Arc<dyn Fn(TriggerEvent) + Send + Sync>;
@@ -77,7 +77,7 @@ impl Observer {
             applied: BTreeMap::new(),
             newest: Arc::default(),
             event_log: EventLog::default(),
-            read_quorum_lost: false,
+            read_quorum_lost: None,
         };
         Self { node: 0, observed: Arc::new(Mutex::new(observed)), listener: Arc::default() }
     }

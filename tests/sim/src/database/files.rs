@@ -86,6 +86,23 @@ impl Machine {
         self.lock().files.record().is_some_and(|record| !record.led.is_empty())
     }
 
+    /// Checks whether the member's record lists `epoch` as one that it held as primary.
+    pub fn was_primary_in(&self, epoch: Epoch) -> bool {
+        self.lock().files.record().is_some_and(|record| record.led.contains(&epoch))
+    }
+
+    /// Checks whether the member's data is intact, and is that of the primary of `epoch` or has WAL
+    /// of a later epoch.
+    pub fn covers_epoch(&self, epoch: Epoch) -> bool {
+        if !self.has_intact_data() {
+            return false;
+        }
+        let inner = self.lock();
+        let newest = inner.host.server.dir().and_then(|dir| dir.wal.timelines().last());
+        newest.is_some_and(|(timeline, _)| timeline.epoch() > epoch)
+            || inner.files.record().is_some_and(|record| record.held >= epoch)
+    }
+
     /// Writes the record, and returns once it is on disk.
     pub(super) async fn write_record(
         &self,

@@ -20,6 +20,7 @@ use super::outcome::{RunOutcome, ViolationSummary};
 use super::rest;
 use super::upgrade_monitor::{UpgradeMonitor, is_upgrading};
 use crate::database::SimMachines;
+use crate::faults::read_quorum;
 use crate::node;
 use crate::world::{Observer, Sim, cluster_name};
 
@@ -259,8 +260,7 @@ impl ActiveRun {
             };
         }
         let Some(final_states) = self.query_members() else { return ControlFlow::Break(()) };
-        if self.sim.observer().observed().read_quorum_lost {
-            // Refusing to promote is the only safe outcome.
+        if self.needs_operator() {
             return ControlFlow::Continue(());
         }
         let describe = |last: FinalState| match last.response {
@@ -276,6 +276,14 @@ impl ActiveRun {
         );
         self.sim.observer().observed().checker.not_recovered(micros(), &reason);
         ControlFlow::Continue(())
+    }
+
+    /// Checks whether a wipe has left commits that no remaining member is proven to have.
+    fn needs_operator(&self) -> bool {
+        let Some(epoch) = self.sim.observer().observed().read_quorum_lost else { return false };
+        let newest = self.sim.observer().observed().newest.clone();
+        let Some(cluster) = newest.state.cluster(&cluster_name()) else { return false };
+        !read_quorum::is_covered_by_member(cluster, epoch, self.sim.databases())
     }
 
     fn is_upgrading(&self) -> bool {
