@@ -60,7 +60,7 @@ use quorate_types::lock::MutexExt;
 use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId, ZoneName};
 use quorate_world::exec;
 use quorate_world::pg::{Settings, SurvivingTail};
-use quorate_world::schedule::{self, NodeIndex, Topology};
+use quorate_world::schedule::{self, FaultPlan, NodeIndex, Topology};
 
 use crate::Rt;
 use crate::node::NodeLocation;
@@ -141,11 +141,14 @@ pub struct SimMachines {
     registry: registry::Registry,
     machines: Arc<BTreeMap<NodeIndex, Machine>>,
     zones: Arc<[Option<ZoneName>]>,
+    /// Whether client sessions set `synchronous_commit = off`.
+    async_commits: bool,
 }
 
 impl SimMachines {
     /// Creates a machine for each node that runs PostgreSQL.
-    pub fn new(topology: &Topology, places: &[NodeLocation], observer: &Observer) -> Self {
+    pub fn new(plan: &FaultPlan, places: &[NodeLocation], observer: &Observer) -> Self {
+        let (topology, async_commits) = (&plan.topology, plan.settings.workload.async_commits);
         let registry = registry::Registry::default();
         let machine = |node: NodeIndex| {
             registry.register_host(Topology::node_name(node).as_str(), places[node].machine);
@@ -154,7 +157,7 @@ impl SimMachines {
             (node, machine)
         };
         let machines = Arc::new(topology.servers().into_iter().map(machine).collect());
-        Self { registry, machines, zones: topology.zones.clone().into() }
+        Self { registry, machines, zones: topology.zones.clone().into(), async_commits }
     }
 
     /// Returns the machine of a node, if it has a member.

@@ -258,7 +258,7 @@ impl Sim {
         let location =
             |(node, (_, machine)): (_, &(_, MachineId))| NodeLocation { node, machine: *machine };
         let locations: Vec<NodeLocation> = machines.iter().enumerate().map(location).collect();
-        let databases = SimMachines::new(&plan.topology, &locations, &observer);
+        let databases = SimMachines::new(plan, &locations, &observer);
         let nodes = machines.iter().enumerate().map(|(index, (name, machine))| {
             let planned = &plan.topology.nodes[index];
             exec::set_rate(*machine, planned.clock_ppm);

@@ -48,6 +48,14 @@ impl Servers for SimMachines {
             if override_read_only {
                 inner.host.server.set_read_only(session, false).map_err(to_client_error)?;
             }
+            if self.async_commits {
+                let level = pg::SynchronousCommit::Off;
+                inner
+                    .host
+                    .server
+                    .set_synchronous_commit(session, level)
+                    .map_err(to_client_error)?;
+            }
             inner.sessions.insert(session, Arc::new(Notify::new()));
             Ok(session)
         })
@@ -86,7 +94,7 @@ impl Servers for SimMachines {
         });
         match done.await {
             Ok(RequestOutcome::Acknowledged) => {
-                if self.is_only_in_zone_of(node, value) {
+                if !self.async_commits && self.is_only_in_zone_of(node, value) {
                     self.registry.record_single_zone_commit(node, value);
                 }
                 Ok(CommitResult::Acknowledged(timeline))

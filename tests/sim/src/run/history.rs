@@ -5,7 +5,9 @@
 
 use quorate_domain::state::event::{DataLossRisk, Event, EventKind};
 use quorate_domain::state::source::SourceEvent;
-use quorate_domain::state::{ClusterState, OperationKind, OperationOutcome, TenureStage};
+use quorate_domain::state::{
+    CloseReason, ClusterState, OperationKind, OperationOutcome, TenureStage,
+};
 use quorate_types::Epoch;
 use quorate_world::check::SyncCoverage;
 
@@ -38,9 +40,18 @@ pub struct HistoryReader {
     activations: u64,
     counts: PrimaryChanges,
     switchovers: Vec<u64>,
+    /// Whether clients commit asynchronously, so that every failover may lose their writes.
+    async_commits: bool,
+    /// Why the last epoch was closed.
+    close_reason: Option<CloseReason>,
 }
 
 impl HistoryReader {
+    /// Creates a reader for a run whose clients do or do not commit asynchronously.
+    pub fn new(async_commits: bool) -> Self {
+        Self { async_commits, ..Self::default() }
+    }
+
     /// Returns the events added since the last call, oldest first.
     pub fn new_events(&mut self, state: &ClusterState) -> Vec<ObservedEvent> {
         let mut events = Vec::new();
@@ -50,7 +61,15 @@ impl HistoryReader {
         let next = self.next_event;
         for event in state.history.iter().filter(|e| e.id >= next) {
             self.count_event(event);
+            if let EventKind::EpochClosed { reason, .. } = &event.kind {
+                self.close_reason = Some(*reason);
+            }
+            let is_switchover = self.close_reason == Some(CloseReason::Switchover);
             let accepted_loss = match &event.kind {
+                // No synchronous configuration protects an asynchronous commit.
+                EventKind::Granted { .. } if self.async_commits && !is_switchover => {
+                    Some((event.epoch.0, Vec::new()))
+                }
                 EventKind::Granted { at_stake: Some(stake), .. } => {
                     Some((event.epoch.0, sync_coverage(state, event.epoch, stake)))
                 }

@@ -129,7 +129,8 @@ pub fn run_plan_with<S: Servers>(
     let scope = exec::scope(sim.clients(), "clients");
     let clients = Clients::start(scope, &plan.settings.workload, &members, recorder);
     sim.start();
-    let (history, upgrades) = (HistoryReader::default(), UpgradeMonitor::default());
+    let history = HistoryReader::new(plan.settings.workload.async_commits);
+    let upgrades = UpgradeMonitor::default();
     let mut run = ActiveRun { sim, clients, history, upgrades, index: 0, healed_ms: None };
     if run.run_overload().is_continue() && run.run_until(plan.horizon_ms).is_continue() {
         run.check_failover_count();

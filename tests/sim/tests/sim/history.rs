@@ -3,7 +3,7 @@
 use quorate_domain::protocol::sync_config::{SyncConfig, UncoveredConfig};
 use quorate_domain::state::event::{DataLossRisk, Event, EventKind};
 use quorate_domain::state::{
-    ClusterSpec, ClusterState, OperationKind, OperationOutcome, Tenure, TenureStage,
+    CloseReason, ClusterSpec, ClusterState, OperationKind, OperationOutcome, Tenure, TenureStage,
 };
 use quorate_sim::run::history::{HistoryReader, describe_event};
 use quorate_types::{Epoch, GuardId, Lsn, MemberName, WallMillis};
@@ -51,6 +51,26 @@ fn events_are_returned_once_and_counted() {
     );
     let counts = reader.counts();
     assert_eq!((counts.failovers, counts.switchovers), (2, 1));
+}
+
+#[test]
+fn only_a_switchover_must_keep_asynchronous_commits() {
+    for (reason, may_lose) in [(CloseReason::Switchover, false), (CloseReason::Crashed, true)] {
+        let (mut state, mut reader) = (state(), HistoryReader::new(true));
+        let closed =
+            EventKind::EpochClosed { closed: Epoch(2), member: m("m1"), reason, stopped: true };
+        push_event(&mut state, 2, closed);
+        let granted = EventKind::Granted {
+            member: m("m0"),
+            wal_epoch: Epoch(2),
+            lsn: Lsn(100),
+            data_loss_accepted: false,
+            at_stake: None,
+            sync: config(3, 2),
+        };
+        push_event(&mut state, 3, granted);
+        assert_eq!(reader.new_events(&state)[1].accepted_loss.is_some(), may_lose);
+    }
 }
 
 #[test]

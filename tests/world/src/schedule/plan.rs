@@ -160,6 +160,9 @@ pub struct Workload {
     pub read_every_ms: u64,
     /// Timeout of a client's request.
     pub timeout_ms: u64,
+    /// Whether all client sessions set `synchronous_commit = off`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub async_commits: bool,
 }
 
 impl Default for Workload {
@@ -173,6 +176,7 @@ impl Default for Workload {
             write_every_ms: 50,
             read_every_ms: 200,
             timeout_ms: 2000,
+            async_commits: false,
         }
     }
 }
@@ -301,6 +305,8 @@ impl FaultPlan {
     /// - Wiped data may be the only copy of an acknowledged commit. If commits are asynchronous or
     ///   may proceed without a standby, only the operator can let the cluster continue.
     /// - If tags leave fewer eligible standbys than commits must wait for, commits block.
+    /// - Asynchronous commits survive a switchover unless the old primary or its disk fails. After
+    ///   an early failover, the old primary still acknowledges them.
     pub fn guarantees(&self) -> Guarantees {
         let spec = &self.settings.spec;
         let ignores_fsync = self.settings.disks == DiskClass::Lying;
@@ -325,14 +331,29 @@ impl FaultPlan {
         let heals = data && raft_wipes <= 1 && self.min_sync_standbys() >= spec.write_quorum_min;
         let one_writer = self.settings.clocks == ClockClass::WithinBound && !ignores_fsync;
         let early = spec.early_takeover && spec.synchronous != SynchronousMode::Async;
+        let async_commits = self.settings.workload.async_commits;
         Guarantees {
-            one_writer,
+            one_writer: one_writer && !(early && async_commits),
             one_open: one_writer && !early,
-            durable: !ignores_fsync,
+            durable: !ignores_fsync && (!async_commits || self.keeps_old_primaries_up()),
             heals: heals && !ignores_fsync,
             agreed: !ignores_fsync,
             faulty_follower: self.only_follower().filter(|_| !ignores_fsync),
         }
+    }
+
+    /// Checks whether the plan only switches over and disturbs replication, so that every old
+    /// primary restarts at once and stays reachable.
+    fn keeps_old_primaries_up(&self) -> bool {
+        let affects_only_replication = |fault: &Fault| match &fault.what {
+            FaultKind::StuckWalsender { .. } => true,
+            FaultKind::Loss { links, .. }
+            | FaultKind::Delay { links, .. }
+            | FaultKind::Cut { links } => links.traffic == Traffic::Replication,
+            _ => false,
+        };
+        self.faults.iter().all(affects_only_replication)
+            && self.operations.iter().all(|o| matches!(o.what, OperatorAction::Switchover { .. }))
     }
 
     /// Returns the node whose controller is the target of all faults, provided that two other
