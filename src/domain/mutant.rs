@@ -116,6 +116,9 @@ pub enum Mutant {
     NoMassDamping,
     /// Injected fault: a heartbeat confirms a status report that has changed since.
     ChangedReportConfirmed,
+    /// Injected fault: a switchover does not wait for the old primary's WAL although the candidate
+    /// lacks its last commit.
+    LastCommitNotAwaited,
 
     // ---- failed promotions ----
     /// Injected fault: a member whose promotion failed is ranked like any other failover candidate.

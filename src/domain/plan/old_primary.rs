@@ -10,6 +10,7 @@ use quorate_types::{Epoch, Lsn, WallMillis};
 
 use super::upgrade::PAUSED_REPORT_TIMEOUT;
 use super::{Finding, PRIMARY_RESTART_TIMEOUT, PlanPass};
+use crate::mutant::{self, Mutant};
 use crate::state::cause::CauseKind;
 use crate::state::observation::{LastCommit, MemberCondition, MemberReport, SealedState};
 use crate::state::source::SourceRefusal;
@@ -63,7 +64,8 @@ impl PlanPass<'_> {
         let is_awaited = self.may_lack_last_commit(chosen)
             && self.is_old_primary_restarting()
             && self.restart_duration()? < PRIMARY_RESTART_TIMEOUT
-            && !self.state.operation.as_ref().is_some_and(Operation::accepts_loss);
+            && !self.state.operation.as_ref().is_some_and(Operation::accepts_loss)
+            && !mutant::without(Mutant::LastCommitNotAwaited);
         is_awaited.then(|| Finding::AwaitingOldPrimary { member, candidate: chosen.member.clone() })
     }
 

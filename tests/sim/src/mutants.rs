@@ -691,6 +691,14 @@ pub const CASES: &[MutantCase] = &[
     )
     .with(Precondition::Directed),
     case(
+        Mutant::LastCommitNotAwaited,
+        ExpectedChecker::Kept,
+        RunKind::Fast,
+        "The walsenders hang during a switchover while clients commit asynchronously. The shutdown \
+         stalls, the old primary is killed, and the target is promoted without those commits.",
+    )
+    .with(Precondition::Directed),
+    case(
         Mutant::FollowedEpochCounts,
         ExpectedChecker::Kept,
         RunKind::Fast,

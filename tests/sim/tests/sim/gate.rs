@@ -68,6 +68,7 @@ mod mutant {
         grant_is_lease: 2,
         guard_counts_monotonic: 4,
         guard_not_armed: 2,
+        last_commit_not_awaited: 1,
         late_reply_dropped: 6,
         lateness_is_silence: 1,
         names_after_promotion: 1,
