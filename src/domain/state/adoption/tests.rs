@@ -107,6 +107,8 @@ fn adopted_primary_is_detected_or_named_explicitly() {
         (data(Standby, 501), "adopt.newest"),
         (data(Unclear, 400), "adopt.newest"),
         (newer, "adopt.newest"),
+        // It has received a later timeline, and has yet to replay it.
+        (AdoptableData { seen: Epoch(4), ..s.clone() }, "adopt.newest"),
         (AdoptableData { lineage: diverged, ..s.clone() }, "adopt.newest"),
     ] {
         let list = [("a", other), ("b", p.clone())];
