@@ -344,6 +344,13 @@ pub fn choose_primary_data<'a>(
                 other_data.epoch, primary.epoch
             ));
         }
+        // The control file shows only what was replayed.
+        if other_data.seen > primary.epoch {
+            return not_newest(format!(
+                "its pg_wal has the history file of timeline {}, which is later than {}",
+                other_data.seen, primary.epoch
+            ));
+        }
         if other_data.end > primary.end {
             return not_newest(format!(
                 "its WAL ends at {} or later, not at {}",
