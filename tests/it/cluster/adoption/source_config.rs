@@ -6,9 +6,9 @@ use std::process::Command;
 use quorate_harness::config::write_file;
 use quorate_harness::{CLUSTER, Cluster, HEAL_TIMEOUT, SUPERUSER_PASSWORD, until};
 
-use super::migration::write_as_postgres;
+use super::migration::{append_as_postgres, write_as_postgres};
 use super::unmanaged::{UnmanagedServer, path, postgres};
-use super::{adoption_options, dry_run};
+use super::{adoption_options, dry_run, wait_for_finding};
 
 const SETTINGS: &str = "SELECT string_agg(name || '=' || setting, ' ' ORDER BY name) \
     FROM pg_settings WHERE name IN ('archive_command', 'archive_mode', 'log_destination', \
@@ -127,4 +127,27 @@ async fn adoption_keeps_what_the_server_ran_with_also_after_a_rollback() {
     cluster.must(&["cluster", "create", CLUSTER, "--file", path(&node.config())]).await;
     cluster.must(&UNSET_HBA).await;
     stop_and_adopt(cluster, &old).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_timeline_in_the_archive_is_not_reused() {
+    let cluster = &Cluster::prepare("adopt_archived_timeline", &adoption_options(1));
+    let node = &cluster.nodes[0];
+    let old = UnmanagedServer::create(cluster, node);
+    for name in ["00000002.history", "00000003.history"] {
+        write_as_postgres(Path::new(&old.socket), name, "1\t0/1000028\ta test restore\n");
+    }
+    let setting = format!("restore_command = 'cp {}/%f \"%p\"'\n", old.socket);
+    append_as_postgres(&node.data_dir(), "postgresql.conf", &setting);
+    old.start();
+    node.start();
+    let refusal = "restore_command finds the history file of timeline 3";
+    let dry = dry_run(cluster, &[]).await;
+    assert!(dry.stdout.contains(refusal) && !dry.stdout.contains("ready once"), "{dry:?}");
+    old.stop();
+    wait_for_finding(cluster, "adopt.waits", "a", "was shut down cleanly as a primary").await;
+    let refused = cluster.hactl(&["cluster", "adopt", "--yes"]).await;
+    assert!(refused.code == 1 && refused.stderr.contains(refusal), "{refused:?}");
+    cluster.must(&["cluster", "adopt", "--yes", "--primary", "a"]).await;
+    assert_eq!(cluster.wait_healthy().await.epoch(), 4);
 }
