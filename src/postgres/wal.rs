@@ -15,6 +15,7 @@ pub mod preallocated;
 pub mod reader;
 pub mod record;
 pub mod replay_progress;
+pub mod restore_command;
 pub mod segment_repair;
 pub mod tail;
 pub mod timeline_history;

@@ -112,6 +112,7 @@ pub fn check_adoption(
     {
         problems.push(refusal.clone());
     }
+    problems.extend(archived_timeline_refusal(&found).filter(|_| named.is_none()));
     let Ok((member, data)) = chosen else { return Err(problems) };
     if state.members.get(member).is_none_or(|m| !m.is_promotable()) {
         problems.push(AdoptionRefusal::Unfit { member: member.clone() });
@@ -123,6 +124,23 @@ pub fn check_adoption(
         return Err(problems);
     }
     Ok(Adoption { named: named.is_some(), by, ..adoption_of(state, observed, member, data, now) })
+}
+
+/// Refuses if the WAL archive has a timeline that no member has. The server that wrote it may be the
+/// real primary.
+fn archived_timeline_refusal(
+    found: &BTreeMap<MemberName, AdoptableData>,
+) -> Option<AdoptionRefusal> {
+    let known = found.values().map(|data| data.epoch.max(data.seen)).max()?;
+    found.iter().find_map(|(member, data)| {
+        let timeline = data.source.archived_timeline.filter(|timeline| *timeline > known)?;
+        let problem = format!(
+            "its restore_command finds the history file of timeline {timeline}, so another server \
+             was promoted and may have later commits; if that was only a copy, such as a test \
+             restore, stop its archiving and select the primary with --primary NAME"
+        );
+        Some(AdoptionRefusal::Problem { member: member.clone(), problem })
+    })
 }
 
 /// Waits for inspections of the members' data that began after a request to adopt it. An earlier
@@ -199,6 +217,7 @@ fn adoption_of(
         (base, life) = (base.max(report.promised).max(report.ended), life.max(report.life));
         if let MemberCondition::Adoptable(own) = &report.condition {
             base = base.max(own.epoch).max(own.seen).max(own.known);
+            base = base.max(own.source.archived_timeline.unwrap_or_default());
             life = life.max(own.life);
         }
     }

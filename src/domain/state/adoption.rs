@@ -106,6 +106,9 @@ pub struct SourceServer {
     pub copies_logical_slots: bool,
     /// Whether the data was restored, so that its subscriptions are behind their publishers' slots.
     pub is_restored: bool,
+    /// The newest timeline in its `pg_wal` or its WAL archive; `None` if the archive could not be searched.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub archived_timeline: Option<Epoch>,
     /// Data that an adoption loses, and behavior that it changes.
     pub warnings: Vec<String>,
 }

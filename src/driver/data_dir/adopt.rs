@@ -102,13 +102,12 @@ impl PgDatabase {
             ));
         }
         let listed = listed.map_err(|e| Error::Failed(e.to_string()))?;
-        let highest_epoch = listed.last().copied().unwrap_or(timeline).max(timeline).epoch();
+        let highest = listed.last().copied().unwrap_or(timeline).max(timeline);
+        if let Some(command) = found.restore_command.take() {
+            found.source.archived_timeline = self.archived_timeline(command, highest).await;
+        }
         let stored = self.read_stored_spec(&mut problems).await?;
-        let last_role = match control.state {
-            DbState::ShutDown => LastRole::Primary,
-            DbState::ShutDownInRecovery => LastRole::Standby,
-            _ => LastRole::Unclear,
-        };
+        let last_role = role_at_shutdown(control.state);
         Ok(AdoptableData {
             system_id: control.system_id,
             epoch: timeline.epoch(),
@@ -128,7 +127,7 @@ impl PgDatabase {
             hba: found.hba,
             ident: found.ident,
             standby: control.state.is_standby(),
-            seen: highest_epoch,
+            seen: highest.epoch(),
             // The caller fills these in from the member record.
             known: Epoch(0),
             life: 0,
@@ -249,6 +248,14 @@ impl PgDatabase {
     pub(crate) async fn foreign_postmaster_pid(&self) -> Result<Option<i32>> {
         let layout = self.settings.layout.clone();
         blocking(move || start::unmanaged_postmaster_pid(&layout)).await?.map_err(error::file)
+    }
+}
+
+fn role_at_shutdown(state: DbState) -> LastRole {
+    match state {
+        DbState::ShutDown => LastRole::Primary,
+        DbState::ShutDownInRecovery => LastRole::Standby,
+        _ => LastRole::Unclear,
     }
 }
 

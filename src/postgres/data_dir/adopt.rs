@@ -110,6 +110,8 @@ pub struct AdoptedConfig {
     pub source: SourceServer,
     /// The files that were read, unless Quorate generated the configuration.
     pub file_times: running_server::FileTimes,
+    /// The server's `restore_command`, which is not imported.
+    pub restore_command: Option<String>,
     listen_addresses: Option<String>,
     /// Whether file permissions kept other users from the server's Unix sockets.
     had_private_sockets: bool,

@@ -224,6 +224,17 @@ fn describe(
 ) -> v1::AdoptClusterResponse {
     let steps = plan::adoptable_data(observed)
         .flat_map(|(member, data)| data.steps.iter().map(move |step| format!("{member}: {step}")));
+    let first_epoch = adoption.base.max(adoption.epoch).next().0;
+    let mut warnings = data.source.warnings.clone();
+    if data.source.is_foreign
+        && import::archives_wal(data)
+        && plan::adoptable_data(observed).all(|(_, own)| own.source.archived_timeline.is_none())
+    {
+        warnings.push(format!(
+            "no server has a working restore_command to search the WAL archive; check that it lacks \
+             {first_epoch:08X}.history, or a recovery from it can return another server's data"
+        ));
+    }
     v1::AdoptClusterResponse {
         member: adoption.member.to_string(),
         system_id: adoption.system_id.to_string(),
@@ -231,9 +242,9 @@ fn describe(
         hba: adoption.hba.clone(),
         ident: adoption.ident.clone(),
         left_out: data.left_out.clone(),
-        warnings: data.source.warnings.clone(),
+        warnings,
         steps: steps.collect(),
-        first_epoch: adoption.base.max(adoption.epoch).next().0,
+        first_epoch,
         ..Default::default()
     }
 }

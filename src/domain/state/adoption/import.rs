@@ -162,6 +162,15 @@ pub fn protect_archive(
     ))
 }
 
+/// Whether the server ran with WAL archiving.
+pub fn archives_wal(data: &AdoptableData) -> bool {
+    let is_enabled = |name: &str| {
+        let value = data.parameters.get(name).or(data.source.conditional_parameters.get(name));
+        value.is_some_and(|value| strength(name, value) > 0)
+    };
+    is_enabled("archive_mode") && (is_enabled("archive_command") || is_enabled("archive_library"))
+}
+
 /// Lists the settings in which a cluster with `spec` would protect the data less than its server does.
 pub fn weakened_settings(spec: &ClusterSpec, data: &AdoptableData) -> Vec<String> {
     let found =

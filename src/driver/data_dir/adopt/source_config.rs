@@ -16,13 +16,17 @@ use quorate_postgres::data_dir::adopt::{self, AdoptedConfig, ConfigPaths};
 use quorate_postgres::data_dir::unlogged;
 use quorate_postgres::files;
 use quorate_postgres::process::autostart::HostServices;
+use quorate_postgres::wal::restore_command;
 use quorate_types::lock::MutexExt;
+use quorate_types::{Epoch, Timeline};
 
 use crate::data_dir::disk_usage::ScanGuard;
 use crate::error::{self, Result};
 use crate::{PgDatabase, blocking};
 
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum duration of a search of the WAL archive. It is part of an inspection's.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Results of the expensive checks. The answer of the running server still applies after it has
 /// stopped.
@@ -41,6 +45,16 @@ pub(crate) struct SourceChecks {
     /// When the data was last scanned, and whether the server was running.
     scanned: Option<(Instant, bool)>,
     unlogged_warning: Option<String>,
+    archive_search: Option<ArchiveSearch>,
+}
+
+/// A search of the WAL archive for timelines after `known`.
+#[derive(Clone)]
+struct ArchiveSearch {
+    at: Instant,
+    command: String,
+    known: Timeline,
+    newest: Option<Timeline>,
 }
 
 impl PgDatabase {
@@ -112,6 +126,30 @@ impl PgDatabase {
                 .to_owned(),
         );
         self.check_data(config, is_running).await
+    }
+
+    /// See [`restore_command::newest_timeline`].
+    pub(super) async fn archived_timeline(
+        &self,
+        command: String,
+        known: Timeline,
+    ) -> Option<Epoch> {
+        let cache = &self.disk_scanner.source_checks;
+        let last = cache.lock_unpoisoned().archive_search.clone();
+        if let Some(last) = last
+            && last.at.elapsed() < RECHECK_INTERVAL
+            && last.command == command
+            && last.known == known
+        {
+            return last.newest.map(Timeline::epoch);
+        }
+        let (user, pgdata) = (&self.user, &self.settings.layout.pgdata);
+        let search =
+            restore_command::newest_timeline(&command, user, pgdata, known, ARCHIVE_TIMEOUT);
+        let newest = Box::pin(search).await;
+        cache.lock_unpoisoned().archive_search =
+            Some(ArchiveSearch { at: Instant::now(), command, known, newest });
+        newest.map(Timeline::epoch)
     }
 
     async fn read_config_files(

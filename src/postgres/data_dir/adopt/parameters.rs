@@ -100,6 +100,7 @@ impl AdoptedConfig {
             .is_none_or(|dirs| dirs.split(',').any(|dir| is_public(dir.trim().trim_matches('"'))));
         self.had_private_sockets = !(has_public_dir && mode.is_ok_and(|mode| mode & 0o002 != 0));
         self.listen_addresses = Some(value("listen_addresses").unwrap_or("localhost").to_owned());
+        self.restore_command = values.get("restore_command").filter(|it| !it.is_empty()).cloned();
         self.source.write_quorum =
             parse_write_quorum(value("synchronous_standby_names").unwrap_or(""));
         self.source.delays_replay = value("recovery_min_apply_delay")
