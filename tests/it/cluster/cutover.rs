@@ -49,6 +49,12 @@ fn a_source_with_a_later_timeline_is_not_demoted() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
+fn a_later_timeline_in_the_archive_of_a_standby_is_refused() {
+    run("standby_archive");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
 fn event_triggers_do_not_stop_a_cutover() {
     run("audited_source");
 }

@@ -510,6 +510,22 @@ def later_timeline():
     run("n1", promote_with(STOP))
 
 
+def standby_archive():
+    """Only the standby has a restore_command, as is usual."""
+    start_single_server(["n1"], spare_hosts=["pg2"])
+    alter_system("SET unix_socket_directories = '/run/postgresql'")
+    run("pg1", f"echo host replication postgres 10.0.0.2/32 trust >>{CONFIG}/rules; cp {CONFIG}/* {ROOT}/pg2{CONFIG}")
+    run("pg1", f"{PG_CTL} restart")
+    run("pg2", f"echo \"restore_command = 'cp {CONFIG}/%f %p'\" >>{CONFIG}/postgresql.conf; chown -R postgres {CONFIG}")
+    run("pg2", f"{AS_POSTGRES} pg_basebackup -RN -c fast -h 10.0.0.1 -D {DATA}; {PG_CTL} start")
+    run("n1", "hactl cluster follow --from 10.0.0.1,10.0.0.2")
+    run("pg2", f"echo '1 0/100028 a test restore' >{CONFIG}/00000002.history")
+    dry_run = f"{promote_with(STOP)} --dry-run"
+    until("the timeline is refused", lambda: "finds 00000002.history" in attempt("n1", dry_run)[1], 30)
+    run("pg2", f"rm {CONFIG}/00000002.history")
+    until("a cutover is possible", lambda: attempt("n1", dry_run)[0])
+
+
 def pending_settings():
     start_single_server(["n1"])
     run("n1", "hactl cluster follow --from 10.0.0.1")
