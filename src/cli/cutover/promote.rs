@@ -241,6 +241,9 @@ async fn check_source(
     let Some(primary) = servers.primary() else {
         return check_demoted_source(side, local, servers, options, problems).await;
     };
+    for Server { session, .. } in servers.reached.iter().filter(|server| !server.state.is_primary) {
+        problems.extend(session.archived_timeline_problem(primary.state.timeline).await?);
+    }
     problems.extend(primary_problems(side, local, &primary.session, options).await?);
     problems.extend(import::verify(side, local, primary, manager.patroni()).await?);
     checks::refuse_any(&problems)

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use quorate_domain::spec::redacted_value;
 use quorate_domain::spec::settings_catalog::parse_bool;
 use quorate_domain::state::source::source_name;
-use quorate_types::shell;
 
 use super::SourceSession;
 use crate::config::standby_names::parse_write_quorum;
 use crate::data_dir::adopt::remote::StartSettings;
 use crate::sql::connection::Error;
+use crate::wal::restore_command::{FETCHED_FILE, fetch_script};
 
 /// A cutover restarts only the primary, so a standby keeps the targets that it was started with.
 const RUNNING_TARGETS: &str = "SELECT name, setting FROM pg_settings \
@@ -28,8 +28,6 @@ const UNFENCED_STANDBY_NAMES: &str = "SELECT setting AS value FROM pg_file_setti
     WHERE lower(name) = 'synchronous_standby_names' AND setting <> 'quorate_fence' ORDER BY seqno";
 const STANDBYS: &str = "SELECT application_name AS value FROM pg_stat_replication";
 
-/// Where PostgreSQL itself has `restore_command` put a history file.
-const FETCHED_FILE: &str = "pg_wal/RECOVERYHISTORY";
 const TRIGGER_FILE: &str = "promote_trigger_file";
 
 /// Who gives the servers of a source their recovery parameters.
@@ -88,16 +86,31 @@ impl SourceSession {
     /// standby. A restored copy that archives leaves such a file.
     async fn later_history_file(&self, restore_command: &str) -> Result<Option<String>, Error> {
         let name = format!("{:08X}.history", self.state().await?.timeline + 1);
-        let expand = |part: &str| {
-            part.replace("%f", &name).replace("%p", FETCHED_FILE).replace("%r", &"0".repeat(24))
-        };
-        let command =
-            shell::quote(&Vec::from_iter(restore_command.split("%%").map(expand)).join("%"));
+        let exists = self.is_archived(restore_command, &name).await?
+            || self.read_file(&format!("pg_wal/{name}")).await?.is_some();
+        Ok(exists.then_some(name))
+    }
+
+    async fn is_archived(&self, restore_command: &str, name: &str) -> Result<bool, Error> {
         let remove = format!("rm -f {FETCHED_FILE}");
-        self.run_script(&format!("{remove}; sh -c {command} >/dev/null 2>&1 || {remove}")).await?;
+        self.run_script(&format!("{} || {remove}", fetch_script(restore_command, name))).await?;
         let fetched = self.read_file(FETCHED_FILE).await?;
         self.run_script(&remove).await?;
-        Ok(fetched.or(self.read_file(&format!("pg_wal/{name}")).await?).map(|_| name))
+        Ok(fetched.is_some())
+    }
+
+    /// Returns a problem if this standby's archive has the timeline after its primary's `timeline`.
+    pub async fn archived_timeline_problem(&self, timeline: u64) -> Result<Option<String>, Error> {
+        let command = self.setting("restore_command").await?;
+        let name = format!("{:08X}.history", timeline + 1);
+        let exists = !command.is_empty() && self.is_archived(&command, &name).await?;
+        Ok(exists.then(|| {
+            format!(
+                "the restore_command of {} finds {name}, and the cluster would archive another \
+                 timeline with that ID; move the files of that timeline out of the archive",
+                self.address
+            )
+        }))
     }
 
     fn setting_problem(&self, name: &str, value: &str, why: &str, fix: &str) -> String {
