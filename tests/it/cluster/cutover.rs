@@ -55,6 +55,12 @@ fn a_later_timeline_in_the_archive_of_a_standby_is_refused() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
+fn a_source_that_lost_replayed_wal_is_not_demoted() {
+    run("reverted_source");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
 fn event_triggers_do_not_stop_a_cutover() {
     run("audited_source");
 }

@@ -526,6 +526,19 @@ def standby_archive():
     until("a cutover is possible", lambda: attempt("n1", dry_run)[0])
 
 
+def reverted_source():
+    """The source returns from a snapshot, on the same timeline."""
+    start_single_server(["n1"])
+    run("n1", "hactl cluster follow --from 10.0.0.1")
+    run("pg1", f"{PG_CTL} stop; cp -a {DATA} {DATA}.snapshot; {PG_CTL} start")
+    sql("pg1", "INSERT INTO ledger SELECT generate_series(1, 50000)")
+    until("the member has the rows", lambda: try_sql("n1", "SELECT count(*) FROM ledger") == ["50000"])
+    run("pg1", f"{PG_CTL} stop; rm -r {DATA}; mv {DATA}.snapshot {DATA}; {PG_CTL} start")
+    sql("pg1", "INSERT INTO ledger VALUES (0)")
+    refused("n1", promote_with(STOP), "n1 has replayed timeline 1")
+    assert primaries(["pg1", "n1"]) == ["pg1"]
+
+
 def pending_settings():
     start_single_server(["n1"])
     run("n1", "hactl cluster follow --from 10.0.0.1")
