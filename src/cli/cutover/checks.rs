@@ -214,6 +214,31 @@ pub(super) async fn outdated_settings(
     Ok(problems)
 }
 
+/// Finds members with more WAL of its timeline than `primary`, which must have lost that WAL. They lack
+/// its commits since, but would pass for having its last record.
+pub(super) async fn diverged_members(
+    local: &LocalMember,
+    side: &CutoverSide,
+    primary: &SourceSession,
+) -> Result<Vec<String>, Failure> {
+    let mut problems = Vec::new();
+    for listed @ v1::Member { name, .. } in side.own_members() {
+        let Some(Server { state: own, .. }) = connect_if_running(local, listed).await? else {
+            continue;
+        };
+        // Read second, so that it includes all that the member can have received.
+        let source = primary.state().await?;
+        if own.timeline == source.timeline && own.lsn > source.lsn {
+            problems.push(format!(
+                "{name} has replayed timeline {} up to {}, but {} has it only up to {}, as after a \
+                 restore; save the rows that only {name} has, and run `hactl reinit {name}`",
+                own.timeline, own.lsn, primary.address, source.lsn
+            ));
+        }
+    }
+    Ok(problems)
+}
+
 /// Checks for a server that would keep its tablespaces in the same directories as one of `members`.
 pub(super) async fn shared_host(servers: &Servers, members: &[Address]) -> Result<(), Failure> {
     let is_shared = |s: &&Server| members.iter().any(|own| own.host() == s.session.address.host());

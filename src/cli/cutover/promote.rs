@@ -260,6 +260,7 @@ async fn primary_problems(
     problems.extend(checks::members(local, side, &inventory).await?);
     problems.extend(checks::trust_files(local, primary, &side.member_addresses()).await?);
     problems.extend(primary.fence_problems().await?);
+    problems.extend(checks::diverged_members(local, side, primary).await?);
     Ok(problems)
 }
 
