@@ -61,6 +61,12 @@ fn a_source_that_lost_replayed_wal_is_not_demoted() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
+fn unsafe_settings_of_a_source_are_refused_and_reported() {
+    run("unsafe_source");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
 fn event_triggers_do_not_stop_a_cutover() {
     run("audited_source");
 }

@@ -539,6 +539,24 @@ def reverted_source():
     assert primaries(["pg1", "n1"]) == ["pg1"]
 
 
+def unsafe_source():
+    start_single_server(["n1"])
+    follow, names = "hactl cluster follow --from 10.0.0.1", ["fsync", "full_page_writes"]
+    for name in names:
+        alter_system(f"SET {name} = off")
+        refused("n1", follow, f"{name} is off")
+        alter_system(f"RESET {name}")
+    run("n1", follow)
+
+    print("-- a later change raises an alarm")
+    changes = [(name, "off", f"{name} is off") for name in names]
+    for name, value, text in [*changes, ("synchronous_standby_names", "'*'", "contains *")]:
+        alter_system(f"SET {name} = {value}")
+        until(text, lambda text=text: text in attempt("n1", "hactl status -o json")[1], 60)
+        alter_system(f"RESET {name}")
+        until("the alarm clears", lambda text=text: text not in attempt("n1", "hactl status -o json")[1], 60)
+
+
 def pending_settings():
     start_single_server(["n1"])
     run("n1", "hactl cluster follow --from 10.0.0.1")
