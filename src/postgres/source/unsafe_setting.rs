@@ -1,0 +1,13 @@
+//! Settings of a source's primary that endanger the data of its followers, or its own commits.
+
+/// Parameters that must be on, each with the consequence if it is not.
+const REQUIRED: [(&str, &str); 2] = [
+    ("fsync", "a power failure there can discard WAL that members have replayed"),
+    ("full_page_writes", "a power failure on a member can corrupt its data"),
+];
+
+/// Returns a problem for each required parameter that `is_off`.
+pub(crate) fn disabled_protections(is_off: impl Fn(&str) -> bool) -> Vec<String> {
+    let disabled = REQUIRED.into_iter().filter(|&(name, _)| is_off(name));
+    disabled.map(|(name, risk)| format!("{name} is off, so {risk}; turn it on")).collect()
+}
