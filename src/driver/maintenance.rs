@@ -232,6 +232,7 @@ impl PgDatabase {
 
     fn settings_alarms(&self, report: &SettingsReport, duty: &MaintenanceInput) -> Vec<Alarm> {
         let mut alarms: Vec<Alarm> = blocked_setting_alarms(report).collect();
+        alarms.extend(self.source_alarms());
         let one = |p: &PendingSetting| {
             let (running, wanted) = p.redacted_values();
             format!("{} from {running} to {wanted}", p.name)

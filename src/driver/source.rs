@@ -8,6 +8,7 @@ use quorate_agent::driver::{Error, SourceAccess};
 use quorate_domain::member::data_identity::DurableLsn;
 use quorate_domain::protocol::flushed::replayable;
 use quorate_domain::state::ClusterState;
+use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_domain::state::source::{FollowerWal, Source, SourceServerState, SourceStage};
 use quorate_postgres::auth::credentials::Login;
 use quorate_postgres::auth::internal_roles;
@@ -32,6 +33,8 @@ pub(crate) struct SourceState {
     saved_login: Mutex<Option<Login>>,
     /// The last failure to maintain the slot, so that it is logged once.
     slot_error: Mutex<String>,
+    /// The unsafe settings in each server's last answer.
+    unsafe_settings: Mutex<BTreeMap<String, Vec<String>>>,
     pub(crate) local_session: SessionSlot,
 }
 
@@ -44,6 +47,20 @@ impl PgDatabase {
         self.known_source().is_some_and(|source| {
             !matches!(source.stage, SourceStage::Promoted | SourceStage::Demoting { .. })
         })
+    }
+
+    /// Returns an alarm for each unsafe setting of the external primary that this member follows.
+    pub(crate) fn source_alarms(&self) -> Vec<Alarm> {
+        let Some(address) = self.known_source().and_then(|source| source.primary.clone()) else {
+            return Vec::new();
+        };
+        let found = self.source_state.unsafe_settings.lock_unpoisoned().get(&address).cloned();
+        let alarm = |problem: String| {
+            let subject = format!("source {}", problem.split(' ').next().unwrap_or_default());
+            let text = format!("on the source's primary {address}, {problem}");
+            Alarm::with_subject(AlarmCode::SettingsChanged, subject, text)
+        };
+        found.into_iter().flatten().map(alarm).collect()
     }
 
     /// Returns the source if this server belongs to it.
@@ -139,6 +156,7 @@ impl PgDatabase {
             warn!(address, slot, %error, "could not maintain the replication slot on the source");
         }
         state.probes.lock_unpoisoned().insert(address.to_owned(), probe);
+        state.unsafe_settings.lock_unpoisoned().insert(address.to_owned(), sample.unsafe_settings);
         Ok(sample.server)
     }
 }

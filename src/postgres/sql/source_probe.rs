@@ -8,6 +8,7 @@ use quorate_domain::state::source::SourceServerState;
 use quorate_pgwire::quote;
 use quorate_types::{Epoch, SystemId};
 
+use crate::source::unsafe_setting::disabled_protections;
 use crate::sql::assignment::{ASSIGNMENT_SQL, Assignment};
 use crate::sql::connection::{Connection, Error, Row};
 use crate::sql::remote::RemoteServer;
@@ -19,6 +20,8 @@ const STATE_SQL: &str = "\
   s.system_identifier AS system_id, r.standby,
   CASE WHEN r.standby THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END AS lsn,
   CASE WHEN r.standby THEN w.segment ELSE pg_walfile_name(pg_current_wal_flush_lsn()) END AS segment,
+  current_setting('fsync')::bool AS fsync, current_setting('full_page_writes')::bool AS full_page_writes,
+  strpos(current_setting('synchronous_standby_names'), '*') > 0 AS has_wildcard,
   w.newest, slot.active AS slot_active, coalesce(slot.wal_status = 'lost', false) AS slot_lost
 FROM pg_control_system() s CROSS JOIN pg_is_in_recovery() r(standby)
 CROSS JOIN (
@@ -39,6 +42,8 @@ pub struct SourceProbe {
 pub struct SourceSample {
     pub system_id: SystemId,
     pub server: SourceServerState,
+    /// Settings that endanger data while the cluster follows this server, each with a hint.
+    pub unsafe_settings: Vec<String>,
     /// Whether the server belongs to another Quorate cluster.
     is_member: bool,
     /// Whether the slot is in use; `None` if it does not exist.
@@ -80,6 +85,7 @@ impl SourceProbe {
                     && Assignment::parse(assignment).check(false, epoch.timeline()).is_err(),
             },
             is_member: assignment.is_some(),
+            unsafe_settings: unsafe_settings(&row)?,
             slot_active: row.optional("slot_active")?.map(|active| active == "t"),
             slot_lost: row.flag("slot_lost")?,
         })
@@ -116,6 +122,21 @@ impl SourceProbe {
         };
         self.row(&sql).await.map(drop)
     }
+}
+
+fn unsafe_settings(row: &Row) -> Result<Vec<String>, Error> {
+    if row.flag("standby")? || row.flag("is_member")? {
+        return Ok(Vec::new());
+    }
+    let mut found = disabled_protections(|name| row.flag(name).is_ok_and(|is_on| !is_on));
+    if row.flag("has_wildcard")? {
+        found.push(
+            "synchronous_standby_names contains *, so members acknowledge commits that a failover of \
+             the source can lose; list its standbys by name, or under Patroni start a standby"
+                .to_owned(),
+        );
+    }
+    Ok(found)
 }
 
 /// Parses the timeline from the name of a file in `pg_wal`.
