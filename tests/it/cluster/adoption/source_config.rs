@@ -8,7 +8,7 @@ use quorate_harness::{CLUSTER, Cluster, HEAL_TIMEOUT, SUPERUSER_PASSWORD, until}
 
 use super::migration::{append_as_postgres, write_as_postgres};
 use super::unmanaged::{UnmanagedServer, path, postgres};
-use super::{adoption_options, dry_run, wait_for_finding};
+use super::{adoption_options, clone_standby, dry_run, wait_for_finding};
 
 const SETTINGS: &str = "SELECT string_agg(name || '=' || setting, ' ' ORDER BY name) \
     FROM pg_settings WHERE name IN ('archive_command', 'archive_mode', 'log_destination', \
@@ -150,4 +150,20 @@ async fn a_timeline_in_the_archive_is_not_reused() {
     assert!(refused.code == 1 && refused.stderr.contains(refusal), "{refused:?}");
     cluster.must(&["cluster", "adopt", "--yes", "--primary", "a"]).await;
     assert_eq!(cluster.wait_healthy().await.epoch(), 4);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_without_checksums_is_reported() {
+    let cluster = &Cluster::prepare("adopt_checksums", &adoption_options(3));
+    let primary = UnmanagedServer::create(cluster, &cluster.nodes[0]);
+    primary.start();
+    let standby = clone_standby(cluster, &cluster.nodes[1], &primary);
+    primary.stop();
+    standby.stop();
+    postgres("pg_checksums", &["--disable", "-D", path(&cluster.nodes[1].data_dir())]);
+    for node in &cluster.nodes {
+        node.start();
+    }
+    let dry = dry_run(cluster, &[]).await;
+    assert!(dry.stdout.contains("b has data_checksums off"), "{dry:?}");
 }
