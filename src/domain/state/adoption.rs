@@ -109,6 +109,9 @@ pub struct SourceServer {
     /// The newest timeline in its `pg_wal` or its WAL archive; `None` if the archive could not be searched.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archived_timeline: Option<Epoch>,
+    /// Whether its data has page checksums; `None` if that is unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub has_checksums: Option<bool>,
     /// Data that an adoption loses, and behavior that it changes.
     pub warnings: Vec<String>,
 }

@@ -15,7 +15,7 @@ use quorate_postgres::files;
 use quorate_postgres::process::autostart::{HostServices, UNDONE_FILE, permit_undo};
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::process::start;
-use quorate_postgres::tools::controldata::{self, DbState};
+use quorate_postgres::tools::controldata::{self, ControlData, DbState};
 use quorate_postgres::wal::timeline_history;
 use quorate_types::{Epoch, Lsn, SystemId};
 use tracing::info;
@@ -46,6 +46,7 @@ impl PgDatabase {
         let timeline = control.newest_timeline();
         let pid = pid.or(self.foreign_postmaster_pid().await?);
         found.source.is_running = pid.is_some();
+        found.source.has_checksums = Some(control.checksum_version != 0);
         found.source.is_restored =
             self.inspect_files(stale_subscriptions::is_marked).await?.map_err(error::file)?;
         let reader = self.user.clone();
@@ -69,20 +70,7 @@ impl PgDatabase {
                 self.binaries.major()
             ));
         }
-        let locked = files::exists(&layout.pgdata.join("postmaster.pid")).unwrap_or(true);
-        if !control.state.is_clean() && locked && pid.is_none() {
-            problems.push(
-                "the server was not shut down cleanly and postmaster.pid exists, so it may still \
-                 be running, possibly in a container or on another host; stop it, or remove \
-                 postmaster.pid if you are certain that it crashed"
-                    .to_owned(),
-            );
-        }
-        if control.backup_end_required {
-            problems.push(
-                "the data directory is an incomplete base backup; take the backup again".to_owned(),
-            );
-        }
+        problems.extend(control_problems(layout, &control, pid.is_some()));
         problems.append(&mut found.problems);
         let logins = &self.settings.keyring.logins.active();
         let users =
@@ -249,6 +237,26 @@ impl PgDatabase {
         let layout = self.settings.layout.clone();
         blocking(move || start::unmanaged_postmaster_pid(&layout)).await?.map_err(error::file)
     }
+}
+
+/// Lists the states of the control file that prevent an adoption.
+fn control_problems(layout: &Layout, control: &ControlData, is_running: bool) -> Vec<String> {
+    let mut problems = Vec::new();
+    let locked = files::exists(&layout.pgdata.join("postmaster.pid")).unwrap_or(true);
+    if !control.state.is_clean() && locked && !is_running {
+        problems.push(
+            "the server was not shut down cleanly and postmaster.pid exists, so it may still \
+             be running, possibly in a container or on another host; stop it, or remove \
+             postmaster.pid if you are certain that it crashed"
+                .to_owned(),
+        );
+    }
+    if control.backup_end_required {
+        problems.push(
+            "the data directory is an incomplete base backup; take the backup again".to_owned(),
+        );
+    }
+    problems
 }
 
 fn role_at_shutdown(state: DbState) -> LastRole {

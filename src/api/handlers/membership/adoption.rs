@@ -301,6 +301,15 @@ fn compare_standbys(
                         [[member]] section and restart hanode, or remove the parameter";
             rejections.push(problem(member, text.to_owned()));
         }
+        if let (Some(own), Some(theirs)) = (data.source.has_checksums, primary.source.has_checksums)
+            && own != theirs
+        {
+            response.warnings.push(format!(
+                "{member} has data_checksums {}, unlike the primary, and a clone gets the setting of \
+                 its source; enable them on the stopped servers with pg_checksums",
+                if own { "on" } else { "off" }
+            ));
+        }
         let names = import::differing_parameters(primary, data).join(", ");
         if !names.is_empty() {
             response.warnings.push(format!("{member} gets the primary's values of {names}"));
