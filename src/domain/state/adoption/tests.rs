@@ -94,7 +94,8 @@ fn adopted_primary_is_detected_or_named_explicitly() {
         }
     };
     let (p, s) = (data(Primary, 500), data(Standby, 400));
-    let older = AdoptableData { epoch: Epoch(2), ..s.clone() };
+    let on_second = |end| AdoptableData { epoch: Epoch(2), seen: Epoch(2), ..data(Standby, end) };
+    let older = on_second(200);
     assert_eq!(rule(&[("a", p.clone())], None), "a");
     assert_eq!(rule(&[("a", s.clone()), ("b", p.clone()), ("c", older)], None), "b");
     assert_eq!(rule(&[("a", data(Standby, 500)), ("b", p.clone())], None), "b");
@@ -107,6 +108,8 @@ fn adopted_primary_is_detected_or_named_explicitly() {
         (data(Standby, 501), "adopt.newest"),
         (data(Unclear, 400), "adopt.newest"),
         (newer, "adopt.newest"),
+        // It has followed another primary past the start of timeline 3.
+        (on_second(201), "adopt.newest"),
         // It has received a later timeline, and has yet to replay it.
         (AdoptableData { seen: Epoch(4), ..s.clone() }, "adopt.newest"),
         (AdoptableData { lineage: diverged, ..s.clone() }, "adopt.newest"),
