@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use quorate_types::{Epoch, Lsn, MemberName, SystemId};
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::lineage::Lineage;
+use crate::protocol::lineage::{Lineage, WalRelation};
 use crate::rule::Rule;
 
 pub mod import;
@@ -361,6 +361,15 @@ pub fn choose_primary_data<'a>(
             return not_newest(format!(
                 "its WAL ends at {} or later, not at {}",
                 other_data.end, primary.end
+            ));
+        }
+        if other_data.epoch < primary.epoch
+            && let WalRelation::Diverged { common } =
+                primary.lineage.relation_of(&other_data.lineage, other_data.epoch, other_data.end)
+        {
+            return not_newest(format!(
+                "it has WAL of timeline {} after their histories diverge at {common}",
+                other_data.epoch
             ));
         }
         if other_data.epoch == primary.epoch && other_data.lineage.contradicts(&primary.lineage) {
