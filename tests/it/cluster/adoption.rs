@@ -270,6 +270,10 @@ async fn adopts_a_primary_with_standbys() {
     let kept = |node: &Node| node.data_dir().join("a-file-of-the-standby").exists();
     assert!(kept(a), "the cleanly stopped standby must not be re-cloned");
     assert!(!kept(b), "the crashed standby must be re-cloned");
+    for node in [a, c] {
+        let is_synced = node.daemon_log().contains("synced the data directory");
+        assert!(is_synced, "{} may have run with fsync off", node.name);
+    }
     for name in ["postgresql.conf", "pg_hba.conf", "pg_ident.conf", "postgresql.auto.conf"] {
         let kept = a.state_dir().join("member/main.a/adopted").join(name);
         assert!(kept.exists(), "the standby's {name} must be saved");
