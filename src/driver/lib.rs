@@ -761,6 +761,10 @@ impl DataImport for PgDatabase {
         self.permit_rollback(is_permitted).await
     }
 
+    async fn sync_imported_data(&self) -> Result<()> {
+        self.sync_imported_data().await
+    }
+
     async fn holds_wal_from(&self, timeline: Epoch, lsn: Lsn) -> Result<bool> {
         self.holds_wal_from(timeline, lsn).await
     }

@@ -42,6 +42,12 @@ pub trait DataImport: Send + Sync + 'static {
         async { Ok(()) }
     }
 
+    /// Syncs a stopped data directory whose last server may have run with `fsync = off`. The call has
+    /// its own timeout.
+    fn sync_imported_data(&self) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
+    }
+
     /// Checks whether the stopped data directory has WAL of `timeline` at or after `lsn`, as on a
     /// standby that received more than it replayed. Returns `true` if unknown.
     fn holds_wal_from(

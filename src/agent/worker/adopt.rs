@@ -195,6 +195,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             // as a standby of that epoch. Like a copy, it counts in no quorum until it has caught
             // up.
             (None, Some(_)) if self.shared.member.adopt && self.is_prefix_of(adopted).await? => {
+                database.sync_imported_data().await?;
                 DataMark::Copied { source: first, until: None }
             }
             (None, Some(_)) => DataMark::Copied { source: Epoch(0), until: None },
@@ -283,6 +284,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             return Err(Error::Failed(reason));
         }
         self.disable_autostart().await?;
+        database.sync_imported_data().await?;
         let work = database.adopt(system_id, epoch);
         self.with_timeout("adopting the data directory", LONG_OP_TIMEOUT.saturating_mul(6), work)
             .await?;

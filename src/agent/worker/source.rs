@@ -133,6 +133,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
         };
         self.disable_autostart().await?;
+        if is_prefix {
+            database.sync_imported_data().await?;
+        }
         self.with_timeout(
             "saving the original configuration files",
             SHORT_OP_TIMEOUT,

@@ -226,6 +226,15 @@ impl PgDatabase {
         tokio::time::timeout(STAT_TIMEOUT, work).await.map_err(timed_out)??.map_err(error::file)
     }
 
+    /// See [`quorate_agent::driver::DataImport::sync_imported_data`].
+    pub(crate) async fn sync_imported_data(&self) -> Result<()> {
+        let pgdata = &self.settings.layout.pgdata;
+        info!("syncing the data directory");
+        adopt::sync_data_dir(&self.binaries, &self.user, pgdata).await.map_err(failed)?;
+        info!("synced the data directory");
+        Ok(())
+    }
+
     /// See [`quorate_agent::driver::DataImport::holds_wal_from`].
     pub(crate) async fn holds_wal_from(&self, timeline: Epoch, lsn: Lsn) -> Result<bool> {
         let wal = self.settings.layout.wal_dir();

@@ -23,6 +23,7 @@ use crate::process::autostart::HostServices;
 use crate::process::binaries::Binaries;
 use crate::process::os_user::{self, Command, OsUser};
 use crate::process::start;
+use crate::process::watchdog::ProgressSign;
 use crate::tools::controldata::ControlData;
 use crate::wal::layout::{RECORD_ALIGNMENT, spans};
 
@@ -42,6 +43,8 @@ pub use saved_config::{clear_adopted_config, save_original_config};
 /// Timeout for reading one WAL page with `pg_waldump`.
 const WALDUMP_TIMEOUT: Duration = Duration::from_secs(10);
 const SINGLE_USER_TIMEOUT: Duration = Duration::from_secs(300);
+/// Maximum time without progress while syncing a data directory, which is that for one file.
+const SYNC_STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum nesting depth of included files, as in PostgreSQL.
 const DEPTH_MAX: usize = 10;
 /// Maximum number and maximum total size of the configuration files read when adopting an existing
@@ -167,6 +170,18 @@ pub async fn has_wal_from(
         .await?;
     let none = |l: &str| l.contains("could not find");
     Ok(!output.stdout.trim().is_empty() || !output.stderr.lines().any(none))
+}
+
+/// Syncs a stopped data directory, with its WAL and tablespaces. PostgreSQL does that at startup only
+/// after a crash, and a clean shutdown with `fsync = off` syncs nothing.
+pub async fn sync_data_dir(binaries: &Binaries, user: &OsUser, pgdata: &Path) -> Result<(), Error> {
+    Command::new(&binaries.program("initdb"), user, SYNC_STALL_TIMEOUT)
+        .restart_timeout_on(ProgressSign::Activity)
+        .args(["--sync-only", "-D"])
+        .arg(pgdata)
+        .run_ok()
+        .await?;
+    Ok(())
 }
 
 /// Locates the configuration with which the server was last started, following `hba_file` and
