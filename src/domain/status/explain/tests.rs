@@ -99,6 +99,23 @@ fn data_loss_is_described_when_all_missing_members_are_unreachable() {
 }
 
 #[test]
+fn a_new_cluster_is_suggested_only_if_every_member_reports_no_data() {
+    let (bench, mut leader) = without_primary();
+    let empty =
+        |name| MemberReport { data: DataDirState::Empty, ..report(name, MemberCondition::Down) };
+    leader.receive("a", empty("a")).receive("b", empty("b"));
+    let output = render(&reasons(&bench, &mut leader));
+    assert!(!output.contains("hactl cluster remove"), "{output}");
+    leader.receive("c", report("c", MemberCondition::Starting));
+    let output = render(&reasons(&bench, &mut leader));
+    assert!(!output.contains("hactl cluster remove"), "{output}");
+    leader.receive("c", empty("c"));
+    let output = render(&reasons(&bench, &mut leader));
+    assert!(output.contains("restore a backup"), "{output}");
+    assert!(output.contains("hactl cluster remove"), "{output}");
+}
+
+#[test]
 fn equal_errors_are_causes_on_each_member() {
     let (bench, mut leader) = without_primary();
     for name in ["b", "c"] {
