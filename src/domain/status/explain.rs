@@ -233,6 +233,21 @@ fn finding_hint(input: &DoctorInput<'_>, finding: &Finding) -> String {
 /// are unreachable or have lost their data.
 fn missing_members_hint(input: &DoctorInput<'_>, missing: BTreeSet<&MemberName>) -> String {
     let present = input.live_status();
+    // A member that does not respond may have a copy, whatever it last reported.
+    let has_no_data = |member: &MemberName| {
+        present.fresh_report(member).is_some_and(|o| {
+            matches!(o.report.data, DataDirState::Empty | DataDirState::Incomplete)
+        })
+    };
+    if input.state.members.keys().all(has_no_data) {
+        return format!(
+            "no member has a usable data directory; check for a volume that is not mounted, and \
+             for a copy in `hactl old-data`; only if the data is permanently lost, restore a \
+             backup (see docs/disaster-recovery.md), or start without data: run `hactl cluster \
+             remove {} --force` and create the cluster again",
+            input.name
+        );
+    }
     let (mut recovering, mut failing, mut unavailable) = (Vec::new(), Vec::new(), Vec::new());
     for member in missing {
         match present.fresh_report(member).map(|o| &o.report) {
