@@ -96,6 +96,13 @@ fn adopted_primary_is_detected_or_named_explicitly() {
     let (p, s) = (data(Primary, 500), data(Standby, 400));
     let on_second = |end| AdoptableData { epoch: Epoch(2), seen: Epoch(2), ..data(Standby, end) };
     let older = on_second(200);
+    let with_received = |data: &AdoptableData, epoch: u64, lsn: u64| {
+        let json = serde_json::json!({ "received": { "epoch": Epoch(epoch), "lsn": Lsn(lsn) } });
+        AdoptableData { source: serde_json::from_value(json).unwrap(), ..data.clone() }
+    };
+    for behind in [with_received(&s, 3, 500), with_received(&on_second(150), 2, 200)] {
+        assert_eq!(rule(&[("a", behind), ("b", p.clone())], None), "b");
+    }
     assert_eq!(rule(&[("a", p.clone())], None), "a");
     assert_eq!(rule(&[("a", s.clone()), ("b", p.clone()), ("c", older)], None), "b");
     assert_eq!(rule(&[("a", data(Standby, 500)), ("b", p.clone())], None), "b");
@@ -110,6 +117,10 @@ fn adopted_primary_is_detected_or_named_explicitly() {
         (newer, "adopt.newest"),
         // It has followed another primary past the start of timeline 3.
         (on_second(201), "adopt.newest"),
+        // It has yet to replay WAL that the primary lacks.
+        (with_received(&s, 3, 501), "adopt.newest"),
+        (with_received(&on_second(150), 2, 201), "adopt.newest"),
+        (with_received(&on_second(150), 3, 501), "adopt.newest"),
         // It has received a later timeline, and has yet to replay it.
         (AdoptableData { seen: Epoch(4), ..s.clone() }, "adopt.newest"),
         (AdoptableData { lineage: diverged, ..s.clone() }, "adopt.newest"),
