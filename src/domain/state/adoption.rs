@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use quorate_types::{Epoch, Lsn, MemberName, SystemId};
 use serde::{Deserialize, Serialize};
 
+use crate::member::data_identity::DurableLsn;
 use crate::protocol::lineage::{Lineage, WalRelation};
 use crate::rule::Rule;
 
@@ -112,6 +113,9 @@ pub struct SourceServer {
     /// Whether its data has page checksums; `None` if that is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub has_checksums: Option<bool>,
+    /// A lower bound for the end of the WAL that a stopped standby has received but not replayed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub received: Option<DurableLsn>,
     /// Data that an adoption loses, and behavior that it changes.
     pub warnings: Vec<String>,
 }
@@ -370,6 +374,13 @@ pub fn choose_primary_data<'a>(
             return not_newest(format!(
                 "it has WAL of timeline {} after their histories diverge at {common}",
                 other_data.epoch
+            ));
+        }
+        if let Some(DurableLsn { epoch, lsn }) = other_data.source.received
+            && (lsn > primary.end || primary.lineage.relation(epoch, lsn) != WalRelation::Prefix)
+        {
+            return not_newest(format!(
+                "its pg_wal has records of timeline {epoch} up to {lsn}, which it has not replayed"
             ));
         }
         if other_data.epoch == primary.epoch && other_data.lineage.contradicts(&primary.lineage) {

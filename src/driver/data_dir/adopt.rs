@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_agent::driver::Error;
+use quorate_domain::member::data_identity::DurableLsn;
 use quorate_domain::spec::{SPEC_BYTES_MAX, STORED_SPEC_FILE, StoredSpec};
 use quorate_domain::state::adoption::{AdoptableData, IMPORTED_MAX, LastRole};
 use quorate_host::fs;
@@ -16,7 +17,7 @@ use quorate_postgres::process::autostart::{HostServices, UNDONE_FILE, permit_und
 use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::process::start;
 use quorate_postgres::tools::controldata::{self, ControlData, DbState};
-use quorate_postgres::wal::timeline_history;
+use quorate_postgres::wal::{tail, timeline_history};
 use quorate_types::{Epoch, Lsn, SystemId};
 use tracing::info;
 
@@ -49,6 +50,7 @@ impl PgDatabase {
         found.source.has_checksums = Some(control.checksum_version != 0);
         found.source.is_restored =
             self.inspect_files(stale_subscriptions::is_marked).await?.map_err(error::file)?;
+        found.source.received = self.unreplayed_wal_end(&control).await?;
         let reader = self.user.clone();
         let obstacle = self.inspect_files(move |pgdata| copy_obstacle(pgdata, &reader)).await?;
         found.source.warnings.extend(obstacle);
@@ -122,6 +124,19 @@ impl PgDatabase {
             stored,
             source: Box::new(found.source),
         })
+    }
+
+    /// Returns the end of the WAL that a cleanly stopped standby has yet to replay, if it has any.
+    async fn unreplayed_wal_end(&self, control: &ControlData) -> Result<Option<DurableLsn>> {
+        if role_at_shutdown(control.state) != LastRole::Standby {
+            return Ok(None);
+        }
+        let (wal, bytes) = (self.settings.layout.wal_dir(), control.segment_bytes);
+        let (timeline, replayed) = (control.newest_timeline(), control.replayed_lsn());
+        let found =
+            self.inspect_files(move |_| tail::received_end(&wal, bytes, timeline, replayed));
+        let found = found.await?.map_err(error::file)?;
+        Ok(found.map(|(timeline, lsn)| DurableLsn { epoch: timeline.epoch(), lsn }))
     }
 
     /// Returns the cluster configuration that a restore has left in the data directory, as JSON.

@@ -7,7 +7,7 @@
 //! The check reads a few pages, however large the last record is, because it runs during every
 //! failover.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -216,6 +216,28 @@ pub fn has_record_after(
     Ok(has_header || reader.find_record(start, start + 8, |_| false)?.is_some())
 }
 
+/// Finds the end of the last complete record that a stopped standby has received after `replayed`, on
+/// `timeline` or a later one. It searches backward, so the size of the backlog does not matter.
+///
+/// # Errors
+/// `wal_dir` cannot be listed, or a segment cannot be read.
+pub fn received_end(
+    wal_dir: &Path,
+    segment_bytes: u64,
+    timeline: Timeline,
+    replayed: Lsn,
+) -> Result<Option<(Timeline, Lsn)>, files::Error> {
+    let segments = wal::segments(wal_dir, segment_bytes)?;
+    let timelines: BTreeSet<_> = segments.iter().map(|segment| segment.timeline).collect();
+    for &timeline in timelines.range(timeline..).rev() {
+        let reader = TailReader::for_timeline(wal_dir, segment_bytes, timeline, replayed)?;
+        if let Some(end) = reader.last_end()?.filter(|end| *end > replayed.0) {
+            return Ok(Some((timeline, Lsn(end))));
+        }
+    }
+    Ok(None)
+}
+
 /// Finds the first missing page of an incomplete record at `fork` that fills the rest of its segment.
 /// Returns its address, and an empty page for that address.
 pub(super) fn awaited_page(
@@ -317,6 +339,47 @@ impl TailReader {
         let last = self.last_page(start, length);
         let page = self.page(last)?;
         Ok(page.is_some_and(|page| last <= start || PageHeader(&page).continued_bytes() > 0))
+    }
+
+    /// Returns the end of the last complete record in the pages from `from` on.
+    fn last_end(&self) -> Result<Option<u64>, files::Error> {
+        let WalSizes { page_bytes, segment_bytes } = self.sizes;
+        for number in self.segments.keys().rev() {
+            let start = number * segment_bytes;
+            // A recycled segment that is not in use yet. The first one of a timeline begins with
+            // pages of its parent.
+            let is_unused = start > self.from.0
+                && self.page(start)?.is_none()
+                && self.segments.keys().next() != Some(number);
+            if is_unused {
+                continue;
+            }
+            let pages = start.max(self.from.0) / page_bytes..(start + segment_bytes) / page_bytes;
+            for address in pages.rev().map(|page| page * page_bytes) {
+                let end = self.page(address)?.and_then(|page| self.last_end_in(&page, address));
+                if end.is_some() {
+                    return Ok(end);
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the end of the last record that ends in `page`. A WAL sender splits records only
+    /// between pages, so one that continues into this page is complete if it ends here.
+    fn last_end_in(&self, page: &[u8], address: u64) -> Option<u64> {
+        let first = self.sizes.header_len(address);
+        let mut at = (first + PageHeader(page).continued_bytes()).next_multiple_of(8);
+        while let Some(bytes) = page.get(at as usize..).filter(|bytes| is_intact_record(bytes)) {
+            let (header, start) = (RecordHeader(bytes), address + at);
+            // Leftovers in a recycled segment point to a record that is over one segment older.
+            let linked = start.saturating_sub(self.sizes.segment_bytes)..start;
+            if !linked.contains(&header.previous()?) {
+                break;
+            }
+            at = (at + header.total_bytes()?).next_multiple_of(8);
+        }
+        (at > first && at <= self.sizes.page_bytes).then_some(address + at)
     }
 
     /// Reads the WAL page at `address`, unless it is missing, unwritten or left over in a recycled

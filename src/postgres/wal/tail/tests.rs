@@ -108,6 +108,32 @@ fn check(dir: &tempfile::TempDir, tail: WalTail) -> Option<WalDamage> {
 }
 
 #[test]
+fn received_wal_ends_with_its_last_complete_record() {
+    let (mut wal, replayed) = WalBuilder::replayed();
+    let find = |wal: &WalBuilder| {
+        let dir = wal.write();
+        // A recycled segment.
+        std::fs::copy(segment(&dir, 0), segment(&dir, 20)).unwrap();
+        let found = received_end(dir.path(), SEGMENT_BYTES, Timeline(1), Lsn(replayed)).unwrap();
+        found.map(|(_, end)| end.0)
+    };
+    assert_eq!(find(&wal), None);
+    for length in [40, 9_000, 40, 2 * SEGMENT_BYTES as usize] {
+        let end = wal.append(length);
+        assert_eq!(find(&wal), Some(end), "{length}");
+
+        let mut incomplete = wal.clone();
+        let cut = page_start(incomplete.append(30_000));
+        incomplete.bytes.truncate(cut as usize);
+        assert_eq!(find(&incomplete), Some(end), "{length}");
+
+        let mut leftover = WalBuilder { previous: 40, ..wal.clone() };
+        leftover.append(40);
+        assert_eq!(find(&leftover), Some(end), "{length}");
+    }
+}
+
+#[test]
 fn an_incomplete_last_record_is_not_damage() {
     let (whole, replayed) = WalBuilder::replayed();
     for received in [None, Some(SEGMENT_BYTES), Some(replayed)] {
