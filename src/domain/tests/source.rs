@@ -7,6 +7,7 @@ use crate::member::collations::CollationVerdict;
 use crate::member::data_identity::DurableLsn;
 use crate::protocol::lineage::Lineage;
 use crate::protocol::zones::CrossZoneCommit;
+use crate::state::alarm::{Alarm, AlarmCode};
 use crate::state::archive::ArchiveProgress;
 use crate::state::backup::BackupCoverage;
 use crate::state::command::Change;
@@ -459,6 +460,27 @@ fn hold_is_refused_while_a_member_has_other_collations() {
         let live = LiveStatus { state, observations, lease_age: None, now: leader.now };
         let refusal = live.check_source_step(&hold, false).err();
         assert_eq!(refusal.map(|refusal| refusal.rule().name), rule, "{verdict:?}");
+    }
+}
+
+#[test]
+fn hold_is_refused_while_a_member_has_wal_that_the_source_lost() {
+    let bench = following();
+    let hold = SourceStep::Hold { after: None, timeout_ms: TIMEOUT_MS };
+    for (subject, rule) in [("/old/data", None), ("source", Some("source.last-record"))] {
+        let mut leader = TestLeader::new();
+        for name in ["a", "b"] {
+            let source = Some(source_report(&bench, &[true]));
+            let mut report = MemberReport { source, ..standby(name, 1, END.lsn.0) };
+            if name == "b" {
+                report.alarms.push(Alarm::with_subject(AlarmCode::LostCommits, subject, "lost"));
+            }
+            leader.receive(name, report);
+        }
+        let (state, observations) = (bench.state(), &leader.observed);
+        let live = LiveStatus { state, observations, lease_age: None, now: leader.now };
+        let refusal = live.check_source_step(&hold, false).err();
+        assert_eq!(refusal.map(|refusal| refusal.rule().name), rule, "{subject}");
     }
 }
 

@@ -538,6 +538,13 @@ def reverted_source():
     refused("n1", promote_with(STOP), "n1 has replayed timeline 1")
     assert primaries(["pg1", "n1"]) == ["pg1"]
 
+    print("-- the alarm outlasts the source's lag, until the member is re-cloned")
+    until("the alarm", lambda: "lost that WAL" in attempt("n1", "hactl status -o json")[1], 60)
+    sql("pg1", "INSERT INTO ledger SELECT generate_series(1, 100000)")
+    refused("n1", promote_with(STOP), "hactl reinit n1")
+    run("n1", "hactl reinit --yes n1")
+    until("a cutover is possible", lambda: attempt("n1", f"{promote_with(STOP)} --dry-run")[0])
+
 
 def unsafe_source():
     start_single_server(["n1"])
