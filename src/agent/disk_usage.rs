@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_domain::member::commits::LOST_COMMITS;
+use quorate_domain::member::source::reverted_source_alarm;
 use quorate_domain::state::ClusterPhase;
 use quorate_domain::state::alarm::{Alarm, AlarmCode};
 use quorate_host::clock::Clock;
@@ -57,6 +58,8 @@ pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<MemberCo
         }
         let mut wanted = disk_alarms.clone();
         wanted.extend(node_alarms.borrow_and_update().iter().cloned());
+        let ahead = shared.lock().record.ahead_of_source;
+        wanted.extend(ahead.map(|own| reverted_source_alarm(&shared.member.name, own)));
         shared.set_alarms(ALARMS, wanted);
         let low_space = levels.values().any(|level| *level < SpaceLevel::Enough);
         let interval = if low_space { LOW_SPACE_SCAN_INTERVAL } else { SCAN_INTERVAL };

@@ -109,6 +109,8 @@ pub(super) struct DataFindings {
     pub consistent: bool,
     pub rewind_failed: bool,
     pub source_lacks_wal: bool,
+    /// The replay LSN at which the external source was found to be behind, for the member record.
+    pub ahead_of_source: Option<DurableLsn>,
     /// Highest observed flush LSN. Kept in memory, because the member record on disk is updated
     /// only once a minute.
     pub flushed: Option<DurableLsn>,

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use quorate_domain::member::member_record::DataMark;
 use quorate_domain::member::reconcile::ProcessState;
+use quorate_domain::member::source::ahead_of_source;
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::alarm::{Alarm, AlarmCode, bounded};
 use quorate_domain::state::source::{FollowerWal, Source, SourceReport, SourceStage};
@@ -148,6 +149,8 @@ fn publish<D: Database, C: Clock>(
             .source
             .as_ref()
             .is_none_or(|old| roles(old) != roles(&report) || (is_urgent && *old != report));
+        let ahead = inner.source.as_ref().and_then(|old| ahead_of_source(state, old, &report));
+        inner.findings.ahead_of_source = inner.findings.ahead_of_source.or(ahead);
         inner.source = Some(report);
         is_event.then_some(())
     });

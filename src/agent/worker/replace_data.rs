@@ -365,6 +365,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 false => DataMark::Copied { source: duty.epoch, until: None },
             };
             r.system_id = Some(system_id);
+            r.ahead_of_source = None;
             r.place = volume.or(r.place.take());
             r.copied_for = requested.map_or(r.copied_for, |id| id.max(r.copied_for));
         })

@@ -52,6 +52,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         {
             return Ok(Some(reason));
         }
+        let ahead = self.shared.lock().findings.ahead_of_source;
+        if ahead.is_some() && self.shared.lock().record.ahead_of_source.is_none() {
+            self.update_record(|r| r.ahead_of_source = ahead).await?;
+            self.shared.wake_disk_scanner.notify_one();
+        }
         let follows = state.followed_source().is_some();
         if followed && !follows && state.verify.is_some() {
             let reason = "the recovered control plane predates the cluster's demotion, and the source \

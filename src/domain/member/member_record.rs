@@ -93,6 +93,10 @@ pub struct MemberRecord {
     /// Whether the cluster last followed a source. A recovered control plane may have forgotten that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follows_source: bool,
+    /// The replay LSN at which the source's primary was found to have less WAL of the same timeline.
+    /// Only a clone clears it: the source reuses those LSNs, and `pg_rewind` sees no fork.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ahead_of_source: Option<DurableLsn>,
 }
 
 /// Maximum number of past guards that a member's durable record lists as proven to have no
@@ -155,6 +159,7 @@ impl MemberRecord {
             old_data: None,
             known_members: Vec::new(),
             follows_source: false,
+            ahead_of_source: None,
         }
     }
 

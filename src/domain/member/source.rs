@@ -2,11 +2,13 @@
 
 use quorate_types::{Epoch, Lsn, MemberName};
 
+use crate::member::data_identity::DurableLsn;
 use crate::member::desired::{DesiredState, StandbyDuty};
 use crate::protocol::lineage::WalRelation;
 use crate::state::ClusterState;
 use crate::state::adoption::AdoptableData;
-use crate::state::source::source_name;
+use crate::state::alarm::{Alarm, AlarmCode};
+use crate::state::source::{SourceReport, source_name};
 
 /// Returns the desired state of a member of a following cluster.
 pub(super) fn desired(state: &ClusterState, member: &MemberName) -> DesiredState {
@@ -39,6 +41,35 @@ pub(super) fn desired(state: &ClusterState, member: &MemberName) -> DesiredState
         last_replaced_epoch: super::commits::last_replaced_epoch(state),
         unwitnessed_epochs: state.unwitnessed_epochs.iter().copied().collect(),
     })
+}
+
+/// Returns the member's replay LSN if the source's primary has less WAL of that timeline, and so has
+/// lost some. A report has the member's LSN from after its queries, so the `previous` one must agree.
+pub fn ahead_of_source(
+    state: &ClusterState,
+    previous: &SourceReport,
+    current: &SourceReport,
+) -> Option<DurableLsn> {
+    let primary = current.servers.get(state.followed_source()?.primary.as_ref()?)?;
+    let own = previous.own?.replayed.min(current.own?.replayed);
+    let is_followed = primary.lineage.as_ref() == Some(&state.lineage);
+    (is_followed && own.epoch == primary.end.epoch && own.lsn > primary.end.lsn).then_some(own)
+}
+
+/// Returns the alarm of a member that was found [ahead of its source](ahead_of_source).
+pub fn reverted_source_alarm(member: &MemberName, own: DurableLsn) -> Alarm {
+    let text = format!(
+        "{member} has replayed timeline {} up to {}, but the source's primary has lost that WAL, as \
+         after a restore, so their data differs; save the rows that only {member} has, and run \
+         `hactl reinit {member}`",
+        own.epoch, own.lsn
+    );
+    Alarm::with_subject(AlarmCode::LostCommits, source_name().as_str(), text)
+}
+
+/// Checks whether this is a [`reverted_source_alarm`].
+pub fn is_reverted_source_alarm(alarm: &Alarm) -> bool {
+    alarm.code == AlarmCode::LostCommits && alarm.subject == source_name().as_str()
 }
 
 /// A member's use of the data directory of a stopped server of the source.

@@ -9,6 +9,7 @@ use quorate_types::{Lsn, MemberName};
 use super::{Finding, PlanPass, SWITCHOVER_LAG_BYTES_MAX};
 use crate::member::collations::CollationVerdict;
 use crate::member::data_identity::DurableLsn;
+use crate::member::source::is_reverted_source_alarm;
 use crate::member::standby_cluster::StandbyCluster;
 use crate::mutant::{Mutant, without};
 use crate::protocol::lineage::Lineage;
@@ -94,6 +95,7 @@ impl<'a> LiveStatus<'a> {
     ) -> Result<(), SourceRefusal> {
         match step {
             SourceStep::Hold { after, .. } => {
+                self.check_same_history()?;
                 self.check_collations()?;
                 self.check_hold(*after)
             }
@@ -177,6 +179,15 @@ impl<'a> LiveStatus<'a> {
             None => "could not look for unlogged tables and logical replication slots",
         };
         Err(SourceRefusal::Uncopied { why: format!("{primary} {what}") })
+    }
+
+    /// Refuses if a member has replayed WAL that the source has lost. Its LSN then proves nothing.
+    fn check_same_history(&self) -> Result<(), SourceRefusal> {
+        let reports = self.state.members.keys().filter_map(|name| self.fresh_report(name));
+        match reports.flat_map(|o| &o.report.alarms).find(|alarm| is_reverted_source_alarm(alarm)) {
+            Some(alarm) => Err(SourceRefusal::MissingWal { why: alarm.text.clone() }),
+            None => Ok(()),
+        }
     }
 
     /// Refuses if a member has found that it sorts text unlike the source. An unknown verdict is no

@@ -6,6 +6,7 @@ use quorate_types::MemberName;
 
 use super::remedy::remedy;
 use super::{Diagnosis, DoctorInput, Severity, Symptom, replay};
+use crate::member::source::is_reverted_source_alarm;
 use crate::state::alarm::{Alarm, AlarmCode, bounded};
 
 /// Reports each member's alarms: from its report if that is recent, otherwise from the replicated
@@ -85,7 +86,7 @@ fn alarm_hint(input: &DoctorInput<'_>, name: &MemberName, alarm: &Alarm) -> Stri
     // The remedies by SQLSTATE are about logins and preloaded libraries.
     match remedy(alarm.cause()).filter(|_| alarm.code != AlarmCode::ReadinessCheck) {
         Some(remedy) => remedy.to_owned(),
-        None if names_setting => SEE_ALARM_TEXT.to_owned(),
+        None if names_setting || is_reverted_source_alarm(alarm) => SEE_ALARM_TEXT.to_owned(),
         None => default_hint(alarm.code).to_owned(),
     }
 }

@@ -56,6 +56,7 @@ pub fn local(
         swap: upgrade::swap(input, state),
         known_members: Vec::new(),
         follows_source: false,
+        ahead_of_source: None,
         old_data: upgrade::old_data(input, state),
     };
     let process_epoch = epoch(input, state.epoch);
