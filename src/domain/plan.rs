@@ -51,7 +51,9 @@ use crate::state::command::Change;
 use crate::state::live_status::LiveStatus;
 use crate::state::observation::{MemberCondition, Observations, REPORT_TTL, ReceivedReport};
 use crate::state::{ClusterPhase, ClusterState, Tenure};
-pub use adoption::{InspectionWait, adoptable_data, check_adoption, preview_adoption};
+pub use adoption::{
+    InspectionWait, adoptable_data, check_adoption, preview_adoption, waived_refusals,
+};
 pub use drain::{DrainStatus, check_drain};
 pub use finding::Finding;
 pub use jobs::describe_progress;

@@ -112,7 +112,16 @@ pub fn check_adoption(
     {
         problems.push(refusal.clone());
     }
-    problems.extend(archived_timeline_refusal(&found).filter(|_| named.is_none()));
+    if named.is_none()
+        && !is_incomplete
+        && let Some((member, why)) = unknown_timeline(&Vec::from_iter(&found))
+    {
+        let problem = format!(
+            "{why}; if that was only a copy, such as a test restore, stop its archiving and select \
+             the primary with --primary NAME"
+        );
+        problems.push(AdoptionRefusal::Problem { member: member.clone(), problem });
+    }
     let Ok((member, data)) = chosen else { return Err(problems) };
     if state.members.get(member).is_none_or(|m| !m.is_promotable()) {
         problems.push(AdoptionRefusal::Unfit { member: member.clone() });
@@ -126,21 +135,46 @@ pub fn check_adoption(
     Ok(Adoption { named: named.is_some(), by, ..adoption_of(state, observed, member, data, now) })
 }
 
-/// Refuses if the WAL archive has a timeline that no member has. The server that wrote it may be the
-/// real primary.
-fn archived_timeline_refusal(
-    found: &BTreeMap<MemberName, AdoptableData>,
-) -> Option<AdoptionRefusal> {
-    let known = found.values().map(|data| data.epoch.max(data.seen)).max()?;
-    found.iter().find_map(|(member, data)| {
-        let timeline = data.source.archived_timeline.filter(|timeline| *timeline > known)?;
-        let problem = format!(
-            "its restore_command finds the history file of timeline {timeline}, so another server \
-             was promoted and may have later commits; if that was only a copy, such as a test \
-             restore, stop its archiving and select the primary with --primary NAME"
+/// Finds a member that has the history file of a timeline which no member is on, and says where. The
+/// server that wrote it may be the real primary.
+fn unknown_timeline<'a>(
+    found: &[(&'a MemberName, &AdoptableData)],
+) -> Option<(&'a MemberName, String)> {
+    // The epochs of an adoption that was rolled back are the members' own.
+    let known = found.iter().map(|(_, data)| data.epoch.max(data.known)).max()?;
+    found.iter().find_map(|&(member, data)| {
+        let archived = data.source.archived_timeline.filter(|newest| *newest > data.seen);
+        let (place, timeline) = match archived {
+            Some(timeline) => ("restore_command finds", timeline),
+            None => ("pg_wal has", data.source.later_timeline?),
+        };
+        let why = format!(
+            "its {place} the history file of timeline {timeline}, so another server was promoted \
+             and may have later commits"
         );
-        Some(AdoptionRefusal::Problem { member: member.clone(), problem })
+        (timeline > known).then_some((member, why))
     })
+}
+
+/// Describes the refusals of [`check_adoption`] that the operator overrides by naming the primary.
+pub fn waived_refusals(observed: &Observations, named: &MemberName) -> Vec<String> {
+    let found = Vec::from_iter(adoptable_data(observed));
+    let Some(&(_, primary)) = found.iter().find(|(member, _)| *member == named) else {
+        return Vec::new();
+    };
+    let mut waived = Vec::new();
+    for &(other, data) in &found {
+        // The end of a running server's WAL is unknown.
+        if other != named
+            && !primary.source.is_running
+            && !data.source.is_running
+            && let Some(why) = adoption::missing_wal(primary, data)
+        {
+            waived.push(format!("{other} may have WAL that {named} lacks: {why}"));
+        }
+    }
+    waived.extend(unknown_timeline(&found).map(|(member, why)| format!("{member}: {why}")));
+    waived
 }
 
 /// Waits for inspections of the members' data that began after a request to adopt it. An earlier

@@ -107,6 +107,9 @@ pub struct SourceServer {
     pub copies_logical_slots: bool,
     /// Whether the data was restored, so that its subscriptions are behind their publishers' slots.
     pub is_restored: bool,
+    /// The newest timeline after its own with a history file in `pg_wal`, other than a placeholder.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub later_timeline: Option<Epoch>,
     /// The newest timeline in its `pg_wal` or its WAL archive; `None` if the archive could not be searched.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archived_timeline: Option<Epoch>,
@@ -339,55 +342,47 @@ pub fn choose_primary_data<'a>(
         return Err(AdoptionRefusal::Primaries { primaries });
     };
     for (other, other_data) in found.iter().filter(|(name, _)| name != member) {
-        let not_newest = |reason: String| {
+        if let Some(why) = missing_wal(primary, other_data) {
             let (member, other) = ((*member).clone(), other.clone());
-            Err(AdoptionRefusal::NotTheNewest { member, other, why: reason })
-        };
-        if other_data.was == LastRole::Unclear {
-            return not_newest(
-                "it was not shut down cleanly, so the end of its WAL is unknown".into(),
-            );
-        }
-        if other_data.epoch > primary.epoch {
-            return not_newest(format!(
-                "it is on timeline {}, not {}",
-                other_data.epoch, primary.epoch
-            ));
-        }
-        // The control file shows only what was replayed.
-        if other_data.seen > primary.epoch {
-            return not_newest(format!(
-                "its pg_wal has the history file of timeline {}, which is later than {}",
-                other_data.seen, primary.epoch
-            ));
-        }
-        if other_data.end > primary.end {
-            return not_newest(format!(
-                "its WAL ends at {} or later, not at {}",
-                other_data.end, primary.end
-            ));
-        }
-        if other_data.epoch < primary.epoch
-            && let WalRelation::Diverged { common } =
-                primary.lineage.relation_of(&other_data.lineage, other_data.epoch, other_data.end)
-        {
-            return not_newest(format!(
-                "it has WAL of timeline {} after their histories diverge at {common}",
-                other_data.epoch
-            ));
-        }
-        if let Some(DurableLsn { epoch, lsn }) = other_data.source.received
-            && (lsn > primary.end || primary.lineage.relation(epoch, lsn) != WalRelation::Prefix)
-        {
-            return not_newest(format!(
-                "its pg_wal has records of timeline {epoch} up to {lsn}, which it has not replayed"
-            ));
-        }
-        if other_data.epoch == primary.epoch && other_data.lineage.contradicts(&primary.lineage) {
-            return not_newest("their timeline histories conflict".to_owned());
+            return Err(AdoptionRefusal::NotTheNewest { member, other, why });
         }
     }
     Ok((member, primary))
+}
+
+/// Returns the reason why `other` may have WAL that `primary` lacks.
+pub(crate) fn missing_wal(primary: &AdoptableData, other: &AdoptableData) -> Option<String> {
+    match other.was {
+        LastRole::Standby => {}
+        LastRole::Primary => return Some("it was shut down as a primary".into()),
+        LastRole::Unclear => {
+            return Some("it was not shut down cleanly, so the end of its WAL is unknown".into());
+        }
+    }
+    if other.epoch > primary.epoch {
+        return Some(format!("it is on timeline {}, not {}", other.epoch, primary.epoch));
+    }
+    if other.end > primary.end {
+        return Some(format!("its WAL ends at {} or later, not at {}", other.end, primary.end));
+    }
+    if other.epoch < primary.epoch
+        && let WalRelation::Diverged { common } =
+            primary.lineage.relation_of(&other.lineage, other.epoch, other.end)
+    {
+        return Some(format!(
+            "it has WAL of timeline {} after their histories diverge at {common}",
+            other.epoch
+        ));
+    }
+    if let Some(DurableLsn { epoch, lsn }) = other.source.received
+        && (lsn > primary.end || primary.lineage.relation(epoch, lsn) != WalRelation::Prefix)
+    {
+        return Some(format!(
+            "its pg_wal has records of timeline {epoch} up to {lsn}, which it has not replayed"
+        ));
+    }
+    (other.epoch == primary.epoch && other.lineage.contradicts(&primary.lineage))
+        .then(|| "their timeline histories conflict".to_owned())
 }
 
 #[cfg(test)]

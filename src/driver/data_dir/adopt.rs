@@ -18,7 +18,7 @@ use quorate_postgres::process::os_user::OsUser;
 use quorate_postgres::process::start;
 use quorate_postgres::tools::controldata::{self, ControlData, DbState};
 use quorate_postgres::wal::{tail, timeline_history};
-use quorate_types::{Epoch, Lsn, SystemId};
+use quorate_types::{Epoch, Lsn, SystemId, Timeline};
 use tracing::info;
 
 use crate::error::{self, Result};
@@ -93,6 +93,13 @@ impl PgDatabase {
         }
         let listed = listed.map_err(|e| Error::Failed(e.to_string()))?;
         let highest = listed.last().copied().unwrap_or(timeline).max(timeline);
+        if highest > timeline {
+            let wal = layout.wal_dir();
+            let newest = self.inspect_files(move |_| timeline_history::newest(&wal)).await?;
+            // An invalid file is no placeholder.
+            let newest = newest.map_or(Some(highest), |history| history.map(|h| h.timeline));
+            found.source.later_timeline = newest.filter(|t| *t > timeline).map(Timeline::epoch);
+        }
         if let Some(command) = found.restore_command.take() {
             found.source.archived_timeline = self.archived_timeline(command, highest).await;
         }

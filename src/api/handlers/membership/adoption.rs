@@ -226,6 +226,10 @@ fn describe(
         .flat_map(|(member, data)| data.steps.iter().map(move |step| format!("{member}: {step}")));
     let first_epoch = adoption.base.max(adoption.epoch).next().0;
     let mut warnings = data.source.warnings.clone();
+    if adoption.named {
+        let waived = plan::waived_refusals(observed, &adoption.member);
+        warnings.extend(waived.iter().map(|text| format!("--primary overrides a refusal: {text}")));
+    }
     if data.source.is_foreign
         && import::archives_wal(data)
         && plan::adoptable_data(observed).all(|(_, own)| own.source.archived_timeline.is_none())

@@ -12,7 +12,7 @@ use crate::fixture::{
 use crate::member::desired::{DesiredState, desired};
 use crate::member::member_record::{DataMark, MemberRecord};
 use crate::plan::tests::ended_report;
-use crate::plan::{InspectionWait, check_adoption, preview_adoption};
+use crate::plan::{InspectionWait, check_adoption, preview_adoption, waived_refusals};
 use crate::protocol::lineage::Lineage;
 use crate::state::command::Change;
 use crate::state::observation::{DataDirState, MemberCondition, MemberReport};
@@ -121,8 +121,6 @@ fn adopted_primary_is_detected_or_named_explicitly() {
         (with_received(&s, 3, 501), "adopt.newest"),
         (with_received(&on_second(150), 2, 201), "adopt.newest"),
         (with_received(&on_second(150), 3, 501), "adopt.newest"),
-        // It has received a later timeline, and has yet to replay it.
-        (AdoptableData { seen: Epoch(4), ..s.clone() }, "adopt.newest"),
         (AdoptableData { lineage: diverged, ..s.clone() }, "adopt.newest"),
     ] {
         let list = [("a", other), ("b", p.clone())];
@@ -223,6 +221,55 @@ fn running_servers_are_previewed_but_not_adopted() {
         assert_eq!(problems.iter().map(|p| p.rule().name).collect::<Vec<_>>(), expected);
         assert_eq!(preview_adoption(state, observed, None, now).map(|a| a.member), previewed);
     }
+}
+
+#[test]
+fn a_timeline_that_no_member_is_on_is_refused_also_while_servers_run() {
+    let bench = Bench::registered("a b", SynchronousMode::Quorum, 1);
+    let is_refused = |name: &str, is_running: bool, change: fn(&mut AdoptableData)| {
+        let mut leader = TestLeader::new();
+        for (member, role) in [("a", LastRole::Primary), ("b", LastRole::Standby)] {
+            let mut own = data(role, 500);
+            if is_running {
+                own.problems.push("it runs".to_owned());
+                (own.was, own.source.is_running) = (LastRole::Unclear, true);
+            }
+            if member == name {
+                change(&mut own);
+            }
+            report_adoptable(&mut leader, member, &own);
+        }
+        let (state, observed, now) = (bench.state(), &leader.observed, leader.now);
+        let problems = check_adoption(state, observed, None, "t".into(), now, false).err();
+        let is_refused = problems.iter().flatten().any(|p| p.to_string().contains("timeline 4"));
+        assert_eq!(waived_refusals(observed, &m("a")).len(), usize::from(is_refused));
+        is_refused
+    };
+    for (name, is_running) in [("a", false), ("a", true), ("b", false), ("b", true)] {
+        assert!(is_refused(name, is_running, |own| own.source.archived_timeline = Some(Epoch(4))));
+        assert!(is_refused(name, is_running, |own| {
+            (own.seen, own.source.later_timeline) = (Epoch(4), Some(Epoch(4)));
+        }));
+        // A placeholder.
+        assert!(!is_refused(name, is_running, |own| {
+            (own.seen, own.source.archived_timeline) = (Epoch(4), Some(Epoch(4)));
+        }));
+        // An adoption that was rolled back.
+        assert!(!is_refused(name, is_running, |own| {
+            (own.known, own.source.archived_timeline) = (Epoch(4), Some(Epoch(4)));
+        }));
+    }
+}
+
+#[test]
+fn naming_the_primary_lists_every_refusal_that_it_overrides() {
+    let mut leader = TestLeader::new();
+    report_adoptable(&mut leader, "a", &data(LastRole::Primary, 500));
+    report_adoptable(&mut leader, "b", &data(LastRole::Unclear, 400));
+    report_adoptable(&mut leader, "c", &data(LastRole::Standby, 501));
+    report_adoptable(&mut leader, "d", &data(LastRole::Standby, 500));
+    let waived = waived_refusals(&leader.observed, &m("a"));
+    assert_eq!(Vec::from_iter(waived.iter().map(|text| &text[..1])), ["b", "c"]);
 }
 
 fn adoption(member: &str) -> Adoption {

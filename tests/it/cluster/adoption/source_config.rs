@@ -148,6 +148,8 @@ async fn a_timeline_in_the_archive_is_not_reused() {
     wait_for_finding(cluster, "adopt.waits", "a", "was shut down cleanly as a primary").await;
     let refused = cluster.hactl(&["cluster", "adopt", "--yes"]).await;
     assert!(refused.code == 1 && refused.stderr.contains(refusal), "{refused:?}");
+    let named = dry_run(cluster, &["--primary", "a"]).await;
+    assert!(named.code == 0 && named.stdout.contains(refusal), "{named:?}");
     cluster.must(&["cluster", "adopt", "--yes", "--primary", "a"]).await;
     assert_eq!(cluster.wait_healthy().await.epoch(), 4);
 }
