@@ -745,6 +745,10 @@ impl DataImport for PgDatabase {
         self.inspect_for_adoption().await
     }
 
+    async fn inspect_with_archive(&self) -> Result<AdoptableData> {
+        self.inspect_with_archive().await
+    }
+
     async fn save_original_config(&self) -> Result<()> {
         self.save_original_config().await
     }

@@ -18,6 +18,12 @@ pub trait DataImport: Send + Sync + 'static {
         async { Err(Error::Host("adoption is not supported".to_owned())) }
     }
 
+    /// Like [`Self::inspect_for_adoption`], and also searches the server's WAL archive for later
+    /// timelines, which can take seconds.
+    fn inspect_with_archive(&self) -> impl Future<Output = Result<AdoptableData>> + Send {
+        self.inspect_for_adoption()
+    }
+
     /// Saves the original PostgreSQL configuration files of a data directory that Quorate takes
     /// over, once, before Quorate writes its own.
     fn save_original_config(&self) -> impl Future<Output = Result<()>> + Send {

@@ -126,7 +126,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 return Some(StepDelay::For(INSPECT_INTERVAL));
             }
         }
-        let result = self.inspect_foreign_data().await;
+        let work = database.inspect_with_archive();
+        let result =
+            self.with_timeout("inspecting the data directory", SHORT_OP_TIMEOUT, work).await;
         let found = match result {
             Ok(found) => found,
             Err(error) => return Some(self.handle_outcome(Err(error))),

@@ -113,6 +113,9 @@ pub struct SourceServer {
     /// The newest timeline in its `pg_wal` or its WAL archive; `None` if the archive could not be searched.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archived_timeline: Option<Epoch>,
+    /// Whether the search of its WAL archive failed or timed out, so that later timelines may exist.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_search_incomplete: bool,
     /// Whether its data has page checksums; `None` if that is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub has_checksums: Option<bool>,

@@ -36,6 +36,23 @@ const MAJOR_MIN: u32 = 13;
 impl PgDatabase {
     /// See [`quorate_agent::driver::DataImport::inspect_for_adoption`].
     pub(crate) async fn inspect_for_adoption(&self) -> Result<AdoptableData> {
+        Ok(self.inspect_existing().await?.0)
+    }
+
+    /// See [`quorate_agent::driver::DataImport::inspect_with_archive`].
+    pub(crate) async fn inspect_with_archive(&self) -> Result<AdoptableData> {
+        let (mut data, restore_command) = self.inspect_existing().await?;
+        if let Some(command) = restore_command {
+            let (own, known) = (data.epoch.timeline(), data.seen.timeline());
+            let found = self.search_archive(command, own, known, data.source.is_running).await;
+            data.source.archived_timeline = found.newest.map(Timeline::epoch);
+            data.source.is_search_incomplete = !found.is_complete;
+        }
+        Ok(data)
+    }
+
+    /// Inspects the data directory. Also returns its server's `restore_command`.
+    async fn inspect_existing(&self) -> Result<(AdoptableData, Option<String>)> {
         let layout = &self.settings.layout;
         // Checked first, so that the control file of a server that has just stopped is final.
         let pid = self.foreign_postmaster_pid().await?;
@@ -100,12 +117,9 @@ impl PgDatabase {
             let newest = newest.map_or(Some(highest), |history| history.map(|h| h.timeline));
             found.source.later_timeline = newest.filter(|t| *t > timeline).map(Timeline::epoch);
         }
-        if let Some(command) = found.restore_command.take() {
-            found.source.archived_timeline = self.archived_timeline(command, highest).await;
-        }
         let stored = self.read_stored_spec(&mut problems).await?;
         let last_role = role_at_shutdown(control.state);
-        Ok(AdoptableData {
+        let data = AdoptableData {
             system_id: control.system_id,
             epoch: timeline.epoch(),
             end: match last_role {
@@ -130,7 +144,8 @@ impl PgDatabase {
             life: 0,
             stored,
             source: Box::new(found.source),
-        })
+        };
+        Ok((data, found.restore_command))
     }
 
     /// Returns the end of the WAL that a cleanly stopped standby has yet to replay, if it has any.

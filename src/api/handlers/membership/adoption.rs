@@ -5,13 +5,15 @@ use std::time::Duration;
 use quorate_domain::spec::hba::split_fields;
 use quorate_domain::spec::hba_order::rule_parts;
 use quorate_domain::spec::{MergeDestination, StoredSpec, without_auth_options};
-use quorate_domain::state::adoption::{AdoptableData, Adoption, AdoptionRefusal, import};
+use quorate_domain::state::adoption::{
+    AdoptableData, Adoption, AdoptionRefusal, SourceServer, import,
+};
 use quorate_domain::state::command::Change;
 use quorate_domain::state::observation::Observations;
 use quorate_domain::state::{ClusterPhase, ClusterSpec, ClusterState};
 use quorate_domain::{Command, CommandReply, ControlState, Rejection, apply, plan};
 use quorate_pb::v1;
-use quorate_types::{ClusterName, MemberName};
+use quorate_types::{ClusterName, Epoch, MemberName};
 
 use super::{DRY_RUN_POSITION, check, observations};
 use crate::error::Error;
@@ -230,15 +232,14 @@ fn describe(
         let waived = plan::waived_refusals(observed, &adoption.member);
         warnings.extend(waived.iter().map(|text| format!("--primary overrides a refusal: {text}")));
     }
-    if data.source.is_foreign
-        && import::archives_wal(data)
-        && plan::adoptable_data(observed).all(|(_, own)| own.source.archived_timeline.is_none())
-    {
-        warnings.push(format!(
-            "no server has a working restore_command to search the WAL archive; check that it lacks \
-             {first_epoch:08X}.history, or a recovery from it can return another server's data"
-        ));
-    }
+    let servers = Vec::from_iter(plan::adoptable_data(observed).map(|(m, own)| (m, &*own.source)));
+    let archives = data.source.is_foreign && import::archives_wal(data);
+    warnings.extend(archive_search_gap(&servers, archives).map(|gap| {
+        format!(
+            "{gap}; check that the archive lacks {first_epoch:08X}.history, or a recovery from it \
+             can return another server's data"
+        )
+    }));
     v1::AdoptClusterResponse {
         member: adoption.member.to_string(),
         system_id: adoption.system_id.to_string(),
@@ -251,6 +252,25 @@ fn describe(
         first_epoch,
         ..Default::default()
     }
+}
+
+/// Returns the reason why the WAL archive may have a timeline that no server has found.
+fn archive_search_gap(servers: &[(&MemberName, &SourceServer)], archives: bool) -> Option<String> {
+    if let Some((member, _)) = servers.iter().find(|(_, server)| server.is_search_incomplete) {
+        return Some(format!(
+            "the restore_command of {member} failed or timed out, so its search of the WAL archive \
+             is incomplete"
+        ));
+    }
+    let gap = match servers.iter().filter_map(|(_, server)| server.archived_timeline).max() {
+        None => "no server has a restore_command that finds a history file in the WAL archive",
+        Some(Epoch(1)) => {
+            "restore_command finds no later timeline, but timeline 1 has no history file to test \
+             it with"
+        }
+        Some(_) => return None,
+    };
+    archives.then(|| gap.to_owned())
 }
 
 /// Returns the cluster configuration, merged with the one that restored data brings with it.
@@ -351,7 +371,7 @@ fn hba_precedence_warning(
 
 #[cfg(test)]
 mod tests {
-    use super::hba_precedence_warning;
+    use super::{Epoch, SourceServer, archive_search_gap, hba_precedence_warning};
     use crate::request;
 
     const GENERATED: &str = "host all all samenet scram-sha-256";
@@ -361,6 +381,21 @@ mod tests {
         let owned = |rules: &[&str]| rules.iter().map(|r| (*r).to_owned()).collect::<Vec<_>>();
         let cluster = request::cluster("main").unwrap();
         hba_precedence_warning(&cluster, &owned(configured), &owned(imported))
+    }
+
+    #[test]
+    fn warns_unless_the_archive_was_searched_with_a_working_command() {
+        let member = request::member("a").unwrap();
+        let gap = |newest: Option<u64>, is_search_incomplete: bool| {
+            let archived_timeline = newest.map(Epoch);
+            let server =
+                SourceServer { archived_timeline, is_search_incomplete, ..Default::default() };
+            archive_search_gap(&[(&member, &server)], true)
+        };
+        assert_eq!(gap(Some(2), false), None);
+        assert!(gap(Some(2), true).unwrap().contains("incomplete"));
+        assert!(gap(Some(1), false).unwrap().contains("timeline 1"));
+        assert!(gap(None, false).unwrap().contains("no server"));
     }
 
     #[test]

@@ -16,16 +16,18 @@ use quorate_postgres::data_dir::adopt::{self, AdoptedConfig, ConfigPaths};
 use quorate_postgres::data_dir::unlogged;
 use quorate_postgres::files;
 use quorate_postgres::process::autostart::HostServices;
-use quorate_postgres::wal::restore_command;
+use quorate_postgres::wal::restore_command::{Archive, ArchivedTimelines};
+use quorate_types::Timeline;
 use quorate_types::lock::MutexExt;
-use quorate_types::{Epoch, Timeline};
 
 use crate::data_dir::disk_usage::ScanGuard;
 use crate::error::{self, Result};
 use crate::{PgDatabase, blocking};
 
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum duration of a search of the WAL archive. It is part of an inspection's.
+/// Interval between searches of the WAL archive once the server has stopped, and an adoption is near.
+const STOPPED_SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum duration of a search of the WAL archive. It must fit into the timeout of an inspection.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Results of the expensive checks. The answer of the running server still applies after it has
@@ -54,7 +56,8 @@ struct ArchiveSearch {
     at: Instant,
     command: String,
     known: Timeline,
-    newest: Option<Timeline>,
+    was_running: bool,
+    found: ArchivedTimelines,
 }
 
 impl PgDatabase {
@@ -128,28 +131,36 @@ impl PgDatabase {
         self.check_data(config, is_running).await
     }
 
-    /// See [`restore_command::newest_timeline`].
-    pub(super) async fn archived_timeline(
+    /// See [`Archive::search`].
+    pub(super) async fn search_archive(
         &self,
         command: String,
+        own: Timeline,
         known: Timeline,
-    ) -> Option<Epoch> {
+        is_running: bool,
+    ) -> ArchivedTimelines {
         let cache = &self.disk_scanner.source_checks;
         let last = cache.lock_unpoisoned().archive_search.clone();
-        if let Some(last) = last
-            && last.at.elapsed() < RECHECK_INTERVAL
-            && last.command == command
-            && last.known == known
+        let last = last.filter(|last| last.command == command && last.known == known);
+        let interval = if is_running { RECHECK_INTERVAL } else { STOPPED_SEARCH_INTERVAL };
+        if let Some(last) = &last
+            && last.was_running == is_running
+            && last.at.elapsed() < interval
         {
-            return last.newest.map(Timeline::epoch);
+            return last.found;
         }
-        let (user, pgdata) = (&self.user, &self.settings.layout.pgdata);
-        let search =
-            restore_command::newest_timeline(&command, user, pgdata, known, ARCHIVE_TIMEOUT);
-        let newest = Box::pin(search).await;
-        cache.lock_unpoisoned().archive_search =
-            Some(ArchiveSearch { at: Instant::now(), command, known, newest });
-        newest.map(Timeline::epoch)
+        let pgdata = &self.settings.layout.pgdata;
+        let archive = Archive { restore_command: &command, user: &self.user, pgdata };
+        let earlier = last.and_then(|last| last.found.newest);
+        let found = Box::pin(archive.search(own, known, earlier, ARCHIVE_TIMEOUT)).await;
+        cache.lock_unpoisoned().archive_search = Some(ArchiveSearch {
+            at: Instant::now(),
+            command,
+            known,
+            was_running: is_running,
+            found,
+        });
+        found
     }
 
     async fn read_config_files(

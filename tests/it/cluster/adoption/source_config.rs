@@ -134,16 +134,19 @@ async fn a_timeline_in_the_archive_is_not_reused() {
     let cluster = &Cluster::prepare("adopt_archived_timeline", &adoption_options(1));
     let node = &cluster.nodes[0];
     let old = UnmanagedServer::create(cluster, node);
-    for name in ["00000002.history", "00000003.history"] {
+    let archive = |name: &str| {
         write_as_postgres(Path::new(&old.socket), name, "1\t0/1000028\ta test restore\n");
-    }
+    };
+    archive("00000002.history");
     let setting = format!("restore_command = 'cp {}/%f \"%p\"'\n", old.socket);
     append_as_postgres(&node.data_dir(), "postgresql.conf", &setting);
     old.start();
     node.start();
-    let refusal = "restore_command finds the history file of timeline 3";
     let dry = dry_run(cluster, &[]).await;
-    assert!(dry.stdout.contains(refusal) && !dry.stdout.contains("ready once"), "{dry:?}");
+    assert!(dry.stdout.contains("of timeline 2") && !dry.stdout.contains("ready once"), "{dry:?}");
+    // The search from before the stop is outdated.
+    archive("00000003.history");
+    let refusal = "restore_command finds the history file of timeline 3";
     old.stop();
     wait_for_finding(cluster, "adopt.waits", "a", "was shut down cleanly as a primary").await;
     let refused = cluster.hactl(&["cluster", "adopt", "--yes"]).await;
