@@ -261,6 +261,7 @@ impl Setup {
         let mut data = import::read_primary(side, local, primary, self.patroni.as_ref()).await?;
         let preview = &mut self.preview;
         preview.problems.append(&mut data.problems);
+        preview.problems.extend(primary.session.unsafe_settings().await?);
         for server in servers.reached.iter().filter(|server| !server.state.is_primary) {
             let (standby, address) = (import::read(local, server).await?, &server.session.address);
             let difference = access_difference(&data, &standby);

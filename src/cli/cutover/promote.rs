@@ -244,6 +244,10 @@ async fn check_source(
     for Server { session, .. } in servers.reached.iter().filter(|server| !server.state.is_primary) {
         problems.extend(session.archived_timeline_problem(primary.state.timeline).await?);
     }
+    // The promotion ends this risk.
+    for text in primary.session.unsafe_settings().await? {
+        output::note(&format!("warning: {text}"))?;
+    }
     problems.extend(primary_problems(side, local, &primary.session, options).await?);
     problems.extend(import::verify(side, local, primary, manager.patroni()).await?);
     checks::refuse_any(&problems)

@@ -1,5 +1,10 @@
 //! Settings of a source's primary that endanger the data of its followers, or its own commits.
 
+use super::SourceSession;
+use crate::sql::connection::Error;
+
+const DISABLED: &str = "SELECT name AS value FROM pg_settings WHERE setting = 'off'";
+
 /// Parameters that must be on, each with the consequence if it is not.
 const REQUIRED: [(&str, &str); 2] = [
     ("fsync", "a power failure there can discard WAL that members have replayed"),
@@ -10,4 +15,13 @@ const REQUIRED: [(&str, &str); 2] = [
 pub(crate) fn disabled_protections(is_off: impl Fn(&str) -> bool) -> Vec<String> {
     let disabled = REQUIRED.into_iter().filter(|&(name, _)| is_off(name));
     disabled.map(|(name, risk)| format!("{name} is off, so {risk}; turn it on")).collect()
+}
+
+impl SourceSession {
+    /// Lists the settings of this primary that endanger the data of its followers.
+    pub async fn unsafe_settings(&self) -> Result<Vec<String>, Error> {
+        let disabled = self.values(DISABLED).await?;
+        let found = disabled_protections(|name| disabled.iter().any(|off| off == name));
+        Ok(found.iter().map(|text| format!("{}: {text}", self.address)).collect())
+    }
 }

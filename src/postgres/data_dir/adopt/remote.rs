@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quorate_domain::spec::settings_catalog::parse_bool;
 use quorate_pgwire::quote;
 use tokio::runtime::Handle;
 
@@ -14,7 +13,6 @@ use super::auth_files::AuthFileReader;
 use super::start_options::{OPTIONS_FILE, StartOptions};
 use super::{AdoptedConfig, Error, read_access_rules};
 use crate::source::SourceSession;
-use crate::source::unsafe_setting::disabled_protections;
 use crate::sql::connection;
 
 /// The last value of a name is in force. `pg_settings` alone lacks custom parameters, and shows the
@@ -118,9 +116,6 @@ pub async fn read(session: &Arc<SourceSession>) -> Result<AdoptedConfig, connect
             "{path} was changed after the server loaded it; review it, and run SELECT \
              pg_reload_conf()"
         )
-    }));
-    config.problems.extend(disabled_protections(|name| {
-        values.get(name).is_some_and(|value| parse_bool(value) == Some(false))
     }));
     config.source.is_foreign = true;
     config.check_managed(&values);

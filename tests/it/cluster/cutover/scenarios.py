@@ -563,6 +563,12 @@ def unsafe_source():
         alter_system(f"RESET {name}")
         until("the alarm clears", lambda text=text: text not in attempt("n1", "hactl status -o json")[1], 60)
 
+    print("-- a promotion only warns")
+    alter_system("SET full_page_writes = off")
+    dry_run = f"{promote_with(STOP)} --dry-run 2>&1"
+    until("a cutover is possible", lambda: attempt("n1", dry_run)[0])
+    assert "full_page_writes is off" in attempt("n1", dry_run)[1]
+
 
 def pending_settings():
     start_single_server(["n1"])
