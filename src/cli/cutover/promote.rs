@@ -242,7 +242,10 @@ async fn check_source(
         return check_demoted_source(side, local, servers, options, problems).await;
     };
     for Server { session, .. } in servers.reached.iter().filter(|server| !server.state.is_primary) {
-        problems.extend(session.archived_timeline_problem(primary.state.timeline).await?);
+        // Servers usually share an archive, and would all report the same file.
+        if problems.is_empty() {
+            problems.extend(session.archived_timeline_problem(primary.state.timeline).await?);
+        }
     }
     // The promotion ends this risk.
     for text in primary.session.unsafe_settings().await? {

@@ -6,12 +6,14 @@ use std::collections::BTreeMap;
 use quorate_domain::spec::redacted_value;
 use quorate_domain::spec::settings_catalog::parse_bool;
 use quorate_domain::state::source::source_name;
+use quorate_types::Epoch;
 
 use super::SourceSession;
 use crate::config::standby_names::parse_write_quorum;
 use crate::data_dir::adopt::remote::StartSettings;
 use crate::sql::connection::Error;
 use crate::wal::restore_command::{FETCHED_FILE, fetch_script};
+use crate::wal::timeline_history;
 
 /// A cutover restarts only the primary, so a standby keeps the targets that it was started with.
 const RUNNING_TARGETS: &str = "SELECT name, setting FROM pg_settings \
@@ -37,6 +39,10 @@ pub enum Demoter<'a> {
     Manager { restore_command: Option<&'a str> },
     /// The cutover itself, which will raise these limits.
     Cutover { limits: &'a [(&'a str, u64)] },
+}
+
+fn next_history_file(timeline: u64) -> String {
+    timeline_history::file_name(Epoch(timeline).next().timeline())
 }
 
 impl SourceSession {
@@ -85,7 +91,7 @@ impl SourceSession {
     /// Returns the history file of the timeline after a primary's own, if it would find one as a
     /// standby. A restored copy that archives leaves such a file.
     async fn later_history_file(&self, restore_command: &str) -> Result<Option<String>, Error> {
-        let name = format!("{:08X}.history", self.state().await?.timeline + 1);
+        let name = next_history_file(self.state().await?.timeline);
         let exists = self.is_archived(restore_command, &name).await?
             || self.read_file(&format!("pg_wal/{name}")).await?.is_some();
         Ok(exists.then_some(name))
@@ -102,8 +108,19 @@ impl SourceSession {
     /// Returns a problem if this standby's archive has the timeline after its primary's `timeline`.
     pub async fn archived_timeline_problem(&self, timeline: u64) -> Result<Option<String>, Error> {
         let command = self.setting("restore_command").await?;
-        let name = format!("{:08X}.history", timeline + 1);
-        let exists = !command.is_empty() && self.is_archived(&command, &name).await?;
+        let name = next_history_file(timeline);
+        if command.is_empty() {
+            return Ok(None);
+        }
+        let exists = match self.is_archived(&command, &name).await {
+            Err(Error::Timeout(_)) => {
+                return Ok(Some(format!(
+                    "the restore_command of {} timed out while fetching {name}; fix or remove it",
+                    self.address
+                )));
+            }
+            result => result?,
+        };
         Ok(exists.then(|| {
             format!(
                 "the restore_command of {} finds {name}, and the cluster would archive another \
