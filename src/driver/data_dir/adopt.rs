@@ -267,7 +267,7 @@ impl PgDatabase {
     pub(crate) async fn sync_imported_data(&self) -> Result<()> {
         let pgdata = &self.settings.layout.pgdata;
         info!("syncing the data directory");
-        adopt::sync_data_dir(&self.binaries, &self.user, pgdata).await.map_err(failed)?;
+        adopt::sync_data_dir(&self.user, pgdata).await.map_err(failed)?;
         info!("synced the data directory");
         Ok(())
     }

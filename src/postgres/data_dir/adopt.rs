@@ -23,7 +23,6 @@ use crate::process::autostart::HostServices;
 use crate::process::binaries::Binaries;
 use crate::process::os_user::{self, Command, OsUser};
 use crate::process::start;
-use crate::process::watchdog::ProgressSign;
 use crate::tools::controldata::ControlData;
 use crate::wal::layout::{RECORD_ALIGNMENT, spans};
 
@@ -43,8 +42,17 @@ pub use saved_config::{clear_adopted_config, save_original_config};
 /// Timeout for reading one WAL page with `pg_waldump`.
 const WALDUMP_TIMEOUT: Duration = Duration::from_secs(10);
 const SINGLE_USER_TIMEOUT: Duration = Duration::from_secs(300);
-/// Maximum time without progress while syncing a data directory, which is that for one file.
-const SYNC_STALL_TIMEOUT: Duration = Duration::from_secs(600);
+/// Timeout for writing the dirty pages of a data directory's file systems.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(600);
+/// Calls `syncfs` once for each file system. A sync of each file would take longer with every table.
+const SYNC_SCRIPT: &str = r#"synced=
+for dir in . base global pg_* pg_tblspc/*; do
+    [ -d "$dir" ] || continue
+    device=$(stat -Lc %d "$dir") || exit
+    case "$synced " in *" $device "*) continue ;; esac
+    sync -f "$dir" || exit
+    synced="$synced $device"
+done"#;
 /// Maximum nesting depth of included files, as in PostgreSQL.
 const DEPTH_MAX: usize = 10;
 /// Maximum number and maximum total size of the configuration files read when adopting an existing
@@ -174,13 +182,9 @@ pub async fn has_wal_from(
 
 /// Syncs a stopped data directory, with its WAL and tablespaces. PostgreSQL does that at startup only
 /// after a crash, and a clean shutdown with `fsync = off` syncs nothing.
-pub async fn sync_data_dir(binaries: &Binaries, user: &OsUser, pgdata: &Path) -> Result<(), Error> {
-    Command::new(&binaries.program("initdb"), user, SYNC_STALL_TIMEOUT)
-        .restart_timeout_on(ProgressSign::Activity)
-        .args(["--sync-only", "-D"])
-        .arg(pgdata)
-        .run_ok()
-        .await?;
+pub async fn sync_data_dir(user: &OsUser, pgdata: &Path) -> Result<(), Error> {
+    let sh = Command::new(Path::new("/bin/sh"), user, SYNC_TIMEOUT).current_dir(pgdata);
+    sh.args(["-c", SYNC_SCRIPT]).run_ok().await?;
     Ok(())
 }
 
