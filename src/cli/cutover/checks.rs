@@ -214,8 +214,8 @@ pub(super) async fn outdated_settings(
     Ok(problems)
 }
 
-/// Finds members with more WAL of its timeline than `primary`, which must have lost that WAL. They lack
-/// its commits since, but would pass for having its last record.
+/// Finds members that are ahead of `primary` on its timeline, which means that it has lost WAL. Such a
+/// member lacks the primary's later commits, although its LSN says otherwise.
 pub(super) async fn diverged_members(
     local: &LocalMember,
     side: &CutoverSide,

@@ -330,7 +330,8 @@ fn compare_standbys(
         {
             response.warnings.push(format!(
                 "{member} has data_checksums {}, unlike the primary, and a clone gets the setting of \
-                 its source; enable them on the stopped servers with pg_checksums",
+                 its source; to have checksums everywhere, run pg_checksums --enable on each stopped \
+                 server that lacks them",
                 if own { "on" } else { "off" }
             ));
         }
