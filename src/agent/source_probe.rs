@@ -149,7 +149,9 @@ fn publish<D: Database, C: Clock>(
             .source
             .as_ref()
             .is_none_or(|old| roles(old) != roles(&report) || (is_urgent && *old != report));
-        let ahead = inner.source.as_ref().and_then(|old| ahead_of_source(state, old, &report));
+        // A clone may have begun since the member's LSN was read.
+        let previous = inner.source.as_ref().filter(|_| inner.record.data == DataMark::Intact);
+        let ahead = previous.and_then(|old| ahead_of_source(state, old, &report));
         inner.findings.ahead_of_source = inner.findings.ahead_of_source.or(ahead);
         inner.source = Some(report);
         is_event.then_some(())

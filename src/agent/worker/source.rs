@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_agent_rpc::Transport;
 use quorate_domain::member::desired::{DesiredState, StandbyDuty};
 use quorate_domain::member::member_record::DataMark;
-use quorate_domain::member::source::{Takeover, takeover};
+use quorate_domain::member::source::{Takeover, remembers_revert, takeover};
 use quorate_domain::state::ClusterState;
 use quorate_domain::state::observation::DataDirState;
 use quorate_domain::state::source::{Source, source_name};
@@ -52,8 +52,15 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         {
             return Ok(Some(reason));
         }
-        let ahead = self.shared.lock().findings.ahead_of_source;
-        if ahead.is_some() && self.shared.lock().record.ahead_of_source.is_none() {
+        let (recorded, found) = {
+            let mut inner = self.shared.lock();
+            (inner.record.ahead_of_source, inner.findings.ahead_of_source.take())
+        };
+        let ahead =
+            recorded.or(found).filter(|_| remembers_revert(state, &self.shared.member.name));
+        if ahead != recorded {
+            // Kept for another attempt if the record cannot be written.
+            self.shared.lock().findings.ahead_of_source = ahead;
             self.update_record(|r| r.ahead_of_source = ahead).await?;
             self.shared.wake_disk_scanner.notify_one();
         }

@@ -228,7 +228,7 @@ pub(super) async fn diverged_members(
         };
         // Read second, so that it includes all that the member can have received.
         let source = primary.state().await?;
-        if own.timeline == source.timeline && own.lsn > source.lsn {
+        if source.is_primary && own.timeline == source.timeline && own.lsn > source.lsn {
             problems.push(format!(
                 "{name} has replayed timeline {} up to {}, but {} has it only up to {}, as after a \
                  restore; save the rows that only {name} has, and run `hactl reinit {name}`",

@@ -94,7 +94,7 @@ pub struct MemberRecord {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follows_source: bool,
     /// The replay LSN at which the source's primary was found to have less WAL of the same timeline.
-    /// Only a clone clears it: the source reuses those LSNs, and `pg_rewind` sees no fork.
+    /// Only a clone or a promotion clears it: the source reuses those LSNs, and `pg_rewind` sees no fork.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ahead_of_source: Option<DurableLsn>,
 }

@@ -56,6 +56,12 @@ pub fn ahead_of_source(
     (is_followed && own.epoch == primary.end.epoch && own.lsn > primary.end.lsn).then_some(own)
 }
 
+/// Checks whether it still matters that `member` was [ahead of its source](ahead_of_source). Once it is
+/// the primary, as after a forced promotion, its data is the cluster's, and it cannot be re-cloned.
+pub fn remembers_revert(state: &ClusterState, member: &MemberName) -> bool {
+    state.active_primary() != Some(member)
+}
+
 /// Returns the alarm of a member that was found [ahead of its source](ahead_of_source).
 pub fn reverted_source_alarm(member: &MemberName, own: DurableLsn) -> Alarm {
     let text = format!(

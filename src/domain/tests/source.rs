@@ -5,7 +5,7 @@ use quorate_types::{Epoch, Lsn};
 use crate::fixture::*;
 use crate::member::collations::CollationVerdict;
 use crate::member::data_identity::DurableLsn;
-use crate::member::source::ahead_of_source;
+use crate::member::source::{ahead_of_source, remembers_revert};
 use crate::protocol::lineage::Lineage;
 use crate::protocol::zones::CrossZoneCommit;
 use crate::state::alarm::{Alarm, AlarmCode};
@@ -477,6 +477,14 @@ fn member_is_ahead_only_of_a_primary_that_was_queried_later() {
     assert_eq!(ahead_of_source(bench.state(), &ahead, &level), None);
     assert_eq!(ahead_of_source(bench.state(), &ahead, &ahead_of(false)), None);
     assert_eq!(ahead_of_source(bench.state(), &ahead, &ahead), Some(later));
+}
+
+#[test]
+fn only_the_primary_forgets_a_revert_of_the_source() {
+    assert!(remembers_revert(following().state(), &m("a")));
+    let bench = Bench::active("a b", 1);
+    assert!(!remembers_revert(bench.state(), &m("a")));
+    assert!(remembers_revert(bench.state(), &m("b")));
 }
 
 #[test]
