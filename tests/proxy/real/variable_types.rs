@@ -24,6 +24,9 @@ const SCHEMA: &str = "CREATE SCHEMA a CREATE TABLE orders (price int, tax int); 
 /// Not part of [`SCHEMA`], because it may reset the path, which separates startup values anyway.
 const ENTER: &str = "CREATE FUNCTION public.enter(text, bool) RETURNS text LANGUAGE sql AS \
     $$SELECT set_config('search_path', $1, $2)$$";
+/// Roles for which `$user` in the default path finds a schema of [`SCHEMA`].
+const TENANT_ROLES: &str = "CREATE ROLE a ROLE app; CREATE ROLE b ROLE app; \
+    GRANT USAGE ON SCHEMA a, b TO a, b; GRANT SELECT ON a.orders, b.orders TO a, b";
 const NET: &str = "SELECT public.net()";
 const BACKEND_OF_NET: &str = "SELECT pg_backend_pid() WHERE public.net() = 100";
 
@@ -43,6 +46,30 @@ async fn net_in_transaction(client: &Client, change: &str) -> String {
     let net = value_or_sqlstate(client, NET).await;
     run(client, "COMMIT").await;
     net
+}
+
+/// Runs each script in a session of its own, one after the other, and returns all results.
+async fn run_scripts(port: SocketAddr, scripts: [&[&str]; 2]) -> Vec<String> {
+    let clients = [connect_app(port).await, connect_app(port).await];
+    let mut results = Vec::new();
+    for (client, script) in clients.iter().zip(scripts) {
+        for sql in script {
+            results.push(value_or_sqlstate(client, sql).await);
+        }
+    }
+    results
+}
+
+/// Compares a new pool with direct connections, on which each script gets 100 from `net`.
+async fn assert_same_as_direct(setup: &str, scripts: [&[&str]; 2]) {
+    for primary in primaries() {
+        let pooled = start(primary).await;
+        pooled.administer(setup).await;
+        let server = SocketAddr::from(([127, 0, 0, 1], pooled.primary.port));
+        let direct = run_scripts(server, scripts).await;
+        assert_eq!(direct.iter().filter(|value| *value == "100").count(), 2, "{direct:?}");
+        assert_eq!(run_scripts(pooled.port, scripts).await, direct, "{scripts:?}");
+    }
 }
 
 /// Counts the backends on which clients take turns to call `net` between other requests.
@@ -290,4 +317,23 @@ async fn a_set_clause_with_the_user_schema_does_not_close_the_backend() {
         let clients = [connect_app(pooled.port).await, connect_app(pooled.port).await];
         assert_eq!(count_backends(&clients, &[], &[]).await, 1);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn types_follow_the_role_of_the_transaction() {
+    let a = ["BEGIN", "SET LOCAL ROLE a", NET, "COMMIT"];
+    let b = ["BEGIN", "SET LOCAL ROLE b", NET, "COMMIT"];
+    assert_same_as_direct(TENANT_ROLES, [&a, &b]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn types_follow_the_owner_of_a_security_definer() {
+    let setup = format!(
+        "{TENANT_ROLES}; \
+         CREATE FUNCTION public.net_as_b() RETURNS int LANGUAGE plpgsql SECURITY DEFINER AS \
+           'BEGIN RETURN public.net(); END'; \
+         ALTER FUNCTION public.net_as_b() OWNER TO b"
+    );
+    let (a, b) = (["SET ROLE a", NET], ["SET ROLE a", "SELECT public.net_as_b()"]);
+    assert_same_as_direct(&setup, [&a, &b]).await;
 }
