@@ -27,6 +27,8 @@ const ENTER: &str = "CREATE FUNCTION public.enter(text, bool) RETURNS text LANGU
 /// Roles for which `$user` in the default path finds a schema of [`SCHEMA`].
 const TENANT_ROLES: &str = "CREATE ROLE a ROLE app; CREATE ROLE b ROLE app; \
     GRANT USAGE ON SCHEMA a, b TO a, b; GRANT SELECT ON a.orders, b.orders TO a, b";
+/// Makes `a` the user's default path.
+const DEFAULT_A: &str = "ALTER ROLE app SET search_path = a";
 const NET: &str = "SELECT public.net()";
 const BACKEND_OF_NET: &str = "SELECT pg_backend_pid() WHERE public.net() = 100";
 
@@ -336,4 +338,23 @@ async fn types_follow_the_owner_of_a_security_definer() {
     );
     let (a, b) = (["SET ROLE a", NET], ["SET ROLE a", "SELECT public.net_as_b()"]);
     assert_same_as_direct(&setup, [&a, &b]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn types_follow_the_first_transaction_that_changes_the_path() {
+    let switches = ["BEGIN", "SELECT 1", "SET LOCAL search_path = b", NET, "COMMIT"];
+    assert_same_as_direct(DEFAULT_A, [&[NET], &switches]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn types_follow_a_reset_within_the_transaction() {
+    let set = "SET search_path = b";
+    let resets = [set, "BEGIN", "RESET ALL", NET, "COMMIT"];
+    assert_same_as_direct(DEFAULT_A, [&[set, NET], &resets]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn types_follow_a_change_under_a_computed_name() {
+    let switches = ["BEGIN", "SELECT set_config('search_' || 'path', 'b', true)", NET, "COMMIT"];
+    assert_same_as_direct(DEFAULT_A, [&[NET], &switches]).await;
 }
