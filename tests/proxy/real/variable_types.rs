@@ -358,3 +358,15 @@ async fn types_follow_a_change_under_a_computed_name() {
     let switches = ["BEGIN", "SELECT set_config('search_' || 'path', 'b', true)", NET, "COMMIT"];
     assert_same_as_direct(DEFAULT_A, [&[NET], &switches]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn types_follow_the_path_of_a_pinned_session() {
+    let pinned = ["CREATE TEMP TABLE scratch ()", "SET search_path = b", NET];
+    assert_same_as_direct(DEFAULT_A, [&[NET], &pinned]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn types_follow_a_temporary_table_with_a_name_of_several_schemas() {
+    let hides = ["CREATE TEMP TABLE orders AS SELECT 19 AS tax, 100 AS price", NET];
+    assert_same_as_direct(DEFAULT_A, [&[NET], &hides]).await;
+}
