@@ -533,6 +533,14 @@ mod tests {
     }
 
     #[test]
+    fn manually_promoted_standby_has_reached_no_lsn() {
+        let tracker = LsnTracker::default();
+        let sample = LsnSample { queried_at: Instant::now(), lsn: 200, flushed: Some(200) };
+        tracker.samples.send_modify(|all| _ = all.insert("b".to_owned(), sample));
+        assert!(!tracker.has_reached("b", 120));
+    }
+
+    #[test]
     fn watermark_follows_an_upgrade_and_its_reversal() {
         let (tracker, mut watermark) = (LsnTracker::default(), ReadWatermark::default());
         let upgrade_pause = Some(Duration::from_secs(60));
