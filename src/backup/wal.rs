@@ -414,6 +414,49 @@ mod tests {
         assert_eq!(fetcher.get("00000005.history").await.unwrap(), None);
     }
 
+    /// A cluster that starts twice from one disk snapshot begins the same timeline at the same LSN.
+    #[tokio::test]
+    async fn repeated_timeline_is_not_continued() {
+        let [repository_dir, discarded, reverted] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        let repositories = Repositories::directory(repository_dir.path()).unwrap();
+        let (fork, archived) = (2 * MIB + 64, 4 * MIB + 64);
+        let history = format!("1\t{}\tx\n", Lsn(fork));
+        for (dir, writer) in [(&discarded, 2), (&reverted, 9)] {
+            write(dir.path(), 2, 1, 2 * MIB, fork);
+            write(dir.path(), 2, writer, fork, 6 * MIB);
+            std::fs::write(dir.path().join("00000002.history"), &history).unwrap();
+            write(dir.path(), 3, writer, 5 * MIB, 6 * MIB);
+            let next = format!("{history}2\t{}\tx\n", Lsn(5 * MIB + 64));
+            std::fs::write(dir.path().join("00000003.history"), next).unwrap();
+        }
+        upload_until(&repositories, discarded.path(), 2, archived).await;
+        let is_refused = async |wal: &Path, timeline: u32, flushed: u64| {
+            let source = WalSource { wal: wal.to_owned(), segment_bytes: MIB, user: user() };
+            let (cipher, timeline) = (Cipher::new(&[7; 32]), Timeline(timeline));
+            let started =
+                WalUploader::start(repositories.clone(), cipher, source, timeline, Lsn(flushed));
+            match started.await {
+                Err(Error::ForeignTimeline(Timeline(2))) => true,
+                other => other.map(|_| false).unwrap(),
+            }
+        };
+        // Before the end of the archive, after it, and after a failover.
+        let starts = [(2, fork + 64), (2, archived + 64), (3, 6 * MIB)];
+        for (timeline, flushed) in starts {
+            assert!(is_refused(reverted.path(), timeline, flushed).await, "{timeline} {flushed}");
+        }
+        for (timeline, flushed) in starts {
+            assert!(!is_refused(discarded.path(), timeline, flushed).await, "{timeline} {flushed}");
+        }
+        // The archived WAL at the primary's LSN has expired.
+        for chunk in list_chunks(&repositories, chunk::WAL_PREFIX).await.unwrap() {
+            if chunk.from < Lsn(fork) {
+                std::fs::remove_file(repository_dir.path().join(chunk.name())).unwrap();
+            }
+        }
+        assert!(is_refused(reverted.path(), 2, fork + 64).await);
+    }
+
     /// Fails the upload of a slice while the next one is running. Returns whether a gap appeared.
     async fn failed_upload_leaves_gap() -> bool {
         let [repository_dir, wal] = [(); 2].map(|()| tempfile::tempdir().unwrap());
