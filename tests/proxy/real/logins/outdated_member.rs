@@ -147,6 +147,21 @@ async fn an_old_password_is_refused_if_the_server_trusts_the_proxy() {
     assert_eq!(attempts().await, ["57P03"; 3]);
     member.batch_execute("SELECT pg_wal_replay_resume()").await.expect("resume WAL replay");
     assert_eq!(attempts().await, ["28P01"; 3]);
+
+    // The LSN of a manually promoted member passes the primary's without its changes.
+    for sql in [
+        "SET quorate.role = 'standby'",
+        "ALTER SYSTEM SET quorate.role = 'standby'",
+        "SELECT pg_reload_conf()",
+        "SELECT pg_promote()",
+        "SELECT pg_switch_wal()",
+        "CHECKPOINT",
+    ] {
+        member.batch_execute(sql).await.expect(sql);
+    }
+    fixture.admin.batch_execute("ALTER ROLE app PASSWORD 'newer'").await.expect("alter the role");
+    let outdated = Login { password: b"new", ..login }.result(node.proxy.rw).await;
+    assert_eq!(outdated.err().unwrap_or_default().0, "57P03");
 }
 
 #[tokio::test(flavor = "multi_thread")]
