@@ -5,6 +5,7 @@ use quorate_types::{Epoch, Lsn};
 
 use super::{Action, EndReason, LocalState, ProcessState, reconcile, reconcile_before_handover};
 use crate::fixture::{SYSTEM, any, at_ms, cluster, guard, holder, m, sealed, standby_duty};
+use crate::member::data_identity::DurableLsn;
 use crate::member::desired::{DesiredState, PrimaryDuty, StandbyDuty, Upstream};
 use crate::member::member_record::{DataMark, MemberRecord};
 use crate::protocol::lease::{HolderLease, LeaseTiming};
@@ -533,6 +534,37 @@ fn unusable_data_is_recloned() {
         set(&mut state);
         assert_eq!(action_name(&next_action(&follow(5, true), &state)), want, "{process:?}");
     }
+}
+
+#[test]
+fn member_of_a_reverted_source_keeps_its_data_until_it_is_reinitialized() {
+    let source = StandbyDuty { external: true, restart: Some(guard(b'a')), ..duty(5, true) };
+    let reinit = StandbyDuty { reinitialize: Some(7), expendable: true, ..source.clone() };
+    let action = |duty: &StandbyDuty, state: &LocalState| {
+        action_name(&next_action(&DesiredState::Follow(duty.clone()), state))
+    };
+    let ahead = |process| {
+        let mut state = local(process);
+        state.record.ahead_of_source = Some(DurableLsn { epoch: Epoch(5), lsn: Lsn(900) });
+        state
+    };
+    for (process, want) in [
+        (following(5), "Seal"),
+        (unconfirmed(5), "Seal"),
+        (sealed_at(5, 5, 900), "Nothing"),
+        (sealed_at(5, 4, 900), "Nothing"),
+        (ProcessState::Down, "Nothing"),
+    ] {
+        for source_lacks_wal in [false, true] {
+            let state = LocalState { source_lacks_wal, ..ahead(process.clone()) };
+            assert_eq!(action(&source, &state), want, "{process:?}");
+            assert_eq!(action(&reinit, &state), "Clone", "{process:?}");
+        }
+    }
+    let emptied = LocalState { data: DataDirState::Empty, ..ahead(ProcessState::Down) };
+    assert_eq!(action(&source, &emptied), "Clone");
+    // The primary after a forced promotion needs its standbys for the barrier.
+    assert_eq!(action(&duty(5, false), &ahead(sealed_at(5, 5, 900))), "Follow");
 }
 
 #[test]

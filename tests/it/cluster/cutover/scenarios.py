@@ -540,8 +540,11 @@ def reverted_source():
 
     print("-- the alarm outlasts the source's lag, until the member is re-cloned")
     until("the alarm", lambda: "lost that WAL" in attempt("n1", "hactl status -o json")[1], 60)
+    until("the member stops streaming", lambda: try_sql("n1", "SHOW primary_conninfo") == [""], 30)
+    until("the member gets no reads", lambda: not reads_from_standby("n1"), 30)
     sql("pg1", "INSERT INTO ledger SELECT generate_series(1, 100000)")
     refused("n1", promote_with(STOP), "hactl reinit n1")
+    assert sql("n1", "SELECT count(*) FROM ledger") == ["50000"]
     run("n1", "hactl reinit --yes n1")
     until("a cutover is possible", lambda: attempt("n1", f"{promote_with(STOP)} --dry-run")[0])
 
