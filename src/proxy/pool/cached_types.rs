@@ -1,10 +1,10 @@
-//! Keeps the variable types of one client's `search_path` from reaching a client with another.
+//! Keeps the variable types that one client has looked up from reaching another.
 //!
-//! PL/pgSQL looks them up when a backend first calls a function, and no reset undoes that. So a
-//! backend that may have called such a function is marked with the path, and runs only transactions
-//! that begin with it. If the path is not certain, the backend is closed after its client.
-
-use std::sync::atomic::Ordering;
+//! PL/pgSQL looks them up when a backend first calls a function, and no reset undoes that. An equal
+//! `search_path` is not enough to share them: a session can change its path or role, or create a
+//! temporary table, when it can no longer leave the backend. So a backend that may have called such
+//! a function serves only that client, and only transactions that begin with the same path. If the
+//! path is not certain, the backend is closed when the client releases it.
 
 use quorate_pgwire::frames::{self, HEADER_BYTES};
 use quorate_pgwire::protocol::frontend;
@@ -54,20 +54,24 @@ impl SearchPath {
     }
 }
 
-/// The path with which types were looked up, and by whom.
-#[derive(Debug, Clone)]
+/// The client that has looked up types, and its path.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct TypeOrigin {
-    path: SearchPath,
-    /// `None` for any clients.
-    client: Option<u64>,
+    client: u64,
+    /// `None` for any.
+    path: Option<SearchPath>,
+}
+
+impl TypeOrigin {
+    fn of(client: &PooledClient) -> Self {
+        Self { client: client.id, path: Some(SearchPath::of(&client.session)) }
+    }
 }
 
 /// The types that the functions of a backend may have cached.
 #[derive(Debug, Default)]
 pub(super) struct CachedTypes {
     origin: Option<TypeOrigin>,
-    /// Whether they include another client's, from a path that is not certain.
-    suit_no_one: bool,
     /// Whether the database had no such function at the backend's latest inspection.
     are_impossible: bool,
 }
@@ -75,20 +79,8 @@ pub(super) struct CachedTypes {
 impl CachedTypes {
     pub(super) fn suit(&self, required: Option<&TypeOrigin>) -> bool {
         self.origin.as_ref().zip(required).is_none_or(|(own, required)| {
-            !self.suit_no_one
-                && own.path == required.path
-                && required.client.is_none_or(|id| own.client == Some(id))
+            own.client == required.client && (required.path.is_none() || own.path == required.path)
         })
-    }
-
-    fn are_foreign_to(&self, client: u64) -> bool {
-        self.origin.as_ref().is_some_and(|origin| origin.client != Some(client))
-    }
-
-    /// Whether they are known to come from the path that a session has.
-    fn have_path_of(&self, session: &SessionState) -> bool {
-        !self.suit_no_one
-            && self.origin.as_ref().is_some_and(|origin| origin.path == SearchPath::of(session))
     }
 
     /// Whether the client's next request may change the path. Without an inspection before it, the
@@ -98,16 +90,9 @@ impl CachedTypes {
     }
 
     /// Whether the client's input may change the path, so that the requests behind that must not
-    /// reach another client's types unchecked.
+    /// reach the types of the earlier path unchecked.
     pub(super) fn need_inspection_after(&self, client: &PooledClient) -> bool {
-        self.are_foreign_to(client.id) && client.may_change_path(PIPELINE_MAX)
-    }
-
-    /// Whether they may not suit a pipelined transaction of the client.
-    pub(super) fn need_boundary(&self, client: &PooledClient) -> bool {
-        self.are_foreign_to(client.id)
-            && (client.connector.group.switches_path.load(Ordering::Relaxed)
-                || !self.have_path_of(&client.session))
+        self.origin.is_some() && client.may_change_path(PIPELINE_MAX)
     }
 }
 
@@ -127,51 +112,33 @@ pub(super) fn record(
     if server.backend.types.are_impossible || !(has_called || ran_ddl) {
         return;
     }
-    let path = SearchPath::of(&client.session);
-    let has_switched =
-        names.changes_path || stored.had_recently(&Effect::ChangesSearchPath, &names.mentions);
-    if has_switched && has_called {
-        client.connector.group.switches_path.store(true, Ordering::Relaxed);
-    }
-    let types = &mut server.backend.types;
-    let is_mixed = has_switched
-        || path != *earlier_path
-        || types.origin.as_ref().is_some_and(|origin| origin.path != path);
-    let is_foreign = types.are_foreign_to(client.id);
-    types.suit_no_one |= is_mixed && is_foreign;
-    types.origin = Some(TypeOrigin { path, client: (!is_foreign).then_some(client.id) });
+    let (types, origin) = (&mut server.backend.types, TypeOrigin::of(client));
+    let is_mixed = names.changes_path
+        || stored.had_recently(&Effect::ChangesSearchPath, &names.mentions)
+        || origin.path.as_ref() != Some(earlier_path)
+        || types.origin.as_ref().is_some_and(|earlier| *earlier != origin);
+    types.origin = Some(origin);
     server.taint = server.taint.or(is_mixed.then_some(DiscardReason::SearchPath));
 }
 
 impl PooledClient {
     /// Returns the cached types that the client's next transaction can use; `None` for any.
     pub(super) fn required_types(&self) -> Option<TypeOrigin> {
-        let group = &self.connector.group;
-        let stored = group.stored_settings.lock_unpoisoned().clone();
+        let stored = self.connector.group.stored_settings.lock_unpoisoned().clone();
         let stored = stored.filter(|stored| stored.count_keys(&Effect::CachesTypes) > 0)?;
         let (texts, is_complete) = first_batch_texts(&self.wire.unread, &self.session);
         let path = SearchPath::of(&self.session);
-        // A new client still has the default path, and must not cost a backend to set its own.
-        if is_complete
+        // A client that has reset its path must not lose its backend to set the path again.
+        let suits_any_path = is_complete
             && self.resume.is_none()
             && self.session.channels.is_empty()
-            && texts.iter().all(|text| runs_anywhere(text, &path, &stored))
-        {
-            return None;
-        }
-        // A transaction cannot move once it has begun, so any one may be the next to switch.
-        let may_switch = group.switches_path.load(Ordering::Relaxed)
-            || texts.iter().any(|text| {
-                SettingUse::of_statement(text).changes_path
-                    || reaches(text, &stored, &[Effect::ChangesSearchPath])
-            });
-        Some(TypeOrigin { path, client: may_switch.then_some(self.id) })
+            && texts.iter().all(|text| runs_with_any_path(text, &path, &stored));
+        Some(TypeOrigin { client: self.id, path: (!suits_any_path).then_some(path) })
     }
 
     /// Checks whether the client's next transaction can run on a backend with these types.
     pub(super) fn accepts_types(&self, types: &CachedTypes) -> bool {
-        types.origin.is_none()
-            || !types.are_foreign_to(self.id) && types.have_path_of(&self.session)
+        types.origin.as_ref().is_none_or(|origin| *origin == TypeOrigin::of(self))
             || types.suit(self.required_types().as_ref())
     }
 
@@ -216,7 +183,7 @@ fn first_batch_texts<'a>(mut input: &'a [u8], session: &'a SessionState) -> (Vec
 
 /// Checks that a text uses no cached types, and leaves neither an open transaction nor a pin in
 /// which later statements could. A query qualifies only until the session has a path of its own.
-fn runs_anywhere(text: &[u8], path: &SearchPath, stored: &StoredSettings) -> bool {
+fn runs_with_any_path(text: &[u8], path: &SearchPath, stored: &StoredSettings) -> bool {
     let mut has_query = false;
     for lexer in lexers(text) {
         let mut is_first = true;

@@ -41,8 +41,6 @@ pub(super) struct PoolGroup {
     pub(super) logins: Semaphore,
     /// Whether the latest login has fired a trigger.
     pub(super) has_login_trigger: AtomicBool,
-    /// Whether a client has changed `search_path` in a transaction that may have cached types.
-    pub(super) switches_path: AtomicBool,
     pub(super) tickets: Mutex<Vec<LoginTicket>>,
     /// By standby, because one that lags still has the old definitions.
     pub(super) routing_caches: Mutex<BTreeMap<Arc<str>, RoutingCache>>,
@@ -73,7 +71,6 @@ impl PoolGroup {
             latest_login: Mutex::default(),
             logins: Semaphore::new(LOGINS_MAX),
             has_login_trigger: AtomicBool::new(false),
-            switches_path: AtomicBool::new(false),
             tickets: Mutex::default(),
             routing_caches: Mutex::default(),
             varying_settings: Mutex::default(),

@@ -410,9 +410,7 @@ impl Attachment<'_> {
             || self.is_held
             || self.is_inspection_due
             || (self.client.session.mobility == Mobility::Free
-                && (is_wanted
-                    || slot.status.is_retired()
-                    || self.server.backend.types.need_boundary(self.client)))
+                && (is_wanted || slot.status.is_retired()))
     }
 
     fn send(&mut self, cx: &mut Context<'_>, out: &mut Vec<u8>) -> Result<(), ForwardEvent> {
