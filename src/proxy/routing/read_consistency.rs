@@ -156,9 +156,11 @@ impl LsnTracker {
         *self.last_primary_sample.lock_unpoisoned() = None;
     }
 
+    /// Checks whether a standby has replayed up to `min_lsn`. One that was promoted manually keeps
+    /// its sessions, and its LSN then advances without the primary's commits.
     fn has_reached(&self, address: &str, min_lsn: u64) -> bool {
-        min_lsn == 0
-            || self.samples.borrow().get(address).is_some_and(|sample| sample.lsn >= min_lsn)
+        let has_replayed = |sample: &LsnSample| sample.flushed.is_none() && sample.lsn >= min_lsn;
+        min_lsn == 0 || self.samples.borrow().get(address).is_some_and(has_replayed)
     }
 }
 
