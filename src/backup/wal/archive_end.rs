@@ -9,8 +9,9 @@ use std::collections::BTreeMap;
 use quorate_types::{Lsn, Timeline};
 
 use super::WalSource;
-use super::chunk::{SLICE_BYTES, WAL_PREFIX, WalChunk, align_down, contiguous_end};
+use super::chunk::{SLICE_BYTES, WAL_PREFIX, WalChunk, align_down, contiguous_end, folder};
 use super::download::read_chunk;
+use super::upload::{TIME_BYTES, read_chunk_content};
 use crate::repositories::TRANSFERS_MAX;
 use crate::{Cipher, Error, ObjectInfo, Repositories};
 
@@ -80,8 +81,8 @@ pub(super) async fn timeline_archive_end(
     // The member can neither keep nor upload the WAL that it lacks.
     let mut trusted_until = source.oldest_lsn().await?.unwrap_or(Lsn(u64::MAX));
     let unit = source.segment_bytes.min(SLICE_BYTES);
-    for folder in repositories.folders(&prefix).await?.into_iter().rev() {
-        let mut listed = ListedChunk::list(repositories, &format!("{prefix}/{folder}")).await?;
+    for name in repositories.folders(&prefix).await?.into_iter().rev() {
+        let mut listed = ListedChunk::list(repositories, &format!("{prefix}/{name}")).await?;
         listed.sort_by_key(|listed| listed.chunk.to);
         while let Some(last) = listed.last() {
             let WalChunk { from, to, .. } = last.chunk;
@@ -99,6 +100,43 @@ pub(super) async fn timeline_archive_end(
         }
     }
     Ok(None)
+}
+
+/// The result of comparing archived WAL with the member's own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum WalComparison {
+    Equal,
+    Different,
+    NotArchived,
+    /// The chunk is damaged, or the member cannot read that WAL.
+    Unknown,
+}
+
+/// Compares the archived and the local WAL of `timeline` just before `end`, within one segment.
+pub(super) async fn compare_wal_before(
+    (repositories, cipher): (&Repositories, &Cipher),
+    source: &WalSource,
+    (timeline, end): (Timeline, Lsn),
+) -> Result<WalComparison, Error> {
+    let last = Lsn(end.0.saturating_sub(1));
+    let listed = ListedChunk::list(repositories, &folder(timeline, last)).await?;
+    let chunks = listed.into_iter().map(|listed| listed.chunk);
+    let Some(chunk) = chunks.filter(|chunk| chunk.from < end && end <= chunk.to).min() else {
+        return Ok(WalComparison::NotArchived);
+    };
+    let from = chunk.from.max(align_down(last, source.segment_bytes));
+    let local = source.read_as_user(move |source| read_chunk_content(source, timeline, from, end));
+    let Ok(Some(local)) = local.await? else { return Ok(WalComparison::Unknown) };
+    let archived = match Box::pin(read_chunk(repositories, cipher, &chunk)).await {
+        Ok(Some((_, archived))) => archived,
+        Ok(None) | Err(Error::Damaged { .. }) => return Ok(WalComparison::Unknown),
+        Err(error) => return Err(error),
+    };
+    let offset = usize::try_from(from.0 - chunk.from.0).unwrap_or_default();
+    match archived[offset..].starts_with(&local[TIME_BYTES..]) {
+        true => Ok(WalComparison::Equal),
+        false => Ok(WalComparison::Different),
+    }
 }
 
 /// Returns the end of the chunks of one folder, and the contiguous ones in the last slice.

@@ -23,7 +23,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::archive_end::{Precision, timeline_archive_end};
+use super::archive_end::{Precision, WalComparison, compare_wal_before, timeline_archive_end};
 use super::chunk::{SLICE_BYTES, WalChunk, align_down, next_boundary};
 use super::chunk_writer::ChunkWriter;
 use super::task::TransferTask;
@@ -66,7 +66,7 @@ impl WalSource {
     }
 
     /// Runs blocking file accesses with the permissions of PostgreSQL's user.
-    async fn read_as_user<T: Send + 'static>(
+    pub(super) async fn read_as_user<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Result<T, Error> {
@@ -201,6 +201,15 @@ impl WalUploader {
             uploader.segment_start(start)
         };
         let archived = uploader.archive_end(timeline, first).await?;
+        if let Some((end, _)) = &archived {
+            let comparison = uploader.compare_wal(timeline, first..flushed.min(*end)).await?;
+            // No other member has WAL of this timeline that its primary has not written yet.
+            if comparison == WalComparison::Different
+                || (comparison == WalComparison::NotArchived && *end > flushed)
+            {
+                return Err(Error::ForeignTimeline(timeline));
+            }
+        }
         uploader.switch_timeline(timeline, archived, has_earlier_wal, first..flushed).await?;
         Ok(uploader)
     }
@@ -212,6 +221,20 @@ impl WalUploader {
     ) -> Result<Option<(Lsn, Vec<WalChunk>)>, Error> {
         let archive = (&self.repositories, &self.cipher);
         timeline_archive_end(archive, &self.source, (timeline, first), Precision::Byte).await
+    }
+
+    /// Compares the end of `range` with the archive. Equal history files do not prove equal WAL: a
+    /// cluster that starts twice from one disk snapshot begins the same timeline at the same LSN.
+    async fn compare_wal(
+        &self,
+        timeline: Timeline,
+        range: Range<Lsn>,
+    ) -> Result<WalComparison, Error> {
+        if range.is_empty() {
+            return Ok(WalComparison::Unknown);
+        }
+        let archive = (&self.repositories, &self.cipher);
+        Box::pin(compare_wal_before(archive, &self.source, (timeline, range.end))).await
     }
 
     /// The start of the segment that holds an LSN.
@@ -383,6 +406,13 @@ impl WalUploader {
             let (timeline, first) = (pair[0].epoch.timeline(), self.segment_start(pair[0].start));
             let archived = self.archive_end(timeline, first).await?;
             has_earlier_wal = archived.is_some();
+            if let Some((end, _)) = &archived {
+                // A recovery reads the segment of the fork from the later timeline.
+                let shared = first..self.segment_start(pair[1].start).min(*end);
+                if self.compare_wal(timeline, shared).await? == WalComparison::Different {
+                    return Err(Error::ForeignTimeline(timeline));
+                }
+            }
             missing.push((timeline, archived, first, pair[1].start));
             if has_earlier_wal {
                 super::verify_ancestor(&self.repositories, history, timeline).await?;
