@@ -51,6 +51,10 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_millis(10);
 /// The LSN up to which a server's catalogs are visible.
 pub(super) const VISIBLE_LSN: &str = "CASE WHEN pg_catalog.pg_is_in_recovery() \
     THEN pg_catalog.pg_last_wal_replay_lsn() ELSE pg_catalog.pg_current_wal_flush_lsn() END";
+/// Whether the local member's own WAL is the cluster's. A standby that was promoted manually has the
+/// cluster's catalogs only up to its last replay LSN.
+const IS_PRIMARY: &str = "(NOT pg_is_in_recovery() \
+    AND coalesce(current_setting('quorate.role', true), '') NOT IN ('standby', 'sealed'))";
 /// Selects the end of the WAL that a standby has received and not replayed, and whether replay is
 /// held on purpose.
 const BACKLOG: &str = "SELECT lsn, EXISTS (SELECT FROM pg_stat_activity \
@@ -273,9 +277,10 @@ impl LocalCatalog {
 
     pub(crate) async fn wal_progress(&self) -> Option<WalProgress> {
         let sql = format!(
-            "SELECT lsn, CASE WHEN NOT pg_is_in_recovery() THEN lsn \
+            "SELECT lsn, CASE WHEN {IS_PRIMARY} THEN lsn \
              WHEN (pg_stat_get_wal_receiver()).status = 'streaming' \
-             THEN pg_last_wal_receive_lsn() END FROM coalesce({VISIBLE_LSN}) lsn"
+             THEN pg_last_wal_receive_lsn() END FROM coalesce({visible}) lsn",
+            visible = local_visible_lsn()
         );
         let row = self.query(sql).await?.pop()?;
         let lsn = |column: usize| parse_lsn(row.get(column)?.as_deref()?);
@@ -318,11 +323,12 @@ impl LocalCatalog {
     ) -> Result<(), Unavailable> {
         // A flush that ends at a page boundary can cut a record, for whose rest replay then waits.
         let sql = format!(
-            "SELECT {VISIBLE_LSN} >= lsn, CASE WHEN (lsn - '0/0'::pg_lsn) % 8192 = 0 \
+            "SELECT {visible} >= lsn, CASE WHEN (lsn - '0/0'::pg_lsn) % 8192 = 0 \
              AND pg_last_wal_receive_lsn() >= lsn THEN EXISTS (SELECT FROM pg_stat_activity \
              WHERE backend_type = 'startup' \
              AND wait_event IN ('RecoveryWalStream', 'RecoveryRetrieveRetryInterval')) END \
-             FROM CAST('{lsn}' AS pg_lsn) lsn"
+             FROM CAST('{lsn}' AS pg_lsn) lsn",
+            visible = local_visible_lsn()
         );
         let (started, mut waiting_since) = (Instant::now(), None);
         loop {
@@ -352,6 +358,13 @@ impl LocalCatalog {
         };
         unhex(&rows.pop()?.pop()??)
     }
+}
+
+/// Like [`VISIBLE_LSN`], for the local member, whose role no login has checked.
+fn local_visible_lsn() -> String {
+    format!(
+        "CASE WHEN {IS_PRIMARY} THEN pg_current_wal_flush_lsn() ELSE pg_last_wal_replay_lsn() END"
+    )
 }
 
 /// Selects roles, their valid passwords, and whether they have `LOGIN`.
