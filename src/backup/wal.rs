@@ -448,6 +448,9 @@ mod tests {
         for (timeline, flushed) in starts {
             assert!(!is_refused(discarded.path(), timeline, flushed).await, "{timeline} {flushed}");
         }
+        let incomplete = Segment { timeline: Timeline(2), number: 4 }.file_name(MIB);
+        std::fs::write(discarded.path().join(incomplete), vec![0; 1 << 20]).unwrap();
+        assert!(!is_refused(discarded.path(), 3, 6 * MIB).await, "an incomplete segment");
         // The archived WAL at the primary's LSN has expired.
         for chunk in list_chunks(&repositories, chunk::WAL_PREFIX).await.unwrap() {
             if chunk.from < Lsn(fork) {

@@ -133,9 +133,11 @@ pub(super) async fn compare_wal_before(
         Err(error) => return Err(error),
     };
     let offset = usize::try_from(from.0 - chunk.from.0).unwrap_or_default();
-    match archived[offset..].starts_with(&local[TIME_BYTES..]) {
-        true => Ok(WalComparison::Equal),
-        false => Ok(WalComparison::Different),
+    // Zeros prove nothing: a restored or preallocated segment can be incomplete.
+    let mut pairs = archived[offset..].iter().zip(&local[TIME_BYTES..]);
+    match pairs.any(|(&theirs, &own)| theirs != own && theirs != 0 && own != 0) {
+        true => Ok(WalComparison::Different),
+        false => Ok(WalComparison::Equal),
     }
 }
 
