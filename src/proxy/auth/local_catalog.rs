@@ -53,7 +53,7 @@ pub(super) const VISIBLE_LSN: &str = "CASE WHEN pg_catalog.pg_is_in_recovery() \
     THEN pg_catalog.pg_last_wal_replay_lsn() ELSE pg_catalog.pg_current_wal_flush_lsn() END";
 /// Whether the local member's own WAL is the cluster's. A standby that was promoted manually has the
 /// cluster's catalogs only up to its last replay LSN.
-const IS_PRIMARY: &str = "(NOT pg_is_in_recovery() \
+pub(crate) const IS_PRIMARY: &str = "(NOT pg_is_in_recovery() \
     AND coalesce(current_setting('quorate.role', true), '') NOT IN ('standby', 'sealed'))";
 /// Selects the end of the WAL that a standby has received and not replayed, and whether replay is
 /// held on purpose.

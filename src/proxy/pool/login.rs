@@ -29,7 +29,7 @@ use super::startup::{PooledStartup, with_application_name};
 use super::unpooled::UnpooledSlot;
 use crate::auth::credentials::{Credentials, SecretScope, Verifier};
 use crate::auth::hba::ProxyRule;
-use crate::auth::local_catalog::{Password, parse_lsn};
+use crate::auth::local_catalog::{IS_PRIMARY, Password, parse_lsn};
 use crate::auth::login::{self, AuthenticatedBackend, ClientProof, LoginFailure};
 use crate::frontend::startup::{ReplicationMode, StartupMessage};
 use crate::message_stream::MessageStream;
@@ -48,13 +48,13 @@ const TICKETS_MAX: usize = 256;
 /// opening a new connection.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// Query for a role's password verifier and the other catalog data that decides whether its login
-/// succeeds. Returns no row if only a real login can tell: if a connection limit applies, or the
-/// login would fail or fire a login trigger.
-const LOGIN_FACTS_QUERY: &str = "SELECT r.rolpassword, concat_ws(' ', r, d.oid, pg_conf_load_time(), \
+/// A query after its first column: a role's password verifier, and the other catalog data that decides
+/// whether its login succeeds. Returns no row if only a real login can tell: if a connection limit
+/// applies, or the login would fail or fire a login trigger.
+const LOGIN_FACTS_QUERY: &str = "r.rolpassword, concat_ws(' ', r, d.oid, pg_conf_load_time(), \
     ARRAY(SELECT s::text FROM pg_db_role_setting s \
       WHERE setrole IN (0, r.oid) AND setdatabase IN (0, d.oid) ORDER BY setdatabase, setrole), \
-    (SELECT concat(count(*), '/', sum(xmin::text::int8)) FROM pg_auth_members)), pg_is_in_recovery() \
+    (SELECT concat(count(*), '/', sum(xmin::text::int8)) FROM pg_auth_members)) \
     FROM pg_authid r, pg_database d \
     WHERE r.rolcanlogin AND coalesce(r.rolvaliduntil > now(), true) AND r.rolconnlimit = -1 \
     AND d.datallowconn AND d.datconnlimit = -1 AND has_database_privilege(r.oid, d.oid, 'CONNECT') \
@@ -461,8 +461,7 @@ async fn wait_for_local_standby(
 /// The result of [`LOGIN_FACTS_QUERY`] on the local member.
 struct LoginFacts {
     summary: Vec<u8>,
-    /// Whether the server that was queried is a standby, whose catalogs may lag behind the
-    /// primary's.
+    /// Whether the server that was queried is not the primary, so that its catalogs may lag.
     may_lag: bool,
 }
 
@@ -472,12 +471,14 @@ async fn login_facts(
     keys: &Credentials,
 ) -> Option<LoginFacts> {
     let (user, database) = (quote::literal(&group.user), quote::literal(&group.database));
-    let sql = format!("{LOGIN_FACTS_QUERY} AND r.rolname = {user} AND d.datname = {database}");
+    let sql = format!(
+        "SELECT {IS_PRIMARY}, {LOGIN_FACTS_QUERY} AND r.rolname = {user} AND d.datname = {database}"
+    );
     let row = port.cluster.verifiers.as_ref()?.query(sql).await?.pop()?;
     // The password may have changed, or the name passed to another role, while the client was
     // authenticating.
-    let verifier = Verifier::parse(str::from_utf8(column(&row, 0)).ok()?)?;
+    let verifier = Verifier::parse(str::from_utf8(column(&row, 1)).ok()?)?;
     verifier
         .accepts(&keys.secret)
-        .then(|| LoginFacts { summary: column(&row, 1).to_vec(), may_lag: column(&row, 2) != b"f" })
+        .then(|| LoginFacts { summary: column(&row, 2).to_vec(), may_lag: column(&row, 0) != b"t" })
 }
