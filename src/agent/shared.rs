@@ -385,6 +385,7 @@ impl<D: Database, C: Clock> MemberContext<D, C> {
             shutdown_ms: inner.handover.as_ref().map(|h| h.age_ms(self.clock.now())),
             opening: matches!(inner.process, ProcessState::Primary { writes_open: false, .. }),
             collations: (is_standby && self.options.checks_readiness).then_some(collations),
+            ahead_of_source: is_standby && inner.record.ahead_of_source.is_some(),
             ..inner.postmaster.service
         }
     }

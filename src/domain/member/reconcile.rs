@@ -482,6 +482,9 @@ fn reconcile_standby(duty: &StandbyDuty, local: &LocalState) -> Action {
     if local.record.promised > duty.epoch {
         return Action::Nothing { why: "already sealed for a later epoch" };
     }
+    if duty.external && local.record.ahead_of_source.is_some() {
+        return reconcile_ahead_of_source(duty, local);
+    }
     // Selects only the WAL source. Rewinds and lineage checks always use the primary.
     let stream = || if local.upstream_lost { duty.without_upstream() } else { duty.clone() };
     let reinitialize = reinit_requested(duty, local);
@@ -541,6 +544,25 @@ fn reconcile_standby(duty: &StandbyDuty, local: &LocalState) -> Action {
         }
         ProcessState::Following { .. } => Action::Seal { promise: duty.epoch },
         ProcessState::Primary { .. } | ProcessState::Exiting => Action::Nothing { why: "ending" },
+    }
+}
+
+/// Preserves what may be the only copy of the rows that a reverted source has lost.
+fn reconcile_ahead_of_source(duty: &StandbyDuty, local: &LocalState) -> Action {
+    let is_discarded = matches!(local.data, DataDirState::Empty | DataDirState::Incomplete)
+        || local.record.data == DataMark::Replacing;
+    match &local.process {
+        ProcessState::Primary { .. } | ProcessState::Exiting => Action::Nothing { why: "ending" },
+        _ if reinit_requested(duty, local) => Action::Clone(duty.clone()),
+        ProcessState::Down if is_discarded => Action::Clone(duty.clone()),
+        ProcessState::Following { .. } | ProcessState::Sealed { position: None, .. } => {
+            Action::Seal { promise: duty.epoch }
+        }
+        // Even a sealed start is unsafe: a WAL receiver begins at the start of a segment, so the
+        // source's new WAL may already have replaced the old in `pg_wal`.
+        ProcessState::Down | ProcessState::Sealed { .. } => {
+            Action::Nothing { why: "the source has lost WAL that this member has replayed" }
+        }
     }
 }
 

@@ -289,12 +289,17 @@ pub struct ClientAvailability {
     /// `None` unless the server is a standby, and from older versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub collations: Option<CollationVerdict>,
+    /// Whether the server is a standby that has replayed WAL that the cluster's source has lost.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ahead_of_source: bool,
 }
 
 impl ClientAvailability {
-    /// Whether the server must get no reads, because it may sort text unlike its primary.
+    /// Whether the server must get no reads, because its rows or their order may differ from its
+    /// primary's.
     pub fn withholds_reads(&self) -> bool {
-        self.collations.is_some_and(|verdict| verdict != CollationVerdict::Equal)
+        self.ahead_of_source
+            || self.collations.is_some_and(|verdict| verdict != CollationVerdict::Equal)
     }
 }
 
