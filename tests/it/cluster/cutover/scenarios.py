@@ -546,7 +546,20 @@ def reverted_source():
     refused("n1", promote_with(STOP), "hactl reinit n1")
     assert sql("n1", "SELECT count(*) FROM ledger") == ["50000"]
     run("n1", "hactl reinit --yes n1")
-    until("a cutover is possible", lambda: attempt("n1", f"{promote_with(STOP)} --dry-run")[0])
+    dry_run = f"{promote_with(STOP)} --dry-run"
+    until("a cutover is possible", lambda: attempt("n1", dry_run)[0])
+
+    print("-- a member is down until the source has passed its LSN")
+    run("pg1", f"{PG_CTL} stop; cp -a {DATA} {DATA}.snapshot; {PG_CTL} start")
+    sql("pg1", "INSERT INTO ledger SELECT generate_series(200001, 210000)")
+    new_rows = "SELECT count(*) FROM ledger WHERE id > 200000"
+    until("the member has the rows", lambda: try_sql("n1", new_rows) == ["10000"])
+    hosts.crash("n1")
+    run("pg1", f"{PG_CTL} stop; rm -r {DATA}; mv {DATA}.snapshot {DATA}; {PG_CTL} start")
+    sql("pg1", "INSERT INTO ledger SELECT generate_series(300001, 400000)")
+    run("n1", "systemctl enable --now quorate")
+    until("the revert is found", lambda: "lost that WAL" in attempt("n1", dry_run)[1], 60)
+    assert sql("n1", new_rows) == ["10000"]
 
 
 def unsafe_source():
